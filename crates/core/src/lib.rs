@@ -8,6 +8,7 @@ mod checkpoint;
 mod clock;
 mod dead_letter;
 mod document;
+mod entra;
 mod error;
 mod event;
 mod feed;
@@ -21,12 +22,14 @@ mod position;
 mod record;
 mod retention;
 mod retry;
+mod schema;
 mod secret;
 mod sink;
 mod source;
 mod timestamp;
 mod trace;
 pub mod ulid;
+mod unroutable;
 
 pub use checkpoint::{Checkpoint, Checkpoints, ConsumerProgress, Tally};
 pub use clock::Clock;
@@ -37,6 +40,7 @@ pub use document::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
     DocumentStore, ETag, PageRequest, SavedDocument,
 };
+pub use entra::EntraCredential;
 pub use error::{Error, ErrorKind, Result};
 pub use event::{Event, EventId, Headers, NewEvent, NewEventBuilder};
 pub use feed::{Feed, FeedPage};
@@ -49,11 +53,13 @@ pub use position::Position;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
 pub use retention::{Pruned, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
+pub use schema::SchemaOnOpen;
 pub use secret::Secret;
 pub use sink::{Capabilities, Chain, Outcome, Publish, Sink, by_key};
 pub use source::{ReadOutcome, Reader, Source, StartFrom, Successor};
 pub use timestamp::Timestamp;
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};
+pub use unroutable::Unroutable;
 
 /// Everything a relay keeps beside the events: one bundle for a source's own database.
 pub trait RelayStore: Leases + Checkpoints + DeadLetters + Retention {}
