@@ -26,6 +26,8 @@ use figure::Report;
 ///   cargo xtask bench relay --json     a JSON line for each figure
 ///   cargo xtask bench relay --check    exit 1 when a goal is missed
 ///   cargo xtask bench postgres-feed --figure drain
+///   cargo xtask bench relay --against main    pairs of runs with another revision
+///   cargo xtask bench build            what a cold build costs; --rev REV for another revision
 #[derive(Parser)]
 #[command(name = "cargo xtask bench", verbatim_doc_comment)]
 struct Cli {

@@ -22,9 +22,11 @@ pub mod postgres;
 mod programs;
 #[cfg(feature = "proxy")]
 pub mod proxy;
+pub mod python;
 pub mod rabbitmq;
 pub mod redis;
 pub mod servicebus_sdk;
 pub mod tsql_parser;
 
 pub use error::{Error, Result};
+pub use programs::cache_folder;

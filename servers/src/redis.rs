@@ -22,8 +22,6 @@ use crate::programs;
 const PATIENCE: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
 const PORT_TRIES: usize = 20;
-/// The packages of PyPI with which the guide's consumer reads.
-pub const PYTHON_PACKAGES: &[&str] = &["redis==8.1.0"];
 
 /// Where the server's program is.
 ///
@@ -32,17 +30,6 @@ pub const PYTHON_PACKAGES: &[&str] = &["redis==8.1.0"];
 /// If it is not installed; the text says how to install it.
 pub fn program() -> Result<PathBuf> {
     programs::find("redis-server")
-}
-
-/// The virtual environment in which [`PYTHON_PACKAGES`] are installed.
-pub fn virtual_environment() -> PathBuf {
-    programs::environment("redis-py-8.1.0")
-}
-
-/// Whether the guide's client is there.
-pub fn has_python_packages() -> bool {
-    programs::python_packages(&virtual_environment())
-        .any(|packages| packages.join("redis/__init__.py").is_file())
 }
 
 /// Whether a server speaks TLS.

@@ -8,10 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::error::{Error, Result, While};
-use crate::programs;
-
-/// The package of PyPI that has the program, a formatter built on Microsoft's ScriptDom.
-pub const PYTHON_PACKAGES: &[&str] = &["maxdop==0.1.3"];
+use crate::{programs, python};
 
 /// A version of SQL Server, whose grammar is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,18 +31,13 @@ impl Grammar {
     }
 }
 
-/// The virtual environment in which [`PYTHON_PACKAGES`] are installed.
-pub fn virtual_environment() -> PathBuf {
-    programs::environment("maxdop-0.1.3")
-}
-
 /// Where the parser's program is.
 ///
 /// # Errors
 ///
 /// If it is not installed; the text says how to install it.
 pub fn program() -> Result<PathBuf> {
-    let program = virtual_environment().join("bin").join("maxdop");
+    let program = python::folder().join("bin").join("maxdop");
     if program.is_file() { Ok(program) } else { programs::find("maxdop") }
 }
 

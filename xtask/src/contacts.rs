@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use postrider_servers::cosmos;
 
 use self::running::Running;
@@ -76,10 +76,7 @@ fn build(workspace: &Workspace) -> Result<PathBuf> {
     eprintln!("building what is not built yet: a first time takes minutes");
     excluded::build(workspace)?;
     let name = "build the service, the relay and the Service Bus";
-    let built = process::run(name, workspace.cargo().args(BUILD))?;
-    if !built.status.success() {
-        bail!("{}\nthe programs could not be built", built.output);
-    }
+    process::require(name, workspace.cargo().args(BUILD))?;
     Ok(workspace.target()?.join("debug"))
 }
 

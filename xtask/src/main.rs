@@ -3,6 +3,9 @@
 //! What lives here: the command line. What does not: the work, which each command's module does.
 //! Invariant: a command that is listed works on a fresh clone; nothing is listed before it does.
 
+mod api;
+mod bench;
+mod checkout;
 mod contacts;
 mod faults;
 mod fuzz;
@@ -39,11 +42,13 @@ enum Command {
     Sim(release::Args),
     /// Measures figures and judges them by their goals.
     Bench(release::Args),
+    /// Rewrites the lists of the public API in docs/api.
+    Api,
     /// Installs the servers that tests need, or runs a command beside them.
     #[command(subcommand)]
     Services(services::Command),
-    /// Checks the house rules alone (a few seconds).
-    Tidy,
+    /// Checks the house rules alone (a few seconds), or measures the size of the code.
+    Tidy(tidy::Args),
 }
 
 fn main() -> ExitCode {
@@ -53,9 +58,10 @@ fn main() -> ExitCode {
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Contacts(args) => contacts::run(&args),
         Command::Sim(args) => release::run("postrider-simulation", &args),
-        Command::Bench(args) => release::run("postrider-bench", &args),
+        Command::Bench(args) => bench::run(&args),
+        Command::Api => api::run(),
         Command::Services(command) => services::run(&command),
-        Command::Tidy => tidy::run(),
+        Command::Tidy(args) => tidy::run(&args),
     };
     done.unwrap_or_else(|error| {
         eprintln!("cargo xtask: {error:#}");

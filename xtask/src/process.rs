@@ -10,7 +10,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// Where no terminal can show a moving line, one line this often proves that work goes on.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
@@ -59,6 +59,13 @@ pub(crate) fn run(name: &str, command: &mut Command) -> Result<Finished> {
     progress.clear();
     let status = child.wait().context("wait for the child")?;
     Ok(Finished { status, output })
+}
+
+/// Runs `command` like [`run`] and returns its output. A failure is an error that shows the output.
+pub(crate) fn require(name: &str, command: &mut Command) -> Result<String> {
+    let finished = run(name, command)?;
+    ensure!(finished.status.success(), "{name} failed:\n{}", finished.output);
+    Ok(finished.output)
 }
 
 /// Sends each line of a pipe on, until it ends.

@@ -3,7 +3,6 @@
 //! What lives here: building one and handing the flags on. What does not: what they do.
 //! Invariant: figures come from the release profile, as users build it.
 
-use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -16,7 +15,7 @@ use crate::workspace::Workspace;
 pub(crate) struct Args {
     /// Flags of the program.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    flags: Vec<OsString>,
+    pub flags: Vec<String>,
 }
 
 /// Builds the package's one program and runs it.

@@ -67,8 +67,9 @@ impl SharedServers {
 pub(crate) fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Install => {
-            println!("{}", tools::install()?);
-            excluded::build(&Workspace::locate()?)?;
+            let workspace = Workspace::locate()?;
+            println!("{}", tools::install(&workspace)?);
+            excluded::build(&workspace)?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Run { rabbitmq, command } => {

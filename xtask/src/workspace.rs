@@ -4,11 +4,16 @@
 //! What does not: judging any of that.
 //! Invariant: only files that are tracked or could be are listed, so build output never is.
 
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
+
+/// The folders under `crates/` that serve tests only.
+const TEST_CRATES: [&str; 3] = ["/conformance", "/memory", "/simulation"];
 
 /// The workspace on this machine.
 pub(crate) struct Workspace {
@@ -31,9 +36,17 @@ impl Workspace {
         Ok(Self { root: root.to_owned(), environment: Vec::new() })
     }
 
-    /// A `cargo` command that runs at the root, free of what `cargo run` left in the environment.
+    /// Returns a `cargo` command, made by [`Self::command`].
     pub(crate) fn cargo(&self) -> Command {
-        let mut command = Command::new(cargo());
+        self.command(cargo())
+    }
+
+    /// Returns a command that runs at the root, free of what `cargo run` left in the environment.
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let folders = std::env::split_paths(&path).chain([tools_folder().join("bin")]);
+        command.env("PATH", std::env::join_paths(folders).unwrap_or_else(|_| path.clone()));
         command.current_dir(&self.root).env("CARGO_TERM_COLOR", "never");
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
@@ -50,6 +63,19 @@ impl Workspace {
     pub(crate) fn metadata(&self) -> Result<Value> {
         let text = output(self.cargo().args(["metadata", "--format-version", "1", "--no-deps"]))?;
         serde_json::from_str(&text).context("read cargo metadata")
+    }
+
+    /// Returns the name of each package by its folder, relative to the root.
+    pub(crate) fn list_packages(&self) -> Result<BTreeMap<String, String>> {
+        let read = |package: &Value| {
+            let folder = Path::new(package["manifest_path"].as_str()?).parent()?;
+            let folder = folder.strip_prefix(&self.root).ok()?.to_str()?;
+            Some((folder.to_owned(), package["name"].as_str()?.to_owned()))
+        };
+        let metadata = self.metadata()?;
+        let packages =
+            metadata["packages"].as_array().and_then(|all| all.iter().map(read).collect());
+        packages.context("read the packages in cargo metadata")
     }
 
     /// Where cargo builds to.
@@ -105,6 +131,18 @@ impl TextFile {
         });
         tests.unwrap_or(lines.len())
     }
+}
+
+/// Returns whether the crate in this folder is part of what users get.
+pub(crate) fn is_product(folder: &str) -> bool {
+    folder.starts_with("crates/")
+        && !folder.contains("/tests/")
+        && !TEST_CRATES.iter().any(|name| folder.ends_with(name))
+}
+
+/// Returns the folder for the cargo commands that xtask installs.
+pub(crate) fn tools_folder() -> PathBuf {
+    postrider_servers::cache_folder("cargo-tools")
 }
 
 fn cargo() -> std::ffi::OsString {

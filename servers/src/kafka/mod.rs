@@ -26,16 +26,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::certificate;
 use crate::error::{Error, Result, While};
 use crate::folder::{EndBy, Folder, Medium};
-use crate::programs;
+use crate::{programs, python};
 #[cfg(feature = "proxy")]
 pub use way::Way;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
 const PORT_TRIES: usize = 20;
-/// The packages of PyPI that bring the broker, and the client with which the guide's consumer
-/// reads.
-pub const PYTHON_PACKAGES: &[&str] = &["noida-db==0.2.3", "confluent-kafka==2.16.1"];
 
 /// Where the broker's program is.
 ///
@@ -43,22 +40,7 @@ pub const PYTHON_PACKAGES: &[&str] = &["noida-db==0.2.3", "confluent-kafka==2.16
 ///
 /// If it is not installed; the text says how to install it.
 pub fn program() -> Result<PathBuf> {
-    programs::python_packages(&virtual_environment())
-        .map(|packages| packages.join("noida_db/noida-db"))
-        .find(|program| program.is_file())
-        .ok_or_else(|| Error::missing("noida-db"))
-}
-
-/// The virtual environment in which [`PYTHON_PACKAGES`] are installed.
-pub fn virtual_environment() -> PathBuf {
-    programs::environment("noida-db-0.2.3")
-}
-
-/// Whether the broker and the guide's client are there.
-pub fn has_python_packages() -> bool {
-    program().is_ok()
-        && programs::python_packages(&virtual_environment())
-            .any(|packages| packages.join("confluent_kafka/__init__.py").is_file())
+    python::find("noida_db/noida-db")
 }
 
 /// A broker. It ends with this value.

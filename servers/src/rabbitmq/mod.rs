@@ -35,9 +35,6 @@ const NODE: &str = "postrider@localhost";
 const STARTED: &str = "Server startup complete";
 /// Which server's URL tests find in the environment.
 const SHARED_VARIABLE: &str = "POSTRIDER_TEST_RABBITMQ";
-/// The packages of PyPI with which the guide's consumers read, and RabbitMQ's own client of
-/// streams.
-pub const PYTHON_PACKAGES: &[&str] = &["pika==1.3.2", "rstream==1.1.1"];
 /// Streams take events with 1 MiB of payload.
 const SHARED_SETTINGS: &str = "stream.frame_max = 2097152";
 /// The plugin that speaks the stream protocol.
@@ -59,16 +56,6 @@ pub fn program() -> Result<PathBuf> {
 fn installed(name: &str) -> Result<PathBuf> {
     let program = Path::new(DEBIAN).join(name);
     if program.is_file() { Ok(program) } else { Err(Error::missing(name)) }
-}
-
-/// The virtual environment in which [`PYTHON_PACKAGES`] are installed.
-pub fn virtual_environment() -> PathBuf {
-    programs::environment("pika")
-}
-
-/// The folders in which that environment's packages are, if there is any.
-pub fn client_packages() -> impl Iterator<Item = PathBuf> {
-    programs::python_packages(&virtual_environment())
 }
 
 /// The URL of the server that the environment names, else of one that this process starts and

@@ -12,8 +12,9 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use postrider_servers::postgres::{Options, Version};
 
+use super::outcome::{Outcome, test_binaries};
 use super::tally::Tally;
-use super::{Outcome, settings, sql_pages, steps};
+use super::{settings, sql_pages};
 use crate::process;
 use crate::workspace::{TextFile, Workspace};
 
@@ -29,10 +30,7 @@ const MOST_SECONDS: &str = "120";
 
 /// Runs every page that has such blocks.
 pub(super) fn run(workspace: &Workspace) -> Result<Outcome> {
-    let target = match steps::test_binaries(workspace)? {
-        Ok(folder) => folder,
-        Err(output) => return Ok(Outcome::Failed(Tally::default(), output)),
-    };
+    let target = test_binaries(workspace)?;
     let mut tally = Tally::default();
     let mut output = String::new();
     match settings::undocumented(workspace, &target.join("postrider"))? {

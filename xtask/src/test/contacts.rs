@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use postrider_servers::servicebus_sdk::Sdk;
 
+use super::outcome::{Outcome, test_binaries};
 use super::tally::Tally;
-use super::{Outcome, steps};
 use crate::contacts::RECEIVER;
 use crate::process;
 use crate::services::terminate;
@@ -32,10 +32,7 @@ const CONTACT: &str = r#"{"firstName": "Ada", "lastName": "Lovelace", "email": "
 
 /// The whole way, on the programs of the tests' own build.
 pub(super) fn run(workspace: &Workspace) -> Result<Outcome> {
-    let built = match steps::test_binaries(workspace)? {
-        Ok(folder) => folder,
-        Err(output) => return Ok(Outcome::Failed(Tally::default(), output)),
-    };
+    let built = test_binaries(workspace)?;
     Ok(match travel(workspace, &built) {
         Ok(()) => Outcome::Passed(Tally { passed: 1, ..Tally::default() }),
         Err(error) => {

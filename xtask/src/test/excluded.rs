@@ -7,11 +7,10 @@
 
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use postrider_servers::cosmos;
 
-use super::Outcome;
-use super::steps::judged;
+use super::outcome::{Outcome, judged};
 use crate::process;
 use crate::workspace::Workspace;
 
@@ -28,11 +27,7 @@ fn cargo(workspace: &Workspace, command: &str) -> Result<Command> {
 
 /// Builds it, if that was not done since it changed.
 pub(crate) fn build(workspace: &Workspace) -> Result<()> {
-    let built = process::run("build the Cosmos DB emulator", &mut cargo(workspace, "build")?)?;
-    if !built.status.success() {
-        bail!("{}\nthe Cosmos DB emulator could not be built", built.output);
-    }
-    Ok(())
+    process::require("build the Cosmos DB emulator", &mut cargo(workspace, "build")?).map(drop)
 }
 
 /// Licences and sources, by the same rules.

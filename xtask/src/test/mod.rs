@@ -8,6 +8,8 @@
 mod blocks;
 mod contacts;
 pub(crate) mod excluded;
+mod outcome;
+mod quick;
 mod sdks;
 mod settings;
 mod sql_pages;
@@ -20,6 +22,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use self::outcome::Outcome;
+use self::quick::Change;
 use self::steps::{STEPS, Step};
 use self::tally::Tally;
 use crate::services::SharedServers;
@@ -34,6 +38,13 @@ pub(crate) struct Args {
     /// Leave this step out; may be given several times.
     #[arg(long, value_name = "STEP", value_parser = step_names())]
     skip: Vec<String>,
+    /// Check the change at hand: format, lints, house rules, all unit tests, and the integration
+    /// tests of the crates that changed.
+    #[arg(long, conflicts_with = "only")]
+    quick: bool,
+    /// The revision that --quick compares the work tree with.
+    #[arg(long, value_name = "REV", default_value = "HEAD", requires = "quick")]
+    since: String,
     /// Run the tests so many times in a row.
     #[arg(long, value_name = "N", default_value = "1")]
     times: std::num::NonZeroU32,
@@ -41,16 +52,6 @@ pub(crate) struct Args {
 
 fn step_names() -> clap::builder::PossibleValuesParser {
     STEPS.iter().map(|step| step.name).collect::<Vec<_>>().into()
-}
-
-/// How a step ended.
-enum Outcome {
-    /// All was well.
-    Passed(Tally),
-    /// Something was not: the output that shows it.
-    Failed(Tally, String),
-    /// It could not be run here, and why.
-    NotRun(String),
 }
 
 /// A step that has ended.
@@ -65,26 +66,42 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut workspace = Workspace::locate()?;
     // Started for the first step that needs them; they end before the summary.
     let mut servers = None;
+    let change = args.quick.then(|| Change::find(&workspace, &args.since)).transpose()?;
     let chosen = |step: &&Step| {
         (args.only.is_empty() || args.only.iter().any(|name| name == step.name))
+            && (!args.quick || quick::STEPS.contains(&step.name))
             && !args.skip.iter().any(|name| name == step.name)
     };
     let mut reports = Vec::new();
     for step in STEPS.iter().filter(chosen) {
         for _ in 0..if step.repeats { args.times.get() } else { 1 } {
-            reports.push(run_step(&mut workspace, &mut servers, step));
+            reports.push(run_step(&mut workspace, &mut servers, step, change.as_ref()));
         }
     }
     drop(servers);
+    if let Some(change) = change {
+        let steps: Vec<_> =
+            STEPS.iter().filter(|step| !chosen(step)).map(|step| step.name).collect();
+        println!("\n--quick left out the steps {}", steps.join(", "));
+        println!("--quick left out {}", change.describe_omissions());
+    }
     Ok(summary(&reports))
 }
 
-fn run_step(workspace: &mut Workspace, servers: &mut Option<SharedServers>, step: &Step) -> Report {
+fn run_step(
+    workspace: &mut Workspace,
+    servers: &mut Option<SharedServers>,
+    step: &Step,
+    change: Option<&Change>,
+) -> Report {
     eprintln!("==> {}: {}", step.name, step.what);
     let started = Instant::now();
     let ready = if step.servers { start(servers, workspace) } else { Ok(()) };
     let outcome = ready
-        .and_then(|()| (step.run)(workspace))
+        .and_then(|()| match change {
+            Some(change) if step.name == "test" => steps::run_tests(workspace, &change.to_filter()),
+            _ => (step.run)(workspace),
+        })
         .unwrap_or_else(|error| Outcome::Failed(Tally::default(), format!("{error:#}\n")));
     let report = Report { name: step.name, outcome, took: started.elapsed() };
     match &report.outcome {

@@ -1,16 +1,15 @@
 //! Microsoft's own clients of Azure Service Bus and Azure Cosmos DB, which tests drive.
 //!
-//! What lives here: installing them, each by its own installer. What does not: which versions, and
+//! What lives here: installing those for Node.js, with npm. What does not: which versions, and
 //! where they are kept, which `servers/` knows; what the tests do with them.
-//! Invariant: what is installed is what the lock file, or the list of versions, says.
+//! Invariant: what is installed is what the lock file says.
 
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use postrider_servers::{cosmos_sdk, servicebus_sdk};
 
-use super::tools;
 use crate::process;
 
 /// What npm installs for one client, to the last hash.
@@ -34,37 +33,15 @@ const COSMOS: NpmFiles = [
 /// Installs those that are missing, and returns their names.
 pub(super) fn install() -> Result<Vec<&'static str>> {
     let mut done = Vec::new();
-    for sdk in servicebus_sdk::Sdk::ALL {
-        if sdk.program().is_ok() {
-            continue;
-        }
-        match sdk {
-            servicebus_sdk::Sdk::Python => {
-                install_python_packages(&sdk.folder(), sdk.python_packages())?;
-            }
-            servicebus_sdk::Sdk::JavaScript => install_npm_packages(&sdk.folder(), &SERVICE_BUS)?,
-        }
-        sdk.program()?;
-        done.push(sdk.package());
+    if servicebus_sdk::Sdk::JavaScript.program().is_err() {
+        install_npm_packages(&servicebus_sdk::Sdk::JavaScript.folder(), &SERVICE_BUS)?;
+        done.push(servicebus_sdk::NPM_PACKAGE);
     }
-    for sdk in cosmos_sdk::Sdk::ALL {
-        if sdk.program().is_ok() {
-            continue;
-        }
-        match sdk {
-            cosmos_sdk::Sdk::Python => {
-                install_python_packages(&sdk.folder(), sdk.python_packages())?;
-            }
-            cosmos_sdk::Sdk::JavaScript => install_npm_packages(&sdk.folder(), &COSMOS)?,
-        }
-        sdk.program()?;
-        done.push(sdk.package());
+    if cosmos_sdk::Sdk::JavaScript.program().is_err() {
+        install_npm_packages(&cosmos_sdk::Sdk::JavaScript.folder(), &COSMOS)?;
+        done.push(cosmos_sdk::NPM_PACKAGE);
     }
     Ok(done)
-}
-
-fn install_python_packages(folder: &Path, packages: &[&str]) -> Result<()> {
-    tools::install_python_packages(folder, packages, "see why pip refuses it")
 }
 
 fn install_npm_packages(folder: &Path, files: &NpmFiles) -> Result<()> {
@@ -75,11 +52,7 @@ fn install_npm_packages(folder: &Path, files: &NpmFiles) -> Result<()> {
     let mut npm = Command::new("npm");
     // No package's own script is run: none of these needs one.
     npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--omit=optional"]);
-    let finished = process::run("npm ci", npm.current_dir(folder)).context("run npm")?;
-    if !finished.status.success() {
-        bail!("{}\nnpm ci failed", finished.output);
-    }
-    Ok(())
+    process::require("npm ci", npm.current_dir(folder)).map(drop)
 }
 
 #[cfg(test)]
@@ -89,12 +62,8 @@ mod tests {
     #[test]
     fn the_lock_file_and_the_folder_are_of_the_same_version_and_no_registry_is_named() {
         for (package, folder, files) in [
-            (
-                servicebus_sdk::Sdk::JavaScript.package(),
-                servicebus_sdk::Sdk::JavaScript.folder(),
-                SERVICE_BUS,
-            ),
-            (cosmos_sdk::Sdk::JavaScript.package(), cosmos_sdk::Sdk::JavaScript.folder(), COSMOS),
+            (servicebus_sdk::NPM_PACKAGE, servicebus_sdk::Sdk::JavaScript.folder(), SERVICE_BUS),
+            (cosmos_sdk::NPM_PACKAGE, cosmos_sdk::Sdk::JavaScript.folder(), COSMOS),
         ] {
             let (name, version) = package.rsplit_once('@').expect("it has a version");
             for (file, text) in files {
@@ -102,22 +71,6 @@ mod tests {
                 assert!(!text.contains("\"resolved\""), "{file}");
             }
             assert!(folder.to_string_lossy().ends_with(version));
-        }
-        for (package, folder, packages) in [
-            (
-                servicebus_sdk::Sdk::Python.package(),
-                servicebus_sdk::Sdk::Python.folder(),
-                servicebus_sdk::Sdk::Python.python_packages(),
-            ),
-            (
-                cosmos_sdk::Sdk::Python.package(),
-                cosmos_sdk::Sdk::Python.folder(),
-                cosmos_sdk::Sdk::Python.python_packages(),
-            ),
-        ] {
-            let (_, version) = package.split_once("==").expect("it has a version");
-            assert!(folder.to_string_lossy().ends_with(version));
-            assert_eq!(packages.first(), Some(&package));
         }
     }
 }

@@ -4,15 +4,15 @@
 //! Invariant: every step builds the whole workspace with all features, so that foreign crates are
 //! built once for all of them; to add a step is to add a row.
 
-use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
 
+use super::outcome::{Outcome, judged, test_binaries};
 use super::tally::Tally;
-use super::{Outcome, blocks, contacts, excluded, tools};
+use super::{blocks, contacts, excluded, tools};
 use crate::workspace::Workspace;
-use crate::{process, tidy};
+use crate::{api, tidy};
 
 /// One thing to check.
 pub(super) struct Step {
@@ -52,7 +52,7 @@ pub(super) const STEPS: &[Step] = &[
     check("tidy", "the house rules", house_rules),
     check("emulators", "the emulator that is a workspace of its own", excluded::check),
     check("deny", "licences, banned crates, sources", deny),
-    check("doc", "the documentation builds without warnings", documentation),
+    check("doc", "the documentation has no warnings, and docs/api is current", documentation),
     tests("test", "unit and integration tests", test),
     check("sqlserver", "the store on the SQL Server that is named, if one is", sqlserver),
     tests("doctest", "the examples in the documentation", doctest),
@@ -72,7 +72,7 @@ pub(super) const STEPS: &[Step] = &[
 ];
 
 fn setup(workspace: &Workspace) -> Result<Outcome> {
-    let done = tools::install()?;
+    let done = tools::install(workspace)?;
     excluded::build(workspace)?;
     eprintln!("    {done}");
     Ok(Outcome::Passed(Tally::default()))
@@ -100,9 +100,6 @@ fn house_rules(workspace: &Workspace) -> Result<Outcome> {
 }
 
 fn deny(workspace: &Workspace) -> Result<Outcome> {
-    if let Err(error) = tools::install_cargo_deny(workspace) {
-        return Ok(Outcome::NotRun(format!("{error:#}")));
-    }
     // Advisories need a database from outside: whoever releases runs them.
     let mut command = workspace.cargo();
     command.args(["deny", "--workspace", "--all-features", "check"]);
@@ -113,20 +110,27 @@ fn deny(workspace: &Workspace) -> Result<Outcome> {
 }
 
 fn documentation(workspace: &Workspace) -> Result<Outcome> {
-    let mut command = workspace.cargo();
-    command.env("RUSTDOCFLAGS", "-D warnings");
-    let arguments = ["doc", "--workspace", "--lib", "--all-features", "--no-deps", "--locked"];
-    judged("doc", command.args(arguments))
+    if let Some(reason) = api::explain_wrong_toolchain(workspace)? {
+        api::document(workspace)?;
+        return Ok(Outcome::NotRun(format!("the documentation has no warnings, but {reason}")));
+    }
+    let changes = api::check(workspace)?;
+    if changes.is_empty() {
+        return Ok(Outcome::Passed(Tally::default()));
+    }
+    let remedy = "the public API has changed; if you meant that, run `cargo xtask api`\n";
+    Ok(Outcome::Failed(Tally::default(), changes + remedy))
 }
 
 fn test(workspace: &Workspace) -> Result<Outcome> {
+    run_tests(workspace, "all()")
+}
+
+/// Runs the tests that a filter of nextest selects.
+pub(super) fn run_tests(workspace: &Workspace, filter: &str) -> Result<Outcome> {
     let mut command = workspace.cargo();
-    if tools::has_cargo_command(workspace, "nextest") {
-        command.args(["nextest", "run", "--workspace", "--all-features", "--locked"]);
-        return judged("test", command.arg("--no-fail-fast"));
-    }
-    command.args(["test", "--workspace", "--all-features", "--locked", "--no-fail-fast"]);
-    judged("test", command.args(["--lib", "--bins", "--tests", "--examples"]))
+    command.args(["nextest", "run", "--workspace", "--all-features", "--locked"]);
+    judged("test", command.args(["--no-fail-fast", "-E", filter]))
 }
 
 fn doctest(workspace: &Workspace) -> Result<Outcome> {
@@ -166,28 +170,11 @@ fn bench_smoke(workspace: &Workspace) -> Result<Outcome> {
 
 /// Runs a program of the tests' own build.
 fn smoke(workspace: &Workspace, name: &str, program: &str, flags: &[&str]) -> Result<Outcome> {
-    match test_binaries(workspace)? {
-        Ok(folder) => {
-            let environment = workspace.environment.iter().map(|(name, value)| (name, value));
-            judged(name, Command::new(folder.join(program)).args(flags).envs(environment))
-        }
-        Err(output) => Ok(Outcome::Failed(Tally::default(), output)),
-    }
-}
-
-/// The folder with the binaries of the tests' own build, or the output that shows why not.
-///
-/// Steps that run a binary take it from here: a build with another profile or other features would
-/// take longer than all tests.
-pub(super) fn test_binaries(workspace: &Workspace) -> Result<Result<PathBuf, String>> {
-    let mut build = workspace.cargo();
-    // With the tests, so that features come out as in their build and nothing is built twice.
-    build.args(["build", "--workspace", "--all-features", "--locked", "--bins", "--tests"]);
-    let built = process::run("build", &mut build)?;
-    if !built.status.success() {
-        return Ok(Err(built.output));
-    }
-    Ok(Ok(workspace.target()?.join("debug")))
+    let environment = workspace.environment.iter().map(|(name, value)| (name, value));
+    judged(
+        name,
+        Command::new(test_binaries(workspace)?.join(program)).args(flags).envs(environment),
+    )
 }
 
 /// Runs a command of an optional component of the toolchain.
@@ -202,50 +189,4 @@ fn component(
         return Ok(Outcome::NotRun(reason));
     }
     judged(name, command)
-}
-
-/// Runs a command; its exit status decides, and the tests that it counted are counted.
-pub(super) fn judged(name: &str, command: &mut Command) -> Result<Outcome> {
-    let finished = process::run(name, command)?;
-    let tally = Tally::of(&finished.output);
-    if finished.status.success() {
-        return Ok(Outcome::Passed(tally));
-    }
-    let output = if tally.passed + tally.failed > 0 {
-        without_passed(&finished.output)
-    } else {
-        finished.output
-    };
-    Ok(Outcome::Failed(tally, output))
-}
-
-/// The output of a test run without a line for each test that passed.
-fn without_passed(output: &str) -> String {
-    let kept = output.lines().filter(|line| {
-        let line = line.trim();
-        !(line.starts_with("PASS [") || line.starts_with("test ") && line.ends_with("... ok"))
-    });
-    kept.map(|line| format!("{line}\n")).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_exit_status_decides_and_the_output_is_kept() {
-        let run = |script: &str| judged("sample", Command::new("sh").args(["-c", script]));
-        let passed = run("echo 'test result: ok. 2 passed; 0 failed;'").expect("sh runs");
-        assert!(matches!(passed, Outcome::Passed(Tally { passed: 2, failed: 0, skipped: 0 })));
-        let failed = run("echo 'test result: ok. 2 passed; 0 failed;'; exit 1").expect("sh runs");
-        assert!(matches!(failed, Outcome::Failed(Tally { passed: 2, .. }, _)));
-        let silent = run("echo why >&2; exit 1").expect("sh runs");
-        assert!(matches!(silent, Outcome::Failed(_, output) if output.contains("why")));
-    }
-
-    #[test]
-    fn a_failed_run_shows_its_failures_only() {
-        let output = "    PASS [   0.01s] a b\n    FAIL [   0.01s] a c\ntest x ... ok\npanicked\n";
-        assert_eq!(without_passed(output), "    FAIL [   0.01s] a c\npanicked\n");
-    }
 }

@@ -3,7 +3,7 @@
 //! What lives here: rules that count lines. What does not: functions (`syntax.rs`).
 //! Invariant: the numbers are those of STYLE.md.
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 const MAX_LINE_CHARS: usize = 100;

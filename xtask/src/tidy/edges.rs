@@ -6,7 +6,7 @@
 
 use serde_json::Value;
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 const PAGE: &str = "ARCHITECTURE.md";

@@ -4,7 +4,7 @@
 //! that would bring a second answer to a settled question. What does not: licences (`deny.toml`).
 //! Invariant: the texts searched for are put together here, so that this file does not hold them.
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 /// Paths that exist on one machine only, and hosts that a mirror may replace.

@@ -3,7 +3,7 @@
 //! What lives here: the list of words. What does not: their meanings.
 //! Invariant: one word, one meaning; a word that is dropped here must be dropped in the code first.
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 const WORDS: &[&str] = &[

@@ -3,7 +3,7 @@
 //! What lives here: the file names that each adapter has. What does not: what is in them.
 //! Invariant: whoever knows one adapter finds their way in the next.
 
-use super::Finding;
+use super::finding::Finding;
 use super::suites::adapters;
 use crate::workspace::TextFile;
 

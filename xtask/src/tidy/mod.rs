@@ -1,51 +1,33 @@
 //! The house rules, so that people need not remember them.
 //!
-//! What lives here: the list of rules and how a finding is told. What does not: the rules, one idea
+//! What lives here: the list of rules and the command line. What does not: the rules, one idea
 //! a file.
 //! Invariant: every rule has a test on a small sample that breaks it.
 
 mod budgets;
+mod circles;
 mod edges;
+mod finding;
 mod forbidden;
 mod glossary;
 mod layout;
+mod modules;
 mod names;
 mod pages;
 mod proofs;
+mod repetition;
+mod size;
 mod suites;
 mod syntax;
 
-use std::fmt;
 use std::process::ExitCode;
 
 use anyhow::Result;
 
+use self::finding::Finding;
+use self::size::Size;
+use crate::checkout::check_out;
 use crate::workspace::{TextFile, Workspace, output};
-
-/// One broken rule at one place.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
-    /// Relative to the root.
-    pub path: String,
-    /// From 1.
-    pub line: usize,
-    /// The rule's name.
-    pub rule: &'static str,
-    /// What to do.
-    pub remedy: String,
-}
-
-impl Finding {
-    fn new(path: &str, line: usize, rule: &'static str, remedy: impl Into<String>) -> Self {
-        Self { path: path.to_owned(), line, rule, remedy: remedy.into() }
-    }
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}: {}: {}", self.path, self.line, self.rule, self.remedy)
-    }
-}
 
 /// Judges one file alone.
 type FileRule = fn(&TextFile) -> Vec<Finding>;
@@ -63,6 +45,7 @@ const FILE_RULES: &[FileRule] = &[
 ];
 
 const TREE_RULES: &[TreeRule] = &[
+    circles::find_circles,
     glossary::every_word,
     layout::same_file_names,
     pages::pointers_lead_somewhere,
@@ -70,9 +53,39 @@ const TREE_RULES: &[TreeRule] = &[
     suites::every_adapter_runs_its_suites,
 ];
 
-/// Checks everything and prints what is broken.
-pub(crate) fn run() -> Result<ExitCode> {
-    let findings = check(&Workspace::locate()?)?;
+/// What to check or measure.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Count the lines of product code per crate, and the repeated lines, instead.
+    #[arg(long)]
+    size: bool,
+    /// Print the counts as one line of JSON.
+    #[arg(long, requires = "size")]
+    json: bool,
+    /// List each repetition too.
+    #[arg(long, requires = "size", conflicts_with = "json")]
+    repeated: bool,
+    /// Look at this revision instead of the work tree.
+    #[arg(long, value_name = "REV")]
+    rev: Option<String>,
+}
+
+/// Checks everything and prints what is broken, or prints the size.
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let mut workspace = Workspace::locate()?;
+    if let Some(revision) = &args.rev {
+        workspace = check_out(&workspace, revision)?;
+    }
+    if args.size {
+        let files = workspace.files()?;
+        let size = Size::measure(&files);
+        if args.repeated {
+            size.print_repetitions();
+        }
+        size.print(args.json);
+        return Ok(ExitCode::SUCCESS);
+    }
+    let findings = check(&workspace)?;
     for finding in &findings {
         println!("{finding}");
     }

@@ -4,7 +4,7 @@
 //! names in Rust (`syntax.rs`).
 //! Invariant: only names that this project gives are judged, never a foreign crate's.
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 const BANNED: &[&str] =

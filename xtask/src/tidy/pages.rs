@@ -3,7 +3,7 @@
 //! What lives here: finding such pointers in Markdown. What does not: links to other sites.
 //! Invariant: a file that is moved or renamed takes every page with it, or the check fails.
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 /// Every relative link and every path of a Rust file in a page leads somewhere.

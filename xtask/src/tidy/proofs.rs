@@ -4,7 +4,7 @@
 //! does not: whether the test proves the promise, which is for people to judge.
 //! Invariant: a test that is renamed or removed takes the page with it, or the check fails.
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 const PAGE: &str = "docs/guarantees.md";

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Finding;
+use super::finding::Finding;
 use crate::workspace::TextFile;
 
 const SUITES: &[(&str, &[&str])] =

@@ -6,7 +6,8 @@
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
 
-use super::Finding;
+use super::finding::Finding;
+use super::modules::is_test_only;
 use super::names::banned_word;
 use crate::workspace::TextFile;
 
@@ -59,13 +60,6 @@ impl Walk<'_> {
             self.findings.push(Finding::new(self.path, line, "name", remedy));
         }
     }
-}
-
-fn is_test_only(attributes: &[syn::Attribute]) -> bool {
-    attributes.iter().any(|attribute| {
-        attribute.path().is_ident("cfg")
-            && attribute.parse_args::<syn::Path>().is_ok_and(|path| path.is_ident("test"))
-    })
 }
 
 impl<'ast> Visit<'ast> for Walk<'_> {

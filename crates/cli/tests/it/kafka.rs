@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
-use postrider_servers::kafka::{Kafka, virtual_environment};
+use postrider_servers::kafka::Kafka;
+use postrider_servers::python;
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use rustix::process::Signal;
 
@@ -66,7 +67,7 @@ reader.close()
 
 /// Runs a program with the client that the guide's consumer uses.
 fn python(program: &str, arguments: &[&str]) -> String {
-    let mut command = Command::new(virtual_environment().join("bin").join("python3"));
+    let mut command = Command::new(python::program().expect("Python is installed"));
     let ran = command.args(["-c", program]).args(arguments).output().expect("it is installed");
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     String::from_utf8(ran.stdout).expect("text")

@@ -12,7 +12,7 @@ use postrider_conformance::sink::reader::{
     APPENDED_AT, Names, SOURCE, Shape, assert_told, told_event,
 };
 use postrider_encoding::Encoding;
-use postrider_servers::kafka::virtual_environment;
+use postrider_servers::python;
 use postrider_sink_kafka::KafkaConfig;
 
 use crate::{TOPIC, blocking, broker, brokers, config, confirm, sink};
@@ -34,7 +34,7 @@ impl Running {
         program: &std::path::Path,
         brokers: &str,
     ) -> (Self, impl Iterator<Item = String> + use<>) {
-        let mut child = Command::new(virtual_environment().join("bin").join("python3"))
+        let mut child = Command::new(python::program().expect("Python is installed"))
             .arg(program)
             .args([brokers, TOPIC])
             .stdout(Stdio::piped())
@@ -119,7 +119,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
         sent.push((shape, event.event));
     }
     let printed = blocking(move || {
-        let python = virtual_environment().join("bin").join("python3");
+        let python = python::program().expect("Python is installed");
         let count = Shape::ALL.len().to_string();
         let mut command = Command::new(python);
         command.args(["-c", PRINT, &brokers, TOPIC, &count]).output().expect("it is installed")

@@ -11,6 +11,7 @@ use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::reader::{Names, SOURCE, Shape, assert_told, told_event};
 use postrider_encoding::Encoding;
 use postrider_servers::nats::Version;
+use postrider_servers::python;
 use postrider_sink_nats::NatsConfig;
 
 use crate::{STREAM, admin, config, confirm, everything, server, sink};
@@ -40,7 +41,7 @@ async fn the_python_consumer_reads_what_was_sent_in_order() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("consume.py");
     std::fs::write(&path, python_program()).expect("written");
-    let mut child = Command::new(Version::virtual_environment().join("bin").join("python3"))
+    let mut child = Command::new(python::program().expect("Python is installed"))
         .arg(&path)
         .args([server.url().as_str(), STREAM])
         .stdout(Stdio::piped())
@@ -108,7 +109,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
     }
     let url = server.url();
     let printed = tokio::task::spawn_blocking(move || {
-        let python = Version::virtual_environment().join("bin").join("python3");
+        let python = python::program().expect("Python is installed");
         let count = Shape::ALL.len().to_string();
         Command::new(python).args(["-c", PRINT, &url, STREAM, &count]).output()
     });

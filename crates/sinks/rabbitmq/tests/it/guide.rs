@@ -13,7 +13,7 @@ use postrider_conformance::sink::reader::{
 };
 use postrider_core::Event;
 use postrider_encoding::Encoding;
-use postrider_servers::rabbitmq::virtual_environment;
+use postrider_servers::python;
 use postrider_sink_rabbitmq::RabbitMqConfig;
 
 use crate::{Broker, confirm, sink};
@@ -43,7 +43,7 @@ async fn the_python_consumer_reads_what_was_sent_in_order() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("consume.py");
     std::fs::write(&path, python_program("## A consumer")).expect("written");
-    let mut child = Command::new(virtual_environment().join("bin").join("python3"))
+    let mut child = Command::new(python::program().expect("Python is installed"))
         .arg(&path)
         .args([broker.url.as_str(), broker.queue.as_str()])
         .stdout(Stdio::piped())
@@ -111,7 +111,7 @@ pub(crate) async fn read_and_compare(
     sent: &[(Shape, Event)],
 ) -> Vec<Told> {
     let [queue, kind] = from;
-    let mut command = Command::new(virtual_environment().join("bin").join("python3"));
+    let mut command = Command::new(python::program().expect("Python is installed"));
     command.args(["-c", PRINT, url, queue, &sent.len().to_string(), kind]);
     let printed = tokio::task::spawn_blocking(move || command.output()).await;
     let printed = printed.expect("no panic").expect("the client is installed");

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::reader::{Names, SOURCE, Shape, assert_told, told_event};
 use postrider_encoding::Encoding;
-use postrider_servers::redis::virtual_environment;
+use postrider_servers::python;
 use postrider_sink_redis::RedisConfig;
 
 use crate::{STREAM, config, confirm, server, sink};
@@ -29,7 +29,7 @@ impl Drop for Running {
 
 impl Running {
     fn start(program: &std::path::Path, url: &str) -> (Self, impl Iterator<Item = String> + use<>) {
-        let mut child = Command::new(virtual_environment().join("bin").join("python3"))
+        let mut child = Command::new(python::program().expect("Python is installed"))
             .arg(program)
             .args([url, STREAM])
             .stdout(Stdio::piped())
@@ -111,7 +111,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
     }
     let url = server.url();
     let printed = tokio::task::spawn_blocking(move || {
-        let python = virtual_environment().join("bin").join("python3");
+        let python = python::program().expect("Python is installed");
         Command::new(python).args(["-c", PRINT, &url, STREAM]).output()
     });
     let printed = printed.await.expect("no panic").expect("the client is installed");

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::reader::{APPENDED_AT_MS, Names, SOURCE, Shape, told_event};
-use postrider_servers::rabbitmq::virtual_environment;
+use postrider_servers::python;
 use postrider_sink_rabbitmq::RabbitMqStreamConfig;
 
 use super::{Broker, confirm, sink};
@@ -64,7 +64,7 @@ async fn the_python_reader_reads_the_stream_from_its_beginning() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("read.py");
     std::fs::write(&path, python_program("## Streams")).expect("written");
-    let mut child = Command::new(virtual_environment().join("bin").join("python3"))
+    let mut child = Command::new(python::program().expect("Python is installed"))
         .arg(&path)
         .args([broker.amqp.as_str(), broker.stream.as_str()])
         .stdout(Stdio::piped())
@@ -90,7 +90,7 @@ async fn rabbitmqs_own_stream_client_reads_every_property() {
     let id = fresh_id();
     let sent = record(event_with_id(id, "Zo\u{eb} 42", 7), 7);
     confirm(&sink(&broker.config()), std::slice::from_ref(&sent)).await;
-    let mut child = Command::new(virtual_environment().join("bin").join("python3"))
+    let mut child = Command::new(python::program().expect("Python is installed"))
         .args(["-c", READER, broker.address(), &broker.stream])
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
