@@ -95,7 +95,11 @@ pub fn run(campaign: &Campaign, binary: &Path) -> Sum {
                     let at = usize::try_from(at).unwrap_or(usize::MAX);
                     let Some(index) = campaign.indices.get(at) else { return };
                     let schedule = campaign.schedule(*index);
-                    let played = play(&schedule, &templates, binary);
+                    let played = if schedule.source == SourceKind::Cosmos {
+                        crate::cosmos::play(&schedule, binary)
+                    } else {
+                        play(&schedule, &templates, binary)
+                    };
                     let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
                     report(&schedule, &played);
                     sum.add(*index, played.ok().as_ref());

@@ -6,6 +6,7 @@
 //! Invariant: relays and writers come in through a proxy of theirs, whatever stands behind it now;
 //! what takes long is done by threads, which healing waits for.
 
+mod address;
 mod slot;
 
 use std::collections::HashMap;
@@ -22,14 +23,12 @@ use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 use postrider_servers::proxy::{Direction, Proxy};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
+use crate::disk::fill;
 use crate::schedule::{PostgresPlan, Schedule, ServerEnd, Side, WireFault};
 use crate::watch::Watch;
-use crate::world::fill;
+use address::USER;
+pub use address::{DATABASE, direct_url};
 
-/// The application's database.
-pub const DATABASE: &str = "app";
-/// The user behind everything.
-const USER: &str = "postgres";
 /// Names of sessions begin with it, save for the harness's own.
 pub const SESSIONS: &str = "fault-";
 /// Longest that SQL is tried again while a server is away.
@@ -432,10 +431,4 @@ fn url(way: &Proxy, name: &str) -> String {
     format!(
         "postgres://{USER}@127.0.0.1:{port}/{DATABASE}?application_name={name}&connect_timeout=2"
     )
-}
-
-/// The harness's own way to a server, on which it may write at any time.
-pub fn direct_url(server: &Server) -> String {
-    let options = "options=-c%20default_transaction_read_only%3Doff&connect_timeout=2";
-    format!("{}?application_name=harness&{options}", server.url(USER, DATABASE))
 }

@@ -21,6 +21,8 @@ pub mod clock;
 pub mod cluster;
 pub mod cosmos;
 pub mod deliveries;
+mod disk;
+pub mod ending;
 pub mod figure;
 pub mod lines;
 pub mod outage;

@@ -23,10 +23,11 @@ use crate::bus::Bus;
 use crate::clock::MovedClock;
 use crate::cluster::Templates;
 use crate::deliveries::{Arrived, Mark};
+use crate::ending::Ending;
 use crate::lines;
 use crate::receiver::Receiver;
 use crate::relays::{QUICK_RETRIES, Setup, Target};
-use crate::schedule::{LEASE_TTL, Outage, Schedule, SinkKind, SourceKind, generator};
+use crate::schedule::{LEASE_TTL, Schedule, SinkKind, generator};
 use crate::stage::Stage;
 use crate::verdict::{Accounts, Judgement, judge};
 use crate::world::{Past, World};
@@ -44,82 +45,6 @@ const REQUEUE_EVERY: Duration = Duration::from_millis(150);
 /// A drained stop ends well within the relay's own limit of ten seconds.
 const STOP_WITHIN: Duration = Duration::from_secs(15);
 
-/// The sink's end.
-pub enum Ending {
-    /// A receiver.
-    Webhook(Receiver),
-    /// Files in a folder.
-    Jsonl(PathBuf),
-    /// The emulator.
-    Servicebus(Bus),
-    /// A server of its own.
-    Broker(Broker),
-}
-
-impl Ending {
-    /// This moment; none while the sink can't tell, which is while nothing arrives there.
-    ///
-    /// # Errors
-    /// The file system's.
-    pub fn mark(&self) -> Result<Option<Mark>> {
-        match self {
-            Self::Webhook(receiver) => Ok(Some(receiver.mark())),
-            Self::Jsonl(folder) => lines::mark(folder).map(Some),
-            Self::Servicebus(bus) => Ok(Some(bus.mark())),
-            Self::Broker(broker) => Ok(broker.mark()),
-        }
-    }
-
-    /// Notes what only the sink's end sees of the faults.
-    pub fn look(&self) {
-        match self {
-            Self::Broker(broker) => broker.look(),
-            Self::Webhook(_) | Self::Jsonl(_) | Self::Servicebus(_) => {}
-        }
-    }
-
-    /// Everything that arrived.
-    ///
-    /// # Errors
-    /// The file system's, or a server's that does not answer.
-    pub fn arrived(&self) -> Result<Arrived> {
-        match self {
-            Self::Webhook(receiver) => Ok(receiver.arrived()),
-            Self::Jsonl(folder) => lines::read(folder),
-            Self::Servicebus(bus) => bus.arrived(),
-            Self::Broker(broker) => broker.arrived(),
-        }
-    }
-
-    /// Begins or ends an outage, where there can be one.
-    ///
-    /// # Errors
-    /// When a server does not stop or start.
-    pub fn set_outage(&self, outage: Option<Outage>) -> Result<()> {
-        match self {
-            Self::Webhook(receiver) => receiver.set_outage(outage),
-            Self::Jsonl(_) => {}
-            Self::Servicebus(bus) => bus.set_outage(outage),
-            Self::Broker(broker) => return broker.set_outage(outage),
-        }
-        Ok(())
-    }
-
-    /// From now on everything is taken and confirmed.
-    ///
-    /// # Errors
-    /// When a server does not start.
-    pub fn heal(&self) -> Result<()> {
-        match self {
-            Self::Webhook(receiver) => receiver.heal(),
-            Self::Jsonl(_) => {}
-            Self::Servicebus(bus) => bus.heal(),
-            Self::Broker(broker) => return broker.heal(),
-        }
-        Ok(())
-    }
-}
-
 /// What became of a schedule.
 pub struct Played {
     /// The counts.
@@ -132,14 +57,11 @@ pub struct Played {
     pub kept: Option<PathBuf>,
 }
 
-/// Plays a schedule with the relay `binary`.
+/// Plays a schedule of SQLite or PostgreSQL with the relay `binary`.
 ///
 /// # Errors
 /// When the machine refuses what the schedule needs; never for what the relay does.
 pub fn play(schedule: &Schedule, templates: &Templates, binary: &Path) -> Result<Played> {
-    if schedule.source == SourceKind::Cosmos {
-        return crate::cosmos::play(schedule, binary);
-    }
     let begun = Instant::now();
     let world = World::create(schedule, templates)?;
     let clock = schedule.movable_clock.then(|| MovedClock::new(world.folder())).transpose()?;

@@ -1,6 +1,6 @@
 //! The figures of `cargo xtask bench postgres-feed`.
 //!
-//! What lives here: their list, and what can be set. What does not: measuring, one idea a file.
+//! What lives here: what can be set. What does not: measuring, one idea a file.
 //! Invariant: each figure has a fresh database on one server, which this process starts and ends.
 
 mod drain;
@@ -9,17 +9,15 @@ mod idle;
 mod latency;
 pub(crate) mod paced;
 mod prune;
+mod run;
 pub(crate) mod server;
 pub(crate) mod tables;
 mod writer;
 
-use anyhow::Result;
 use clap::ValueEnum;
 use postrider_servers::postgres::Version;
 
-use crate::figure::Report;
-use crate::world::runtime;
-use server::{Measured, WalLevel};
+pub(crate) use run::run;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Postgres {
@@ -69,35 +67,4 @@ impl Setting {
     fn prune_rows(&self) -> u64 {
         if self.smoke { self.prune_rows.min(100_000) } else { self.prune_rows }
     }
-}
-
-pub(crate) fn run(report: &mut Report, args: &Args, runs: usize, smoke: bool) -> Result<()> {
-    let setting = Setting {
-        runs: if smoke { 1 } else { runs },
-        smoke,
-        held_seconds: args.held_seconds,
-        prune_rows: args.prune_rows,
-    };
-    let measured = Measured::launch(args.postgres.into(), WalLevel::Replica)?;
-    runtime()?.block_on(async {
-        if report.wants("drain") {
-            drain::measure(report, &measured, &setting).await?;
-        }
-        if report.wants("latency, ticks") {
-            latency::measure(report, &measured, &setting).await?;
-        }
-        if report.wants("idle") {
-            idle::measure(report, &measured, &setting).await?;
-        }
-        if report.wants("writer") {
-            writer::measure(report, &measured, &setting).await?;
-        }
-        if report.wants("held open") {
-            held::measure(report, &measured, &setting).await?;
-        }
-        if report.wants("prune") {
-            prune::measure(report, &measured, &setting).await?;
-        }
-        Ok(())
-    })
 }

@@ -6,81 +6,30 @@
 //! library to the same server, each to an empty stream or queue, and what is timed ends with the
 //! last confirmation. The baseline's messages are made before its time begins.
 
+mod broker;
 mod kafka;
 mod nats;
 mod rabbitmq;
 mod redis;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use async_trait::async_trait;
-use postrider_core::{Event, EventId, Sink};
+use postrider_core::{Event, EventId};
 use postrider_servers::proxy::Proxy;
 use postrider_store_memory::MemoryStore;
 use uuid::Uuid;
 
 use crate::figure::{Goal, Report, Samples};
-use crate::world::{Maker, as_f64, clock, cpu, drain, per_second, relay, runtime};
+use crate::world::{Maker, as_f64, clock, cpu, drain, relay, runtime};
+use broker::{Broker, Cost, Setting};
 
 /// Keys that the events are dealt out to: more than a call of the relay has events, so that each
 /// key comes once in it.
 const KEYS: u64 = 10_000;
 const PARTITIONS: u32 = 4;
-/// Events of the baseline whose confirmations are waited for at a time: more changes nothing.
-const PIPELINED: usize = 1_000;
 /// Events of which the round trips are counted.
 const COUNTED: u64 = 10_000;
-
-/// How a server is set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Setting {
-    /// As its guide says: what is confirmed outlives the server's sudden end.
-    Durable,
-    /// With everything in memory, so that nothing but messages takes time.
-    Memory,
-}
-
-/// What is measured of one broker.
-#[async_trait]
-trait Broker: Send + Sync {
-    /// Where it listens.
-    fn address(&self) -> SocketAddr;
-
-    /// Makes an empty stream or queue.
-    async fn make(&self, name: &str) -> Result<()>;
-
-    /// A sink that sends to it by this port.
-    fn sink(&self, name: &str, port: u16) -> Result<Arc<dyn Sink>>;
-
-    /// Makes the messages of the events, then sends them in a tight pipelined loop; what the
-    /// sending cost.
-    async fn send(&self, name: &str, events: &[Event]) -> Result<Cost>;
-
-    /// How many messages it holds. It is gone afterwards.
-    async fn end(&self, name: &str) -> Result<u64>;
-}
-
-/// What sending costs.
-#[derive(Debug, Clone, Copy)]
-struct Cost {
-    took: Duration,
-    /// The processors' time of this process, which the server is not part of.
-    cpu: Duration,
-}
-
-impl Cost {
-    fn rate(self, events: u64) -> f64 {
-        per_second(events, self.took)
-    }
-
-    /// In microseconds of a processor.
-    fn of_each(self, events: u64) -> f64 {
-        self.cpu.as_secs_f64() * 1e6 / as_f64(events)
-    }
-}
 
 type Start = fn(Setting) -> Result<Box<dyn Broker>>;
 type Named = (&'static str, Start);
@@ -201,11 +150,4 @@ async fn finish(broker: &dyn Broker, name: &str, events: u64) -> Result<()> {
     let held = broker.end(name).await?;
     ensure!(held == events, "{held} of {events} events are in {name}");
     Ok(())
-}
-
-/// What a piece of work costs.
-async fn timed(work: impl Future<Output = Result<()>>) -> Result<Cost> {
-    let (began, before) = (Instant::now(), cpu());
-    work.await?;
-    Ok(Cost { took: began.elapsed(), cpu: cpu().saturating_sub(before) })
 }

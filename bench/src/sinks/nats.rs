@@ -17,7 +17,7 @@ use postrider_core::{Event, Secret, Sink};
 use postrider_servers::nats::{Nats, Version};
 use postrider_sink_nats::NatsConfig;
 
-use super::{Broker, Cost, PIPELINED, Setting, timed};
+use super::broker::{Broker, Cost, PIPELINED, Setting, timed};
 
 struct JetStream {
     server: Nats,

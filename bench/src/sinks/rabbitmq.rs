@@ -20,7 +20,7 @@ use postrider_core::{Event, Secret, Sink};
 use postrider_servers::rabbitmq::RabbitMq;
 use postrider_sink_rabbitmq::RabbitMqConfig;
 
-use super::{Broker, Cost, PIPELINED, Setting, timed};
+use super::broker::{Broker, Cost, PIPELINED, Setting, timed};
 
 struct Queues {
     server: RabbitMq,

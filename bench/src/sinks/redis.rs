@@ -17,7 +17,7 @@ use postrider_sink_redis::RedisConfig;
 use redis::aio::MultiplexedConnection;
 use redis::{Client, Pipeline, Script, cmd, pipe};
 
-use super::{Broker, Cost, PIPELINED, Setting, timed};
+use super::broker::{Broker, Cost, PIPELINED, Setting, timed};
 
 /// The sink's.
 const SCRIPT: &str = include_str!("../../../crates/sinks/redis/src/append.lua");

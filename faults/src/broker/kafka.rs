@@ -28,7 +28,7 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 
-use super::{Nature, PATIENCE, Server, Takes};
+use super::server::{Nature, PATIENCE, Server, Takes};
 use crate::schedule::Schedule;
 use crate::writer::LARGEST;
 

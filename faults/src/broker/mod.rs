@@ -18,6 +18,7 @@ mod nats;
 mod rabbitmq;
 mod rabbitmq_stream;
 mod redis;
+mod server;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,80 +28,20 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use postrider_conformance::sink::Delivered;
 use postrider_servers::proxy::{Direction, Proxy};
 
 use crate::deliveries::{Arrived, Delivery, Mark, Place};
 use crate::schedule::{Outage, Schedule, SinkKind, SourceKind};
 use doubt::Doubts;
+use server::{Nature, Server, Takes};
 
 /// Nobody listens there.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-/// The longest that a server may take to answer this runner itself.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A server that has just started holds what it says twice, with so much time between.
 const COUNTED_AGAIN_AFTER: Duration = Duration::from_millis(50);
 /// A server has dealt by then with what its clients sent before they were sent away.
 const LAST_REQUESTS: Duration = Duration::from_millis(200);
-
-/// What a server takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Takes {
-    /// Everything.
-    All,
-    /// All but large events, which it refuses for good.
-    Small,
-    /// Nothing: it is full, or has no place for it.
-    Nothing,
-}
-
-/// What the judgement and the faults have to know of a broker.
-#[derive(Debug, Clone, Copy)]
-struct Nature {
-    /// Whether it drops repetitions, so that none may stand in it twice.
-    drops_repetitions: bool,
-    /// Events that relays may have under way to it, together.
-    under_way: u64,
-    /// What the proxy waits before each piece while the broker is slow.
-    slow: Duration,
-    /// Whether it may confirm, while it stops, what it does not keep: its clients are sent away
-    /// first then.
-    forgets_at_its_end: bool,
-}
-
-/// A server, and this runner's own way to it.
-trait Server: Send {
-    /// Where it listens.
-    fn address(&self) -> SocketAddr;
-
-    /// What is to be known of it.
-    fn nature(&self) -> Nature;
-
-    /// The settings of a sink that reaches it through this port of the loopback interface.
-    fn settings(&self, port: u16) -> String;
-
-    /// More of them, with which a schedule's faults show soon.
-    fn hurry(&self) -> &'static str;
-
-    /// Ends it in order.
-    fn stop(&mut self) -> Result<()>;
-
-    /// Ends it as a crash does.
-    fn kill(&mut self) -> Result<()>;
-
-    /// Starts it with what it has stored, unless it runs.
-    fn start_again(&mut self) -> Result<()>;
-
-    /// From now on it takes this.
-    fn take(&mut self, what: Takes) -> Result<()>;
-
-    /// How many events it holds.
-    fn count(&mut self) -> Result<u64>;
-
-    /// What it holds, in its order.
-    fn held(&mut self) -> Result<Vec<Result<Delivered>>>;
-}
 
 /// Something that the server's own thread does.
 enum Job {

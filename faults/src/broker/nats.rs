@@ -16,7 +16,7 @@ use postrider_servers::nats::{Nats, Version};
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 
-use super::{Nature, PATIENCE, Server, Takes};
+use super::server::{Nature, PATIENCE, Server, Takes};
 
 const STREAM: &str = "EVENTS";
 const SUBJECTS: &str = "events.>";

@@ -24,7 +24,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{Nature, PATIENCE, Server, Takes};
+use super::server::{Nature, PATIENCE, Server, Takes};
 use crate::schedule::Schedule;
 
 const EXCHANGE: &str = "events";

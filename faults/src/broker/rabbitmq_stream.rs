@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::rabbitmq::{connect, message};
-use super::{Nature, PATIENCE, Server, Takes};
+use super::server::{Nature, PATIENCE, Server, Takes};
 use crate::writer::LARGEST;
 
 const STREAM: &str = "events";

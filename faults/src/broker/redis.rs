@@ -14,7 +14,7 @@ use postrider_servers::redis::Redis;
 use redis::{Client, Connection, cmd};
 use uuid::Uuid;
 
-use super::{Nature, PATIENCE, Server, Takes};
+use super::server::{Nature, PATIENCE, Server, Takes};
 
 const STREAM: &str = "events";
 /// Entries that are read at a time.

@@ -5,6 +5,7 @@
 //! Invariant: the same seed, number, source and sink give the same plan, whatever ran before; every
 //! kind of fault comes up within a round of themes, because each has its turn to be the theme.
 
+mod derive;
 mod fault;
 mod postgres;
 mod postgres_wal;
@@ -53,18 +54,6 @@ pub enum SourceKind {
     PostgresWal,
     /// Documents in Azure Cosmos DB, by its change feed.
     Cosmos,
-}
-
-impl SourceKind {
-    /// Schedules in a row after which every theme has come up.
-    pub fn themes(self) -> u64 {
-        match self {
-            Self::Sqlite => SQLITE_THEMES,
-            Self::PostgresFeed => postgres::THEMES,
-            Self::PostgresWal => postgres_wal::THEMES,
-            Self::Cosmos => crate::cosmos::THEMES,
-        }
-    }
 }
 
 impl fmt::Display for SourceKind {
@@ -245,25 +234,6 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// The plan of schedule `index` of the run with `seed`.
-    pub fn derive(seed: u64, index: u64, source: SourceKind, sink: SinkKind) -> Self {
-        match source {
-            SourceKind::Sqlite => Self::sqlite(seed, index, sink),
-            SourceKind::PostgresFeed => postgres::derive(seed, index, sink),
-            SourceKind::PostgresWal => postgres_wal::derive(seed, index, sink, None),
-            // What goes wrong is planned beside it (`cosmos/plan.rs`).
-            SourceKind::Cosmos => {
-                Self { source, steps: Vec::new(), ..Self::sqlite(seed, index, sink) }
-            }
-        }
-    }
-
-    /// The same from PostgreSQL's log with so many events, and faults for as long as they may take
-    /// to write.
-    pub fn with_events(seed: u64, index: u64, sink: SinkKind, events: u64) -> Self {
-        postgres_wal::derive(seed, index, sink, Some(events))
-    }
-
     /// Whether any of its sinks can be out of order.
     pub fn takes_outages(&self) -> bool {
         self.sinks().into_iter().any(SinkKind::takes_outages)

@@ -18,8 +18,8 @@ use rustix::process::Signal;
 
 use crate::allowance::{Incidents, Pause, Replaced};
 use crate::deliveries::Mark;
+use crate::ending::Ending;
 use crate::lines;
-use crate::play::Ending;
 use crate::relays::{Failpoint, Relay, Setup, bound_to_us};
 use crate::schedule::{Fault, Schedule, Side, WireFault};
 use crate::world::{Place, World};

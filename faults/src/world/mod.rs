@@ -6,113 +6,30 @@
 //! take-over of a lease leaves a row with the checkpoint of that very moment, written by a trigger
 //! in the transaction that takes it.
 
+mod history;
 pub mod postgres;
 pub mod sqlite;
 mod wal;
 
 pub(crate) use wal::{SLOT, bound};
 
-use std::collections::HashSet;
 use std::ffi::OsString;
-use std::fmt;
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use postrider_conformance::sink::Delivered;
-use postrider_core::EventId;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
-use uuid::Uuid;
 
 use crate::cluster::Templates;
+use crate::disk::fill;
 use crate::relays::RelaySource;
 use crate::schedule::{Schedule, SmallDisk, SourceKind};
+pub use history::{BESIDE, Committed, Covered, Past, Place, SINK, Takeover, WRITER_HEADER};
 use postgres::PostgresData;
 use sqlite::SqliteData;
 
 /// Size of the small disk: the largest schedules write about a third of it.
 const SMALL_DISK: &std::ffi::CStr = c"size=48m";
-/// Name of the sink, and so of the consumer.
-pub const SINK: &str = "sink";
-/// Name of the sink beside it, if there is one.
-pub const BESIDE: &str = "beside";
-/// Name of the header that every event has: who wrote it.
-pub const WRITER_HEADER: &str = "fault-writer";
-
-/// Where an event stands in the feed: only ever compared with others of its source.
-pub type Place = u128;
-
-/// A committed event.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Committed {
-    /// What must arrive.
-    pub message: Delivered,
-    /// Its partition.
-    pub partition: String,
-    /// Its place in the feed; the largest, while it has none.
-    pub place: Place,
-}
-
-/// What was durable as delivered or parked.
-#[derive(Clone, PartialEq, Eq)]
-pub enum Covered {
-    /// Everything up to here; 0 without a checkpoint.
-    UpTo(Place),
-    /// These.
-    Events(HashSet<EventId>),
-}
-
-impl Covered {
-    /// Whether an event was.
-    pub fn has(&self, event: &Committed) -> bool {
-        match self {
-            Self::UpTo(place) => event.place <= *place,
-            Self::Events(ids) => ids.contains(&event.message.id),
-        }
-    }
-}
-
-impl fmt::Debug for Covered {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UpTo(place) => write!(f, "UpTo({place})"),
-            Self::Events(ids) => write!(f, "Events({} of them)", ids.len()),
-        }
-    }
-}
-
-/// A lease that went from one holder to the next, or that PostgreSQL gave out for the first time:
-/// by nobody (an empty name), in order.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Takeover {
-    /// Numbers of one database differ, and are larger the later.
-    pub number: i64,
-    /// The partition.
-    pub partition: String,
-    /// Who held it before.
-    pub old_holder: String,
-    /// Whether it was handed over in order.
-    pub released: bool,
-    /// What was durable at that moment.
-    pub covered: Covered,
-    /// Events that were among the dead letters.
-    pub letters: HashSet<EventId>,
-}
-
-/// What a database said when another one took its place.
-#[derive(Debug, Clone, Default)]
-pub struct Past {
-    /// Every event committed in it, in the order of commits for each key.
-    pub committed: Vec<Committed>,
-    /// Every take-over in it.
-    pub takeovers: Vec<Takeover>,
-    /// The newest take-over that the other one has, too.
-    pub shared_takeover: i64,
-    /// Events that the other one has, too.
-    pub shared: HashSet<EventId>,
-}
 
 /// The source's database.
 pub enum Data {
@@ -386,16 +303,6 @@ impl Drop for World {
     }
 }
 
-/// Writes a file until its disk has no byte left.
-pub(crate) fn fill(path: &Path) -> Result<()> {
-    let mut file = File::create(path).context("fill the disk")?;
-    for block in [1 << 20, 4096, 1] {
-        let zeros = vec![0u8; block];
-        while file.write_all(&zeros).is_ok() {}
-    }
-    Ok(())
-}
-
 fn consumers(schedule: &Schedule) -> &'static [&'static str] {
     if schedule.beside { &[SINK, BESIDE] } else { &[SINK] }
 }
@@ -403,8 +310,4 @@ fn consumers(schedule: &Schedule) -> &'static [&'static str] {
 fn detach(disk: &Path) {
     // What can't be unmounted goes with this process's mount namespace.
     let _ = unmount(disk, UnmountFlags::DETACH);
-}
-
-fn event_id(bytes: [u8; 16]) -> EventId {
-    EventId::from_uuid(Uuid::from_bytes(bytes))
 }

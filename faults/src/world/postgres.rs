@@ -21,8 +21,8 @@ use postrider_store_postgres::tokio_postgres::{Client, NoTls, Row};
 use postrider_store_postgres::{PostgresOptions, PostgresStore, SchemaOnOpen};
 use uuid::Uuid;
 
+use super::history::{Committed, Covered, Past, Place, SINK, Takeover, WRITER_HEADER};
 use super::wal::{self, Book, Written};
-use super::{Committed, Covered, Past, Place, SINK, Takeover, WRITER_HEADER};
 use crate::cluster::{Cluster, DATABASE, Templates, direct_url};
 use crate::schedule::{Schedule, SourceKind};
 

@@ -13,7 +13,7 @@ use postrider_core::{DeadLetterFilter, DeadLetters, PartitionId};
 use postrider_store_sqlite::rusqlite::{Connection, OpenFlags};
 use postrider_store_sqlite::{SqliteOptions, SqliteStore};
 
-use super::{Committed, Covered, Place, SINK, Takeover, WRITER_HEADER, event_id};
+use super::history::{Committed, Covered, Place, SINK, Takeover, WRITER_HEADER, event_id};
 
 /// The truth, the take-overs, and what waited among the dead letters at each.
 const TABLES: &str = "

@@ -4,9 +4,7 @@
 //! Invariant: the defaults allow logical replication and prepared transactions, and are fast rather
 //! than durable; whoever pulls the plug asks for `durable`.
 
-use super::server::Server;
 use super::version::Version;
-use crate::error::Result;
 
 /// For every server. A standby needs old log of its primary; shared memory lives in the data folder
 /// so that a killed server leaves none behind.
@@ -73,20 +71,11 @@ impl Options {
     }
 
     /// Offers TLS, with a certificate for `localhost` and 127.0.0.1 (see
-    /// [`Server::certificate_authority`]).
+    /// [`Server::certificate_authority`](super::Server::certificate_authority)).
     #[must_use]
     pub fn tls(mut self) -> Self {
         self.tls = true;
         self
-    }
-
-    /// Starts it, and returns once it answers.
-    ///
-    /// # Errors
-    ///
-    /// If a program is missing or the server does not start; the text has its log.
-    pub fn launch(self) -> Result<Server> {
-        Server::launch(self)
     }
 
     /// What is added to `postgresql.conf`.

@@ -52,8 +52,19 @@ pub struct Server {
     folder: Folder,
 }
 
+impl Options {
+    /// Starts it, and returns once it answers.
+    ///
+    /// # Errors
+    ///
+    /// If a program is missing or the server does not start; the text has its log.
+    pub fn launch(self) -> Result<Server> {
+        Server::launch(self)
+    }
+}
+
 impl Server {
-    pub(super) fn launch(options: Options) -> Result<Self> {
+    fn launch(options: Options) -> Result<Self> {
         let server = Self::without_data(options)?;
         server.initialise()?;
         if server.options.tls {

@@ -1,0 +1,71 @@
+//! What the benchmark of sinks needs from each broker.
+//!
+//! What lives here: the trait, and the cost of sending. What does not: any one broker.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use postrider_core::{Event, Sink};
+
+use crate::world::{as_f64, cpu, per_second};
+
+/// Events of the baseline whose confirmations are waited for at a time: more changes nothing.
+pub(super) const PIPELINED: usize = 1_000;
+
+/// How a server is set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setting {
+    /// As its guide says: what is confirmed outlives the server's sudden end.
+    Durable,
+    /// With everything in memory, so that nothing but messages takes time.
+    Memory,
+}
+
+/// What is measured of one broker.
+#[async_trait]
+pub(super) trait Broker: Send + Sync {
+    /// Where it listens.
+    fn address(&self) -> SocketAddr;
+
+    /// Makes an empty stream or queue.
+    async fn make(&self, name: &str) -> Result<()>;
+
+    /// A sink that sends to it by this port.
+    fn sink(&self, name: &str, port: u16) -> Result<Arc<dyn Sink>>;
+
+    /// Makes the messages of the events, then sends them in a tight pipelined loop; what the
+    /// sending cost.
+    async fn send(&self, name: &str, events: &[Event]) -> Result<Cost>;
+
+    /// How many messages it holds. It is gone afterwards.
+    async fn end(&self, name: &str) -> Result<u64>;
+}
+
+/// What sending costs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cost {
+    pub took: Duration,
+    /// The processors' time of this process, which the server is not part of.
+    pub cpu: Duration,
+}
+
+impl Cost {
+    pub(super) fn rate(self, events: u64) -> f64 {
+        per_second(events, self.took)
+    }
+
+    /// In microseconds of a processor.
+    pub(super) fn of_each(self, events: u64) -> f64 {
+        self.cpu.as_secs_f64() * 1e6 / as_f64(events)
+    }
+}
+
+/// What a piece of work costs.
+pub(super) async fn timed(work: impl Future<Output = Result<()>>) -> Result<Cost> {
+    let (began, before) = (Instant::now(), cpu());
+    work.await?;
+    Ok(Cost { took: began.elapsed(), cpu: cpu().saturating_sub(before) })
+}

@@ -1,0 +1,70 @@
+//! What the fault runner needs from each broker.
+//!
+//! What lives here: the trait and its terms. What does not: any one broker, and the faults.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_conformance::sink::Delivered;
+
+/// The longest that a server may take to answer this runner itself.
+pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+
+/// What a server takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Takes {
+    /// Everything.
+    All,
+    /// All but large events, which it refuses for good.
+    Small,
+    /// Nothing: it is full, or has no place for it.
+    Nothing,
+}
+
+/// What the judgement and the faults have to know of a broker.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Nature {
+    /// Whether it drops repetitions, so that none may stand in it twice.
+    pub drops_repetitions: bool,
+    /// Events that relays may have under way to it, together.
+    pub under_way: u64,
+    /// What the proxy waits before each piece while the broker is slow.
+    pub slow: Duration,
+    /// Whether it may confirm, while it stops, what it does not keep: its clients are sent away
+    /// first then.
+    pub forgets_at_its_end: bool,
+}
+
+/// A server, and this runner's own way to it.
+pub(super) trait Server: Send {
+    /// Where it listens.
+    fn address(&self) -> SocketAddr;
+
+    /// What is to be known of it.
+    fn nature(&self) -> Nature;
+
+    /// The settings of a sink that reaches it through this port of the loopback interface.
+    fn settings(&self, port: u16) -> String;
+
+    /// More of them, with which a schedule's faults show soon.
+    fn hurry(&self) -> &'static str;
+
+    /// Ends it in order.
+    fn stop(&mut self) -> Result<()>;
+
+    /// Ends it as a crash does.
+    fn kill(&mut self) -> Result<()>;
+
+    /// Starts it with what it has stored, unless it runs.
+    fn start_again(&mut self) -> Result<()>;
+
+    /// From now on it takes this.
+    fn take(&mut self, what: Takes) -> Result<()>;
+
+    /// How many events it holds.
+    fn count(&mut self) -> Result<u64>;
+
+    /// What it holds, in its order.
+    fn held(&mut self) -> Result<Vec<Result<Delivered>>>;
+}

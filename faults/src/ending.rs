@@ -1,0 +1,91 @@
+//! The receiving end of a schedule's sink.
+//!
+//! What lives here: one interface to a receiver, a folder, the emulator and a broker. What does
+//! not: starting them (`play.rs`).
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+use crate::broker::Broker;
+use crate::bus::Bus;
+use crate::deliveries::{Arrived, Mark};
+use crate::lines;
+use crate::receiver::Receiver;
+use crate::schedule::Outage;
+
+/// The sink's end.
+pub enum Ending {
+    /// A receiver.
+    Webhook(Receiver),
+    /// Files in a folder.
+    Jsonl(PathBuf),
+    /// The emulator.
+    Servicebus(Bus),
+    /// A server of its own.
+    Broker(Broker),
+}
+
+impl Ending {
+    /// This moment; none while the sink can't tell, which is while nothing arrives there.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn mark(&self) -> Result<Option<Mark>> {
+        match self {
+            Self::Webhook(receiver) => Ok(Some(receiver.mark())),
+            Self::Jsonl(folder) => lines::mark(folder).map(Some),
+            Self::Servicebus(bus) => Ok(Some(bus.mark())),
+            Self::Broker(broker) => Ok(broker.mark()),
+        }
+    }
+
+    /// Notes what only the sink's end sees of the faults.
+    pub fn look(&self) {
+        match self {
+            Self::Broker(broker) => broker.look(),
+            Self::Webhook(_) | Self::Jsonl(_) | Self::Servicebus(_) => {}
+        }
+    }
+
+    /// Everything that arrived.
+    ///
+    /// # Errors
+    /// The file system's, or a server's that does not answer.
+    pub fn arrived(&self) -> Result<Arrived> {
+        match self {
+            Self::Webhook(receiver) => Ok(receiver.arrived()),
+            Self::Jsonl(folder) => lines::read(folder),
+            Self::Servicebus(bus) => bus.arrived(),
+            Self::Broker(broker) => broker.arrived(),
+        }
+    }
+
+    /// Begins or ends an outage, where there can be one.
+    ///
+    /// # Errors
+    /// When a server does not stop or start.
+    pub fn set_outage(&self, outage: Option<Outage>) -> Result<()> {
+        match self {
+            Self::Webhook(receiver) => receiver.set_outage(outage),
+            Self::Jsonl(_) => {}
+            Self::Servicebus(bus) => bus.set_outage(outage),
+            Self::Broker(broker) => return broker.set_outage(outage),
+        }
+        Ok(())
+    }
+
+    /// From now on everything is taken and confirmed.
+    ///
+    /// # Errors
+    /// When a server does not start.
+    pub fn heal(&self) -> Result<()> {
+        match self {
+            Self::Webhook(receiver) => receiver.heal(),
+            Self::Jsonl(_) => {}
+            Self::Servicebus(bus) => bus.heal(),
+            Self::Broker(broker) => return broker.heal(),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,38 @@
+//! Chooses how a schedule is derived, by its source.
+//!
+//! What lives here: that choice. What does not: the themes of each source.
+
+use super::{SQLITE_THEMES, Schedule, SinkKind, SourceKind, postgres, postgres_wal};
+
+impl SourceKind {
+    /// Schedules in a row after which every theme has come up.
+    pub fn themes(self) -> u64 {
+        match self {
+            Self::Sqlite => SQLITE_THEMES,
+            Self::PostgresFeed => postgres::THEMES,
+            Self::PostgresWal => postgres_wal::THEMES,
+            Self::Cosmos => crate::cosmos::THEMES,
+        }
+    }
+}
+
+impl Schedule {
+    /// The plan of schedule `index` of the run with `seed`.
+    pub fn derive(seed: u64, index: u64, source: SourceKind, sink: SinkKind) -> Self {
+        match source {
+            SourceKind::Sqlite => Self::sqlite(seed, index, sink),
+            SourceKind::PostgresFeed => postgres::derive(seed, index, sink),
+            SourceKind::PostgresWal => postgres_wal::derive(seed, index, sink, None),
+            // What goes wrong is planned beside it (`cosmos/plan.rs`).
+            SourceKind::Cosmos => {
+                Self { source, steps: Vec::new(), ..Self::sqlite(seed, index, sink) }
+            }
+        }
+    }
+
+    /// The same from PostgreSQL's log with so many events, and faults for as long as they may take
+    /// to write.
+    pub fn with_events(seed: u64, index: u64, sink: SinkKind, events: u64) -> Self {
+        postgres_wal::derive(seed, index, sink, Some(events))
+    }
+}
