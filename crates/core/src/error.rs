@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::error::Error as StdError;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Result of every fallible call at a seam.
@@ -50,11 +51,12 @@ impl fmt::Display for ErrorKind {
 /// What went wrong at a seam: a kind to branch on, a context to read, and the cause.
 ///
 /// `Display` shows this layer only; walk [`StdError::source`] (or use [`Error::chain`]) for the
-/// rest. Never holds a payload or a secret.
+/// rest. Never holds a payload or a secret. Clones share the cause.
+#[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
     context: Cow<'static, str>,
-    source: Option<Box<dyn StdError + Send + Sync>>,
+    source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
 impl Error {
@@ -66,13 +68,18 @@ impl Error {
     /// Adds the cause.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        self.source = Some(source.into());
+        self.source = Some(Arc::from(source.into()));
         self
     }
 
     /// Shorthand for a [`ErrorKind::Transient`] error.
     pub fn transient(context: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorKind::Transient, context)
+    }
+
+    /// Shorthand for a [`ErrorKind::Throttled`] error that names no wait.
+    pub fn throttled(context: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(ErrorKind::Throttled { retry_after: None }, context)
     }
 
     /// Shorthand for a [`ErrorKind::Permanent`] error.

@@ -137,7 +137,7 @@ fn settings(config: &SinkConfig) -> KafkaConfig {
         Some("appended") => RecordTime::Appended,
         _ => RecordTime::Sent,
     };
-    settings.tls = fields.place("tls").map(|_| fields.switch("tls"));
+    settings.encrypt = fields.place("tls").map(|_| fields.switch("tls"));
     settings.sasl = match fields.text("sasl") {
         Some("plain") => Some(Sasl::Plain),
         Some("scram-sha-256") => Some(Sasl::ScramSha256),
@@ -146,9 +146,9 @@ fn settings(config: &SinkConfig) -> KafkaConfig {
     };
     settings.user = fields.text("user").map(str::to_owned);
     settings.password = fields.secret("password").cloned();
-    settings.ca_file = file("ca_file");
-    settings.client_certificate_file = file("client_certificate_file");
-    settings.client_key_file = file("client_key_file");
+    settings.tls.ca_file = file("ca_file");
+    settings.tls.client_certificate_file = file("client_certificate_file");
+    settings.tls.client_key_file = file("client_key_file");
     settings.transactions = fields.text("transactions").map(str::to_owned);
     if let Some(topic) = fields.text("transactions_topic") {
         topic.clone_into(&mut settings.transactions_topic);

@@ -108,10 +108,10 @@ fn settings(config: &SinkConfig) -> NatsConfig {
     settings.token = fields.secret("token").cloned();
     settings.nkey = fields.secret("nkey").cloned();
     settings.credentials = fields.secret("credentials").cloned();
-    settings.ca_file = file("ca_file");
-    settings.client_certificate_file = file("client_certificate_file");
-    settings.client_key_file = file("client_key_file");
-    settings.allow_plain = fields.switch("allow_plain");
+    settings.tls.ca_file = file("ca_file");
+    settings.tls.client_certificate_file = file("client_certificate_file");
+    settings.tls.client_key_file = file("client_key_file");
+    settings.tls.allow_plain = fields.switch("allow_plain");
     settings.unroutable = match fields.text("unroutable") {
         Some("park") => Unroutable::Park,
         _ => Unroutable::Retry,

@@ -131,10 +131,10 @@ fn settings(config: &SinkConfig) -> RabbitMqConfig {
     settings.user = text("user");
     settings.password = fields.secret("password").cloned();
     settings.external = fields.switch("external");
-    settings.ca_file = file("ca_file");
-    settings.client_certificate_file = file("client_certificate_file");
-    settings.client_key_file = file("client_key_file");
-    settings.allow_plain = fields.switch("allow_plain");
+    settings.tls.ca_file = file("ca_file");
+    settings.tls.client_certificate_file = file("client_certificate_file");
+    settings.tls.client_key_file = file("client_key_file");
+    settings.tls.allow_plain = fields.switch("allow_plain");
     settings.encoding = message::encoding(fields);
     settings.source = text("source");
     settings.max_message_bytes = size("max_message_bytes").unwrap_or(settings.max_message_bytes);

@@ -111,10 +111,10 @@ fn settings(config: &SinkConfig) -> RabbitMqStreamConfig {
     };
     settings.user = text("user");
     settings.password = fields.secret("password").cloned();
-    settings.ca_file = file("ca_file");
-    settings.client_certificate_file = file("client_certificate_file");
-    settings.client_key_file = file("client_key_file");
-    settings.allow_plain = fields.switch("allow_plain");
+    settings.tls.ca_file = file("ca_file");
+    settings.tls.client_certificate_file = file("client_certificate_file");
+    settings.tls.client_key_file = file("client_key_file");
+    settings.tls.allow_plain = fields.switch("allow_plain");
     settings.encoding = message::encoding(fields);
     settings.source = text("source");
     settings.timeout_ms = fields.number("timeout_ms").unwrap_or(settings.timeout_ms);

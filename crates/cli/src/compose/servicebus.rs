@@ -156,7 +156,7 @@ pub(super) fn settings(config: &SinkConfig) -> ServiceBusConfig {
     settings.connect_timeout_ms =
         fields.number("connect_timeout_ms").unwrap_or(settings.connect_timeout_ms);
     settings.token_ttl_ms = fields.duration("token_ttl").map_or(settings.token_ttl_ms, whole);
-    settings.ca_file = fields.text("ca_file").map(|text| super::path(&config.folder, text));
+    settings.tls.ca_file = fields.text("ca_file").map(|text| super::path(&config.folder, text));
     settings
 }
 

@@ -52,7 +52,7 @@ pub(super) const KIND: Kind = Kind {
             "Permits private, loopback and link-local addresses.",
         ),
         key(
-            "allow_http",
+            "allow_plain",
             Shape::Switch,
             Need::Default("false"),
             "Permits http:// to hosts other than loopback.",
@@ -84,14 +84,14 @@ pub(super) fn settings(config: &SinkConfig) -> WebhookConfig {
     settings.encoding = message::encoding(fields);
     settings.source = fields.text("source").map(str::to_owned);
     settings.allow_private = fields.switch("allow_private");
-    settings.allow_http = fields.switch("allow_http");
+    settings.tls.allow_plain = fields.switch("allow_plain");
     if let Some(requests) = fields.number("concurrency") {
         settings.concurrency = usize::try_from(requests).unwrap_or(usize::MAX);
     }
     settings.timeout_ms = fields.number("timeout_ms").unwrap_or(settings.timeout_ms);
     settings.connect_timeout_ms =
         fields.number("connect_timeout_ms").unwrap_or(settings.connect_timeout_ms);
-    settings.ca_file = fields.text("ca_file").map(|text| super::path(&config.folder, text));
+    settings.tls.ca_file = fields.text("ca_file").map(|text| super::path(&config.folder, text));
     settings.proxy = fields.secret("proxy").cloned();
     settings
 }

@@ -12,7 +12,6 @@ use postrider_core::limits::BUDGET_BYTES;
 use postrider_core::{Capabilities, Chain, Clock, Outcome, Publish, Result, Sink};
 
 use crate::config::JsonlConfig;
-use crate::error::share;
 use crate::writer::{Output, WriterThread, file, standard_output};
 
 /// Large, because each call costs one write and one sync; four times as many gained nothing.
@@ -81,7 +80,7 @@ impl Sink for JsonLines {
         let Err(error) = self.writer.append(batch.partition(), records).await else {
             return records.iter().map(|_| Outcome::Confirmed).collect();
         };
-        records.iter().map(|_| Outcome::Failed(share(&error))).collect()
+        records.iter().map(|_| Outcome::Failed(error.clone())).collect()
     }
 
     async fn check(&self) -> Result<()> {

@@ -12,7 +12,7 @@ use postrider_core::{Error, PartitionId, Record, Result};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::encode::LineEncoder;
-use crate::error::Failure;
+use crate::error::io_error;
 use crate::log_file::LogFile;
 
 /// Batches that may wait; more callers wait for a place.
@@ -20,7 +20,7 @@ const QUEUE_BATCHES: usize = 64;
 /// Waiting batches are joined into one write and one sync up to about this size.
 const GROUP_BYTES: usize = 8 * 1024 * 1024;
 
-type Reply = oneshot::Sender<Result<(), Failure>>;
+type Reply = oneshot::Sender<Result<()>>;
 
 enum Command {
     Append { partition: PartitionId, records: Vec<Record>, reply: Reply },
@@ -35,21 +35,21 @@ pub(crate) enum Output {
 }
 
 impl Output {
-    fn append(&mut self, lines: &[u8]) -> Result<(), Failure> {
+    fn append(&mut self, lines: &[u8]) -> Result<()> {
         match self {
             Self::File(file) => {
-                file.append(lines).map_err(|cause| Failure::new("append to the file", cause))
+                file.append(lines).map_err(|cause| io_error("append to the file", cause))
             }
             Self::Stream { writer, torn } => write_stream(writer, torn, lines)
-                .map_err(|cause| Failure::new("write to the output", cause)),
+                .map_err(|cause| io_error("write to the output", cause)),
         }
     }
 
-    fn check(&mut self) -> Result<(), Failure> {
+    fn check(&mut self) -> Result<()> {
         match self {
-            Self::File(file) => file.check().map_err(|cause| Failure::new("open the file", cause)),
+            Self::File(file) => file.check().map_err(|cause| io_error("open the file", cause)),
             Self::Stream { writer, .. } => {
-                writer.flush().map_err(|cause| Failure::new("write to the output", cause))
+                writer.flush().map_err(|cause| io_error("write to the output", cause))
             }
         }
     }
@@ -110,14 +110,14 @@ impl WriterThread {
             return Ok(());
         }
         // No answer: somebody else's close came first, and all that was written stands.
-        answer.await.unwrap_or(Ok(())).map_err(|failure| failure.to_error())
+        answer.await.unwrap_or(Ok(()))
     }
 
     async fn ask(&self, command: impl FnOnce(Reply) -> Command) -> Result<()> {
         let closed = || Error::transient("the output is closed");
         let (reply, answer) = oneshot::channel();
         self.0.send(command(reply)).await.map_err(|_| closed())?;
-        answer.await.map_err(|_| closed())?.map_err(|failure| failure.to_error())
+        answer.await.map_err(|_| closed())?
     }
 }
 
@@ -158,7 +158,7 @@ fn run(mut output: Output, mut queue: mpsc::Receiver<Command>) {
 }
 
 /// A caller that went away needs no answer.
-fn answer(reply: Reply, result: Result<(), Failure>) {
+fn answer(reply: Reply, result: Result<()>) {
     let _ = reply.send(result);
 }
 

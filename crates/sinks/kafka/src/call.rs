@@ -16,7 +16,7 @@ use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connect::{Answer, Link, Ticket, Told};
-use crate::publish::{GRACE, Kafka, QUEUE_POLL, Wrong, again};
+use crate::publish::{GRACE, Kafka, QUEUE_POLL, Wrong};
 
 /// Answers heard at a time.
 const HEARD: usize = 128;
@@ -143,12 +143,12 @@ impl<'a> Round<'a> {
             let topic = match &self.call.topics[place] {
                 Ok(topic) => topic,
                 Err(error) => {
-                    self.settle(place, Err(again(error)));
+                    self.settle(place, Err(error.clone()));
                     continue;
                 }
             };
             if let Some(error) = self.call.wrong.get(topic) {
-                self.settle(place, Err(again(error)));
+                self.settle(place, Err(error.clone()));
                 continue;
             }
             let record = &self.call.records[place];

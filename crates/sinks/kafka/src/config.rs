@@ -6,10 +6,10 @@
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use postrider_core::{Error, Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::{Deserialize, Deserializer};
 
 use crate::encode::why_no_topic;
@@ -77,7 +77,8 @@ pub struct KafkaConfig {
     pub record_time: RecordTime,
     /// Whether connections are encrypted; if not given they are, unless all brokers are on this
     /// machine.
-    pub tls: Option<bool>,
+    #[serde(rename = "tls")]
+    pub encrypt: Option<bool>,
     /// How the user is proven, with `user` and `password`.
     pub sasl: Option<Sasl>,
     /// The user, with `sasl` and `password`.
@@ -85,12 +86,9 @@ pub struct KafkaConfig {
     /// The user's password.
     #[serde(default, deserialize_with = "optional_secret")]
     pub password: Option<Secret>,
-    /// PEM file with the certificate authorities to trust instead of the system's.
-    pub ca_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, with `client_key_file`.
-    pub client_certificate_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key.
-    pub client_key_file: Option<PathBuf>,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
     /// `plain`, `cloudevents-binary` or `cloudevents-structured`.
     #[serde(default)]
     pub encoding: Encoding,
@@ -124,13 +122,11 @@ impl KafkaConfig {
             create_topics: false,
             unroutable: Unroutable::Retry,
             record_time: RecordTime::Sent,
-            tls: None,
+            encrypt: None,
             sasl: None,
             user: None,
             password: None,
-            ca_file: None,
-            client_certificate_file: None,
-            client_key_file: None,
+            tls: TlsConfig::default(),
             encoding: Encoding::Plain,
             source: None,
             timeout_ms: default_timeout_ms(),
@@ -157,11 +153,7 @@ impl KafkaConfig {
         if login.contains(&true) && login.contains(&false) {
             return Err(refused("sasl, user and password belong together; give all or none"));
         }
-        if self.client_certificate_file.is_some() != self.client_key_file.is_some() {
-            return Err(refused(
-                "client_certificate_file and client_key_file belong together; give both or none",
-            ));
-        }
+        self.tls.check()?;
         if let Some(name) = &self.transactions {
             let is_name = (1..=MAX_TRANSACTIONS_BYTES).contains(&name.len());
             if !is_name || name.chars().any(char::is_control) {

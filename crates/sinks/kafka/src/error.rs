@@ -15,8 +15,6 @@
 //! | the client's queue is full | throttled |
 //! | no broker can be reached, login refused, the producer gave up, anything else | transient |
 
-use std::borrow::Cow;
-
 use postrider_core::{Error, ErrorKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
@@ -28,14 +26,9 @@ const UNKNOWN: &str = "whether the topic has the event is unknown";
 pub(crate) fn unroutable(how: Unroutable, topic: &str) -> Error {
     let text = format!("the topic {topic} does not exist; make it, or let create_topics = true");
     match how {
-        Unroutable::Retry => throttled(text),
+        Unroutable::Retry => Error::throttled(text),
         Unroutable::Park => Error::permanent(text),
     }
-}
-
-/// Of an event that is to wait, however long, while others may go on.
-pub(crate) fn throttled(text: impl Into<Cow<'static, str>>) -> Error {
-    Error::new(ErrorKind::Throttled { retry_after: None }, text)
 }
 
 /// Of an event that the broker refuses for its size, with the limit if the broker tells it.
@@ -78,7 +71,7 @@ pub(crate) fn delivery_error(code: Code, topic: &str, trouble: (bool, Option<Str
         // The next look tells whether it stays missing.
         _ if is_missing(code) => return unroutable(Unroutable::Retry, topic),
         Code::InvalidTopic => Error::permanent(format!("no topic can have the name {topic}")),
-        Code::TopicAuthorizationFailed => throttled(format!(
+        Code::TopicAuthorizationFailed => Error::throttled(format!(
             "the login may not write to the topic {topic}; grant it Write and Describe"
         )),
         Code::InvalidRecord => {
@@ -88,33 +81,35 @@ pub(crate) fn delivery_error(code: Code, topic: &str, trouble: (bool, Option<Str
             "the topic {topic} refuses the record's time \
              (message.timestamp.before.max.ms); let record_time = \"sent\""
         )),
-        Code::PolicyViolation => {
-            throttled(format!("the topic {topic} refuses the record by a policy of the broker"))
-        }
+        Code::PolicyViolation => Error::throttled(format!(
+            "the topic {topic} refuses the record by a policy of the broker"
+        )),
         Code::ClusterAuthorizationFailed => Error::transient(
             "the login may not use an idempotent producer; grant it IdempotentWrite on the \
              cluster, or upgrade the brokers to 2.8 or later",
         ),
         Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend | Code::ISRInsufficient => {
-            throttled(format!("the topic {topic} has too few in-sync replicas now"))
+            Error::throttled(format!("the topic {topic} has too few in-sync replicas now"))
         }
         Code::NotLeaderForPartition
         | Code::LeaderNotAvailable
         | Code::ReplicaNotAvailable
         | Code::KafkaStorageError => {
-            throttled(format!("a partition of the topic {topic} has no leader now"))
+            Error::throttled(format!("a partition of the topic {topic} has no leader now"))
         }
         Code::MessageTimedOut | Code::RequestTimedOut | Code::OperationTimedOut if all_down => {
             Error::transient(format!("no broker can be reached; {UNKNOWN}"))
         }
         // One partition alone may be silent.
         Code::MessageTimedOut | Code::RequestTimedOut | Code::OperationTimedOut => {
-            throttled(format!(
+            Error::throttled(format!(
                 "the topic {topic} did not confirm the event in time: a partition may lack its \
                  leader or in-sync replicas; {UNKNOWN}"
             ))
         }
-        Code::QueueFull => throttled("the client's queue is full; no place in it was free in time"),
+        Code::QueueFull => {
+            Error::throttled("the client's queue is full; no place in it was free in time")
+        }
         Code::PurgeQueue | Code::PurgeInflight => {
             Error::transient(format!("the producer was given up; {UNKNOWN}"))
         }

@@ -22,4 +22,5 @@ mod transact;
 mod wait;
 
 pub use config::{KafkaConfig, RecordTime, Sasl, Unroutable};
+pub use postrider_transport::TlsConfig;
 pub use publish::Kafka;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
+use postrider_transport::{check_plain_text, is_loopback, tls};
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
@@ -65,6 +66,9 @@ impl Login {
                     index + 1
                 ))
             })?;
+            if config.encrypt == Some(false) {
+                check_plain_text("brokers", host, config.tls.allow_plain, "set tls = true")?;
+            }
             is_local &= is_loopback(host);
         }
         Ok(Self { config: config.clone(), is_local })
@@ -72,12 +76,16 @@ impl Login {
 
     /// Whether connections are encrypted.
     fn has_tls(&self) -> bool {
-        self.config.tls.unwrap_or(!self.is_local)
+        self.config.encrypt.unwrap_or(!self.is_local)
     }
 
-    /// Whether a broker may be anywhere, by what the settings say of encryption.
-    pub(crate) fn permits(&self, host: &str) -> bool {
-        self.has_tls() || self.config.tls == Some(false) || is_loopback(host)
+    /// Checks that the sink may connect to a broker that other brokers name.
+    pub(crate) fn check_broker(&self, host: &str) -> Result<()> {
+        if self.has_tls() {
+            return Ok(());
+        }
+        check_plain_text(host, host, self.config.tls.allow_plain, "set tls = true")
+            .map_err(|why| Error::transient("the cluster names another broker").with_source(why))
     }
 
     /// Time for connecting, with the login and the first look at the brokers.
@@ -89,9 +97,9 @@ impl Login {
     /// be replaced at this very moment, and is looked for again.
     pub(crate) fn read_files(&self) -> Result<()> {
         for (key, file) in [
-            ("ca_file", &self.config.ca_file),
-            ("client_certificate_file", &self.config.client_certificate_file),
-            ("client_key_file", &self.config.client_key_file),
+            ("ca_file", &self.config.tls.ca_file),
+            ("client_certificate_file", &self.config.tls.client_certificate_file),
+            ("client_key_file", &self.config.tls.client_key_file),
         ] {
             if let Some(file) = file {
                 std::fs::File::open(file).map_err(|cause| {
@@ -136,13 +144,19 @@ impl Login {
             ("sasl.mechanism", config.sasl.map(mechanism)),
             ("sasl.username", config.user.as_deref()),
             ("sasl.password", config.password.as_ref().map(|password| password.expose())),
-            ("ssl.ca.location", text(config.ca_file.as_deref())),
-            ("ssl.certificate.location", text(config.client_certificate_file.as_deref())),
-            ("ssl.key.location", text(config.client_key_file.as_deref())),
+            ("ssl.ca.location", text(config.tls.ca_file.as_deref())),
+            ("ssl.certificate.location", text(config.tls.client_certificate_file.as_deref())),
+            ("ssl.key.location", text(config.tls.client_key_file.as_deref())),
         ] {
             if let Some(value) = value {
                 client.set(name, value);
             }
+        }
+        // The library adds these to `ssl.ca.location`, and reports itself if that is unusable.
+        if config.tls.system_roots
+            && let Ok(roots) = tls::load_roots_pem(&config.tls)
+        {
+            client.set("ssl.ca.pem", roots);
         }
         client
     }
@@ -226,11 +240,6 @@ fn host(broker: &str) -> Option<&str> {
     (is_host && port.parse::<u16>().is_ok_and(|port| port > 0)).then_some(host)
 }
 
-fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -252,7 +261,10 @@ mod tests {
         for distant in ["kafka.example:9093", "127.0.0.1:9092,kafka.example:9093"] {
             let config = KafkaConfig::new(distant);
             assert_eq!(protocol(&config), "ssl", "{distant}");
-            let plain = KafkaConfig { tls: Some(false), ..config };
+            let mut plain = config;
+            plain.encrypt = Some(false);
+            assert!(Login::new(&plain).is_err(), "{distant}");
+            plain.tls.allow_plain = true;
             assert_eq!(protocol(&plain), "plaintext", "{distant}");
         }
         let user = KafkaConfig {
@@ -269,10 +281,15 @@ mod tests {
     #[test]
     fn a_broker_elsewhere_is_not_spoken_to_in_the_clear() {
         let local = login(&KafkaConfig::new("127.0.0.1:9092"));
-        assert!(local.permits("localhost") && !local.permits("kafka.example"));
-        let told = KafkaConfig { tls: Some(false), ..KafkaConfig::new("127.0.0.1:9092") };
-        assert!(login(&told).permits("kafka.example"));
-        assert!(login(&KafkaConfig::new("kafka.example:9093")).permits("kafka.example"));
+        assert!(
+            local.check_broker("localhost").is_ok() && local.check_broker("kafka.example").is_err()
+        );
+        let mut told = KafkaConfig::new("127.0.0.1:9092");
+        told.tls.allow_plain = true;
+        assert!(login(&told).check_broker("kafka.example").is_ok());
+        assert!(
+            login(&KafkaConfig::new("kafka.example:9093")).check_broker("kafka.example").is_ok()
+        );
     }
 
     #[test]

@@ -80,15 +80,7 @@ fn look_now(link: &Link, login: &Login, topic: Option<&str>) -> Result<Found> {
 }
 
 fn permitted(login: &Login, metadata: &Metadata) -> Result<()> {
-    let elsewhere = metadata.brokers().iter().find(|broker| !login.permits(broker.host()));
-    match elsewhere {
-        Some(broker) => Err(Error::transient(format!(
-            "tls: the brokers say that one of them is {}, which is not on this machine, so its \
-             connection has to be encrypted: say tls = true, or tls = false",
-            broker.host()
-        ))),
-        None => Ok(()),
-    }
+    metadata.brokers().iter().try_for_each(|broker| login.check_broker(broker.host()))
 }
 
 /// The largest record that a topic takes, in the broker's own words, if it tells.

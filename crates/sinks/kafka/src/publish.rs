@@ -10,13 +10,14 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, by_key};
+use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink};
 use postrider_encoding::{Encoder, EventSource, Message, Template};
+use postrider_transport::SharedConnection;
+use postrider_transport::outcomes::fail_call;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,8 +27,7 @@ use crate::config::{KafkaConfig, RecordTime, Unroutable};
 use crate::connect::{Answer, Letter, Link};
 use crate::encode::{headers, topic, why_no_topic};
 use crate::error::{
-    delivery_error, fatal_error, is_missing, is_size, may_be_anothers, throttled, too_large,
-    unroutable,
+    delivery_error, fatal_error, is_missing, is_size, may_be_anothers, too_large, unroutable,
 };
 use crate::login::{Batches, Login};
 use crate::look::{self, Found};
@@ -64,13 +64,12 @@ pub struct Kafka {
     unroutable: Unroutable,
     missing: Missing,
     pub(crate) timeout: Duration,
-    full: Mutex<Option<Arc<Link>>>,
+    full: SharedConnection<Link>,
     /// For events that were refused together with others.
-    alone: Mutex<Option<Arc<Link>>>,
+    alone: SharedConnection<Link>,
     /// Held while a limit is asked for.
     asking: Mutex<()>,
     transactions: Option<Arc<Transactions>>,
-    closed: AtomicBool,
 }
 
 impl Kafka {
@@ -105,10 +104,9 @@ impl Kafka {
             unroutable: config.unroutable,
             missing: Missing::default(),
             timeout,
-            full: Mutex::new(None),
-            alone: Mutex::new(None),
+            full: SharedConnection::new("Kafka", Link::is_up),
+            alone: SharedConnection::new("Kafka", Link::is_up),
             asking: Mutex::new(()),
-            closed: AtomicBool::new(false),
         })
     }
 
@@ -118,24 +116,15 @@ impl Kafka {
             Batches::Full => &self.full,
             Batches::Alone => &self.alone,
         };
-        let mut place = place.lock().await;
-        if self.closed.load(Ordering::Acquire) {
-            return Err(Error::transient("the Kafka sink is closed"));
-        }
-        if let Some(link) = place.as_ref().filter(|link| link.is_up()) {
-            return Ok(Arc::clone(link));
-        }
-        let login = Arc::clone(&self.login);
-        let opened = tokio::task::spawn_blocking(move || {
-            login.read_files()?;
-            Link::open(&login.producer(batches))
-        });
-        let opened = opened.await;
-        let opened =
-            opened.map_err(|error| Error::transient("connect to Kafka").with_source(error));
-        let link = Arc::new(opened??);
-        *place = Some(Arc::clone(&link));
-        Ok(link)
+        let open = || async {
+            let login = Arc::clone(&self.login);
+            let opened = tokio::task::spawn_blocking(move || {
+                login.read_files()?;
+                Link::open(&login.producer(batches))
+            });
+            opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
+        };
+        place.get(open).await
     }
 
     /// What is wrong with each of the topics that are not known to take events.
@@ -162,7 +151,7 @@ impl Kafka {
         if let Some(transactions) = &self.transactions {
             let own = [Ok(transactions.topic.clone())];
             if let Some(error) = self.look(link, &own).await?.remove(&transactions.topic) {
-                return Err(throttled(error.chain()));
+                return Err(Error::throttled(error.chain()));
             }
         }
         self.look(link, topics).await
@@ -200,7 +189,7 @@ impl Kafka {
         let (Some(record), Some(topic)) = (call.records.get(place), call.topics.get(place)) else {
             return Err(Error::transient("the call has no such event"));
         };
-        let topic = topic.as_deref().map_err(again)?;
+        let topic = topic.as_deref().map_err(Error::clone)?;
         if !may_be_anothers(code) {
             return Err(self.failure(&link, topic, code));
         }
@@ -271,8 +260,8 @@ impl Kafka {
     fn parcel(&self, record: &Record, topic: &Result<String>, call: &Wrong) -> Parcel {
         let message = self.encoder.encode(record);
         let topic = match topic {
-            Ok(topic) => call.get(topic).map_or_else(|| Ok(topic.clone()), |no| Err(again(no))),
-            Err(error) => Err(again(error)),
+            Ok(topic) => call.get(topic).map_or_else(|| Ok(topic.clone()), |no| Err(no.clone())),
+            Err(error) => Err(error.clone()),
         };
         Parcel {
             id: record.event.id(),
@@ -322,22 +311,6 @@ fn forget_failed(link: &Link, notes: &str, topics: &[Result<String>], outcomes: 
     }
 }
 
-/// The same error for somebody else.
-pub(crate) fn again(error: &Error) -> Error {
-    Error::new(error.kind(), error.chain())
-}
-
-/// The first event of each key failed so, the others wait for it.
-fn none_sent(records: &[Record], error: &Error) -> Vec<Outcome> {
-    let mut outcomes: Vec<Outcome> = records.iter().map(|_| Outcome::HeldBack).collect();
-    for chain in by_key(records) {
-        if let Some(outcome) = chain.first().and_then(|place| outcomes.get_mut(*place)) {
-            *outcome = Outcome::Failed(again(error));
-        }
-    }
-    outcomes
-}
-
 impl fmt::Debug for Kafka {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Kafka({:?})", self.topic)
@@ -367,12 +340,12 @@ impl Sink for Kafka {
         let until = Instant::now() + batch.sending_time();
         let link = match self.link(Batches::Full).await {
             Ok(link) => link,
-            Err(error) => return none_sent(records, &error),
+            Err(error) => return fail_call(records, &error),
         };
         let topics: Vec<_> = records.iter().map(|record| topic(&self.topic, record)).collect();
         let wrong = match self.wrong(&link, &topics).await {
             Ok(wrong) => wrong,
-            Err(error) => return none_sent(records, &error),
+            Err(error) => return fail_call(records, &error),
         };
         if let Some(transactions) = &self.transactions {
             let parcels = records.iter().zip(&topics);
@@ -406,15 +379,12 @@ impl Sink for Kafka {
 
     /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
     async fn close(&self) -> Result<()> {
-        self.closed.store(true, Ordering::Release);
         if let Some(transactions) = &self.transactions {
             transactions.close();
         }
-        for place in [&self.full, &self.alone] {
-            if let Some(link) = place.lock().await.take() {
-                let ended = tokio::task::spawn_blocking(move || link.end()).await;
-                ended.map_err(|error| Error::transient("close Kafka").with_source(error))?;
-            }
+        for link in join_all([self.full.close(), self.alone.close()]).await.into_iter().flatten() {
+            let ended = tokio::task::spawn_blocking(move || link.end()).await;
+            ended.map_err(|error| Error::transient("close Kafka").with_source(error))?;
         }
         Ok(())
     }

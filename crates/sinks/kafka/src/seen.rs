@@ -21,7 +21,7 @@ use rdkafka::message::Message as _;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
 use crate::connect::Ear;
-use crate::error::{question_error, throttled};
+use crate::error::question_error;
 
 /// Ids that are remembered: eight times what a partition may have confirmed beyond its checkpoint.
 /// It has room for so many that were read, and so many that this process committed; about 30 MiB
@@ -205,7 +205,7 @@ impl Seen {
                 known.moved.map_or(begun, |moved| moved.max(begun))
             };
             if is_over() {
-                return Err(throttled(format!("the topic {topic} is still being read")));
+                return Err(Error::throttled(format!("the topic {topic} is still being read")));
             }
             let Some(mut place) = self.reader() else {
                 if moved.elapsed() > patience * 2 {
@@ -278,7 +278,7 @@ impl Seen {
             }
             Some((&MARK, found)) => known.found(found, &mut reader.first),
             _ => {
-                return Err(throttled(format!(
+                return Err(Error::throttled(format!(
                     "the topic {topic} has a note that a later version wrote; take that one"
                 )));
             }
@@ -307,10 +307,12 @@ fn stalled(topic: &str, reader: Option<&Reader>) -> Error {
     let (all_down, complaint) = reader.map_or((false, None), |one| one.consumer.context().told());
     let refusal = reader.and_then(|one| one.refusal.as_ref());
     if refusal.and_then(KafkaError::rdkafka_error_code) == Some(Code::TopicAuthorizationFailed) {
-        return throttled(format!("the login may not read the topic {topic}; grant it Read"));
+        return Error::throttled(format!(
+            "the login may not read the topic {topic}; grant it Read"
+        ));
     }
     let text = format!("the topic {topic} was not read to its end in time");
-    let error = if all_down { Error::transient(text) } else { throttled(text) };
+    let error = if all_down { Error::transient(text) } else { Error::throttled(text) };
     match refusal.map(ToString::to_string).or(complaint) {
         Some(why) => error.with_source(why),
         None => error,

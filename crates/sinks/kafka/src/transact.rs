@@ -29,7 +29,7 @@ use rdkafka::producer::Producer;
 use tokio::time::Instant;
 
 use crate::connect::{Answer, Letter, Link};
-use crate::error::{delivery_error, is_size, may_be_anothers, throttled, too_large};
+use crate::error::{delivery_error, is_size, may_be_anothers, too_large};
 use crate::login::Login;
 use crate::look;
 use crate::seen::{NOTES_PARTITION, Seen, note};
@@ -179,7 +179,7 @@ impl Call<'_> {
         let mut fates: Vec<Fate> = self.parcels.iter().map(|_| Fate::Open).collect();
         for (place, parcel) in self.parcels.iter().enumerate() {
             if let Err(error) = &parcel.topic {
-                fates[place] = Fate::Done(Outcome::Failed(again(error)));
+                fates[place] = Fate::Done(Outcome::Failed(error.clone()));
             }
         }
         // One that was fenced may have been so long ago, while another had the partition.
@@ -192,7 +192,7 @@ impl Call<'_> {
                 return fates;
             }
         }
-        self.fail_open(&mut fates, &throttled("there was no time to send the event"));
+        self.fail_open(&mut fates, &Error::throttled("there was no time to send the event"));
         fates
     }
 
@@ -255,7 +255,7 @@ impl Call<'_> {
         let error = delivery_error(code, &self.own.topic, link.trouble());
         match error.kind() {
             // It is no event's fault.
-            ErrorKind::Permanent => throttled(error.chain()),
+            ErrorKind::Permanent => Error::throttled(error.chain()),
             _ => error,
         }
     }
@@ -393,7 +393,7 @@ impl Call<'_> {
             return;
         }
         if let [place] = round {
-            let error = throttled("the transaction failed, and with it the event");
+            let error = Error::throttled("the transaction failed, and with it the event");
             let why = link.trouble().1.unwrap_or_else(|| "the client says no cause".to_owned());
             fates[*place] = Fate::Done(Outcome::Failed(error.with_source(why)));
             return;
@@ -418,7 +418,7 @@ impl Call<'_> {
         for (parcel, fate) in self.parcels.iter().zip(fates) {
             let is_first = keys.insert(&parcel.key, ()).is_none();
             if is_first && matches!(fate, Fate::Open | Fate::Alone) {
-                *fate = Fate::Done(Outcome::Failed(again(error)));
+                *fate = Fate::Done(Outcome::Failed(error.clone()));
             }
         }
     }
@@ -484,9 +484,4 @@ fn failed(error: &KafkaError, link: &Link) -> Error {
     let (_, complaint) = link.trouble();
     let text = "the transaction was not ended; whether it counts is found out by the next one";
     Error::transient(text).with_source(complaint.unwrap_or_else(|| error.to_string()))
-}
-
-/// The same error for somebody else.
-fn again(error: &Error) -> Error {
-    Error::new(error.kind(), error.chain())
 }

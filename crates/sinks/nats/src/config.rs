@@ -4,10 +4,9 @@
 //! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
-use std::path::PathBuf;
-
 use postrider_core::{Error, Result, RetryPolicy, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::{Deserialize, Deserializer};
 
 use crate::login::places;
@@ -55,15 +54,9 @@ pub struct NatsConfig {
     /// The text of a credentials file (a JWT and its seed) instead.
     #[serde(default, deserialize_with = "optional_secret")]
     pub credentials: Option<Secret>,
-    /// PEM file with further certificate authorities to trust.
-    pub ca_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, with `client_key_file`.
-    pub client_certificate_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key.
-    pub client_key_file: Option<PathBuf>,
-    /// Permits connections without TLS to hosts other than loopback.
-    #[serde(default)]
-    pub allow_plain: bool,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
     /// What becomes of events that no stream takes.
     #[serde(default)]
     pub unroutable: Unroutable,
@@ -96,10 +89,7 @@ impl NatsConfig {
             token: None,
             nkey: None,
             credentials: None,
-            ca_file: None,
-            client_certificate_file: None,
-            client_key_file: None,
-            allow_plain: false,
+            tls: TlsConfig::default(),
             unroutable: Unroutable::Retry,
             encoding: Encoding::Plain,
             source: None,
@@ -128,11 +118,7 @@ impl NatsConfig {
         if self.user.is_some() != self.password.is_some() {
             return Err(refused("user and password belong together; give both or none"));
         }
-        if self.client_certificate_file.is_some() != self.client_key_file.is_some() {
-            return Err(refused(
-                "client_certificate_file and client_key_file belong together; give both or none",
-            ));
-        }
+        self.tls.check()?;
         let ways = [
             ("user", self.user.is_some()),
             ("token", self.token.is_some()),

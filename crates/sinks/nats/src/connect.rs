@@ -13,7 +13,7 @@ use async_nats::jetstream::context::GetStreamByNameErrorKind;
 use async_nats::jetstream::{self, ContextBuilder};
 use async_nats::{Client, Event, connection};
 use postrider_core::{Error, Result};
-use tokio::sync::watch;
+use postrider_transport::Liveness;
 use tokio::time::Instant;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
@@ -35,40 +35,22 @@ pub(crate) struct Link {
     tells: AtomicBool,
 }
 
-/// Whether events can be sent on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
-    Up,
-    /// What is under way is still answered; new events go elsewhere.
-    Retired,
-    Down,
-}
-
 /// What its events tell.
+#[derive(Default)]
 struct State {
-    standing: watch::Sender<Standing>,
+    liveness: Liveness,
     /// The server's last complaint; it is told apart from the request that it answers.
     complaint: Mutex<Option<String>>,
-    /// When an event was answered last.
-    answered: Mutex<Instant>,
 }
 
 impl State {
-    fn worsen(&self, to: Standing) {
-        self.standing.send_if_modified(|standing| {
-            let worse = to > *standing;
-            *standing = to.max(*standing);
-            worse
-        });
-    }
-
     fn hear(&self, event: &Event) {
         match event {
             Event::Disconnected | Event::Closed | Event::ClientError(_) => {
-                self.worsen(Standing::Down);
+                self.liveness.mark_down();
             }
             // A server that is about to stop.
-            Event::LameDuckMode => self.worsen(Standing::Retired),
+            Event::LameDuckMode => self.liveness.retire(),
             Event::ServerError(error) => {
                 let mut complaint = self.complaint.lock().unwrap_or_else(PoisonError::into_inner);
                 *complaint = Some(error.to_string());
@@ -85,14 +67,10 @@ impl Link {
     /// Of every kind in `error.rs`; nothing was sent.
     pub(crate) async fn open(login: &Login, ack_timeout: Duration) -> Result<Self> {
         let connected = Arc::new(AtomicBool::new(false));
-        let state = Arc::new(State {
-            standing: watch::Sender::new(Standing::Up),
-            complaint: Mutex::default(),
-            answered: Mutex::new(Instant::now()),
-        });
+        let state = Arc::new(State::default());
         let heard = Arc::clone(&state);
         let options =
-            login.options(Arc::clone(&connected), ack_timeout).event_callback(move |event| {
+            login.options(Arc::clone(&connected), ack_timeout)?.event_callback(move |event| {
                 heard.hear(&event);
                 std::future::ready(())
             });
@@ -130,39 +108,19 @@ impl Link {
         told
     }
 
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.state.liveness
+    }
+
     pub(crate) fn is_up(&self) -> bool {
         // Its events may be lost on their way; its state is not.
-        *self.state.standing.borrow() == Standing::Up
-            && self.client.connection_state() == connection::State::Connected
-    }
-
-    /// Notes that the server answered.
-    pub(crate) fn answered(&self) {
-        let mut answered = self.state.answered.lock().unwrap_or_else(PoisonError::into_inner);
-        *answered = Instant::now();
-    }
-
-    /// Whether nothing was answered for so long.
-    pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        self.state.answered.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= time
+        self.liveness().is_up() && self.client.connection_state() == connection::State::Connected
     }
 
     /// Whether JetStream itself says that no stream has the subject.
     pub(crate) async fn has_no(&self, subject: &str) -> bool {
         let found = self.context.stream_by_subject(subject).await;
         found.is_err_and(|error| error.kind() == GetStreamByNameErrorKind::NotFound)
-    }
-
-    /// Takes no new events; who sent what is under way may wait for its answer.
-    pub(crate) fn retire(&self) {
-        self.state.worsen(Standing::Retired);
-    }
-
-    /// Ends when the connection is gone.
-    pub(crate) async fn down(&self) {
-        let mut standing = self.state.standing.subscribe();
-        // It cannot fail: this link holds the sender.
-        let _ = standing.wait_for(|standing| *standing == Standing::Down).await;
     }
 
     /// The error of an event whose fate is unknown, with what the server complained about since

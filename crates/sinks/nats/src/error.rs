@@ -31,14 +31,9 @@ const SERVERS_FAULT: usize = 500;
 /// Of a subject that no stream takes.
 pub(crate) fn unroutable(how: Unroutable, text: String) -> Error {
     match how {
-        Unroutable::Retry => throttled(text),
+        Unroutable::Retry => Error::throttled(text),
         Unroutable::Park => Error::permanent(text),
     }
-}
-
-/// Of an event that is to wait, however long, while others may go on.
-pub(crate) fn throttled(text: impl Into<Cow<'static, str>>) -> Error {
-    Error::new(ErrorKind::Throttled { retry_after: None }, text)
 }
 
 /// Whether a stream answered, and the connection therefore works.
@@ -78,7 +73,7 @@ pub(crate) fn publish_error(error: PublishError, subject: &str, how: Unroutable)
             ),
         ),
         PublishErrorKind::MaxPayloadExceeded => beyond_the_server(error),
-        PublishErrorKind::TimedOut => throttled("no acknowledgement came in time"),
+        PublishErrorKind::TimedOut => Error::throttled("no acknowledgement came in time"),
         PublishErrorKind::BrokenPipe => Error::transient("the connection to NATS was lost"),
         PublishErrorKind::Other => {
             let answer = error.source().and_then(|source| source.downcast_ref());

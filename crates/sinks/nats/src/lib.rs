@@ -15,4 +15,5 @@ mod publish;
 mod singles;
 
 pub use config::{NatsConfig, Unroutable};
+pub use postrider_transport::TlsConfig;
 pub use publish::Nats;

@@ -15,6 +15,8 @@ use async_nats::{Auth, AuthError, ConnectOptions, ServerAddr};
 use nkeys::KeyPair;
 use percent_encoding::percent_decode_str;
 use postrider_core::{Error, Result, Secret};
+use postrider_transport::check_plain_text;
+use postrider_transport::tls::{self, Verify};
 
 use crate::config::NatsConfig;
 
@@ -67,7 +69,11 @@ impl Login {
     /// Options for one connection; `connected` is set when it is made, before anything is sent.
     /// A connection on which nothing comes back ends after three times `patience`: what it still
     /// holds is gone long before the stream forgets ids.
-    pub(crate) fn options(&self, connected: Arc<AtomicBool>, patience: Duration) -> ConnectOptions {
+    pub(crate) fn options(
+        &self,
+        connected: Arc<AtomicBool>,
+        patience: Duration,
+    ) -> Result<ConnectOptions> {
         let way = self.way.clone();
         let timeout = Duration::from_millis(self.config.connect_timeout_ms);
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
@@ -81,15 +87,13 @@ impl Login {
         .connection_timeout(timeout)
         .ping_interval(patience.max(MIN_PING_INTERVAL))
         .request_timeout(Some(timeout));
-        if let Some(file) = &self.config.ca_file {
-            options = options.add_root_certificates(file.clone());
+        if tls::has_files(&self.config.tls) {
+            // Transient: a file may be in the middle of being replaced.
+            let unusable = |cause| Error::transient("connect to NATS").with_source(cause);
+            let tls = tls::load(&self.config.tls, Verify::Full).map_err(unusable)?;
+            options = options.tls_client_config(tls);
         }
-        if let (Some(certificate), Some(key)) =
-            (&self.config.client_certificate_file, &self.config.client_key_file)
-        {
-            options = options.add_client_certificate(certificate.clone(), key.clone());
-        }
-        options
+        Ok(options)
     }
 }
 
@@ -136,11 +140,9 @@ fn address(text: &str, number: usize, config: &NatsConfig) -> Result<(ServerAddr
     if !matches!(address.scheme(), "nats" | "tls") {
         return Err(refused("has another scheme than nats:// and tls://"));
     }
-    if !address.tls_required() && !config.allow_plain && !is_loopback(address.host()) {
-        return Err(refused(
-            "is not on this machine, so its connection has to be encrypted: write tls://, or say \
-             allow_plain = true",
-        ));
+    if !address.tls_required() {
+        let subject = format!("servers: number {number} of the list");
+        check_plain_text(&subject, address.host(), config.tls.allow_plain, "write tls://")?;
     }
     let decoded = |part: &str| {
         let text = percent_decode_str(part).decode_utf8();
@@ -168,12 +170,6 @@ fn without_login(url: &str) -> String {
         }
         None => url.to_owned(),
     }
-}
-
-fn is_loopback(host: &str) -> bool {
-    let host = host.trim_matches(['[', ']']);
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// The login that the settings name, if they do.

@@ -8,7 +8,7 @@
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
@@ -19,14 +19,16 @@ use postrider_core::{
     Capabilities, Chain, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, by_key,
 };
 use postrider_encoding::{Encoder, Escape, EventSource, Template};
-use tokio::sync::{Mutex, Semaphore};
+use postrider_transport::SharedConnection;
+use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::{NatsConfig, Unroutable};
 use crate::connect::Link;
 use crate::encode::headers;
 use crate::error::{
-    beyond_the_server, beyond_the_stream, is_answer, is_beyond_the_stream, publish_error, throttled,
+    beyond_the_server, beyond_the_stream, is_answer, is_beyond_the_stream, publish_error,
 };
 use crate::login::Login;
 use crate::look;
@@ -60,13 +62,12 @@ pub struct Nats {
     encoder: Encoder,
     unroutable: Unroutable,
     pub(crate) timeout: Duration,
-    link: Mutex<Connection>,
+    link: SharedConnection<Link>,
     pub(crate) under_way: Semaphore,
     /// The stream's duplicate window in milliseconds, once it is known; 0 before.
     duplicate_window_ms: AtomicU64,
     /// How long an event may be tried.
     retries_take: Duration,
-    closed: AtomicBool,
 }
 
 impl Nats {
@@ -88,90 +89,26 @@ impl Nats {
             encoder: Encoder::new(config.encoding, source),
             unroutable: config.unroutable,
             timeout,
-            link: Mutex::new(Connection::None),
+            link: SharedConnection::new("NATS", Link::is_up),
             under_way: Semaphore::new(UNDER_WAY),
             duplicate_window_ms: AtomicU64::new(0),
             retries_take: look::retries_take(&config.retry, timeout),
-            closed: AtomicBool::new(false),
         })
     }
 
-    /// The connection, made anew if there is none that is up. Who waits here while another fails
-    /// to make one is told the same, and doesn't try in turn.
+    /// Returns the connection, and opens a new one if it is not up.
     async fn link(&self) -> Result<Arc<Link>> {
-        let asked = Instant::now();
-        let mut connection = self.link.lock().await;
-        if self.closed.load(Ordering::Acquire) {
-            return Err(Error::transient("the NATS sink is closed"));
-        }
-        match &*connection {
-            Connection::Made(link) if link.is_up() => return Ok(Arc::clone(link)),
-            Connection::Failed { at, error } if *at >= asked => return Err(again(error)),
-            _ => {}
-        }
-        match Link::open(&self.login, self.timeout).await {
-            Ok(link) => {
-                let link = Arc::new(link);
-                *connection = Connection::Made(Arc::clone(&link));
-                Ok(link)
-            }
-            Err(error) => {
-                let told = again(&error);
-                *connection = Connection::Failed { at: Instant::now(), error };
-                Err(told)
-            }
-        }
+        self.link.get(|| Link::open(&self.login, self.timeout)).await
     }
 
-    /// A connection to a server whose limit was learned just now, in the place of one that knows an
-    /// older limit. Who sends by that one goes on with it to the end of the call.
-    async fn fresh_link(&self) -> Result<Arc<Link>> {
-        let mut connection = self.link.lock().await;
-        match &*connection {
-            Connection::Made(link) if link.is_up() && link.is_fresh() => Ok(Arc::clone(link)),
-            _ if self.closed.load(Ordering::Acquire) => {
-                Err(Error::transient("the NATS sink is closed"))
-            }
-            _ => {
-                let link = Arc::new(Link::open(&self.login, self.timeout).await?);
-                *connection = Connection::Made(Arc::clone(&link));
-                Ok(link)
-            }
+    /// Sends one event once there is room for it; `first` is its key's first in the call.
+    async fn send(&self, link: &Link, record: &Record, until: Instant, first: bool) -> Outcome {
+        // The deadline ends this wait too: the relay abandons a call that takes too long.
+        match timeout_at(until, self.under_way.acquire()).await {
+            Ok(_permit) => outcome(self.acknowledged(link, record).await),
+            Err(_) if first => Outcome::Failed(crowded()),
+            Err(_) => Outcome::HeldBack,
         }
-    }
-
-    /// Sends a key's events of one call, in order, up to the first that fails, for as long as the
-    /// call may send.
-    async fn chain(
-        &self,
-        link: &Link,
-        records: &[Record],
-        places: Vec<usize>,
-        until: Instant,
-    ) -> Vec<Settled> {
-        let mut settled = Vec::with_capacity(places.len());
-        let mut goes_on = true;
-        for place in places {
-            let first = settled.is_empty();
-            let outcome = match records.get(place) {
-                Some(record) if goes_on && (first || Instant::now() < until) => {
-                    // The time ends the wait for a place too: the caller forgets a call that lasts.
-                    match timeout_at(until, self.under_way.acquire()).await {
-                        Ok(_permit) => self.send(link, record).await,
-                        Err(_) if first => Outcome::Failed(crowded()),
-                        Err(_) => Outcome::HeldBack,
-                    }
-                }
-                _ => Outcome::HeldBack,
-            };
-            goes_on &= !matches!(outcome, Outcome::Failed(_) | Outcome::HeldBack);
-            settled.push((place, outcome));
-        }
-        settled
-    }
-
-    async fn send(&self, link: &Link, record: &Record) -> Outcome {
-        outcome(self.acknowledged(link, record).await)
     }
 
     /// The subject and the message of one event, which may be sent now.
@@ -197,7 +134,7 @@ impl Nats {
         let (subject, publish) = self.message(link, record)?;
         let acknowledged =
             async { link.context().send_publish(subject.clone(), publish).await?.await };
-        let down = pin!(link.down());
+        let down = pin!(link.liveness().wait_until_down());
         let mut end = End::of(down);
         match end.or(timeout(self.timeout, acknowledged)).await {
             Some(answer) => self.judge(link, answer, &subject).await,
@@ -209,7 +146,7 @@ impl Nats {
     pub(crate) async fn judge(&self, link: &Link, answer: Answer, subject: &str) -> Result<bool> {
         match answer {
             Ok(Ok(ack)) => {
-                link.answered();
+                link.liveness().record_answer();
                 Ok(ack.duplicate)
             }
             Ok(Err(error)) => Err(self.failure(link, Some(error), subject).await),
@@ -227,17 +164,14 @@ impl Nats {
         match answer.filter(|error| error.kind() != PublishErrorKind::TimedOut) {
             Some(error) => self.refused(link, error, subject).await,
             None => {
-                // A connection on which nothing at all was answered is not trusted again.
-                if link.is_silent_for(self.timeout) {
-                    link.retire();
-                }
+                link.liveness().retire_if_silent_for(self.timeout);
                 let silent = format!(
                     "the subject {subject} was not acknowledged within {} ms; whether a stream has \
                      the event is unknown",
                     self.timeout.as_millis()
                 );
                 // One stream alone may be silent.
-                link.unknown_fate(throttled(silent))
+                link.unknown_fate(Error::throttled(silent))
             }
         }
     }
@@ -247,22 +181,22 @@ impl Nats {
         match error.kind() {
             // A stream without a leader does not answer either; it must not park anything.
             PublishErrorKind::StreamNotFound => {
-                link.answered();
+                link.liveness().record_answer();
                 let parks = self.unroutable == Unroutable::Park && link.has_no(subject).await;
                 let how = if parks { Unroutable::Park } else { Unroutable::Retry };
                 publish_error(error, subject, how)
             }
             PublishErrorKind::MaxPayloadExceeded => self.too_large(link, error).await,
             _ if is_beyond_the_stream(&error) => {
-                link.answered();
+                link.liveness().record_answer();
                 let limit = link.max_message_bytes(self.stream.as_deref(), subject).await;
                 beyond_the_stream(error, limit)
             }
             _ => {
                 match is_answer(&error) {
-                    true => link.answered(),
+                    true => link.liveness().record_answer(),
                     // The client has ended; nobody would tell about it.
-                    false => link.retire(),
+                    false => link.liveness().retire(),
                 }
                 publish_error(error, subject, self.unroutable)
             }
@@ -276,8 +210,8 @@ impl Nats {
             return beyond_the_server(error);
         }
         let before = link.max_payload();
-        match self.fresh_link().await {
-            Ok(fresh) if fresh.max_payload() > before => throttled(format!(
+        match self.link.get_if(Link::is_fresh, || Link::open(&self.login, self.timeout)).await {
+            Ok(fresh) if fresh.max_payload() > before => Error::throttled(format!(
                 "the server's max_payload was {before} and is {} now; the event is sent again",
                 fresh.max_payload()
             )),
@@ -346,33 +280,7 @@ pub(crate) fn lost(link: &Link) -> Error {
 
 /// The error of an event that got no place among those under way.
 pub(crate) fn crowded() -> Error {
-    throttled("too many events are under way to NATS; none of them ended in time")
-}
-
-/// What the last attempt to connect came to.
-enum Connection {
-    None,
-    Made(Arc<Link>),
-    Failed { at: Instant, error: Error },
-}
-
-/// The same error for somebody else.
-fn again(error: &Error) -> Error {
-    Error::new(error.kind(), error.chain())
-}
-
-/// A record's place in the call and what became of it.
-pub(crate) type Settled = (usize, Outcome);
-
-/// The first event of each key failed so, the others wait for it.
-fn none_sent(records: &[Record], error: &Error) -> Vec<Outcome> {
-    let mut outcomes: Vec<Outcome> = records.iter().map(|_| Outcome::HeldBack).collect();
-    for chain in by_key(records) {
-        if let Some(outcome) = chain.first().and_then(|place| outcomes.get_mut(*place)) {
-            *outcome = Outcome::Failed(again(error));
-        }
-    }
-    outcomes
+    Error::throttled("too many events are under way to NATS; none of them ended in time")
 }
 
 impl fmt::Debug for Nats {
@@ -403,18 +311,18 @@ impl Sink for Nats {
         }
         let link = match self.link().await {
             Ok(link) => link,
-            Err(error) => return none_sent(records, &error),
+            Err(error) => return fail_call(records, &error),
         };
         let until = Instant::now() + batch.sending_time();
         let (singles, chains): (Vec<_>, Vec<_>) =
             by_key(records).into_iter().partition(|places| places.len() == 1);
         let singles = singles.into_iter().flatten().collect();
-        let chains = chains.into_iter().map(|places| self.chain(&link, records, places, until));
+        let send = |index: usize, first| self.send(&link, &records[index], until, first);
+        let chains = chains.into_iter().map(|indexes| send_in_turn(indexes, until, send));
         let (mut settled, chains) =
             tokio::join!(self.singles(&link, records, singles, until), join_all(chains));
         settled.extend(chains.into_iter().flatten());
-        settled.sort_unstable_by_key(|(place, _)| *place);
-        settled.into_iter().map(|(_, outcome)| outcome).collect()
+        sort_outcomes(settled)
     }
 
     /// Connects, and looks at the stream. Publishes nothing. What the stream may lose or repeat by
@@ -429,10 +337,8 @@ impl Sink for Nats {
 
     /// Sends nothing more. There is nothing to flush: each event was acknowledged on its own.
     async fn close(&self) -> Result<()> {
-        self.closed.store(true, Ordering::Release);
-        let mut connection = self.link.lock().await;
-        if let Connection::Made(link) = std::mem::replace(&mut *connection, Connection::None) {
-            link.retire();
+        if let Some(link) = self.link.close().await {
+            link.liveness().retire();
         }
         Ok(())
     }

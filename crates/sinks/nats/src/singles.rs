@@ -12,12 +12,13 @@ use async_nats::jetstream::context::{PublishAckFuture, PublishError};
 use async_nats::jetstream::publish::PublishAck;
 use futures_util::FutureExt;
 use postrider_core::{Outcome, Record, Result};
+use postrider_transport::outcomes::Settled;
 use tokio::sync::SemaphorePermit;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::connect::Link;
-use crate::publish::{Nats, Settled, crowded, lost, outcome};
+use crate::publish::{Nats, crowded, lost, outcome};
 
 /// An event that has left, and what is known of it.
 struct Sent<'a> {
@@ -70,7 +71,7 @@ impl Nats {
     ) -> Vec<Settled> {
         let mut settled = Vec::with_capacity(places.len());
         let mut sent: VecDeque<Sent<'_>> = VecDeque::with_capacity(places.len());
-        let down = pin!(link.down());
+        let down = pin!(link.liveness().wait_until_down());
         let mut end = End::of(down);
         for place in places {
             let Some(record) = records.get(place) else { continue };

@@ -4,10 +4,9 @@
 //! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
-use std::path::{Path, PathBuf};
-
 use postrider_core::{Error, Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::{Deserialize, Deserializer};
 
 /// Longest time that one confirmation may take.
@@ -96,15 +95,9 @@ pub struct RabbitMqConfig {
     /// Logs in as whom the client certificate names (SASL EXTERNAL).
     #[serde(default)]
     pub external: bool,
-    /// PEM file with further certificate authorities to trust.
-    pub ca_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, with `client_key_file`.
-    pub client_certificate_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key.
-    pub client_key_file: Option<PathBuf>,
-    /// Permits connections without TLS to hosts other than loopback.
-    #[serde(default)]
-    pub allow_plain: bool,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
     /// `plain`, `cloudevents-binary` or `cloudevents-structured`.
     #[serde(default)]
     pub encoding: Encoding,
@@ -141,10 +134,7 @@ impl RabbitMqConfig {
             user: None,
             password: None,
             external: false,
-            ca_file: None,
-            client_certificate_file: None,
-            client_key_file: None,
-            allow_plain: false,
+            tls: TlsConfig::default(),
             encoding: Encoding::Plain,
             source: None,
             max_message_bytes: default_max_message_bytes(),
@@ -185,10 +175,7 @@ impl RabbitMqConfig {
             user: self.user.as_deref(),
             password: self.password.as_ref(),
             external: self.external,
-            ca_file: self.ca_file.as_deref(),
-            client_certificate_file: self.client_certificate_file.as_deref(),
-            client_key_file: self.client_key_file.as_deref(),
-            allow_plain: self.allow_plain,
+            tls: &self.tls,
         }
     }
 }
@@ -200,10 +187,7 @@ pub(crate) struct Access<'a> {
     pub(crate) user: Option<&'a str>,
     pub(crate) password: Option<&'a Secret>,
     pub(crate) external: bool,
-    pub(crate) ca_file: Option<&'a Path>,
-    pub(crate) client_certificate_file: Option<&'a Path>,
-    pub(crate) client_key_file: Option<&'a Path>,
-    pub(crate) allow_plain: bool,
+    pub(crate) tls: &'a TlsConfig,
 }
 
 /// Which protocol a server's URL names.
@@ -225,12 +209,8 @@ impl Access<'_> {
         if self.user.is_some() != self.password.is_some() {
             return Err(refused("user and password belong together; give both or none"));
         }
-        if self.client_certificate_file.is_some() != self.client_key_file.is_some() {
-            return Err(refused(
-                "client_certificate_file and client_key_file belong together; give both or none",
-            ));
-        }
-        if self.external && self.client_certificate_file.is_none() {
+        self.tls.check()?;
+        if self.external && self.tls.client_certificate_file.is_none() {
             return Err(refused("external: it needs client_certificate_file and client_key_file"));
         }
         if self.external && self.user.is_some() {

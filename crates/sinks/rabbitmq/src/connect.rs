@@ -19,13 +19,13 @@ use lapin::options::ConfirmSelectOptions;
 use lapin::uri::{AMQPQueryString, AMQPUri};
 use lapin::{AsyncTcpStream, Channel, Connection, ConnectionProperties, Event};
 use postrider_core::Result;
+use postrider_transport::CutOnDrop;
 use tokio::time::timeout;
 use tokio_util::compat::TokioAsyncReadCompatExt;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
 use crate::error::connect_error;
-use crate::line::Cutter;
 use crate::login::{Address, Login};
 use crate::reach;
 use crate::runtime::{Kit, silence_this_thread};
@@ -42,7 +42,7 @@ const NO_REASON: &str = "connection.blocked";
 /// A connection.
 pub(crate) struct Link {
     connection: Connection,
-    cutter: Cutter,
+    cutter: CutOnDrop,
     /// Takes no new events; who sent what is under way may wait for its answer.
     retired: AtomicBool,
     /// Somebody did not wait for the answer of what is under way.
@@ -79,7 +79,7 @@ impl Link {
     }
 
     async fn to(address: &Address, login: &Login, in_flight: usize) -> Result<Self> {
-        let (stream, cutter) = reach::line(address, login).await?;
+        let (stream, cutter) = reach::open_stream(address, login).await?;
         let query = AMQPQueryString {
             heartbeat: Some(HEARTBEAT_S),
             frame_max: Some(FRAME_MAX),
@@ -104,7 +104,7 @@ impl Link {
         let most = usize::from(connection.configuration().channel_max()).max(1);
         // One number for each, and twice as many for channels that the broker closes.
         let events = in_flight.min(most / 3).max(1);
-        let under_way = UnderWay::new(events, cutter.token());
+        let under_way = UnderWay::new(events, cutter.end_token().clone());
         Ok(Self {
             connection,
             cutter,
@@ -165,7 +165,7 @@ impl Link {
     /// Whether an answer can be one to an event. What the client library tells once the connection
     /// has failed is the connection's error, whichever event it tells it to.
     pub(crate) fn is_connected(&self) -> bool {
-        !self.cutter.has_ended() && self.connection.status().connected()
+        !self.cutter.end_token().is_cancelled() && self.connection.status().connected()
     }
 
     /// Why the broker takes no messages of this connection now, if it does not.
@@ -204,7 +204,7 @@ impl Link {
 
     /// Waits until the connection is gone.
     pub(crate) async fn ended(&self) {
-        self.cutter.ended().await;
+        self.cutter.end_token().cancelled().await;
     }
 
     /// Ends it in order. It ends in any case.

@@ -14,8 +14,6 @@
 //! | 403 for a message; no confirmation in time | throttled |
 //! | anything else: a login refused, no channel, shut down, connection lost | transient |
 
-use std::borrow::Cow;
-
 use lapin::ErrorKind as Failure;
 use lapin::message::BasicReturnMessage;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
@@ -26,7 +24,7 @@ use crate::config::Unroutable;
 /// Of an event that no queue takes.
 fn unroutable(how: Unroutable, text: String) -> Error {
     match how {
-        Unroutable::Retry => throttled(text),
+        Unroutable::Retry => Error::throttled(text),
         Unroutable::Park => Error::permanent(text),
     }
 }
@@ -44,19 +42,14 @@ pub(crate) fn returned(message: &BasicReturnMessage, how: Unroutable) -> Error {
 
 /// Of an event that a queue did not take.
 pub(crate) fn refused_by_a_queue() -> Error {
-    throttled(
+    Error::throttled(
         "a queue did not take the event: it is full (x-overflow: reject-publish) or in trouble",
     )
 }
 
 /// Of an event that was not sent, since the broker takes none now.
 pub(crate) fn blocked(reason: &str) -> Error {
-    throttled("the broker takes no messages now").with_source(reason.to_owned())
-}
-
-/// Of an event that is to wait, however long, while others may go on.
-pub(crate) fn throttled(text: impl Into<Cow<'static, str>>) -> Error {
-    Error::new(ErrorKind::Throttled { retry_after: None }, text)
+    Error::throttled("the broker takes no messages now").with_source(reason.to_owned())
 }
 
 /// Of an event whose connection ended before its answer came.
@@ -83,7 +76,7 @@ pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unrouta
         AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => {
             unroutable(how, format!("the exchange {exchange:?} does not exist"))
         }
-        AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => throttled(format!(
+        AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => Error::throttled(format!(
             "the user may not publish to the exchange {exchange:?} (permission: write)"
         )),
         AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED | AMQPSoftError::CONTENTTOOLARGE) => {

@@ -9,7 +9,6 @@ mod config;
 mod connect;
 mod encode;
 mod error;
-mod line;
 mod login;
 mod publish;
 mod reach;
@@ -19,5 +18,6 @@ mod topology;
 mod under_way;
 
 pub use config::{ExchangeType, QueueType, RabbitMqConfig, Unroutable};
+pub use postrider_transport::TlsConfig;
 pub use publish::RabbitMq;
 pub use stream::{RabbitMqStream, RabbitMqStreamConfig};

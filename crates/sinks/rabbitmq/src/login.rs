@@ -4,18 +4,14 @@
 //! (`connect.rs`).
 //! Invariant: a certificate is always verified; a distant server without TLS has to be allowed.
 
-use std::fmt::Display;
-use std::path::Path;
 use std::sync::Arc;
 
 use lapin::auth::AuthProvider;
 use lapin::types::{LongString, ShortString};
 use lapin::uri::{AMQPScheme, AMQPUri};
 use postrider_core::{Error, Result};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
-use tokio_rustls::TlsConnector;
+use postrider_transport::tls::{self, ClientConfig, ServerName, Verify};
+use postrider_transport::{check_plain_text, normalize_host};
 
 use crate::config::{Access, RabbitMqConfig, Scheme};
 
@@ -23,16 +19,16 @@ use crate::config::{Access, RabbitMqConfig, Scheme};
 pub(crate) struct Login {
     addresses: Vec<Address>,
     /// For the addresses that want it.
-    tls: Option<TlsConnector>,
+    tls: Option<Arc<ClientConfig>>,
     allow_plain: bool,
 }
 
 /// One server of the list.
+#[derive(Clone)]
 pub(crate) struct Address {
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// Its name in its certificate, where it is spoken to by TLS.
-    pub(crate) tls: Option<ServerName<'static>>,
+    pub(crate) is_encrypted: bool,
     pub(crate) vhost: String,
     pub(crate) way: Way,
 }
@@ -77,9 +73,9 @@ impl Login {
         let addresses: Vec<Address> = numbered
             .map(|(server, number)| address(server.expose(), number, config))
             .collect::<Result<_>>()?;
-        let encrypted = addresses.iter().any(|address| address.tls.is_some());
-        let tls = encrypted.then(|| connector(config)).transpose()?;
-        Ok(Self { addresses, tls, allow_plain: config.allow_plain })
+        let encrypted = addresses.iter().any(|address| address.is_encrypted);
+        let tls = encrypted.then(|| tls::load(config.tls, Verify::Full)).transpose()?.map(Arc::new);
+        Ok(Self { addresses, tls, allow_plain: config.tls.allow_plain })
     }
 
     pub(crate) fn addresses(&self) -> &[Address] {
@@ -89,20 +85,19 @@ impl Login {
     /// A node that a server of the list names, as whom and where the list's first says. None if
     /// the password must not go there: without TLS only where that is allowed, or on this machine.
     pub(crate) fn beside(&self, host: &str, port: u16) -> Option<Address> {
-        let Address { tls, vhost, way, .. } = self.addresses.first()?;
-        let (host, vhost, way) = (host.to_owned(), vhost.clone(), way.clone());
-        if tls.is_none() && !self.allow_plain && !is_loopback(&host) {
-            return None;
+        let first = self.addresses.first()?;
+        if first.is_encrypted {
+            ServerName::try_from(host).ok()?;
+        } else {
+            check_plain_text("servers", host, self.allow_plain, "use TLS").ok()?;
         }
-        let tls = match tls {
-            Some(_) => Some(ServerName::try_from(host.clone()).ok()?),
-            None => None,
-        };
-        Some(Address { host, port, tls, vhost, way })
+        Some(Address { host: host.to_owned(), port, ..first.clone() })
     }
 
-    pub(crate) fn tls(&self) -> Option<&TlsConnector> {
-        self.tls.as_ref()
+    /// Returns the TLS settings if the address uses TLS.
+    pub(crate) fn tls(&self, address: &Address) -> Option<Arc<ClientConfig>> {
+        let settings = || self.tls.clone().expect("loaded for every list that uses TLS");
+        address.is_encrypted.then(settings)
     }
 }
 
@@ -128,11 +123,9 @@ fn address(text: &str, number: usize, config: &Access<'_>) -> Result<Address> {
         AMQPScheme::AMQPS => true,
         AMQPScheme::AMQP => false,
     };
-    if !encrypted && !config.allow_plain && !is_loopback(&host) {
-        return Err(refused(&format!(
-            "is not on this machine, so its connection has to be encrypted: write {encrypt}, or \
-             say allow_plain = true",
-        )));
+    if !encrypted {
+        let subject = format!("servers: number {number} of the list");
+        check_plain_text(&subject, &host, config.tls.allow_plain, &format!("write {encrypt}"))?;
     }
     if config.external && !encrypted {
         return Err(refused(&format!("has no TLS, but external needs it: write {encrypt}")));
@@ -150,9 +143,10 @@ fn address(text: &str, number: usize, config: &Access<'_>) -> Result<Address> {
             Way::Password { user: user.username, password: user.password }
         }
     };
-    let name = ServerName::try_from(host.clone()).map_err(|_| refused(none));
-    let tls = encrypted.then_some(name).transpose()?;
-    Ok(Address { host, port: url.authority.port, tls, vhost: url.vhost, way })
+    if encrypted && ServerName::try_from(host.as_str()).is_err() {
+        return Err(refused(none));
+    }
+    Ok(Address { host, port: url.authority.port, is_encrypted: encrypted, vhost: url.vhost, way })
 }
 
 /// A server: host, port and virtual host.
@@ -162,8 +156,7 @@ pub(crate) type Place = (String, u16, String);
 pub(crate) fn stream_place(text: &str) -> Option<Place> {
     let url = stream_url(text)?;
     let host = in_brackets(text).map_or(url.authority.host, str::to_owned);
-    let host = if is_loopback(&host) { "localhost".to_owned() } else { host.to_ascii_lowercase() };
-    Some((host, url.authority.port, url.vhost))
+    Some((normalize_host(&host), url.authority.port, url.vhost))
 }
 
 /// The host of a URL if it is an address of IP version 6.
@@ -213,60 +206,6 @@ fn stream_url(text: &str) -> Option<AMQPUri> {
     Some(url)
 }
 
-fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-/// What connects by TLS, trusting this system's authorities and those of a file.
-fn connector(config: &Access<'_>) -> Result<TlsConnector> {
-    let mut roots = RootCertStore::empty();
-    let system = rustls_native_certs::load_native_certs();
-    roots.add_parsable_certificates(system.certs);
-    if let Some(file) = config.ca_file {
-        for certificate in certificates(file, "ca_file")? {
-            roots.add(certificate).map_err(|cause| unreadable("ca_file", cause))?;
-        }
-    }
-    if roots.is_empty() {
-        return Err(Error::permanent(
-            "TLS: this system has no certificates of authorities (the package ca-certificates); \
-             install it, or name a file by ca_file",
-        ));
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| Error::permanent("TLS: no protocol version").with_source(error))?
-        .with_root_certificates(roots);
-    let config = match (config.client_certificate_file, config.client_key_file) {
-        (Some(certificate), Some(key)) => {
-            let chain = certificates(certificate, "client_certificate_file")?;
-            let key = PrivateKeyDer::from_pem_file(key)
-                .map_err(|cause| unreadable("client_key_file", cause))?;
-            let made = builder.with_client_auth_cert(chain, key);
-            made.map_err(|cause| unreadable("client_certificate_file", cause))?
-        }
-        _ => builder.with_no_client_auth(),
-    };
-    Ok(TlsConnector::from(Arc::new(config)))
-}
-
-fn certificates(file: &Path, key: &str) -> Result<Vec<CertificateDer<'static>>> {
-    let found: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(file)
-        .and_then(Iterator::collect)
-        .map_err(|cause| unreadable(key, cause))?;
-    if found.is_empty() {
-        return Err(Error::permanent(format!("{key}: there is no certificate in it")));
-    }
-    Ok(found)
-}
-
-fn unreadable(key: &str, cause: impl Display) -> Error {
-    Error::permanent(format!("{key}: give a readable PEM file that fits"))
-        .with_source(cause.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -300,7 +239,7 @@ mod tests {
         let distant = |server: &str| login(server).expect("valid").beside("b.example", 5_552);
         assert!(distant("amqp://127.0.0.1").is_none());
         let encrypted = distant("amqps://u:p@127.0.0.1/v").expect("allowed");
-        assert!(encrypted.tls.is_some() && encrypted.vhost == "v");
+        assert!(encrypted.is_encrypted && encrypted.vhost == "v");
         let here = login("amqp://127.0.0.1").expect("valid").beside("localhost", 5_552);
         assert_eq!(here.expect("allowed").port, 5_552);
     }
@@ -344,14 +283,14 @@ mod tests {
         let empty = folder.path().join("empty.pem");
         std::fs::write(&empty, "").expect("written");
         let mut config = RabbitMqConfig::new(vec![Secret::new("amqps://a.example")], "e");
-        config.ca_file = Some(empty.clone());
+        config.tls.ca_file = Some(empty.clone());
         let refused = |config: &RabbitMqConfig| Login::new(config).err().expect("refused").chain();
         assert!(refused(&config).starts_with("ca_file: "));
-        config.ca_file = Some(folder.path().join("none.pem"));
+        config.tls.ca_file = Some(folder.path().join("none.pem"));
         assert!(refused(&config).starts_with("ca_file: "));
-        config.ca_file = None;
-        config.client_certificate_file = Some(empty.clone());
-        config.client_key_file = Some(empty);
+        config.tls.ca_file = None;
+        config.tls.client_certificate_file = Some(empty.clone());
+        config.tls.client_key_file = Some(empty);
         assert!(refused(&config).contains("client_certificate_file: "));
         config.external = true;
         config.servers = vec![Secret::new("amqp://127.0.0.1")];

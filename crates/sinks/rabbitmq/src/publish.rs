@@ -7,7 +7,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,14 +16,15 @@ use lapin::Confirmation;
 use lapin::types::ShortString;
 use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, by_key};
 use postrider_encoding::{Encoder, Escape, EventSource, Template};
-use tokio::sync::Mutex;
+use postrider_transport::SharedConnection;
+use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::{RabbitMqConfig, Unroutable};
 use crate::connect::Link;
 use crate::encode::{properties, short};
 use crate::error::{
-    blocked, connection_lost, no_channel, publish_error, refused_by_a_queue, returned, throttled,
+    blocked, connection_lost, no_channel, publish_error, refused_by_a_queue, returned,
 };
 use crate::login::Login;
 use crate::topology::Topology;
@@ -60,10 +61,9 @@ pub struct RabbitMq {
     in_flight: usize,
     timeout: Duration,
     connect_timeout: Duration,
-    link: Mutex<Connection>,
+    link: SharedConnection<Link>,
     /// The server of the list that is tried next.
     next_server: AtomicUsize,
-    closed: AtomicBool,
 }
 
 /// Where an event's message goes.
@@ -101,37 +101,14 @@ impl RabbitMq {
             in_flight: config.in_flight,
             timeout: Duration::from_millis(config.timeout_ms),
             connect_timeout: Duration::from_millis(config.connect_timeout_ms),
-            link: Mutex::new(Connection::None),
+            link: SharedConnection::new("RabbitMQ", Link::is_up),
             next_server: AtomicUsize::new(0),
-            closed: AtomicBool::new(false),
         })
     }
 
-    /// The connection, made anew if there is none that is up. Who waits here while another fails
-    /// to make one is told the same, and doesn't try in turn.
+    /// Returns the connection, and opens a new one if it is not up.
     async fn link(&self) -> Result<Arc<Link>> {
-        let asked = Instant::now();
-        let mut connection = self.link.lock().await;
-        if self.closed.load(Ordering::Acquire) {
-            return Err(Error::transient("the RabbitMQ sink is closed"));
-        }
-        match &*connection {
-            Connection::Made(link) if link.is_up() => return Ok(Arc::clone(link)),
-            Connection::Failed { at, error } if *at >= asked => return Err(again(error)),
-            _ => {}
-        }
-        match self.connect().await {
-            Ok(link) => {
-                let link = Arc::new(link);
-                *connection = Connection::Made(Arc::clone(&link));
-                Ok(link)
-            }
-            Err(error) => {
-                let told = again(&error);
-                *connection = Connection::Failed { at: Instant::now(), error };
-                Err(told)
-            }
-        }
+        self.link.get(|| self.connect()).await
     }
 
     async fn connect(&self) -> Result<Link> {
@@ -150,31 +127,6 @@ impl RabbitMq {
         })
     }
 
-    /// Sends a key's events of one call, in order, up to the first that fails, for as long as the
-    /// call may send.
-    async fn chain(
-        &self,
-        link: &Link,
-        records: &[Record],
-        places: Vec<usize>,
-        until: Instant,
-    ) -> Vec<Settled> {
-        let mut settled = Vec::with_capacity(places.len());
-        let mut goes_on = true;
-        for place in places {
-            let first = settled.is_empty();
-            let outcome = match records.get(place) {
-                Some(record) if goes_on && (first || Instant::now() < until) => {
-                    self.one(link, record, until, first).await
-                }
-                _ => Outcome::HeldBack,
-            };
-            goes_on &= matches!(outcome, Outcome::Confirmed);
-            settled.push((place, outcome));
-        }
-        settled
-    }
-
     /// What becomes of one event; `first` is its key's first in the call.
     async fn one(&self, link: &Link, record: &Record, until: Instant, first: bool) -> Outcome {
         if let Err(error) = usable(link) {
@@ -184,7 +136,7 @@ impl RabbitMq {
         let bytes = record.event.payload().len();
         let sent = match link.under_way().room(bytes, until).await {
             Some(room) => self.send(link, record, room).await,
-            None if first => Err(throttled(
+            None if first => Err(Error::throttled(
                 "too many events are under way to RabbitMQ; none of them ended in time",
             )),
             None => return Outcome::HeldBack,
@@ -262,7 +214,7 @@ impl RabbitMq {
             link.cut();
         }
         // One queue alone may be silent.
-        throttled(format!(
+        Error::throttled(format!(
             "the event was not confirmed within {} ms; whether a queue has it is unknown",
             self.timeout.as_millis()
         ))
@@ -288,7 +240,9 @@ fn usable(link: &Link) -> Result<()> {
         return Err(Error::transient("the connection to RabbitMQ was lost before the event left"));
     }
     if !link.is_up() {
-        return Err(throttled("the connection takes no more events; the next call makes another"));
+        return Err(Error::throttled(
+            "the connection takes no more events; the next call makes another",
+        ));
     }
     match link.blocked() {
         Some(reason) => Err(blocked(&reason)),
@@ -326,32 +280,6 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// What the last attempt to connect came to.
-enum Connection {
-    None,
-    Made(Arc<Link>),
-    Failed { at: Instant, error: Error },
-}
-
-/// The same error for somebody else.
-fn again(error: &Error) -> Error {
-    Error::new(error.kind(), error.chain())
-}
-
-/// A record's place in the call and what became of it.
-type Settled = (usize, Outcome);
-
-/// The first event of each key failed so, the others wait for it.
-fn none_sent(records: &[Record], error: &Error) -> Vec<Outcome> {
-    let mut outcomes: Vec<Outcome> = records.iter().map(|_| Outcome::HeldBack).collect();
-    for chain in by_key(records) {
-        if let Some(outcome) = chain.first().and_then(|place| outcomes.get_mut(*place)) {
-            *outcome = Outcome::Failed(again(error));
-        }
-    }
-    outcomes
-}
-
 impl fmt::Debug for RabbitMq {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RabbitMq({:?}, {:?})", self.exchange, self.routing_key)
@@ -378,15 +306,12 @@ impl Sink for RabbitMq {
         }
         let link = match self.link().await {
             Ok(link) => link,
-            Err(error) => return none_sent(records, &error),
+            Err(error) => return fail_call(records, &error),
         };
         let until = Instant::now() + batch.sending_time();
-        let chains = by_key(records).into_iter();
-        let chains = chains.map(|places| self.chain(&link, records, places, until));
-        let settled = join_all(chains).await;
-        let mut settled: Vec<Settled> = settled.into_iter().flatten().collect();
-        settled.sort_unstable_by_key(|(place, _)| *place);
-        settled.into_iter().map(|(_, outcome)| outcome).collect()
+        let send = |index: usize, first| self.one(&link, &records[index], until, first);
+        let chains = by_key(records).into_iter().map(|indexes| send_in_turn(indexes, until, send));
+        sort_outcomes(join_all(chains).await.into_iter().flatten().collect())
     }
 
     /// Connects, and looks at the exchange and the queue of the settings. Publishes nothing.
@@ -397,9 +322,7 @@ impl Sink for RabbitMq {
 
     /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
     async fn close(&self) -> Result<()> {
-        self.closed.store(true, Ordering::Release);
-        let mut connection = self.link.lock().await;
-        if let Connection::Made(link) = std::mem::replace(&mut *connection, Connection::None) {
+        if let Some(link) = self.link.close().await {
             link.close(self.timeout).await;
         }
         Ok(())

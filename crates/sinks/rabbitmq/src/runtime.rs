@@ -1,6 +1,6 @@
 //! What the client library runs on: this process's Tokio, with a stream of our own.
 //!
-//! What lives here: the stream, plain or encrypted, and the kit that names it as the library's and
+//! What lives here: the kit that makes the library use our stream type, and that
 //! keeps what the library logs of events and logins away from the log.
 //! What does not: making connections (`connect.rs`).
 //! Invariant: the library never opens a socket itself, so that none is without its cutter and none
@@ -10,68 +10,17 @@ use std::cell::OnceCell;
 use std::future::{Future, ready};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use async_rs::Tokio;
 use async_rs::traits::{Executor, Reactor, RuntimeKit};
 use async_rs::util::Task;
 use futures_util::{AsyncRead as FuturesRead, AsyncWrite as FuturesWrite, Stream as FuturesStream};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::client::TlsStream;
+use postrider_transport::Stream;
 use tokio_util::compat::Compat;
 use tracing::Dispatch;
 use tracing::dispatcher::{DefaultGuard, set_default};
 use tracing::instrument::WithSubscriber;
-
-use crate::line::Line;
-
-/// A connection's bytes.
-pub(crate) enum Stream {
-    Plain(Line),
-    Tls(Box<TlsStream<Line>>),
-}
-
-impl AsyncRead for Stream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(line) => Pin::new(line).poll_read(context, into),
-            Self::Tls(tls) => Pin::new(tls).poll_read(context, into),
-        }
-    }
-}
-
-impl AsyncWrite for Stream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(line) => Pin::new(line).poll_write(context, bytes),
-            Self::Tls(tls) => Pin::new(tls).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(line) => Pin::new(line).poll_flush(context),
-            Self::Tls(tls) => Pin::new(tls).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(line) => Pin::new(line).poll_shutdown(context),
-            Self::Tls(tls) => Pin::new(tls).poll_shutdown(context),
-        }
-    }
-}
 
 thread_local! {
     static SILENCED: OnceCell<DefaultGuard> = const { OnceCell::new() };

@@ -4,10 +4,9 @@
 //! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
-use std::path::PathBuf;
-
 use postrider_core::{Error, Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::{Deserialize, Deserializer};
 
 use crate::login::place;
@@ -51,15 +50,9 @@ pub struct RedisConfig {
     /// The user's password; without `user` that of the user `default`.
     #[serde(default, deserialize_with = "optional_secret")]
     pub password: Option<Secret>,
-    /// PEM file with the certificate authorities to trust instead of the system's.
-    pub ca_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, with `client_key_file`.
-    pub client_certificate_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key.
-    pub client_key_file: Option<PathBuf>,
-    /// Permits connections without TLS to hosts other than loopback.
-    #[serde(default)]
-    pub allow_plain: bool,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
     /// What becomes of events whose stream is missing and may not be made.
     #[serde(default)]
     pub unroutable: Unroutable,
@@ -88,10 +81,7 @@ impl RedisConfig {
             seen_for_ms: default_seen_for_ms(),
             user: None,
             password: None,
-            ca_file: None,
-            client_certificate_file: None,
-            client_key_file: None,
-            allow_plain: false,
+            tls: TlsConfig::default(),
             unroutable: Unroutable::Retry,
             encoding: Encoding::Plain,
             source: None,
@@ -130,11 +120,7 @@ impl RedisConfig {
         if self.user.is_some() && self.password.is_none() {
             return Err(refused("user is given without a password; give both"));
         }
-        if self.client_certificate_file.is_some() != self.client_key_file.is_some() {
-            return Err(refused(
-                "client_certificate_file and client_key_file belong together; give both or none",
-            ));
-        }
+        self.tls.check()?;
         Ok(())
     }
 }

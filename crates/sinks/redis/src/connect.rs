@@ -5,15 +5,15 @@
 //! Invariant: a link that is no longer up never is again, and no new event is sent on it; another
 //! one is made for the next call. When its last user lets go of it, what it still holds is dropped.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
+use postrider_transport::Liveness;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, PushInfo, PushKind};
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::append::Append;
 use crate::error::{connect_error, redis_error};
@@ -29,30 +29,11 @@ const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 /// A connection.
 pub(crate) struct Link {
     connection: MultiplexedConnection,
-    standing: Arc<watch::Sender<Standing>>,
-    /// When something was answered last.
-    answered: Mutex<Instant>,
+    liveness: Arc<Liveness>,
     /// Bytes of the calls that were not answered yet.
     bytes_under_way: AtomicU64,
     /// Largest text that the server takes, in bytes; 0 if it does not tell.
     max_text_bytes: AtomicUsize,
-}
-
-/// Whether events can be sent on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
-    Up,
-    /// What is under way is still answered; new events go elsewhere.
-    Retired,
-    Down,
-}
-
-fn worsen(standing: &watch::Sender<Standing>, to: Standing) {
-    standing.send_if_modified(|now| {
-        let worse = to > *now;
-        *now = to.max(*now);
-        worse
-    });
 }
 
 impl Link {
@@ -69,8 +50,8 @@ impl Link {
     }
 
     async fn opened(client: redis::Client, append: &Append) -> Result<Self> {
-        let standing = Arc::new(watch::Sender::new(Standing::Up));
-        let heard = Arc::clone(&standing);
+        let liveness = Arc::new(Liveness::default());
+        let heard = Arc::clone(&liveness);
         let config = AsyncConnectionConfig::new()
             // Both times are kept by those who wait.
             .set_connection_timeout(None)
@@ -78,7 +59,7 @@ impl Link {
             .set_pipeline_buffer_size(UNDER_WAY)
             .set_push_sender(move |push: PushInfo| {
                 if push.kind == PushKind::Disconnection {
-                    worsen(&heard, Standing::Down);
+                    heard.mark_down();
                 }
                 Ok::<(), redis::aio::SendError>(())
             });
@@ -94,8 +75,7 @@ impl Link {
         let max_text_bytes = look::max_text_bytes(&mut connection).await.unwrap_or(0);
         Ok(Self {
             connection,
-            standing,
-            answered: Mutex::new(Instant::now()),
+            liveness,
             bytes_under_way: AtomicU64::new(0),
             max_text_bytes: AtomicUsize::new(max_text_bytes),
         })
@@ -120,8 +100,12 @@ impl Link {
         self.max_text_bytes()
     }
 
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.liveness
+    }
+
     pub(crate) fn is_up(&self) -> bool {
-        *self.standing.borrow() == Standing::Up
+        self.liveness.is_up()
     }
 
     /// Notes that a call of so many bytes is sent behind those that are under way.
@@ -130,28 +114,6 @@ impl Link {
         let ahead = self.bytes_under_way.fetch_add(bytes, Ordering::Relaxed);
         let on_the_way = Duration::from_secs(ahead.saturating_add(bytes) / SLOWEST_BYTES_PER_S);
         UnderWay { link: self, bytes, on_the_way }
-    }
-
-    /// Notes that the server answered.
-    pub(crate) fn answered(&self) {
-        *self.answered.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
-    }
-
-    /// Whether nothing was answered for so long.
-    pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        self.answered.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= time
-    }
-
-    /// Takes no new events; who sent what is under way may wait for its answer.
-    pub(crate) fn retire(&self) {
-        worsen(&self.standing, Standing::Retired);
-    }
-
-    /// Ends when the connection is gone.
-    pub(crate) async fn down(&self) {
-        let mut standing = self.standing.subscribe();
-        // It cannot fail: this link holds the sender.
-        let _ = standing.wait_for(|standing| *standing == Standing::Down).await;
     }
 }
 

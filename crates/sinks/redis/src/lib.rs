@@ -16,4 +16,5 @@ mod look;
 mod publish;
 
 pub use config::{RedisConfig, Unroutable};
+pub use postrider_transport::TlsConfig;
 pub use publish::Redis;

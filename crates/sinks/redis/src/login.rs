@@ -5,10 +5,10 @@
 //! Invariant: no connection without TLS leaves this machine unless the settings say so, and a
 //! certificate is always verified.
 
-use std::path::Path;
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
+use postrider_transport::{check_plain_text, normalize_host, tls};
 use redis::io::tcp::TcpSettings;
 use redis::{
     Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
@@ -47,29 +47,20 @@ impl Login {
         let ConnectionAddr::TcpTls { .. } = self.server.addr() else {
             return Client::open(self.server.clone()).map_err(unusable);
         };
-        let config = &self.config;
-        let client_tls = match (&config.client_certificate_file, &config.client_key_file) {
-            (Some(certificate), Some(key)) => Some(ClientTlsConfig {
-                client_cert: read("client_certificate_file", certificate)?,
-                client_key: read("client_key_file", key)?,
-            }),
-            _ => None,
-        };
-        let root_cert = config.ca_file.as_deref().map(|file| read("ca_file", file)).transpose()?;
+        let identity = tls::load_identity_pem(&self.config.tls).map_err(unusable)?;
+        let client_tls = identity.map(|(chain, key)| ClientTlsConfig {
+            client_cert: chain.into(),
+            client_key: key.into(),
+        });
+        let root_cert = Some(tls::load_roots_pem(&self.config.tls).map_err(unusable)?.into());
         let certificates = TlsCertificates { client_tls, root_cert };
         Client::build_with_tls(self.server.clone(), certificates).map_err(unusable)
     }
 }
 
-fn unusable(error: redis::RedisError) -> Error {
+/// Transient, because a file may be in the middle of being replaced.
+fn unusable(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::transient("connect to Redis: the certificates can't be used").with_source(error)
-}
-
-/// A file may be replaced at this very moment: it is looked for again.
-fn read(key: &str, file: &Path) -> Result<Vec<u8>> {
-    std::fs::read(file).map_err(|cause| {
-        Error::transient(format!("{key}: {} can't be read", file.display())).with_source(cause)
-    })
 }
 
 /// The server of the URL, with the login of the settings if they have one.
@@ -87,11 +78,8 @@ fn server(config: &RedisConfig) -> Result<ConnectionInfo> {
         ConnectionAddr::TcpTls { insecure: true, .. } => {
             return Err(refused("asks for certificates not to be verified; name a ca_file"));
         }
-        ConnectionAddr::Tcp(host, _) if !config.allow_plain && !is_loopback(host) => {
-            return Err(refused(
-                "is not on this machine, so its connection has to be encrypted: write rediss://, \
-                 or say allow_plain = true",
-            ));
+        ConnectionAddr::Tcp(host, _) => {
+            check_plain_text("url", host, config.tls.allow_plain, "write rediss://")?;
         }
         _ => {}
     }
@@ -119,9 +107,7 @@ pub(crate) fn place(url: &str) -> Option<(String, u16, i64)> {
     else {
         return None;
     };
-    let host = host.to_ascii_lowercase();
-    let host = if is_loopback(&host) { "localhost".to_owned() } else { host };
-    Some((host, *port, server.redis_settings().db()))
+    Some((normalize_host(host), *port, server.redis_settings().db()))
 }
 
 /// What was given up with a connection must not be sent later by the operating system.
@@ -133,11 +119,6 @@ fn tcp(config: &RedisConfig) -> TcpSettings {
     #[cfg(not(target_os = "linux"))]
     let _ = patience;
     settings
-}
-
-fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]

@@ -8,14 +8,16 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, by_key};
 use postrider_encoding::{Encoder, Escape, EventSource, Template};
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+use postrider_transport::SharedConnection;
+use postrider_transport::outcomes::{fail_call, sort_outcomes};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::append::{Answer, Append, Call};
@@ -55,11 +57,10 @@ pub struct Redis {
     creates: bool,
     seen_for: Duration,
     timeout: Duration,
-    link: Mutex<Connection>,
+    link: SharedConnection<Link>,
     under_way: Semaphore,
     /// The server's limit of one text, once it was connected to; 0 before, or if it does not tell.
     max_text_bytes: AtomicUsize,
-    closed: AtomicBool,
 }
 
 impl Redis {
@@ -84,40 +85,20 @@ impl Redis {
             creates: config.create_streams,
             seen_for: Duration::from_millis(config.seen_for_ms),
             timeout: Duration::from_millis(config.timeout_ms),
-            link: Mutex::new(Connection::None),
+            link: SharedConnection::new("Redis", Link::is_up),
             under_way: Semaphore::new(UNDER_WAY),
             max_text_bytes: AtomicUsize::new(0),
-            closed: AtomicBool::new(false),
         })
     }
 
-    /// The connection, made anew if there is none that is up. Who waits here while another fails
-    /// to make one is told the same, and doesn't try in turn.
+    /// Returns the connection, and opens a new one if it is not up.
     async fn link(&self) -> Result<Arc<Link>> {
-        let asked = Instant::now();
-        let mut connection = self.link.lock().await;
-        if self.closed.load(Ordering::Acquire) {
-            return Err(Error::transient("the Redis sink is closed"));
-        }
-        match &*connection {
-            Connection::Made(link) if link.is_up() => return Ok(Arc::clone(link)),
-            Connection::Failed { at, error } if *at >= asked => return Err(again(error)),
-            _ => {}
-        }
-        match Link::open(&self.login, &self.append).await {
-            Ok(link) => {
-                let link = Arc::new(link);
-                let limit = link.max_text_bytes().unwrap_or(0);
-                self.max_text_bytes.store(limit, Ordering::Relaxed);
-                *connection = Connection::Made(Arc::clone(&link));
-                Ok(link)
-            }
-            Err(error) => {
-                let told = again(&error);
-                *connection = Connection::Failed { at: Instant::now(), error };
-                Err(told)
-            }
-        }
+        let open = || async {
+            let link = Link::open(&self.login, &self.append).await?;
+            self.max_text_bytes.store(link.max_text_bytes().unwrap_or(0), Ordering::Relaxed);
+            Ok(link)
+        };
+        self.link.get(open).await
     }
 
     /// Sends a key's events of one call, in order, up to the first that fails, for as long as the
@@ -285,24 +266,24 @@ impl Redis {
         let answer = tokio::select! {
             biased;
             answer = timeout(patience, call.send(&mut connection)) => answer,
-            () = link.down() => return Err(Step::failed(lost())),
+            () = link.liveness().wait_until_down() => return Err(Step::failed(lost())),
         };
         match answer {
             Ok(Ok(answers)) => {
-                link.answered();
+                link.liveness().record_answer();
                 Ok(answers)
             }
             Ok(Err(error)) if is_too_large(&error) => {
                 // The server ends the connection after it.
-                link.retire();
+                link.liveness().retire();
                 Err(Step::Refused(Error::permanent(
                     "the event is larger than the server's proto-max-bulk-len",
                 )))
             }
             Ok(Err(error)) if error.code().is_some() => {
-                link.answered();
+                link.liveness().record_answer();
                 if error_tells_to_leave(&error) {
-                    link.retire();
+                    link.liveness().retire();
                 }
                 let stream = match streams {
                     [stream] => Some(stream.as_str()),
@@ -312,14 +293,11 @@ impl Redis {
                 Err(if is_forbidden(&error) { Step::Refused(told) } else { Step::failed(told) })
             }
             Ok(Err(error)) => {
-                link.retire();
+                link.liveness().retire();
                 Err(Step::failed(lost().with_source(error.to_string())))
             }
             Err(_) => {
-                // A connection on which nothing at all was answered is not trusted again.
-                if link.is_silent_for(patience) {
-                    link.retire();
-                }
+                link.liveness().retire_if_silent_for(patience);
                 Err(Step::failed(Error::transient(format!(
                     "there was no answer within {} ms; whether the stream has the event is unknown",
                     patience.as_millis()
@@ -339,7 +317,7 @@ impl Redis {
                 Answer::NoStream => Outcome::Failed(unroutable(self.unroutable, stream)),
                 Answer::Refused(text) => {
                     if answer_tells_to_leave(&text) {
-                        link.retire();
+                        link.liveness().retire();
                     }
                     Outcome::Failed(refused(&text, stream))
                 }
@@ -356,11 +334,11 @@ impl Redis {
     async fn look(&self, link: &Link) -> Result<()> {
         let mut connection = link.connection();
         let looked = look::Look::at(&mut connection).await;
-        looked.takes_events().inspect_err(|_| link.retire())?;
+        looked.takes_events().inspect_err(|_| link.liveness().retire())?;
         // Whether the script may be called.
         let called = self.append.call().send(&mut connection).await;
         called.map_err(|error| redis_error("call the script that appends", &error))?;
-        link.answered();
+        link.liveness().record_answer();
         for text in looked.advice(!self.seen_for.is_zero()) {
             tracing::warn!("Redis: {text}");
         }
@@ -376,16 +354,9 @@ impl Redis {
 
 /// The outcomes of a key none of whose events were sent, as far as is known.
 fn first_failed(chain: &[&Record], error: &Error) -> Vec<Outcome> {
-    let mut outcomes = vec![Outcome::Failed(again(error))];
+    let mut outcomes = vec![Outcome::Failed(error.clone())];
     outcomes.resize_with(chain.len(), || Outcome::HeldBack);
     outcomes
-}
-
-/// What the last attempt to connect came to.
-enum Connection {
-    None,
-    Made(Arc<Link>),
-    Failed { at: Instant, error: Error },
 }
 
 /// What one call of the script came to.
@@ -405,22 +376,6 @@ impl Step {
 
 fn is_failure(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Failed(_))
-}
-
-/// The same error for somebody else.
-fn again(error: &Error) -> Error {
-    Error::new(error.kind(), error.chain())
-}
-
-/// The first event of each key failed so, the others wait for it.
-fn none_sent(records: &[Record], error: &Error) -> Vec<Outcome> {
-    let mut outcomes: Vec<Outcome> = records.iter().map(|_| Outcome::HeldBack).collect();
-    for chain in by_key(records) {
-        if let Some(outcome) = chain.first().and_then(|place| outcomes.get_mut(*place)) {
-            *outcome = Outcome::Failed(again(error));
-        }
-    }
-    outcomes
 }
 
 impl fmt::Debug for Redis {
@@ -452,7 +407,7 @@ impl Sink for Redis {
         // Once for all keys: a server that can't be reached is waited for only so long.
         let link = match self.link().await {
             Ok(link) => link,
-            Err(error) => return none_sent(records, &error),
+            Err(error) => return fail_call(records, &error),
         };
         let chains = by_key(records);
         let bundles = bundles(
@@ -463,10 +418,7 @@ impl Sink for Redis {
         let sent = bundles.into_iter().map(|own| self.bundle(Arc::clone(&link), own, until));
         let settled = join_all(sent).await;
         let places = chains.iter().flatten().copied();
-        let mut settled: Vec<(usize, Outcome)> =
-            places.zip(settled.into_iter().flatten().flatten()).collect();
-        settled.sort_unstable_by_key(|(place, _)| *place);
-        settled.into_iter().map(|(_, outcome)| outcome).collect()
+        sort_outcomes(places.zip(settled.into_iter().flatten().flatten()).collect())
     }
 
     /// Connects, and looks at the server and the stream. Appends nothing. What the server may lose
@@ -479,10 +431,8 @@ impl Sink for Redis {
 
     /// Sends nothing more. There is nothing to flush: each event was answered on its own.
     async fn close(&self) -> Result<()> {
-        self.closed.store(true, Ordering::Release);
-        let mut connection = self.link.lock().await;
-        if let Connection::Made(link) = std::mem::replace(&mut *connection, Connection::None) {
-            link.retire();
+        if let Some(link) = self.link.close().await {
+            link.liveness().retire();
         }
         Ok(())
     }

@@ -4,11 +4,11 @@
 //! string (`connection_string.rs`); `env:` and `file:` texts are replaced before they come here.
 //! Invariant: the connection string becomes a `Secret` while it is read.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::{Deserialize, Deserializer};
 
 /// Longest time that may be waited for one answer; the relay's byte budget waits for it meanwhile.
@@ -113,8 +113,9 @@ pub struct ServiceBusConfig {
     /// How long a token made of the key is valid, in milliseconds. It is renewed before.
     #[serde(default = "default_token_ttl_ms")]
     pub token_ttl_ms: u64,
-    /// PEM file with further certificate authorities to trust.
-    pub ca_file: Option<PathBuf>,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
 }
 
 impl ServiceBusConfig {
@@ -138,7 +139,7 @@ impl ServiceBusConfig {
             timeout_ms: default_timeout_ms(),
             connect_timeout_ms: default_connect_timeout_ms(),
             token_ttl_ms: default_token_ttl_ms(),
-            ca_file: None,
+            tls: TlsConfig::default(),
         }
     }
 

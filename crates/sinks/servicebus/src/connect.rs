@@ -18,18 +18,15 @@ use fe2o3_amqp::{Connection, Sender, Session};
 use fe2o3_amqp_cbs::client::CbsClient;
 use fe2o3_amqp_cbs::token::CbsToken;
 use postrider_core::{Clock, Timestamp};
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use postrider_transport::tls::ClientConfig;
+use postrider_transport::{CutOnDrop, Socket, connect_tcp};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_rustls::TlsConnector;
 use uuid::Uuid;
 
 use crate::batch::Limits;
 use crate::connection_string::ConnectionString;
 use crate::error::{self, Failure};
 use crate::frames::Frames;
-use crate::line::{CutOnDrop, Line};
 use crate::token::TokenSource;
 
 /// Silence after which the other side counts as gone; it has to say something in half of it.
@@ -43,7 +40,7 @@ pub(crate) struct Dialer {
     pub(crate) entity: String,
     pub(crate) tokens: Arc<dyn TokenSource>,
     /// None: in the clear, to an emulator.
-    pub(crate) tls: Option<TlsConnector>,
+    pub(crate) tls: Option<Arc<ClientConfig>>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) timeout: Duration,
 }
@@ -113,34 +110,20 @@ impl Dialer {
     }
 
     async fn open(&self, name: &str) -> Result<(ConnectionHandle<()>, CutOnDrop), Failure> {
-        let address = (self.address.host.as_str(), self.address.port);
-        let stream =
-            TcpStream::connect(address).await.map_err(|cause| error::of_io(&cause, "connect"))?;
-        // A batch is written in one piece; waiting for more would only add latency.
-        stream.set_nodelay(true).map_err(|cause| error::of_io(&cause, "connect"))?;
-        // Below TLS, which has a buffer of its own.
-        let (line, cut) = Line::new(stream);
-        let Some(tls) = &self.tls else { return Ok((self.open_on(line, name).await?, cut)) };
-        let host = ServerName::try_from(self.address.host.clone()).map_err(|_| {
-            Failure::transient("connect: the host's name can't be in a certificate")
-        })?;
-        let stream =
-            tls.connect(host, line).await.map_err(|cause| error::of_io(&cause, "connect"))?;
-        Ok((self.open_on(stream, name).await?, cut))
-    }
-
-    async fn open_on<Io>(&self, stream: Io, name: &str) -> Result<ConnectionHandle<()>, Failure>
-    where
-        Io: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin + 'static,
-    {
-        Connection::builder()
+        let host = self.address.host.as_str();
+        let failed = |cause| error::of_io(&cause, "connect");
+        let (socket, cut) =
+            Socket::new(connect_tcp(host, self.address.port).await.map_err(failed)?);
+        let stream = socket.into_stream(self.tls.clone(), host).await.map_err(failed)?;
+        let connection = Connection::builder()
             .container_id(name)
-            .hostname(self.address.host.as_str())
+            .hostname(host)
             .sasl_profile(SaslProfile::Anonymous)
             .idle_time_out(IDLE_TIMEOUT_MS)
             .open_with_stream(Frames::new(stream))
             .await
-            .map_err(|error| error::of_open(&error))
+            .map_err(|error| error::of_open(&error))?;
+        Ok((connection, cut))
     }
 
     /// Hands over a fresh token and waits until it is accepted, all within the time that connecting

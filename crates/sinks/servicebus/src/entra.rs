@@ -20,10 +20,10 @@ use azure_identity::{
     WorkloadIdentityCredentialOptions,
 };
 use postrider_core::{Error, ErrorKind, Result, Secret, Timestamp};
+use postrider_transport::tls::{self, Verify};
 
 use crate::config::{EntraCredential, ServiceBusConfig};
 use crate::error::clean;
-use crate::tls;
 use crate::token::{JWT, Token, TokenSource};
 
 /// What a token for Service Bus is for, in every cloud.
@@ -89,7 +89,7 @@ fn azure_cli(config: &ServiceBusConfig) -> Made {
 /// An HTTP client that trusts whom the sink trusts, and is led nowhere else.
 fn options(config: &ServiceBusConfig) -> Result<ClientOptions> {
     let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls::client_config(config.ca_file.as_deref())?)
+        .tls_backend_preconfigured(tls::load(&config.tls, Verify::Full)?)
         .timeout(Duration::from_millis(config.connect_timeout_ms))
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()

@@ -42,6 +42,7 @@ use fe2o3_amqp::types::messaging::Outcome;
 use fe2o3_amqp::types::primitives::Symbol;
 use fe2o3_amqp_management::error::{AttachError, Error as ManagementError};
 use postrider_core::{Error, ErrorKind};
+use postrider_transport::describe_network_error;
 
 use crate::connect::NotTaken;
 
@@ -370,18 +371,10 @@ pub(crate) fn of_open(error: &OpenError) -> Failure {
 
 /// A socket's failure.
 pub(crate) fn of_io(cause: &io::Error, what: &str) -> Failure {
-    let meaning = match cause.kind() {
-        io::ErrorKind::ConnectionRefused => "the connection was refused",
-        io::ErrorKind::ConnectionReset
-        | io::ErrorKind::ConnectionAborted
-        | io::ErrorKind::BrokenPipe
-        | io::ErrorKind::UnexpectedEof => "the connection was reset",
-        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-            "the host cannot be reached"
-        }
+    let meaning = describe_network_error(cause).unwrap_or(match cause.kind() {
         io::ErrorKind::InvalidData => "no TLS connection could be made",
         _ => "the host cannot be resolved, or the connection failed",
-    };
+    });
     Failure::transient(format!("{what}: {meaning} ({cause})"))
 }
 

@@ -15,13 +15,12 @@ mod encode;
 mod entra;
 mod error;
 mod frames;
-mod line;
 mod publish;
-mod tls;
 mod token;
 mod worker;
 
 pub use config::{Auth, EntraCredential, LongKeys, ServiceBusConfig};
 pub use encode::{KEY_PROPERTY, TOPIC_PROPERTY};
+pub use postrider_transport::TlsConfig;
 pub use publish::ServiceBus;
 pub use token::{JWT, Token, TokenSource};

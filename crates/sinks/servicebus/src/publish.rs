@@ -17,6 +17,8 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, by_key,
 };
 use postrider_encoding::{Encoder, EventSource};
+use postrider_transport::check_plain_text;
+use postrider_transport::tls::{self, Verify};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -28,7 +30,6 @@ use crate::connection_string::ConnectionString;
 use crate::doubts::Doubts;
 use crate::encode::MessageEncoder;
 use crate::error::{self, Failure, Fate};
-use crate::tls;
 use crate::token::{SharedAccess, TokenSource};
 use crate::worker::{Command, SharedLimits, Worker};
 
@@ -123,9 +124,12 @@ impl ServiceBus {
                 ));
             }
         };
-        let tls = match address.emulator {
-            true => None,
-            false => Some(tls::connector(config.ca_file.as_deref())?),
+        let tls = if address.emulator {
+            let remedy = "remove UseDevelopmentEmulator";
+            check_plain_text("connection_string", &address.host, config.tls.allow_plain, remedy)?;
+            None
+        } else {
+            Some(Arc::new(tls::load(&config.tls, Verify::Full)?))
         };
         let source = match &config.source {
             Some(text) => EventSource::new(text.as_str())?,

@@ -24,13 +24,13 @@ use fe2o3_amqp::Sender;
 use fe2o3_amqp::link::SendError;
 use fe2o3_amqp::link::delivery::DeliveryFut;
 use fe2o3_amqp::types::messaging::Outcome;
+use postrider_transport::Cutter;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::batch::{Limits, Transfer};
 use crate::connect::{Dialer, Link, TokenLink};
 use crate::error::{self, Failure, Fate};
-use crate::line::Cutter;
 
 /// The first pause after a connection that failed; it doubles.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -192,7 +192,7 @@ impl Worker {
     async fn serve(&mut self, mut link: Link, first: Command, useful: &Arc<AtomicBool>) -> End {
         let dialer = Arc::clone(&self.dialer);
         let (why, _) = watch::channel(None);
-        let cutter = link.cut.0.clone();
+        let cutter = Cutter::clone(&link.cut);
         let mut pump = Pump { sender: &mut link.sender, limits: link.limits, cutter, why, useful };
         let end = tokio::select! {
             end = pump.run(&mut self.commands, first) => end,
@@ -290,7 +290,7 @@ impl Pump<'_> {
         let sent = tokio::select! {
             biased;
             () = answer.closed() => return Err(error::given_up()),
-            () = self.cutter.was_cut() => {
+            () = self.cutter.wait_until_cut() => {
                 let _ = answer.send(Err(Fate::Failed(error::not_handed_over())));
                 return Err(error::given_up());
             }
@@ -323,7 +323,7 @@ impl Pump<'_> {
 async fn lost(sender: &mut Sender, cutter: &Cutter) -> Failure {
     tokio::select! {
         biased;
-        () = cutter.was_cut() => error::given_up(),
+        () = cutter.wait_until_cut() => error::given_up(),
         error = sender.on_detach() => error::of_detach(&error),
     }
 }

@@ -5,10 +5,10 @@
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use postrider_core::{Error, Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::{Deserialize, Deserializer};
 
 /// Longest time a request may take; the relay's byte budget waits for it meanwhile.
@@ -41,9 +41,6 @@ pub struct WebhookConfig {
     /// Permits private, loopback and link-local addresses.
     #[serde(default)]
     pub allow_private: bool,
-    /// Permits `http://` to hosts other than loopback.
-    #[serde(default)]
-    pub allow_http: bool,
     /// Requests at a time to this host, shared by all sinks of the process that send to it.
     #[serde(default = "default_concurrency")]
     pub concurrency: usize,
@@ -53,8 +50,9 @@ pub struct WebhookConfig {
     /// Time for connecting, in milliseconds.
     #[serde(default = "default_connect_timeout_ms")]
     pub connect_timeout_ms: u64,
-    /// PEM file with further certificate authorities to trust.
-    pub ca_file: Option<PathBuf>,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
     /// Proxy to send through. Variables such as `HTTPS_PROXY` are never read.
     #[serde(default, deserialize_with = "optional_secret")]
     pub proxy: Option<Secret>,
@@ -71,11 +69,10 @@ impl WebhookConfig {
             encoding: Encoding::Plain,
             source: None,
             allow_private: false,
-            allow_http: false,
             concurrency: default_concurrency(),
             timeout_ms: default_timeout_ms(),
             connect_timeout_ms: default_connect_timeout_ms(),
-            ca_file: None,
+            tls: TlsConfig::default(),
             proxy: None,
         }
     }

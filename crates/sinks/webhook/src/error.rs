@@ -11,6 +11,7 @@ use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 
 use postrider_core::{Error, ErrorKind, Timestamp};
+use postrider_transport::describe_network_error;
 use reqwest::StatusCode;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 
@@ -61,17 +62,10 @@ pub(crate) fn transport_error(error: reqwest::Error) -> Error {
         }
         _ if error.is_timeout() && error.is_connect() => "connecting took too long",
         _ if error.is_timeout() => "there was no answer in time",
-        (None, Some(cause)) => match cause.kind() {
-            io::ErrorKind::ConnectionRefused => "the connection was refused",
-            io::ErrorKind::ConnectionReset
-            | io::ErrorKind::ConnectionAborted
-            | io::ErrorKind::BrokenPipe
-            | io::ErrorKind::UnexpectedEof => "the connection was reset",
-            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
-                "its host cannot be reached"
-            }
-            _ if error.is_connect() => "no TLS connection could be made",
-            _ => "the connection failed",
+        (None, Some(cause)) => match describe_network_error(cause) {
+            Some(text) => text,
+            None if error.is_connect() => "no TLS connection could be made",
+            None => "the connection failed",
         },
         (None, None) if builder => "the request cannot be built",
         (None, None) => "the connection was closed before an answer came",

@@ -17,5 +17,6 @@ mod target;
 pub mod verify;
 
 pub use config::WebhookConfig;
+pub use postrider_transport::TlsConfig;
 pub use publish::Webhook;
 pub use signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};

@@ -17,9 +17,10 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Sink,
 };
 use postrider_encoding::{Encoder, EventSource};
+use postrider_transport::tls::{self, Verify};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
-use reqwest::{Certificate, Client, Proxy, Response};
+use reqwest::{Client, Proxy, Response};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -153,13 +154,10 @@ fn client(config: &WebhookConfig, target: &Target, resolver: GuardedResolver) ->
         // No authority is needed, and machines without any can still send to loopback.
         builder = builder.tls_certs_only([]);
     }
-    if let Some(path) = &config.ca_file {
-        let read = |cause: Box<dyn std::error::Error + Send + Sync>| {
-            Error::permanent("ca_file: give a readable PEM file").with_source(cause)
-        };
-        let pem = std::fs::read(path).map_err(|cause| read(cause.into()))?;
-        let authorities = Certificate::from_pem_bundle(&pem).map_err(|cause| read(cause.into()))?;
-        builder = builder.tls_certs_merge(authorities);
+    if tls::has_files(&config.tls) {
+        let mut tls = tls::load(&config.tls, Verify::Full)?;
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        builder = builder.tls_backend_preconfigured(tls);
     }
     builder.build().map_err(|cause| {
         Error::permanent("set up the HTTP client").with_source(cause.without_url())

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use postrider_core::{Error, Event, Result};
 use postrider_encoding::{Escape, Template};
+use postrider_transport::check_plain_text;
 use reqwest::Url;
 
 use crate::address::is_public;
@@ -39,7 +40,7 @@ impl Target {
                 .with_source(cause)
         })?;
         let target = Self { template, base };
-        target.check_scheme(config.allow_http)?;
+        target.check_scheme(config.tls.allow_plain)?;
         // A proxy does the connecting, and has rules of its own.
         if !config.allow_private && config.proxy.is_none() {
             target.check_address()?;
@@ -47,14 +48,10 @@ impl Target {
         Ok(target)
     }
 
-    fn check_scheme(&self, allow_http: bool) -> Result<()> {
+    fn check_scheme(&self, allow_plain: bool) -> Result<()> {
         match self.base.scheme() {
             "https" => Ok(()),
-            "http" if allow_http || self.is_loopback() => Ok(()),
-            "http" => Err(Error::permanent(
-                "url is http://, which anyone on the way can read; use https://, or say \
-                 allow_http = true",
-            )),
+            "http" => check_plain_text("url", self.host(), allow_plain, "use https://"),
             scheme => Err(Error::permanent(format!("url has the scheme {scheme}; use https"))),
         }
     }
@@ -110,13 +107,6 @@ impl Target {
     /// The address that the URL names itself, if it does.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.host().parse().ok()
-    }
-
-    fn is_loopback(&self) -> bool {
-        match self.address() {
-            Some(address) => address.to_canonical().is_loopback(),
-            None => self.host() == "localhost",
-        }
     }
 }
 
@@ -179,7 +169,7 @@ mod tests {
         target("http://[::1]:1/", allow).expect("loopback");
         assert!(target("http://10.0.0.1/", allow).is_err());
         assert!(target("http://example.com/", |_| {}).is_err());
-        target("http://example.com/", |config| config.allow_http = true).expect("permitted");
+        target("http://example.com/", |config| config.tls.allow_plain = true).expect("permitted");
         assert!(target("ftp://example.com/", |_| {}).is_err());
     }
 

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret, Topic};
+use postrider_transport::check_plain_text;
 use serde::{Deserialize, Deserializer};
 
 /// The topic of events whose documents name none.
@@ -95,6 +96,9 @@ pub struct CosmosConfig {
     /// Most documents in one page of the change feed.
     #[serde(default = "default_max_items")]
     pub max_items: u32,
+    /// Allows connections without TLS to hosts other than loopback.
+    #[serde(default)]
+    pub allow_plain: bool,
 }
 
 /// Where the account is, and its key.
@@ -125,6 +129,7 @@ impl CosmosConfig {
             event_ttl_ms: default_event_ttl_ms(),
             topic: default_topic(),
             max_items: default_max_items(),
+            allow_plain: false,
         }
     }
 
@@ -203,7 +208,7 @@ impl CosmosConfig {
             true => connection_string(url)?,
             false => (url.to_owned(), None),
         };
-        check_endpoint(&endpoint)?;
+        check_endpoint(&endpoint, self.allow_plain)?;
         let key = match (inner, self.key.clone()) {
             (Some(_), Some(_)) => {
                 return Err(Error::permanent(
@@ -249,7 +254,7 @@ fn check_name(key: &str, name: &str) -> Result<()> {
 }
 
 /// Without TLS the key's signatures could be replayed by whoever listens.
-fn check_endpoint(endpoint: &str) -> Result<()> {
+fn check_endpoint(endpoint: &str, allow_plain: bool) -> Result<()> {
     if endpoint.is_empty() {
         return Err(Error::permanent(
             "url: is missing; give the account's address or its connection string",
@@ -263,13 +268,10 @@ fn check_endpoint(endpoint: &str) -> Result<()> {
         .with_source(error)
     })?;
     let host = url.host_str().unwrap_or_default();
-    let local = ["localhost", "127.0.0.1", "[::1]"].contains(&host);
     match url.scheme() {
         "https" => Ok(()),
-        "http" if local => Ok(()),
-        _ => Err(Error::permanent(
-            "url has to begin with https://; http:// is for an emulator on this machine alone",
-        )),
+        "http" => check_plain_text("url", host, allow_plain, "use https://"),
+        _ => Err(Error::permanent("url has to begin with https://")),
     }
 }
 

@@ -6,14 +6,14 @@
 //! a password that was not encoded may stand anywhere in it.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
+use postrider_transport::{TlsConfig, check_plain_text, is_loopback};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
 
-use crate::tls::{TlsFiles, TlsMode};
+use crate::tls::TlsMode;
 
 const PORT: u16 = 5432;
 /// A dead peer is noticed after `idle + interval * retries`: half a minute, while nothing is sent.
@@ -44,7 +44,7 @@ pub(crate) struct Address {
     /// Whether a server that takes no writes is passed over.
     pub(crate) writable: bool,
     pub(crate) connect_timeout: Option<Duration>,
-    pub(crate) files: TlsFiles,
+    pub(crate) files: TlsConfig,
 }
 
 /// The text's parameters as they are found.
@@ -54,22 +54,29 @@ struct Words {
     addresses: Vec<IpAddr>,
     ports: Vec<u16>,
     tls: Option<TlsMode>,
-    files: TlsFiles,
+    files: TlsConfig,
     writable: bool,
     connect_timeout: Option<Duration>,
 }
 
 impl Address {
-    pub(crate) fn parse(text: &str, ca_file: Option<&PathBuf>) -> Result<Self> {
+    pub(crate) fn parse(text: &str, tls: &TlsConfig) -> Result<Self> {
         let mut words = Words::new();
         for (key, value) in pairs(text)? {
             words.take(&key, &value)?;
         }
-        if let Some(file) = ca_file {
-            if words.files.authority.as_ref().is_some_and(|other| other != file) {
-                return Err(Error::permanent("ca_file and the url's sslrootcert differ; give one"));
+        let in_url = std::mem::replace(&mut words.files, tls.clone());
+        let TlsConfig { ca_file, client_certificate_file: chain, client_key_file, .. } =
+            &mut words.files;
+        for (key, file, parameter, other) in [
+            ("ca_file", ca_file, "sslrootcert", in_url.ca_file),
+            ("client_certificate_file", chain, "sslcert", in_url.client_certificate_file),
+            ("client_key_file", client_key_file, "sslkey", in_url.client_key_file),
+        ] {
+            if other.is_some_and(|other| *file.get_or_insert_with(|| other.clone()) != other) {
+                let text = format!("{key} and the url's {parameter} differ; give one");
+                return Err(Error::permanent(text));
             }
-            words.files.authority = Some(file.clone());
         }
         words.finish()
     }
@@ -91,7 +98,7 @@ impl Words {
             addresses: Vec::new(),
             ports: Vec::new(),
             tls: None,
-            files: TlsFiles::default(),
+            files: TlsConfig::default(),
             writable: true,
             connect_timeout: None,
         }
@@ -115,10 +122,10 @@ impl Words {
                 }
             }
             "sslmode" => self.tls = Some(TlsMode::parse(value)?),
-            "sslrootcert" if value == "system" => self.files.authority = None,
-            "sslrootcert" => self.files.authority = Some(value.into()),
-            "sslcert" => self.files.certificate = Some(value.into()),
-            "sslkey" => self.files.key = Some(value.into()),
+            "sslrootcert" if value == "system" => self.files.ca_file = None,
+            "sslrootcert" => self.files.ca_file = Some(value.into()),
+            "sslcert" => self.files.client_certificate_file = Some(value.into()),
+            "sslkey" => self.files.client_key_file = Some(value.into()),
             "target_session_attrs" => {
                 self.writable = match value {
                     "read-write" | "primary" => true,
@@ -195,7 +202,7 @@ impl Words {
         if self.ports.len() > 1 && self.ports.len() != hosts {
             return Err(wrong("port", "one port, or one for each host"));
         }
-        if self.files.certificate.is_some() != self.files.key.is_some() {
+        if self.files.client_certificate_file.is_some() != self.files.client_key_file.is_some() {
             let text = "url: sslcert and sslkey belong together; give both or neither";
             return Err(Error::permanent(text));
         }
@@ -204,7 +211,7 @@ impl Words {
         }
         // Which of the servers takes writes is asked once the connection stands.
         self.config.target_session_attrs(TargetSessionAttrs::Any);
-        let places = (0..hosts).map(|number| self.place(number)).collect();
+        let places = (0..hosts).map(|number| self.place(number)).collect::<Result<_>>()?;
         Ok(Address {
             places,
             writable: self.writable,
@@ -213,7 +220,7 @@ impl Words {
         })
     }
 
-    fn place(&self, number: usize) -> Place {
+    fn place(&self, number: usize) -> Result<Place> {
         let host = &self.hosts[number];
         let port = self.ports.get(number).or(self.ports.first()).copied().unwrap_or(PORT);
         let address = self.addresses.get(number).copied();
@@ -223,15 +230,18 @@ impl Words {
             config.hostaddr(address);
         }
         let socket = host.starts_with('/');
-        let near = socket || address.map_or_else(|| is_loopback(host), |ip| ip.is_loopback());
+        let target = address.map_or_else(|| host.clone(), |address| address.to_string());
         let tls = match self.tls {
             _ if socket => TlsMode::Disable,
             // Whoever names an authority asks for TLS.
-            None if near && self.files.authority.is_none() => TlsMode::Disable,
+            None if is_loopback(&target) && self.files.ca_file.is_none() => TlsMode::Disable,
             None => TlsMode::VerifyFull,
-            Some(TlsMode::Require) if self.files.authority.is_some() => TlsMode::VerifyCa,
+            Some(TlsMode::Require) if self.files.ca_file.is_some() => TlsMode::VerifyCa,
             Some(mode) => mode,
         };
+        if tls == TlsMode::Disable && !socket {
+            check_plain_text("url", &target, self.files.allow_plain, "remove sslmode=disable")?;
+        }
         config.ssl_mode(match tls {
             TlsMode::Disable => SslMode::Disable,
             TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => SslMode::Require,
@@ -241,15 +251,8 @@ impl Words {
             true => format!("[{host}]:{port}"),
             false => format!("{host}:{port}"),
         };
-        Place { name, config, tls }
+        Ok(Place { name, config, tls })
     }
-}
-
-fn is_loopback(host: &str) -> bool {
-    let name = host.trim_end_matches('.').to_ascii_lowercase();
-    name == "localhost"
-        || name.ends_with(".localhost")
-        || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 fn wrong(key: &str, wanted: &str) -> Error {
@@ -371,11 +374,11 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Address {
-        Address::parse(text, None).unwrap()
+        Address::parse(text, &TlsConfig::default()).unwrap()
     }
 
     fn refusal(text: &str) -> String {
-        Address::parse(text, None).map(|_| ()).unwrap_err().to_string()
+        Address::parse(text, &TlsConfig::default()).map(|_| ()).unwrap_err().to_string()
     }
 
     #[test]
@@ -428,10 +431,22 @@ mod tests {
             ("postgres://u@localhost/d?sslmode=require", TlsMode::Require),
             ("postgres://u@localhost/d?sslrootcert=/a.pem", TlsMode::VerifyFull),
             ("postgres://u@db/d?sslmode=require&sslrootcert=/a.pem", TlsMode::VerifyCa),
-            ("postgres://u@db/d?sslmode=disable", TlsMode::Disable),
+            ("postgres://u@localhost/d?sslmode=disable", TlsMode::Disable),
         ] {
             assert_eq!(parse(text).places[0].tls, mode, "{text}");
         }
+    }
+
+    #[test]
+    fn sslmode_disable_needs_allow_plain_for_another_host() {
+        let mut tls = TlsConfig::default();
+        tls.allow_plain = true;
+        for hosts in ["host=db", "host=localhost,db", "host=localhost hostaddr=10.0.0.1"] {
+            let text = format!("{hosts} sslmode=disable");
+            assert!(refusal(&text).contains("allow_plain"), "{text}");
+            assert_eq!(Address::parse(&text, &tls).unwrap().places[0].tls, TlsMode::Disable);
+        }
+        assert_eq!(Address::parse("host=db", &tls).unwrap().places[0].tls, TlsMode::VerifyFull);
     }
 
     #[test]
@@ -474,7 +489,9 @@ mod tests {
             assert!(refusal.contains(says), "{text}: {refusal}");
             assert!(!refusal.contains("hunter2"), "{refusal}");
         }
-        let both = Address::parse("host=a sslrootcert=/a", Some(&PathBuf::from("/b"))).map(|_| ());
+        let mut tls = TlsConfig::default();
+        tls.ca_file = Some("/b".into());
+        let both = Address::parse("host=a sslrootcert=/a", &tls).map(|_| ());
         assert!(both.unwrap_err().to_string().contains("differ"));
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use postrider_core::limits::MAX_PARTITIONS;
 use postrider_core::{Error, Result, Secret};
+use postrider_transport::TlsConfig;
 
 use crate::address::Address;
 
@@ -49,7 +50,7 @@ pub struct PostgresOptions {
     pub(crate) connections: usize,
     pub(crate) statement_timeout: Duration,
     pub(crate) connect_timeout: Duration,
-    pub(crate) ca_file: Option<PathBuf>,
+    pub(crate) tls: TlsConfig,
     pub(crate) tick_interval: Duration,
 }
 
@@ -75,7 +76,7 @@ impl PostgresOptions {
             connections: 8,
             statement_timeout: Duration::from_secs(30),
             connect_timeout: Duration::from_secs(10),
-            ca_file: None,
+            tls: TlsConfig::default(),
             tick_interval: Duration::from_millis(20),
         }
     }
@@ -126,7 +127,14 @@ impl PostgresOptions {
     /// the system's own. Giving one asks for TLS, also on the own machine.
     #[must_use]
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.ca_file = Some(file.into());
+        self.tls.ca_file = Some(file.into());
+        self
+    }
+
+    /// Sets the certificates, and whether plain text may leave this host.
+    #[must_use]
+    pub fn tls(mut self, tls: TlsConfig) -> Self {
+        self.tls = tls;
         self
     }
 
@@ -183,7 +191,7 @@ impl PostgresOptions {
     }
 
     pub(crate) fn address(&self) -> Result<Address> {
-        Address::parse(self.url.expose(), self.ca_file.as_ref())
+        Address::parse(self.url.expose(), &self.tls)
     }
 }
 

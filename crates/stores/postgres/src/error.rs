@@ -30,7 +30,7 @@ pub(crate) const LOGIN_AS_ASKED: &str = "the login can't be done as asked: the s
 
 /// What a server without TLS calls for.
 pub(crate) const NO_TLS: &str =
-    "the server offers no TLS; turn its `ssl` on, or allow plain text by sslmode=disable";
+    "the server offers no TLS; turn its `ssl` on, or set sslmode=disable and allow_plain";
 
 /// The kind of a SQLSTATE that a statement of ours was answered with, and what a person should do
 /// about it.

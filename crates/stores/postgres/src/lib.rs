@@ -46,6 +46,7 @@ pub use deadpool_postgres;
 pub use error::postgres_error;
 pub use inbox::{Handled, InboxOptions, PostgresInbox};
 pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use postrider_transport::TlsConfig;
 pub use tokio_postgres;
 pub use wal::{
     MAX_SLOT_NAME_BYTES, MirrorReport, MirroredConsumer, PostgresWal, Recover, SlotStanding,

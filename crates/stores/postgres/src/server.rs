@@ -13,6 +13,7 @@ use std::time::Duration;
 use deadpool::managed::{Metrics, RecycleResult};
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_transport::TlsConfig;
 use rustls::ClientConfig;
 use tokio::task::JoinSet;
 use tokio_postgres::error::SqlState;
@@ -25,7 +26,7 @@ use crate::address::{Address, Place};
 use crate::config::PostgresOptions;
 use crate::connections::Param;
 use crate::error::{connect_error, failed};
-use crate::tls::{self, TlsFiles, TlsMode};
+use crate::tls::{self, TlsMode};
 use crate::world::{Sighting, World, WorldNumber};
 
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and
@@ -110,7 +111,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    fn new(place: Place, files: &TlsFiles) -> Result<Self> {
+    fn new(place: Place, files: &TlsConfig) -> Result<Self> {
         let tls = tls::settings(place.tls, files)?;
         let driver = MakeRustlsConnect::new(tls.clone());
         Ok(Self { place, tls: Arc::new(tls), driver })

@@ -5,11 +5,10 @@
 //! Invariant: no error repeats any part of the text but known words and the server's name, for a
 //! password that was not quoted may stand anywhere in it; TLS is asked for unless the text says no.
 
-use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret};
+use postrider_transport::{TlsConfig, check_plain_text};
 
 const PORT: u16 = 1433;
 /// Sizes of a packet that the protocol allows, in bytes.
@@ -49,7 +48,7 @@ pub(crate) enum Encryption {
     All,
     /// The login alone.
     Login,
-    /// Nothing: on the own machine alone.
+    /// Nothing, not even the password.
     Nothing,
 }
 
@@ -65,7 +64,7 @@ pub(crate) struct Address {
     /// Whether any certificate is believed.
     pub(crate) any_certificate: bool,
     pub(crate) name_in_certificate: Option<String>,
-    pub(crate) authority: Option<PathBuf>,
+    pub(crate) tls: TlsConfig,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) command_timeout: Option<Duration>,
     pub(crate) application: String,
@@ -74,7 +73,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    pub(crate) fn parse(text: &str) -> Result<Self> {
+    pub(crate) fn parse(text: &str, tls: &TlsConfig) -> Result<Self> {
         if text.contains("://") && !text.contains(';') {
             return Err(Error::permanent(
                 "url: not a connection string; write Server=host,1433;Database=name;User ID=…;\
@@ -90,7 +89,7 @@ impl Address {
             encryption: Encryption::All,
             any_certificate: false,
             name_in_certificate: None,
-            authority: None,
+            tls: tls.clone(),
             connect_timeout: None,
             command_timeout: None,
             application: "postrider".to_owned(),
@@ -123,7 +122,7 @@ impl Address {
             }
             "hostnameincertificate" => self.name_in_certificate = Some(value),
             "servercertificate" | "trustservercertificateca" => {
-                self.authority = Some(value.into());
+                self.tls.ca_file.get_or_insert(value.into());
             }
             "connecttimeout" | "connectiontimeout" | "timeout" => {
                 self.connect_timeout = seconds("Connect Timeout", &value)?;
@@ -147,19 +146,22 @@ impl Address {
                 "url: name the server: Server=host,1433;Database=name;User ID=…;Password=…",
             ));
         }
-        if self.any_certificate && self.authority.is_some() {
+        if self.any_certificate && self.tls.ca_file.is_some() {
             return Err(Error::permanent(
-                "url: TrustServerCertificate believes any certificate, so that an authority says \
-                 nothing; leave one of them out",
+                "url: TrustServerCertificate accepts any certificate, so ca_file or \
+                 ServerCertificate has no effect; leave one of them out",
             ));
         }
-        if self.encryption == Encryption::Nothing && !is_loopback(&self.host) {
-            return Err(Error::permanent(
-                "url: Encrypt=DANGER_PLAINTEXT sends the password as it is, and is for a server on \
-                 this machine alone; write Encrypt=true",
-            ));
-        }
+        self.check_plain_text(&self.host)?;
         Ok(self)
+    }
+
+    /// Checks that whatever stays unencrypted may go to `host`.
+    pub(crate) fn check_plain_text(&self, host: &str) -> Result<()> {
+        if self.encryption == Encryption::All {
+            return Ok(());
+        }
+        check_plain_text("url", host, self.tls.allow_plain, "write Encrypt=true")
     }
 }
 
@@ -263,13 +265,6 @@ fn wrong(word: &str, wanted: &str) -> Error {
     Error::permanent(format!("url: {word}: give {wanted}"))
 }
 
-pub(crate) fn is_loopback(host: &str) -> bool {
-    let name = host.trim_end_matches('.').to_ascii_lowercase();
-    name == "localhost"
-        || name.ends_with(".localhost")
-        || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
 /// The text's words, keys in lower case and without spaces, in their order.
 fn pairs(text: &str) -> Result<Vec<(String, String)>> {
     let mut found = Vec::new();
@@ -329,8 +324,12 @@ fn value(text: &str) -> Result<(String, &str)> {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<Address> {
+        Address::parse(text, &TlsConfig::default())
+    }
+
     fn refused(text: &str) -> String {
-        match Address::parse(text) {
+        match parse(text) {
             Err(error) => error.to_string(),
             Ok(address) => panic!("{text} was taken as {address:?}"),
         }
@@ -341,7 +340,7 @@ mod tests {
         let text = "Server=tcp:shop.database.windows.net,1433;Initial Catalog=Shop;Persist \
             Security Info=False;User ID=relay;Password={p};MultipleActiveResultSets=False;\
             Encrypt=True;TrustServerCertificate=False;Connection Timeout=30;";
-        let address = Address::parse(text).expect("well formed");
+        let address = parse(text).expect("well formed");
         assert_eq!(address.name(), "shop.database.windows.net:1433");
         assert_eq!(address.database.as_deref(), Some("Shop"));
         assert_eq!(address.user.as_deref(), Some("relay"));
@@ -354,7 +353,7 @@ mod tests {
     #[test]
     fn values_between_quotation_marks_may_hold_anything() {
         let text = "server=db ; password = 'a;b=''c\"d é' ;uid=\"o\"\"x\";;database=D";
-        let address = Address::parse(text).expect("well formed");
+        let address = parse(text).expect("well formed");
         assert_eq!(address.password.as_ref().map(Secret::expose), Some("a;b='c\"d é"));
         assert_eq!(address.user.as_deref(), Some("o\"x"));
         assert_eq!((address.host.as_str(), address.port), ("db", PORT));
@@ -371,7 +370,7 @@ mod tests {
             ("db\\SQLEXPRESS,49172", "db:49172"),
             ("[::1],1433", "[::1]:1433"),
         ] {
-            let address = Address::parse(&format!("Data Source={text}")).expect("well formed");
+            let address = parse(&format!("Data Source={text}")).expect("well formed");
             assert_eq!(address.name(), name, "{text}");
         }
     }
@@ -388,7 +387,8 @@ mod tests {
             ("Server=db;ApplicationIntent=ReadOnly", "takes no writes"),
             ("Server=db;Encrypt=strict", "not supported"),
             ("Server=db;Encrypt=hunter2", "true or false"),
-            ("Server=db;Encrypt=DANGER_PLAINTEXT", "this machine alone"),
+            ("Server=db;Encrypt=DANGER_PLAINTEXT", "allow_plain"),
+            ("Server=db;Encrypt=false", "allow_plain"),
             ("Server=db;Password=a;hunter2", "has no ="),
             ("Server=db;Password=a;hunter2=b", "unknown"),
             ("Server=db;Password='hunter2", "does not end"),
@@ -402,20 +402,20 @@ mod tests {
             assert!(error.contains(says), "{text}: {error}");
             assert!(!error.contains("hunter2"), "{error}");
         }
-        let near = Address::parse("Server=127.0.0.1,1433;Encrypt=DANGER_PLAINTEXT");
+        let near = parse("Server=127.0.0.1,1433;Encrypt=DANGER_PLAINTEXT");
         assert_eq!(near.expect("on this machine").encryption, Encryption::Nothing);
     }
 
     proptest::proptest! {
         #[test]
         fn reading_never_panics(text in ".{0,80}") {
-            let _ = Address::parse(&text);
+            let _ = parse(&text);
         }
 
         #[test]
         fn a_quoted_password_reads_back(password in ".{1,40}") {
             let text = format!("Server=db;Password='{}';User ID=a", password.replace('\'', "''"));
-            let address = Address::parse(&text).expect("well formed");
+            let address = parse(&text).expect("well formed");
             proptest::prop_assert_eq!(
                 address.password.as_ref().map(Secret::expose),
                 Some(password.as_str())

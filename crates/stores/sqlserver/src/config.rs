@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::limits::MAX_PARTITIONS;
 use postrider_core::{Error, Result, Secret};
+use postrider_transport::TlsConfig;
 
 use crate::address::Address;
 
@@ -49,7 +50,7 @@ pub struct SqlServerOptions {
     pub(crate) connections: usize,
     pub(crate) statement_timeout: Duration,
     pub(crate) connect_timeout: Duration,
-    pub(crate) ca_file: Option<PathBuf>,
+    pub(crate) tls: TlsConfig,
     pub(crate) tokens: Option<Arc<dyn AccessTokens>>,
 }
 
@@ -68,7 +69,7 @@ impl SqlServerOptions {
             connections: 8,
             statement_timeout: Duration::from_secs(30),
             connect_timeout: Duration::from_secs(15),
-            ca_file: None,
+            tls: TlsConfig::default(),
             tokens: None,
         }
     }
@@ -117,11 +118,18 @@ impl SqlServerOptions {
         self
     }
 
-    /// A file of certificates (PEM) of authorities that may vouch for the server, besides the
+    /// A file of certificates (PEM) of authorities that may vouch for the server, instead of the
     /// system's own.
     #[must_use]
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.ca_file = Some(file.into());
+        self.tls.ca_file = Some(file.into());
+        self
+    }
+
+    /// Sets the certificates, and whether plain text may leave this host.
+    #[must_use]
+    pub fn tls(mut self, tls: TlsConfig) -> Self {
+        self.tls = tls;
         self
     }
 
@@ -157,15 +165,7 @@ impl SqlServerOptions {
     }
 
     pub(crate) fn address(&self) -> Result<Address> {
-        let mut address = Address::parse(self.connection.expose())?;
-        if let Some(file) = &self.ca_file {
-            if address.any_certificate {
-                return Err(Error::permanent(
-                    "ca_file: TrustServerCertificate believes any certificate; leave one out",
-                ));
-            }
-            address.authority = Some(file.clone());
-        }
+        let address = Address::parse(self.connection.expose(), &self.tls)?;
         let has_login = address.user.is_some() || address.password.is_some();
         if self.tokens.is_some() && has_login {
             return Err(Error::permanent(

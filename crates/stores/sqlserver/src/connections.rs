@@ -15,10 +15,11 @@ use deadpool::managed::{
 };
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
+use postrider_transport::tls::{self, ClientConfig, Verify};
+use postrider_transport::{Stream, connect_tcp};
 use socket2::{SockRef, TcpKeepalive};
 use tiberius::error::{Error as DriverError, IoErrorKind};
 use tiberius::{AuthMethod, Client, Config, EncryptionLevel, Row, ToSql};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 use tracing::Dispatch;
@@ -44,7 +45,7 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the driver calls a connection.
-pub(crate) type Session = Client<Compat<TcpStream>>;
+pub(crate) type Session = Client<Compat<Stream>>;
 
 /// One connection, and what is known of it.
 pub(crate) struct Connection {
@@ -89,15 +90,14 @@ impl Servers {
         config.port(port);
         config.application_name(&address.application);
         config.encryption(match address.encryption {
+            // `open_stream` encrypts below the driver.
+            _ if tls::has_files(&address.tls) => EncryptionLevel::NotSupported,
             Encryption::All => EncryptionLevel::Required,
             Encryption::Login => EncryptionLevel::Off,
             Encryption::Nothing => EncryptionLevel::NotSupported,
         });
         if address.any_certificate {
             config.trust_cert();
-        }
-        if let Some(file) = &address.authority {
-            config.trust_cert_ca(file.to_string_lossy());
         }
         if let Some(name) = &address.name_in_certificate {
             config.hostname_in_certificate(name);
@@ -125,11 +125,35 @@ impl Servers {
         Ok(config)
     }
 
+    /// Reads the certificate files, if the settings name any.
+    fn load_tls(&self) -> Result<Option<ClientConfig>> {
+        let Address { tls, any_certificate, .. } = &self.address;
+        let verify = if *any_certificate { Verify::Nothing } else { Verify::Full };
+        tls::has_files(tls).then(|| tls::load(tls, verify)).transpose()
+    }
+
+    /// Opens the connection on which the driver logs in.
+    async fn open_stream(
+        &self,
+        host: &str,
+        port: u16,
+        tls: Option<ClientConfig>,
+    ) -> tiberius::Result<Stream> {
+        let socket = connect_tcp(host, port).await?;
+        let probes =
+            TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
+        SockRef::from(&socket).set_tcp_keepalive(&probes)?;
+        let Some(tls) = tls else { return Ok(Box::new(socket)) };
+        let name = self.address.name_in_certificate.as_deref().unwrap_or(host);
+        crate::tls::encrypt(socket, tls, name, self.tokens.is_some()).await
+    }
+
     /// Connects, following a gateway that sends the connection elsewhere, and sets the session up.
     async fn connect(&self) -> Result<Session> {
         let deadline = Instant::now() + self.connect_timeout;
         let (mut host, mut port) = (self.address.host.clone(), self.address.port);
         for _ in 0..MOST_HOPS {
+            self.address.check_plain_text(&host)?;
             let place = format!("connect to {}", place_name(&host, port));
             let late = || {
                 let message = "the time to connect is over".to_owned();
@@ -137,8 +161,9 @@ impl Servers {
             };
             let config = timeout_at(deadline, self.config(&host, port)).await;
             let config = config.map_err(|_| late())??;
-            let stream = timeout_at(deadline, reach(&host, port)).await.map_err(|_| late())?;
-            let stream = stream.map_err(|error| sqlserver_error(&place, error.into()))?;
+            let stream = Box::pin(self.open_stream(&host, port, self.load_tls()?));
+            let stream = timeout_at(deadline, stream).await.map_err(|_| late())?;
+            let stream = stream.map_err(|error| sqlserver_error(&place, error))?;
             // Boxed, for it is large: a caller's thread may have little stack left.
             let login = Box::pin(Client::connect(config, stream.compat_write()));
             match timeout_at(deadline, login).await.map_err(|_| late())? {
@@ -157,24 +182,6 @@ impl Servers {
             self.address.name()
         )))
     }
-}
-
-/// Tries each address of the host's name in turn.
-async fn reach(host: &str, port: u16) -> std::io::Result<TcpStream> {
-    let mut last = None;
-    for address in tokio::net::lookup_host((host, port)).await? {
-        match TcpStream::connect(address).await {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                let keepalive =
-                    TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
-                SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-                return Ok(stream);
-            }
-            Err(error) => last = Some(error),
-        }
-    }
-    Err(last.unwrap_or_else(|| std::io::ErrorKind::NotFound.into()))
 }
 
 /// What every session starts with: an error rolls its transaction back whole, no lock is waited for

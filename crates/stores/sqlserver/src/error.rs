@@ -221,10 +221,9 @@ pub fn sqlserver_error(place: &str, error: DriverError) -> Error {
         }
         DriverError::Io { kind, message } => before_the_server(*kind, message),
         DriverError::Tls(_) => (ErrorKind::Permanent, REFUSED_TLS),
-        DriverError::Protocol(text) if text.contains("encryption level") => (
-            ErrorKind::Permanent,
-            "the server offers no TLS; give it a certificate, or allow plain text by Encrypt=false",
-        ),
+        DriverError::Protocol(text) if text.contains("encryption level") => {
+            (ErrorKind::Permanent, "the server offers no TLS; give it a certificate")
+        }
         DriverError::Protocol(_) | DriverError::Routing { .. } => {
             (ErrorKind::Transient, "the connection failed; try again")
         }

@@ -25,6 +25,7 @@ mod names;
 mod retention;
 mod row;
 mod sql;
+mod tls;
 
 use std::sync::Arc;
 
@@ -38,6 +39,7 @@ pub use entra::{EntraCredential, entra_tokens};
 pub use error::sqlserver_error;
 pub use inbox::{Handled, InboxOptions, SqlServerInbox};
 pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use postrider_transport::TlsConfig;
 pub use tiberius;
 
 use connections::{Connections, Param, Sets};

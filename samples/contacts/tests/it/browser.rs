@@ -26,7 +26,7 @@ impl Delivering {
         let url = Secret::new(format!("{}/webhooks/contacts", service.base));
         let mut config = WebhookConfig::new(url, vec![secret(KEY)]);
         config.allow_private = true;
-        config.allow_http = true;
+        config.tls.allow_plain = true;
         let webhook = Webhook::new(&config, Arc::new(SystemClock)).expect("build the webhook");
         let relay = embedded(store.expect("open the store")).sink("contacts", webhook);
         let relay = relay.expect("a valid name");

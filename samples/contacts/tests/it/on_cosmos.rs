@@ -230,7 +230,7 @@ async fn contacts_events_travel_through_a_relay_to_the_receiver() {
     let url = Secret::new(format!("{}/webhooks/contacts", service.base));
     let mut config = WebhookConfig::new(url, vec![secret(KEY)]);
     config.allow_private = true;
-    config.allow_http = true;
+    config.tls.allow_plain = true;
     let webhook = Webhook::new(&config, Arc::new(SystemClock)).expect("build the webhook");
     let relay = embedded(store).sink("contacts", webhook).expect("a valid name");
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();

@@ -35,7 +35,7 @@ async fn contacts_events_travel_through_a_relay_to_the_receiver() {
     let url = Secret::new(format!("{}/webhooks/contacts", service.base));
     let mut config = WebhookConfig::new(url, vec![secret(KEY)]);
     config.allow_private = true;
-    config.allow_http = true;
+    config.tls.allow_plain = true;
     let webhook = Webhook::new(&config, Arc::new(SystemClock)).expect("build the webhook");
     let relay = embedded(store.expect("open the store")).sink("contacts", webhook);
     let relay = relay.expect("a valid name");

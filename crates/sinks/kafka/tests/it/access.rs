@@ -55,21 +55,18 @@ async fn certificates_are_verified_on_both_sides() {
         let tls = blocking(move || Guard::with_tls(&tls, made)).await;
         let user = Some(("SCRAM-SHA-512", "app", PASSWORD));
         let middle = Middle::guarding(broker.address(), Guard { tls: Some(tls), user }).await;
-        let known = KafkaConfig {
-            tls: Some(true),
-            sasl: Some(Sasl::ScramSha512),
-            user: Some("app".into()),
-            password: Some(Secret::new(PASSWORD)),
-            ca_file: Some(folder.join("authority.crt")),
-            connect_timeout_ms: 3_000,
-            ..config(middle.brokers())
-        };
-        let proven = KafkaConfig {
-            client_certificate_file: Some(folder.join("server.crt")),
-            client_key_file: Some(folder.join("server.key")),
-            ..known.clone()
-        };
-        let stranger = KafkaConfig { ca_file: None, ..known.clone() };
+        let mut known = config(middle.brokers());
+        known.encrypt = Some(true);
+        known.sasl = Some(Sasl::ScramSha512);
+        known.user = Some("app".into());
+        known.password = Some(Secret::new(PASSWORD));
+        known.tls.ca_file = Some(folder.join("authority.crt"));
+        known.connect_timeout_ms = 3_000;
+        let mut proven = known.clone();
+        proven.tls.client_certificate_file = Some(folder.join("server.crt"));
+        proven.tls.client_key_file = Some(folder.join("server.key"));
+        let mut stranger = known.clone();
+        stranger.tls.ca_file = None;
         let (good, bad) = if mutual { (proven, known) } else { (known, stranger) };
         let event = one("a", 1);
         confirm(&sink(&good), &event).await;
@@ -77,12 +74,15 @@ async fn certificates_are_verified_on_both_sides() {
         let error = fail(&sink(&bad), &one("a", 2)).await;
         assert_eq!(error.kind(), ErrorKind::Transient);
         assert!(error.chain().to_lowercase().contains("ssl") || mutual, "{}", error.chain());
-        let missing = KafkaConfig { ca_file: Some(folder.join("none.crt")), ..good.clone() };
+        let mut missing = good.clone();
+        missing.tls.ca_file = Some(folder.join("none.crt"));
         let error = fail(&sink(&missing), &one("a", 3)).await;
         assert_eq!(error.kind(), ErrorKind::Transient);
         assert!(error.chain().contains("none.crt"), "{}", error.chain());
         // Without TLS nothing is said that the other side would understand.
-        let plain = KafkaConfig { tls: None, ca_file: None, ..good };
+        let mut plain = good;
+        plain.encrypt = None;
+        plain.tls.ca_file = None;
         assert_eq!(fail(&sink(&plain), &one("a", 4)).await.kind(), ErrorKind::Transient);
     }
     assert_eq!(stored_ids(&brokers(&broker)).await, expected);
@@ -100,6 +100,9 @@ async fn a_broker_elsewhere_is_not_sent_to_in_the_clear() {
         assert_eq!(told.kind(), ErrorKind::Transient);
         assert!(told.chain().contains(ELSEWHERE) && told.chain().contains("tls"), "{told:?}");
     }
-    let permitted = sink(&KafkaConfig { tls: Some(false), topic: "orders".into(), ..settings });
+    let mut plain = settings;
+    plain.topic = "orders".into();
+    plain.tls.allow_plain = true;
+    let permitted = sink(&plain);
     permitted.check().await.expect("the settings say so");
 }

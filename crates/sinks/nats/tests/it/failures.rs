@@ -296,12 +296,11 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
         let server =
             tokio::task::spawn_blocking(started).await.expect("no panic").expect("started");
         let (certificate, key) = server.certificate();
-        let known = NatsConfig { ca_file: Some(server.authority()), ..config(server.url()) };
-        let proven = NatsConfig {
-            client_certificate_file: Some(certificate.clone()),
-            client_key_file: Some(key.clone()),
-            ..known.clone()
-        };
+        let mut known = config(server.url());
+        known.tls.ca_file = Some(server.authority());
+        let mut proven = known.clone();
+        proven.tls.client_certificate_file = Some(certificate.clone());
+        proven.tls.client_key_file = Some(key.clone());
         let options = async_nats::ConnectOptions::new()
             .add_root_certificates(server.authority())
             .add_client_certificate(certificate, key);

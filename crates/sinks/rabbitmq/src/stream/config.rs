@@ -5,10 +5,10 @@
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
 
 use postrider_core::{Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_transport::TlsConfig;
 use serde::Deserialize;
 
 use crate::config::{
@@ -45,15 +45,9 @@ pub struct RabbitMqStreamConfig {
     /// The user's password.
     #[serde(default, deserialize_with = "optional_secret")]
     pub password: Option<Secret>,
-    /// PEM file with further certificate authorities to trust.
-    pub ca_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, with `client_key_file`.
-    pub client_certificate_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key.
-    pub client_key_file: Option<PathBuf>,
-    /// Permits connections without TLS to hosts other than loopback.
-    #[serde(default)]
-    pub allow_plain: bool,
+    /// Certificates, and whether plain text may leave this host.
+    #[serde(flatten)]
+    pub tls: TlsConfig,
     /// `plain`, `cloudevents-binary` or `cloudevents-structured`.
     #[serde(default)]
     pub encoding: Encoding,
@@ -82,10 +76,7 @@ impl RabbitMqStreamConfig {
             unroutable: Unroutable::Retry,
             user: None,
             password: None,
-            ca_file: None,
-            client_certificate_file: None,
-            client_key_file: None,
-            allow_plain: false,
+            tls: TlsConfig::default(),
             encoding: Encoding::Plain,
             source: None,
             timeout_ms: default_timeout_ms(),
@@ -139,10 +130,7 @@ impl RabbitMqStreamConfig {
             password: self.password.as_ref(),
             // The plugin of 3.10 ends the connection of who logs in so.
             external: false,
-            ca_file: self.ca_file.as_deref(),
-            client_certificate_file: self.client_certificate_file.as_deref(),
-            client_key_file: self.client_key_file.as_deref(),
-            allow_plain: self.allow_plain,
+            tls: &self.tls,
         }
     }
 }

@@ -16,6 +16,7 @@ use bytes::BytesMut;
 use futures_util::FutureExt;
 use lapin::auth::AuthProvider;
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_transport::{CutOnDrop, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -27,10 +28,8 @@ use super::encode::{ID_WITHIN, id_of};
 use super::error::{self, garbled, lost, silent};
 use super::incoming::Incoming;
 use super::wire::{self, Code, Frame, From, Input, Node, OK, Request};
-use crate::line::Cutter;
 use crate::login::{Address, Login};
 use crate::reach;
-use crate::runtime::Stream;
 
 /// The only producer of a connection.
 const PUBLISHER: u8 = 1;
@@ -55,7 +54,7 @@ pub(crate) const BEAT: Duration = Duration::from_millis(500);
 pub(crate) struct Link {
     /// Cuts the connection when it is dropped; so before the stream, which would end it in order,
     /// with what is still on its way.
-    _cutter: Cutter,
+    _cutter: CutOnDrop,
     stream: Stream,
     ended: CancellationToken,
     incoming: Incoming,
@@ -106,7 +105,7 @@ impl Link {
     ) -> Result<Self> {
         let permit = Arc::clone(connections).try_acquire_owned();
         let permit = permit.map_err(|_| error::no_connection_left())?;
-        let (stream, cutter) = reach::line(address, login).await?;
+        let (stream, cutter) = reach::open_stream(address, login).await?;
         let mut link = Self::over(stream, cutter, patience, permit);
         match link.log_in(address).await {
             Ok(()) => Ok(link),
@@ -121,12 +120,12 @@ impl Link {
 
     fn over(
         stream: Stream,
-        cutter: Cutter,
+        cutter: CutOnDrop,
         patience: Duration,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
-            ended: cutter.token(),
+            ended: cutter.end_token().clone(),
             _cutter: cutter,
             stream,
             incoming: Incoming::default(),
@@ -501,7 +500,7 @@ mod tests {
     use super::super::chunk::tests::chunk;
     use super::super::incoming::{MAX_FRAME_BYTES, MAX_HELD_BYTES, SIZE_BYTES};
     use super::*;
-    use crate::line::Line;
+    use postrider_transport::Socket;
     use tokio::net::{TcpListener, TcpStream};
 
     /// A connection, and its other end.
@@ -509,9 +508,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let (ours, theirs) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (line, cutter) = Line::new(ours.expect("connected"));
+        let (line, cutter) = Socket::new(ours.expect("connected"));
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().expect("one");
-        (Link::over(Stream::Plain(line), cutter, patience, permit), theirs.expect("accepted").0)
+        (Link::over(Box::new(line), cutter, patience, permit), theirs.expect("accepted").0)
     }
 
     /// A delivery up to its chunk's entries, which have so many bytes.

@@ -26,7 +26,6 @@ use super::wire::{
     NO_PUBLISHER, NO_STREAM, NOT_AVAILABLE, Node, VHOST_REFUSED,
 };
 use crate::config::Unroutable;
-use crate::error::throttled;
 
 /// The server's own words for a code.
 fn name(code: Code) -> String {
@@ -73,12 +72,12 @@ pub(crate) fn refused(refusal: Refusal, stream: &str, what: Doing, how: Unroutab
             Error::permanent(format!("the stream {stream:?} does not exist"))
         }
         (NO_STREAM, Unroutable::Retry) => {
-            throttled(format!("the stream {stream:?} does not exist; create it"))
+            Error::throttled(format!("the stream {stream:?} does not exist; create it"))
         }
-        (ACCESS_REFUSED, _) => throttled(format!(
+        (ACCESS_REFUSED, _) => Error::throttled(format!(
             "the user may not use the stream {stream:?} (permission: {permission})"
         )),
-        _ => throttled(format!("the stream {stream:?} cannot be used now")),
+        _ => Error::throttled(format!("the stream {stream:?} cannot be used now")),
     };
     error.with_source(name(code))
 }
@@ -105,12 +104,12 @@ pub(crate) fn closed(reason: &str) -> Error {
 
 /// A stream was deleted, or has another leader.
 pub(crate) fn stream_changed() -> Error {
-    throttled("the stream was deleted or has another leader; its producer begins anew")
+    Error::throttled("the stream was deleted or has another leader; its producer begins anew")
 }
 
 /// Nothing came in time.
 pub(crate) fn silent(patience: Duration) -> Error {
-    throttled(format!(
+    Error::throttled(format!(
         "the server did not answer within {} ms; whether the stream has the event is unknown",
         patience.as_millis()
     ))
@@ -123,19 +122,19 @@ pub(crate) fn garbled() -> Error {
 
 /// The server sends more at once than is read.
 pub(crate) fn too_much(bytes: usize, most: usize) -> Error {
-    throttled(format!("the server sent a frame of {bytes} bytes; {most} are read"))
+    Error::throttled(format!("the server sent a frame of {bytes} bytes; {most} are read"))
 }
 
 /// All connections of the sink are in use.
 pub(crate) fn no_connection_left() -> Error {
-    throttled(format!(
+    Error::throttled(format!(
         "all {MAX_CONNECTIONS} connections that a sink has at most are in use; {FEWER}"
     ))
 }
 
 /// A super stream for which a sink has too few.
 pub(crate) fn too_many_streams(stream: &str, streams: usize) -> Error {
-    throttled(format!(
+    Error::throttled(format!(
         "the super stream {stream:?} has {streams} streams, and a sink has {MAX_CONNECTIONS} \
          connections at most, of which each partition needs one for each stream; {FEWER}"
     ))
@@ -143,7 +142,7 @@ pub(crate) fn too_many_streams(stream: &str, streams: usize) -> Error {
 
 /// The node that leads a stream is not to be had.
 pub(crate) fn leader_out_of_reach(stream: &str, (host, port): &Node) -> Error {
-    throttled(format!(
+    Error::throttled(format!(
         "the stream {stream:?} is led by the node at {host}:{port}, which is not behind the \
          servers of the list and cannot be reached there; name it in servers, or let it advertise \
          what can be reached (stream.advertised_host)"
@@ -159,12 +158,12 @@ pub(crate) fn too_large(bytes: usize, most: usize) -> Error {
 
 /// A producer gave all its ids.
 pub(crate) fn ids_used_up() -> Error {
-    throttled("the producer gave all its publishing ids; the next call begins another")
+    Error::throttled("the producer gave all its publishing ids; the next call begins another")
 }
 
 /// Another producer of the same reference stored something since.
 pub(crate) fn overtaken(reference: &str) -> Error {
-    throttled(format!(
+    Error::throttled(format!(
         "another producer took over as {reference:?}; which events are stored is looked up again"
     ))
 }

@@ -11,7 +11,7 @@
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-use postrider_core::{Result, Timestamp};
+use postrider_core::{Error, Result, Timestamp};
 
 const COUNTER_BITS: u32 = 24;
 const COUNTER_END: u64 = (1 << COUNTER_BITS) - 1;
@@ -51,7 +51,7 @@ impl Numbers {
         let now = now / 1_000 * TICKS + now % 1_000 * TICKS / 1_000;
         let tick = now.max((last >> COUNTER_BITS) + 1);
         if tick > MAX_TICK {
-            return Err(crate::error::throttled(
+            return Err(Error::throttled(
                 "all publishing ids of this producer's name are used up; give it another \
                  (producer), and look at the clock",
             ));

@@ -8,7 +8,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant as Time};
 
 use async_trait::async_trait;
@@ -18,6 +18,7 @@ use postrider_core::{
     Sink,
 };
 use postrider_encoding::{Encoder, EventSource};
+use postrider_transport::outcomes::{Settled, fail_call, sort_outcomes};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -29,8 +30,8 @@ use super::error::{self, Doing};
 use super::lane::{FEWER, Lane, MAX_CONNECTIONS, Parcel, Shared};
 use super::murmur::murmur3;
 use super::seen::Seen;
-use crate::error::throttled;
 use crate::login::Login;
+use crate::under_way::lock;
 
 /// Events in one call: enough to hide two round trips at full rate.
 const BATCH_RECORDS: usize = 1_024;
@@ -94,10 +95,6 @@ async fn keep_up(lanes: Arc<Lanes>) {
             tokio::task::yield_now().await;
         }
     }
-}
-
-fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RabbitMqStream {
@@ -186,7 +183,7 @@ impl RabbitMqStream {
         link.close().await;
         if streams.is_empty() {
             let text = format!("the super stream {:?} has no streams", self.stream);
-            return Err(throttled(text));
+            return Err(Error::throttled(text));
         }
         if streams.len() > MAX_CONNECTIONS {
             return Err(error::too_many_streams(&self.stream, streams.len()));
@@ -197,7 +194,7 @@ impl RabbitMqStream {
     fn lane(&self, partition: &PartitionId, stream: &str) -> Result<SharedLane> {
         let reference = format!("{} {partition}", self.producer);
         if reference.len() > MAX_REFERENCE_BYTES {
-            return Err(throttled(format!(
+            return Err(Error::throttled(format!(
                 "producer and the partition's name have {} bytes together; the server takes \
                  {MAX_REFERENCE_BYTES}: give a shorter producer",
                 reference.len()
@@ -252,7 +249,7 @@ impl RabbitMqStream {
             }
             Err(error) => call.fail_open(&error),
         }
-        call.give_back(&throttled("there was no time to send the event"));
+        call.give_back(&Error::throttled("there was no time to send the event"));
         call.settled()
     }
 
@@ -289,9 +286,6 @@ impl RabbitMqStream {
         Ok(())
     }
 }
-
-/// An event's place among the call's and what became of it.
-type Settled = (usize, Outcome);
 
 /// One stream's events of a call.
 struct Call<'a> {
@@ -341,7 +335,7 @@ impl Call<'_> {
         let mut failed = HashSet::new();
         for (key, fate) in self.keys.iter().zip(&mut self.fates) {
             match fate {
-                None if failed.insert(*key) => *fate = Some(Outcome::Failed(again(error))),
+                None if failed.insert(*key) => *fate = Some(Outcome::Failed(error.clone())),
                 None => *fate = Some(Outcome::HeldBack),
                 Some(Outcome::Failed(_)) => drop(failed.insert(*key)),
                 Some(_) => {}
@@ -366,11 +360,6 @@ impl Call<'_> {
         let fates = self.fates.into_iter().map(|fate| fate.unwrap_or(Outcome::HeldBack));
         self.places.into_iter().zip(fates).collect()
     }
-}
-
-/// The same error for somebody else.
-fn again(error: &Error) -> Error {
-    Error::new(error.kind(), error.chain())
 }
 
 impl fmt::Debug for RabbitMqStream {
@@ -398,11 +387,7 @@ impl Sink for RabbitMqStream {
         let until = Instant::now() + batch.sending_time();
         let streams = match self.streams().await {
             Ok(streams) => streams,
-            Err(error) => {
-                let mut call = self.call(records, (0..records.len()).collect());
-                call.fail_open(&error);
-                return call.settled().into_iter().map(|(_, outcome)| outcome).collect();
-            }
+            Err(error) => return fail_call(records, &error),
         };
         let mut by_stream: Vec<Vec<usize>> = streams.iter().map(|_| Vec::new()).collect();
         for (place, record) in records.iter().enumerate() {
@@ -413,10 +398,7 @@ impl Sink for RabbitMqStream {
             let call = self.call(records, places);
             self.to_stream(batch.partition(), stream, call, until)
         });
-        let settled = join_all(to_each).await;
-        let mut settled: Vec<Settled> = settled.into_iter().flatten().collect();
-        settled.sort_unstable_by_key(|(place, _)| *place);
-        settled.into_iter().map(|(_, outcome)| outcome).collect()
+        sort_outcomes(join_all(to_each).await.into_iter().flatten().collect())
     }
 
     /// Connects, and looks whether the stream is there. Publishes nothing.
@@ -488,11 +470,13 @@ mod tests {
         let parcel = Parcel { id: Uuid::nil(), message: bytes::Bytes::new() };
         let parcels = vec![parcel; keys.len()];
         let mut call = Call { places: (0..keys.len()).collect(), keys, parcels, fates };
-        call.give_back(&throttled("late"));
+        call.give_back(&Error::throttled("late"));
         let fates: Vec<Outcome> = call.settled().into_iter().map(|(_, fate)| fate).collect();
         assert!(fates[3..6].iter().all(|fate| matches!(fate, Outcome::HeldBack)), "{fates:?}");
         match &fates[6] {
-            Outcome::Failed(error) => assert_eq!(error.to_string(), throttled("late").to_string()),
+            Outcome::Failed(error) => {
+                assert_eq!(error.to_string(), Error::throttled("late").to_string())
+            }
             other => panic!("{other:?}"),
         }
     }

@@ -17,13 +17,11 @@ async fn certificates_are_verified_on_both_sides_and_may_be_the_login() {
     let broker = Broker::on(server.url(), FieldTable::default()).await;
     broker.bind("orders").await;
     let (certificate, key) = server.certificate();
-    let proven = RabbitMqConfig {
-        servers: vec![Secret::new(server.tls_url())],
-        ca_file: Some(server.authority()),
-        client_certificate_file: Some(certificate),
-        client_key_file: Some(key),
-        ..broker.config()
-    };
+    let mut proven = broker.config();
+    proven.servers = vec![Secret::new(server.tls_url())];
+    proven.tls.ca_file = Some(server.authority());
+    proven.tls.client_certificate_file = Some(certificate);
+    proven.tls.client_key_file = Some(key);
     let by_certificate = RabbitMqConfig { external: true, ..proven.clone() };
     let by_password = RabbitMqConfig {
         user: Some("localhost".into()),
@@ -36,13 +34,12 @@ async fn certificates_are_verified_on_both_sides_and_may_be_the_login() {
     // Without external, the certificate logs nobody in: the guest is unknown here.
     let error = fail(&sink(&proven), &one("a", 3)).await;
     assert!(error.chain().contains("login is refused"), "{}", error.chain());
-    let unproven = RabbitMqConfig {
-        client_certificate_file: None,
-        client_key_file: None,
-        ..by_password.clone()
-    };
+    let mut unproven = by_password.clone();
+    unproven.tls.client_certificate_file = None;
+    unproven.tls.client_key_file = None;
     assert_eq!(fail(&sink(&unproven), &one("a", 4)).await.kind(), ErrorKind::Transient);
-    let unknown = RabbitMqConfig { ca_file: None, ..by_certificate };
+    let mut unknown = by_certificate;
+    unknown.tls.ca_file = None;
     let error = fail(&sink(&unknown), &one("a", 5)).await;
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.chain().contains("certificate"), "{}", error.chain());

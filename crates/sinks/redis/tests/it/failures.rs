@@ -332,12 +332,11 @@ async fn certificates_are_verified_on_both_sides() {
         let server =
             tokio::task::spawn_blocking(started).await.expect("no panic").expect("started");
         let (certificate, key) = server.certificate();
-        let known = RedisConfig { ca_file: Some(server.authority()), ..config(server.url()) };
-        let proven = RedisConfig {
-            client_certificate_file: Some(certificate),
-            client_key_file: Some(key),
-            ..known.clone()
-        };
+        let mut known = config(server.url());
+        known.tls.ca_file = Some(server.authority());
+        let mut proven = known.clone();
+        proven.tls.client_certificate_file = Some(certificate);
+        proven.tls.client_key_file = Some(key);
         let (good, bad) = match tls {
             Tls::Mutual => (proven, known),
             _ => (known, config(server.url())),

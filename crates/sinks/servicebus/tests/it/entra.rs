@@ -94,7 +94,7 @@ async fn request(stream: &mut (impl AsyncRead + Unpin)) -> Option<String> {
 
 fn application(bus: &Bus, endpoint: &Endpoint, folder: &Path) -> ServiceBusConfig {
     let text = format!("Endpoint=sb://127.0.0.1:{};UseDevelopmentEmulator=true", bus.tap.port());
-    ServiceBusConfig {
+    let mut config = ServiceBusConfig {
         connection_string: Secret::new(text),
         auth: Auth::Entra,
         credential: Some(EntraCredential::ClientSecret),
@@ -102,9 +102,10 @@ fn application(bus: &Bus, endpoint: &Endpoint, folder: &Path) -> ServiceBusConfi
         client_id: Some("an-application".into()),
         client_secret: Some(Secret::new("hunter2")),
         authority: Some(format!("https://localhost:{}", endpoint.port)),
-        ca_file: Some(folder.join("ca.pem")),
         ..bus.config()
-    }
+    };
+    config.tls.ca_file = Some(folder.join("ca.pem"));
+    config
 }
 
 fn sink(config: &ServiceBusConfig) -> ServiceBus {

@@ -96,14 +96,14 @@ async fn a_namespace_is_spoken_to_by_tls_with_its_certificate_verified() {
     let error = sink(&config).check().await.expect_err("unknown authority");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("TLS"), "{error}");
-    config.ca_file = Some(folder.path().join("ca.pem"));
+    config.tls.ca_file = Some(folder.path().join("ca.pem"));
     let trusting = sink(&config);
     trusting.check().await.expect("trusted");
     confirm(&trusting, &[record(1, "k", b"{}")]).await;
     assert_eq!(bus.stored().len(), 1);
     // The same certificate for another name.
     let mut other = config_of(&bus, "127.0.0.1", port);
-    other.ca_file = config.ca_file.clone();
+    other.tls.ca_file = config.tls.ca_file.clone();
     let error = sink(&other).check().await.expect_err("another name");
     assert!(error.to_string().contains("TLS"), "{error}");
 }
@@ -116,7 +116,8 @@ async fn a_server_without_tls_gets_nothing_in_the_clear() {
     let error = sink(&config).check().await.expect_err("no TLS there");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert_eq!(bus.emulator.put_tokens(), 0);
-    let config = ServiceBusConfig { ca_file: Some("/nowhere/ca.pem".into()), ..config };
+    let mut config = config;
+    config.tls.ca_file = Some("/nowhere/ca.pem".into());
     let clock = Arc::new(crate::Wall);
     let error = postrider_sink_servicebus::ServiceBus::new(&config, clock).expect_err("no file");
     assert!(error.to_string().contains("ca_file"), "{error}");

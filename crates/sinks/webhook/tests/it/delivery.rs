@@ -202,7 +202,7 @@ fn settings_are_checked_before_anything_is_sent() {
     refused(|config| config.allow_private = false, "allow_private");
     refused(|config| config.source = Some("a b".into()), "URI-reference");
     refused(|config| config.timeout_ms = 0, "timeout_ms");
-    refused(|config| config.ca_file = Some("/nowhere/ca.pem".into()), "ca_file");
+    refused(|config| config.tls.ca_file = Some("/nowhere/ca.pem".into()), "ca_file");
     refused(|config| config.proxy = Some(Secret::new("::")), "proxy");
     refused(
         |config| drop(config.headers.insert("Host".into(), Secret::new("x"))),
@@ -217,7 +217,7 @@ fn settings_are_checked_before_anything_is_sent() {
 async fn a_proxy_is_used_only_when_configured() {
     let proxy = Receiver::answering(200).await;
     let mut config = config("http://webhook.test/hook");
-    config.allow_http = true;
+    config.tls.allow_plain = true;
     config.proxy = Some(Secret::new(proxy.url("")));
     confirm(&webhook(&config), record(1, "k", b"{}")).await;
     assert_eq!(proxy.received()[0].uri, "http://webhook.test/hook");

@@ -83,7 +83,8 @@ async fn connection_failures_are_told_apart_and_transient() {
         (plain.url().replace("http:", "https:"), "TLS"),
         ("http://nowhere.invalid/hunter2".into(), "cannot be resolved"),
     ] {
-        let config = WebhookConfig { allow_http: true, ..config(url.as_str()) };
+        let mut config = config(url.as_str());
+        config.tls.allow_plain = true;
         let error = error_of(&config).await;
         assert_eq!(error.kind(), ErrorKind::Transient, "{url}");
         assert!(error.to_string().contains(expected), "{url}: {error:?}");

@@ -304,7 +304,7 @@ async fn a_login_that_is_refused_says_what_to_do_and_shows_no_password() {
             "connect to 127.0.0.1:1: nobody listens",
         ),
         (
-            format!("postgres://postgres:s3cret@no-such-host.invalid/{name}?sslmode=disable"),
+            format!("postgres://postgres:s3cret@no-such-host.invalid/{name}?sslmode=require"),
             ErrorKind::Transient,
             "connect to no-such-host.invalid:5432: ",
         ),

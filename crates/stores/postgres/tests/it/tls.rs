@@ -161,5 +161,5 @@ async fn a_client_certificate_is_the_login() {
     let error = refusal(options(&url)).await;
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
     let error = refusal(options(&with.replace("postgres.key", "none.key"))).await;
-    assert!(error.to_string().contains("sslkey: "), "{error:?}");
+    assert!(error.to_string().contains("client_key_file: "), "{error:?}");
 }

@@ -145,26 +145,23 @@ async fn certificates_are_verified_on_both_sides() {
     let server = server("", Tls::Mutual).await;
     let broker = on(&server).await;
     let (certificate, key) = server.certificate();
-    let config = RabbitMqStreamConfig {
-        servers: vec![Secret::new(server.stream_tls_url())],
-        ca_file: Some(server.authority()),
-        client_certificate_file: Some(certificate),
-        client_key_file: Some(key),
-        user: Some("localhost".into()),
-        password: Some(Secret::new("p4ss")),
-        ..broker.config()
-    };
+    let mut config = broker.config();
+    config.servers = vec![Secret::new(server.stream_tls_url())];
+    config.tls.ca_file = Some(server.authority());
+    config.tls.client_certificate_file = Some(certificate);
+    config.tls.client_key_file = Some(key);
+    config.user = Some("localhost".into());
+    config.password = Some(Secret::new("p4ss"));
     let over_tls = sink(&config);
     over_tls.check().await.expect("it is there");
     let event = one("a", 1);
     confirm(&over_tls, std::slice::from_ref(&event)).await;
-    let unproven = RabbitMqStreamConfig {
-        client_certificate_file: None,
-        client_key_file: None,
-        ..config.clone()
-    };
+    let mut unproven = config.clone();
+    unproven.tls.client_certificate_file = None;
+    unproven.tls.client_key_file = None;
     assert_eq!(fail(&sink(&unproven), &one("a", 2)).await.kind(), ErrorKind::Transient);
-    let trusting_nobody = RabbitMqStreamConfig { ca_file: None, ..config };
+    let mut trusting_nobody = config;
+    trusting_nobody.tls.ca_file = None;
     let error = fail(&sink(&trusting_nobody), &one("a", 2)).await;
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.chain().contains("certificate"), "{}", error.chain());

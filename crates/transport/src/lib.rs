@@ -1,0 +1,23 @@
+//! How stores and sinks reach a server: TLS, sockets and shared connections.
+//!
+//! What lives here: the TLS settings and their meaning, the rule for plain text, a socket that can
+//! be cut, a connection that many calls share, and the outcomes of such a call. What does not: any
+//! broker's or database's protocol.
+//! Invariant: a TLS setting means the same in every adapter, because only this crate interprets it.
+
+mod config;
+mod connection;
+mod liveness;
+pub mod outcomes;
+mod plain_text;
+mod socket;
+mod tcp;
+pub mod tls;
+mod verifier;
+
+pub use config::TlsConfig;
+pub use connection::SharedConnection;
+pub use liveness::Liveness;
+pub use plain_text::{check_plain_text, is_loopback, normalize_host};
+pub use socket::{AsyncStream, CutOnDrop, Cutter, Socket, Stream};
+pub use tcp::{connect_tcp, describe_network_error};

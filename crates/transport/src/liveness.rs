@@ -1,0 +1,61 @@
+//! What is known about a connection whose socket belongs to a client library.
+//!
+//! What lives here: whether it is up, retired or down, and when the server last answered. What
+//! does not: how a library reports that.
+//! Invariant: the state only gets worse; a connection that is not up never is again.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// The state of one connection. It starts as up.
+#[derive(Debug)]
+pub struct Liveness {
+    down: CancellationToken,
+    /// A child of `down`: a connection that is down is retired too.
+    retired: CancellationToken,
+    answered_at: Mutex<Instant>,
+}
+
+impl Default for Liveness {
+    fn default() -> Self {
+        let down = CancellationToken::new();
+        Self { retired: down.child_token(), down, answered_at: Mutex::new(Instant::now()) }
+    }
+}
+
+impl Liveness {
+    /// Returns whether the connection takes new events.
+    pub fn is_up(&self) -> bool {
+        !self.retired.is_cancelled()
+    }
+
+    /// Stops new events. Those in flight may still be answered.
+    pub fn retire(&self) {
+        self.retired.cancel();
+    }
+
+    /// Records that the connection is gone, and wakes all who wait for that.
+    pub fn mark_down(&self) {
+        self.down.cancel();
+    }
+
+    /// Waits until the connection is gone.
+    pub async fn wait_until_down(&self) {
+        self.down.cancelled().await;
+    }
+
+    /// Records that the server answered just now.
+    pub fn record_answer(&self) {
+        *self.answered_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    /// Retires the connection if the server has answered nothing at all for `time`.
+    pub fn retire_if_silent_for(&self, time: Duration) {
+        if self.answered_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= time {
+            self.retire();
+        }
+    }
+}

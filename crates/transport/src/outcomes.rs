@@ -1,0 +1,48 @@
+//! Builds a sink's answer to one call: an outcome for each record.
+//!
+//! What lives here: the steps that all brokers' sinks take alike. What does not: what a broker's
+//! answer means.
+//! Invariant: after a record that was not delivered, the later records of its key are held back.
+
+use std::collections::HashSet;
+
+use postrider_core::{Error, Outcome, Record};
+use tokio::time::Instant;
+
+/// A record's index in its call, and its outcome.
+pub type Settled = (usize, Outcome);
+
+/// Returns the outcomes of a call that sent nothing: each key's first record fails with `error`.
+pub fn fail_call(records: &[Record], error: &Error) -> Vec<Outcome> {
+    let mut keys = HashSet::new();
+    let firsts = records.iter().map(|record| keys.insert(record.event.key()));
+    firsts
+        .map(|first| if first { Outcome::Failed(error.clone()) } else { Outcome::HeldBack })
+        .collect()
+}
+
+/// Puts outcomes into the order of their records.
+pub fn sort_outcomes(mut settled: Vec<Settled>) -> Vec<Outcome> {
+    settled.sort_unstable_by_key(|(index, _)| *index);
+    settled.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+/// Sends one key's records one after the other, until one is not delivered or `until` has passed.
+///
+/// `send` gets a record's index and whether it is the key's first. The first is always tried.
+pub async fn send_in_turn<F: Future<Output = Outcome>>(
+    indexes: Vec<usize>,
+    until: Instant,
+    send: impl Fn(usize, bool) -> F,
+) -> Vec<Settled> {
+    let mut settled: Vec<Settled> = Vec::with_capacity(indexes.len());
+    for index in indexes {
+        let may_send = settled.last().is_none_or(|(_, previous)| {
+            matches!(previous, Outcome::Confirmed | Outcome::Duplicate) && Instant::now() < until
+        });
+        let is_first = settled.is_empty();
+        let outcome = if may_send { send(index, is_first).await } else { Outcome::HeldBack };
+        settled.push((index, outcome));
+    }
+    settled
+}

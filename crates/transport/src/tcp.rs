@@ -1,0 +1,80 @@
+//! Opens a TCP connection to a host.
+//!
+//! What lives here: the choice among a host's addresses, and words for the usual failures. What
+//! does not: timeouts, which the caller sets.
+//! Invariant: an address that never answers does not use up the time of the others.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+/// How long an address is tried before the next one starts beside it (RFC 8305).
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Connects to the first address of `host` that answers, and turns Nagle's algorithm off.
+///
+/// # Errors
+/// The resolver's, or that of the address that failed last.
+pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+    let stream = connect_to_any(lookup_host((host, port)).await?).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let mut attempts = FuturesUnordered::new();
+    let mut last = io::Error::new(ErrorKind::NotFound, "the host has no address");
+    loop {
+        attempts.extend(addresses.next().map(TcpStream::connect));
+        match timeout(HEAD_START, attempts.next()).await {
+            Ok(Some(Ok(stream))) => return Ok(stream),
+            Ok(Some(Err(error))) => last = error,
+            Ok(None) => return Err(last),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Describes a refused or reset connection, or an unreachable host. Returns `None` for the rest.
+pub fn describe_network_error(error: &io::Error) -> Option<&'static str> {
+    Some(match error.kind() {
+        ErrorKind::ConnectionRefused => "the connection was refused",
+        ErrorKind::ConnectionReset
+        | ErrorKind::ConnectionAborted
+        | ErrorKind::BrokenPipe
+        | ErrorKind::UnexpectedEof => "the connection was reset",
+        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => "the host cannot be reached",
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_address_that_swallows_everything_costs_a_moment() {
+        let full = TcpSocket::new_v4().expect("a socket");
+        full.bind("127.0.0.1:0".parse().expect("an address")).expect("bound");
+        let full = full.listen(1).expect("listening");
+        let silent = full.local_addr().expect("bound");
+        // Nobody takes them from its queue; what comes when that is full has no answer.
+        let (short, mut queue) = (Duration::from_millis(200), Vec::new());
+        while let Ok(connected) = timeout(short, TcpStream::connect(silent)).await {
+            queue.push(connected);
+        }
+        let good = TcpListener::bind("127.0.0.1:0").await.expect("listening");
+        let good = good.local_addr().map(|address| (good, address)).expect("bound");
+        let reached =
+            timeout(Duration::from_secs(20), connect_to_any([silent, good.1].into_iter()));
+        let reached = reached.await.expect("in time").expect("connected");
+        assert_eq!(reached.peer_addr().ok(), Some(good.1));
+    }
+}

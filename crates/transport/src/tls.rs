@@ -1,0 +1,184 @@
+//! Turns a [`TlsConfig`] into what TLS libraries take.
+//!
+//! What lives here: the trusted authorities and the client's certificate. What does not: when the
+//! files are read; each adapter decides that.
+//! Invariant: with `ca_file`, the system's authorities count only if `system_roots` is set. No
+//! error repeats the content of a file.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use postrider_core::{Error, Result};
+pub use rustls::ClientConfig;
+use rustls::RootCertStore;
+use rustls::crypto::aws_lc_rs::default_provider;
+pub use rustls::pki_types::ServerName;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+
+use crate::config::TlsConfig;
+use crate::verifier::AnyName;
+
+/// Bytes in one line of PEM: 64 characters of base64 (RFC 7468).
+const PEM_LINE_BYTES: usize = 48;
+
+/// What a client checks in the server's certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verify {
+    /// A trusted authority issued it for this host.
+    Full,
+    /// A trusted authority issued it for any host.
+    Authority,
+    /// Nothing: anybody on the network can take the server's place.
+    Nothing,
+}
+
+/// Returns whether the settings name a file. If not, a library's default TLS setup is right.
+pub fn has_files(config: &TlsConfig) -> bool {
+    config.ca_file.is_some()
+        || config.client_certificate_file.is_some()
+        || config.client_key_file.is_some()
+}
+
+/// Reads the files and returns the settings for rustls. X.509 v1 client certificates work.
+///
+/// # Errors
+/// `Permanent`, naming the key and the file that cannot be used, or if no authority is trusted.
+pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
+    config.check()?;
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the default provider supports the default versions");
+    let builder = if verify == Verify::Full {
+        builder.with_root_certificates(load_root_store(config)?)
+    } else {
+        let roots = (verify == Verify::Authority).then(|| load_root_store(config)).transpose()?;
+        let algorithms = builder.crypto_provider().signature_verification_algorithms;
+        let verifier = Arc::new(AnyName { roots, algorithms });
+        builder.dangerous().with_custom_certificate_verifier(verifier)
+    };
+    let Some((chain, key)) = read_identity(config)? else {
+        return Ok(builder.with_no_client_auth());
+    };
+    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certify(chain, key)?))))
+}
+
+/// Returns all trusted authorities as PEM, for a library that sets up TLS itself.
+///
+/// # Errors
+/// `Permanent` if `ca_file` cannot be used, or if no authority is trusted.
+pub fn load_roots_pem(config: &TlsConfig) -> Result<String> {
+    Ok(encode_certificates(&load_roots(config)?))
+}
+
+/// Returns the client's certificates and key as PEM, for a library that sets up rustls itself.
+///
+/// # Errors
+/// `Permanent` if a file cannot be used. Such a library also refuses X.509 v1 certificates.
+pub fn load_identity_pem(config: &TlsConfig) -> Result<Option<(String, String)>> {
+    let Some((chain, key)) = read_identity(config)? else { return Ok(None) };
+    if chain.first().is_some_and(|leaf| ParsedCertificate::try_from(leaf).is_err()) {
+        return Err(Error::permanent(
+            "client_certificate_file: the certificate is X.509 version 1 or malformed, and this \
+             client needs version 3; issue it with an extension such as \
+             extendedKeyUsage=clientAuth",
+        ));
+    }
+    let label = match key {
+        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
+        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
+        _ => "PRIVATE KEY",
+    };
+    Ok(Some((encode_certificates(&chain), encode_pem(label, key.secret_der()))))
+}
+
+fn load_root_store(config: &TlsConfig) -> Result<RootCertStore> {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(load_roots(config)?);
+    Ok(store)
+}
+
+type Certificates = Vec<CertificateDer<'static>>;
+
+/// Decides which authorities are trusted.
+fn load_roots(config: &TlsConfig) -> Result<Certificates> {
+    let is_valid = |root: &CertificateDer<'_>| RootCertStore::empty().add(root.clone()).is_ok();
+    let mut roots = Vec::new();
+    if let Some(file) = &config.ca_file {
+        roots = read_certificates("ca_file", file)?;
+        if !roots.iter().all(is_valid) {
+            let text = format!("ca_file: {} has a malformed certificate", file.display());
+            return Err(Error::permanent(text));
+        }
+    }
+    if config.ca_file.is_none() || config.system_roots {
+        roots.extend(rustls_native_certs::load_native_certs().certs.into_iter().filter(is_valid));
+    }
+    if roots.is_empty() {
+        return Err(Error::permanent(
+            "TLS: this system has no certificate authorities; install the package \
+             ca-certificates, or set ca_file",
+        ));
+    }
+    Ok(roots)
+}
+
+fn read_identity(config: &TlsConfig) -> Result<Option<(Certificates, PrivateKeyDer<'static>)>> {
+    let (Some(chain), Some(key)) = (&config.client_certificate_file, &config.client_key_file)
+    else {
+        return Ok(None);
+    };
+    let chain = read_certificates("client_certificate_file", chain)?;
+    let key = PrivateKeyDer::from_pem_file(key)
+        .map_err(|cause| file_error("client_key_file", key, "an unencrypted key", cause))?;
+    Ok(Some((chain, key)))
+}
+
+/// Pairs a certificate with its key. rustls would parse the certificate to compare them, and its
+/// parser refuses X.509 v1. Every version holds the public key in the same encoding.
+fn certify(chain: Certificates, key: PrivateKeyDer<'static>) -> Result<CertifiedKey> {
+    let key = default_provider().key_provider.load_private_key(key).map_err(|cause| {
+        Error::permanent("client_key_file: this type of key is not supported").with_source(cause)
+    })?;
+    if let (Some(leaf), Some(public)) = (chain.first(), key.public_key())
+        && !leaf.windows(public.len()).any(|part| part == public.as_ref())
+    {
+        return Err(Error::permanent(
+            "client_key_file: the key does not belong to the first certificate in \
+             client_certificate_file",
+        ));
+    }
+    Ok(CertifiedKey::new(chain, key))
+}
+
+fn read_certificates(key: &str, file: &Path) -> Result<Certificates> {
+    let refuse = |cause| file_error(key, file, "a certificate", cause);
+    let found: Certificates =
+        CertificateDer::pem_file_iter(file).and_then(Iterator::collect).map_err(refuse)?;
+    if found.is_empty() {
+        return Err(refuse(pem::Error::NoItemsFound));
+    }
+    Ok(found)
+}
+
+fn file_error(key: &str, file: &Path, wanted: &str, cause: pem::Error) -> Error {
+    let text = format!("{key}: cannot read {wanted} in PEM format from {}", file.display());
+    match cause {
+        pem::Error::Io(cause) => Error::permanent(text).with_source(cause),
+        // The parser's errors quote lines of the file, which may hold a key.
+        _ => Error::permanent(text),
+    }
+}
+
+fn encode_certificates(certificates: &[CertificateDer<'_>]) -> String {
+    certificates.iter().map(|der| encode_pem("CERTIFICATE", der)).collect()
+}
+
+fn encode_pem(label: &str, der: &[u8]) -> String {
+    let body: String = der.chunks(PEM_LINE_BYTES).map(|row| STANDARD.encode(row) + "\n").collect();
+    format!("-----BEGIN {label}-----\n{body}-----END {label}-----\n")
+}
