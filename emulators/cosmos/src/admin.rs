@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::counts::Counts;
+use crate::direct;
 use crate::faults::Fault;
 use crate::places;
 use crate::service::{Service, error, json as answered, locked};
@@ -182,20 +183,20 @@ async fn create(service: &Service, new: NewContainer) -> Result<(), Refused> {
     let keys = PartitionKeyDefinition::new(paths);
     // Through the door that clients use: it refuses what is there, which the store would replace.
     let database = json!({ "id": new.database });
-    match service.ask(Method::Post, "/dbs", Some(&database)).await? {
+    match direct::ask(&service.emulator, Method::Post, "/dbs", Some(&database)).await? {
         (201 | 409, _) => {}
         (status, _) => return Err(Refused(format!("the database was refused by {status}"))),
     }
     let path = format!("/dbs/{}/colls/{}", new.database, new.container);
-    if service.ask(Method::Get, &path, None).await?.0 != 404 {
+    if direct::ask(&service.emulator, Method::Get, &path, None).await?.0 != 404 {
         return Err(Refused("the container is there already".to_owned()));
     }
     let store = service.emulator.store();
     store.create_container_with_config(&new.database, &new.container, keys, config);
     if let Some(default_ttl) = new.default_ttl {
-        let (_, mut made) = service.ask(Method::Get, &path, None).await?;
+        let (_, mut made) = direct::ask(&service.emulator, Method::Get, &path, None).await?;
         made["defaultTtl"] = default_ttl.into();
-        let (status, _) = service.ask(Method::Put, &path, Some(&made)).await?;
+        let (status, _) = direct::ask(&service.emulator, Method::Put, &path, Some(&made)).await?;
         if status != 200 {
             return Err(Refused(format!("the time to live was refused by {status}")));
         }
@@ -214,7 +215,7 @@ async fn split(service: &Service, asked: Ranges) -> Result<Value, Refused> {
     let mut history = service.history.write().await;
     let mut parts = Vec::new();
     for &child in &children {
-        let bounds = places::bounds(service, &database, &container, child).await;
+        let bounds = places::bounds(&service.emulator, &database, &container, child).await;
         let bounds = bounds.ok_or_else(|| Refused(format!("there is no range {child}")))?;
         parts.push((child, bounds));
     }
@@ -231,7 +232,11 @@ async fn merge(service: &Service, asked: Ranges) -> Result<Value, Refused> {
     let requests = service.history.write().await;
     let mut parts = Vec::new();
     for range in [one, other] {
-        parts.push(places::before(service, &database, &container, range).await.map_err(Refused)?);
+        parts.push(
+            places::before(&service.emulator, &database, &container, range)
+                .await
+                .map_err(Refused)?,
+        );
     }
     let store = service.emulator.store();
     let merging = store.begin_manual_merge_partitions(&database, &container, one, other)?;
@@ -242,7 +247,7 @@ async fn merge(service: &Service, asked: Ranges) -> Result<Value, Refused> {
         return Err(Refused("the ranges were not merged".to_owned()));
     };
     let fates = history.entry((database.clone(), container.clone())).or_default();
-    let noted = places::after(service, &database, &container, child, parts, fates).await;
+    let noted = places::after(&service.emulator, &database, &container, child, parts, fates).await;
     noted.map_err(Refused)?;
     Ok(json!({ "ranges": [child] }))
 }

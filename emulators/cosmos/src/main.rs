@@ -1,16 +1,18 @@
 //! The emulator as a program.
 //!
 //! What lives here: its arguments, its listeners, and its end. What does not: how a request is
-//! answered (`service.rs`), which Microsoft's own emulator does.
+//! answered (`server.rs`), which Microsoft's own emulator does.
 //! Invariant: standard output has the connection string as its first line, once clients can
 //! connect.
 
 mod admin;
 mod by_time;
 mod counts;
+mod direct;
 mod faults;
 mod places;
 mod request;
+mod server;
 mod service;
 mod signature;
 
@@ -107,7 +109,7 @@ async fn run(args: Args) -> Result<()> {
     let service = Arc::new(Service::new(emulator, &args.key));
     let mut listening = JoinSet::new();
     for (listener, door) in doors {
-        listening.spawn(service::listen(listener, door, Arc::clone(&service)));
+        listening.spawn(server::listen(listener, door, Arc::clone(&service)));
     }
     println!("AccountEndpoint={first};AccountKey={};", args.key);
     tokio::select! {

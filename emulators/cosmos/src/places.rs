@@ -13,8 +13,8 @@ use azure_core::http::headers::HeaderName;
 use azure_core::http::{Method, Request};
 use serde::{Deserialize, Serialize};
 
+use crate::direct::{self, Emulator};
 use crate::request::{header, segments};
-use crate::service::Service;
 
 /// Which range a request names, and which one has answered.
 pub(crate) const RANGE: &str = "x-ms-documentdb-partitionkeyrangeid";
@@ -220,7 +220,7 @@ pub(crate) fn container_of(path: &str) -> Option<(String, String)> {
 
 /// The request with its place as the emulator knows it now.
 pub(crate) async fn translated(
-    service: &Service,
+    emulator: &Emulator,
     history: &History,
     request: &Request,
 ) -> Result<Option<Request>, TooWide> {
@@ -231,7 +231,7 @@ pub(crate) async fn translated(
     let fates = container_of(path).and_then(|container| history.get(&container));
     if let (Some(fates), Some(target)) = (fates, target) {
         // A range that is gone is told by the emulator.
-        if let Some(scope) = scope(service, request, target).await {
+        if let Some(scope) = scope(emulator, request, target).await {
             fates.follow(&mut place, target, (&scope.0, &scope.1))?;
         }
     }
@@ -242,11 +242,11 @@ pub(crate) async fn translated(
 }
 
 /// The hashes that a request asks for; none of a range that is gone.
-async fn scope(service: &Service, request: &Request, range: u32) -> Option<(String, String)> {
+async fn scope(emulator: &Emulator, request: &Request, range: u32) -> Option<(String, String)> {
     let named = |name| header(request, name).map(str::to_owned);
     let (start, end) = (named(START), named(END));
     let whole = match container_of(request.url().path()) {
-        Some((database, container)) => bounds(service, &database, &container, range).await,
+        Some((database, container)) => bounds(emulator, &database, &container, range).await,
         None => None,
     };
     let (from, to) = whole?;
@@ -280,13 +280,13 @@ pub(crate) fn tagged(etag: &str, range: Option<u32>) -> Option<String> {
 
 /// What a range covers.
 pub(crate) async fn bounds(
-    service: &Service,
+    emulator: &Emulator,
     database: &str,
     container: &str,
     range: u32,
 ) -> Option<(String, String)> {
     let path = format!("/dbs/{database}/colls/{container}/pkranges");
-    let (_, found) = service.ask(Method::Get, &path, None).await.ok()?;
+    let (_, found) = direct::ask(emulator, Method::Get, &path, None).await.ok()?;
     let ranges = found["PartitionKeyRanges"].as_array()?;
     let id = range.to_string();
     let range = ranges.iter().find(|one| one["id"].as_str() == Some(id.as_str()))?;
@@ -303,12 +303,12 @@ pub(crate) struct Before {
 
 /// Lists a range that is about to be merged. Nobody may write meanwhile.
 pub(crate) async fn before(
-    service: &Service,
+    emulator: &Emulator,
     database: &str,
     container: &str,
     range: u32,
 ) -> Result<Before, String> {
-    let bounds = bounds(service, database, container, range).await;
+    let bounds = bounds(emulator, database, container, range).await;
     let bounds = bounds.ok_or_else(|| format!("there is no range {range}"))?;
     let path = format!("/dbs/{database}/colls/{container}/docs");
     let mut documents = Vec::new();
@@ -319,7 +319,9 @@ pub(crate) async fn before(
             headers.push((BY_HASHES.0, BY_HASHES.1.to_owned()));
             headers.extend([(RANGE, range.to_string()), (MOST, "1".to_owned())]);
             headers.extend(etag.clone().map(|etag| ("if-none-match", etag)));
-            let Some((next, page)) = service.changes(&path, &headers).await? else { break };
+            let Some((next, page)) = direct::changes(emulator, &path, &headers).await? else {
+                break;
+            };
             let place = Place::read(&next).ok_or("the emulator's etag is another one")?;
             let [document] = &page[..] else { return Err("a page of one has others".to_owned()) };
             let of_document = document["_etag"].as_str().unwrap_or_default().to_owned();
@@ -338,7 +340,7 @@ pub(crate) async fn before(
 
 /// Notes which numbers the documents of merged ranges have now. Nobody may write meanwhile.
 pub(crate) async fn after(
-    service: &Service,
+    emulator: &Emulator,
     database: &str,
     container: &str,
     into: u32,
@@ -347,7 +349,7 @@ pub(crate) async fn after(
 ) -> Result<(), String> {
     let path = format!("/dbs/{database}/colls/{container}/docs");
     let headers = [(RANGE, into.to_string())];
-    let found = service.changes(&path, &headers).await?;
+    let found = direct::changes(emulator, &path, &headers).await?;
     let (etag, documents) = found.unwrap_or_default();
     let total: usize = merged.iter().map(|before| before.documents.len()).sum();
     let last = Place::read(&etag).map_or(0, |place| place.lsn);

@@ -12,9 +12,9 @@ use fe2o3_amqp_types::primitives::SimpleValue;
 use crate::address;
 use crate::broker::message::text;
 use crate::clock::millis;
-use crate::connection::{Hands, Reply};
+use crate::connection::Hands;
 use crate::refusal::{Refusal, condition};
-use crate::request::Request;
+use crate::request::{Reply, Request};
 use crate::tokens;
 
 /// Answers one request.

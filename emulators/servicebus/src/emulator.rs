@@ -84,7 +84,7 @@ impl Emulator {
     /// Makes things go wrong.
     #[must_use]
     pub fn faults(&self) -> Faults<'_> {
-        Faults { shared: &self.shared }
+        self.shared.inject()
     }
 
     /// How many put-token requests came.

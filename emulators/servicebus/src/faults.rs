@@ -13,7 +13,6 @@ use tokio::sync::broadcast;
 use crate::broker::{Broker, key};
 use crate::clock::millis;
 use crate::refusal::{Refusal, condition};
-use crate::shared::Shared;
 
 /// How many commands may wait for a connection that is busy.
 const COMMANDS_MAX: usize = 256;
@@ -210,21 +209,18 @@ fn disabled(key: &str) -> Refusal {
 /// their path, in any case.
 #[derive(Debug, Clone, Copy)]
 pub struct Faults<'a> {
-    pub(crate) shared: &'a Shared,
+    pub(crate) state: &'a FaultState,
+    pub(crate) broker: &'a Broker,
 }
 
 impl Faults<'_> {
     fn entity(&self, path: &str, change: impl FnOnce(&mut EntityFaults)) {
-        change(self.shared.faults.lock().entities.entry(key(path)).or_default());
-    }
-
-    fn broker(&self) -> &Broker {
-        &self.shared.broker
+        change(self.state.lock().entities.entry(key(path)).or_default());
     }
 
     fn command(&self, command: Command) {
         // Nobody is connected: then there is nobody to hear it.
-        let _ = self.shared.faults.commands.send(command);
+        let _ = self.state.commands.send(command);
     }
 
     /// Rejects the next transfers to an entity; `condition` is one of [`crate::condition`] or any
@@ -241,7 +237,7 @@ impl Faults<'_> {
 
     /// Rejects transfers as `com.microsoft:server-busy` for a while of the emulator's clock.
     pub fn throttle_for(&self, path: &str, duration: Duration) {
-        let until = self.broker().clock.now_ms().saturating_add(millis(duration));
+        let until = self.broker.clock.now_ms().saturating_add(millis(duration));
         self.entity(path, |faults| faults.throttled_until_ms = Some(until));
     }
 
@@ -298,13 +294,13 @@ impl Faults<'_> {
 
     /// Answers the next put-token requests with 401.
     pub fn refuse_tokens(&self, requests: u64) {
-        self.shared.faults.lock().refuse_tokens = requests;
+        self.state.lock().refuse_tokens = requests;
     }
 
     /// Answers the next put-token requests only when their connection makes another one, just
     /// before that one's answer.
     pub fn answer_tokens_late(&self, requests: u64) {
-        self.shared.faults.lock().late_token_answers = requests;
+        self.state.lock().late_token_answers = requests;
     }
 
     /// Lets every token expire now: links are taken away with `amqp:unauthorized-access`.
@@ -314,17 +310,17 @@ impl Faults<'_> {
 
     /// Lets tokens that come from now on be valid for no longer than this, whatever they say.
     pub fn set_token_lifetime(&self, lifetime: Option<Duration>) {
-        self.shared.faults.lock().token_lifetime = lifetime;
+        self.state.lock().token_lifetime = lifetime;
     }
 
     /// Holds back every frame of the emulator for so long; frames keep their order, and what comes
     /// in is read at once.
     pub fn set_latency(&self, latency: Duration) {
-        self.shared.faults.lock().latency = latency;
+        self.state.lock().latency = latency;
     }
 
     /// Takes everything back. What has happened stays.
     pub fn clear(&self) {
-        *self.shared.faults.lock() = State::default();
+        *self.state.lock() = State::default();
     }
 }

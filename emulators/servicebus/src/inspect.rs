@@ -200,7 +200,7 @@ fn simple_value(value: &SimpleValue) -> PropertyValue {
 }
 
 fn any_value(value: &Value) -> PropertyValue {
-    match crate::connection::simple(value) {
+    match crate::request::simple(value) {
         Some(simple) => simple_value(&simple),
         None => PropertyValue::Other(format!("{value:?}")),
     }

@@ -125,3 +125,38 @@ pub(crate) fn map<const N: usize>(fields: [(&str, Value); N]) -> Value {
 pub(crate) fn binary(bytes: &[u8]) -> Value {
     Value::Binary(ByteBuf::from(bytes))
 }
+
+/// An answer to a request.
+#[derive(Debug)]
+pub(crate) struct Reply {
+    /// The entity whose node was asked; none for tokens.
+    pub node: Option<String>,
+    /// Where the client wants to have it, if it says.
+    pub reply_to: Option<String>,
+    pub bytes: Bytes,
+}
+
+/// A value as an application property may have it.
+pub(crate) fn simple(value: &Value) -> Option<SimpleValue> {
+    Some(match value.clone() {
+        Value::Null => SimpleValue::Null,
+        Value::Bool(value) => SimpleValue::Bool(value),
+        Value::Ubyte(value) => SimpleValue::Ubyte(value),
+        Value::Ushort(value) => SimpleValue::Ushort(value),
+        Value::Uint(value) => SimpleValue::Uint(value),
+        Value::Ulong(value) => SimpleValue::Ulong(value),
+        Value::Byte(value) => SimpleValue::Byte(value),
+        Value::Short(value) => SimpleValue::Short(value),
+        Value::Int(value) => SimpleValue::Int(value),
+        Value::Long(value) => SimpleValue::Long(value),
+        Value::Float(value) => SimpleValue::Float(value),
+        Value::Double(value) => SimpleValue::Double(value),
+        Value::Char(value) => SimpleValue::Char(value),
+        Value::Timestamp(value) => SimpleValue::Timestamp(value),
+        Value::Uuid(value) => SimpleValue::Uuid(value),
+        Value::Binary(value) => SimpleValue::Binary(value),
+        Value::String(value) => SimpleValue::String(value),
+        Value::Symbol(value) => SimpleValue::Symbol(value),
+        _ => return None,
+    })
+}

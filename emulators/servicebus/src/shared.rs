@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::broker::{Broker, LinkId};
 use crate::config::Config;
 use crate::error::Result;
-use crate::faults::FaultState;
+use crate::faults::{FaultState, Faults};
 
 /// What an entity has seen since the emulator started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -77,6 +77,11 @@ impl Shared {
             // 0 is nobody.
             links: AtomicU64::new(1),
         }
+    }
+
+    /// Returns the handle that injects faults.
+    pub(crate) fn inject(&self) -> Faults<'_> {
+        Faults { state: &self.faults, broker: &self.broker }
     }
 
     /// A number that no other link has.

@@ -6,29 +6,11 @@
 //! is named here until it was saved. Locks are no part of it: they end with the emulator, as if
 //! their messages had never been delivered.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::queue::{Kind, Queue, State, Stored};
+use super::states::Unsaved;
 use super::timers::Appointment;
-
-/// What has changed since a queue was last saved.
-#[derive(Debug, Default)]
-pub(crate) struct Unsaved {
-    /// Messages that came, changed or went.
-    pub messages: BTreeSet<i64>,
-    /// Sessions whose state is another.
-    pub sessions: BTreeSet<String>,
-    /// Ids that are known since, and until when.
-    pub seen: Vec<(String, i64)>,
-}
-
-impl Unsaved {
-    fn is_empty(&self) -> bool {
-        self.messages.is_empty() && self.sessions.is_empty() && self.seen.is_empty()
-    }
-}
 
 impl Queue {
     /// From now on what changes is kept in mind until it was saved.

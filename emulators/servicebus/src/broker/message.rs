@@ -15,7 +15,6 @@ use serde_amqp::described::Described;
 use serde_amqp::descriptor::Descriptor;
 use serde_amqp::primitives::{Symbol, Timestamp};
 
-use super::Letter;
 use crate::refusal::{Refusal, condition};
 use crate::wire::{self, Malformed, scan};
 
@@ -60,6 +59,14 @@ pub(crate) struct Envelope<'a> {
     /// 0 active, 1 deferred, 2 scheduled.
     pub state: i32,
     pub letter: Option<&'a Letter>,
+}
+
+/// Why and from where a message became a dead letter.
+#[derive(Debug, Clone)]
+pub(crate) struct Letter {
+    pub source: String,
+    pub reason: Option<String>,
+    pub description: Option<String>,
 }
 
 impl Message {

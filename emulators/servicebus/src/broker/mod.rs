@@ -30,22 +30,13 @@ use crate::config::{Config, Entity};
 use crate::error;
 use crate::refusal::{Refusal, condition};
 use crate::store::Store;
+pub(crate) use message::Letter;
 use message::Message;
 use queue::{Kind, Leaving, Queue};
-
-/// Names a link for as long as the emulator runs.
-pub(crate) type LinkId = u64;
+pub(crate) use states::LinkId;
 
 /// The last part of a dead-letter queue's address.
 const DEAD_LETTERS: &str = "$deadletterqueue";
-
-/// Why and from where a message became a dead letter.
-#[derive(Debug, Clone)]
-pub(crate) struct Letter {
-    pub source: String,
-    pub reason: Option<String>,
-    pub description: Option<String>,
-}
 
 /// What became of a transfer's messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

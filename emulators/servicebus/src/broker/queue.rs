@@ -19,13 +19,12 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::durable::Unsaved;
 use super::message::Message;
 use super::seen::Seen;
-use super::sessions::Session;
 pub(crate) use super::states::{
     Changes, Delivery, Kind, Leaving, Lock, Mode, Settlement, State, Stored,
 };
+use super::states::{Session, Unsaved};
 use super::timers::{Appointment, Timers};
 use super::{Letter, LinkId};
 use crate::clock::millis;

@@ -4,40 +4,15 @@
 //! the messages in them (`queue.rs`).
 //! Invariant: a session has one holder at most; when the holder goes, so do its claims on messages.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use uuid::Uuid;
 
 use super::LinkId;
 use super::queue::Queue;
+use super::states::{Holder, Session};
 use super::timers::Appointment;
 use crate::clock::millis;
 use crate::refusal::{Refusal, condition};
-
-/// What is kept of one session.
-#[derive(Debug, Default)]
-pub(crate) struct Session {
-    pub ready: BTreeSet<i64>,
-    holder: Option<Holder>,
-    pub(super) state: Option<Bytes>,
-}
-
-#[derive(Debug)]
-struct Holder {
-    link: LinkId,
-    until_ms: i64,
-}
-
-impl Session {
-    pub(super) fn is_held_by(&self, link: LinkId) -> bool {
-        self.holder.as_ref().is_some_and(|holder| holder.link == link)
-    }
-
-    pub(super) fn held_until_ms(&self) -> Option<i64> {
-        self.holder.as_ref().map(|holder| holder.until_ms)
-    }
-}
 
 /// A session that a receiver was given.
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 //! between states (`queue.rs`).
 //! Invariant: a message's state has all that belongs to it, and nothing of another state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -108,5 +109,49 @@ impl Stored {
             },
             letter: self.letter.as_ref(),
         }
+    }
+}
+
+/// Names a link for as long as the emulator runs.
+pub(crate) type LinkId = u64;
+
+/// What is kept of one session.
+#[derive(Debug, Default)]
+pub(crate) struct Session {
+    pub ready: BTreeSet<i64>,
+    pub(super) holder: Option<Holder>,
+    pub(super) state: Option<Bytes>,
+}
+
+#[derive(Debug)]
+pub(super) struct Holder {
+    pub link: LinkId,
+    pub until_ms: i64,
+}
+
+impl Session {
+    pub(super) fn is_held_by(&self, link: LinkId) -> bool {
+        self.holder.as_ref().is_some_and(|holder| holder.link == link)
+    }
+
+    pub(super) fn held_until_ms(&self) -> Option<i64> {
+        self.holder.as_ref().map(|holder| holder.until_ms)
+    }
+}
+
+/// What has changed since a queue was last saved.
+#[derive(Debug, Default)]
+pub(crate) struct Unsaved {
+    /// Messages that came, changed or went.
+    pub messages: BTreeSet<i64>,
+    /// Sessions whose state is another.
+    pub sessions: BTreeSet<String>,
+    /// Ids that are known since, and until when.
+    pub seen: Vec<(String, i64)>,
+}
+
+impl Unsaved {
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.sessions.is_empty() && self.seen.is_empty()
     }
 }

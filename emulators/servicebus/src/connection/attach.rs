@@ -12,19 +12,16 @@ use serde_amqp::Value;
 use serde_amqp::primitives::Symbol;
 
 use super::Hands;
-use super::egress::{Egress, WAIT_DEFAULT_MS};
-use super::ingress::{Ingress, Requests};
-use super::replies::Answers;
-use super::session::{Link, Node, Session, entity_key};
+use super::egress::WAIT_DEFAULT_MS;
+use super::link::{
+    Answers, Egress, Ingress, Link, Node, Requests, SENDER_CREDIT, SESSION_FILTER, mirror,
+};
+use super::session::{Session, entity_key};
 use crate::address::{self, Place};
 use crate::broker::not_found;
 use crate::broker::queue::{Kind, Mode};
 use crate::refusal::{Refusal, condition};
 
-/// How many transfers a sender may have in flight.
-pub(super) const SENDER_CREDIT: u32 = 1_000;
-/// The filter that names a session, or asks for any.
-pub(super) const SESSION_FILTER: &str = "com.microsoft:session-filter";
 const TIMEOUT: &str = "com.microsoft:timeout";
 /// The longest that a receiver may wait for a session.
 const WAIT_MAX_MS: i64 = 24 * 60 * 60 * 1_000;
@@ -179,24 +176,6 @@ fn check_token(path: &str, hands: &Hands) -> Result<(), Refusal> {
 /// The JavaScript SDK has a token for this node alone.
 fn management_of(path: &str) -> String {
     format!("{path}/$management")
-}
-
-/// The client's own attach, from the other side.
-pub(super) fn mirror(attach: &Attach, role: Role) -> Attach {
-    let initial_delivery_count = match role {
-        Role::Sender => Some(0),
-        Role::Receiver => None,
-    };
-    Attach {
-        role,
-        unsettled: None,
-        incomplete_unsettled: false,
-        initial_delivery_count,
-        max_message_size: None,
-        offered_capabilities: None,
-        desired_capabilities: None,
-        ..attach.clone()
-    }
 }
 
 fn target_address(attach: &Attach) -> Option<&str> {

@@ -15,8 +15,8 @@ use serde_bytes::ByteBuf;
 use uuid::Uuid;
 
 use super::Hands;
-use super::attach::{SESSION_FILTER, mirror};
-use super::session::{Node, Session, Unsettled};
+use super::link::{Egress, Hold, Node, SESSION_FILTER, mirror};
+use super::session::{Session, Unsettled};
 use crate::broker::LinkId;
 use crate::broker::queue::{Delivery, Mode};
 use crate::broker::sessions::{Granted, session_lost};
@@ -31,25 +31,6 @@ const TICKS_TO_1970: i64 = 621_355_968_000_000_000;
 const TICKS_PER_MS: i64 = 10_000;
 /// A frame's head, and what the flag of further frames adds to a transfer.
 const FRAME_OVERHEAD_BYTES: usize = 8 + 8;
-
-/// Where a receiver's messages come from.
-#[derive(Debug)]
-pub(super) struct Egress {
-    pub key: String,
-    pub mode: Mode,
-    hold: Hold,
-}
-
-/// What a receiver has of a session.
-#[derive(Debug)]
-enum Hold {
-    /// Its entity has none.
-    None,
-    /// It waits; its attach is not answered yet.
-    Waiting { asked: Option<String>, attach: Box<Attach>, until_ms: i64 },
-    /// It holds this one.
-    Held(String),
-}
 
 /// Where a waiting receiver stands.
 enum Wait {

@@ -12,8 +12,8 @@ use fe2o3_amqp_types::messaging::{Accepted, DeliveryState};
 use fe2o3_amqp_types::performatives::{Disposition, Transfer};
 
 use super::Hands;
-use super::attach::SENDER_CREDIT;
-use super::session::{Link, Node, Session};
+use super::link::{Link, Node, Partial, SENDER_CREDIT};
+use super::session::Session;
 use crate::broker::message::Message;
 use crate::broker::{LinkId, Submitted};
 use crate::faults::{Answer, Verdict};
@@ -25,33 +25,6 @@ const BATCH_FORMAT: u32 = 0x8001_3700;
 /// The largest request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Where a sender's messages go.
-#[derive(Debug)]
-pub(super) struct Ingress {
-    pub key: String,
-    pub message_bytes_max: u64,
-    partial: Option<Partial>,
-}
-
-/// Whose requests come.
-#[derive(Debug)]
-pub(super) struct Requests {
-    /// The entity that they are about; none for tokens.
-    path: Option<String>,
-    partial: Option<Partial>,
-}
-
-/// A delivery of which frames are still to come.
-#[derive(Debug)]
-struct Partial {
-    delivery_id: u32,
-    format: u32,
-    settled: bool,
-    bytes: BytesMut,
-    /// All that came, whether it was kept or not.
-    size: u64,
-}
-
 /// A delivery that has come whole.
 struct Whole {
     delivery_id: u32,
@@ -60,22 +33,6 @@ struct Whole {
     bytes: Bytes,
     /// Too large to be kept.
     refusal: Option<Refusal>,
-}
-
-impl Ingress {
-    pub(super) fn new(key: String, message_bytes_max: u64) -> Self {
-        Self { key, message_bytes_max, partial: None }
-    }
-}
-
-impl Requests {
-    pub(super) fn cbs() -> Self {
-        Self { path: None, partial: None }
-    }
-
-    pub(super) fn management(path: String) -> Self {
-        Self { path: Some(path), partial: None }
-    }
 }
 
 impl Session {

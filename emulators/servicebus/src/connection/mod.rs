@@ -16,7 +16,9 @@ mod attach;
 pub(crate) mod client;
 mod driver;
 mod egress;
+mod hands;
 mod ingress;
+mod link;
 mod outbox;
 mod replies;
 mod sasl;
@@ -43,10 +45,9 @@ use crate::shared::Shared;
 use crate::tokens::{self, Tokens};
 use crate::wire::Malformed;
 use crate::wire::frame::{self, AMQP_HEADER, FRAME_BYTES_MAX, FRAME_BYTES_MIN, Kind, SASL_HEADER};
+pub(crate) use hands::Hands;
 use outbox::Outbox;
-pub(crate) use replies::Reply;
 use session::Session;
-pub(crate) use settling::simple;
 
 /// The highest number of a session on one connection.
 const CHANNEL_MAX: u16 = 255;
@@ -72,35 +73,6 @@ pub(crate) struct Connection {
     hands: Hands,
     /// End it at once, without another word.
     dropped: bool,
-}
-
-/// What sessions and links need of their connection.
-#[derive(Debug)]
-pub(crate) struct Hands {
-    pub shared: Arc<Shared>,
-    pub out: Outbox,
-    pub tokens: Tokens,
-    pub replies: Vec<Reply>,
-    /// Answers to tokens that wait for the next one's.
-    pub late_replies: Vec<Reply>,
-    /// The largest frame that the peer takes, in bytes.
-    pub frame_bytes_max: usize,
-    /// A fault asks for the end of this connection.
-    pub drop: bool,
-}
-
-impl Hands {
-    /// Takes the answer to a request, which may have to wait for the next one about a token.
-    pub(crate) fn reply(&mut self, reply: Reply) {
-        if reply.node.is_none() {
-            if self.shared.faults.is_token_answer_late() {
-                self.late_replies.push(reply);
-                return;
-            }
-            self.replies.append(&mut self.late_replies);
-        }
-        self.replies.push(reply);
-    }
 }
 
 impl Connection {

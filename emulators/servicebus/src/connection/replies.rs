@@ -1,46 +1,16 @@
 //! Answers to requests, on their way back.
 //!
-//! What lives here: finding the link that an answer belongs to, and the queue of each such link.
+//! What lives here: finding the link that an answer belongs to.
 //! What does not: the answers (`cbs.rs`, `management/`).
 //! Invariant: an answer goes to a link of the same connection and the same node; one that nobody
 //! can take is dropped.
 
-use std::collections::VecDeque;
-
-use bytes::Bytes;
-
-use super::session::{Node, Session};
+use super::link::{Answers, Node};
+use super::session::Session;
+use crate::request::Reply;
 
 /// How many answers wait for credit on one link. A client has asked for each.
 const ANSWERS_MAX: usize = 64;
-
-/// An answer to a request.
-#[derive(Debug)]
-pub(crate) struct Reply {
-    /// The entity whose node was asked; none for tokens.
-    pub node: Option<String>,
-    /// Where the client wants to have it, if it says.
-    pub reply_to: Option<String>,
-    pub bytes: Bytes,
-}
-
-/// A link on which answers go out.
-#[derive(Debug)]
-pub(super) struct Answers {
-    node: Option<String>,
-    address: String,
-    waiting: VecDeque<Bytes>,
-}
-
-impl Answers {
-    pub(super) fn new(node: Option<String>, address: String) -> Self {
-        Self { node, address, waiting: VecDeque::new() }
-    }
-
-    pub(super) fn pop(&mut self) -> Option<Bytes> {
-        self.waiting.pop_front()
-    }
-}
 
 /// Gives an answer to its link: the one whose address the request named, or else the newest.
 pub(super) fn enqueue<'a>(sessions: impl Iterator<Item = &'a mut Session>, reply: Reply) {

@@ -14,10 +14,8 @@ use fe2o3_amqp_types::performatives::{Begin, Detach, End, Flow, Performative, Tr
 use uuid::Uuid;
 
 use super::Hands;
-use super::egress::Egress;
-use super::ingress::{Ingress, Requests};
-use super::replies::Answers;
-use crate::broker::{LinkId, key};
+use super::link::{Link, Node};
+use crate::broker::key;
 use crate::refusal::{Refusal, condition};
 
 /// How many frames of transfers the peer may send before it hears of a new window.
@@ -31,31 +29,6 @@ pub(super) struct Unsettled {
     pub handle: u32,
     pub key: String,
     pub token: Uuid,
-}
-
-/// What a link is for.
-#[derive(Debug)]
-pub(super) enum Node {
-    /// Messages come in.
-    Ingress(Ingress),
-    /// Messages go out.
-    Egress(Egress),
-    /// Requests come in.
-    Requests(Requests),
-    /// Their answers go out.
-    Answers(Answers),
-    /// This side has detached it; the peer has not said so yet.
-    Detached,
-}
-
-/// One link.
-#[derive(Debug)]
-pub(super) struct Link {
-    pub id: LinkId,
-    pub delivery_count: u32,
-    pub credit: u32,
-    pub drain: bool,
-    pub node: Node,
 }
 
 /// See the module.
@@ -317,17 +290,6 @@ impl Session {
             _ => None,
         });
         waits.min()
-    }
-}
-
-impl Link {
-    /// The entity that it uses, if it needs a token.
-    fn key(&self) -> Option<&str> {
-        match &self.node {
-            Node::Ingress(ingress) => Some(&ingress.key),
-            Node::Egress(egress) => Some(&egress.key),
-            Node::Requests(_) | Node::Answers(_) | Node::Detached => None,
-        }
     }
 }
 

@@ -17,6 +17,7 @@ use super::session::Session;
 use crate::broker::message::text;
 use crate::broker::queue::{Changes, Settlement};
 use crate::refusal::{Refusal, condition, name};
+use crate::request::simple;
 
 pub(crate) const REASON: &str = "DeadLetterReason";
 pub(crate) const DESCRIPTION: &str = "DeadLetterErrorDescription";
@@ -134,29 +135,4 @@ fn changes(modified: &Modified) -> Changes {
     let named =
         annotations.filter_map(|(Symbol(name), value)| Some((name.clone(), simple(value)?)));
     named.collect()
-}
-
-/// A value as an application property may have it.
-pub(crate) fn simple(value: &Value) -> Option<SimpleValue> {
-    Some(match value.clone() {
-        Value::Null => SimpleValue::Null,
-        Value::Bool(value) => SimpleValue::Bool(value),
-        Value::Ubyte(value) => SimpleValue::Ubyte(value),
-        Value::Ushort(value) => SimpleValue::Ushort(value),
-        Value::Uint(value) => SimpleValue::Uint(value),
-        Value::Ulong(value) => SimpleValue::Ulong(value),
-        Value::Byte(value) => SimpleValue::Byte(value),
-        Value::Short(value) => SimpleValue::Short(value),
-        Value::Int(value) => SimpleValue::Int(value),
-        Value::Long(value) => SimpleValue::Long(value),
-        Value::Float(value) => SimpleValue::Float(value),
-        Value::Double(value) => SimpleValue::Double(value),
-        Value::Char(value) => SimpleValue::Char(value),
-        Value::Timestamp(value) => SimpleValue::Timestamp(value),
-        Value::Uuid(value) => SimpleValue::Uuid(value),
-        Value::Binary(value) => SimpleValue::Binary(value),
-        Value::String(value) => SimpleValue::String(value),
-        Value::Symbol(value) => SimpleValue::Symbol(value),
-        _ => return None,
-    })
 }

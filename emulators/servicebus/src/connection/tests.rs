@@ -125,7 +125,7 @@ impl Client {
     }
 
     fn faults(&self) -> Faults<'_> {
-        Faults { shared: &self.shared }
+        self.shared.inject()
     }
 }
 
@@ -351,7 +351,7 @@ fn a_reason_is_understood_as_the_javascript_sdk_gives_it() {
 #[test]
 fn credit_that_is_withheld_comes_when_that_is_over() {
     let mut client = Client::start(orders());
-    Faults { shared: &client.shared.clone() }.withhold_credit("Orders", true);
+    client.shared.clone().inject().withhold_credit("Orders", true);
     let credits = |client: &mut Client| {
         client.read();
         let came = std::mem::take(&mut client.came);
@@ -365,7 +365,7 @@ fn credit_that_is_withheld_comes_when_that_is_over() {
     assert_eq!(credits(&mut client), [0]);
     client.connection.obey(&Command::GiveCredit { key: "orders".into() });
     assert_eq!(credits(&mut client), [], "it is withheld still");
-    Faults { shared: &client.shared.clone() }.withhold_credit("orders", false);
+    client.shared.clone().inject().withhold_credit("orders", false);
     client.connection.obey(&Command::GiveCredit { key: "others".into() });
     client.connection.obey(&Command::GiveCredit { key: "orders".into() });
     assert_eq!(credits(&mut client), [1_000]);

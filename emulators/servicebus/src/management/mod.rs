@@ -9,17 +9,12 @@ mod operations;
 use bytes::Bytes;
 use fe2o3_amqp_types::messaging::ApplicationProperties;
 use fe2o3_amqp_types::primitives::SimpleValue;
-use serde_amqp::Value;
 use serde_amqp::primitives::Symbol;
 
 use crate::broker::key;
-use crate::connection::Reply;
-use crate::refusal::{Refusal, condition};
-use crate::request::Request;
+use crate::refusal::Refusal;
+use crate::request::{Reply, Request};
 use crate::shared::Shared;
-
-/// What an operation gives back: nothing at all is 204.
-type Outcome = Result<Option<Value>, Refusal>;
 
 /// Answers one request about the entity at `path`.
 pub(crate) fn answer(path: &str, bytes: &Bytes, shared: &Shared) -> Result<Reply, Refusal> {
@@ -44,10 +39,4 @@ pub(crate) fn answer(path: &str, bytes: &Bytes, shared: &Shared) -> Result<Reply
     let body = outcome.ok().flatten();
     let bytes = request.answer(properties, body.as_ref())?;
     Ok(Reply { node: Some(key(path)), reply_to: request.reply_to, bytes })
-}
-
-fn unknown(operation: &str) -> Refusal {
-    let operation: String = operation.chars().take(64).collect();
-    let text = format!("The operation '{operation}' is not known to this emulator.");
-    Refusal::new(condition::NOT_IMPLEMENTED, text)
 }

@@ -10,13 +10,14 @@ use serde_amqp::primitives::Array;
 use serde_bytes::ByteBuf;
 use uuid::Uuid;
 
-use super::{Outcome, unknown};
 use crate::broker::message::{Message, text, time};
 use crate::broker::queue::{Changes, Mode, Settlement};
-use crate::connection::simple;
 use crate::refusal::{Refusal, condition};
-use crate::request::{Request, binary, elements, field, integer, map};
+use crate::request::{Request, binary, elements, field, integer, map, simple};
 use crate::shared::Shared;
+
+/// What an operation gives back: nothing at all is 204.
+type Outcome = Result<Option<Value>, Refusal>;
 
 /// The most messages, numbers or tokens of one request.
 const ELEMENTS_MAX: usize = 4_500;
@@ -234,4 +235,10 @@ fn number(value: &Value, name: &str) -> Result<i64, Refusal> {
 fn argument(name: &str) -> Refusal {
     let text = format!("The argument '{name}' is missing, too long or of another type.");
     Refusal::new(condition::ARGUMENT_ERROR, text)
+}
+
+fn unknown(operation: &str) -> Refusal {
+    let operation: String = operation.chars().take(64).collect();
+    let text = format!("The operation '{operation}' is not known to this emulator.");
+    Refusal::new(condition::NOT_IMPLEMENTED, text)
 }

@@ -10,10 +10,7 @@ pub(crate) mod scan;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Bytes that are no AMQP, and why. It never holds the bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Malformed(pub &'static str);
+pub(crate) use scan::Malformed;
 
 /// Decodes one value that fills `bytes`.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {

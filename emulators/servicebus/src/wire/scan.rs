@@ -8,7 +8,10 @@
 
 use std::ops::Range;
 
-use super::Malformed;
+/// Bytes that are no AMQP, and why. It never holds the bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Malformed(pub &'static str);
 
 /// How deep values may lie in each other. The deepest that a client has reason to send is about 8.
 const DEPTH_MAX: u8 = 24;
