@@ -17,7 +17,7 @@
 use lapin::ErrorKind as Failure;
 use lapin::message::BasicReturnMessage;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
-use postrider_core::{Error, ErrorKind};
+use postrider_core::Error;
 
 use crate::config::Unroutable;
 
@@ -120,6 +120,7 @@ pub(crate) fn topology_error(failure: &lapin::Error, what: &str) -> Error {
 mod tests {
     use super::*;
     use lapin::protocol::AMQPError;
+    use postrider_core::ErrorKind;
 
     fn failure(kind: impl Into<AMQPErrorKind>) -> lapin::Error {
         Failure::ProtocolError(AMQPError::new(kind.into(), "what it said".into())).into()

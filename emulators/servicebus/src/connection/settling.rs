@@ -8,8 +8,6 @@
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{DeliveryState, Modified, Rejected};
 use fe2o3_amqp_types::performatives::Disposition;
-use fe2o3_amqp_types::primitives::SimpleValue;
-use serde_amqp::Value;
 use serde_amqp::primitives::Symbol;
 
 use super::Hands;
