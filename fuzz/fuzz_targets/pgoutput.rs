@@ -1,9 +1,11 @@
 //! Random messages of `pgoutput`.
 //!
 //! What lives here: the call. What does not: what is looked for, which
-//! `crates/stores/postgres/src/wal/fuzzing.rs` says.
+//! `crates/postgres-replication/src/fuzzing.rs` says.
 //! Invariant: no bytes make the decoder panic or take memory beyond theirs.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| postrider_store_postgres::fuzzing::pgoutput(bytes));
+use postrider_postgres_replication::fuzzing;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| fuzzing::pgoutput(bytes));

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use postrider_servers::postgres::Database;
 use postrider_sink_memory::MemorySink;
+use postrider_source_postgres_wal::WalConsumer;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -202,7 +203,7 @@ async fn begin(url: &str, slot: &str) -> Result<()> {
     let give_up = Instant::now() + GIVE_UP;
     loop {
         let report = wal.report().await?;
-        let own = |one: &&postrider_store_postgres::WalConsumer| one.consumer.as_str() == CONSUMER;
+        let own = |one: &&WalConsumer| one.consumer.as_str() == CONSUMER;
         if report.consumers.iter().find(own).is_some_and(|own| !own.catches_up) {
             break;
         }

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use postrider_relay::{Relay, RelayStatus};
 use postrider_sink_memory::MemorySink;
-use postrider_store_postgres::{PostgresOptions, PostgresStore, PostgresWal, WalOptions};
+use postrider_source_postgres_wal::{PostgresWal, WalOptions};
+use postrider_store_postgres::{PostgresOptions, PostgresStore};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 

@@ -49,6 +49,7 @@
 //! | `sqlx` | no | SQLite: append and inbox inside transactions of `sqlx` |
 //! | `postgres` | no | [`postgres`]: the same in PostgreSQL, by `tokio-postgres` and `deadpool` |
 //! | `postgres-sqlx` | no | append in transactions of `sqlx` |
+//! | `postgres-wal` | no | [`postgres_wal`]: reads that outbox from the write-ahead log |
 //! | `sqlserver` | no | [`sqlserver`]: the same in SQL Server and Azure SQL, by `tiberius` |
 //! | `sqlserver-entra` | no | the same with tokens of Microsoft Entra ID |
 //! | `cosmos` | no | [`cosmos`]: documents, feed and inbox in Azure Cosmos DB, by Microsoft's SDK |
@@ -72,6 +73,9 @@ pub mod sinks;
 pub use postrider_core::*;
 #[doc(inline)]
 pub use postrider_macros::{DomainEvent, Entity};
+#[cfg(feature = "postgres-wal")]
+#[doc(inline)]
+pub use postrider_source_postgres_wal as postgres_wal;
 #[cfg(feature = "cosmos")]
 #[doc(inline)]
 pub use postrider_store_cosmos as cosmos;

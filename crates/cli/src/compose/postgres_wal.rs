@@ -11,10 +11,10 @@ use anyhow::Result;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{ConsumerName, StartFrom};
-use postrider_store_postgres::{
-    MirrorReport, PostgresOptions, PostgresStore, PostgresWal, Recover, SlotStanding, WalOptions,
-    WalReport, wal_schema_sql,
+use postrider_source_postgres_wal::{
+    MirrorReport, PostgresWal, Recover, SlotStanding, WalOptions, WalReport, wal_schema_sql,
 };
+use postrider_store_postgres::{PostgresOptions, PostgresStore};
 
 use super::log::{Log, LogConsumer, LogMirror, LogStanding, MirrorConsumer};
 use super::postgres::{

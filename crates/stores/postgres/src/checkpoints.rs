@@ -166,7 +166,7 @@ const PENDING: &str = "WITH standing AS MATERIALIZED (
     GROUP BY s.place, s.rest, s.before_lo";
 
 /// How many events beyond the lowest standing are counted one by one: half a second of the server.
-pub(crate) const COUNTED: i64 = 100_000;
+pub const COUNTED: i64 = 100_000;
 
 /// Locks the rows of the leases under which the consumer advanced: none is taken or renewed before
 /// the consumer is gone. A relay's later write finds no checkpoint and begins a new one, as with a
@@ -203,11 +203,13 @@ const REMOVE: &str = "WITH advanced AS MATERIALIZED (
         (SELECT count(*) FROM forgotten) + (SELECT count(*) FROM dropped)
     FROM at_work";
 
-pub(crate) fn timestamp(milliseconds: i64) -> Timestamp {
+/// Converts milliseconds since 1970; earlier times become 1970.
+pub fn timestamp(milliseconds: i64) -> Timestamp {
     Timestamp::from_millis(u64::try_from(milliseconds).unwrap_or(0))
 }
 
-pub(crate) fn whole(number: u64) -> i64 {
+/// Converts to a `bigint`, saturating.
+pub fn whole(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use postrider_core::limits::MAX_PARTITIONS;
 use postrider_core::{Error, Result, Secret};
+use postrider_postgres_connect::Address;
 use postrider_transport::TlsConfig;
-
-use crate::address::Address;
 
 /// Longest name of an outbox, in bytes: PostgreSQL cuts names at 63, and the names of an outbox's
 /// parts are longer by up to 15.

@@ -13,6 +13,7 @@ use deadpool::Runtime;
 use deadpool::managed::{Object, Pool, PoolError, TimeoutType};
 use futures_util::future::{BoxFuture, join3};
 use postrider_core::{Error, HeldLease, Result};
+use postrider_postgres_connect::Hosts;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -24,7 +25,7 @@ use crate::server::{Connection, IDENTIFY, Servers, sighting};
 use crate::world::{Sighting, World};
 
 /// A value and its type on the wire.
-pub(crate) type Param<'a> = (&'a (dyn ToSql + Sync), Type);
+pub type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// The server ends a statement itself; this much later nothing is expected of it any more.
 const GRACE: Duration = Duration::from_secs(1);
@@ -32,7 +33,8 @@ const GRACE: Duration = Duration::from_secs(1);
 /// A copy older than that is known for one even where its timeline is the same.
 const OBSERVE_EVERY: Duration = Duration::from_secs(5);
 
-pub(crate) struct Connections {
+/// A pool of connections to one database.
+pub struct Connections {
     pool: Pool<Servers>,
     world: Arc<World>,
     timeout: Duration,
@@ -54,7 +56,8 @@ enum Trouble {
 }
 
 impl Connections {
-    pub(crate) fn new(options: &PostgresOptions) -> Result<Self> {
+    /// Creates an empty pool; it connects on first use.
+    pub fn new(options: &PostgresOptions) -> Result<Self> {
         let world = Arc::new(World::default());
         let servers = Servers::new(options, Arc::clone(&world))?;
         let pool = Pool::builder(servers)
@@ -97,13 +100,18 @@ impl Connections {
     }
 
     /// A connection of its own, outside the pool and its time-outs' care: for what lasts long.
-    pub(crate) async fn alone(&self) -> Result<Connection> {
+    pub async fn alone(&self) -> Result<Connection> {
         deadpool::managed::Manager::create(self.pool.manager()).await
     }
 
-    /// The servers that are asked.
-    pub(crate) fn servers(&self) -> &Servers {
-        self.pool.manager()
+    /// Returns the servers that connections are made to.
+    pub fn hosts(&self) -> &Hosts {
+        &self.pool.manager().hosts
+    }
+
+    /// Drops every connection that is as old as `like` before its next use.
+    pub fn suspect_all(&self, like: &Connection) {
+        self.pool.manager().suspect_all(like);
     }
 
     fn none(&self, place: &'static str, error: PoolError<Error>) -> Error {
@@ -157,7 +165,7 @@ impl Connections {
     ///
     /// # Cancellation
     /// A dropped call may or may not have been done.
-    pub(crate) async fn query(
+    pub async fn query(
         &self,
         place: &'static str,
         sql: &str,
@@ -300,7 +308,7 @@ impl Connections {
     ///
     /// # Cancellation
     /// A call that is dropped rolls back, unless it was committing: then it is unknown.
-    pub(crate) async fn transaction<T: Send>(
+    pub async fn transaction<T: Send>(
         &self,
         place: &'static str,
         work: impl for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,

@@ -25,7 +25,9 @@ use crate::connections::Param;
 /// FOR SHARE waits for a take-over that is under way and then looks at the row again, whatever the
 /// statement's snapshot says; and a take-over has to wait until the write has committed. SHARE is
 /// enough, and lets the sinks of one partition write beside each other.
-macro_rules! fence {
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __fence {
     () => {
         "fence AS MATERIALIZED (SELECT 1 AS held FROM {schema}.lease
             WHERE outbox = {outbox_text} AND group_name = $1 AND partition = $2 AND holder = $3
@@ -33,7 +35,7 @@ macro_rules! fence {
             FOR SHARE)"
     };
 }
-pub(crate) use fence;
+pub use __fence as fence;
 
 /// Waits for another relay's attempt at the same row. Of two that find it free, the second finds it
 /// taken once it has the row's lock, because ON CONFLICT looks at the row as it is then.
@@ -117,7 +119,7 @@ const LIST: &str = "SELECT partition, holder, epoch, CASE WHEN released THEN 0
 const ACQUIRE_TRIES: usize = 3;
 
 /// A lease as SQL compares it.
-pub(crate) struct LeaseKey<'a> {
+pub struct LeaseKey<'a> {
     group: &'a str,
     partition: &'a str,
     holder: &'a str,
@@ -125,7 +127,8 @@ pub(crate) struct LeaseKey<'a> {
 }
 
 impl<'a> LeaseKey<'a> {
-    pub(crate) fn of(lease: &'a HeldLease) -> Self {
+    /// Borrows the values of `lease`.
+    pub fn of(lease: &'a HeldLease) -> Self {
         Self {
             group: lease.group().as_str(),
             partition: lease.partition().as_str(),
@@ -135,7 +138,7 @@ impl<'a> LeaseKey<'a> {
     }
 
     /// The values of [`fence!`], followed by a statement's own.
-    pub(crate) fn params<'b>(&'b self, own: &[Param<'b>]) -> Vec<Param<'b>> {
+    pub fn params<'b>(&'b self, own: &[Param<'b>]) -> Vec<Param<'b>> {
         let mut params: Vec<Param<'b>> = vec![
             (&self.group, Type::TEXT),
             (&self.partition, Type::TEXT),
@@ -157,7 +160,7 @@ pub(crate) fn fenced(lease: &HeldLease) -> Error {
 }
 
 /// Refuses when the first column of a fenced statement's answer, the fence's rows, is 0.
-pub(crate) fn held(rows: &[Row], lease: &HeldLease) -> Result<()> {
+pub fn held(rows: &[Row], lease: &HeldLease) -> Result<()> {
     match rows.first().is_some_and(|row| row.get::<_, i64>(0) > 0) {
         true => Ok(()),
         false => Err(fenced(lease)),

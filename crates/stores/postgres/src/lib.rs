@@ -4,7 +4,6 @@
 //! Invariant: the feed is a chain of ticks over snapshots (docs/design/postgres-feed.md): nothing
 //! committed is skipped, whatever order transactions commit in and however long they stay open.
 
-mod address;
 mod adopted;
 mod advice;
 mod append;
@@ -20,6 +19,8 @@ mod error;
 mod feed;
 mod head;
 mod inbox;
+#[doc(hidden)]
+pub mod internal;
 mod leases;
 mod letters;
 mod migrate;
@@ -29,9 +30,7 @@ mod positions;
 mod retention;
 mod row;
 mod server;
-mod tls;
 mod transactions;
-mod wal;
 mod world;
 
 use std::sync::Arc;
@@ -48,28 +47,9 @@ pub use inbox::{Handled, InboxOptions, PostgresInbox};
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use postrider_transport::TlsConfig;
 pub use tokio_postgres;
-pub use wal::{
-    MAX_SLOT_NAME_BYTES, MirrorReport, MirroredConsumer, PostgresWal, Recover, SlotStanding,
-    WalAdvice, WalConsumer, WalCounts, WalOptions, WalReport, wal_schema_sql,
-};
 
 use connections::Connections;
 use names::Names;
-
-/// The decoders of bytes from a server, for `cargo xtask fuzz`: no part of the interface.
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub mod fuzzing {
-    /// One message of `pgoutput`.
-    pub fn pgoutput(bytes: &[u8]) {
-        crate::wal::fuzzing::pgoutput(bytes);
-    }
-
-    /// A stream of the server's messages.
-    pub fn frames(bytes: &[u8]) {
-        crate::wal::fuzzing::frames(bytes);
-    }
-}
 
 /// One outbox of a database. Cloning shares its connections.
 #[derive(Clone)]

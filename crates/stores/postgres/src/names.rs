@@ -9,12 +9,12 @@ use std::fmt::Write as _;
 use crate::config::PayloadType;
 
 /// Quotes a name as an identifier.
-pub(crate) fn identifier(name: &str) -> String {
+pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Quotes a text as a literal. Safe whatever `standard_conforming_strings` says.
-pub(crate) fn literal(text: &str) -> String {
+pub fn literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");
     match quoted.contains('\\') {
         true => format!("E'{}'", quoted.replace('\\', "\\\\")),
@@ -48,7 +48,7 @@ fn template(name: &str) -> Option<&'static str> {
 
 /// The names of one outbox.
 #[derive(Debug, Clone)]
-pub(crate) struct Names {
+pub struct Names {
     schema: String,
     outbox: String,
     payload: PayloadType,
@@ -59,11 +59,13 @@ impl Names {
         Self { schema: schema.to_owned(), outbox: outbox.to_owned(), payload }
     }
 
-    pub(crate) fn outbox(&self) -> &str {
+    /// Returns the outbox's name, unquoted.
+    pub fn outbox(&self) -> &str {
         &self.outbox
     }
 
-    pub(crate) fn schema(&self) -> &str {
+    /// Returns the schema's name, unquoted.
+    pub fn schema(&self) -> &str {
         &self.schema
     }
 
@@ -87,7 +89,7 @@ impl Names {
     }
 
     /// Fills the placeholders of a SQL text: see the heads of the migrations.
-    pub(crate) fn fill(&self, sql: &str) -> String {
+    pub fn fill(&self, sql: &str) -> String {
         let mut text = String::with_capacity(sql.len() + sql.len() / 4);
         let mut rest = sql;
         while let Some(open) = rest.find('{') {

@@ -67,7 +67,7 @@ impl<'de> Visitor<'de> for HeaderVisitor {
 
 /// Reads entries and lets those of a page share their names.
 #[derive(Default)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     topics: HashSet<Topic>,
     types: HashSet<EventType>,
     content_types: HashSet<ContentType>,
@@ -79,14 +79,15 @@ const MAX_SHARED: usize = 256;
 /// The columns of an event, in the order of every statement that reads one: `id, key, topic, type,
 /// content_type, headers, payload`. `id`, `headers` and, when unreadable, any other may be NULL.
 #[derive(Default)]
-pub(crate) struct Columns<'a> {
-    pub(crate) id: Option<Uuid>,
-    pub(crate) key: Option<&'a str>,
-    pub(crate) topic: Option<&'a str>,
-    pub(crate) event_type: Option<&'a str>,
-    pub(crate) content_type: Option<&'a str>,
-    pub(crate) headers: Option<&'a str>,
-    pub(crate) payload: Option<&'a [u8]>,
+#[expect(missing_docs, reason = "each field is the column of its name")]
+pub struct Columns<'a> {
+    pub id: Option<Uuid>,
+    pub key: Option<&'a str>,
+    pub topic: Option<&'a str>,
+    pub event_type: Option<&'a str>,
+    pub content_type: Option<&'a str>,
+    pub headers: Option<&'a str>,
+    pub payload: Option<&'a [u8]>,
 }
 
 impl<'a> Columns<'a> {
@@ -109,7 +110,7 @@ fn given<'a, T: ?Sized>(what: &str, value: Option<&'a T>) -> Result<&'a T> {
 
 impl Decoder {
     /// Reads an event's columns, which begin at column `first`; headers are a text there.
-    pub(crate) fn entry(
+    pub fn entry(
         &mut self,
         row: &Row,
         first: usize,
@@ -120,7 +121,7 @@ impl Decoder {
     }
 
     /// The event that the columns hold, or what of it could be read.
-    pub(crate) fn entry_of(
+    pub fn entry_of(
         &mut self,
         columns: &Columns<'_>,
         position: Position,

@@ -1,7 +1,7 @@
 //! One connection to a server: made, known, and looked at before it is used again.
 //!
-//! What lives here: trying the hosts in turn, what a session starts with, and which server
-//! answered. What does not: the pool and statements (`connections.rs`).
+//! What lives here: what a session starts with, and which server answered. What does not:
+//! the pool and statements (`connections.rs`).
 //! Invariant: a connection is used again only while it is whole: not cut short, not of a server
 //! that has been replaced, and not older than the last sign that its like are dead.
 
@@ -11,22 +11,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use deadpool::managed::{Metrics, RecycleResult};
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use postrider_core::{Error, ErrorKind, Result};
-use postrider_transport::TlsConfig;
-use rustls::ClientConfig;
+use postrider_core::{Error, Result};
+use postrider_postgres_connect::{Host, Hosts};
 use tokio::task::JoinSet;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, ToSql, Type};
-use tokio_postgres::{Client, Row, Statement};
+use tokio_postgres::{Client, Config, Row, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use uuid::Uuid;
 
-use crate::address::{Address, Place};
 use crate::config::PostgresOptions;
 use crate::connections::Param;
 use crate::error::{connect_error, failed};
-use crate::tls::{self, TlsMode};
 use crate::world::{Sighting, World, WorldNumber};
 
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and
@@ -49,8 +47,9 @@ const TAKES_WRITES: &str = "SELECT NOT current_setting('transaction_read_only'):
 const CLEAR_WITHIN: Duration = Duration::from_millis(250);
 
 /// The driver's half of one connection, and what is known of it.
-pub(crate) struct Connection {
-    pub(crate) client: Client,
+pub struct Connection {
+    /// Runs statements.
+    pub client: Client,
     /// Moves the bytes; ends with this value.
     _wire: JoinSet<()>,
     pub(crate) world: WorldNumber,
@@ -102,27 +101,9 @@ impl Connection {
 /// What a server says to a prepared statement that is not what it was.
 const LOST: [SqlState; 2] = [SqlState::INVALID_SQL_STATEMENT_NAME, SqlState::FEATURE_NOT_SUPPORTED];
 
-/// One server that may be asked.
-pub(crate) struct Host {
-    pub(crate) place: Place,
-    pub(crate) tls: Arc<ClientConfig>,
-    /// The same TLS for the driver.
-    driver: MakeRustlsConnect,
-}
-
-impl Host {
-    fn new(place: Place, files: &TlsConfig) -> Result<Self> {
-        let tls = tls::settings(place.tls, files)?;
-        let driver = MakeRustlsConnect::new(tls.clone());
-        Ok(Self { place, tls: Arc::new(tls), driver })
-    }
-}
-
 /// The servers that may be asked, and how.
 pub(crate) struct Servers {
-    hosts: Vec<Host>,
-    writable: bool,
-    connect_timeout: Duration,
+    pub(crate) hosts: Hosts,
     /// For the start of a session; the last setting wins.
     settings: String,
     /// Something in between takes no settings at the start of a session.
@@ -133,8 +114,6 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub(crate) fn new(options: &PostgresOptions, world: Arc<World>) -> Result<Self> {
-        let Address { places, writable, connect_timeout, files } = options.address()?;
-        let with_tls = |place: Place| Host::new(place, &files);
         let milliseconds = options.statement_timeout.as_millis();
         // The server ends what a client that vanished has left: an idle transaction by its
         // time-out, a waiting statement within a second, a dead connection by TCP's own means.
@@ -147,9 +126,7 @@ impl Servers {
              -c default_transaction_isolation=read\\ committed -c jit=off"
         );
         Ok(Self {
-            hosts: places.into_iter().map(with_tls).collect::<Result<_>>()?,
-            writable,
-            connect_timeout: connect_timeout.unwrap_or(options.connect_timeout),
+            hosts: Hosts::new(options.address()?, options.connect_timeout)?,
             settings,
             settings_refused: AtomicBool::new(false),
             era: AtomicU64::new(0),
@@ -174,11 +151,12 @@ impl Servers {
         let clear = connection.client.query_typed(TAKES_WRITES, &[]);
         let Ok(Ok(rows)) = tokio::time::timeout(CLEAR_WITHIN, clear).await else { return false };
         let writable = rows.first().is_some_and(|row| row.try_get(0).unwrap_or(false));
-        connection.unfinished = self.writable && !writable;
+        connection.unfinished = self.hosts.needs_writable() && !writable;
         !connection.unfinished
     }
 
-    async fn connect(&self, place: &Place, tls: &MakeRustlsConnect) -> Result<Connection> {
+    async fn connect(&self, host: &Host) -> Result<Connection> {
+        let place = &host.place;
         let era = self.era.load(Ordering::Acquire);
         let mut refused = self.settings_refused.load(Ordering::Acquire);
         // Any of the other settings could be the server's own, too.
@@ -190,7 +168,7 @@ impl Servers {
                 let settings = &self.settings;
                 config.options(format!("{own} {settings} -c postrider.session={session}"));
             }
-            match config.connect(tls.clone()).await {
+            match open_client(host, &config).await {
                 Ok(both) => break both,
                 Err(error) if !refused && refuses_settings(&error) => {
                     self.settings_refused.store(true, Ordering::Release);
@@ -199,95 +177,46 @@ impl Servers {
                 Err(error) => return Err(connect_error(&place.name, error)),
             }
         };
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            // Calls that wait for an answer hear of it, and nobody else needs to.
-            let _ = wire.await;
-        });
         let before = self.world.before();
         let rows = client.query_typed(IDENTIFY, &[]).await.map_err(failed("look at the server"))?;
         let row =
             rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
         let sighting = sighting(row)?;
-        if self.writable && !column::<bool>(row, 3)? {
-            return Err(read_only(place));
-        }
+        self.hosts.check_writable(host, column(row, 3)?)?;
         let settings_of: Option<&str> = column(row, 4)?;
         let pooled = refused || settings_of != Some(session.as_str());
         let world = self.world.met(before, sighting);
         let (unfinished, kept) = (false, Mutex::default());
-        Ok(Connection { client, _wire: task, world, sighting, era, pooled, unfinished, kept })
-    }
-
-    async fn connect_in_time(&self, place: &Place, tls: &MakeRustlsConnect) -> Result<Connection> {
-        let connect = self.connect(place, tls);
-        let connected = tokio::time::timeout(self.connect_timeout, connect).await;
-        connected.unwrap_or_else(|_| Err(no_answer(place)))
-    }
-}
-
-fn no_answer(place: &Place) -> Error {
-    let tls = match place.tls {
-        TlsMode::Disable => "",
-        TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => " and TLS",
-    };
-    Error::transient(format!(
-        "connect to {}: no answer in time; look at the server{tls}, and at a firewall in between",
-        place.name
-    ))
-}
-
-fn read_only(place: &Place) -> Error {
-    Error::transient(format!(
-        "connect to {}: the server is read-only (a standby); wait for the fail-over, or name the \
-         primary",
-        place.name
-    ))
-}
-
-impl Servers {
-    /// What `connect` makes of the first host that lets it, each within the time for connecting.
-    /// `connect` also says whether the server takes writes; one that does not is passed over unless
-    /// the address allows it.
-    pub(crate) async fn first<'a, T>(
-        &'a self,
-        connect: impl Fn(&'a Host) -> BoxFuture<'a, Result<(T, bool)>>,
-    ) -> Result<T> {
-        let mut errors: Vec<Error> = Vec::new();
-        for host in &self.hosts {
-            match tokio::time::timeout(self.connect_timeout, connect(host)).await {
-                Ok(Ok((_, false))) if self.writable => errors.push(read_only(&host.place)),
-                Ok(Ok((made, _))) => return Ok(made),
-                Ok(Err(error)) => errors.push(error),
-                Err(_) => errors.push(no_answer(&host.place)),
-            }
-        }
-        Err(of_all(errors))
+        Ok(Connection { client, _wire: wire, world, sighting, era, pooled, unfinished, kept })
     }
 
     /// The rows of one statement on a connection of its own that asks for no settings, so that the
     /// server's own can be seen.
     pub(crate) async fn ask_plainly(&self, what: &'static str, sql: &str) -> Result<Vec<Row>> {
-        let mut errors: Vec<Error> = Vec::new();
-        for Host { place, driver: tls, .. } in &self.hosts {
-            let ask = async {
-                let connected = place.config.connect(tls.clone()).await;
-                let (client, wire) = connected.map_err(|e| connect_error(&place.name, e))?;
-                let mut task = JoinSet::new();
-                task.spawn(async move {
-                    // The call that waits for an answer hears of it.
-                    let _ = wire.await;
-                });
-                client.query_typed(sql, &[]).await.map_err(failed(what))
-            };
-            match tokio::time::timeout(self.connect_timeout, ask).await {
-                Ok(Ok(rows)) => return Ok(rows),
-                Ok(Err(error)) => errors.push(error),
-                Err(_) => errors.push(Error::transient(format!("{what}: no answer in time"))),
-            }
-        }
-        Err(of_all(errors))
+        let ask = async |host: &Host| {
+            let connected = open_client(host, &host.place.config).await;
+            let (client, _wire) =
+                connected.map_err(|error| connect_error(&host.place.name, error))?;
+            client.query_typed(sql, &[]).await.map_err(failed(what))
+        };
+        self.hosts.connect_first(|host| ask(host).boxed()).await
     }
+}
+
+/// Connects the driver. The returned task moves its bytes until it is dropped.
+fn open_client<'a>(
+    host: &'a Host,
+    config: &'a Config,
+) -> BoxFuture<'a, Result<(Client, JoinSet<()>), tokio_postgres::Error>> {
+    Box::pin(async move {
+        let (client, wire) = config.connect(MakeRustlsConnect::new((*host.tls).clone())).await?;
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            // Calls that wait for an answer hear of it, and nobody else needs to.
+            let _ = wire.await;
+        });
+        Ok((client, task))
+    })
 }
 
 impl deadpool::managed::Manager for Servers {
@@ -295,14 +224,7 @@ impl deadpool::managed::Manager for Servers {
     type Error = Error;
 
     async fn create(&self) -> Result<Connection> {
-        let mut errors: Vec<Error> = Vec::new();
-        for Host { place, driver: tls, .. } in &self.hosts {
-            match self.connect_in_time(place, tls).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => errors.push(error),
-            }
-        }
-        Err(of_all(errors))
+        self.hosts.connect_first(|host| self.connect(host).boxed()).await
     }
 
     async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Error> {
@@ -312,18 +234,6 @@ impl deadpool::managed::Manager for Servers {
             return Err(Error::transient("the connection is of no more use").into());
         }
         Ok(())
-    }
-}
-
-/// One error for all hosts: worth another try if one of them is.
-fn of_all(mut errors: Vec<Error>) -> Error {
-    let passing = errors.iter().position(|error| error.kind() == ErrorKind::Transient);
-    let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    match (errors.len(), passing) {
-        (0, _) => Error::permanent("url: name the host"),
-        (1, _) => errors.remove(0),
-        (_, Some(one)) => Error::transient(texts.join("; ")).with_source(errors.remove(one)),
-        (_, None) => Error::new(errors[0].kind(), texts.join("; ")).with_source(errors.remove(0)),
     }
 }
 

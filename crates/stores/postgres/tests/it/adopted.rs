@@ -19,6 +19,7 @@ use rand::RngExt as _;
 use tokio_postgres::{Client, NoTls};
 
 use crate::by_sql::{column, database, refusal, session};
+use crate::support::Follower;
 
 /// Debezium's columns, and a number that its event router does not need.
 const TABLE: &str = "CREATE SCHEMA app; CREATE TABLE app.outboxevent (
@@ -62,36 +63,7 @@ async fn store_of(url: String) -> PostgresStore {
     PostgresStore::open(options).await.expect("open")
 }
 
-/// A reader of all partitions.
-#[derive(Clone)]
-pub(crate) struct Follower {
-    store: PostgresStore,
-    at: Vec<Position>,
-}
-
 impl Follower {
-    pub(crate) fn new(store: PostgresStore) -> Self {
-        Self { store, at: vec![Position::START; 8] }
-    }
-
-    /// What is new, partition by partition.
-    pub(crate) async fn entries(&mut self) -> Result<Vec<Entry>> {
-        let limit = BatchLimit { records: 50, bytes: 1 << 20 };
-        let mut found = Vec::new();
-        for (index, at) in (0..).zip(&mut self.at) {
-            let partition = PartitionId::numbered(index, 8);
-            loop {
-                let page = Feed::read(&self.store, &partition, at, limit).await?;
-                *at = page.position;
-                if page.entries.is_empty() {
-                    break;
-                }
-                found.extend(page.entries);
-            }
-        }
-        Ok(found)
-    }
-
     async fn payloads(&mut self) -> Result<Vec<String>> {
         let payload = |entry: Entry| match entry {
             Entry::Record(record) => {

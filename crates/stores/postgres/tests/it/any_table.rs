@@ -19,8 +19,9 @@ use postrider_store_postgres::{PostgresOptions, PostgresStore};
 use rand::RngExt as _;
 use tokio_postgres::Client;
 
-use crate::adopted::{Follower, connect, follow};
+use crate::adopted::{connect, follow};
 use crate::by_sql::{column, database, refusal, session};
+use crate::support::Follower;
 
 async fn run(session: &Client, sql: &str) {
     session.batch_execute(sql).await.expect(sql);

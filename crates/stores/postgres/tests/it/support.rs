@@ -217,3 +217,34 @@ pub(crate) async fn rows_read_of(
     let after: i64 = one(client, read).await;
     after - before
 }
+
+/// A reader of all partitions.
+#[derive(Clone)]
+pub(crate) struct Follower {
+    pub(crate) store: PostgresStore,
+    pub(crate) at: Vec<Position>,
+}
+
+impl Follower {
+    pub(crate) fn new(store: PostgresStore) -> Self {
+        Self { store, at: vec![Position::START; 8] }
+    }
+
+    /// What is new, partition by partition.
+    pub(crate) async fn entries(&mut self) -> Result<Vec<Entry>> {
+        let limit = BatchLimit { records: 50, bytes: 1 << 20 };
+        let mut found = Vec::new();
+        for (index, at) in (0..).zip(&mut self.at) {
+            let partition = PartitionId::numbered(index, 8);
+            loop {
+                let page = Feed::read(&self.store, &partition, at, limit).await?;
+                *at = page.position;
+                if page.entries.is_empty() {
+                    break;
+                }
+                found.extend(page.entries);
+            }
+        }
+        Ok(found)
+    }
+}

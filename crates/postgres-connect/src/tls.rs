@@ -1,0 +1,58 @@
+//! TLS by rustls: what is asked of the server's certificate.
+//!
+//! What lives here: the modes of `sslmode`, and the settings of a connection for each. What does
+//! not: which mode a host gets by default (`address.rs`), and error texts (`error.rs`).
+//! Invariant: no mode falls back to plain text, and only `require`, which must be asked for by
+//! name, takes a certificate unseen.
+
+use postrider_core::{Error, Result};
+use postrider_transport::TlsConfig;
+use postrider_transport::tls::{self, ClientConfig, Verify};
+
+/// How a server's certificate is looked at.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TlsMode {
+    /// Plain text.
+    Disable,
+    /// Encrypted; whoever answers is believed.
+    Require,
+    /// From a known authority, for any name.
+    VerifyCa,
+    /// From a known authority, for this host.
+    VerifyFull,
+}
+
+impl TlsMode {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        match text {
+            "disable" => Ok(Self::Disable),
+            "require" => Ok(Self::Require),
+            "verify-ca" => Ok(Self::VerifyCa),
+            "verify-full" => Ok(Self::VerifyFull),
+            "prefer" | "allow" => Err(Error::permanent(
+                "url: sslmode prefer and allow would fall back to plain text unnoticed; write \
+                 verify-full, verify-ca, require or disable",
+            )),
+            _ => Err(Error::permanent(
+                "url: sslmode: give verify-full, verify-ca, require or disable",
+            )),
+        }
+    }
+}
+
+/// The name of PostgreSQL's protocol. A server that is greeted by TLS at once
+/// (`sslnegotiation=direct`) demands it; others take no notice.
+const PROTOCOL: &[u8] = b"postgresql";
+
+/// The settings of connections of this mode. Reads the files.
+pub(crate) fn settings(mode: TlsMode, files: &TlsConfig) -> Result<ClientConfig> {
+    let mut config = match mode {
+        // The driver wants settings even where it never starts TLS. These read no file.
+        TlsMode::Disable => tls::load(&TlsConfig::default(), Verify::Nothing),
+        TlsMode::Require => tls::load(files, Verify::Nothing),
+        TlsMode::VerifyCa => tls::load(files, Verify::Authority),
+        TlsMode::VerifyFull => tls::load(files, Verify::Full),
+    }?;
+    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    Ok(config)
+}

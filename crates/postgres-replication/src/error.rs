@@ -1,0 +1,44 @@
+//! What a server's error means on a replication connection.
+//!
+//! What lives here: the codes whose remedy differs from that of a SQL statement. What does not: the
+//! other codes (`postrider-postgres-connect`).
+//! Invariant: errors are matched by code, never by the server's text.
+
+use postrider_core::Error;
+use postrider_postgres_connect::error::{ServerError, classify, compose, is_refusal};
+
+/// Turns what a server says to replication into a reaction; `place` is a verb and an object.
+pub(crate) fn replication_error(place: &str, error: ServerError) -> Error {
+    let code = error.code.as_str();
+    if is_refusal(code) {
+        return compose(place, code, &error.message, None);
+    }
+    let composed = match remedy_of_replication(code) {
+        Some(remedy) => Error::new(classify(code).0, format!("{place}: {remedy}")),
+        None => compose(place, code, &error.message, None),
+    };
+    composed.with_source(error)
+}
+
+/// Where a code means something else to replication than to a statement.
+fn remedy_of_replication(code: &str) -> Option<&'static str> {
+    Some(match code {
+        "42501" => "the role lacks a privilege; replication needs `ALTER ROLE … REPLICATION`",
+        "42704" => "there is no slot, or no publication, of that name",
+        "42710" => "a slot of that name is there already",
+        "53300" => {
+            "the server has no connection left for replication; raise its max_wal_senders or \
+             max_connections (or the role's limit)"
+        }
+        "53400" => {
+            "all replication slots of the server are in use; drop one that nobody needs, or raise \
+             max_replication_slots"
+        }
+        "55000" => {
+            "the server can't stream from this slot: the log that it needs may be gone, wal_level \
+             be below logical, or the slot be of another kind or database"
+        }
+        "55006" => "another session reads from the slot; end it, or wait until the server does",
+        _ => return None,
+    })
+}

@@ -1,0 +1,24 @@
+//! The log source against real servers, PostgreSQL 15 and 18.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "tests drive connections and tasks as an application does"
+)]
+
+#[expect(dead_code, reason = "shared with the store's tests, which use all of it")]
+#[path = "../../../../stores/postgres/tests/it/support.rs"]
+mod support;
+mod wal;
+mod wal_acknowledged;
+mod wal_adopted;
+mod wal_bulk;
+mod wal_connection;
+mod wal_copies;
+mod wal_messages;
+mod wal_mirror;
+mod wal_progress;
+mod wal_quiet;
+mod wal_schedules;
+mod wal_support;
+mod wal_taker;
+mod wal_trouble;

@@ -1,0 +1,73 @@
+//! What `postrider-source-postgres-wal` needs from the store. Not part of the public API.
+//!
+//! What lives here: access to the store's connections, names and SQL fragments. What does not:
+//! anything for applications; every item here may change in any release.
+//! Invariant: no method of a public type returns one of these items.
+
+use postrider_core::{HeldLease, Result};
+use postrider_postgres_connect::Address;
+use tokio_postgres::Row;
+
+pub use crate::checkpoints::{COUNTED, timestamp, whole};
+pub use crate::connections::{Connections, Param};
+pub use crate::leases::{LeaseKey, fence, held};
+pub use crate::names::{Names, identifier, literal};
+pub use crate::row::{Columns, Decoder};
+pub use crate::server::Connection;
+use crate::{PostgresOptions, PostgresStore};
+
+/// A store, with access to its internals.
+pub struct Database(pub PostgresStore);
+
+impl Database {
+    /// Returns the store's pool.
+    pub fn connections(&self) -> &Connections {
+        &self.0.inner.connections
+    }
+
+    /// Returns the names of the outbox's tables.
+    pub fn names(&self) -> &Names {
+        &self.0.inner.names
+    }
+
+    /// Fills in the names of one statement and runs it.
+    pub async fn query(
+        &self,
+        place: &'static str,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        self.0.query(place, sql, params).await
+    }
+
+    /// Does the same under a lease; `Fenced` if another copy of the database granted the lease.
+    pub async fn query_under(
+        &self,
+        place: &'static str,
+        lease: &HeldLease,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        self.0.query_under(place, lease, sql, params).await
+    }
+
+    /// Makes a tick of the feed if one is due.
+    pub async fn tick(&self) -> Result<()> {
+        self.0.look().await.map(drop)
+    }
+
+    /// Returns the warnings about an adopted table that is read from the log.
+    pub async fn adopted_warnings(&self) -> Result<Vec<String>> {
+        self.0.adopted_warnings_of(true).await
+    }
+}
+
+/// Parses the address in `options`.
+pub fn address_of(options: &PostgresOptions) -> Result<Address> {
+    options.address()
+}
+
+/// Returns the names of the outbox that `options` would create.
+pub fn names_of(options: &PostgresOptions) -> Names {
+    Names::new(&options.schema, &options.outbox, options.payload)
+}
