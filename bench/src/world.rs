@@ -86,7 +86,8 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime> {
 /// A relay from `store` to `sink`, not running yet.
 pub(crate) fn relay<S>(store: Arc<S>, sink: Arc<dyn Sink>) -> Result<Relay>
 where
-    S: Feed + RelayStore + 'static,
+    S: Feed + 'static,
+    Arc<S>: Into<RelayStore>,
 {
     relay_named("bench", store, sink)
 }
@@ -94,7 +95,8 @@ where
 /// The same as a group and a consumer of its own: one that begins at the oldest event.
 pub(crate) fn relay_named<S>(name: &str, store: Arc<S>, sink: Arc<dyn Sink>) -> Result<Relay>
 where
-    S: Feed + RelayStore + 'static,
+    S: Feed + 'static,
+    Arc<S>: Into<RelayStore>,
 {
     let source = Arc::new(FeedSource::new(Arc::clone(&store), clock(), PollInterval::default()));
     relay_from(name, source, store, sink)
@@ -104,7 +106,7 @@ where
 pub(crate) fn relay_from(
     name: &str,
     source: Arc<dyn Source>,
-    store: Arc<dyn RelayStore>,
+    store: impl Into<RelayStore>,
     sink: Arc<dyn Sink>,
 ) -> Result<Relay> {
     let options = RelayOptions::new(GroupName::new(name)?, RelayId::new(name)?);

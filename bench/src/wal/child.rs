@@ -51,7 +51,7 @@ pub(super) struct Drained {
 
 /// A relay from the log.
 pub(crate) fn relay(wal: &PostgresWal, sink: Arc<dyn postrider_core::Sink>) -> Result<Relay> {
-    relay_from(CONSUMER, Arc::new(wal.clone()), Arc::new(wal.clone()), sink)
+    relay_from(CONSUMER, Arc::new(wal.clone()), wal.relay_store(), sink)
 }
 
 /// The outbox of a database, read by a slot.

@@ -133,7 +133,7 @@ async fn ready(State(admin): State<Admin>) -> Response {
 /// What only the database knows.
 pub(crate) struct Watched {
     /// What is pending, and for how long.
-    pub(crate) store: Arc<dyn RelayStore>,
+    pub(crate) store: RelayStore,
     /// How the log stands, where the source is read from one.
     pub(crate) log: Option<Arc<dyn Log>>,
 }
@@ -156,7 +156,7 @@ pub(crate) async fn watch_standing(
                 if let Some(log) = &watched.log {
                     record_mirror(&**log);
                 }
-                known = record_standing(&*watched.store, known).await;
+                known = record_standing(&watched.store, known).await;
                 if let Some(log) = watched.log.as_ref().filter(|_| known) {
                     log_known = record_log(&**log, log_known).await;
                 }
@@ -167,8 +167,8 @@ pub(crate) async fn watch_standing(
 
 /// Whether the database answered. `known`: whether it did so last time; the relay itself says how
 /// long a trouble lasts, so its begin is enough here.
-async fn record_standing(store: &dyn RelayStore, known: bool) -> bool {
-    let progress = match store.progress().await {
+async fn record_standing(store: &RelayStore, known: bool) -> bool {
+    let progress = match store.checkpoints.progress().await {
         Ok(progress) => progress,
         Err(error) => {
             if known {

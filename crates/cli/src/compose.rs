@@ -108,7 +108,7 @@ pub(crate) struct Opened {
     /// What people read.
     pub(crate) feed: Arc<dyn Feed>,
     /// Leases, checkpoints, dead letters, retention.
-    pub(crate) store: Arc<dyn RelayStore>,
+    pub(crate) store: RelayStore,
     /// For messages, without secrets.
     pub(crate) shown: String,
     /// The version of the tables.

@@ -86,6 +86,10 @@ pub trait Checkpoints: Send + Sync {
         successors: &[Successor],
     ) -> Result<()>;
 
+    /// Finishes background work that needs the lease, such as copying checkpoints elsewhere. Called
+    /// before a lease is released. Checkpoints are durable without it, so failures are only logged.
+    async fn flush(&self) {}
+
     /// Every consumer's standing in every partition.
     async fn progress(&self) -> Result<Vec<ConsumerProgress>>;
 

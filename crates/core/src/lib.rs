@@ -20,6 +20,7 @@ mod names;
 mod partition;
 mod position;
 mod record;
+mod relay_store;
 mod retention;
 mod retry;
 mod schema;
@@ -51,6 +52,7 @@ pub use names::{ConsumerName, ContentType, EventType, GroupName, RelayId, Topic}
 pub use partition::{PartitionId, key_hash};
 pub use position::Position;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
+pub use relay_store::RelayStore;
 pub use retention::{Pruned, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
 pub use schema::SchemaOnOpen;
@@ -60,7 +62,3 @@ pub use source::{ReadOutcome, Reader, Source, StartFrom, Successor};
 pub use timestamp::Timestamp;
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};
 pub use unroutable::Unroutable;
-
-/// Everything a relay keeps beside the events: one bundle for a source's own database.
-pub trait RelayStore: Leases + Checkpoints + DeadLetters + Retention {}
-impl<S: Leases + Checkpoints + DeadLetters + Retention + ?Sized> RelayStore for S {}

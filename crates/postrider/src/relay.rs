@@ -40,7 +40,11 @@ const EMBEDDED_GROUP: &str = "embedded";
 /// # Ok(())
 /// # }
 /// ```
-pub fn embedded<S: Feed + RelayStore + Clone + 'static>(store: S) -> EmbeddedRelay {
+pub fn embedded<S>(store: S) -> EmbeddedRelay
+where
+    S: Feed + Clone + 'static,
+    Arc<S>: Into<RelayStore>,
+{
     let group = GroupName::new(EMBEDDED_GROUP).expect("the group's name is within the limits");
     let options = RelayOptions::new(group, this_process());
     EmbeddedRelay { builder: Relay::builder(feed_of(store.clone()), Arc::new(store), options) }

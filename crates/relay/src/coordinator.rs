@@ -55,7 +55,7 @@ pub(crate) trait Work: Send + Sync + 'static {
 }
 
 pub(crate) struct Coordinator {
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     clock: Arc<dyn Clock>,
     options: RelayOptions,
     work: Arc<dyn Work>,
@@ -76,7 +76,7 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     pub(crate) fn new(
-        store: Arc<dyn RelayStore>,
+        store: RelayStore,
         clock: Arc<dyn Clock>,
         options: RelayOptions,
         work: Arc<dyn Work>,
@@ -104,7 +104,7 @@ impl Coordinator {
 
     pub(crate) fn keeping(&self) -> Keeping {
         Keeping {
-            store: Arc::clone(&self.store),
+            store: self.store.clone(),
             clock: Arc::clone(&self.clock),
             group: self.options.group.clone(),
             book: Arc::clone(&self.book),
@@ -199,7 +199,7 @@ impl Coordinator {
         if self.stops.len() >= self.partitions.len() {
             return Ok(HOLDING_POLL);
         }
-        let leases = self.store.leases(&self.options.group).await?;
+        let leases = self.store.leases.leases(&self.options.group).await?;
         let mut free = self.free(&leases);
         let may_join = self.joined_at.is_none_or(|at| now >= at + JOIN_AT_MOST_EVERY);
         if !free.is_empty() && self.stops.len() >= self.share() && may_join {
@@ -213,7 +213,7 @@ impl Coordinator {
         }
         self.give_back();
         // A planned hand-over takes twice this at most.
-        Ok(self.store.standby())
+        Ok(self.store.leases.standby())
     }
 
     /// The live relays as the keeper has heard, if that was lately and this one is among them.
@@ -224,7 +224,8 @@ impl Coordinator {
 
     async fn join(&mut self, now: Duration) -> Result<()> {
         let options = &self.options;
-        let members = self.store.join(&options.group, &options.relay, options.lease_ttl).await?;
+        let members =
+            self.store.leases.join(&options.group, &options.relay, options.lease_ttl).await?;
         self.meet(members, now).await
     }
 
@@ -280,6 +281,7 @@ impl Coordinator {
         let asked_at = self.clock.elapsed();
         let answer = self
             .store
+            .leases
             .acquire(&options.group, &partition, &options.relay, options.lease_ttl)
             .await?;
         let lease = match answer {
@@ -293,7 +295,7 @@ impl Coordinator {
         // The relay's own stop reaches the worker also while the database keeps us waiting here.
         let stop = stop.child_token();
         self.stops.insert(partition.clone(), stop.clone());
-        let (work, store) = (Arc::clone(&self.work), Arc::clone(&self.store));
+        let (work, store) = (Arc::clone(&self.work), self.store.clone());
         let (book, count) = (Arc::clone(&self.book), self.partitions.len());
         self.workers.spawn(async move {
             let exit = work.run(held.clone(), count, stop).await;
@@ -316,9 +318,9 @@ impl Coordinator {
         for stop in self.stops.values() {
             stop.cancel();
         }
-        let (store, options) = (Arc::clone(&self.store), self.options.clone());
+        let (store, options) = (self.store.clone(), self.options.clone());
         let leave = async {
-            if let Err(error) = store.leave(&options.group, &options.relay).await {
+            if let Err(error) = store.leases.leave(&options.group, &options.relay).await {
                 tracing::warn!(error = %error.chain(), "leaving the group failed; it runs out");
             }
         };

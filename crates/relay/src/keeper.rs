@@ -75,7 +75,7 @@ impl Book {
 /// What the keeper works with.
 #[derive(Clone)]
 pub(crate) struct Keeping {
-    pub(crate) store: Arc<dyn RelayStore>,
+    pub(crate) store: RelayStore,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) group: GroupName,
     pub(crate) book: Arc<Book>,
@@ -155,7 +155,7 @@ async fn renew(keeping: &Keeping) -> Result<bool> {
     }
     let asked_at = keeping.clock.elapsed();
     let leases: Vec<&HeldLease> = held.iter().map(|held| &*held.lease).collect();
-    let answers = match keeping.store.heartbeat(&keeping.group, &leases, keeping.ttl).await {
+    let answers = match keeping.store.leases.heartbeat(&keeping.group, &leases, keeping.ttl).await {
         Ok(Heartbeat { renewals, news }) => {
             keeping.news.note(asked_at, news);
             renewals

@@ -34,7 +34,7 @@ const LOOK_FOR_ABSENT_EVERY: Duration = Duration::from_secs(1);
 #[must_use]
 pub struct RelayBuilder {
     source: Arc<dyn Source>,
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     options: RelayOptions,
     clock: Arc<dyn Clock>,
     sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
@@ -85,7 +85,7 @@ impl RelayBuilder {
 /// Moves every event of a source to each of its sinks.
 pub struct Relay {
     source: Arc<dyn Source>,
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     options: RelayOptions,
     clock: Arc<dyn Clock>,
     sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
@@ -96,9 +96,10 @@ impl Relay {
     /// Starts a relay from `source` that keeps its state in `store`, the source's own database.
     pub fn builder(
         source: Arc<dyn Source>,
-        store: Arc<dyn RelayStore>,
+        store: impl Into<RelayStore>,
         options: RelayOptions,
     ) -> RelayBuilder {
+        let store = store.into();
         RelayBuilder { source, store, options, clock: Arc::new(SystemClock), sinks: Vec::new() }
     }
 
@@ -123,7 +124,7 @@ impl Relay {
         });
         let work = RelayWork {
             source: Arc::clone(&self.source),
-            store: Arc::clone(&self.store),
+            store: self.store.clone(),
             clock: Arc::clone(&self.clock),
             options: self.options.clone(),
             sinks: self.sinks.clone(),
@@ -131,7 +132,7 @@ impl Relay {
             seeds: AtomicU64::new(seed),
         };
         let result = run_group(
-            Arc::clone(&self.store),
+            self.store.clone(),
             Arc::clone(&self.clock),
             self.options.clone(),
             Arc::new(work),
@@ -150,7 +151,7 @@ impl Relay {
 
 /// Coordinates `work` with the group's other relays, with the lease keeper and retention beside it.
 pub(crate) async fn run_group(
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     clock: Arc<dyn Clock>,
     options: RelayOptions,
     work: Arc<dyn Work>,
@@ -158,7 +159,7 @@ pub(crate) async fn run_group(
     stop: CancellationToken,
 ) -> Result<()> {
     let coordinator = Coordinator::new(
-        Arc::clone(&store),
+        store.clone(),
         Arc::clone(&clock),
         options.clone(),
         Arc::clone(&work),
@@ -183,7 +184,7 @@ pub(crate) async fn run_group(
 
 struct RelayWork {
     source: Arc<dyn Source>,
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     clock: Arc<dyn Clock>,
     options: RelayOptions,
     sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
@@ -205,7 +206,7 @@ impl RelayWork {
             source: Arc::clone(&self.source),
             sink: Arc::clone(sink),
             desk: Desk {
-                store: Arc::clone(&self.store),
+                store: self.store.clone(),
                 clock: Arc::clone(&self.clock),
                 lease: Arc::clone(&held.lease),
                 consumer: options.name.clone(),
@@ -275,7 +276,7 @@ impl Work for RelayWork {
     async fn has_begun(&self) -> Result<bool> {
         for (options, _) in &self.sinks {
             for partition in self.source.partitions(&options.name).await? {
-                if self.store.checkpoint(&options.name, &partition).await?.is_none() {
+                if self.store.checkpoints.checkpoint(&options.name, &partition).await?.is_none() {
                     return Ok(false);
                 }
             }

@@ -75,7 +75,7 @@ async fn round(
     }
     if held.is_none() {
         let (group, relay) = (&options.group, &options.relay);
-        let answer = keeping.store.acquire(group, leader, relay, keeping.ttl).await?;
+        let answer = keeping.store.leases.acquire(group, leader, relay, keeping.ttl).await?;
         let Acquired::Held(lease) = answer else { return Ok(()) };
         let trust = Arc::new(Trust::new(now + keeping.trust_window));
         let news = Arc::clone(&keeping.news);
@@ -102,7 +102,7 @@ async fn prune(
     let mut events = 0;
     loop {
         let began = keeping.clock.elapsed();
-        let pruned = keeping.store.prune(Some(lease), &retain.policy).await?;
+        let pruned = keeping.store.retention.prune(Some(lease), &retain.policy).await?;
         let took = keeping.clock.elapsed().saturating_sub(began);
         events += pruned.events;
         if pruned.more {

@@ -57,7 +57,7 @@ pub(crate) enum StoreOp {
 /// Where a pipeline's writes go, and under which lease.
 #[derive(Clone)]
 pub(crate) struct Desk {
-    pub(crate) store: Arc<dyn RelayStore>,
+    pub(crate) store: RelayStore,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) lease: Arc<HeldLease>,
     pub(crate) consumer: ConsumerName,
@@ -70,24 +70,26 @@ impl Desk {
         match op {
             StoreOp::Park { letters, .. } => {
                 failpoint!("relay::before_park");
-                self.store.park(lease, consumer, letters).await?;
+                self.store.dead_letters.park(lease, consumer, letters).await?;
                 failpoint!("relay::after_park");
                 Ok(())
             }
             StoreOp::Resolve { ids } => {
                 failpoint!("relay::before_resolve");
-                self.store.resolve(lease, consumer, ids).await
+                self.store.dead_letters.resolve(lease, consumer, ids).await
             }
             StoreOp::Refuse { id, state, reason, attempts } => {
-                self.store.refuse(lease, *id, *state, reason, *attempts).await
+                self.store.dead_letters.refuse(lease, *id, *state, reason, *attempts).await
             }
             StoreOp::Advance { to, tally } => {
                 failpoint!("relay::before_checkpoint");
-                self.store.advance(lease, consumer, to, *tally).await?;
+                self.store.checkpoints.advance(lease, consumer, to, *tally).await?;
                 failpoint!("relay::after_checkpoint");
                 Ok(())
             }
-            StoreOp::Finish { successors } => self.store.finish(lease, consumer, successors).await,
+            StoreOp::Finish { successors } => {
+                self.store.checkpoints.finish(lease, consumer, successors).await
+            }
         }
     }
 

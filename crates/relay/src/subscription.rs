@@ -77,7 +77,7 @@ impl SubscriptionOptions {
 /// A subscriber with a pointer of its own. Several instances of one name share the partitions.
 pub struct Subscription {
     source: Arc<dyn Source>,
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     clock: Arc<dyn Clock>,
     keeper: Keeper,
     options: SubscriptionOptions,
@@ -88,12 +88,12 @@ impl Subscription {
     /// A subscription to `source` that keeps its state in `store`, the source's own database.
     pub fn new(
         source: Arc<dyn Source>,
-        store: Arc<dyn RelayStore>,
+        store: impl Into<RelayStore>,
         options: SubscriptionOptions,
     ) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let status = RelayStatus::new(Arc::clone(&clock), vec![options.name.clone()]);
-        Self { source, store, clock, keeper: Keeper::OwnThread, options, status }
+        Self { source, store: store.into(), clock, keeper: Keeper::OwnThread, options, status }
     }
 
     /// Another clock, and where leases are renewed by it: a simulation's.
@@ -130,7 +130,7 @@ impl Subscription {
         options.check()?;
         let work = SubscriptionWork {
             source: Arc::clone(&self.source),
-            store: Arc::clone(&self.store),
+            store: self.store.clone(),
             clock: Arc::clone(&self.clock),
             options: self.options.clone(),
             status: self.status.clone(),
@@ -142,7 +142,7 @@ impl Subscription {
 
 struct SubscriptionWork<H> {
     source: Arc<dyn Source>,
-    store: Arc<dyn RelayStore>,
+    store: RelayStore,
     clock: Arc<dyn Clock>,
     options: SubscriptionOptions,
     status: RelayStatus,
@@ -161,7 +161,7 @@ where
 
     async fn has_begun(&self) -> Result<bool> {
         for partition in self.source.partitions(&self.options.name).await? {
-            if self.store.checkpoint(&self.options.name, &partition).await?.is_none() {
+            if self.store.checkpoints.checkpoint(&self.options.name, &partition).await?.is_none() {
                 return Ok(false);
             }
         }
@@ -205,8 +205,9 @@ where
         stop: &CancellationToken,
     ) -> Result<()> {
         let (consumer, partition) = (&self.options.name, held.lease.partition());
-        let checkpoint =
-            self.patiently(held, stop, || self.store.checkpoint(consumer, partition)).await?;
+        let checkpoint = self
+            .patiently(held, stop, || self.store.checkpoints.checkpoint(consumer, partition))
+            .await?;
         let resume = checkpoint.map(|found| StartFrom::After(found.position));
         let (mut reading, task) = reading::start(ReadFrom {
             source: Arc::clone(&self.source),
@@ -234,7 +235,8 @@ where
                     self.hand_out(held, status, &reading, batch, stop).await?;
                 }
                 ReadOutcome::Ended(successors) => {
-                    let finish = || self.store.finish(&held.lease, consumer, &successors);
+                    let finish =
+                        || self.store.checkpoints.finish(&held.lease, consumer, &successors);
                     return self.patiently(held, stop, finish).await;
                 }
             }
@@ -258,7 +260,7 @@ where
         let (published, parked) = (records.len() as u64, letters.len() as u64);
         status.outstanding.store(published, Ordering::Relaxed);
         if !letters.is_empty() {
-            let park = || self.store.park(&held.lease, &self.options.name, &letters);
+            let park = || self.store.dead_letters.park(&held.lease, &self.options.name, &letters);
             self.patiently(held, stop, park).await?;
         }
         let accepted = records.is_empty()
@@ -268,8 +270,10 @@ where
         }
         let tally = Tally { published, parked };
         let (lease, name) = (&held.lease, &self.options.name);
-        self.patiently(held, stop, || self.store.advance(lease, name, &batch.position, tally))
-            .await?;
+        self.patiently(held, stop, || {
+            self.store.checkpoints.advance(lease, name, &batch.position, tally)
+        })
+        .await?;
         reading.confirm(batch.position);
         status.published.fetch_add(published, Ordering::Relaxed);
         status.parked.fetch_add(parked, Ordering::Relaxed);

@@ -26,7 +26,8 @@ pub(super) fn run(global: &Global, command: ConsumersCommand, output: Output) ->
         match command {
             ConsumersCommand::List => {
                 let opened = open(&config).await?;
-                let progress = opened.store.progress().await.source_context("read checkpoints")?;
+                let progress =
+                    opened.store.checkpoints.progress().await.source_context("read checkpoints")?;
                 list(&progress, &*opened.feed, output)
             }
             ConsumersCommand::Remove { name, yes } => {
@@ -36,7 +37,7 @@ pub(super) fn run(global: &Global, command: ConsumersCommand, output: Output) ->
                 );
                 confirm(&question, yes)?;
                 let opened = open(&config).await?;
-                remove(&*opened.store, &name, output).await
+                remove(&opened.store, &name, output).await
             }
         }
     })
@@ -70,11 +71,11 @@ fn list(progress: &[ConsumerProgress], feed: &dyn Feed, output: Output) -> Resul
 }
 
 async fn remove(
-    store: &dyn postrider_core::RelayStore,
+    store: &postrider_core::RelayStore,
     name: &ConsumerName,
     output: Output,
 ) -> Result<ExitCode> {
-    if !store.remove_consumer(name).await.source_context("remove the consumer")? {
+    if !store.checkpoints.remove_consumer(name).await.source_context("remove the consumer")? {
         bail!("there is no consumer {}; see postrider consumers list", escape(name.as_str()));
     }
     if output.json {

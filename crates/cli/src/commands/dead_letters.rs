@@ -31,7 +31,7 @@ pub(super) fn run(
     let prepared = Prepared::of(command)?;
     block_on(async {
         let opened = open(&config).await?;
-        let store = &*opened.store;
+        let store = &opened.store;
         match prepared {
             Prepared::List(filter, limit) => list(store, &filter, limit, output).await,
             Prepared::Show(id, payload) => show(store, id, payload, output).await,
@@ -114,7 +114,7 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
 const PAGE: usize = 16;
 
 async fn list(
-    store: &dyn RelayStore,
+    store: &RelayStore,
     filter: &DeadLetterFilter,
     limit: usize,
     output: Output,
@@ -122,7 +122,11 @@ async fn list(
     let (mut shown, mut after, mut rows) = (0, None, Vec::new());
     while shown < limit {
         let want = PAGE.min(limit - shown);
-        let page = store.list(filter, after, want).await.source_context("list dead letters")?;
+        let page = store
+            .dead_letters
+            .list(filter, after, want)
+            .await
+            .source_context("list dead letters")?;
         let Some(last) = page.last() else { break };
         after = Some(last.id);
         shown += page.len();
@@ -144,7 +148,12 @@ async fn list(
     let heading = ["ID", "STATE", "SINK", "KEY", "TYPE", "PARKED", "TRIES", "REASON"];
     output.table(&heading, &rows)?;
     if shown == limit
-        && !store.list(filter, after, 1).await.source_context("list dead letters")?.is_empty()
+        && !store
+            .dead_letters
+            .list(filter, after, 1)
+            .await
+            .source_context("list dead letters")?
+            .is_empty()
     {
         output.line(output.paint(Tone::Faint, "there are more; raise --limit"))?;
     }
@@ -171,13 +180,14 @@ fn row(letter: &DeadLetter) -> Vec<Cell> {
 }
 
 async fn show(
-    store: &dyn RelayStore,
+    store: &RelayStore,
     id: DeadLetterId,
     payload: bool,
     output: Output,
 ) -> Result<ExitCode> {
     let filter = DeadLetterFilter { ids: vec![id], ..DeadLetterFilter::default() };
-    let found = store.list(&filter, None, 1).await.source_context("read the dead letter")?;
+    let found =
+        store.dead_letters.list(&filter, None, 1).await.source_context("read the dead letter")?;
     let Some(letter) = found.first() else {
         bail!("there is no dead letter {}; see postrider dead-letters list", id.get());
     };
@@ -199,15 +209,17 @@ async fn show(
 }
 
 async fn settle(
-    store: &dyn RelayStore,
+    store: &RelayStore,
     verb: Verb,
     filter: &DeadLetterFilter,
     output: Output,
 ) -> Result<ExitCode> {
     let (count, name) = match verb {
-        Verb::Requeue => (store.requeue(filter).await.source_context("requeue")?, "requeued"),
-        Verb::Skip => (store.skip(filter).await.source_context("skip")?, "skipped"),
-        Verb::Drop => (store.discard(filter).await.source_context("drop")?, "dropped"),
+        Verb::Requeue => {
+            (store.dead_letters.requeue(filter).await.source_context("requeue")?, "requeued")
+        }
+        Verb::Skip => (store.dead_letters.skip(filter).await.source_context("skip")?, "skipped"),
+        Verb::Drop => (store.dead_letters.discard(filter).await.source_context("drop")?, "dropped"),
     };
     if output.json {
         output.json_line(&json!({ name: count }))?;

@@ -12,7 +12,6 @@ use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -154,7 +153,7 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     if let Some(listener) = admin_listener {
         admin::spawn(&mut tasks, listener, metrics.clone(), relay.status(), over.clone());
     }
-    let watched = admin::Watched { store: Arc::clone(&opened.store), log: None };
+    let watched = admin::Watched { store: opened.store.clone(), log: None };
     tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));
     greet(own, admin_address, folder, temporary, output)?;
     if let Some(bus) = bus.as_ref().filter(|_| !output.json) {

@@ -36,7 +36,8 @@ pub(super) fn run(global: &Global, args: &PruneArgs, output: Output) -> Result<E
         let progress = output.progress("events pruned");
         let (mut events, mut horizon) = (0, None);
         loop {
-            let pruned = opened.store.prune(None, &policy).await.source_context("prune")?;
+            let pruned =
+                opened.store.retention.prune(None, &policy).await.source_context("prune")?;
             events += pruned.events;
             horizon = pruned.horizon.or(horizon);
             progress.set_position(events);

@@ -91,7 +91,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: OnSchema) -> Res
     let listener = admin::bind(config.admin).await?;
     let relay = build(config, &opened, &sinks)?;
     check_sinks(&sinks, &mut tasks);
-    match opened.store.progress().await {
+    match opened.store.checkpoints.progress().await {
         Ok(progress) => {
             status::strays(&progress, config).iter().for_each(|text| tracing::warn!("{text}"));
         }
@@ -100,7 +100,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: OnSchema) -> Res
     }
     let advice = opened.advice().await;
     advice.attention.iter().chain(&advice.weaker).for_each(|text| tracing::warn!("{text}"));
-    let watched = admin::Watched { store: Arc::clone(&opened.store), log: opened.log.clone() };
+    let watched = admin::Watched { store: opened.store.clone(), log: opened.log.clone() };
     tasks.spawn(admin::watch_standing(watched, metrics.clone(), stop.clone()));
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();
@@ -136,8 +136,7 @@ pub(super) fn build(config: &Config, opened: &Opened, sinks: &[OpenSink]) -> Res
         every: config.relay.prune_every,
         policy: RetentionPolicy { keep, batch: config.relay.prune_batch, dry_run: false },
     });
-    let mut builder =
-        Relay::builder(Arc::clone(&opened.source), Arc::clone(&opened.store), options);
+    let mut builder = Relay::builder(Arc::clone(&opened.source), opened.store.clone(), options);
     for (config, sink) in sinks {
         builder = builder.sink(sink_options(config), Arc::clone(sink));
     }

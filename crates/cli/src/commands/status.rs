@@ -154,15 +154,20 @@ impl Picture {
             };
             heads.push(Head { partition: partition.as_str().to_owned(), position, shown });
         }
-        let leases = opened.store.leases(&group).await.source_context("read leases")?;
-        let progress = opened.store.progress().await.source_context("read checkpoints")?;
+        let leases = opened.store.leases.leases(&group).await.source_context("read leases")?;
+        let progress =
+            opened.store.checkpoints.progress().await.source_context("read checkpoints")?;
         let parked = DeadLetterFilter {
             state: Some(DeadLetterState::Parked),
             ..DeadLetterFilter::default()
         };
         // One is enough to know: each comes with its payload.
-        let parked =
-            opened.store.list(&parked, None, 1).await.source_context("read dead letters")?;
+        let parked = opened
+            .store
+            .dead_letters
+            .list(&parked, None, 1)
+            .await
+            .source_context("read dead letters")?;
         let any_parked = !parked.is_empty();
         let now = SystemClock.now();
         Ok(Self { group, now, heads, log, mirror, leases, progress, any_parked })

@@ -184,7 +184,7 @@ pub(super) async fn open(config: &SourceConfig, _schema: OnSchema) -> Result<Ope
     Ok(Opened {
         source: Arc::new(source),
         feed: Arc::clone(&store) as _,
-        store,
+        store: store.into(),
         shown: show(config),
         schema_version: LAYOUT,
         log: None,

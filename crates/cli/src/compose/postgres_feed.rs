@@ -79,7 +79,7 @@ pub(super) async fn open(config: &SourceConfig, schema: OnSchema) -> Result<Open
     Ok(Opened {
         source: Arc::new(source),
         feed: Arc::clone(&store) as Arc<dyn postrider_core::Feed>,
-        store,
+        store: store.into(),
         shown: postgres::show(NAME, config),
         schema_version: postrider_store_postgres::SCHEMA_VERSION,
         log: None,

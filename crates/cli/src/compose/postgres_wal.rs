@@ -170,7 +170,7 @@ pub(super) async fn open(config: &SourceConfig, schema: OnSchema) -> Result<Open
     Ok(Opened {
         source: Arc::new(wal.clone()),
         feed: Arc::new(store),
-        store: Arc::new(wal),
+        store: wal.relay_store(),
         shown: postgres::show(NAME, config),
         schema_version: postrider_store_postgres::SCHEMA_VERSION,
         log: Some(log),

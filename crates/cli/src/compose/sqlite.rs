@@ -117,7 +117,7 @@ pub(super) async fn open(config: &SourceConfig, schema: OnSchema) -> Result<Open
     Ok(Opened {
         source: Arc::new(source),
         feed,
-        store,
+        store: store.into(),
         shown: show(config),
         schema_version: postrider_store_sqlite::SCHEMA_VERSION,
         log: None,

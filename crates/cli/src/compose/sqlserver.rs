@@ -204,7 +204,7 @@ pub(super) async fn open(config: &SourceConfig, schema: OnSchema) -> Result<Open
     Ok(Opened {
         source: Arc::new(source),
         feed: Arc::clone(&store) as _,
-        store,
+        store: store.into(),
         shown: show(config),
         schema_version: postrider_store_sqlserver::SCHEMA_VERSION,
         log: None,

@@ -82,6 +82,10 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
         self.struck("finishing", self.inner.finish(lease, consumer, successors)).await
     }
 
+    async fn flush(&self) {
+        self.inner.flush().await;
+    }
+
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         self.struck("reading progress", self.inner.progress()).await
     }

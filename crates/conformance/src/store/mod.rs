@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoints, ConsumerName, DocumentStore, Entry, EventId, Feed,
-    HeldLease, Leases, NewEvent, PartitionId, Position, Record, RelayStore, Result, Tally,
+    Acquired, BatchLimit, Checkpoints, ConsumerName, DeadLetters, DocumentStore, Entry, EventId,
+    Feed, HeldLease, Leases, NewEvent, PartitionId, Position, Record, Result, Retention, Tally,
 };
 
 use crate::samples::{WHOLE, group, relay};
@@ -82,7 +82,7 @@ pub enum Supports {
 #[async_trait]
 pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// The store under test.
-    type Store: Feed + RelayStore + DocumentStore + 'static;
+    type Store: Feed + Leases + Checkpoints + DeadLetters + Retention + DocumentStore + 'static;
     /// An open transaction of the application. Dropping it rolls it back.
     type Transaction: Send;
 

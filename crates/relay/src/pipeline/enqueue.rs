@@ -36,7 +36,7 @@ impl Pipeline {
             let partition = desk.lease.partition();
             let mut patience = Patience::new();
             loop {
-                match desk.store.blocked(&desk.consumer, partition, &keys).await {
+                match desk.store.dead_letters.blocked(&desk.consumer, partition, &keys).await {
                     Ok(blocked) => return Ok(blocked.into_iter().collect()),
                     Err(error) => {
                         let Some(wait) = patience.after(&error) else { return Err(error) };
@@ -162,9 +162,10 @@ impl Pipeline {
                 records: RELEASE_PAGE.records + in_memory.len(),
                 bytes: RELEASE_PAGE.bytes + bytes,
             };
-            let mut letters = desk.store.released(&desk.consumer, partition, limit).await?;
+            let mut letters =
+                desk.store.dead_letters.released(&desk.consumer, partition, limit).await?;
             letters.retain(|letter| !in_memory.contains(&letter.id));
-            let blocking = desk.store.blocking(&desk.consumer, partition).await?;
+            let blocking = desk.store.dead_letters.blocking(&desk.consumer, partition).await?;
             Ok((letters, blocking))
         }));
     }

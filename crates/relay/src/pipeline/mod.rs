@@ -427,6 +427,6 @@ async fn load(
     consumer: &ConsumerName,
     partition: &PartitionId,
 ) -> Result<(Option<Checkpoint>, u64)> {
-    let checkpoint = set.desk.store.checkpoint(consumer, partition).await?;
-    Ok((checkpoint, set.desk.store.blocking(consumer, partition).await?))
+    let checkpoint = set.desk.store.checkpoints.checkpoint(consumer, partition).await?;
+    Ok((checkpoint, set.desk.store.dead_letters.blocking(consumer, partition).await?))
 }

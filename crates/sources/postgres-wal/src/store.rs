@@ -5,18 +5,27 @@
 //! Invariant: a checkpoint and what it says of transactions are written in one statement.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
-    DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, Error, ErrorKind, GroupName,
-    Heartbeat, HeldLease, Key, LeaseInfo, Leases, NewDeadLetter, PartitionId, Position, Pruned,
-    RelayId, Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, ErrorKind, HeldLease,
+    PartitionId, Position, Pruned, RelayStore, Result, Retention, RetentionPolicy, Successor,
+    Tally,
 };
 
 use crate::position::WalPlace;
 use crate::{PostgresWal, checkpoints};
+
+impl PostgresWal {
+    /// Returns the store for a relay that reads this source: the log's checkpoints and retention,
+    /// with the outbox's leases and dead letters.
+    pub fn relay_store(&self) -> RelayStore {
+        let mut parts = RelayStore::from(Arc::new(self.store().clone()));
+        parts.checkpoints = Arc::new(self.clone());
+        parts.retention = Arc::new(self.clone());
+        parts
+    }
+}
 
 #[async_trait]
 impl Checkpoints for PostgresWal {
@@ -67,6 +76,12 @@ impl Checkpoints for PostgresWal {
         Err(Error::new(ErrorKind::Unsupported, "the log is one partition, which never ends"))
     }
 
+    async fn flush(&self) {
+        if let Some(mirror) = &self.wal.mirror {
+            mirror.finish(&self.wal).await;
+        }
+    }
+
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         checkpoints::progress(&self.wal.store).await
     }
@@ -85,139 +100,5 @@ impl Retention for PostgresWal {
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
         self.wal.store.tick().await?;
         self.store().prune(lease, policy).await
-    }
-}
-
-#[async_trait]
-impl Leases for PostgresWal {
-    async fn join(
-        &self,
-        group: &GroupName,
-        relay: &RelayId,
-        ttl: Duration,
-    ) -> Result<Vec<RelayId>> {
-        self.store().join(group, relay, ttl).await
-    }
-
-    async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
-        self.store().leave(group, relay).await
-    }
-
-    async fn acquire(
-        &self,
-        group: &GroupName,
-        partition: &PartitionId,
-        relay: &RelayId,
-        ttl: Duration,
-    ) -> Result<Acquired> {
-        self.store().acquire(group, partition, relay, ttl).await
-    }
-
-    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        self.store().renew(leases, ttl).await
-    }
-
-    async fn heartbeat(
-        &self,
-        group: &GroupName,
-        leases: &[&HeldLease],
-        ttl: Duration,
-    ) -> Result<Heartbeat> {
-        self.store().heartbeat(group, leases, ttl).await
-    }
-
-    async fn release(&self, lease: &HeldLease) -> Result<()> {
-        if let Some(mirror) = &self.wal.mirror {
-            mirror.finish(&self.wal).await;
-        }
-        self.store().release(lease).await
-    }
-
-    async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {
-        self.store().leases(group).await
-    }
-}
-
-#[async_trait]
-impl DeadLetters for PostgresWal {
-    async fn park(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        letters: &[NewDeadLetter],
-    ) -> Result<u64> {
-        self.store().park(lease, consumer, letters).await
-    }
-
-    async fn blocked(
-        &self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-        keys: &[Key],
-    ) -> Result<Vec<Key>> {
-        self.store().blocked(consumer, partition, keys).await
-    }
-
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
-        self.store().blocking(consumer, partition).await
-    }
-
-    async fn released(
-        &self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-        limit: BatchLimit,
-    ) -> Result<Vec<DeadLetter>> {
-        self.store().released(consumer, partition, limit).await
-    }
-
-    async fn resolve(
-        &self,
-        lease: &HeldLease,
-        consumer: &ConsumerName,
-        ids: &[DeadLetterId],
-    ) -> Result<()> {
-        self.store().resolve(lease, consumer, ids).await
-    }
-
-    async fn refuse(
-        &self,
-        lease: &HeldLease,
-        id: DeadLetterId,
-        state: DeadLetterState,
-        reason: &str,
-        attempts: u32,
-    ) -> Result<()> {
-        self.store().refuse(lease, id, state, reason, attempts).await
-    }
-
-    async fn list(
-        &self,
-        filter: &DeadLetterFilter,
-        after: Option<DeadLetterId>,
-        limit: usize,
-    ) -> Result<Vec<DeadLetter>> {
-        self.store().list(filter, after, limit).await
-    }
-
-    async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        self.store().requeue(filter).await
-    }
-
-    async fn skip(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        self.store().skip(filter).await
-    }
-
-    async fn discard(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        self.store().discard(filter).await
-    }
-
-    async fn at(
-        &self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-        position: &Position,
-    ) -> Result<Option<DeadLetter>> {
-        self.store().at(consumer, partition, position).await
     }
 }

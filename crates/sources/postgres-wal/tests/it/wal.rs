@@ -188,7 +188,7 @@ async fn next_record(rider: &mut Rider) -> Record {
 /// The payloads of the letters that may be sent now.
 async fn released(rider: &Rider) -> Vec<u8> {
     let limit = BatchLimit { records: 9, bytes: 1 << 20 };
-    let letters = rider.wal.released(&rider.consumer, &partition(), limit).await;
+    let letters = rider.wal.store().released(&rider.consumer, &partition(), limit).await;
     let letters = letters.expect("the released ones");
     letters.iter().flat_map(|one| record(&one.entry).event.payload().to_vec()).collect()
 }
@@ -208,6 +208,6 @@ async fn write_letter(rider: &Rider, record: &Record, state: DeadLetterState) ->
         reason: "no".into(),
         attempts: 1,
     };
-    let parked = rider.wal.park(&rider.lease, &rider.consumer, &[letter]).await;
+    let parked = rider.wal.store().park(&rider.lease, &rider.consumer, &[letter]).await;
     parked.expect("parked")
 }

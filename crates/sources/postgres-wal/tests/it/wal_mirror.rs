@@ -78,7 +78,7 @@ async fn rider(cluster: &Cluster, place: &Place, from: StartFrom) -> Rider {
 
 /// Ends as a relay that is told to stop.
 async fn ends(rider: Rider) {
-    rider.wal.release(&rider.lease).await.expect("released");
+    rider.wal.relay_store().release(&rider.lease).await.expect("released");
 }
 
 async fn report(wal: &PostgresWal) -> MirrorReport {

@@ -86,7 +86,7 @@ impl Rider {
     }
 
     pub(crate) async fn from(wal: PostgresWal, name: &str, from: StartFrom) -> Self {
-        let lease = match wal.acquire(&group(), &partition(), &relay_id("one"), TTL).await {
+        let lease = match wal.store().acquire(&group(), &partition(), &relay_id("one"), TTL).await {
             Ok(Acquired::Held(lease)) => Arc::new(lease),
             other => panic!("not granted: {other:?}"),
         };

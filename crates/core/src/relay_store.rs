@@ -1,0 +1,47 @@
+//! Everything that a relay keeps beside the events, as four parts.
+//!
+//! What lives here: the bundle. What does not: the parts' contracts, each in its own file.
+//! Invariant: all parts use one database, because a lease fences the writes of the other three.
+
+use std::sync::Arc;
+
+use crate::{Checkpoints, DeadLetters, HeldLease, Leases, Result, Retention};
+
+/// The state of a relay, kept in the source's own database. Cloning shares the parts.
+///
+/// Every store converts into one: `RelayStore::from(Arc::new(store))`. A source with its own kind
+/// of checkpoints then replaces that part and keeps the others.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct RelayStore {
+    /// Decides which relay works on a partition.
+    pub leases: Arc<dyn Leases>,
+    /// Records how far each consumer has come.
+    pub checkpoints: Arc<dyn Checkpoints>,
+    /// Holds the events that could not be delivered.
+    pub dead_letters: Arc<dyn DeadLetters>,
+    /// Deletes old events.
+    pub retention: Arc<dyn Retention>,
+}
+
+impl RelayStore {
+    /// Flushes the checkpoints while `lease` is still held, then releases it.
+    ///
+    /// # Errors
+    /// As [`Leases::release`].
+    pub async fn release(&self, lease: &HeldLease) -> Result<()> {
+        self.checkpoints.flush().await;
+        self.leases.release(lease).await
+    }
+}
+
+impl<S: Leases + Checkpoints + DeadLetters + Retention + 'static> From<Arc<S>> for RelayStore {
+    fn from(store: Arc<S>) -> Self {
+        Self {
+            leases: store.clone(),
+            checkpoints: store.clone(),
+            dead_letters: store.clone(),
+            retention: store,
+        }
+    }
+}
