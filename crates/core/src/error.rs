@@ -107,6 +107,15 @@ impl Error {
         self.kind
     }
 
+    /// Returns whether the same call may succeed later: `Transient` or `Throttled`.
+    pub fn is_retryable(&self) -> bool {
+        use ErrorKind::{Corrupt, Fenced, Permanent, Throttled, Transient, Unsupported};
+        match self.kind() {
+            Transient | Throttled { .. } => true,
+            Permanent | Fenced | Unsupported | Corrupt => false,
+        }
+    }
+
     /// This layer and every cause below it, joined by `: `, for a log line or a dead letter.
     pub fn chain(&self) -> String {
         let mut text = self.context.to_string();

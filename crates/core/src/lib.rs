@@ -4,6 +4,7 @@
 //! and sinks implement. What does not: input and output, a runtime, reading a clock, serialisation.
 //! Invariant: this crate knows no store, no broker and no relay, and everything else may use it.
 
+mod backoff;
 mod checkpoint;
 mod clock;
 mod dead_letter;
@@ -32,6 +33,7 @@ mod trace;
 pub mod ulid;
 mod unroutable;
 
+pub use backoff::{Backoff, Retry};
 pub use checkpoint::{Checkpoint, Checkpoints, ConsumerProgress, Tally};
 pub use clock::Clock;
 pub use dead_letter::{

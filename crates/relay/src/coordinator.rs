@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, Clock, Error, ErrorKind, LeaseInfo, PartitionId, RelayId, RelayStore, Result,
+    Acquired, Backoff, Clock, Error, ErrorKind, LeaseInfo, PartitionId, RelayId, RelayStore,
+    Result, Retry,
 };
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 use crate::keeper::{Book, Held, Keeping, LatestNews};
 use crate::options::RelayOptions;
 use crate::status::RelayStatus;
-use crate::told::Told;
 use crate::trust::Trust;
 
 /// How often a relay that holds all it may looks around.
@@ -70,8 +70,7 @@ pub(crate) struct Coordinator {
     listed_at: Duration,
     /// Partitions whose lease was lost just now, and when to ask for them again.
     resting: HashMap<PartitionId, Duration>,
-    /// What was last said about the database's trouble.
-    told: Told,
+    retry: Retry,
 }
 
 impl Coordinator {
@@ -98,7 +97,7 @@ impl Coordinator {
             joined_at: None,
             listed_at: Duration::ZERO,
             resting: HashMap::new(),
-            told: Told::default(),
+            retry: Retry::new("database access", Backoff::fixed(HOLDING_POLL)),
         }
     }
 
@@ -121,9 +120,7 @@ impl Coordinator {
         while !stop.is_cancelled() {
             let wait = match self.look_around(&stop).await {
                 Ok(wait) => {
-                    if self.told.is_over() {
-                        tracing::info!("the database can be used again");
-                    }
+                    self.retry.record_success();
                     self.status.store_answered(None);
                     wait
                 }
@@ -150,20 +147,12 @@ impl Coordinator {
 
     /// An error before the first success that no waiting can mend ends the relay.
     fn trouble(&mut self, error: Error) -> Result<Duration> {
-        let lasting = match error.kind() {
-            ErrorKind::Transient | ErrorKind::Throttled { .. } | ErrorKind::Fenced => false,
-            ErrorKind::Permanent | ErrorKind::Unsupported | ErrorKind::Corrupt => true,
-        };
+        let lasting = !error.is_retryable() && error.kind() != ErrorKind::Fenced;
         if lasting && self.joined_at.is_none() {
             return Err(error);
         }
-        let (text, now) = (error.chain(), self.clock.elapsed());
-        // Trying again comes every quarter of a second; a full disk needs no line for each.
-        if self.told.is_news(&text, now) {
-            tracing::warn!(error = text, "the database can't be used for now; trying on");
-        }
-        self.status.store_answered(Some(text));
-        Ok(HOLDING_POLL)
+        self.status.store_answered(Some(error.chain()));
+        Ok(self.retry.record_failure(&error, self.clock.elapsed()))
     }
 
     fn ended(

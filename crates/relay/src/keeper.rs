@@ -9,13 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::{
-    Clock, Error, ErrorKind, GroupName, Heartbeat, HeldLease, News, PartitionId, RelayStore,
-    Renewal, Result,
+    Backoff, Clock, Error, ErrorKind, GroupName, Heartbeat, HeldLease, News, PartitionId,
+    RelayStore, Renewal, Result, Retry,
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::options::{Keeper, RelayOptions};
-use crate::told::Told;
 use crate::trust::Trust;
 
 /// A lease, how long it may be believed in, and what its renewals bring along.
@@ -122,7 +121,7 @@ pub(crate) fn start(
 
 async fn keep(keeping: Keeping, stop: CancellationToken) {
     let mut wait = keeping.renew_every;
-    let mut told = Told::default();
+    let mut retry = Retry::new("renewing leases", Backoff::fixed(keeping.renew_every / 6));
     loop {
         tokio::select! {
             biased;
@@ -131,18 +130,12 @@ async fn keep(keeping: Keeping, stop: CancellationToken) {
         }
         wait = match renew(&keeping).await {
             Ok(renewed) => {
-                if renewed && told.is_over() {
-                    tracing::info!("leases can be renewed again");
+                if renewed {
+                    retry.record_success();
                 }
                 keeping.renew_every
             }
-            Err(error) => {
-                let text = error.chain();
-                if told.is_news(&text, keeping.clock.elapsed()) {
-                    tracing::warn!(error = text, "leases were not renewed; trying again");
-                }
-                keeping.renew_every / 6
-            }
+            Err(error) => retry.record_failure(&error, keeping.clock.elapsed()),
         };
     }
 }

@@ -16,6 +16,7 @@ mod failpoint;
 mod health;
 mod keeper;
 mod lanes;
+mod log_limit;
 mod metrics;
 mod options;
 mod pipeline;
@@ -26,7 +27,6 @@ mod retaining;
 mod status;
 mod store_ops;
 mod subscription;
-mod told;
 mod trust;
 mod window;
 

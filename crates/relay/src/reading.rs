@@ -9,23 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    BatchLimit, Clock, ConsumerName, Error, ErrorKind, PartitionId, Position, ReadOutcome, Reader,
-    Result, Source, StartFrom,
+    Backoff, BatchLimit, Clock, ConsumerName, PartitionId, Position, ReadOutcome, Result, Retry,
+    Source, StartFrom,
 };
 use tokio::sync::{mpsc, watch};
-
-use crate::told::Told;
+use tokio::task::JoinSet;
 
 /// One page: large enough that its fixed cost disappears, small enough to share a budget.
 pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1024 };
-/// The first wait after a failure; each one after it is twice as long.
-const FIRST_WAIT: Duration = Duration::from_millis(50);
-const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The waits after failed reads.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// The pipeline's end of the reading.
 pub(crate) struct Reading {
     pub(crate) batches: mpsc::Receiver<Result<ReadOutcome>>,
     confirmed: watch::Sender<Position>,
+    _task: JoinSet<()>,
 }
 
 impl Reading {
@@ -44,27 +43,36 @@ pub(crate) struct ReadFrom {
     pub(crate) from: StartFrom,
 }
 
-/// Starts reading; the future must be run on a task, and ends when `Reading` is dropped.
-pub(crate) fn start(what: ReadFrom) -> (Reading, impl Future<Output = ()> + Send) {
+/// Starts reading on a task, which ends when `Reading` is dropped.
+pub(crate) fn start(what: ReadFrom) -> Reading {
     let (sender, batches) = mpsc::channel(1);
     let (confirmed, confirmed_here) = watch::channel(Position::START);
-    (Reading { batches, confirmed }, read(what, sender, confirmed_here))
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        if let Err(error) = read(what, &sender, confirmed_here).await {
+            // A closed channel means that nobody wants to hear it any more.
+            let _ = sender.send(Err(error)).await;
+        }
+    });
+    Reading { batches, confirmed, _task: task }
 }
 
 async fn read(
     what: ReadFrom,
-    batches: mpsc::Sender<Result<ReadOutcome>>,
+    batches: &mpsc::Sender<Result<ReadOutcome>>,
     mut confirmed: watch::Receiver<Position>,
-) {
-    let mut trouble = Trouble::default();
-    let Some(mut reader) = open(&what, &batches, &mut trouble).await else { return };
+) -> Result<()> {
+    let ReadFrom { source, clock, consumer, partition, from } = what;
+    let mut retry = Retry::new("reading the source", BACKOFF).for_sink(&partition, &consumer);
+    let open = || source.open(&consumer, &partition, from.clone());
+    let mut reader = retry.run(&*clock, open, |_| Ok(())).await?;
     loop {
         let outcome = tokio::select! {
             biased;
-            () = batches.closed() => return,
+            () = batches.closed() => return Ok(()),
             changed = confirmed.changed() => {
                 if changed.is_err() {
-                    return;
+                    return Ok(());
                 }
                 reader.confirmed(&confirmed.borrow_and_update());
                 continue;
@@ -73,82 +81,16 @@ async fn read(
         };
         match outcome {
             Ok(outcome) => {
-                trouble.over(&what);
+                retry.record_success();
                 let ended = matches!(outcome, ReadOutcome::Ended(_));
                 if batches.send(Ok(outcome)).await.is_err() || ended {
-                    return;
+                    return Ok(());
                 }
             }
-            Err(error) if may_pass(&error) => {
-                trouble.pause(&what, &error).await;
+            Err(error) if error.is_retryable() => {
+                clock.sleep(retry.record_failure(&error, clock.elapsed())).await;
             }
-            Err(error) => {
-                // A closed channel means that nobody wants to hear it any more.
-                let _ = batches.send(Err(error)).await;
-                return;
-            }
-        }
-    }
-}
-
-async fn open(
-    what: &ReadFrom,
-    batches: &mpsc::Sender<Result<ReadOutcome>>,
-    trouble: &mut Trouble,
-) -> Option<Box<dyn Reader>> {
-    loop {
-        let opened = what.source.open(&what.consumer, &what.partition, what.from.clone()).await;
-        match opened {
-            Ok(reader) => return Some(reader),
-            Err(error) if may_pass(&error) && !batches.is_closed() => {
-                trouble.pause(what, &error).await;
-            }
-            Err(error) => {
-                let _ = batches.send(Err(error)).await;
-                return None;
-            }
-        }
-    }
-}
-
-fn may_pass(error: &Error) -> bool {
-    match error.kind() {
-        ErrorKind::Transient | ErrorKind::Throttled { .. } => true,
-        ErrorKind::Permanent | ErrorKind::Fenced | ErrorKind::Unsupported | ErrorKind::Corrupt => {
-            false
-        }
-    }
-}
-
-/// Failures in a row, of one partition and sink.
-#[derive(Default)]
-struct Trouble {
-    attempts: u32,
-    told: Told,
-}
-
-impl Trouble {
-    /// Tells of it, unless that was done just now, and waits: longer each time.
-    async fn pause(&mut self, what: &ReadFrom, error: &Error) {
-        let text = error.chain();
-        let wait = FIRST_WAIT.saturating_mul(1 << self.attempts.min(16)).min(MAX_WAIT);
-        self.attempts = self.attempts.saturating_add(1);
-        if self.told.is_news(&text, what.clock.elapsed()) {
-            tracing::warn!(
-                partition = %what.partition, sink = %what.consumer, attempt = self.attempts,
-                error = text, "the source can't be read for now; trying again"
-            );
-        }
-        what.clock.sleep(wait).await;
-    }
-
-    fn over(&mut self, what: &ReadFrom) {
-        self.attempts = 0;
-        if self.told.is_over() {
-            tracing::info!(
-                partition = %what.partition, sink = %what.consumer,
-                "the source can be read again"
-            );
+            Err(error) => return Err(error),
         }
     }
 }

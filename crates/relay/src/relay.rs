@@ -242,7 +242,7 @@ impl RelayWork {
                 Ok(_) => absent.push(at),
                 Err(error) => {
                     tracing::warn!(%partition, sink = %options.name, error = %error.chain(),
-                        "the source's partitions can't be read; asking again");
+                        "listing the source's partitions failed; retrying");
                     absent.push(at);
                 }
             }

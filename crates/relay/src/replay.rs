@@ -207,7 +207,7 @@ impl Replay {
                 if troubled >= TOLD_FROM_ROUND && troubled.is_power_of_two() {
                     tracing::warn!(
                         %partition, attempt = troubled, error = %error.chain(),
-                        "the sink does not take everything; trying on"
+                        "delivery of some events failed; retrying"
                     );
                 }
                 self.clock.sleep(pause).await;

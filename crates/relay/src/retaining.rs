@@ -42,7 +42,7 @@ pub(crate) async fn run(
         let wait = match pruned {
             Ok(()) => retain.every,
             Err(error) => {
-                tracing::warn!(error = %error.chain(), "pruning failed; trying again later");
+                tracing::warn!(error = %error.chain(), "pruning failed; retrying later");
                 retain.every.max(options.lease_ttl)
             }
         };

@@ -11,20 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    Clock, ConsumerName, DeadLetterId, DeadLetterState, Error, ErrorKind, HeldLease, Key,
-    NewDeadLetter, Position, RelayStore, Result, Successor, Tally,
+    Backoff, Clock, ConsumerName, DeadLetterId, DeadLetterState, Error, HeldLease, Key,
+    NewDeadLetter, Position, RelayStore, Result, Retry, Successor, Tally,
 };
 
 use crate::failpoint::failpoint;
 use crate::status::PipelineStatus;
-use crate::told::Told;
 use crate::window::{self, Seq};
 
-/// Wait before a failed write is tried again; doubles up to `MAX_WAIT`.
-const FIRST_WAIT: Duration = Duration::from_millis(20);
-const MAX_WAIT: Duration = Duration::from_secs(1);
-/// A database's own wish is honoured up to this; longer, and the lease's trust would end first.
-const MAX_ASKED_WAIT: Duration = Duration::from_secs(4);
+/// The waits after failed calls to the database. A wait that it requests is limited, or the lease's
+/// trust would end first.
+pub(crate) const STORE_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_secs(1))
+        .max_requested(Duration::from_secs(4));
 /// Letters in one write at most.
 const MAX_LETTERS: usize = 1_000;
 
@@ -95,56 +94,19 @@ impl Desk {
 
     /// Repeats a write until it is done or can't be.
     async fn write(self, op: StoreOp) -> (StoreOp, Result<()>) {
-        let (mut patience, mut told) = (Patience::new(), Told::default());
-        loop {
-            let error = match self.once(&op).await {
-                Ok(()) => {
-                    self.status.written();
-                    return (op, Ok(()));
-                }
-                Err(error) => error,
-            };
-            let Some(wait) = patience.after(&error) else {
-                self.status.written();
-                return (op, Err(error));
-            };
-            let text = error.chain();
-            self.status.unwritten(self.clock.elapsed(), &text);
-            if told.is_news(&text, self.clock.elapsed()) {
-                tracing::warn!(
-                    partition = %self.lease.partition(), sink = %self.consumer,
-                    epoch = self.lease.epoch().get(), error = text,
-                    "the database refused a write for now; trying again"
-                );
-            }
-            self.clock.sleep(wait).await;
-        }
-    }
-}
-
-/// How a call to the database that failed for now is repeated.
-pub(crate) struct Patience(Duration);
-
-impl Patience {
-    pub(crate) fn new() -> Self {
-        Self(FIRST_WAIT)
-    }
-
-    /// How long to wait before the next try; nothing when no try can succeed.
-    pub(crate) fn after(&mut self, error: &Error) -> Option<Duration> {
-        let asked = match error.kind() {
-            ErrorKind::Transient => Duration::ZERO,
-            ErrorKind::Throttled { retry_after } => {
-                retry_after.unwrap_or_default().min(MAX_ASKED_WAIT)
-            }
-            ErrorKind::Permanent
-            | ErrorKind::Fenced
-            | ErrorKind::Unsupported
-            | ErrorKind::Corrupt => return None,
+        let note = |error: &Error| {
+            self.status.unwritten(self.clock.elapsed(), &error.chain());
+            Ok(())
         };
-        let wait = self.0.max(asked);
-        self.0 = (self.0 * 2).min(MAX_WAIT);
-        Some(wait)
+        let mut retry = self.retry("writing to the database", STORE_BACKOFF);
+        let result = retry.run(&*self.clock, || self.once(&op), note).await;
+        self.status.written();
+        (op, result)
+    }
+
+    /// Returns a retry whose log lines name this partition and sink.
+    pub(crate) fn retry(&self, action: &'static str, backoff: Backoff) -> Retry {
+        Retry::new(action, backoff).for_sink(self.lease.partition(), &self.consumer)
     }
 }
 

@@ -12,9 +12,8 @@ use async_trait::async_trait;
 use postrider_core::{
     Attempt, Batch, Clock, ConsumerName, DeadLetterState, Entry, Error, ErrorKind, GroupName,
     HeldLease, Jitter, NewDeadLetter, PartitionId, Position, Reaction, ReadOutcome, Record,
-    RelayId, RelayStore, Result, RetryPolicy, Source, StartFrom, Tally, react,
+    RelayId, RelayStore, Result, Retry, RetryPolicy, Source, StartFrom, Tally, react,
 };
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SystemClock;
@@ -24,7 +23,7 @@ use crate::options::{Keeper, RelayOptions};
 use crate::reading::{self, ReadFrom, Reading};
 use crate::relay::run_group;
 use crate::status::{PipelineStatus, RelayStatus, SinkState};
-use crate::store_ops::Patience;
+use crate::store_ops::STORE_BACKOFF;
 
 /// Once told to stop, a call to the database is tried this often more: within five seconds.
 const LAST_TRIES: u32 = 5;
@@ -209,15 +208,13 @@ where
             .patiently(held, stop, || self.store.checkpoints.checkpoint(consumer, partition))
             .await?;
         let resume = checkpoint.map(|found| StartFrom::After(found.position));
-        let (mut reading, task) = reading::start(ReadFrom {
+        let mut reading = reading::start(ReadFrom {
             source: Arc::clone(&self.source),
             clock: Arc::clone(&self.clock),
             consumer: consumer.clone(),
             partition: partition.clone(),
             from: resume.unwrap_or_else(|| self.options.from.clone()),
         });
-        let mut reader = JoinSet::new();
-        reader.spawn(task);
         loop {
             let Some(left) = held.trust.remaining(self.clock.elapsed()) else {
                 return Err(Error::fenced("the lease was not renewed in time"));
@@ -313,7 +310,7 @@ where
             tracing::warn!(
                 partition = %delivery.partition, subscription = %delivery.consumer,
                 position = %delivery.position, attempt, error = %error.chain(),
-                "the handler failed; trying again"
+                "the handler failed; retrying"
             );
             attempt = attempt.saturating_add(1).min(u32::MAX - 1);
             tokio::select! {
@@ -331,22 +328,21 @@ where
         C: Fn() -> R,
         R: Future<Output = Result<T>>,
     {
-        let (mut patience, mut last_tries) = (Patience::new(), LAST_TRIES);
-        loop {
-            let error = match call().await {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            let Some(wait) = patience.after(&error) else { return Err(error) };
+        let mut last_tries = LAST_TRIES;
+        let may_go_on = |error: &Error| {
             if held.trust.remaining(self.clock.elapsed()).is_none() {
-                return Err(Error::fenced("the lease was not renewed in time").with_source(error));
+                let fenced = Error::fenced("the lease was not renewed in time");
+                return Err(fenced.with_source(error.clone()));
             }
             if stop.is_cancelled() {
-                let Some(left) = last_tries.checked_sub(1) else { return Err(error) };
-                last_tries = left;
+                last_tries = last_tries.checked_sub(1).ok_or_else(|| error.clone())?;
             }
-            self.clock.sleep(wait).await;
-        }
+            Ok(())
+        };
+        Retry::new("database access", STORE_BACKOFF)
+            .for_sink(held.lease.partition(), &self.options.name)
+            .run(&*self.clock, call, may_go_on)
+            .await
     }
 }
 

@@ -173,10 +173,10 @@ fn check_sinks(sinks: &[OpenSink], tasks: &mut JoinSet<()>) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     let error = error.chain();
-                    tracing::warn!(sink = name, error, "the sink is not usable yet; trying on");
+                    tracing::warn!(sink = name, error, "the sink is not usable yet; retrying");
                 }
                 Err(_) => {
-                    tracing::warn!(sink = name, "the sink did not answer within 10 s; trying on")
+                    tracing::warn!(sink = name, "the sink did not answer within 10 s; retrying")
                 }
             }
         });

@@ -169,7 +169,7 @@ fn a_missing_stream_with_many_keys_holds_up_nobody_else_and_is_no_outage() {
         0,
         "{log}"
     );
-    let lines = log.matches("was not taken").count();
+    let lines = log.matches("event delivery failed").count();
     assert!((1..=12).contains(&lines) && log.contains("keys_waiting="), "{lines} lines: {log}");
     let stream = reader.runtime.block_on(async {
         let subjects = vec!["lost.>".into()];

@@ -271,28 +271,27 @@ fn a_restart_of_the_server_is_told_and_delivery_goes_on_by_itself() {
     // Else it comes again after the restart, and is taken for the second.
     eventually("its checkpoint is written", || (published() == 1).then_some(()));
     server.stop(Shutdown::Fast).expect("stopped");
-    relay.line_with("the database can't be used for now");
+    relay.line_with("database access failed");
     // Of all partitions: while one is held, its renewal is what is told.
     eventually("every worker stops", || {
         let stopped = relay.seen().matches("the lease was not renewed in time").count();
         (stopped == 8).then_some(())
     });
     // Attempts come every quarter of a second and oftener; the server ends, then is away.
-    let told = relay.seen().matches("leases were not renewed").count();
+    let told = relay.seen().matches("renewing leases failed").count();
     assert!((1..=3).contains(&told), "{told} lines: {}", relay.seen());
     for partition in 0..8 {
-        let read =
-            format!("the source can't be read for now; trying again partition={partition}/8");
+        let read = format!("reading the source failed; retrying partition={partition}/8");
         let told = relay.seen().matches(&read).count();
         assert!(told <= 3, "{told} lines of {partition}: {}", relay.seen());
     }
     server.start().expect("started");
     let seen = eventually("the end is told of all that was told", || {
-        let ends = ["the database can be used again", "leases can be renewed again"];
+        let ends = ["database access works again", "renewing leases works again"];
         Some(relay.seen()).filter(|seen| ends.iter().all(|end| seen.contains(end)))
     });
     // Not as soon as there was no lease left to renew.
-    let renewed = seen.find("leases can be renewed again");
+    let renewed = seen.find("renewing leases works again");
     assert!(seen.find("epoch=2").is_some_and(|acquired| Some(acquired) < renewed), "{seen}");
     append(&database, &[("a", "Second")]);
     delivered(&home, 2);

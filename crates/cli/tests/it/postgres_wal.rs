@@ -719,7 +719,7 @@ fn a_checkpoint_that_can_not_be_written_is_told_and_bounded() {
                 from generate_series(1, {EVENTS}) as i"
         );
         shop.database.psql(&many).expect("appended");
-        let told = relay.line_with("the database refused a write for now");
+        let told = relay.line_with("writing to the database failed");
         assert!(told.contains("move the checkpoint"), "{told}");
         eventually("it is in the metrics", || failing().filter(|seconds| *seconds > 0.5));
         eventually("the window is full", || (lines() >= WINDOW - 1_000).then_some(()));

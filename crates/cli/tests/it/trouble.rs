@@ -56,7 +56,7 @@ fn a_replay_whose_sink_is_down_says_so_and_goes_on() {
     home.write("postrider.toml", format!("{SOURCE}{TO_FILE}"));
     home.append(&[("a", "First"), ("b", "Other"), ("a", "Second")]);
     let replay = home.start(&["replay", "--from", "oldest"]);
-    let told = replay.line_with("the sink does not take everything");
+    let told = replay.line_with("delivery of some events failed");
     assert!(told.contains("No such file or directory"), "{told}");
     std::fs::create_dir(home.path("out")).expect("made");
     replay.line_with("3 of 3 matching events published to jsonl");
@@ -71,7 +71,7 @@ fn an_event_that_goes_on_failing_is_told_with_its_position() {
     home.write("postrider.toml", format!("{SOURCE}{TO_FILE}"));
     home.append(&[("a", "First")]);
     let relay = home.start(&["run"]);
-    let told = relay.line_with("an event was not taken");
+    let told = relay.line_with("event delivery failed");
     assert!(told.contains("position=") && told.contains("attempt=4"), "{told}");
     std::fs::create_dir(home.path("out")).expect("made");
     eventually("it arrives", || (delivered(&home) == 1).then_some(()));
@@ -89,12 +89,12 @@ fn a_database_that_stays_locked_is_told_once_and_delivery_goes_on_by_itself() {
         .transaction_with_behavior(TransactionBehavior::Immediate)
         .expect("the write lock");
     let relay = home.start(&["run"]);
-    let told = relay.line_with("the database can't be used for now");
+    let told = relay.line_with("database access failed");
     assert!(told.contains("locked by another connection"), "{told}");
     std::thread::sleep(Duration::from_secs(1));
-    assert_eq!(relay.seen().matches("can't be used for now").count(), 1, "{}", relay.seen());
+    assert_eq!(relay.seen().matches("database access failed").count(), 1, "{}", relay.seen());
     drop(held);
-    relay.line_with("the database can be used again");
+    relay.line_with("database access works again");
     eventually("it arrives", || (delivered(&home) == 1).then_some(()));
     stop(relay);
 }

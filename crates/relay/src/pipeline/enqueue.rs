@@ -15,7 +15,7 @@ use postrider_core::{
 
 use super::{Exit, LOOK_AT_MOST_ONE_IN, Phase, Pipeline, RELEASE_EVERY, RELEASE_PAGE};
 use crate::lanes::{LaneId, NewItem, Origin};
-use crate::store_ops::{Patience, StoreOp};
+use crate::store_ops::{STORE_BACKOFF, StoreOp};
 use crate::window::Fate;
 
 impl Pipeline {
@@ -34,16 +34,9 @@ impl Pipeline {
         let desk = self.set.desk.clone();
         let look_up = async move {
             let partition = desk.lease.partition();
-            let mut patience = Patience::new();
-            loop {
-                match desk.store.dead_letters.blocked(&desk.consumer, partition, &keys).await {
-                    Ok(blocked) => return Ok(blocked.into_iter().collect()),
-                    Err(error) => {
-                        let Some(wait) = patience.after(&error) else { return Err(error) };
-                        desk.clock.sleep(wait).await;
-                    }
-                }
-            }
+            let read = || desk.store.dead_letters.blocked(&desk.consumer, partition, &keys);
+            let mut retry = desk.retry("looking up parked keys", STORE_BACKOFF);
+            Ok(retry.run(&*desk.clock, read, |_| Ok(())).await?.into_iter().collect())
         };
         self.lookup = Some((batch, Box::pin(look_up)));
     }
@@ -179,22 +172,11 @@ impl Pipeline {
         let (letters, blocking) = match letters {
             Ok(found) => found,
             Err(error) => {
-                let text = error.chain();
-                if self.told.is_news(&text, now) {
-                    tracing::warn!(
-                        partition = %self.partition(), sink = %self.set.desk.consumer,
-                        error = text, "dead letters can't be read for now"
-                    );
-                }
+                self.release_retry.record_failure(&error, now);
                 return;
             }
         };
-        if self.told.is_over() {
-            tracing::info!(
-                partition = %self.partition(), sink = %self.set.desk.consumer,
-                "dead letters can be read again"
-            );
-        }
+        self.release_retry.record_success();
         let unchanged = self.parkings == self.parkings_at_release;
         if unchanged {
             self.blocking = blocking;
@@ -289,6 +271,5 @@ impl Pipeline {
         self.reading = None;
         self.lookup = None;
         self.release = None;
-        self.reader.abort_all();
     }
 }

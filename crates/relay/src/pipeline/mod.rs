@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{
-    Batch, BatchLimit, Capabilities, Checkpoint, ConsumerName, DeadLetter, Error, ErrorKind,
-    Jitter, Key, Outcome, PartitionId, ReadOutcome, Result, Sink, Source, StartFrom, Successor,
+    Backoff, Batch, BatchLimit, Capabilities, DeadLetter, Error, ErrorKind, Jitter, Key, Outcome,
+    PartitionId, ReadOutcome, Result, Retry, Sink, Source, StartFrom, Successor,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -30,14 +30,13 @@ use tokio_util::sync::CancellationToken;
 use crate::health::Health;
 use crate::keeper::LatestNews;
 use crate::lanes::{Chains, LaneId, Lanes, Turn};
+use crate::log_limit::LogLimit;
 use crate::options::SinkOptions;
 use crate::reading::{self, ReadFrom, Reading};
 use crate::status::{PipelineStatus, SinkState};
-use crate::store_ops::{Desk, Patience, StoreOp, StoreOps};
-use crate::told::{Rarely, Told};
+use crate::store_ops::{Desk, STORE_BACKOFF, StoreOp, StoreOps};
 use crate::trust::Trust;
 use crate::window::{Seq, Window};
-
 use dispatch::Calls;
 
 /// How often released dead letters are looked for.
@@ -118,7 +117,6 @@ pub(crate) struct Pipeline {
     health: Health,
     ops: StoreOps,
     reading: Option<Reading>,
-    reader: JoinSet<()>,
     publishes: JoinSet<Published>,
     calls: Calls,
     retries: BinaryHeap<Reverse<(Duration, LaneId)>>,
@@ -134,10 +132,10 @@ pub(crate) struct Pipeline {
     /// Grows with each parking, so that a count read before it is not believed.
     parkings: u64,
     parkings_at_release: u64,
-    /// That the letters can't be read.
-    told: Told,
+    /// Logs failed reads of released letters.
+    release_retry: Retry,
     /// When an event that goes on failing is told of again.
-    failures: Rarely,
+    failures: LogLimit,
     /// When lanes that fail on are looked for next, if there is little room.
     room_at: Duration,
     /// The last look found nothing that holds a key back, and nothing was parked since: until a
@@ -193,16 +191,14 @@ impl Pipeline {
     async fn start(set: Setting) -> Result<Self> {
         let consumer = set.desk.consumer.clone();
         let partition = set.desk.lease.partition().clone();
-        let (from, blocking) = load_for_long(&set).await?;
-        let (reading, task) = reading::start(ReadFrom {
+        let (from, blocking) = load(&set).await?;
+        let reading = reading::start(ReadFrom {
             source: Arc::clone(&set.source),
             clock: Arc::clone(&set.desk.clock),
             consumer,
             partition,
             from,
         });
-        let mut reader = JoinSet::new();
-        reader.spawn(task);
         let now = set.desk.clock.elapsed();
         Ok(Self {
             limits: set.sink.capabilities(),
@@ -211,7 +207,6 @@ impl Pipeline {
             health: Health::default(),
             ops: StoreOps::new(set.desk.clone()),
             reading: Some(reading),
-            reader,
             publishes: JoinSet::new(),
             calls: Calls::default(),
             retries: BinaryHeap::new(),
@@ -222,8 +217,8 @@ impl Pipeline {
             blocking,
             parkings: 0,
             parkings_at_release: 0,
-            told: Told::default(),
-            failures: Rarely::default(),
+            release_retry: set.desk.retry("reading dead letters", Backoff::fixed(RELEASE_EVERY)),
+            failures: LogLimit::default(),
             room_at: Duration::ZERO,
             at_rest: false,
             letters_ended: 0,
@@ -397,36 +392,17 @@ impl Pipeline {
 }
 
 /// Where to begin, and how many letters hold keys back; waits for a database that is away.
-async fn load_for_long(set: &Setting) -> Result<(StartFrom, u64)> {
-    let (consumer, partition) = (&set.desk.consumer, set.desk.lease.partition());
-    let (mut patience, mut told) = (Patience::new(), Told::default());
-    loop {
-        match load(set, consumer, partition).await {
-            Ok((checkpoint, blocking)) => {
-                let resume = checkpoint.map(|found| StartFrom::After(found.position));
-                return Ok((resume.unwrap_or_else(|| set.options.from.clone()), blocking));
-            }
-            Err(error) => {
-                let Some(wait) = patience.after(&error) else { return Err(error) };
-                let text = error.chain();
-                if told.is_news(&text, set.desk.clock.elapsed()) {
-                    tracing::warn!(%partition, sink = %consumer, error = text,
-                        "the checkpoint can't be read for now; trying again");
-                }
-                if set.trust.remaining(set.desk.clock.elapsed()).is_none() {
-                    return Err(Error::fenced("the lease ran out before the checkpoint was read"));
-                }
-                set.desk.clock.sleep(wait).await;
-            }
-        }
-    }
-}
-
-async fn load(
-    set: &Setting,
-    consumer: &ConsumerName,
-    partition: &PartitionId,
-) -> Result<(Option<Checkpoint>, u64)> {
-    let checkpoint = set.desk.store.checkpoints.checkpoint(consumer, partition).await?;
-    Ok((checkpoint, set.desk.store.dead_letters.blocking(consumer, partition).await?))
+async fn load(set: &Setting) -> Result<(StartFrom, u64)> {
+    let Desk { store, clock, lease, consumer, .. } = &set.desk;
+    let read = || async {
+        let checkpoint = store.checkpoints.checkpoint(consumer, lease.partition()).await?;
+        let resume = checkpoint.map(|found| StartFrom::After(found.position));
+        let blocking = store.dead_letters.blocking(consumer, lease.partition()).await?;
+        Ok((resume.unwrap_or_else(|| set.options.from.clone()), blocking))
+    };
+    let check_trust = |_: &Error| match set.trust.remaining(clock.elapsed()) {
+        Some(_) => Ok(()),
+        None => Err(Error::fenced("the lease ran out before the checkpoint was read")),
+    };
+    set.desk.retry("reading the checkpoint", STORE_BACKOFF).run(&**clock, read, check_trust).await
 }

@@ -136,7 +136,7 @@ impl Pipeline {
             tracing::warn!(
                 partition = %self.partition(), sink = %self.set.desk.consumer,
                 error = %error.chain(),
-                "the sink takes no events: an outage; they wait, and it is tried on"
+                "the sink has an outage; events wait while the relay retries"
             );
         }
         if self.health.is_open() && !was_open {
@@ -206,7 +206,7 @@ impl Pipeline {
             partition = %self.partition(), sink = %self.set.desk.consumer,
             position = %self.lanes.head(lane).entry.position(), attempt, error = %error.chain(),
             keys_waiting = self.lanes.waiting_count() + 1,
-            "an event was not taken; its key waits, and it is tried on"
+            "event delivery failed; later events of this key wait while it is retried"
         );
     }
 

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use postrider_core::{ConsumerName, Error, ErrorKind, HeldLease, Result};
+use postrider_core::{Backoff, ConsumerName, Error, ErrorKind, HeldLease, Result, Retry};
 use postrider_postgres_replication::Lsn;
 use postrider_store_postgres::PostgresOptions;
 use tokio::sync::Notify;
@@ -41,10 +41,7 @@ pub use report::{MirrorReport, MirroredConsumer};
 /// The copy is written at most so often.
 const EVERY: Duration = Duration::from_secs(1);
 /// First and longest wait after a failure.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
-const MAX_WAIT: Duration = Duration::from_secs(30);
-/// An unchanged trouble is told again after this time, once the wait no longer grows.
-const TOLD_EVERY: Duration = Duration::from_secs(300);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Longest time for one writing, or one reading.
 const WITHIN: Duration = Duration::from_secs(10);
 /// How long the end of a relay waits for the last writing.
@@ -390,8 +387,8 @@ impl Mirror {
 /// Keeps the copy for ever; ends with the task.
 pub(crate) async fn serve(wal: Arc<Wal>) {
     let Some(mirror) = &wal.mirror else { return };
-    let mut wait = FIRST_WAIT;
-    let mut told: Option<Instant> = None;
+    let mut retry = Retry::new(format!("writing {}", mirror.shown()), BACKOFF);
+    let started = Instant::now();
     loop {
         while !mirror.is_due() {
             mirror.changed.notified().await;
@@ -399,32 +396,12 @@ pub(crate) async fn serve(wal: Arc<Wal>) {
         let began = Instant::now();
         match in_time(mirror.write(&wal)).await {
             Ok(()) => {
-                if told.take().is_some() {
-                    tracing::info!("{} is up to date again", mirror.shown());
-                }
-                wait = FIRST_WAIT;
+                retry.record_success();
                 sleep_until(began + EVERY).await;
             }
-            Err(error) => {
-                if wait < MAX_WAIT || told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
-                    told = Some(Instant::now());
-                    tracing::warn!(
-                        error = error.chain(),
-                        next_try_seconds = wait.as_secs(),
-                        "{} can't be written; delivery goes on without it",
-                        mirror.shown()
-                    );
-                }
-                sleep(wait).await;
-                wait = (wait * 2).min(MAX_WAIT);
-            }
+            Err(error) => sleep(retry.record_failure(&error, started.elapsed())).await,
         }
     }
-}
-
-/// Whether it may pass.
-fn passes(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Transient | ErrorKind::Throttled { .. })
 }
 
 async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {

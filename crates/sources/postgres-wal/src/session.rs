@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use postrider_core::{Error, Result};
+use postrider_core::{Backoff, Error, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_replication::{Frame, Lsn, System, Walsender};
 use postrider_store_postgres::internal::{Connection, identifier};
@@ -43,9 +43,8 @@ const BASE_EVERY: Duration = Duration::from_secs(1);
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// Longest time between two reports to the server; less where its own time-out asks for it.
 const STATUS_EVERY: Duration = Duration::from_secs(1);
-/// First and longest wait after a failure.
-const FIRST_WAIT: Duration = Duration::from_millis(50);
-const MAX_WAIT: Duration = Duration::from_secs(2);
+/// The waits after failures. Readers receive the errors and log them.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Readers may be gone for so long before the slot is given back: one of them may begin anew.
 const LINGER: Duration = Duration::from_millis(200);
 /// How long the server's farewell is waited for.
@@ -64,7 +63,6 @@ const MAX_FAILED_BASES: u32 = 5;
 
 /// What one session leaves to the next.
 struct Past {
-    wait: Duration,
     /// The slot can't be read although all is in order: it is older than its publication.
     remake: bool,
     /// The server's process that read the slot for this one, and may not know that it is left.
@@ -73,21 +71,22 @@ struct Past {
 
 /// Serves readers for ever; ends with the task.
 pub(crate) async fn serve(wal: Arc<Wal>) {
-    let mut past = Past { wait: FIRST_WAIT, remake: false, reader: None };
+    let mut backoff = BACKOFF;
+    let mut past = Past { remake: false, reader: None };
     loop {
         wal.hub.until_wanted().await;
         let began = Instant::now();
-        match session(&wal, &mut past).await {
+        match session(&wal, &mut past, &mut backoff).await {
             Ok(()) => wal.hub.close(None),
             Err(error) => {
                 wal.counts.reconnected();
                 wal.hub.close(Some(&error));
                 if began.elapsed() > LASTED {
-                    past.wait = FIRST_WAIT;
+                    backoff.reset();
                 }
                 let is_busy = code_of(&error) == Some("55006");
-                sleep(if is_busy { past.wait.min(BUSY_WAIT) } else { past.wait }).await;
-                past.wait = (past.wait * 2).min(MAX_WAIT);
+                let wait = backoff.next_wait(&error);
+                sleep(if is_busy { wait.min(BUSY_WAIT) } else { wait }).await;
             }
         }
     }
@@ -121,7 +120,7 @@ async fn meet(wal: &Wal, system: &System) {
     }
 }
 
-async fn session(wal: &Wal, past: &mut Past) -> Result<()> {
+async fn session(wal: &Wal, past: &mut Past, backoff: &mut Backoff) -> Result<()> {
     let connections = wal.store.connections();
     let mut walsender = Walsender::connect(connections.hosts()).await?;
     let system = soon(wal, None, walsender.identify()).await?;
@@ -172,7 +171,7 @@ async fn session(wal: &Wal, past: &mut Past) -> Result<()> {
         failed_bases: 0,
         gathering: Gathering::new(Instant::now()),
     };
-    let outcome = stream.run(&mut walsender, &mut past.wait).await;
+    let outcome = stream.run(&mut walsender, backoff).await;
     let outcome = outcome.map_err(|error| passing(&wal.options.slot, error));
     if let Err(error) = &outcome {
         let is_whole = publication_exists_and(error);
@@ -314,7 +313,7 @@ struct Stream<'a> {
 
 impl<'a> Stream<'a> {
     /// Receives until nobody reads any more.
-    async fn run(&mut self, walsender: &mut Walsender, wait: &mut Duration) -> Result<()> {
+    async fn run(&mut self, walsender: &mut Walsender, backoff: &mut Backoff) -> Result<()> {
         let mut status = interval(self.status_every);
         status.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut linger = None;
@@ -325,7 +324,7 @@ impl<'a> Stream<'a> {
                 self.heard_at = Instant::now();
             }
             if room && self.drain(walsender).await? {
-                *wait = FIRST_WAIT;
+                backoff.reset();
             }
             let rests = self.gathering.rests();
             tokio::select! {

@@ -121,7 +121,7 @@ async fn objection(wal: &Wal, kept: &Kept, facts: &Facts) -> Result<Option<Strin
     let (place, past) = (kept.place()?, kept.history()?);
     let present = match history::read(wal, facts.timeline).await {
         Ok(present) => present,
-        Err(error) if super::passes(&error) => return Err(error),
+        Err(error) if error.is_retryable() => return Err(error),
         Err(error) => {
             return Ok(Some(format!("the server tells no history ({})", error.chain())));
         }

@@ -22,7 +22,7 @@ pub(super) fn passing(slot: &str, error: Error) -> Error {
     let text = match code_of(&error) {
         Some("55006") => format!(
             "replication slot {slot} is read by another process; it may be this one's own \
-             connection of before, which the server drops after wal_sender_timeout"
+             previous connection, which the server drops after wal_sender_timeout"
         ),
         Some("42704" | "42710" | "55000") => format!(
             "replication slot {slot} or its publication was dropped, lost or made anew at this \
@@ -45,7 +45,7 @@ pub(super) async fn find_slot(
     match found {
         SlotState::Ready { confirmed, reader } if !past.remake => {
             if let Some(reader) = reader.filter(|reader| past.reader == Some(*reader)) {
-                tracing::info!(slot, reader, "ending the connection of before, which was lost");
+                tracing::info!(slot, reader, "closing the previous connection: it was lost");
                 vigil::end_reader(connections, slot, reader).await?;
             }
             return Ok((confirmed, None));

@@ -1,0 +1,197 @@
+//! Retries a call to a database or a source, and logs its failures.
+//!
+//! What lives here: the waits, the loop and its two log lines. What does not: retries of an event
+//! that a sink refused, which follow the user's policy (`retry.rs`).
+//! Invariant: an unchanged error is logged once a minute at most. Time comes from the caller.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use crate::{Clock, ConsumerName, Error, ErrorKind, PartitionId, Result};
+
+/// How soon an unchanged error is logged again.
+const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
+
+/// Waits that double after each failure, up to a limit.
+#[derive(Debug, Clone)]
+pub struct Backoff {
+    first: Duration,
+    max: Duration,
+    max_requested: Duration,
+    failures: u32,
+}
+
+impl Backoff {
+    /// Starts at `first` and doubles up to `max`.
+    pub const fn new(first: Duration, max: Duration) -> Self {
+        Self { first, max, max_requested: Duration::ZERO, failures: 0 }
+    }
+
+    /// Always waits for `wait`.
+    pub const fn fixed(wait: Duration) -> Self {
+        Self::new(wait, wait)
+    }
+
+    /// Waits longer if a `Throttled` error asks for it, up to `max_requested`.
+    #[must_use]
+    pub const fn max_requested(self, max_requested: Duration) -> Self {
+        Self { max_requested, ..self }
+    }
+
+    /// Counts a failure and returns the wait before the next attempt.
+    pub fn next_wait(&mut self, error: &Error) -> Duration {
+        let mut wait = self.first.saturating_mul(1 << self.failures.min(31)).min(self.max);
+        if let ErrorKind::Throttled { retry_after: Some(requested) } = error.kind() {
+            wait = wait.max(requested.min(self.max_requested));
+        }
+        self.failures = self.failures.saturating_add(1);
+        wait
+    }
+
+    /// Starts again at the first wait.
+    pub fn reset(&mut self) {
+        self.failures = 0;
+    }
+}
+
+/// A [`Backoff`] that logs "*action* failed; retrying" and "*action* works again".
+#[derive(Debug)]
+pub struct Retry {
+    action: Cow<'static, str>,
+    backoff: Backoff,
+    partition: Option<PartitionId>,
+    sink: Option<ConsumerName>,
+    /// The last error that was logged, and when.
+    logged: Option<(String, Duration)>,
+}
+
+impl Retry {
+    /// Creates one for `action`, such as "reading the source".
+    pub fn new(action: impl Into<Cow<'static, str>>, backoff: Backoff) -> Self {
+        Self { action: action.into(), backoff, partition: None, sink: None, logged: None }
+    }
+
+    /// Adds the fields `partition` and `sink` to the log lines.
+    #[must_use]
+    pub fn for_sink(self, partition: &PartitionId, sink: &ConsumerName) -> Self {
+        Self { partition: Some(partition.clone()), sink: Some(sink.clone()), ..self }
+    }
+
+    /// Repeats `call` until it succeeds. `before_wait` sees each retryable error, and ends the loop
+    /// by returning an error.
+    ///
+    /// # Errors
+    /// The first error that is not [retryable](Error::is_retryable), or that of `before_wait`.
+    ///
+    /// # Cancellation
+    /// As safe as `call`.
+    pub async fn run<T, F: Future<Output = Result<T>>>(
+        &mut self,
+        clock: &dyn Clock,
+        mut call: impl FnMut() -> F,
+        mut before_wait: impl FnMut(&Error) -> Result<()>,
+    ) -> Result<T> {
+        loop {
+            let error = match call().await {
+                Err(error) if error.is_retryable() => error,
+                done => return done,
+            };
+            before_wait(&error)?;
+            clock.sleep(self.record_failure(&error, clock.elapsed())).await;
+        }
+    }
+
+    /// Logs a failure of any kind unless it was logged lately, and returns the wait before the next
+    /// attempt. `now` is a monotonic time, such as [`Clock::elapsed`].
+    pub fn record_failure(&mut self, error: &Error, now: Duration) -> Duration {
+        let wait = self.backoff.next_wait(error);
+        let text = error.chain();
+        if self.should_log(&text, now) {
+            tracing::warn!(
+                partition = self.partition.as_ref().map(display),
+                sink = self.sink.as_ref().map(display),
+                attempt = self.backoff.failures, retry_in = ?wait, error = text,
+                "{} failed; retrying", self.action
+            );
+        }
+        wait
+    }
+
+    /// Resets the backoff, and logs the recovery if a failure was logged.
+    pub fn record_success(&mut self) {
+        self.backoff.reset();
+        if self.logged.take().is_some() {
+            tracing::info!(
+                partition = self.partition.as_ref().map(display),
+                sink = self.sink.as_ref().map(display),
+                "{} works again",
+                self.action
+            );
+        }
+    }
+
+    /// Returns whether to log `text` at `now`; from then on it counts as logged.
+    fn should_log(&mut self, text: &str, now: Duration) -> bool {
+        let is_known = self.logged.as_ref().is_some_and(|(logged, at)| {
+            logged == text && now.saturating_sub(*at) < LOG_AGAIN_AFTER
+        });
+        if !is_known {
+            self.logged = Some((text.to_owned(), now));
+        }
+        !is_known
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+
+    #[test]
+    fn waits_double_up_to_the_limit_and_start_again_after_a_success() {
+        let mut retry = Retry::new("reading", BACKOFF);
+        let fail = |retry: &mut Retry| {
+            retry.record_failure(&Error::transient("away"), Duration::ZERO).as_secs()
+        };
+        let waits: Vec<_> = (0..100).map(|_| fail(&mut retry)).collect();
+        assert_eq!(waits[..3], [1, 2, 4]);
+        assert_eq!(waits[3..], [5; 97]);
+        retry.record_success();
+        assert_eq!(fail(&mut retry), 1);
+    }
+
+    #[test]
+    fn a_requested_wait_counts_up_to_its_own_limit() {
+        for (limit, requested, expected) in [(0, 7, 1), (9, 7, 7), (9, 60, 9), (9, 0, 1)] {
+            let retry_after = Some(Duration::from_secs(requested));
+            let error = Error::new(ErrorKind::Throttled { retry_after }, "busy");
+            let mut backoff = BACKOFF.max_requested(Duration::from_secs(limit));
+            assert_eq!(backoff.next_wait(&error).as_secs(), expected);
+        }
+    }
+
+    #[test]
+    fn an_unchanged_trouble_is_told_once_a_minute_and_another_one_at_once() {
+        let mut retry = Retry::new("reading", BACKOFF);
+        let at = Duration::from_secs;
+        assert!(retry.should_log("nobody listens", at(1)));
+        assert!(!retry.should_log("nobody listens", at(2)));
+        assert!(!retry.should_log("nobody listens", at(60)));
+        assert!(retry.should_log("nobody listens", at(61)));
+        assert!(!retry.should_log("nobody listens", at(62)));
+        assert!(retry.should_log("the server starts", at(63)));
+        assert!(retry.should_log("nobody listens", at(64)));
+    }
+
+    #[test]
+    fn the_end_of_a_trouble_is_told_once_and_only_after_its_begin() {
+        let mut retry = Retry::new("reading", BACKOFF);
+        assert!(retry.logged.is_none());
+        retry.record_failure(&Error::transient("nobody listens"), Duration::ZERO);
+        assert!(retry.logged.is_some());
+        retry.record_success();
+        assert!(retry.logged.is_none());
+        assert!(retry.should_log("nobody listens", Duration::ZERO), "a new one is news");
+    }
+}
