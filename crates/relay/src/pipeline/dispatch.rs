@@ -11,70 +11,18 @@ use std::time::Duration;
 
 use postrider_core::{Error, Outcome, Publish, Sink};
 
-use super::{Phase, Pipeline, Published};
+use super::{Pipeline, Published};
 use crate::failpoint::failpoint;
 use crate::lanes::{Item, Origin, Turn};
 use crate::window::Seq;
 
 /// A sink begins to send for this part of a call's time; the rest is for the answers.
 const SENDING_SHARE: u32 = 3;
-/// After a call with events that failed before, and none of which got through, the next one waits
-/// for so long: however many wait for a destination that is missing, they make few calls.
-const AGAIN_EVERY: Duration = Duration::from_millis(50);
-
-/// What the calls under way and the last ones tell of the next.
-#[derive(Debug)]
-pub(super) struct Calls {
-    /// Under way with events that failed before.
-    again: usize,
-    /// When the next such call may begin.
-    again_from: Duration,
-    /// All events of the last such call got through, as after an outage.
-    again_flows: bool,
-    last: Turn,
-}
-
-impl Default for Calls {
-    fn default() -> Self {
-        Self { again: 0, again_from: Duration::ZERO, again_flows: false, last: Turn::Again }
-    }
-}
-
-impl Calls {
-    fn began(&mut self, turn: Turn) {
-        self.again += usize::from(turn == Turn::Again);
-        self.last = turn;
-    }
-
-    /// Whose turn is next.
-    pub(super) fn next(&mut self, turn: Turn) {
-        self.last = turn.other();
-    }
-
-    /// A call ended, with so many events confirmed and so many keys failed.
-    pub(super) fn ended(&mut self, turn: Turn, confirmed: u64, failed: usize, now: Duration) {
-        if turn == Turn::Again {
-            self.again -= 1;
-            self.again_flows = confirmed > 0 && failed == 0;
-            self.again_from = if confirmed > 0 { now } else { now + AGAIN_EVERY };
-        }
-    }
-
-    fn may(&self, turn: Turn, most: usize, now: Duration) -> bool {
-        match turn {
-            Turn::First => true,
-            Turn::Again => {
-                let places = if self.again_flows { most.saturating_sub(1) } else { most / 2 };
-                self.again < places.max(1) && self.again_from <= now
-            }
-        }
-    }
-}
 
 impl Pipeline {
     /// Starts as many calls as the sink, the circuit and the phase allow.
     pub(super) fn dispatch(&mut self, now: Duration) {
-        if self.finishing {
+        if self.phase.is_finishing() {
             // What is left belongs to the successors, whose relays may be at work already.
             return;
         }
@@ -82,7 +30,7 @@ impl Pipeline {
             let error = self.why_unsendable(lane);
             self.failed(lane, error, None);
         }
-        if matches!(self.phase, Phase::Draining { halted: Some(_), .. }) {
+        if self.phase.is_halting() {
             return;
         }
         self.limits = self.set.sink.capabilities();
@@ -102,10 +50,7 @@ impl Pipeline {
         if !self.calls.may(turn, most, now) || (untried_only && turn == Turn::Again) {
             return false;
         }
-        let gaps_below = match self.phase {
-            Phase::Running => Seq::MAX,
-            Phase::Draining { .. } => self.window.high(),
-        };
+        let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.window.high() };
         let fits = |item: &Item| match item.origin {
             Origin::Feed(seq) => seq < gaps_below,
             Origin::DeadLetter(_) => gaps_below == Seq::MAX,

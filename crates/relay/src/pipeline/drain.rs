@@ -16,18 +16,17 @@ use crate::store_ops::StoreOp;
 impl Pipeline {
     /// Stops reading. A halted sink sends nothing more; a planned stop fills the gaps first.
     pub(super) fn begin_drain(&mut self, halted: Option<Error>) {
-        if matches!(self.phase, Phase::Draining { .. }) {
-            return;
-        }
-        self.stop_reading();
+        self.reading = None;
+        self.lookup = None;
+        self.release = None;
         let until = self.set.desk.clock.elapsed() + self.set.drain_timeout;
-        self.phase = Phase::Draining { until, halted };
+        self.phase.begin_drain(until, halted);
     }
 
     /// Moves a drain on, and ends it when nothing is left to wait for.
     pub(super) fn drain_tick(&mut self, now: Duration) {
-        let Phase::Draining { until, halted } = &mut self.phase else { return };
-        let (until, is_halted) = (*until, halted.is_some());
+        let Phase::Draining { until, .. } = self.phase else { return };
+        let is_halted = self.phase.is_halting();
         let high = self.window.high();
         let is_gap = |item: &Item| matches!(item.origin, Origin::Feed(seq) if seq < high);
         if !is_halted && now < until {
@@ -51,19 +50,17 @@ impl Pipeline {
                 "the drain timed out; what was not confirmed is sent again by the next relay"
             );
         }
-        let Phase::Draining { halted, .. } = &mut self.phase else { return };
-        self.exit = Some(halted.take().map_or(Exit::Drained, Exit::Halted));
+        self.phase.end(Exit::Drained);
     }
 
     /// Finishes a partition that ended, once everything before its end is settled.
     pub(super) fn finish_tick(&mut self) {
         let settled = self.window.len() == 0 && !self.window.has_prefix() && self.ops.is_idle();
         let under_way = !self.publishes.is_empty() || self.lookup.is_some();
-        if !settled || under_way || self.finishing || !matches!(self.phase, Phase::Running) {
-            return;
-        }
-        if let Some(successors) = self.ended.take() {
-            self.finishing = true;
+        if settled
+            && !under_way
+            && let Some(successors) = self.phase.begin_finish()
+        {
             self.ops.push(StoreOp::Finish { successors });
         }
     }

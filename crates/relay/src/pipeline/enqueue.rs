@@ -13,7 +13,8 @@ use postrider_core::{
     Result,
 };
 
-use super::{Exit, LOOK_AT_MOST_ONE_IN, Phase, Pipeline, RELEASE_EVERY, RELEASE_PAGE};
+use super::released::RELEASE_PAGE;
+use super::{Exit, Lookup, Pipeline};
 use crate::lanes::{LaneId, NewItem, Origin};
 use crate::store_ops::{STORE_BACKOFF, StoreOp};
 use crate::window::Fate;
@@ -25,7 +26,7 @@ impl Pipeline {
             let up_to = last.appended_at.as_millis();
             self.set.status.read_up_to_ms.store(up_to, Ordering::Relaxed);
         }
-        if self.blocking == 0 && self.parking.is_empty() {
+        if !self.letters.may_block_keys() && self.parking.is_empty() {
             self.enqueue(batch, &HashSet::new());
             return;
         }
@@ -38,14 +39,15 @@ impl Pipeline {
             let mut retry = desk.retry("looking up parked keys", STORE_BACKOFF);
             Ok(retry.run(&*desk.clock, read, |_| Ok(())).await?.into_iter().collect())
         };
-        self.lookup = Some((batch, Box::pin(look_up)));
+        self.lookup =
+            Some(Lookup { batch, blocked: Box::pin(look_up), parked_meanwhile: HashSet::new() });
     }
 
     pub(super) fn looked_up(&mut self, blocked: Result<HashSet<Key>>) {
-        let (batch, _) = self.lookup.take().expect("a look-up ended");
+        let Lookup { batch, parked_meanwhile, .. } = self.lookup.take().expect("a look-up ended");
         match blocked {
             Ok(mut blocked) => {
-                blocked.extend(self.parked_meanwhile.drain());
+                blocked.extend(parked_meanwhile);
                 self.enqueue(batch, &blocked);
             }
             Err(error) => self.begin_drain(Some(error)),
@@ -87,10 +89,8 @@ impl Pipeline {
 
     /// Queues the writing of letters. Their records are settled once it is done.
     pub(super) fn park(&mut self, letters: Vec<NewDeadLetter>, seqs: Vec<u64>, key: Option<Key>) {
-        self.parkings += 1;
-        self.at_rest = false;
         let blocks = |letter: &&NewDeadLetter| letter.state != DeadLetterState::Skipped;
-        self.blocking += letters.iter().filter(blocks).count() as u64;
+        self.letters.note_parked(letters.iter().filter(blocks).count() as u64);
         if let Some(key) = &key {
             *self.parking.entry(key.clone()).or_default() += 1;
         }
@@ -121,32 +121,19 @@ impl Pipeline {
     /// When to ask for released letters; nothing while they are being asked for or written, or as
     /// many as may be are in memory.
     pub(super) fn release_due_at(&self) -> Option<Duration> {
-        let in_memory = self.lanes.dead_letters();
-        let may_look = matches!(self.phase, Phase::Running)
-            && self.release.is_none()
-            && self.ops.is_idle()
-            && in_memory < RELEASE_PAGE.records;
-        // Letters in memory may be between attempts for long: others' are looked for beside them.
-        may_look.then_some(if in_memory == 0 { self.release_at } else { self.look_again_at })
-    }
-
-    fn look_at(&mut self, next: Duration) {
-        self.release_at = next;
-        self.look_again_at = next;
+        let may_look = self.phase.is_running() && self.release.is_none() && self.ops.is_idle();
+        self.letters.due_at(self.lanes.dead_letters()).filter(|_| may_look)
     }
 
     pub(super) fn look_for_released(&mut self, now: Duration) {
         if self.release_due_at().is_none_or(|at| now < at) {
             return;
         }
-        self.look_at(now + RELEASE_EVERY);
-        if self.at_rest && self.set.news.get(now).is_some_and(|news| !news.requeued) {
+        let may_be_requeued = self.set.news.get(now).is_none_or(|news| news.requeued);
+        if !self.letters.begin_read(now, may_be_requeued) {
             return;
         }
-        self.looked_at = now;
         let desk = self.set.desk.clone();
-        self.parkings_at_release = self.parkings;
-        self.ended_at_release = self.letters_ended;
         let (in_memory, bytes) = self.lanes.letters();
         self.release = Some(Box::pin(async move {
             let partition = desk.lease.partition();
@@ -166,9 +153,7 @@ impl Pipeline {
     pub(super) fn released(&mut self, letters: Result<(Vec<DeadLetter>, u64)>) {
         self.release = None;
         let now = self.set.desk.clock.elapsed();
-        // Behind a long backlog a look is dear: it reads all that waits.
-        let took = now.saturating_sub(self.looked_at);
-        self.look_at(now + RELEASE_EVERY.max(took * LOOK_AT_MOST_ONE_IN));
+        self.letters.end_read(now);
         let (letters, blocking) = match letters {
             Ok(found) => found,
             Err(error) => {
@@ -177,21 +162,7 @@ impl Pipeline {
             }
         };
         self.release_retry.record_success();
-        let unchanged = self.parkings == self.parkings_at_release;
-        if unchanged {
-            self.blocking = blocking;
-        }
-        self.at_rest = unchanged && blocking == 0 && letters.is_empty();
-        if !letters.is_empty() {
-            // The next page follows as soon as this one is settled.
-            self.release_at = Duration::ZERO;
-        }
-        if self.letters_ended != self.ended_at_release {
-            // A letter that left meanwhile may be in this page, or before one of its key in it.
-            self.look_again_at = Duration::ZERO;
-            return;
-        }
-        for letter in letters {
+        for letter in self.letters.accept(letters, blocking) {
             if letter.entry.key().is_none() {
                 continue;
             }
@@ -231,13 +202,13 @@ impl Pipeline {
                     reading.confirm(to);
                 }
             }
-            StoreOp::Finish { .. } => self.exit = Some(Exit::Finished),
+            StoreOp::Finish { .. } => self.phase.end(Exit::Finished),
         }
     }
 
     fn parked_one(&mut self, key: Key) {
-        if self.lookup.is_some() {
-            self.parked_meanwhile.insert(key.clone());
+        if let Some(lookup) = &mut self.lookup {
+            lookup.parked_meanwhile.insert(key.clone());
         }
         if let Some(count) = self.parking.get_mut(&key) {
             *count -= 1;
@@ -248,28 +219,10 @@ impl Pipeline {
     }
 
     fn write_failed(&mut self, error: Error) {
-        let exit = match error.kind() {
-            ErrorKind::Fenced => {
-                tracing::warn!(
-                    partition = %self.partition(), sink = %self.set.desk.consumer,
-                    epoch = self.set.desk.lease.epoch().get(), error = %error.chain(),
-                    "another relay has the partition; this worker stops"
-                );
-                self.set.trust.lose();
-                Exit::LeaseLost
-            }
-            ErrorKind::Transient
-            | ErrorKind::Throttled { .. }
-            | ErrorKind::Permanent
-            | ErrorKind::Unsupported
-            | ErrorKind::Corrupt => Exit::Halted(error),
-        };
-        self.exit = Some(exit);
-    }
-
-    pub(super) fn stop_reading(&mut self) {
-        self.reading = None;
-        self.lookup = None;
-        self.release = None;
+        if error.kind() == ErrorKind::Fenced {
+            self.step_down(&error, "another relay has the partition; this worker stops");
+        } else {
+            self.phase.end(Exit::Halted(error));
+        }
     }
 }

@@ -5,22 +5,25 @@
 //! Invariant: nothing is sent after the trust window; one task owns all state, so that every
 //! decision sees all that was decided before.
 
+mod calls;
 mod dispatch;
 mod drain;
 mod enqueue;
+mod phase;
+mod released;
 mod settle;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{
-    Backoff, Batch, BatchLimit, Capabilities, DeadLetter, Error, ErrorKind, Jitter, Key, Outcome,
-    PartitionId, ReadOutcome, Result, Retry, Sink, Source, StartFrom, Successor,
+    Backoff, Batch, Capabilities, DeadLetter, Error, ErrorKind, Jitter, Key, Outcome, PartitionId,
+    ReadOutcome, Result, Retry, Sink, Source, StartFrom,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -37,17 +40,12 @@ use crate::status::{PipelineStatus, SinkState};
 use crate::store_ops::{Desk, STORE_BACKOFF, StoreOp, StoreOps};
 use crate::trust::Trust;
 use crate::window::{Seq, Window};
-use dispatch::Calls;
+use calls::Calls;
+use phase::Phase;
+use released::{RELEASE_EVERY, ReleasedLetters};
 
-/// How often released dead letters are looked for.
-const RELEASE_EVERY: Duration = Duration::from_secs(1);
-/// Looking for them takes at most about this part of the time.
-const LOOK_AT_MOST_ONE_IN: u32 = 10;
-/// Released letters in memory at most.
-const RELEASE_PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
-/// Letters are released only up to the checkpoint. A key between attempts that keeps it back for
-/// longer than this goes to the letters itself.
-const HOLD_BACK_AT_MOST: Duration = Duration::from_secs(5);
+pub(crate) use phase::Exit;
+
 /// Longest the loop sleeps when nothing is due.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
 
@@ -67,36 +65,22 @@ pub(crate) struct Setting {
     pub(crate) seed: u64,
 }
 
-/// Why a pipeline ended.
-#[derive(Debug)]
-pub(crate) enum Exit {
-    /// Asked to stop; what was under way is confirmed and checkpointed.
-    Drained,
-    /// Another relay may have the partition by now; nothing more was written.
-    LeaseLost,
-    /// The partition ended and its successors' checkpoints are written.
-    Finished,
-    /// Needs a person.
-    Halted(Error),
-}
-
-enum Phase {
-    Running,
-    /// No more reading; only what is under way, and the gaps before it.
-    Draining {
-        until: Duration,
-        halted: Option<Error>,
-    },
-}
-
 struct Published {
     turn: Turn,
     chains: Chains,
     outcomes: Vec<Outcome>,
 }
 
-type Lookup = Pin<Box<dyn Future<Output = Result<HashSet<Key>>> + Send>>;
-type Release = Pin<Box<dyn Future<Output = Result<(Vec<DeadLetter>, u64)>> + Send>>;
+/// A batch whose keys are being looked up among the dead letters.
+struct Lookup {
+    batch: Batch,
+    blocked: BoxFuture<'static, Result<HashSet<Key>>>,
+    /// Keys whose letters were written since it began; the answer may miss them.
+    parked_meanwhile: HashSet<Key>,
+}
+
+/// A read of released letters, and of the count of those that block keys.
+type Release = BoxFuture<'static, Result<(Vec<DeadLetter>, u64)>>;
 
 enum Signal {
     Stop,
@@ -109,53 +93,41 @@ enum Signal {
     Timer,
 }
 
-pub(crate) struct Pipeline {
+struct Pipeline {
     set: Setting,
-    limits: Capabilities,
-    lanes: Lanes,
-    window: Window,
-    health: Health,
-    ops: StoreOps,
+    phase: Phase,
+
+    // From the source to the lanes.
     reading: Option<Reading>,
-    publishes: JoinSet<Published>,
+    lookup: Option<Lookup>,
+    lanes: Lanes,
+
+    // From the lanes to the sink.
+    limits: Capabilities,
     calls: Calls,
+    publishes: JoinSet<Published>,
+
+    // Events that fail.
+    health: Health,
     retries: BinaryHeap<Reverse<(Duration, LaneId)>>,
-    /// A batch whose keys are being looked up among the dead letters.
-    lookup: Option<(Batch, Lookup)>,
-    release: Option<Release>,
-    /// Keys whose letters are being written.
-    parking: HashMap<Key, u32>,
-    /// Keys whose letters were written while a look-up was under way that may have missed them.
-    parked_meanwhile: HashSet<Key>,
-    /// Letters that hold keys back; never below the truth that this pipeline made.
-    blocking: u64,
-    /// Grows with each parking, so that a count read before it is not believed.
-    parkings: u64,
-    parkings_at_release: u64,
-    /// Logs failed reads of released letters.
-    release_retry: Retry,
-    /// When an event that goes on failing is told of again.
+    rng: StdRng,
     failures: LogLimit,
     /// When lanes that fail on are looked for next, if there is little room.
     room_at: Duration,
-    /// The last look found nothing that holds a key back, and nothing was parked since: until a
-    /// person requeues a letter there is nothing to look for.
-    at_rest: bool,
-    /// Grows as letters leave memory, so that a page read before it is not believed.
-    letters_ended: u64,
-    ended_at_release: u64,
-    release_at: Duration,
-    /// The same while letters are in memory.
-    look_again_at: Duration,
-    looked_at: Duration,
     /// The oldest open record, and since when it is that.
     oldest: (Seq, Duration),
+
+    // Dead letters.
+    /// Keys whose letters are being written.
+    parking: HashMap<Key, u32>,
+    letters: ReleasedLetters,
+    release: Option<Release>,
+    release_retry: Retry,
+
+    // From outcomes to the checkpoint.
+    window: Window,
+    ops: StoreOps,
     checkpoint_at: Duration,
-    ended: Option<Vec<Successor>>,
-    finishing: bool,
-    phase: Phase,
-    exit: Option<Exit>,
-    rng: StdRng,
 }
 
 /// Runs one sink in one partition until `stop`, the end of the lease or of the partition.
@@ -172,7 +144,7 @@ pub(crate) async fn run(set: Setting, stop: CancellationToken) -> Exit {
     };
     let exit = match started {
         None => Exit::Drained,
-        Some(Ok(mut pipeline)) => pipeline.run(&stop).await,
+        Some(Ok(pipeline)) => pipeline.run(&stop).await,
         Some(Err(error)) if error.kind() == ErrorKind::Fenced => Exit::LeaseLost,
         Some(Err(error)) => Exit::Halted(error),
     };
@@ -213,31 +185,19 @@ impl Pipeline {
             lookup: None,
             release: None,
             parking: HashMap::new(),
-            parked_meanwhile: HashSet::new(),
-            blocking,
-            parkings: 0,
-            parkings_at_release: 0,
+            letters: ReleasedLetters::new(blocking),
             release_retry: set.desk.retry("reading dead letters", Backoff::fixed(RELEASE_EVERY)),
             failures: LogLimit::default(),
             room_at: Duration::ZERO,
-            at_rest: false,
-            letters_ended: 0,
-            ended_at_release: 0,
-            release_at: now,
-            look_again_at: now,
-            looked_at: now,
             oldest: (0, now),
             checkpoint_at: now + set.checkpoint_every,
-            ended: None,
-            finishing: false,
-            phase: Phase::Running,
-            exit: None,
+            phase: Phase::Reading,
             rng: StdRng::seed_from_u64(set.seed),
             set,
         })
     }
 
-    async fn run(&mut self, stop: &CancellationToken) -> Exit {
+    async fn run(mut self, stop: &CancellationToken) -> Exit {
         loop {
             let now = self.set.desk.clock.elapsed();
             if self.set.trust.remaining(now).is_none() {
@@ -249,7 +209,7 @@ impl Pipeline {
                 return Exit::LeaseLost;
             }
             self.tick(now);
-            if let Some(exit) = self.exit.take() {
+            if let Phase::Done(exit) = self.phase {
                 return exit;
             }
             self.dispatch(now);
@@ -262,7 +222,7 @@ impl Pipeline {
 
     /// Waits for whatever comes first. Cancel-safe in each branch.
     async fn signal(&mut self, stop: &CancellationToken, wait: Duration) -> Signal {
-        let running = matches!(self.phase, Phase::Running);
+        let running = self.phase.is_running();
         let may_read = running && self.may_read();
         let (clock, trust) = (Arc::clone(&self.set.desk.clock), Arc::clone(&self.set.trust));
         let (lookup, release) = (&mut self.lookup, &mut self.release);
@@ -275,7 +235,7 @@ impl Pipeline {
             Some(done) = self.publishes.join_next(), if !self.publishes.is_empty() => {
                 done.map_or(Signal::SinkPanicked, Signal::Published)
             }
-            blocked = async { lookup.as_mut().expect("guarded").1.as_mut().await },
+            blocked = async { lookup.as_mut().expect("guarded").blocked.as_mut().await },
                 if lookup.is_some() => Signal::LookedUp(blocked),
             letters = async { release.as_mut().expect("guarded").as_mut().await },
                 if release.is_some() => Signal::Released(letters),
@@ -291,14 +251,14 @@ impl Pipeline {
             Signal::Written(op, result) => self.written(op, result),
             Signal::Published(published) => self.settle(published),
             Signal::SinkPanicked => {
-                self.exit = Some(Exit::Halted(Error::corrupt("the sink panicked; see its log")));
+                self.phase.end(Exit::Halted(Error::corrupt("the sink panicked; see its log")));
             }
             Signal::LookedUp(blocked) => self.looked_up(blocked),
             Signal::Released(letters) => self.released(letters),
             Signal::Read(Some(Ok(ReadOutcome::Batch(batch)))) => self.receive(batch),
             Signal::Read(Some(Ok(ReadOutcome::Ended(successors)))) => {
                 self.reading = None;
-                self.ended = Some(successors);
+                self.phase = Phase::Ended(successors);
             }
             // What was read before may not be what the source holds now, nor may the checkpoint.
             Signal::Read(Some(Err(error))) if error.kind() == ErrorKind::Fenced => self.step_down(
@@ -333,7 +293,7 @@ impl Pipeline {
         }
         self.drain_tick(now);
         self.finish_tick();
-        let last_call = matches!(self.phase, Phase::Draining { .. }) || self.ended.is_some();
+        let last_call = matches!(self.phase, Phase::Draining { .. } | Phase::Ended(_));
         // Reading waits for it once there are too many.
         let many = self.window.finished() >= WINDOW_RECORDS / 4;
         if self.window.has_prefix() && (now >= self.checkpoint_at || last_call || many) {
@@ -352,11 +312,11 @@ impl Pipeline {
         if self.window.has_prefix() {
             next = next.min(self.checkpoint_at);
         }
-        match self.phase {
-            // While writes are under way their end wakes the loop.
-            Phase::Running => next = self.release_due_at().map_or(next, |at| next.min(at)),
-            Phase::Draining { until, .. } => next = next.min(until),
+        if let Phase::Draining { until, .. } = self.phase {
+            next = next.min(until);
         }
+        // While writes are under way their end wakes the loop.
+        next = self.release_due_at().map_or(next, |at| next.min(at));
         self.next_call_at(now).map_or(next, |at| next.min(at))
     }
 

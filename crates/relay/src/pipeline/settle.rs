@@ -13,13 +13,16 @@ use postrider_core::{
     react,
 };
 
-use super::{Exit, HOLD_BACK_AT_MOST, Pipeline, Published};
+use super::{Exit, Pipeline, Published};
 use crate::health::Failure;
 use crate::lanes::{Item, LaneId, Origin, Turn};
 use crate::status::SinkState;
 use crate::store_ops::StoreOp;
 use crate::window::Fate;
 
+/// Letters are released only up to the checkpoint. A key between attempts that keeps it back for
+/// longer than this goes to the letters itself.
+const HOLD_BACK_AT_MOST: Duration = Duration::from_secs(5);
 /// How often lanes that fill the memory are looked for.
 const ROOM_EVERY: Duration = Duration::from_millis(100);
 /// The first attempts of an event may fail without a word: most troubles pass within a second.
@@ -110,7 +113,7 @@ impl Pipeline {
         match item.origin {
             Origin::Feed(seq) => self.window.finish(seq, Fate::Published),
             Origin::DeadLetter(id) => {
-                self.letters_ended += 1;
+                self.letters.note_removed();
                 self.ops.push(StoreOp::Resolve { ids: vec![id] });
             }
         }
@@ -192,7 +195,7 @@ impl Pipeline {
         );
         // The partition's other sinks stop as well: only a fresh lease ends the doubt.
         self.set.trust.lose();
-        self.exit = Some(Exit::LeaseLost);
+        self.phase.end(Exit::LeaseLost);
     }
 
     /// A line for an event that goes on failing: ever rarer, however many do, and none while an
@@ -239,7 +242,7 @@ impl Pipeline {
                 self.park(vec![letter], vec![seq], None);
             }
             Origin::DeadLetter(id) => {
-                self.letters_ended += 1;
+                self.letters.note_removed();
                 self.ops.push(StoreOp::Refuse { id, state, reason, attempts });
             }
         }
@@ -266,14 +269,14 @@ impl Pipeline {
                 seqs.push(seq);
             }
             Origin::DeadLetter(id) => {
-                self.letters_ended += 1;
+                self.letters.note_removed();
                 self.ops.push(StoreOp::Refuse { id, state, reason, attempts });
             }
         }
         for Item { entry, origin, .. } in items {
             // A released letter behind the head is among the dead letters already.
             let Origin::Feed(seq) = origin else {
-                self.letters_ended += 1;
+                self.letters.note_removed();
                 continue;
             };
             let reason = "waits behind an earlier event of its key".to_owned();
@@ -339,7 +342,7 @@ impl Pipeline {
             // All lanes are looked through: once a second at most.
             self.oldest.1 = now.saturating_sub(HOLD_BACK_AT_MOST - Duration::from_secs(1));
         }
-        stuck && self.blocking > 0 && !self.health.is_open()
+        stuck && self.letters.may_block_keys() && !self.health.is_open()
     }
 
     pub(super) fn set_aside(&mut self, lane: LaneId) {

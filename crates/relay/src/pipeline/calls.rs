@@ -1,0 +1,62 @@
+//! Shares a sink's concurrent calls between new events and retries.
+//!
+//! What lives here: whose turn it is, and how many calls retries may take. What does not: making a
+//! call (`dispatch.rs`).
+//! Invariant: retries leave a call free for new events, unless the sink allows only one.
+
+use std::time::Duration;
+
+use crate::lanes::Turn;
+
+/// After a call with events that failed before, and none of which got through, the next one waits
+/// for so long: however many wait for a destination that is missing, they make few calls.
+const AGAIN_EVERY: Duration = Duration::from_millis(50);
+
+/// What the calls under way and the last ones tell of the next.
+#[derive(Debug)]
+pub(super) struct Calls {
+    /// Under way with events that failed before.
+    again: usize,
+    /// When the next such call may begin.
+    pub(super) again_from: Duration,
+    /// All events of the last such call got through, as after an outage.
+    again_flows: bool,
+    pub(super) last: Turn,
+}
+
+impl Default for Calls {
+    fn default() -> Self {
+        Self { again: 0, again_from: Duration::ZERO, again_flows: false, last: Turn::Again }
+    }
+}
+
+impl Calls {
+    pub(super) fn began(&mut self, turn: Turn) {
+        self.again += usize::from(turn == Turn::Again);
+        self.last = turn;
+    }
+
+    /// Whose turn is next.
+    pub(super) fn next(&mut self, turn: Turn) {
+        self.last = turn.other();
+    }
+
+    /// A call ended, with so many events confirmed and so many keys failed.
+    pub(super) fn ended(&mut self, turn: Turn, confirmed: u64, failed: usize, now: Duration) {
+        if turn == Turn::Again {
+            self.again -= 1;
+            self.again_flows = confirmed > 0 && failed == 0;
+            self.again_from = if confirmed > 0 { now } else { now + AGAIN_EVERY };
+        }
+    }
+
+    pub(super) fn may(&self, turn: Turn, most: usize, now: Duration) -> bool {
+        match turn {
+            Turn::First => true,
+            Turn::Again => {
+                let places = if self.again_flows { most.saturating_sub(1) } else { most / 2 };
+                self.again < places.max(1) && self.again_from <= now
+            }
+        }
+    }
+}

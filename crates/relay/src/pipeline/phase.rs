@@ -1,0 +1,137 @@
+//! How far a pipeline is on its way from reading to its exit.
+//!
+//! What lives here: the phases and the steps between them. What does not: when a step is due
+//! (`drain.rs`).
+//! Invariant: a phase never goes back, and the first reason to stop is the one that is reported.
+
+use std::time::Duration;
+
+use postrider_core::{Error, Successor};
+
+/// Why a pipeline ended.
+#[derive(Debug)]
+pub(crate) enum Exit {
+    /// Asked to stop; what was under way is confirmed and checkpointed.
+    Drained,
+    /// Another relay may have the partition by now; nothing more was written.
+    LeaseLost,
+    /// The partition ended and its successors' checkpoints are written.
+    Finished,
+    /// Needs a person.
+    Halted(Error),
+}
+
+#[derive(Debug)]
+pub(super) enum Phase {
+    /// Reads and sends.
+    Reading,
+    /// The partition has ended; what was read is still being sent.
+    Ended(Vec<Successor>),
+    /// All is settled, and the successors' checkpoints are being written.
+    Finishing,
+    /// Reads no more, and waits for what is under way, at most `until` this time.
+    Draining { until: Duration, reason: Drain },
+    /// The loop returns at its next turn.
+    Done(Exit),
+}
+
+/// Why a pipeline drains.
+#[derive(Debug)]
+pub(super) enum Drain {
+    /// A planned stop, which still sends the gaps below confirmed events.
+    Stop,
+    /// A planned stop during [`Phase::Finishing`], which sends nothing.
+    StopWhileFinishing,
+    /// An error that needs a person; nothing more is sent.
+    Halt(Error),
+}
+
+impl Phase {
+    /// Returns whether nothing has asked the pipeline to stop.
+    pub(super) fn is_running(&self) -> bool {
+        matches!(self, Self::Reading | Self::Ended(_) | Self::Finishing)
+    }
+
+    pub(super) fn is_finishing(&self) -> bool {
+        matches!(self, Self::Finishing | Self::Draining { reason: Drain::StopWhileFinishing, .. })
+    }
+
+    pub(super) fn is_halting(&self) -> bool {
+        matches!(self, Self::Draining { reason: Drain::Halt(_), .. })
+    }
+
+    /// Moves from `Ended` to `Finishing`, and returns the successors if it did.
+    pub(super) fn begin_finish(&mut self) -> Option<Vec<Successor>> {
+        let Self::Ended(successors) = self else { return None };
+        let successors = std::mem::take(successors);
+        *self = Self::Finishing;
+        Some(successors)
+    }
+
+    /// Begins a drain, unless the pipeline is stopping already.
+    pub(super) fn begin_drain(&mut self, until: Duration, halted: Option<Error>) {
+        if self.is_running() {
+            let stop = if self.is_finishing() { Drain::StopWhileFinishing } else { Drain::Stop };
+            *self = Self::Draining { until, reason: halted.map_or(stop, Drain::Halt) };
+        }
+    }
+
+    /// Ends the pipeline. A halt keeps its own error, unless the lease was lost.
+    pub(super) fn end(&mut self, exit: Exit) {
+        *self = match self {
+            Self::Done(_) => return,
+            Self::Draining { reason: Drain::Halt(error), .. }
+                if !matches!(exit, Exit::LeaseLost) =>
+            {
+                Self::Done(Exit::Halted(error.clone()))
+            }
+            _ => Self::Done(exit),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_halted_by(phase: &Phase, text: &str) -> bool {
+        matches!(phase, Phase::Done(Exit::Halted(error)) if error.to_string() == text)
+    }
+
+    #[test]
+    fn a_partition_finishes_once_and_sends_nothing_even_if_it_is_stopped_meanwhile() {
+        assert!(Phase::Reading.begin_finish().is_none());
+        let mut phase = Phase::Ended(Vec::new());
+        assert!(phase.begin_finish().is_some() && phase.begin_finish().is_none());
+        phase.begin_drain(Duration::ZERO, None);
+        assert!(phase.is_finishing() && !phase.is_running());
+    }
+
+    #[test]
+    fn a_partition_that_is_stopped_first_does_not_finish() {
+        let mut phase = Phase::Ended(Vec::new());
+        phase.begin_drain(Duration::ZERO, None);
+        assert!(phase.begin_finish().is_none() && !phase.is_finishing());
+    }
+
+    #[test]
+    fn a_halt_reports_its_first_error() {
+        for exit in [Exit::Drained, Exit::Halted(Error::permanent("second"))] {
+            let mut phase = Phase::Reading;
+            phase.begin_drain(Duration::ZERO, Some(Error::permanent("first")));
+            phase.begin_drain(Duration::ZERO, None);
+            phase.end(exit);
+            assert!(is_halted_by(&phase, "first"), "{phase:?}");
+        }
+    }
+
+    #[test]
+    fn a_write_that_fails_during_a_stop_is_not_reported_as_drained() {
+        let mut phase = Phase::Reading;
+        phase.begin_drain(Duration::ZERO, None);
+        phase.end(Exit::Halted(Error::permanent("write")));
+        phase.begin_drain(Duration::ZERO, None);
+        phase.end(Exit::Drained);
+        assert!(is_halted_by(&phase, "write"), "{phase:?}");
+    }
+}

@@ -1,0 +1,172 @@
+//! When to read released dead letters, and how much of the answer is still true.
+//!
+//! What lives here: the schedule, and the count of letters that block keys. What does not: the
+//! read itself and the lanes (`enqueue.rs`); nothing here does I/O or reads a clock.
+//! Invariant: a count is ignored if a letter was parked during its read, and a page is ignored if a
+//! letter left memory during its read.
+
+use std::time::Duration;
+
+use postrider_core::BatchLimit;
+
+/// How often released dead letters are looked for.
+pub(super) const RELEASE_EVERY: Duration = Duration::from_secs(1);
+/// Looking for them takes at most about this part of the time.
+const LOOK_AT_MOST_ONE_IN: u32 = 10;
+/// Released letters in memory at most.
+pub(super) const RELEASE_PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
+
+/// What a pipeline knows about its dead letters between two reads.
+#[derive(Debug, Default)]
+pub(super) struct ReleasedLetters {
+    /// Letters that block keys; never fewer than this pipeline has parked.
+    blocking: u64,
+    /// The last read found nothing, and nothing was parked since. Only a requeue can change that.
+    is_idle: bool,
+    /// When the next read is due while no letter is in memory.
+    due_when_empty: Duration,
+    /// The same while letters are in memory; they may be retried for a long time.
+    due_when_busy: Duration,
+    read: Read,
+}
+
+/// The latest read, and what has happened since it began.
+#[derive(Debug, Default)]
+struct Read {
+    began: Duration,
+    count_is_stale: bool,
+    page_is_stale: bool,
+}
+
+impl ReleasedLetters {
+    /// Starts with the stored count of blocking letters. The first read is due at once.
+    pub(super) fn new(blocking: u64) -> Self {
+        Self { blocking, ..Self::default() }
+    }
+
+    /// Returns whether any key may be waiting behind a letter.
+    pub(super) fn may_block_keys(&self) -> bool {
+        self.blocking > 0
+    }
+
+    /// Notes that letters are being parked, of which `blocking` block their keys.
+    pub(super) fn note_parked(&mut self, blocking: u64) {
+        self.blocking += blocking;
+        self.is_idle = false;
+        self.read.count_is_stale = true;
+    }
+
+    /// Notes that a released letter has left memory, delivered or not.
+    pub(super) fn note_removed(&mut self) {
+        self.read.page_is_stale = true;
+    }
+
+    /// Returns when the next read is due; never while a whole page is in memory.
+    pub(super) fn due_at(&self, in_memory: usize) -> Option<Duration> {
+        let at = if in_memory == 0 { self.due_when_empty } else { self.due_when_busy };
+        (in_memory < RELEASE_PAGE.records).then_some(at)
+    }
+
+    /// Begins a read that is due. Returns false, and postpones it, if it could find nothing.
+    pub(super) fn begin_read(&mut self, now: Duration, may_be_requeued: bool) -> bool {
+        self.schedule(now + RELEASE_EVERY);
+        self.read = Read { began: now, ..Read::default() };
+        !self.is_idle || may_be_requeued
+    }
+
+    /// Ends a read, failed or not. After a slow one, as behind a long backlog, the pause is longer.
+    pub(super) fn end_read(&mut self, now: Duration) {
+        let took = now.saturating_sub(self.read.began);
+        self.schedule(now + RELEASE_EVERY.max(took * LOOK_AT_MOST_ONE_IN));
+    }
+
+    /// Takes the answer of the read that has just ended, and returns the letters to send.
+    pub(super) fn accept<L>(&mut self, page: Vec<L>, blocking: u64) -> Vec<L> {
+        if !self.read.count_is_stale {
+            self.blocking = blocking;
+        }
+        self.is_idle = !self.read.count_is_stale && blocking == 0 && page.is_empty();
+        if !page.is_empty() {
+            // The next page follows as soon as this one is settled.
+            self.due_when_empty = Duration::ZERO;
+        }
+        if self.read.page_is_stale {
+            // A letter that left meanwhile may be in this page, or before one of its key in it.
+            self.due_when_busy = Duration::ZERO;
+            return Vec::new();
+        }
+        page
+    }
+
+    fn schedule(&mut self, at: Duration) {
+        self.due_when_empty = at;
+        self.due_when_busy = at;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Duration = Duration::from_secs(100);
+
+    /// Runs one read that finds `page` and no blocking letter.
+    fn read(
+        letters: &mut ReleasedLetters,
+        page: &[u8],
+        meanwhile: fn(&mut ReleasedLetters),
+    ) -> Vec<u8> {
+        assert!(letters.begin_read(NOW, true));
+        meanwhile(letters);
+        letters.end_read(NOW);
+        letters.accept(page.to_vec(), 0)
+    }
+
+    #[test]
+    fn a_count_is_ignored_if_a_letter_was_parked_during_its_read() {
+        let mut letters = ReleasedLetters::new(0);
+        read(&mut letters, &[], |letters| letters.note_parked(1));
+        assert!(letters.may_block_keys());
+        assert!(letters.begin_read(NOW, false));
+        read(&mut letters, &[], |_| {});
+        assert!(!letters.may_block_keys());
+    }
+
+    #[test]
+    fn a_page_is_read_again_if_a_letter_left_during_its_read() {
+        let mut letters = ReleasedLetters::new(0);
+        assert!(read(&mut letters, &[7], ReleasedLetters::note_removed).is_empty());
+        assert_eq!(letters.due_at(1), Some(Duration::ZERO));
+        assert_eq!(read(&mut letters, &[7], |_| {}), [7]);
+    }
+
+    #[test]
+    fn the_next_page_is_due_once_memory_is_empty_and_never_while_it_is_full() {
+        let mut letters = ReleasedLetters::new(0);
+        read(&mut letters, &[7], |_| {});
+        assert_eq!(letters.due_at(0), Some(Duration::ZERO));
+        assert_eq!(letters.due_at(1), Some(NOW + RELEASE_EVERY));
+        assert_eq!(letters.due_at(RELEASE_PAGE.records), None);
+    }
+
+    #[test]
+    fn an_idle_pipeline_reads_only_after_a_requeue_or_a_parking() {
+        let mut letters = ReleasedLetters::new(0);
+        assert!(letters.begin_read(NOW, false), "the first read is always made");
+        read(&mut letters, &[], |_| {});
+        assert!(!letters.begin_read(NOW * 2, false));
+        assert_eq!(letters.due_at(0), Some(NOW * 2 + RELEASE_EVERY));
+        assert!(letters.begin_read(NOW * 3, true));
+        letters.note_parked(0);
+        assert!(letters.begin_read(NOW * 4, false));
+    }
+
+    #[test]
+    fn a_slow_read_is_followed_by_a_pause_ten_times_as_long() {
+        let mut letters = ReleasedLetters::new(3);
+        letters.begin_read(NOW, true);
+        letters.end_read(NOW + Duration::from_secs(2));
+        assert_eq!(letters.due_at(0), Some(NOW + Duration::from_secs(22)));
+        assert!(letters.may_block_keys(), "a failed read keeps the count");
+    }
+}
