@@ -25,7 +25,8 @@ use tokio_postgres::{Client, Row, RowStream};
 use crate::hub::Borrowed;
 use crate::ledger::{Base, Delivered};
 use crate::position::WalPlace;
-use crate::{Wal, slot, vigil};
+use crate::shared::Wal;
+use crate::{slot, vigil};
 
 /// Most rows, and bytes of payload, that are handed on at once; two such pages may wait.
 const PAGE_ROWS: usize = 512;

@@ -17,9 +17,8 @@ use postrider_store_postgres::internal::{
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::PARTITION;
 use crate::ledger::{Base, Delivered, Partial, Recovery, Step};
-use crate::position::WalPlace;
+use crate::position::{PARTITION, WalPlace};
 use crate::snapshot::Snapshot;
 use crate::xids::Xids;
 

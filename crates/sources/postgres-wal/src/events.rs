@@ -5,13 +5,13 @@
 //! tables of the application (`mapped.rs`).
 //! Invariant: a row that can't be read as an event is handed out as what it is; it stops nothing.
 
-use postrider_core::{Entry, Error, Position, Result, Timestamp};
+use postrider_core::{Error, Position, Result, Timestamp};
 use postrider_postgres_replication::pgoutput::Relation;
 use postrider_postgres_replication::{Tuple, Value};
 use postrider_store_postgres::internal::{Columns, Decoder};
 use uuid::Uuid;
 
-use crate::mapped::Mapped;
+use crate::mapped::{Found, Mapped};
 
 /// Microseconds from 1970 to 2000, where PostgreSQL's time begins.
 const EPOCH_2000_US: i64 = 946_684_800_000_000;
@@ -69,13 +69,6 @@ impl Layout {
         }
         Ok(Self::Own(roles))
     }
-}
-
-/// A row's own numbers, and its event.
-pub(crate) struct Found {
-    pub(crate) xid: Option<u64>,
-    pub(crate) seq: i64,
-    pub(crate) entry: Entry,
 }
 
 /// The values as they arrived.

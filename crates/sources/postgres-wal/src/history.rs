@@ -7,8 +7,8 @@
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::{Lsn, Walsender};
 
-use crate::Wal;
 use crate::position::WalPlace;
+use crate::shared::Wal;
 
 /// Where a timeline ended, because the next one in the list branched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

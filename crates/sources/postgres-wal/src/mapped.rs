@@ -8,13 +8,12 @@
 use std::borrow::Cow;
 
 use md5::{Digest as _, Md5};
-use postrider_core::{Position, Timestamp};
+use postrider_core::{Entry, Position, Timestamp};
 use postrider_postgres_replication::{Tuple, Value};
 use postrider_store_postgres::internal::{Columns, Decoder};
 use serde::ser::Serializer as _;
 use uuid::Uuid;
 
-use crate::events::Found;
 use crate::mapping::{At, Fitted, Form, HeadersOf, Part, Payload};
 
 /// A UUID's text, with its hyphens; it has other ones that the view does not take.
@@ -172,6 +171,13 @@ impl Mapped {
             entry: decoder.entry_of(&columns, position, at),
         }
     }
+}
+
+/// A row's own numbers, and its event.
+pub(crate) struct Found {
+    pub(crate) xid: Option<u64>,
+    pub(crate) seq: i64,
+    pub(crate) entry: Entry,
 }
 
 #[cfg(test)]

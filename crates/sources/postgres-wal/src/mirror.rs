@@ -8,28 +8,27 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use postrider_core::{Backoff, ConsumerName, Error, ErrorKind, HeldLease, Result, Retry};
 use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::PostgresOptions;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
 
 use crate::history::{self, History};
 use crate::ledger::Delivered;
-use crate::{Books, Wal};
-use adopt::{Consulted, Facts};
+use crate::options::MirrorOption;
+use crate::shared::{Books, Wal};
 use database::MirrorDatabase;
+use facts::{Facts, Owner};
 use file::MirrorFile;
-use kept::{Kept, Seal};
-use sealing::Sealed;
+use kept::{Kept, Seal, Update};
 
 mod adopt;
 mod database;
+mod facts;
 mod file;
 mod kept;
 mod report;
@@ -46,48 +45,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 const WITHIN: Duration = Duration::from_secs(10);
 /// How long the end of a relay waits for the last writing.
 const LAST_WITHIN: Duration = Duration::from_secs(3);
-/// Where the copy goes.
-#[derive(Debug, Clone)]
-pub(crate) enum MirrorOption {
-    /// A file, replaced as a whole.
-    File(PathBuf),
-    /// A table in a second database.
-    Database(Box<PostgresOptions>),
-}
-
-/// Whose checkpoints they are.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Owner {
-    database: String,
-    schema: String,
-    outbox: String,
-}
-
-impl Owner {
-    fn of(wal: &Wal, database: &str) -> Self {
-        let names = wal.store.names();
-        Self {
-            database: database.to_owned(),
-            schema: names.schema().to_owned(),
-            outbox: names.outbox().to_owned(),
-        }
-    }
-}
-
-/// What is to be written of one consumer.
-#[derive(Debug, Clone)]
-pub(crate) struct Update {
-    consumer: String,
-    kept: Kept,
-    /// The seal of a copy that counts no more, however far it is.
-    over: Option<Uuid>,
-}
-
-impl Update {
-    fn may_replace(&self, known: &Kept) -> Result<bool> {
-        Ok(self.over == Some(known.seal) || known.gives_way_to(&self.kept)?)
-    }
-}
 
 enum Target {
     File(Arc<MirrorFile>),
@@ -100,6 +57,16 @@ struct Next {
     lease: Arc<HeldLease>,
     moves: u64,
     parks: u64,
+}
+
+/// What the source's database says to a seal.
+struct Sealed {
+    seal: Uuid,
+    identity: String,
+    database: String,
+    written_ms: u64,
+    /// All that was written before the seal lies below.
+    logged: Lsn,
 }
 
 /// What is known of one consumer's copy.
@@ -202,23 +169,6 @@ impl Mirror {
             }
         };
         in_time(forgotten).await
-    }
-
-    /// A reader of the consumer was opened: what was to be written of an earlier one is not.
-    pub(crate) fn begin(&self, consumer: &ConsumerName, books: &Arc<Books>, consulted: &Consulted) {
-        let due = Due {
-            books: Arc::clone(books),
-            lease: None,
-            since: None,
-            moves: 0,
-            // What was parked before is not known.
-            parks: 1,
-            parks_known: 0,
-            parked_by: Lsn(0),
-            seals: consulted.seal.into_iter().collect(),
-            over: consulted.over,
-        };
-        self.due().insert(consumer.clone(), due);
     }
 
     /// The consumer's checkpoint is about to pass dead letters, which are durable.
@@ -385,8 +335,7 @@ impl Mirror {
 }
 
 /// Keeps the copy for ever; ends with the task.
-pub(crate) async fn serve(wal: Arc<Wal>) {
-    let Some(mirror) = &wal.mirror else { return };
+pub(crate) async fn serve(wal: Arc<Wal>, mirror: Arc<Mirror>) {
     let mut retry = Retry::new(format!("writing {}", mirror.shown()), BACKOFF);
     let started = Instant::now();
     loop {

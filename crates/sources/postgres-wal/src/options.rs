@@ -10,8 +10,6 @@ use postrider_core::{Error, Result};
 use postrider_store_postgres::PostgresOptions;
 use postrider_store_postgres::internal::address_of;
 
-use crate::mirror::MirrorOption;
-
 /// Longest name of a slot or a publication, in bytes: the server's own limit.
 pub const MAX_SLOT_NAME_BYTES: usize = 63;
 
@@ -133,4 +131,13 @@ impl WalOptions {
         }
         Ok(self)
     }
+}
+
+/// Where the copy goes.
+#[derive(Debug, Clone)]
+pub(crate) enum MirrorOption {
+    /// A file, replaced as a whole.
+    File(PathBuf),
+    /// A table in a second database.
+    Database(Box<PostgresOptions>),
 }

@@ -17,6 +17,9 @@ const MAX_LSN: u64 = (1 << 56) - 1;
 /// Highest timeline that fits.
 const MAX_TIMELINE: u32 = (1 << 24) - 1;
 
+/// The log is one stream, in the order of commits.
+pub(crate) const PARTITION: &str = "wal";
+
 /// Everything whose commit record begins below `lsn` is done, and of the transaction whose commit
 /// record begins there, the first `ordinal` events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

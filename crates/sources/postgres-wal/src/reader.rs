@@ -11,13 +11,14 @@ use postrider_core::{
     Batch, BatchLimit, ConsumerName, Entry, Error, Position, ReadOutcome, Reader, Result,
 };
 
+use crate::Recover;
 use crate::assembly::Chunk;
 use crate::catch_up::{CatchUp, Missed, Page, Wanted};
 use crate::hub::{Entrance, Footing, SeatView};
 use crate::ledger::Base;
 use crate::position::WalPlace;
+use crate::shared::{Books, Wal};
 use crate::start::StartPlace;
-use crate::{Books, Recover, Wal};
 
 enum Mode {
     /// Which one, is to be seen.

@@ -19,13 +19,15 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::adopted::Adopted;
 use crate::assembly::{Assembly, Wanted};
+use crate::checkpoints;
 use crate::hub::Table;
+use crate::mirror::Mirror;
+use crate::shared::Wal;
 use crate::slot::{self, SlotState};
 use crate::vigil::{self, SILENCE};
-use crate::{Wal, checkpoints};
-use bases::{Seen, seen};
+use bases::{Bases, Seen, seen};
 use gathering::Gathering;
-use slots::{find_slot, passing};
+use slots::{Past, find_slot, passing, process};
 
 mod bases;
 mod gathering;
@@ -58,25 +60,15 @@ const LASTED: Duration = Duration::from_secs(10);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// After so long without a word the server is asked for one.
 const ASK_AFTER: Duration = Duration::from_secs(2);
-/// So many bases in a row may fail to come before the connection counts as broken.
-const MAX_FAILED_BASES: u32 = 5;
-
-/// What one session leaves to the next.
-struct Past {
-    /// The slot can't be read although all is in order: it is older than its publication.
-    remake: bool,
-    /// The server's process that read the slot for this one, and may not know that it is left.
-    reader: Option<i32>,
-}
 
 /// Serves readers for ever; ends with the task.
-pub(crate) async fn serve(wal: Arc<Wal>) {
+pub(crate) async fn serve(wal: Arc<Wal>, mirror: Option<Arc<Mirror>>) {
     let mut backoff = BACKOFF;
     let mut past = Past { remake: false, reader: None };
     loop {
         wal.hub.until_wanted().await;
         let began = Instant::now();
-        match session(&wal, &mut past, &mut backoff).await {
+        match session(&wal, mirror.as_deref(), &mut past, &mut backoff).await {
             Ok(()) => wal.hub.close(None),
             Err(error) => {
                 wal.counts.reconnected();
@@ -107,25 +99,30 @@ async fn soon<T>(
 }
 
 /// Takes note of the server that answers.
-async fn meet(wal: &Wal, system: &System) {
+async fn meet(wal: &Wal, mirror: Option<&Mirror>, system: &System) {
     if wal.hub.met(system) {
         tracing::warn!(
             system = system.system,
             timeline = system.timeline,
             "another copy of the database answers; reading again from its checkpoints"
         );
-        if let Some(mirror) = &wal.mirror {
+        if let Some(mirror) = mirror {
             mirror.met_another().await;
         }
     }
 }
 
-async fn session(wal: &Wal, past: &mut Past, backoff: &mut Backoff) -> Result<()> {
+async fn session(
+    wal: &Wal,
+    mirror: Option<&Mirror>,
+    past: &mut Past,
+    backoff: &mut Backoff,
+) -> Result<()> {
     let connections = wal.store.connections();
     let mut walsender = Walsender::connect(connections.hosts()).await?;
     let system = soon(wal, None, walsender.identify()).await?;
     let control = connections.alone().await?;
-    meet(wal, &system).await;
+    meet(wal, mirror, &system).await;
     let publication = wal.publication();
     soon(wal, Some(&control), publication.stands()).await?;
     let (start, seam) = find_slot(wal, &mut walsender, past).await?;
@@ -159,22 +156,19 @@ async fn session(wal: &Wal, past: &mut Past, backoff: &mut Backoff) -> Result<()
         heard_at: Instant::now(),
         looking: None,
         assembly,
-        publication,
-        mapping,
+        bases: Bases::new(publication, mapping),
         pushed: (start, 0),
         pushed_at: Instant::now(),
         acknowledged: Lsn(0),
         events: false,
-        news: false,
         asked_at: Instant::now(),
         asking: None,
-        failed_bases: 0,
         gathering: Gathering::new(Instant::now()),
     };
     let outcome = stream.run(&mut walsender, backoff).await;
     let outcome = outcome.map_err(|error| passing(&wal.options.slot, error));
     if let Err(error) = &outcome {
-        let is_whole = publication_exists_and(error);
+        let is_whole = is_publication_missing(error);
         past.remake = is_whole && stream.wal.publication().check().await.is_ok();
     }
     drop(stream);
@@ -200,13 +194,8 @@ async fn is_asked_for(wal: &Wal, control: &Connection) -> Result<bool> {
 
 /// Whether the server says that the publication is not there, as it does when it is younger than
 /// what is read.
-fn publication_exists_and(error: &Error) -> bool {
+fn is_publication_missing(error: &Error) -> bool {
     code_of(error) == Some("42704")
-}
-
-/// The server's process on the other end.
-fn process(walsender: &Walsender) -> i32 {
-    i32::try_from(walsender.pid()).unwrap_or_default()
 }
 
 fn is_deserted(wal: &Wal, since: &mut Option<Instant>) -> bool {
@@ -291,19 +280,15 @@ struct Stream<'a> {
     wal: &'a Wal,
     control: Connection,
     assembly: Assembly,
-    publication: String,
-    /// By which an adopted table's rows are read.
-    mapping: Option<String>,
+    bases: Bases,
     status_every: Duration,
     pushed: (Lsn, u32),
     pushed_at: Instant,
     acknowledged: Lsn,
-    /// Whether any came since the last base was asked for, and whether there were any before that.
+    /// Whether any came since the last base was asked for.
     events: bool,
-    news: bool,
     asked_at: Instant,
     asking: Option<BoxFuture<'a, Result<Seen>>>,
-    failed_bases: u32,
     /// The server's process on the other end, when it was last heard of, and a look at it.
     pid: i32,
     heard_at: Instant,
@@ -345,7 +330,7 @@ impl<'a> Stream<'a> {
                     if self.asking.is_some() =>
                 {
                     self.asking = None;
-                    self.judge(seen)?;
+                    self.bases.judge(self.wal, seen)?;
                 }
                 looked = async { self.looking.as_mut().expect("guarded").await },
                     if self.looking.is_some() =>
@@ -392,7 +377,7 @@ impl<'a> Stream<'a> {
                 if std::mem::take(&mut self.assembly.described) {
                     // The rows that follow may come after some that were passed over.
                     let seen = soon(self.wal, None, seen(self.wal, &self.control)).await?;
-                    self.unchanged(seen)?;
+                    self.bases.unchanged(seen)?;
                 }
                 Ok(())
             }
@@ -448,7 +433,7 @@ impl<'a> Stream<'a> {
         let due = if self.events { BASE_EVERY } else { CHECK_EVERY };
         if self.asking.is_none() && self.asked_at.elapsed() >= due {
             self.asked_at = Instant::now();
-            self.news |= std::mem::take(&mut self.events);
+            self.bases.news |= std::mem::take(&mut self.events);
             self.asking = Some(bases::ask(self.wal));
         }
         Ok(())

@@ -6,11 +6,12 @@
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Walsender;
-use postrider_store_postgres::internal::{identifier, literal, names_of};
+use postrider_store_postgres::internal::{literal, names_of};
 use postrider_store_postgres::{PostgresOptions, schema_sql};
 
-use crate::slot::{self, Publication, SlotState};
-use crate::{PostgresWal, Wal, WalOptions};
+use crate::shared::Wal;
+use crate::slot::{self, Publication, SlotState, publication_sql};
+use crate::{PostgresWal, WalOptions};
 
 /// Tables of the outbox whose rows are not in the log.
 pub(crate) const UNLOGGED: &str =
@@ -30,16 +31,6 @@ const NOT_KEPT: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relna
             'dead_letter', 'wal_base', 'wal_after', 'wal_recovery', 'wal_seal')
         AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
             AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE'))";
-
-/// The statement that makes the publication of a table, or of messages alone.
-pub(crate) fn publication_sql(publication: &str, table: Option<&str>) -> String {
-    let publication = identifier(publication);
-    let Some(table) = table else { return format!("CREATE PUBLICATION {publication}") };
-    format!(
-        "CREATE PUBLICATION {publication} FOR TABLE ONLY {table} WITH (publish = 'insert', \
-         publish_via_partition_root = true)"
-    )
-}
 
 /// All SQL that makes an outbox that is read from the log, for review: [`schema_sql`], and
 /// the publication. It may be run by hand, by the owner.
@@ -84,7 +75,7 @@ impl PostgresWal {
     pub async fn prepare(&self) -> Result<()> {
         self.wal.logged().await?;
         self.wal.publication().ensure().await?;
-        self.wal.mirrored().await
+        self.mirrored().await
     }
 
     /// Whether everything is there that reading the log needs: the server's settings, the
@@ -119,7 +110,15 @@ impl PostgresWal {
         }
         // A second connection, besides that of a relay that is at work: it asks and ends.
         Walsender::connect(connections.hosts()).await.map(drop)?;
-        self.wal.mirrored().await
+        self.mirrored().await
+    }
+
+    /// Refuses a copy of the checkpoints that can't be written; makes the table that it needs.
+    async fn mirrored(&self) -> Result<()> {
+        match &self.mirror {
+            Some(mirror) => mirror.ready(&self.wal).await,
+            None => Ok(()),
+        }
     }
 }
 
@@ -137,14 +136,6 @@ impl Wal {
              {grant}({})",
             literal(row.get(1))
         )))
-    }
-
-    /// Refuses a copy of the checkpoints that can't be written; makes the table that it needs.
-    async fn mirrored(&self) -> Result<()> {
-        match &self.mirror {
-            Some(mirror) => mirror.ready(self).await,
-            None => Ok(()),
-        }
     }
 
     /// Refuses an outbox whose rows are not all in the log; says whether a slot can be made.

@@ -160,6 +160,16 @@ const EXPLAIN: &str = "SELECT p.oid IS NOT NULL, p.pubinsert,
     LEFT JOIN pg_publication_rel AS r ON r.prpubid = p.oid AND r.prrelid = c.oid
     WHERE c.oid = {schema}.log_table({outbox_text})";
 
+/// The statement that makes the publication of a table, or of messages alone.
+pub(crate) fn publication_sql(publication: &str, table: Option<&str>) -> String {
+    let publication = identifier(publication);
+    let Some(table) = table else { return format!("CREATE PUBLICATION {publication}") };
+    format!(
+        "CREATE PUBLICATION {publication} FOR TABLE ONLY {table} WITH (publish = 'insert', \
+         publish_via_partition_root = true)"
+    )
+}
+
 /// The publication as the slot's stream needs it.
 pub(crate) struct Publication<'a> {
     pub(crate) connections: &'a Connections,
@@ -173,7 +183,7 @@ impl Publication<'_> {
     /// The statement that makes it, for a table.
     fn create_sql(&self, table: &str) -> String {
         let table = (!self.of_messages).then_some(table);
-        super::setup::publication_sql(self.name, table)
+        publication_sql(self.name, table)
     }
 
     /// Makes it unless it is there, and says what is wrong with it otherwise.

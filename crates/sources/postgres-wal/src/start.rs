@@ -7,10 +7,10 @@
 use postrider_core::{Result, StartFrom};
 use postrider_postgres_replication::Lsn;
 
-use crate::Wal;
 use crate::ledger::{Base, Delivered, Ledger};
 use crate::mirror::Beginning;
 use crate::position::WalPlace;
+use crate::shared::Wal;
 
 /// What a reader begins with.
 pub(crate) struct Start {

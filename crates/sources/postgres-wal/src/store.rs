@@ -49,7 +49,7 @@ impl Checkpoints for PostgresWal {
             Error::permanent(format!("{consumer} has no reader here whose place could be kept"))
         })?;
         // Before the write: a copy must not show the place without knowing of the letters.
-        if let Some(mirror) = self.wal.mirror.as_ref().filter(|_| tally.parked > 0) {
+        if let Some(mirror) = self.mirror.as_ref().filter(|_| tally.parked > 0) {
             mirror.passes_letters(consumer);
         }
         let adoption = books.ledger().adoption();
@@ -66,7 +66,7 @@ impl Checkpoints for PostgresWal {
             books.ledger().done(step);
         }
         books.written.notify_waiters();
-        if let Some(mirror) = &self.wal.mirror {
+        if let Some(mirror) = &self.mirror {
             mirror.moved(consumer, &books, lease);
         }
         Ok(())
@@ -77,7 +77,7 @@ impl Checkpoints for PostgresWal {
     }
 
     async fn flush(&self) {
-        if let Some(mirror) = &self.wal.mirror {
+        if let Some(mirror) = &self.mirror {
             mirror.finish(&self.wal).await;
         }
     }
@@ -89,7 +89,7 @@ impl Checkpoints for PostgresWal {
     /// Also from the copy of the checkpoints, where it would count as known at the next start.
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let known = self.store().remove_consumer(consumer).await?;
-        let Some(mirror) = &self.wal.mirror else { return Ok(known) };
+        let Some(mirror) = &self.mirror else { return Ok(known) };
         Ok(mirror.forget(&self.wal, consumer).await? || known)
     }
 }

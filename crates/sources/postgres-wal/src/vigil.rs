@@ -14,7 +14,7 @@ use postrider_store_postgres::internal::{Connections, Param};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::types::Type;
 
-use crate::Wal;
+use crate::shared::Wal;
 
 /// How long nothing may come before the server is looked at.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);

@@ -8,6 +8,7 @@ use postrider_core::Result;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
+use crate::statement::Param;
 
 /// Reads the catalogue; takes no lock that a writer would meet.
 const WARNINGS: &str = "SELECT {schema}.adopted_warnings($1, $2)";
@@ -26,8 +27,7 @@ impl PostgresStore {
     /// The same where it is read from the log.
     pub(crate) async fn adopted_warnings_of(&self, log: bool) -> Result<Vec<String>> {
         let (connections, names) = (&self.inner.connections, &self.inner.names);
-        let params: [crate::connections::Param<'_>; 2] =
-            [(&names.outbox(), Type::TEXT), (&log, Type::BOOL)];
+        let params: [Param<'_>; 2] = [(&names.outbox(), Type::TEXT), (&log, Type::BOOL)];
         let place = "look at an adopted table";
         let rows = connections.query(place, &names.fill(WARNINGS), &params).await?;
         Ok(rows.iter().map(|row| row.get(0)).collect())

@@ -14,6 +14,7 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 use crate::names::{identifier, literal};
+use crate::statement::Param;
 
 /// A transaction that has locked keys or holds rows uncommitted for longer was left behind.
 const LEFT_BEHIND: Duration = Duration::from_secs(300);
@@ -85,7 +86,7 @@ impl PostgresStore {
     pub async fn warnings(&self) -> Result<Vec<String>> {
         let mut found = self.transactions_left_open(LEFT_BEHIND).await?;
         let names = &self.inner.names;
-        let params: [crate::connections::Param<'_>; 1] = [(&names.outbox(), Type::TEXT)];
+        let params: [Param<'_>; 1] = [(&names.outbox(), Type::TEXT)];
         let place = "look at the tables that are feeds";
         let lost = self.inner.connections.query(place, &names.fill(LOST_CHANGES), &params).await?;
         found.extend(lost.iter().map(|row| row.get::<_, String>(0)));

@@ -16,10 +16,10 @@ use uuid::Uuid;
 
 use crate::PostgresStore;
 use crate::config::{PayloadType, PostgresOptions};
-use crate::connections::Param;
 use crate::error::append_error;
 use crate::names::Names;
 use crate::row::headers_text;
+use crate::statement::Param;
 
 /// What `append` does with an event whose id was appended before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -57,8 +57,6 @@ const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
 
 /// What an event costs of a statement beside its payload, in bytes: an estimate of its texts.
 const EVENT_BYTES: usize = 256;
-
-pub(crate) const PLACE: &str = "append events";
 
 /// An outbox by its name, for applications that append and read nothing. The default is the outbox
 /// `postrider.outbox`.

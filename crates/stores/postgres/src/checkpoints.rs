@@ -14,9 +14,9 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
-use crate::connections::Param;
 use crate::leases::{LeaseKey, fence, held};
 use crate::positions::Place;
+use crate::statement::Param;
 
 const READ: &str = "SELECT position, published,
         (extract(epoch FROM updated_at) * 1000)::bigint

@@ -19,11 +19,12 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::Inner;
 use crate::connections::Connections;
 use crate::error::failed;
+use crate::names::Names;
 use crate::positions::Place;
 use crate::row::Decoder;
+use crate::statement::Param;
 use crate::world::WorldNumber;
 
 /// Most records of a chunk: the fixed cost of a query is small against reading as many.
@@ -130,14 +131,20 @@ fn goes_on(rows: &[Row]) -> Option<Place> {
     (end != tick).then_some(end)
 }
 
-async fn read(inner: &Inner, place: Place) -> Result<Vec<Row>> {
-    let params: [crate::connections::Param<'_>; 4] = [
+/// The statement that reads a chunk; shared with the task that reads ahead.
+struct Query {
+    connections: Arc<Connections>,
+    sql: String,
+}
+
+async fn read(query: &Query, place: Place) -> Result<Vec<Row>> {
+    let params: [Param<'_>; 4] = [
         (&place.stamp, Type::INT8),
         (&place.seq, Type::INT8),
         (&CHUNK_RECORDS, Type::INT4),
         (&CHUNK_BYTES, Type::INT8),
     ];
-    inner.connections.query_often("read the feed", &inner.names.fill(READ), &params).await
+    query.connections.query_often("read the feed", &query.sql, &params).await
 }
 
 /// From where a chunk is read, in which copy of the database, and how often all had been
@@ -174,7 +181,7 @@ impl Reading {
 
     /// Begins to read the chunk after these rows, if there is one and the readers are that fast:
     /// the server then works while they do.
-    fn go_on(&mut self, inner: &Arc<Inner>, from: ReadFrom, rows: &[Row]) {
+    fn go_on(&mut self, query: &Arc<Query>, from: ReadFrom, rows: &[Row]) {
         let now = Instant::now();
         let follows = self.last.is_some_and(|(end, at)| {
             end == from.place && now.saturating_duration_since(at) < AHEAD_WITHIN
@@ -184,8 +191,8 @@ impl Reading {
         self.last = next.map(|end| (end, now));
         if let Some(place) = next.filter(|_| follows) {
             let mut task = JoinSet::new();
-            let inner = Arc::clone(inner);
-            task.spawn(async move { read(&inner, place).await });
+            let query = Arc::clone(query);
+            task.spawn(async move { read(&query, place).await });
             self.ahead = Some((ReadFrom { place, ..from }, task));
         }
     }
@@ -193,6 +200,7 @@ impl Reading {
 
 /// The chunks that readers may share, oldest first.
 pub(crate) struct Chunks {
+    query: Arc<Query>,
     kept: StdMutex<VecDeque<(Instant, WorldNumber, Arc<Chunk>)>>,
     /// Held while one is read, so that readers at the same place wait for it instead of reading it
     /// as well.
@@ -205,8 +213,9 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(connections: Arc<Connections>, names: &Names) -> Self {
         Self {
+            query: Arc::new(Query { connections, sql: names.fill(READ) }),
             kept: StdMutex::default(),
             reading: Mutex::default(),
             cleared: AtomicU64::new(0),
@@ -219,8 +228,9 @@ impl Chunks {
     ///
     /// A refusal of the place is `Permanent`, or `Fenced` when the copy of the database that
     /// answered before had given it.
-    pub(crate) async fn after(&self, inner: &Arc<Inner>, place: Place) -> Result<Arc<Chunk>> {
-        let world = inner.connections.world();
+    pub(crate) async fn after(&self, place: Place) -> Result<Arc<Chunk>> {
+        let query = &self.query;
+        let world = query.connections.world();
         if let Some(chunk) = self.find(world.number(), place) {
             return Ok(chunk);
         }
@@ -235,10 +245,10 @@ impl Chunks {
             Some(rows) => rows,
             None => {
                 let judged = |error| world.judged("read the feed", place.stamp, error);
-                read(inner, place).await.map_err(judged)?
+                read(query, place).await.map_err(judged)?
             }
         };
-        reading.go_on(inner, from, &rows);
+        reading.go_on(query, from, &rows);
         let chunk = Arc::new(Chunk::of_rows(place, &rows)?);
         world.handed_out(chunk.end.stamp);
         if chunk.ticks.last().is_none_or(|(end, _)| *end == chunk.end) {
@@ -251,9 +261,9 @@ impl Chunks {
     }
 
     /// Whether a tick ends at `place`, and nothing after it was there when it was read last.
-    pub(crate) fn end_at(&self, connections: &Connections, place: Place) -> bool {
+    pub(crate) fn end_at(&self, place: Place) -> bool {
         let end = *self.end.lock().unwrap_or_else(PoisonError::into_inner);
-        end == Some((connections.world().number(), place))
+        end == Some((self.query.connections.world().number(), place))
     }
 
     fn find(&self, world: WorldNumber, place: Place) -> Option<Arc<Chunk>> {

@@ -16,16 +16,13 @@ use postrider_core::{Error, HeldLease, Result};
 use postrider_postgres_connect::Hosts;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, IsolationLevel, Row, Transaction};
 
 use crate::config::PostgresOptions;
 use crate::error::{breaks_all_connections, breaks_connection, driver_error, failed};
 use crate::server::{Connection, IDENTIFY, Servers, sighting};
+use crate::statement::Param;
 use crate::world::{Sighting, World};
-
-/// A value and its type on the wire.
-pub type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// The server ends a statement itself; this much later nothing is expected of it any more.
 const GRACE: Duration = Duration::from_secs(1);

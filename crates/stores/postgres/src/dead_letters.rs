@@ -15,9 +15,9 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 use crate::checkpoints::whole;
-use crate::connections::Param;
 use crate::leases::{LeaseKey, fence, held};
 use crate::letters::{Columns, letter_columns, read_letters, state_text, storable};
+use crate::statement::Param;
 
 /// What a person means: `$1` numbers, `$2` consumer, `$3` key, `$4` state; NULL means any.
 macro_rules! matches_filter {

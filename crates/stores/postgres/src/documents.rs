@@ -23,9 +23,10 @@ use uuid::Uuid;
 use crate::PostgresStore;
 use crate::append::{OnDuplicate, append_in};
 use crate::checkpoints::timestamp;
-use crate::connections::{Connections, Param};
+use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
+use crate::statement::Param;
 
 /// As a transactional batch of Azure Cosmos DB, so that services can move there.
 const MAX_OPERATIONS: usize = 100;

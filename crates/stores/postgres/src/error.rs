@@ -14,6 +14,8 @@ pub(crate) use postrider_postgres_connect::error::{
     BEYOND_HEAD, NAMES_NOTHING, code_of, connect_error, driver_error, failed,
 };
 
+pub(crate) const APPEND_PLACE: &str = "append events";
+
 /// [`classify`] for a statement of the application's own: what is missing there, or is not allowed,
 /// is the application's.
 fn classify_of_application(code: &str) -> (ErrorKind, &'static str) {
@@ -71,7 +73,7 @@ fn append_refusal(
     constraint: Option<&str>,
     routine: Option<&str>,
 ) -> Option<Error> {
-    let place = crate::append::PLACE;
+    let place = APPEND_PLACE;
     match code {
         // A standby's refusal comes from another routine.
         "25006" if routine == Some("PreventCommandIfReadOnly") => Some(Error::permanent(format!(
@@ -100,7 +102,7 @@ pub(crate) fn append_error(error: tokio_postgres::Error) -> Error {
     let refusal = error
         .as_db_error()
         .and_then(|e| append_refusal(e.code().code(), e.message(), e.constraint(), e.routine()));
-    refusal.unwrap_or_else(|| own_error(crate::append::PLACE, error))
+    refusal.unwrap_or_else(|| own_error(APPEND_PLACE, error))
 }
 
 /// [`own_error`] for the errors of `sqlx`.
@@ -122,7 +124,7 @@ pub(crate) fn sqlx_error(place: &str, error: sqlx::Error) -> Error {
 pub(crate) fn append_sqlx_error(error: sqlx::Error) -> Error {
     let refusal = sqlx_cause(&error)
         .and_then(|e| append_refusal(e.code(), e.message(), e.constraint(), e.routine()));
-    refusal.unwrap_or_else(|| sqlx_error(crate::append::PLACE, error))
+    refusal.unwrap_or_else(|| sqlx_error(APPEND_PLACE, error))
 }
 
 #[cfg(feature = "sqlx")]

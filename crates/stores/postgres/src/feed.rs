@@ -151,12 +151,10 @@ impl Feed for PostgresStore {
         loop {
             // Where a tick ends and no later one was known, looking comes first: it costs no more
             // than to read in vain, and one look serves all readers.
-            if inner.chunks.end_at(&inner.connections, page.at)
-                && !self.is_more_after(page.at.stamp).await?
-            {
+            if inner.chunks.end_at(page.at) && !self.is_more_after(page.at.stamp).await? {
                 break;
             }
-            let chunk = inner.chunks.after(&self.inner, page.at).await?;
+            let chunk = inner.chunks.after(page.at).await?;
             match page.scan(&chunk, &partition) {
                 Scan::Full => break,
                 Scan::Ended => {

@@ -16,6 +16,7 @@ use tokio_postgres::types::Type;
 
 use crate::connections::Connections;
 use crate::names::Names;
+use crate::statement::Param;
 use crate::world::WorldNumber;
 
 /// The watch's first and longest pause; each look without news doubles it.
@@ -118,7 +119,7 @@ impl Head {
             tokio::time::sleep_until(due).await;
         }
         for _ in 0..MAX_BUSY_LOOKS {
-            let params: [crate::connections::Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
+            let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
             let rows = connections.query_often("make a tick", &sql, &params).await?;
             let Some(row) = rows.first() else { break };
             let (newest, outcome, wait_ms): (i64, &str, i32) = (row.get(0), row.get(1), row.get(2));

@@ -14,8 +14,8 @@ use tokio_postgres::types::Type;
 use crate::PostgresStore;
 use crate::append::Outbox;
 use crate::checkpoints::whole;
-use crate::connections::Param;
 use crate::error::failed;
+use crate::statement::Param;
 
 /// Of two deliveries at once the second waits for the end of the first one's transaction, and then
 /// sees its note or takes its place.

@@ -9,11 +9,12 @@ use postrider_postgres_connect::Address;
 use tokio_postgres::Row;
 
 pub use crate::checkpoints::{COUNTED, timestamp, whole};
-pub use crate::connections::{Connections, Param};
+pub use crate::connections::Connections;
 pub use crate::leases::{LeaseKey, fence, held};
 pub use crate::names::{Names, identifier, literal};
 pub use crate::row::{Columns, Decoder};
 pub use crate::server::Connection;
+pub use crate::statement::Param;
 use crate::{PostgresOptions, PostgresStore};
 
 /// A store, with access to its internals.

@@ -16,7 +16,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
-use crate::connections::Param;
+use crate::statement::Param;
 
 /// The fence of a write under a lease, as the first part of its `WITH`; its values are `$1` to `$4`
 /// ([`LeaseKey::params`]). It has one row while the lease is the newest, else none, and the write

@@ -13,9 +13,9 @@ use tokio_postgres::types::Type;
 use uuid::Uuid;
 
 use crate::checkpoints::{timestamp, whole};
-use crate::connections::Param;
 use crate::error::failed;
 use crate::row::{Decoder, headers_text};
+use crate::statement::Param;
 
 /// A letter `d`, in the order in which [`read_letter`] takes it.
 macro_rules! letter_columns {

@@ -30,6 +30,8 @@ mod positions;
 mod retention;
 mod row;
 mod server;
+mod statement;
+mod store;
 mod transactions;
 mod world;
 
@@ -46,32 +48,11 @@ pub use error::postgres_error;
 pub use inbox::{Handled, InboxOptions, PostgresInbox};
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use postrider_transport::TlsConfig;
+pub use store::PostgresStore;
 pub use tokio_postgres;
 
 use connections::Connections;
-use names::Names;
-
-/// One outbox of a database. Cloning shares its connections.
-#[derive(Clone)]
-pub struct PostgresStore {
-    inner: Arc<Inner>,
-}
-
-struct Inner {
-    connections: Connections,
-    names: Names,
-    identity: String,
-    chunks: chunks::Chunks,
-    head: head::Head,
-    partitions: partitions::Partitions,
-}
-
-impl std::fmt::Debug for PostgresStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names = &self.inner.names;
-        write!(f, "PostgresStore {{ {:?}.{:?} }}", names.schema(), names.outbox())
-    }
-}
+use store::Inner;
 
 impl PostgresStore {
     /// Connects, and brings the tables to this program's version or refuses, as the options ask.
@@ -82,14 +63,14 @@ impl PostgresStore {
     /// when the server can't be reached.
     pub async fn open(options: PostgresOptions) -> Result<Self> {
         options.check()?;
-        let connections = Connections::new(&options)?;
+        let connections = Arc::new(Connections::new(&options)?);
         let names = migrate::open(&connections, &options).await?;
         let identity = feed::identity(&connections, &names).await?;
         let inner = Inner {
+            chunks: chunks::Chunks::new(Arc::clone(&connections), &names),
             connections,
             names,
             identity,
-            chunks: chunks::Chunks::new(),
             head: head::Head::new(options.tick_interval),
             partitions: partitions::Partitions::new(),
         };

@@ -14,6 +14,7 @@ use tokio_postgres::types::Type;
 use crate::connections::Connections;
 use crate::names::Names;
 use crate::positions::Place;
+use crate::statement::Param;
 
 /// A number of partitions that was in force for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,8 +139,7 @@ pub(crate) async fn of_consumer(
     consumer: &ConsumerName,
 ) -> Result<Vec<PartitionId>> {
     let sql = names.fill(OF_CONSUMER);
-    let params: [crate::connections::Param<'_>; 2] =
-        [(&names.outbox(), Type::TEXT), (&consumer.as_str(), Type::TEXT)];
+    let params: [Param<'_>; 2] = [(&names.outbox(), Type::TEXT), (&consumer.as_str(), Type::TEXT)];
     let rows = connections.query("list the partitions", &sql, &params).await?;
     let id = |row: &tokio_postgres::Row| {
         let (index, count): (i32, i32) = (row.get(0), row.get(1));

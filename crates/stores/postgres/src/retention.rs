@@ -11,11 +11,10 @@ use postrider_core::{HeldLease, Position, Pruned, Result, Retention, RetentionPo
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::PostgresStore;
-use crate::connections::Param;
-use crate::documents;
 use crate::leases::{LeaseKey, fence, fenced};
 use crate::positions::Place;
+use crate::statement::Param;
+use crate::{PostgresStore, documents};
 
 /// Held against take-overs, as any write under a lease.
 const FENCE: &str = concat!("WITH ", fence!());

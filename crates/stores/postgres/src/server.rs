@@ -23,8 +23,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use uuid::Uuid;
 
 use crate::config::PostgresOptions;
-use crate::connections::Param;
 use crate::error::{connect_error, failed};
+use crate::statement::Param;
 use crate::world::{Sighting, World, WorldNumber};
 
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and

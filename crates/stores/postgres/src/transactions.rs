@@ -11,7 +11,7 @@ use postrider_core::{Error, HeldLease, Result};
 use tokio_postgres::{Row, Transaction};
 
 use crate::PostgresStore;
-use crate::connections::Param;
+use crate::statement::Param;
 
 impl PostgresStore {
     /// One statement in a transaction of its own.

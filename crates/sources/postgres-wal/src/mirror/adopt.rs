@@ -1,7 +1,7 @@
 //! Whether a consumer begins with what a copy of its checkpoint says.
 //!
-//! What lives here: what the database tells of itself, the comparison, and a line for either
-//! answer. What does not: how such a standing becomes durable (`ledger/adoption.rs`).
+//! What lives here: the comparison, and a line for either answer. What does not: how such
+//! a standing becomes durable (`ledger/adoption.rs`).
 //! Invariant: a standing is taken over only where the database's history of transactions is the
 //! same as the copy's up to the copy's place. Its ids mean other transactions anywhere else, and
 //! events that nobody has had would count as delivered.
@@ -15,67 +15,18 @@
 //!
 //! Where neither does, events come again rather than one being lost.
 
+use std::sync::Arc;
+
 use postrider_core::{ConsumerName, Error, Result};
 use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::internal::Param;
-use tokio_postgres::types::Type;
 use uuid::Uuid;
 
+use super::facts::Facts;
 use super::kept::Kept;
-use super::{Mirror, Owner};
-use crate::Wal;
+use super::{Due, Mirror};
 use crate::history::{self, Way};
 use crate::ledger::Delivered;
-
-/// What the database says of itself, of the consumer `$1`.
-const FACTS: &str = "SELECT f.identity::text, current_database()::text, s.system_identifier,
-        ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
-        ARRAY(SELECT unnest(w.seals)::text FROM {schema}.wal_seal AS w
-            WHERE w.outbox = {outbox_text} AND w.consumer = $1),
-        (SELECT t.system FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1),
-        coalesce((SELECT t.floor FROM {schema}.{outbox_tick} AS t
-            WHERE t.system = s.system_identifier ORDER BY t.own DESC LIMIT 1), 0),
-        (extract(epoch FROM clock_timestamp()) * 1000)::bigint, pg_current_wal_insert_lsn()::text
-    FROM {schema}.feed AS f, pg_control_system() AS s WHERE f.outbox = {outbox_text}";
-
-/// What the source's database says of itself.
-pub(super) struct Facts {
-    pub(super) owner: Owner,
-    identity: String,
-    pub(super) system: u64,
-    timeline: u32,
-    seals: Vec<String>,
-    /// Of the newest tick: rows that came with a dump of another cluster have its ids.
-    ticks_of: Option<u64>,
-    floor: i64,
-    /// The time, in milliseconds since 1970.
-    pub(super) now_ms: u64,
-    /// Nothing was ever written beyond.
-    logged: Lsn,
-}
-
-impl Facts {
-    pub(super) async fn of(wal: &Wal, consumer: &str) -> Result<Self> {
-        let params: [Param<'_>; 1] = [(&consumer, Type::TEXT)];
-        let rows = wal.store.query("look at the outbox", FACTS, &params).await?;
-        let row = rows.first().ok_or_else(|| Error::permanent("the outbox is gone"))?;
-        Ok(Self {
-            identity: row.get(0),
-            owner: Owner::of(wal, row.get(1)),
-            system: row.get::<_, i64>(2).cast_unsigned(),
-            timeline: row.get::<_, i32>(3).cast_unsigned(),
-            seals: row.get(4),
-            ticks_of: row.get::<_, Option<i64>>(5).map(i64::cast_unsigned),
-            floor: row.get(6),
-            now_ms: row.get::<_, i64>(7).unsigned_abs(),
-            logged: Lsn::parse(row.get(8))?,
-        })
-    }
-
-    fn has(&self, seal: Uuid) -> bool {
-        self.seals.contains(&seal.to_string())
-    }
-}
+use crate::shared::{Books, Wal};
 
 /// Where a consumer begins.
 #[derive(Debug, PartialEq, Eq)]
@@ -213,6 +164,23 @@ impl Mirror {
         }
         let beginning = Beginning::Copied(Box::new(delivered));
         Ok(Consulted { beginning, seal: Some(kept.seal), over: None })
+    }
+
+    /// A reader of the consumer was opened: what was to be written of an earlier one is not.
+    pub(crate) fn begin(&self, consumer: &ConsumerName, books: &Arc<Books>, consulted: &Consulted) {
+        let due = Due {
+            books: Arc::clone(books),
+            lease: None,
+            since: None,
+            moves: 0,
+            // What was parked before is not known.
+            parks: 1,
+            parks_known: 0,
+            parked_by: Lsn(0),
+            seals: consulted.seal.into_iter().collect(),
+            over: consulted.over,
+        };
+        self.due().insert(consumer.clone(), due);
     }
 
     /// All that is in an outbox which was made anew is new to a consumer of the one before.

@@ -12,8 +12,8 @@ use postrider_store_postgres::PostgresOptions;
 use postrider_store_postgres::internal::{Connections, Param, address_of};
 use tokio_postgres::types::Type;
 
-use super::kept::Kept;
-use super::{Owner, Update};
+use super::facts::Owner;
+use super::kept::{Kept, Update};
 
 /// The table that [`MirrorDatabase`] needs, for whoever makes it by hand.
 const TABLE: &str = "CREATE SCHEMA IF NOT EXISTS postrider;

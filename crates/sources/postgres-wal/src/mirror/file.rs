@@ -14,8 +14,8 @@ use std::sync::Mutex;
 use postrider_core::{Error, Result};
 use serde::{Deserialize, Serialize};
 
-use super::kept::Kept;
-use super::{Owner, Update};
+use super::facts::Owner;
+use super::kept::{Kept, Update};
 
 const FORMAT: &str = "postrider-checkpoints";
 const VERSION: u32 = 1;

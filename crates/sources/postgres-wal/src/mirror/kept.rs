@@ -236,6 +236,21 @@ impl KeptBase {
     }
 }
 
+/// What is to be written of one consumer.
+#[derive(Debug, Clone)]
+pub(crate) struct Update {
+    pub(super) consumer: String,
+    pub(super) kept: Kept,
+    /// The seal of a copy that counts no more, however far it is.
+    pub(super) over: Option<Uuid>,
+}
+
+impl Update {
+    pub(super) fn may_replace(&self, known: &Kept) -> Result<bool> {
+        Ok(self.over == Some(known.seal) || known.gives_way_to(&self.kept)?)
+    }
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;

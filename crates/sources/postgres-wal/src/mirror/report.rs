@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use postrider_core::ConsumerName;
 
-use super::adopt::Facts;
+use super::facts::Facts;
 use crate::PostgresWal;
 
 /// One consumer in the copy.
@@ -41,7 +41,7 @@ impl PostgresWal {
     /// # Cancellation
     /// Safe: it changes nothing.
     pub async fn mirror(&self) -> Option<MirrorReport> {
-        let mirror = self.wal.mirror.as_ref()?;
+        let mirror = self.mirror.as_ref()?;
         let listed = async {
             let facts = Facts::of(&self.wal, "").await?;
             let mut consumers = Vec::new();
@@ -66,6 +66,6 @@ impl PostgresWal {
     /// For how long the copy has been behind the checkpoint of each consumer that this process
     /// serves; zero for one that is up to date.
     pub fn mirror_behind(&self) -> Vec<(ConsumerName, Duration)> {
-        self.wal.mirror.as_ref().map(super::Mirror::behind).unwrap_or_default()
+        self.mirror.as_deref().map(super::Mirror::behind).unwrap_or_default()
     }
 }

@@ -13,9 +13,9 @@ use postrider_store_postgres::internal::{LeaseKey, fence, held};
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
-use super::Mirror;
+use super::{Mirror, Sealed};
 use crate::position::WalPlace;
-use crate::{Books, Wal};
+use crate::shared::{Books, Wal};
 
 /// So many seals in a row may be of copies of which it is not known whether they were written.
 const MAX_SEALS: usize = 8;
@@ -40,16 +40,6 @@ const SEAL: &str = concat!(
         (extract(epoch FROM clock_timestamp()) * 1000)::bigint,
         (SELECT count(*) FROM stands), pg_current_wal_insert_lsn()::text"
 );
-
-/// What the source's database says to a seal.
-pub(super) struct Sealed {
-    pub(super) seal: Uuid,
-    pub(super) identity: String,
-    pub(super) database: String,
-    pub(super) written_ms: u64,
-    /// All that was written before the seal lies below.
-    pub(super) logged: Lsn,
-}
 
 impl Mirror {
     /// Up to where the log has all dead letters that the checkpoint has passed, of which there

@@ -12,9 +12,12 @@ use postrider_store_postgres::internal::Connection;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::{MAX_FAILED_BASES, Stream};
 use crate::ledger::Base;
-use crate::{Wal, slot};
+use crate::shared::Wal;
+use crate::slot;
+
+/// So many bases in a row may fail to come before the connection counts as broken.
+const MAX_FAILED_BASES: u32 = 5;
 
 /// What the database says of itself at one moment.
 pub(super) struct Seen {
@@ -51,9 +54,23 @@ pub(super) fn ask(wal: &Wal) -> BoxFuture<'_, Result<Seen>> {
     .boxed()
 }
 
-impl Stream<'_> {
+/// What a stream began with, and how its bases have fared since.
+pub(super) struct Bases {
+    publication: String,
+    /// By which an adopted table's rows are read.
+    mapping: Option<String>,
+    /// Whether events have come that no offered base covers.
+    pub(super) news: bool,
+    failed_bases: u32,
+}
+
+impl Bases {
+    pub(super) fn new(publication: String, mapping: Option<String>) -> Self {
+        Self { publication, mapping, news: false, failed_bases: 0 }
+    }
+
     /// Offers a base, if nothing was passed over since the stream began.
-    pub(super) fn judge(&mut self, seen: Result<Seen>) -> Result<()> {
+    pub(super) fn judge(&mut self, wal: &Wal, seen: Result<Seen>) -> Result<()> {
         let seen = match seen {
             Ok(seen) => seen,
             // The next one will do: the stream itself is in order.
@@ -68,7 +85,7 @@ impl Stream<'_> {
         self.failed_bases = 0;
         let base = self.unchanged(seen)?;
         if std::mem::take(&mut self.news) {
-            self.wal.hub.offer(base);
+            wal.hub.offer(base);
         }
         Ok(())
     }

@@ -11,10 +11,22 @@ use postrider_postgres_connect::error::code_of;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
 use tokio::time::timeout;
 
-use super::{Past, process};
-use crate::Wal;
+use crate::shared::Wal;
 use crate::slot::{self, SlotState};
 use crate::vigil::{self, SILENCE};
+
+/// What one session leaves to the next.
+pub(super) struct Past {
+    /// The slot can't be read although all is in order: it is older than its publication.
+    pub(super) remake: bool,
+    /// The server's process that read the slot for this one, and may not know that it is left.
+    pub(super) reader: Option<i32>,
+}
+
+/// The server's process on the other end.
+pub(super) fn process(walsender: &Walsender) -> i32 {
+    i32::try_from(walsender.pid()).unwrap_or_default()
+}
 
 /// What became of the slot since it was looked at passes: the next look finds out, and names what
 /// does not. Another one may hold it, or has dropped or made it, or the server has given it up.

@@ -1,0 +1,82 @@
+//! What the source's database says about itself, for comparison with a copy of its checkpoints.
+//!
+//! What lives here: the query, and whose checkpoints they are. What does not: the comparison
+//! (`adopt.rs`).
+//! Invariant: all facts come from one statement, and so from one server.
+
+use postrider_core::{Error, Result};
+use postrider_postgres_replication::Lsn;
+use postrider_store_postgres::internal::Param;
+use tokio_postgres::types::Type;
+use uuid::Uuid;
+
+use crate::shared::Wal;
+
+/// What the database says of itself, of the consumer `$1`.
+const FACTS: &str = "SELECT f.identity::text, current_database()::text, s.system_identifier,
+        ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
+        ARRAY(SELECT unnest(w.seals)::text FROM {schema}.wal_seal AS w
+            WHERE w.outbox = {outbox_text} AND w.consumer = $1),
+        (SELECT t.system FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1),
+        coalesce((SELECT t.floor FROM {schema}.{outbox_tick} AS t
+            WHERE t.system = s.system_identifier ORDER BY t.own DESC LIMIT 1), 0),
+        (extract(epoch FROM clock_timestamp()) * 1000)::bigint, pg_current_wal_insert_lsn()::text
+    FROM {schema}.feed AS f, pg_control_system() AS s WHERE f.outbox = {outbox_text}";
+
+/// Whose checkpoints they are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Owner {
+    pub(super) database: String,
+    pub(super) schema: String,
+    pub(super) outbox: String,
+}
+
+impl Owner {
+    pub(super) fn of(wal: &Wal, database: &str) -> Self {
+        let names = wal.store.names();
+        Self {
+            database: database.to_owned(),
+            schema: names.schema().to_owned(),
+            outbox: names.outbox().to_owned(),
+        }
+    }
+}
+
+/// What the source's database says of itself.
+pub(super) struct Facts {
+    pub(super) owner: Owner,
+    pub(super) identity: String,
+    pub(super) system: u64,
+    pub(super) timeline: u32,
+    pub(super) seals: Vec<String>,
+    /// Of the newest tick: rows that came with a dump of another cluster have its ids.
+    pub(super) ticks_of: Option<u64>,
+    pub(super) floor: i64,
+    /// The time, in milliseconds since 1970.
+    pub(super) now_ms: u64,
+    /// Nothing was ever written beyond.
+    pub(super) logged: Lsn,
+}
+
+impl Facts {
+    pub(super) async fn of(wal: &Wal, consumer: &str) -> Result<Self> {
+        let params: [Param<'_>; 1] = [(&consumer, Type::TEXT)];
+        let rows = wal.store.query("look at the outbox", FACTS, &params).await?;
+        let row = rows.first().ok_or_else(|| Error::permanent("the outbox is gone"))?;
+        Ok(Self {
+            identity: row.get(0),
+            owner: Owner::of(wal, row.get(1)),
+            system: row.get::<_, i64>(2).cast_unsigned(),
+            timeline: row.get::<_, i32>(3).cast_unsigned(),
+            seals: row.get(4),
+            ticks_of: row.get::<_, Option<i64>>(5).map(i64::cast_unsigned),
+            floor: row.get(6),
+            now_ms: row.get::<_, i64>(7).unsigned_abs(),
+            logged: Lsn::parse(row.get(8))?,
+        })
+    }
+
+    pub(super) fn has(&self, seal: Uuid) -> bool {
+        self.seals.contains(&seal.to_string())
+    }
+}

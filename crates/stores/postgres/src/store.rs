@@ -1,0 +1,33 @@
+//! The store and the state that its clones share.
+//!
+//! What lives here: the type. What does not: opening it (`lib.rs`), and each seam, which has a file
+//! of its own.
+//! Invariant: all clones use the same connections and the same cache of the feed.
+
+use std::sync::Arc;
+
+use crate::connections::Connections;
+use crate::names::Names;
+use crate::{chunks, head, partitions};
+
+/// One outbox of a database. Cloning shares its connections.
+#[derive(Clone)]
+pub struct PostgresStore {
+    pub(crate) inner: Arc<Inner>,
+}
+
+pub(crate) struct Inner {
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) names: Names,
+    pub(crate) identity: String,
+    pub(crate) chunks: chunks::Chunks,
+    pub(crate) head: head::Head,
+    pub(crate) partitions: partitions::Partitions,
+}
+
+impl std::fmt::Debug for PostgresStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let names = &self.inner.names;
+        write!(f, "PostgresStore {{ {:?}.{:?} }}", names.schema(), names.outbox())
+    }
+}
