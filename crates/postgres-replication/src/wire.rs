@@ -76,6 +76,7 @@ impl Walsender {
     ///
     /// # Cancellation
     /// Safe: the socket is closed.
+    #[inline(never)]
     pub fn connect(hosts: &Hosts) -> BoxFuture<'_, Result<Self>> {
         Box::pin(hosts.connect_first(|host| Self::connect_to(hosts, host)))
     }

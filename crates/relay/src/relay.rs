@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use postrider_core::{Clock, Error, PartitionId, RelayStore, Result, Sink, Source};
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -150,36 +151,40 @@ impl Relay {
 }
 
 /// Coordinates `work` with the group's other relays, with the lease keeper and retention beside it.
-pub(crate) async fn run_group(
+/// The future is boxed, so that the engine is compiled here and not in every crate that runs it.
+#[inline(never)]
+pub(crate) fn run_group(
     store: RelayStore,
     clock: Arc<dyn Clock>,
     options: RelayOptions,
     work: Arc<dyn Work>,
     status: RelayStatus,
     stop: CancellationToken,
-) -> Result<()> {
-    let coordinator = Coordinator::new(
-        store.clone(),
-        Arc::clone(&clock),
-        options.clone(),
-        Arc::clone(&work),
-        status,
-    );
-    let keeping = coordinator.keeping();
-    let stop_keeper = CancellationToken::new();
-    // The keeper outlives the drain, and ends also when this future is dropped.
-    let stop_with_us = stop_keeper.clone().drop_guard();
-    let keeper = keeper::start(keeping.clone(), &options, stop_keeper)?;
-    let mut beside = JoinSet::new();
-    if let Some(retain) = options.retention {
-        beside.spawn(retaining::run(keeping, options, retain, work, stop.clone()));
-    }
-    let result = coordinator.run(stop.clone()).await;
-    stop.cancel();
-    while beside.join_next().await.is_some() {}
-    drop(stop_with_us);
-    keeper.await;
-    result
+) -> BoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let coordinator = Coordinator::new(
+            store.clone(),
+            Arc::clone(&clock),
+            options.clone(),
+            Arc::clone(&work),
+            status,
+        );
+        let keeping = coordinator.keeping();
+        let stop_keeper = CancellationToken::new();
+        // The keeper outlives the drain, and ends also when this future is dropped.
+        let stop_with_us = stop_keeper.clone().drop_guard();
+        let keeper = keeper::start(keeping.clone(), &options, stop_keeper)?;
+        let mut beside = JoinSet::new();
+        if let Some(retain) = options.retention {
+            beside.spawn(retaining::run(keeping, options, retain, work, stop.clone()));
+        }
+        let result = coordinator.run(stop.clone()).await;
+        stop.cancel();
+        while beside.join_next().await.is_some() {}
+        drop(stop_with_us);
+        keeper.await;
+        result
+    })
 }
 
 struct RelayWork {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use postrider_core::{
     Attempt, Clock, ConsumerName, Entry, Error, EventId, Feed, Jitter, Key, PartitionId, Position,
     Publish, Reaction, Record, Result, RetryPolicy, Sink, StartFrom, Successor, Timestamp, react,
@@ -107,47 +108,50 @@ impl Replay {
     }
 
     /// Sends what follows a place of a partition; who takes over from there.
-    async fn partition(
-        &self,
-        partition: &PartitionId,
+    #[inline(never)]
+    fn partition<'a>(
+        &'a self,
+        partition: &'a PartitionId,
         mut after: Position,
-        report: &mut ReplayReport,
-        progress: &mut (impl FnMut(&ReplayProgress) + Send),
-    ) -> Result<Vec<Successor>> {
-        loop {
-            let mut page = self.feed.read(partition, &after, PAGE).await?;
-            if page.entries.is_empty()
-                && let Some(successors) = page.ended.take()
-            {
-                return Ok(successors);
-            }
-            if self.feed.is_head(&page, &after) {
-                return Ok(Vec::new());
-            }
-            after = page.position;
-            let mut records = Vec::new();
-            let mut past_the_end = false;
-            for entry in page.entries {
-                let Entry::Record(record) = entry else { continue };
-                if self.is_past(&record) {
-                    past_the_end = true;
-                    break;
+        report: &'a mut ReplayReport,
+        progress: &'a mut (dyn FnMut(&ReplayProgress) + Send),
+    ) -> BoxFuture<'a, Result<Vec<Successor>>> {
+        Box::pin(async move {
+            loop {
+                let mut page = self.feed.read(partition, &after, PAGE).await?;
+                if page.entries.is_empty()
+                    && let Some(successors) = page.ended.take()
+                {
+                    return Ok(successors);
                 }
-                report.progress.read += 1;
-                report.progress.at = record.appended_at;
-                if self.key.as_ref().is_none_or(|key| key == record.event.key()) {
-                    report.progress.matched += 1;
-                    records.push(self.prepared(record));
+                if self.feed.is_head(&page, &after) {
+                    return Ok(Vec::new());
+                }
+                after = page.position;
+                let mut records = Vec::new();
+                let mut past_the_end = false;
+                for entry in page.entries {
+                    let Entry::Record(record) = entry else { continue };
+                    if self.is_past(&record) {
+                        past_the_end = true;
+                        break;
+                    }
+                    report.progress.read += 1;
+                    report.progress.at = record.appended_at;
+                    if self.key.as_ref().is_none_or(|key| key == record.event.key()) {
+                        report.progress.matched += 1;
+                        records.push(self.prepared(record));
+                    }
+                }
+                if let Some(sink) = &self.sink {
+                    self.send(&**sink, partition, records, report).await;
+                }
+                progress(&report.progress);
+                if past_the_end {
+                    return Ok(Vec::new());
                 }
             }
-            if let Some(sink) = &self.sink {
-                self.send(&**sink, partition, records, report).await;
-            }
-            progress(&report.progress);
-            if past_the_end {
-                return Ok(Vec::new());
-            }
-        }
+        })
     }
 
     fn is_past(&self, record: &Record) -> bool {

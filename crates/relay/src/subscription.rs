@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use postrider_core::{
     Attempt, Batch, Clock, ConsumerName, DeadLetterState, Entry, Error, ErrorKind, GroupName,
     HeldLease, Jitter, NewDeadLetter, PartitionId, Position, Reaction, ReadOutcome, Record,
@@ -133,27 +134,23 @@ impl Subscription {
             clock: Arc::clone(&self.clock),
             options: self.options.clone(),
             status: self.status.clone(),
-            handler,
+            handler: Box::new(move |delivery| Box::pin(handler(delivery))),
         };
         run_group(self.store, self.clock, options, Arc::new(work), self.status, stop).await
     }
 }
 
-struct SubscriptionWork<H> {
+struct SubscriptionWork {
     source: Arc<dyn Source>,
     store: RelayStore,
     clock: Arc<dyn Clock>,
     options: SubscriptionOptions,
     status: RelayStatus,
-    handler: H,
+    handler: Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<()>> + Send + Sync>,
 }
 
 #[async_trait]
-impl<H, F> Work for SubscriptionWork<H>
-where
-    H: Fn(Delivery) -> F + Send + Sync + 'static,
-    F: Future<Output = Result<()>> + Send + 'static,
-{
+impl Work for SubscriptionWork {
     async fn partitions(&self) -> Result<Vec<PartitionId>> {
         self.source.partitions(&self.options.name).await
     }
@@ -192,11 +189,7 @@ where
     }
 }
 
-impl<H, F> SubscriptionWork<H>
-where
-    H: Fn(Delivery) -> F + Send + Sync + 'static,
-    F: Future<Output = Result<()>> + Send + 'static,
-{
+impl SubscriptionWork {
     async fn follow(
         &self,
         held: &Held,

@@ -14,7 +14,7 @@ use futures_util::{FutureExt, TryStreamExt};
 use postrider_core::{Entry, Error, Result, Timestamp};
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
-use postrider_store_postgres::internal::{Connection, Decoder, Param, literal};
+use postrider_store_postgres::internal::{Connection, Decoder, Param, literal, query_rows};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -261,10 +261,10 @@ async fn look(connection: &Connection, wal: &Wal) -> Result<(Option<Base>, i32)>
     let publication: [Param<'_>; 1] = [(&wal.options.publication, Type::TEXT)];
     let sql = wal.base_sql();
     let place = "read the imported snapshot";
-    let found = connection.client.query_typed(&sql, &publication).await;
+    let found = query_rows(&connection.client, &sql, &publication).await;
     let rows = found.map_err(failed(place))?;
     let base = rows.first().map(slot::base).transpose()?.flatten();
-    let found = connection.client.query_typed("SELECT pg_backend_pid()", &[]).await;
+    let found = query_rows(&connection.client, "SELECT pg_backend_pid()", &[]).await;
     let pid = found.map_err(failed(place))?.first().map(|row| row.get(0));
     Ok((base, pid.ok_or_else(|| Error::corrupt("the server says nothing of itself"))?))
 }

@@ -11,6 +11,7 @@ use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use postrider_core::{Backoff, ConsumerName, Error, ErrorKind, HeldLease, Result, Retry};
 use postrider_postgres_replication::Lsn;
 use tokio::sync::Notify;
@@ -124,33 +125,37 @@ impl Mirror {
     ///
     /// # Errors
     /// `Permanent`, with where it is and what to do: nobody asked for a copy that is not made.
-    pub(crate) async fn ready(&self, wal: &Wal) -> Result<()> {
-        let facts = Facts::of(wal, "").await?;
-        let owner = facts.owner;
-        let looked = async {
-            match &self.target {
-                Target::File(file) => on_disk(file, move |file| file.ready(&owner)).await,
-                Target::Database(database) => database.ready(&owner, facts.system).await,
-            }
-        };
-        in_time(looked).await.map_err(|error| {
-            Error::permanent(format!(
-                "{} can't be used: {}; put that right, or take the mirror out of [source]",
-                self.shown(),
-                error.chain()
-            ))
+    pub(crate) fn ready<'a>(&'a self, wal: &'a Wal) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let facts = Facts::of(wal, "").await?;
+            let owner = facts.owner;
+            let looked = async {
+                match &self.target {
+                    Target::File(file) => on_disk(file, move |file| file.ready(&owner)).await,
+                    Target::Database(database) => database.ready(&owner, facts.system).await,
+                }
+            };
+            in_time(looked).await.map_err(|error| {
+                Error::permanent(format!(
+                    "{} can't be used: {}; put that right, or take the mirror out of [source]",
+                    self.shown(),
+                    error.chain()
+                ))
+            })
         })
     }
 
-    async fn list(&self, owner: &Owner) -> Result<Vec<(String, Kept)>> {
-        let listed = async {
-            let owner = owner.clone();
-            match &self.target {
-                Target::File(file) => on_disk(file, move |file| file.list(&owner)).await,
-                Target::Database(database) => database.list(&owner).await,
-            }
-        };
-        in_time(listed).await
+    fn list<'a>(&'a self, owner: &'a Owner) -> BoxFuture<'a, Result<Vec<(String, Kept)>>> {
+        Box::pin(async move {
+            let listed = async {
+                let owner = owner.clone();
+                match &self.target {
+                    Target::File(file) => on_disk(file, move |file| file.list(&owner)).await,
+                    Target::Database(database) => database.list(&owner).await,
+                }
+            };
+            in_time(listed).await
+        })
     }
 
     /// Whether it had a copy of the consumer, which is gone now.
@@ -219,48 +224,53 @@ impl Mirror {
     ///
     /// # Cancellation
     /// What was not done is done by the next call.
-    async fn write(&self, wal: &Wal) -> Result<()> {
-        let mut histories = self.writing.lock().await;
-        let (mut entries, mut written, mut owner) = (Vec::new(), Vec::new(), None);
-        for consumer in self.all_due() {
-            let Some(Next { books, lease, moves, parks }) = self.next_of(&consumer) else {
-                continue;
-            };
-            let delivered = books.ledger().delivered().clone();
-            let Some(place) = delivered.place else { continue };
-            let history = match histories.entry(place.timeline) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(free) => free.insert(history::read(wal, place.timeline).await?),
-            };
-            let began = Instant::now();
-            match self.seal(wal, &consumer, &books, &lease, &place).await {
-                Ok(sealed) => {
-                    let Sealed { seal, identity, database, written_ms, logged } = sealed;
-                    let parked_by = self.parked_by(&consumer, &books, parks, logged);
-                    let seal = Seal { identity, seal, written_ms, history, parked_by };
-                    entries.extend(self.entry(&consumer, &delivered, seal));
-                    owner = Some(Owner::of(wal, &database));
-                    written.push((consumer, books, moves, began));
+    fn write<'a>(&'a self, wal: &'a Wal) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut histories = self.writing.lock().await;
+            let (mut entries, mut written, mut owner) = (Vec::new(), Vec::new(), None);
+            for consumer in self.all_due() {
+                let Some(Next { books, lease, moves, parks }) = self.next_of(&consumer) else {
+                    continue;
+                };
+                let delivered = books.ledger().delivered().clone();
+                let Some(place) = delivered.place else { continue };
+                let history = match histories.entry(place.timeline) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(free) => free.insert(history::read(wal, place.timeline).await?),
+                };
+                let began = Instant::now();
+                match self.seal(wal, &consumer, &books, &lease, &place).await {
+                    Ok(sealed) => {
+                        let Sealed { seal, identity, database, written_ms, logged } = sealed;
+                        let parked_by = self.parked_by(&consumer, &books, parks, logged);
+                        let seal = Seal { identity, seal, written_ms, history, parked_by };
+                        entries.extend(self.entry(&consumer, &delivered, seal));
+                        owner = Some(Owner::of(wal, &database));
+                        written.push((consumer, books, moves, began));
+                    }
+                    // Another relay's checkpoints are that one's to copy.
+                    Err(error) if error.kind() == ErrorKind::Fenced => {
+                        self.given_up(&consumer, &books)
+                    }
+                    Err(error) => return Err(error),
                 }
-                // Another relay's checkpoints are that one's to copy.
-                Err(error) if error.kind() == ErrorKind::Fenced => self.given_up(&consumer, &books),
-                Err(error) => return Err(error),
             }
-        }
-        let Some(owner) = owner else { return Ok(()) };
-        let left = self.put(owner, entries.clone()).await?;
-        for (at, (consumer, books, moves, began)) in written.into_iter().enumerate() {
-            if let (false, Some(entry)) = (left.contains(&at), entries.get(at)) {
-                self.done(&consumer, &books, entry.kept.seal, moves, began);
+            let Some(owner) = owner else { return Ok(()) };
+            let left = self.put(owner, entries.clone()).await?;
+            for (at, (consumer, books, moves, began)) in written.into_iter().enumerate() {
+                if let (false, Some(entry)) = (left.contains(&at), entries.get(at)) {
+                    self.done(&consumer, &books, entry.kept.seal, moves, began);
+                }
             }
-        }
-        match left.first().and_then(|at| entries.get(*at)) {
-            None => Ok(()),
-            Some(entry) => Err(Error::permanent(format!(
-                "what is there of {} is further than its checkpoint: another relay has written it",
-                entry.consumer
-            ))),
-        }
+            match left.first().and_then(|at| entries.get(*at)) {
+                None => Ok(()),
+                Some(entry) => Err(Error::permanent(format!(
+                    "what is there of {} is further than its checkpoint: another relay has \
+                     written it",
+                    entry.consumer
+                ))),
+            }
+        })
     }
 
     fn all_due(&self) -> Vec<ConsumerName> {

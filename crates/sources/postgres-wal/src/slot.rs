@@ -5,6 +5,7 @@
 //! Invariant: the publication is there before the slot is made: a slot that is older than its
 //! publication can never be read.
 
+use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::code_of;
 use postrider_postgres_replication::Lsn;
@@ -190,24 +191,26 @@ impl Publication<'_> {
     ///
     /// # Errors
     /// `Permanent` with the remedy.
-    pub(crate) async fn ensure(&self) -> Result<()> {
-        match self.check().await {
-            Err(error) if error.kind() == ErrorKind::Transient => Err(error),
-            Err(missing) => {
-                let found = self.explain().await?;
-                if found.get(0) {
-                    return Err(missing);
+    pub(crate) fn ensure(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            match self.check().await {
+                Err(error) if error.kind() == ErrorKind::Transient => Err(error),
+                Err(missing) => {
+                    let found = self.explain().await?;
+                    if found.get(0) {
+                        return Err(missing);
+                    }
+                    let sql = self.create_sql(found.get(7));
+                    match self.connections.query("create the publication", &sql, &[]).await {
+                        // Another was quicker.
+                        Err(error) if code_of(&error) == Some("42710") => self.check().await,
+                        Err(error) => Err(missing.with_source(error)),
+                        Ok(_) => self.check().await,
+                    }
                 }
-                let sql = self.create_sql(found.get(7));
-                match self.connections.query("create the publication", &sql, &[]).await {
-                    // Another was quicker.
-                    Err(error) if code_of(&error) == Some("42710") => self.check().await,
-                    Err(error) => Err(missing.with_source(error)),
-                    Ok(_) => self.check().await,
-                }
+                Ok(()) => Ok(()),
             }
-            Ok(()) => Ok(()),
-        }
+        })
     }
 
     /// The same while a relay runs: what is wrong is told as something that passes, for whoever

@@ -9,6 +9,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
 use postrider_store_postgres::internal::{Connections, Param};
 use tokio::time::{sleep, timeout};
@@ -35,26 +36,28 @@ const LOOK: &str = "SELECT coalesce(a.wait_event_type, '') IN ('Client', 'Activi
 ///
 /// # Errors
 /// `Transient` when nothing can come from it any more, or nothing at all is heard of the server.
-pub(crate) async fn look(wal: &Wal, pid: i32) -> Result<()> {
-    let lost = || Error::transient("nothing comes from the server any more; connecting again");
-    let connections = wal.store.connections();
-    let mut outcome = Err(lost());
-    for is_last in [false, true] {
-        let params = [(&pid as _, Type::INT4)];
-        let asked = connections.query("look at a process of the server", LOOK, &params);
-        outcome = match timeout(ANSWER_WITHIN, asked).await {
-            Err(_) => return Err(lost()),
-            Ok(Ok(rows)) => match rows.first().map(|row| row.get::<_, bool>(0)) {
-                Some(false) => return Ok(()),
-                Some(true) | None => Err(lost()),
-            },
-            Ok(Err(error)) => Err(error),
-        };
-        if !is_last {
-            sleep(AGAIN_AFTER).await;
+pub(crate) fn look(wal: &Wal, pid: i32) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let lost = || Error::transient("nothing comes from the server any more; connecting again");
+        let connections = wal.store.connections();
+        let mut outcome = Err(lost());
+        for is_last in [false, true] {
+            let params = [(&pid as _, Type::INT4)];
+            let asked = connections.query("look at a process of the server", LOOK, &params);
+            outcome = match timeout(ANSWER_WITHIN, asked).await {
+                Err(_) => return Err(lost()),
+                Ok(Ok(rows)) => match rows.first().map(|row| row.get::<_, bool>(0)) {
+                    Some(false) => return Ok(()),
+                    Some(true) | None => Err(lost()),
+                },
+                Ok(Err(error)) => Err(error),
+            };
+            if !is_last {
+                sleep(AGAIN_AFTER).await;
+            }
         }
-    }
-    outcome
+        outcome
+    })
 }
 
 /// Waits for what process `pid` is to bring, for as long as it is at work.

@@ -19,7 +19,7 @@ use crate::config::{PayloadType, PostgresOptions};
 use crate::error::append_error;
 use crate::names::Names;
 use crate::row::headers_text;
-use crate::statement::Param;
+use crate::statement::{Param, query_rows};
 
 /// What `append` does with an event whose id was appended before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -252,7 +252,9 @@ pub(crate) async fn append_in(
             if parts.len() > 1 {
                 let sql = names.fill(LOCK_KEYS);
                 let keys = keys_of(&events);
-                tx.query_typed(&sql, &[(&keys, Type::TEXT_ARRAY)]).await.map_err(append_error)?;
+                query_rows(tx.client(), &sql, &[(&keys, Type::TEXT_ARRAY)])
+                    .await
+                    .map_err(append_error)?;
             }
             let sql = names.fill(APPEND_ALL);
             for part in parts {
@@ -281,7 +283,7 @@ async fn append_one(
         (&event.payload().as_ref(), Type::BYTEA),
         (&on_duplicate.as_sql(), Type::TEXT),
     ];
-    tx.query_typed(&names.fill(APPEND_ONE), &params).await.map_err(append_error)?;
+    query_rows(tx.client(), &names.fill(APPEND_ONE), &params).await.map_err(append_error)?;
     Ok(())
 }
 
@@ -302,6 +304,6 @@ async fn append_part(
         (&columns.payloads, Type::BYTEA_ARRAY),
         (&on_duplicate.as_sql(), Type::TEXT),
     ];
-    tx.query_typed(sql, &params).await.map_err(append_error)?;
+    query_rows(tx.client(), sql, &params).await.map_err(append_error)?;
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use deadpool::Runtime;
 use deadpool::managed::{Object, Pool, PoolError, TimeoutType};
+use futures_util::TryFutureExt;
 use futures_util::future::{BoxFuture, join3};
 use postrider_core::{Error, HeldLease, Result};
 use postrider_postgres_connect::Hosts;
@@ -21,7 +22,7 @@ use tokio_postgres::{Client, IsolationLevel, Row, Transaction};
 use crate::config::PostgresOptions;
 use crate::error::{breaks_all_connections, breaks_connection, driver_error, failed};
 use crate::server::{Connection, IDENTIFY, Servers, sighting};
-use crate::statement::Param;
+use crate::statement::{Param, query_rows};
 use crate::world::{Sighting, World};
 
 /// The server ends a statement itself; this much later nothing is expected of it any more.
@@ -74,31 +75,34 @@ impl Connections {
 
     /// A connection to the present world, marked as unfinished until [`Self::finished`]: a call
     /// that is dropped leaves the mark.
-    async fn take(
-        &self,
+    fn take<'a>(
+        &'a self,
         place: &'static str,
-        lease: Option<&HeldLease>,
-    ) -> Result<Object<Servers>> {
-        let mut connection = loop {
-            let mut connection = self.pool.get().await.map_err(|error| self.none(place, error))?;
-            let servers = self.pool.manager();
-            // Not in the pool's own check: a caller that goes away there costs the connection.
-            let whole = !connection.unfinished || servers.clears(&mut connection).await;
-            if whole && connection.world == self.world.number() {
-                break connection;
+        lease: Option<&'a HeldLease>,
+    ) -> BoxFuture<'a, Result<Object<Servers>>> {
+        Box::pin(async move {
+            let mut connection = loop {
+                let mut connection =
+                    self.pool.get().await.map_err(|error| self.none(place, error))?;
+                let servers = self.pool.manager();
+                // Not in the pool's own check: a caller that goes away there costs the connection.
+                let whole = !connection.unfinished || servers.clears(&mut connection).await;
+                if whole && connection.world == self.world.number() {
+                    break connection;
+                }
+                drop(Object::take(connection));
+            };
+            if let Some(lease) = lease {
+                self.world.check(place, lease)?;
             }
-            drop(Object::take(connection));
-        };
-        if let Some(lease) = lease {
-            self.world.check(place, lease)?;
-        }
-        connection.unfinished = true;
-        Ok(connection)
+            connection.unfinished = true;
+            Ok(connection)
+        })
     }
 
     /// A connection of its own, outside the pool and its time-outs' care: for what lasts long.
-    pub async fn alone(&self) -> Result<Connection> {
-        deadpool::managed::Manager::create(self.pool.manager()).await
+    pub fn alone(&self) -> BoxFuture<'_, Result<Connection>> {
+        self.pool.manager().connect_first()
     }
 
     /// Returns the servers that connections are made to.
@@ -162,76 +166,83 @@ impl Connections {
     ///
     /// # Cancellation
     /// A dropped call may or may not have been done.
-    pub async fn query(
-        &self,
+    pub fn query<'a>(
+        &'a self,
         place: &'static str,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>> {
-        self.ask(place, None, sql, params, Repeat::Seldom).await
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        self.ask(place, None, sql, params, Repeat::Seldom)
     }
 
     /// [`Self::query`] for one that comes many times a second: the session keeps it prepared.
-    pub(crate) async fn query_often(
-        &self,
+    pub(crate) fn query_often<'a>(
+        &'a self,
         place: &'static str,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>> {
-        self.ask(place, None, sql, params, Repeat::Often).await
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        self.ask(place, None, sql, params, Repeat::Often)
     }
 
     /// One statement on a connection of its own, by [`Servers::ask_plainly`].
-    pub(crate) async fn query_plainly(&self, place: &'static str, sql: &str) -> Result<Vec<Row>> {
-        self.pool.manager().ask_plainly(place, sql).await
+    pub(crate) fn query_plainly<'a>(
+        &'a self,
+        place: &'static str,
+        sql: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        self.pool.manager().ask_plainly(place, sql)
     }
 
     /// [`Self::query`] under a lease that this process acquired.
     ///
     /// # Errors
     /// `Fenced` when another copy of the database answers than the one that granted the lease.
-    pub(crate) async fn query_under(
-        &self,
+    pub(crate) fn query_under<'a>(
+        &'a self,
         place: &'static str,
-        lease: &HeldLease,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>> {
-        self.ask(place, Some(lease), sql, params, Repeat::Seldom).await
+        lease: &'a HeldLease,
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        self.ask(place, Some(lease), sql, params, Repeat::Seldom)
     }
 
     /// [`Self::query_under`] for one that comes many times a second.
-    pub(crate) async fn query_often_under(
-        &self,
+    pub(crate) fn query_often_under<'a>(
+        &'a self,
         place: &'static str,
-        lease: &HeldLease,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>> {
-        self.ask(place, Some(lease), sql, params, Repeat::Often).await
+        lease: &'a HeldLease,
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        self.ask(place, Some(lease), sql, params, Repeat::Often)
     }
 
-    async fn ask(
-        &self,
+    #[inline(never)]
+    fn ask<'a>(
+        &'a self,
         place: &'static str,
-        lease: Option<&HeldLease>,
-        sql: &str,
-        params: &[Param<'_>],
+        lease: Option<&'a HeldLease>,
+        sql: &'a str,
+        params: &'a [Param<'_>],
         repeat: Repeat,
-    ) -> Result<Vec<Row>> {
-        let mut moved = false;
-        loop {
-            let connection = self.take(place, lease).await?;
-            let within = self.timeout + GRACE;
-            let answer =
-                timeout(within, self.statement(place, &connection, sql, params, repeat)).await;
-            match self.finished(place, connection, answer) {
-                Ok(rows) => return Ok(rows),
-                Err(Trouble::Moved) if !moved => moved = true,
-                Err(Trouble::Moved) => return Err(self.moving(place)),
-                Err(Trouble::Failed(error)) => return Err(error),
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        Box::pin(async move {
+            let mut moved = false;
+            loop {
+                let connection = self.take(place, lease).await?;
+                let within = self.timeout + GRACE;
+                let answer =
+                    timeout(within, self.statement(place, &connection, sql, params, repeat)).await;
+                match self.finished(place, connection, answer) {
+                    Ok(rows) => return Ok(rows),
+                    Err(Trouble::Moved) if !moved => moved = true,
+                    Err(Trouble::Moved) => return Err(self.moving(place)),
+                    Err(Trouble::Failed(error)) => return Err(error),
+                }
             }
-        }
+        })
     }
 
     fn moving(&self, place: &'static str) -> Error {
@@ -248,7 +259,7 @@ impl Connections {
     ) -> Result<Vec<Row>, Trouble> {
         let client = &connection.client;
         let rows = if connection.pooled {
-            let statement = client.query_typed(sql, params);
+            let statement = query_rows(client, sql, params);
             let begin = self.bounds("BEGIN ISOLATION LEVEL READ COMMITTED;", connection);
             // All are sent at once, in this order; after a failed one the others do nothing.
             let (begun, rows, committed) =
@@ -262,7 +273,7 @@ impl Connections {
         } else if repeat == Repeat::Often {
             connection.prepared(sql, params).await
         } else {
-            client.query_typed(sql, params).await
+            query_rows(client, sql, params).await
         };
         let rows = rows.map_err(|error| Trouble::Failed(failed(place)(error)))?;
         self.observe(client).await;
@@ -279,7 +290,7 @@ impl Connections {
             *last = Instant::now();
         }
         let before = self.world.before();
-        if let Ok(rows) = client.query_typed(IDENTIFY, &[]).await
+        if let Ok(rows) = query_rows(client, IDENTIFY, &[]).await
             && let Some(Ok(now)) = rows.first().map(sighting)
         {
             self.world.met(before, now);
@@ -310,31 +321,61 @@ impl Connections {
         place: &'static str,
         work: impl for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,
     ) -> Result<T> {
-        let mut work = Some(work);
-        let mut moved = false;
-        loop {
-            let mut connection = self.take(place, None).await?;
-            let bounds = connection.pooled.then(|| self.bounds("", &connection));
-            let whole = async {
-                let level = IsolationLevel::ReadCommitted;
-                let begin = connection.client.build_transaction().isolation_level(level);
-                let tx = begin.start().await.map_err(|error| trouble(place, error))?;
-                if let Some(bounds) = bounds {
-                    tx.batch_execute(&bounds).await.map_err(|error| trouble(place, error))?;
+        let mut work = Typed { work: Some(work), value: None };
+        self.run_transaction(place, &mut work).await?;
+        Ok(work.value.expect("committed work has left its value"))
+    }
+
+    #[inline(never)]
+    fn run_transaction<'a>(
+        &'a self,
+        place: &'static str,
+        work: &'a mut dyn Work,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut moved = false;
+            loop {
+                let mut connection = self.take(place, None).await?;
+                let bounds = connection.pooled.then(|| self.bounds("", &connection));
+                let whole = async {
+                    let level = IsolationLevel::ReadCommitted;
+                    let begin = connection.client.build_transaction().isolation_level(level);
+                    let tx = begin.start().await.map_err(|error| trouble(place, error))?;
+                    if let Some(bounds) = bounds {
+                        tx.batch_execute(&bounds).await.map_err(|error| trouble(place, error))?;
+                    }
+                    work.run(&tx).await.map_err(Trouble::Failed)?;
+                    tx.commit().await.map_err(|error| Trouble::Failed(failed(place)(error)))
+                };
+                let answer = timeout(self.timeout + GRACE, whole).await;
+                match self.finished(place, connection, answer) {
+                    Ok(()) => return Ok(()),
+                    Err(Trouble::Moved) if !moved => moved = true,
+                    Err(Trouble::Moved) => return Err(self.moving(place)),
+                    Err(Trouble::Failed(error)) => return Err(error),
                 }
-                let work = work.take().expect("work begins once, and after that nothing moves");
-                let value = work(&tx).await.map_err(Trouble::Failed)?;
-                tx.commit().await.map_err(|error| Trouble::Failed(failed(place)(error)))?;
-                Ok(value)
-            };
-            let answer = timeout(self.timeout + GRACE, whole).await;
-            match self.finished(place, connection, answer) {
-                Ok(value) => return Ok(value),
-                Err(Trouble::Moved) if !moved => moved = true,
-                Err(Trouble::Moved) => return Err(self.moving(place)),
-                Err(Trouble::Failed(error)) => return Err(error),
             }
-        }
+        })
+    }
+}
+
+/// The work of a transaction without its types, so that the code around it is compiled only once.
+trait Work: Send {
+    fn run<'a>(&'a mut self, tx: &'a Transaction<'_>) -> BoxFuture<'a, Result<()>>;
+}
+
+struct Typed<F, T> {
+    work: Option<F>,
+    value: Option<T>,
+}
+
+impl<F, T: Send> Work for Typed<F, T>
+where
+    F: for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,
+{
+    fn run<'a>(&'a mut self, tx: &'a Transaction<'_>) -> BoxFuture<'a, Result<()>> {
+        let work = self.work.take().expect("work begins once, and after that nothing moves");
+        Box::pin(work(tx).map_ok(|value| self.value = Some(value)))
     }
 }
 

@@ -26,7 +26,7 @@ use crate::checkpoints::timestamp;
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
-use crate::statement::Param;
+use crate::statement::{Param, query_rows};
 
 /// As a transactional batch of Azure Cosmos DB, so that services can move there.
 const MAX_OPERATIONS: usize = 100;
@@ -369,7 +369,7 @@ impl<'a> Columns<'a> {
             (&self.deleted, Type::BOOL_ARRAY),
             (&self.versions, Type::INT8_ARRAY),
         ];
-        tx.query_typed(sql, &params).await.map_err(failed("write the documents"))
+        query_rows(tx.client(), sql, &params).await.map_err(failed("write the documents"))
     }
 }
 
@@ -389,8 +389,8 @@ async fn save(
     let (current_sql, versions_sql) = (names.fill(CURRENT), names.fill(VERSIONS));
     // Both are sent before either is answered.
     let (found, versions) = futures_util::future::try_join(
-        tx.query_typed(&current_sql, &current),
-        tx.query_typed(&versions_sql, &drawn),
+        query_rows(tx.client(), &current_sql, &current),
+        query_rows(tx.client(), &versions_sql, &drawn),
     )
     .await
     .map_err(failed(place))?;
@@ -399,7 +399,7 @@ async fn save(
         plan.in_order().filter(|slot| slot.row_goes).filter_map(|slot| slot.row).collect();
     if !gone.is_empty() {
         let params: [Param<'_>; 1] = [(&gone, Type::INT8_ARRAY)];
-        let removed = tx.query_typed(&names.fill(REMOVE), &params).await;
+        let removed = query_rows(tx.client(), &names.fill(REMOVE), &params).await;
         removed.map_err(failed("delete the documents"))?;
     }
     let created = Columns::of(plan.in_order().filter(|slot| !slot.is_replaced()));

@@ -15,7 +15,7 @@ use crate::PostgresStore;
 use crate::append::Outbox;
 use crate::checkpoints::whole;
 use crate::error::failed;
-use crate::statement::Param;
+use crate::statement::{Param, query_rows};
 
 /// Of two deliveries at once the second waits for the end of the first one's transaction, and then
 /// sees its note or takes its place.
@@ -51,7 +51,7 @@ impl Outbox {
     ) -> Result<bool> {
         let (consumer, id) = (consumer.as_str(), id.as_uuid());
         let params: [Param<'_>; 2] = [(&consumer, Type::TEXT), (&id, Type::UUID)];
-        let rows = tx.query_typed(&self.names.fill(FIRST_TIME), &params).await;
+        let rows = query_rows(tx.client(), &self.names.fill(FIRST_TIME), &params).await;
         Ok(!rows.map_err(failed(NOTE))?.is_empty())
     }
 

@@ -5,6 +5,7 @@
 //! Invariant: migrations only ever grow, run in one transaction under an advisory lock, and tables
 //! of a newer version are never touched.
 
+use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
@@ -13,6 +14,7 @@ use crate::config::{PayloadType, PostgresOptions};
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
+use crate::statement::query_rows;
 
 /// What all outboxes of a schema share. In order; a version is the place in this list, from 1.
 const OF_SCHEMA: &[&str] = &[
@@ -109,20 +111,20 @@ struct Found {
 async fn found(tx: &Transaction<'_>, names: &Names) -> Result<Found> {
     let place = "read the schema version";
     let mut found = Found { of_schema: 0, of_outbox: 0, payload: None, adopted: None };
-    let there = tx
-        .query_typed(
-            "SELECT c.relname = 'adopted' FROM pg_class c JOIN pg_namespace n
+    let there = query_rows(
+        tx.client(),
+        "SELECT c.relname = 'adopted' FROM pg_class c JOIN pg_namespace n
                  ON n.oid = c.relnamespace
              WHERE n.nspname = $1 AND c.relname IN ('migration', 'adopted')",
-            &[(&names.schema(), Type::TEXT)],
-        )
-        .await
-        .map_err(failed(place))?;
+        &[(&names.schema(), Type::TEXT)],
+    )
+    .await
+    .map_err(failed(place))?;
     if there.is_empty() {
         return Ok(found);
     }
     let sql = "SELECT part, max(version) FROM {schema}.migration WHERE part IN ('', $1) GROUP BY 1";
-    let rows = tx.query_typed(&names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
+    let rows = query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
     for row in rows.map_err(failed(place))? {
         let version: i32 = row.get(1);
         match row.get::<_, &str>(0).is_empty() {
@@ -139,7 +141,8 @@ async fn found(tx: &Transaction<'_>, names: &Names) -> Result<Found> {
     }
     if found.of_outbox > 0 {
         let sql = "SELECT payload FROM {schema}.feed WHERE outbox = $1";
-        let rows = tx.query_typed(&names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
+        let rows =
+            query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
         found.payload = rows.map_err(failed(place))?.first().map(|row| match row.get(0) {
             "json" => PayloadType::Json,
             _ => PayloadType::Bytea,
@@ -151,7 +154,7 @@ async fn found(tx: &Transaction<'_>, names: &Names) -> Result<Found> {
 /// The sequence of the table that was adopted as this outbox.
 async fn adopted(tx: &Transaction<'_>, names: &Names) -> Result<Option<String>> {
     let sql = "SELECT sequence FROM {schema}.adopted WHERE outbox = $1";
-    let rows = tx.query_typed(&names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
+    let rows = query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
     let rows = rows.map_err(failed("look for an adopted table"))?;
     Ok(rows.first().map(|row| row.get(0)))
 }
@@ -178,7 +181,8 @@ fn is_current(found: &Found) -> bool {
 async fn check_server(tx: &Transaction<'_>) -> Result<()> {
     let sql = "SELECT current_setting('server_version_num')::integer,
         current_setting('server_encoding'), current_setting('server_version')";
-    let rows = tx.query_typed(sql, &[]).await.map_err(failed("read the server's version"))?;
+    let rows =
+        query_rows(tx.client(), sql, &[]).await.map_err(failed("read the server's version"))?;
     let row = &rows[0];
     let (number, encoding, text): (i32, &str, &str) = (row.get(0), row.get(1), row.get(2));
     if number < OLDEST_SERVER {
@@ -199,7 +203,7 @@ async fn check_server(tx: &Transaction<'_>) -> Result<()> {
 async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
     let sql = "SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence s
          WHERE s.seqrelid = $1::text::regclass";
-    let rows = tx.query_typed(sql, &[(&sequence, Type::TEXT)]).await;
+    let rows = query_rows(tx.client(), sql, &[(&sequence, Type::TEXT)]).await;
     let rows = rows.map_err(failed("check the outbox's sequence"))?;
     let (cache, increment, cycles): (i64, i64, bool) =
         rows.first().map_or((0, 0, true), |row| (row.get(0), row.get(1), row.get(2)));
@@ -215,9 +219,15 @@ async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
 
 /// Brings the tables to this program's version, or refuses, as the options ask; returns the names
 /// with the payload type found. Idempotent; several processes may do so at once.
-pub(crate) async fn open(connections: &Connections, options: &PostgresOptions) -> Result<Names> {
-    let options = options.clone();
-    connections.transaction("open the outbox", |tx| Box::pin(open_in(tx, options))).await
+#[inline(never)]
+pub(crate) fn open<'a>(
+    connections: &'a Connections,
+    options: &'a PostgresOptions,
+) -> BoxFuture<'a, Result<Names>> {
+    Box::pin(async move {
+        let options = options.clone();
+        connections.transaction("open the outbox", |tx| Box::pin(open_in(tx, options))).await
+    })
 }
 
 async fn open_in(tx: &Transaction<'_>, options: PostgresOptions) -> Result<Names> {
@@ -239,7 +249,7 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresOptions) -> Result<Names
             Migrate => {
                 // Two at once would both find nothing; the lock ends with the transaction.
                 let lock = i64::from(Names::new("", "", options.payload).lock_class());
-                tx.query_typed("SELECT pg_advisory_xact_lock($1)", &[(&lock, Type::INT8)])
+                query_rows(tx.client(), "SELECT pg_advisory_xact_lock($1)", &[(&lock, Type::INT8)])
                     .await
                     .map_err(failed(place))?;
                 present = found(tx, &names).await?;

@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::config::PostgresOptions;
 use crate::error::{connect_error, failed};
-use crate::statement::Param;
+use crate::statement::{Param, query_rows};
 use crate::world::{Sighting, World, WorldNumber};
 
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and
@@ -87,7 +87,7 @@ impl Connection {
             // Somebody removed it from the session, or changed what it returns. Nothing was done.
             Err(error) if error.code().is_some_and(|code| LOST.contains(code)) => {
                 self.kept().remove(sql);
-                self.client.query_typed(sql, params).await
+                query_rows(&self.client, sql, params).await
             }
             answer => answer,
         }
@@ -148,11 +148,16 @@ impl Servers {
     /// # Cancellation
     /// Safe: it stays unfinished.
     pub(crate) async fn clears(&self, connection: &mut Connection) -> bool {
-        let clear = connection.client.query_typed(TAKES_WRITES, &[]);
+        let clear = query_rows(&connection.client, TAKES_WRITES, &[]);
         let Ok(Ok(rows)) = tokio::time::timeout(CLEAR_WITHIN, clear).await else { return false };
         let writable = rows.first().is_some_and(|row| row.try_get(0).unwrap_or(false));
         connection.unfinished = self.hosts.needs_writable() && !writable;
         !connection.unfinished
+    }
+
+    /// Connects to the first host that accepts.
+    pub(crate) fn connect_first(&self) -> BoxFuture<'_, Result<Connection>> {
+        self.hosts.connect_first(|host| self.connect(host).boxed()).boxed()
     }
 
     async fn connect(&self, host: &Host) -> Result<Connection> {
@@ -178,7 +183,8 @@ impl Servers {
             }
         };
         let before = self.world.before();
-        let rows = client.query_typed(IDENTIFY, &[]).await.map_err(failed("look at the server"))?;
+        let rows =
+            query_rows(&client, IDENTIFY, &[]).await.map_err(failed("look at the server"))?;
         let row =
             rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
         let sighting = sighting(row)?;
@@ -192,14 +198,20 @@ impl Servers {
 
     /// The rows of one statement on a connection of its own that asks for no settings, so that the
     /// server's own can be seen.
-    pub(crate) async fn ask_plainly(&self, what: &'static str, sql: &str) -> Result<Vec<Row>> {
-        let ask = async |host: &Host| {
-            let connected = open_client(host, &host.place.config).await;
-            let (client, _wire) =
-                connected.map_err(|error| connect_error(&host.place.name, error))?;
-            client.query_typed(sql, &[]).await.map_err(failed(what))
-        };
-        self.hosts.connect_first(|host| ask(host).boxed()).await
+    pub(crate) fn ask_plainly<'a>(
+        &'a self,
+        what: &'static str,
+        sql: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        Box::pin(async move {
+            let ask = async |host: &Host| {
+                let connected = open_client(host, &host.place.config).await;
+                let (client, _wire) =
+                    connected.map_err(|error| connect_error(&host.place.name, error))?;
+                query_rows(&client, sql, &[]).await.map_err(failed(what))
+            };
+            self.hosts.connect_first(|host| ask(host).boxed()).await
+        })
     }
 }
 
@@ -224,7 +236,7 @@ impl deadpool::managed::Manager for Servers {
     type Error = Error;
 
     async fn create(&self) -> Result<Connection> {
-        self.hosts.connect_first(|host| self.connect(host).boxed()).await
+        self.connect_first().await
     }
 
     async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Error> {

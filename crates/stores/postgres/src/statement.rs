@@ -4,7 +4,19 @@
 //! errors (`connections.rs`).
 //! Invariant: the statement is unnamed and takes one round trip, so it works through a pooler.
 
+use futures_util::future::BoxFuture;
 use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Error, Row};
 
 /// A value and its type on the wire.
 pub type Param<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// Runs one statement. The driver's future is large; boxed here, it is compiled only once.
+#[inline(never)]
+pub fn query_rows<'a>(
+    client: &'a Client,
+    sql: &'a str,
+    params: &'a [Param<'_>],
+) -> BoxFuture<'a, Result<Vec<Row>, Error>> {
+    Box::pin(client.query_typed(sql, params))
+}
