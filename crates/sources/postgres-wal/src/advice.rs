@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, Result};
-use postrider_store_postgres::internal::literal;
+use postrider_core::Result;
+use postrider_store_postgres::internal::{literal, only_row};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -92,8 +92,7 @@ impl PostgresWal {
         let params = [(&self.slot() as _, Type::TEXT)];
         let rows =
             store.connections().query("look at the server's settings", &sql, &params).await?;
-        let row =
-            rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
+        let row = only_row(&rows)?;
         let found = Found::of(row);
         let halts = self.wal.options.recover == Recover::Halt;
         let judged = Judged { slot: self.slot(), report, lost_in, found: &found, halts };

@@ -6,8 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_core::{ConsumerName, Error, Result};
+use postrider_core::{ConsumerName, Result};
 use postrider_postgres_replication::Lsn;
+use postrider_store_postgres::internal::only_row;
 use tokio_postgres::types::Type;
 
 use crate::counts::WalCounts;
@@ -124,8 +125,7 @@ impl PostgresWal {
         // the slot has really passed.
         let state = slot::look(connections, self.slot()).await?;
         let rows = connections.query("look at the log", LOOK, &params).await?;
-        let row =
-            rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
+        let row = only_row(&rows)?;
         let head = Lsn::parse(row.get(0))?;
         let place = |number| row.get::<_, Option<&str>>(number).map(Lsn::parse).transpose();
         let behind = |place: Option<Lsn>| place.map(|place| head.0.saturating_sub(place.0));

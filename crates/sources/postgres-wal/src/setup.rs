@@ -6,7 +6,7 @@
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Walsender;
-use postrider_store_postgres::internal::{literal, names_of};
+use postrider_store_postgres::internal::{literal, names_of, only_row};
 use postrider_store_postgres::{PostgresOptions, schema_sql};
 
 use crate::shared::Wal;
@@ -127,8 +127,7 @@ impl Wal {
     async fn keeps(&self) -> Result<()> {
         let place = "look at what a relay keeps";
         let rows = self.store.query(place, NOT_KEPT, &[]).await?;
-        let row =
-            rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
+        let row = only_row(&rows)?;
         let Some(tables) = row.get::<_, Option<&str>>(0) else { return Ok(()) };
         let grant = self.store.names().fill("{schema}.grant_relay");
         Err(Error::permanent(format!(
@@ -143,8 +142,7 @@ impl Wal {
         let Publication { connections, names, .. } = self.publication();
         let sql = names.fill(&format!("SELECT {UNLOGGED}, {ROOM}"));
         let rows = connections.query("look at the outbox", &sql, &[]).await?;
-        let row =
-            rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
+        let row = only_row(&rows)?;
         match row.get::<_, Option<&str>>(0) {
             None => Ok(row.get(1)),
             Some(tables) => Err(Error::permanent(format!(

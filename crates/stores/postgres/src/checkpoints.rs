@@ -14,6 +14,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
+use crate::connections::Repeat;
 use crate::leases::{LeaseKey, fence, held};
 use crate::positions::Place;
 use crate::statement::Param;
@@ -311,7 +312,10 @@ impl Checkpoints for PostgresStore {
             (&place.stamp, Type::INT8),
             (&is_time, Type::BOOL),
         ]);
-        let rows = self.query_often_under("move the checkpoint", lease, ADVANCE, &params).await?;
+        let sql = self.inner.names.fill(ADVANCE);
+        let pool = &self.inner.connections;
+        let rows =
+            pool.ask("move the checkpoint", Some(lease), &sql, &params, Repeat::Often).await?;
         held(&rows, lease)?;
         if !rows[0].get::<_, bool>(1) {
             return Err(Error::fenced(format!(

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::connections::Connections;
+use crate::connections::{Connections, Repeat};
 use crate::error::failed;
 use crate::names::Names;
 use crate::positions::Place;
@@ -144,7 +144,7 @@ async fn read(query: &Query, place: Place) -> Result<Vec<Row>> {
         (&CHUNK_RECORDS, Type::INT4),
         (&CHUNK_BYTES, Type::INT8),
     ];
-    query.connections.query_often("read the feed", &query.sql, &params).await
+    query.connections.ask("read the feed", None, &query.sql, &params, Repeat::Often).await
 }
 
 /// From where a chunk is read, in which copy of the database, and how often all had been

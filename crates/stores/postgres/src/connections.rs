@@ -41,8 +41,9 @@ pub struct Connections {
 
 /// How often a statement comes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Repeat {
+pub(crate) enum Repeat {
     Seldom,
+    /// Many times a second: the session keeps it prepared.
     Often,
 }
 
@@ -175,16 +176,6 @@ impl Connections {
         self.ask(place, None, sql, params, Repeat::Seldom)
     }
 
-    /// [`Self::query`] for one that comes many times a second: the session keeps it prepared.
-    pub(crate) fn query_often<'a>(
-        &'a self,
-        place: &'static str,
-        sql: &'a str,
-        params: &'a [Param<'_>],
-    ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.ask(place, None, sql, params, Repeat::Often)
-    }
-
     /// One statement on a connection of its own, by [`Servers::ask_plainly`].
     pub(crate) fn query_plainly<'a>(
         &'a self,
@@ -194,33 +185,12 @@ impl Connections {
         self.pool.manager().ask_plainly(place, sql)
     }
 
-    /// [`Self::query`] under a lease that this process acquired.
+    /// Runs one statement as [`Self::query`] does, optionally under a lease of this process.
     ///
     /// # Errors
     /// `Fenced` when another copy of the database answers than the one that granted the lease.
-    pub(crate) fn query_under<'a>(
-        &'a self,
-        place: &'static str,
-        lease: &'a HeldLease,
-        sql: &'a str,
-        params: &'a [Param<'_>],
-    ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.ask(place, Some(lease), sql, params, Repeat::Seldom)
-    }
-
-    /// [`Self::query_under`] for one that comes many times a second.
-    pub(crate) fn query_often_under<'a>(
-        &'a self,
-        place: &'static str,
-        lease: &'a HeldLease,
-        sql: &'a str,
-        params: &'a [Param<'_>],
-    ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.ask(place, Some(lease), sql, params, Repeat::Often)
-    }
-
     #[inline(never)]
-    fn ask<'a>(
+    pub(crate) fn ask<'a>(
         &'a self,
         place: &'static str,
         lease: Option<&'a HeldLease>,

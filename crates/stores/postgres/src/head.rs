@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
-use crate::connections::Connections;
+use crate::connections::{Connections, Repeat};
 use crate::names::Names;
 use crate::statement::Param;
 use crate::world::WorldNumber;
@@ -120,7 +120,7 @@ impl Head {
         }
         for _ in 0..MAX_BUSY_LOOKS {
             let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
-            let rows = connections.query_often("make a tick", &sql, &params).await?;
+            let rows = connections.ask("make a tick", None, &sql, &params, Repeat::Often).await?;
             let Some(row) = rows.first() else { break };
             let (newest, outcome, wait_ms): (i64, &str, i32) = (row.get(0), row.get(1), row.get(2));
             match outcome {

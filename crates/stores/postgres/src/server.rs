@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use crate::config::PostgresOptions;
 use crate::error::{connect_error, failed};
-use crate::statement::{Param, query_rows};
+use crate::statement::{Param, only_row, query_rows};
 use crate::world::{Sighting, World, WorldNumber};
 
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and
@@ -185,8 +185,7 @@ impl Servers {
         let before = self.world.before();
         let rows =
             query_rows(&client, IDENTIFY, &[]).await.map_err(failed("look at the server"))?;
-        let row =
-            rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
+        let row = only_row(&rows)?;
         let sighting = sighting(row)?;
         self.hosts.check_writable(host, column(row, 3)?)?;
         let settings_of: Option<&str> = column(row, 4)?;

@@ -20,3 +20,8 @@ pub fn query_rows<'a>(
 ) -> BoxFuture<'a, Result<Vec<Row>, Error>> {
     Box::pin(client.query_typed(sql, params))
 }
+
+/// Returns the row of a statement that always has one; `Corrupt` if it is missing.
+pub fn only_row(rows: &[Row]) -> postrider_core::Result<&Row> {
+    rows.first().ok_or_else(|| postrider_core::Error::corrupt("the server returned no row"))
+}

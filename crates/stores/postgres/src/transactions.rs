@@ -11,6 +11,7 @@ use postrider_core::{Error, HeldLease, Result};
 use tokio_postgres::{Row, Transaction};
 
 use crate::PostgresStore;
+use crate::connections::Repeat;
 use crate::statement::Param;
 
 impl PostgresStore {
@@ -35,20 +36,10 @@ impl PostgresStore {
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
         let inner = &*self.inner;
-        inner.connections.query_under(place, lease, &inner.names.fill(sql), params).await
-    }
-
-    /// [`Self::query_under`] for one that comes many times a second.
-    pub(crate) async fn query_often_under(
-        &self,
-        place: &'static str,
-        lease: &HeldLease,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>> {
-        let inner = &*self.inner;
-        let sql = inner.names.fill(sql);
-        inner.connections.query_often_under(place, lease, &sql, params).await
+        inner
+            .connections
+            .ask(place, Some(lease), &inner.names.fill(sql), params, Repeat::Seldom)
+            .await
     }
 
     /// Runs `work` in one transaction on a connection of the store's own, commits it when `work`

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::failed;
-use postrider_store_postgres::internal::{Connection, query_rows};
+use postrider_store_postgres::internal::{Connection, only_row, query_rows};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -29,8 +29,7 @@ pub(super) struct Seen {
 
 impl Seen {
     fn of(rows: &[Row]) -> Result<Self> {
-        let row =
-            rows.first().ok_or_else(|| Error::corrupt("the server says nothing of itself"))?;
+        let row = only_row(rows)?;
         Ok(Self { base: slot::base(row)?, mapping: slot::mapping(row) })
     }
 }
