@@ -30,6 +30,7 @@ const FOLDERS: &[Folder] = &[
         ],
         outside: &["config.rs", "error.rs", "inbox.rs", "migrate.rs"],
     },
+    Folder { parent: "crates/sources/", all: &["lib.rs", "reader.rs", "source.rs"], outside: &[] },
     Folder {
         parent: "crates/sinks/",
         all: &["lib.rs"],

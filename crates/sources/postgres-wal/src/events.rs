@@ -1,7 +1,7 @@
 //! From an outbox row in the log to an event.
 //!
 //! What lives here: which column is which, by the server's description of the table, and reading
-//! one row. What does not: the bytes of messages (`pgoutput.rs`), transactions (`assembly.rs`),
+//! one row. What does not: the bytes of messages (`pgoutput`), transactions (`assembly.rs`),
 //! tables of the application (`mapped.rs`).
 //! Invariant: a row that can't be read as an event is handed out as what it is; it stops nothing.
 
