@@ -17,7 +17,8 @@
 use async_trait::async_trait;
 
 use crate::{
-    BatchLimit, ConsumerName, Entry, HeldLease, Key, PartitionId, Position, Result, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, HeldLease, Key, PartitionId, Position, Result,
+    Timestamp,
 };
 
 /// Numbers dead letters within a store, in the order in which they were written.
@@ -47,6 +48,43 @@ pub enum DeadLetterState {
     Requeued,
     /// Given up, kept to be seen; holds nothing back.
     Skipped,
+}
+
+impl DeadLetterState {
+    /// Returns the lower-case name that stores save and the command line shows.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Parked => "parked",
+            Self::Waiting => "waiting",
+            Self::Requeued => "requeued",
+            Self::Skipped => "skipped",
+        }
+    }
+
+    /// Checks the `state` argument of [`DeadLetters::refuse`].
+    ///
+    /// # Errors
+    /// `Permanent` unless it is `Parked` or `Skipped`.
+    pub fn check_refused(self) -> Result<()> {
+        match self {
+            Self::Parked | Self::Skipped => Ok(()),
+            Self::Waiting | Self::Requeued => {
+                Err(Error::permanent("a refused dead letter is parked again or skipped"))
+            }
+        }
+    }
+}
+
+impl std::str::FromStr for DeadLetterState {
+    type Err = Error;
+
+    /// Reads a saved state; an unknown name is `Corrupt`.
+    fn from_str(text: &str) -> Result<Self> {
+        [Self::Parked, Self::Waiting, Self::Requeued, Self::Skipped]
+            .into_iter()
+            .find(|state| state.as_str() == text)
+            .ok_or_else(|| Error::corrupt(format!("a dead letter has the unknown state {text:?}")))
+    }
 }
 
 /// A dead letter to be written.

@@ -7,7 +7,8 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{Error, NewEvent, Timestamp};
+use crate::limits::{MAX_COMMIT_BYTES, MAX_COMMIT_OPERATIONS};
+use crate::{Error, EventId, NewEvent, Timestamp};
 
 /// The version of a stored document; changes with every write. Compared byte by byte, with its
 /// quotes, as HTTP shows it.
@@ -64,6 +65,17 @@ pub enum DocumentRead {
     NotFound,
 }
 
+impl DocumentRead {
+    /// Answers a read from what the store found and the version that the caller already has.
+    pub fn new(found: Option<Document>, if_none_match: Option<&ETag>) -> Self {
+        match found {
+            None => Self::NotFound,
+            Some(document) if if_none_match == Some(&document.etag) => Self::NotModified,
+            Some(document) => Self::Found(document),
+        }
+    }
+}
+
 /// Which page of documents to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
@@ -105,6 +117,24 @@ pub enum DocumentOperation {
     },
 }
 
+impl DocumentOperation {
+    /// Returns the id of the document that it changes.
+    pub fn id(&self) -> &str {
+        match self {
+            Self::Create(document) | Self::Replace { document, .. } => &document.id,
+            Self::Delete { id, .. } => id,
+        }
+    }
+
+    /// Returns the document that it writes; `None` for a deletion.
+    pub fn document(&self) -> Option<&Document> {
+        match self {
+            Self::Create(document) | Self::Replace { document, .. } => Some(document),
+            Self::Delete { .. } => None,
+        }
+    }
+}
+
 /// Writes and events that are saved together, all in one logical partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DocumentBatch {
@@ -114,6 +144,71 @@ pub struct DocumentBatch {
     pub operations: Vec<DocumentOperation>,
     /// Appended in the same transaction, in order.
     pub events: Vec<NewEvent>,
+}
+
+impl DocumentBatch {
+    /// Returns whether it has neither operations nor events.
+    pub fn is_empty(&self) -> bool {
+        self.operations.is_empty() && self.events.is_empty()
+    }
+
+    /// Returns the first event id that occurs more than once in the batch.
+    pub fn find_repeated_id(&self) -> Option<EventId> {
+        let ids = || self.events.iter().filter_map(NewEvent::id);
+        ids().find(|id| ids().filter(|other| other == id).count() > 1)
+    }
+
+    /// Checks everything that needs no database.
+    ///
+    /// # Errors
+    /// `TooLarge` above [`MAX_COMMIT_OPERATIONS`] or [`MAX_COMMIT_BYTES`]. `Permanent` for a
+    /// document with another partition key or an invalid time to live.
+    pub fn check(&self) -> Result<(), DocumentError> {
+        check_commit_operations(self.operations.len() + self.events.len())?;
+        let mut bytes: usize = self.events.iter().map(NewEvent::content_bytes).sum();
+        for document in self.operations.iter().filter_map(DocumentOperation::document) {
+            self.check_document(document)?;
+            bytes += document.data.len() + document.id.len() + document.partition_key.len();
+        }
+        check_commit_bytes(bytes)
+    }
+
+    fn check_document(&self, document: &Document) -> Result<(), Error> {
+        let Document { id, partition_key, ttl_seconds, .. } = document;
+        if *partition_key != self.partition_key {
+            return Err(Error::permanent(format!(
+                "document {id} has the partition key {partition_key:?}, its batch {:?}; commit \
+                 them apart",
+                self.partition_key
+            )));
+        }
+        if *ttl_seconds != -1 && !(1..=i64::from(i32::MAX)).contains(ttl_seconds) {
+            return Err(Error::permanent(format!(
+                "document {id} has a time to live of {ttl_seconds} s; give -1 (for ever) or 1 \
+                 to {}",
+                i32::MAX
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Fails with `TooLarge` if `count` is above [`MAX_COMMIT_OPERATIONS`].
+pub fn check_commit_operations(count: usize) -> Result<(), DocumentError> {
+    check_limit(count, "operations and events", MAX_COMMIT_OPERATIONS)
+}
+
+/// Fails with `TooLarge` if `bytes` is above [`MAX_COMMIT_BYTES`].
+pub fn check_commit_bytes(bytes: usize) -> Result<(), DocumentError> {
+    check_limit(bytes, "bytes", MAX_COMMIT_BYTES)
+}
+
+fn check_limit(count: usize, unit: &str, limit: usize) -> Result<(), DocumentError> {
+    if count > limit {
+        let text = format!("{count} {unit} in one commit; {limit} are allowed: split it");
+        return Err(DocumentError::TooLarge(text));
+    }
+    Ok(())
 }
 
 /// A document that was saved, with its new version.

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::limits::{
@@ -20,7 +21,8 @@ use crate::{ContentType, Error, EventType, Key, Result, Topic, TraceContext};
 
 /// Identifies an event for ever: the same on every delivery, so that brokers and inboxes can drop
 /// repetitions.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct EventId(Uuid);
 
 impl EventId {
@@ -35,6 +37,14 @@ impl EventId {
     }
 }
 
+impl std::str::FromStr for EventId {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        text.parse().map(Self).map_err(|_| Error::permanent("the event id is not a UUID"))
+    }
+}
+
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
@@ -45,6 +55,16 @@ impl fmt::Debug for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
     }
+}
+
+/// What an append does with an event whose id was appended before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum OnDuplicate {
+    /// Fails with `Permanent` and appends none of the call's events.
+    #[default]
+    Fail,
+    /// Skips the event and keeps the earlier one.
+    Ignore,
 }
 
 /// Names and values that travel beside the payload, in the order given.
@@ -141,6 +161,16 @@ impl NewEvent {
     /// The id that the caller gave, if any.
     pub fn id(&self) -> Option<EventId> {
         self.id
+    }
+
+    /// Counts the bytes of key, topic, type, headers and payload.
+    pub(crate) fn content_bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
+        self.payload.len()
+            + headers.sum::<usize>()
+            + self.key.as_str().len()
+            + self.topic.as_str().len()
+            + self.event_type.as_str().len()
     }
 
     /// The event under the id that the caller gave, else under `fresh`'s.
@@ -300,14 +330,7 @@ impl Event {
     /// What one record of it costs of a byte budget: its texts, headers and payload, plus
     /// [`Event::OVERHEAD_BYTES`] for the relay's own bookkeeping.
     pub fn cost_bytes(&self) -> usize {
-        let new = &self.0.new;
-        let headers: usize = new.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-        Self::OVERHEAD_BYTES
-            + new.payload.len()
-            + headers
-            + new.key.as_str().len()
-            + new.topic.as_str().len()
-            + new.event_type.as_str().len()
+        Self::OVERHEAD_BYTES + self.0.new.content_bytes()
     }
 
     /// What a record in flight costs beside its bytes: event, record, lane and window entries

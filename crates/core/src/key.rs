@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::Result;
 use crate::limits::MAX_KEY_BYTES;
-use crate::names::check_text;
+use crate::names::{check_text, text_traits};
 
 /// Events with the same key are delivered in the order in which they were committed.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -32,11 +32,7 @@ impl Key {
     }
 }
 
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+text_traits!(Key);
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,7 +1,7 @@
 //! Vocabulary and seams of Postrider.
 //!
 //! What lives here: the words (event, key, partition, position, record) and the traits that stores
-//! and sinks implement. What does not: input and output, a runtime, reading a clock, serialisation.
+//! and sinks implement. What does not: input and output, a runtime, reading a clock.
 //! Invariant: this crate knows no store, no broker and no relay, and everything else may use it.
 
 mod backoff;
@@ -14,6 +14,7 @@ mod error;
 mod event;
 mod feed;
 mod feed_source;
+mod inbox;
 mod key;
 mod lease;
 pub mod limits;
@@ -28,6 +29,7 @@ mod schema;
 mod secret;
 mod sink;
 mod source;
+pub mod store;
 mod timestamp;
 mod trace;
 pub mod ulid;
@@ -45,9 +47,10 @@ pub use document::{
 };
 pub use entra::EntraCredential;
 pub use error::{Error, ErrorKind, Result};
-pub use event::{Event, EventId, Headers, NewEvent, NewEventBuilder};
+pub use event::{Event, EventId, Headers, NewEvent, NewEventBuilder, OnDuplicate};
 pub use feed::{Feed, FeedPage};
 pub use feed_source::{FeedSource, PollInterval};
+pub use inbox::{Handled, InboxOptions};
 pub use key::Key;
 pub use lease::{Acquired, Epoch, Heartbeat, HeldLease, LeaseInfo, Leases, News, Renewal};
 pub use names::{ConsumerName, ContentType, EventType, GroupName, RelayId, Topic};

@@ -21,6 +21,13 @@ pub const MAX_HEADER_VALUE_BYTES: usize = 8 * 1024;
 pub const MAX_POSITION_BYTES: usize = 4 * 1024;
 /// Most events in one `append`.
 pub const MAX_APPEND_EVENTS: usize = 100_000;
+/// Most operations and events in one commit of documents. This is the limit of a transactional
+/// batch in Azure Cosmos DB; all stores apply it, so that a service can move between them.
+pub const MAX_COMMIT_OPERATIONS: usize = 100;
+/// Most bytes in one commit of documents (2 MiB), also from Azure Cosmos DB.
+pub const MAX_COMMIT_BYTES: usize = 2 * 1024 * 1024;
+/// Most documents in one page.
+pub const MAX_PAGE_DOCUMENTS: u32 = 1_000;
 /// Most partitions of one outbox.
 pub const MAX_PARTITIONS: u32 = 1_024;
 /// Default byte budget of one sink in one relay: bytes read and not yet checkpointed (32 MiB).

@@ -31,6 +31,45 @@ pub(crate) fn check_text(what: &'static str, text: &str, max_bytes: usize) -> Re
     Ok(())
 }
 
+/// Implements the conversions from and to text for a type that has `new` and `as_str`. Every way
+/// in goes through `new`, so that no value escapes its check.
+macro_rules! text_traits {
+    ($type:ident) => {
+        impl std::fmt::Display for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(self.as_str())
+            }
+        }
+
+        impl AsRef<str> for $type {
+            fn as_ref(&self) -> &str {
+                self.as_str()
+            }
+        }
+
+        impl std::str::FromStr for $type {
+            type Err = $crate::Error;
+
+            fn from_str(text: &str) -> Result<Self> {
+                Self::new(text)
+            }
+        }
+
+        impl serde::Serialize for $type {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                to.serialize_str(self.as_str())
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $type {
+            fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                Self::new(String::deserialize(from)?).map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+pub(crate) use text_traits;
+
 macro_rules! name {
     ($(#[$doc:meta])* $type:ident, $what:literal) => {
         $(#[$doc])*
@@ -56,11 +95,7 @@ macro_rules! name {
             }
         }
 
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
+        text_traits!($type);
 
         impl fmt::Debug for $type {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -98,6 +133,18 @@ name!(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Key, PartitionId};
+
+    #[test]
+    fn parsing_and_deserialising_check_the_text() {
+        let key: Key = "order-42".parse().expect("valid");
+        assert_eq!(key.as_ref(), "order-42");
+        let json = serde_json::to_string(&key).expect("a text");
+        assert_eq!(json, r#""order-42""#);
+        assert_eq!(serde_json::from_str::<Key>(&json).expect("valid"), key);
+        assert!("".parse::<Topic>().is_err());
+        assert!(serde_json::from_str::<PartitionId>(r#""a\nb""#).is_err());
+    }
 
     #[test]
     fn a_bad_name_is_refused_with_its_place_and_the_rule() {

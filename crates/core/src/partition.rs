@@ -10,7 +10,7 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 
 use crate::limits::MAX_NAME_BYTES;
-use crate::names::check_text;
+use crate::names::{check_text, text_traits};
 use crate::{Key, Result};
 
 /// Names one partition of one source. The text is the store's own: `3/8` on SQL stores
@@ -52,11 +52,7 @@ impl PartitionId {
     }
 }
 
-impl fmt::Display for PartitionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+text_traits!(PartitionId);
 
 impl fmt::Debug for PartitionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

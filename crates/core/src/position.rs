@@ -94,6 +94,14 @@ impl Position {
     }
 }
 
+impl std::str::FromStr for Position {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::parse(text)
+    }
+}
+
 impl From<Ulid> for Position {
     fn from(ulid: Ulid) -> Self {
         Self::from_bytes(&ulid.to_bytes()).expect("16 bytes are a short position")

@@ -65,6 +65,38 @@ impl Entry {
         }
     }
 
+    /// Returns the event, unless the entry is malformed.
+    pub fn event(&self) -> Option<&Event> {
+        match self {
+            Self::Record(record) => Some(&record.event),
+            Self::Malformed(_) => None,
+        }
+    }
+
+    /// Returns why the entry is malformed, if it is.
+    pub fn malformed_reason(&self) -> Option<&str> {
+        match self {
+            Self::Record(_) => None,
+            Self::Malformed(malformed) => Some(&malformed.reason),
+        }
+    }
+
+    /// Returns when it was appended, in the database's time.
+    pub fn appended_at(&self) -> Timestamp {
+        match self {
+            Self::Record(record) => record.appended_at,
+            Self::Malformed(malformed) => malformed.appended_at,
+        }
+    }
+
+    /// Returns the event's payload, or the raw bytes of a malformed entry.
+    pub fn payload(&self) -> &[u8] {
+        match self {
+            Self::Record(record) => record.event.payload(),
+            Self::Malformed(malformed) => &malformed.raw,
+        }
+    }
+
     /// What it costs of a byte budget.
     pub fn cost_bytes(&self) -> usize {
         match self {

@@ -3,9 +3,9 @@
 //! What lives here: the consumer's side. What does not: receiving; the two deliveries are calls.
 //! Invariant: the handler's row, its own event and the note "seen" share one transaction.
 
-use postrider::sqlite::{Handled, InboxOptions, SqliteInbox, SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteInbox, SqliteOptions, SqliteStore};
 use postrider::sqlite::{append, rusqlite};
-use postrider::{ConsumerName, DomainEvent, Error, EventId};
+use postrider::{ConsumerName, DomainEvent, Error, EventId, Handled, InboxOptions};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -8,6 +8,7 @@ use std::any::Any;
 use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
+use postrider_core::limits::{MAX_COMMIT_BYTES, MAX_COMMIT_OPERATIONS};
 use postrider_core::{
     Document, DocumentBatch, DocumentOperation, ETag, Error, Event, EventId, Key, NewEvent, Result,
     Timestamp, TraceContext,
@@ -16,7 +17,6 @@ use postrider_core::{
 use crate::domain_event::builder;
 use crate::envelope::{Envelope, event_data};
 use crate::pending::Raised;
-use crate::unit_of_work::{MAX_COMMIT_BYTES, MAX_COMMIT_OPERATIONS};
 use crate::{CommitError, DomainEvent, Entity};
 
 /// What becomes of a deleted entity's document.

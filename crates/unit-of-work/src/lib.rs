@@ -24,7 +24,4 @@ pub use envelope::{DOMAIN_EVENT, Envelope};
 pub use error::{BoxError, CommitError};
 pub use pending::{PendingEvent, PendingEvents};
 pub use repository::{EntityPage, EntityRead, Repository};
-pub use unit_of_work::{
-    Committed, HandlerFuture, MAX_COMMIT_BYTES, MAX_COMMIT_OPERATIONS, MAX_HANDLED_EVENTS,
-    UnitOfWork,
-};
+pub use unit_of_work::{Committed, HandlerFuture, MAX_HANDLED_EVENTS, UnitOfWork};

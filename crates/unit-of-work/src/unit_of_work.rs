@@ -16,11 +16,6 @@ use crate::changes::{Tracked, take_entity};
 use crate::domain_event::AnyEvent;
 use crate::{BoxError, Changes, CommitError, DomainEvent, Entity, Removal};
 
-/// Most documents and events in one commit: what a transactional batch of Azure Cosmos DB takes,
-/// on every store, so that an application can move between them.
-pub const MAX_COMMIT_OPERATIONS: usize = 100;
-/// Most bytes of JSON in one commit, for the same reason.
-pub const MAX_COMMIT_BYTES: usize = 2 * 1024 * 1024;
 /// Most events whose handlers run in one commit. Coalesced events replace each other, so that the
 /// limit on operations alone would not end handlers that raise each other's events.
 pub const MAX_HANDLED_EVENTS: usize = 1_000;

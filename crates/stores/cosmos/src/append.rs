@@ -6,11 +6,11 @@
 //! save it twice.
 
 use azure_data_cosmos::TransactionalBatch;
+use postrider_core::limits::MAX_COMMIT_OPERATIONS;
 use postrider_core::{Error, Event, EventId, NewEvent, Result};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::batch::MAX_OPERATIONS;
 use crate::error::failed;
 use crate::event_document::document;
 use crate::{CosmosStore, Inner};
@@ -67,9 +67,10 @@ impl CosmosStore {
         events: &[NewEvent],
         numbering: Numbering,
     ) -> Result<(TransactionalBatch, Vec<EventId>)> {
-        if events.len() > MAX_OPERATIONS {
+        if events.len() > MAX_COMMIT_OPERATIONS {
             return Err(Error::permanent(format!(
-                "{} events in one batch; {MAX_OPERATIONS} operations are allowed: split it",
+                "{} events in one batch; {MAX_COMMIT_OPERATIONS} operations are allowed: split \
+                 it",
                 events.len()
             )));
         }

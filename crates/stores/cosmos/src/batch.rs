@@ -9,6 +9,7 @@ use azure_core::http::Etag;
 use azure_data_cosmos::TransactionalBatch;
 use azure_data_cosmos::models::{TransactionalBatchOperationResult, TransactionalBatchResponse};
 use azure_data_cosmos::options::{BatchDeleteOptions, BatchReplaceOptions, Precondition};
+use postrider_core::store::{check_commit_bytes, check_commit_operations};
 use postrider_core::{DocumentError, DocumentOperation, ETag, Error, ErrorKind, Event, Result};
 use serde_json::Value;
 
@@ -23,10 +24,6 @@ use crate::numbers::counting;
 use crate::{CosmosStore, Inner};
 
 const SAVE: &str = "save the documents";
-/// The service's own limit.
-pub(crate) const MAX_OPERATIONS: usize = 100;
-/// The service's own limit on a request's content: 2 MB.
-pub(crate) const MAX_BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// What wraps an operation's document: its type, its id and a demanded version, and the brackets.
 const OPERATION_BYTES: usize = 128;
 
@@ -40,12 +37,7 @@ pub(crate) struct Work {
 /// Everything that can be refused before the service is asked.
 pub(crate) fn check(inner: &Inner, work: &Work) -> Result<(), DocumentError> {
     let operations = work.operations.len() + work.events.len();
-    if operations > MAX_OPERATIONS {
-        return Err(DocumentError::TooLarge(format!(
-            "{operations} operations and events in one commit; {MAX_OPERATIONS} are allowed: \
-             split it"
-        )));
-    }
+    check_commit_operations(operations)?;
     let mut bytes = operations * OPERATION_BYTES;
     for operation in &work.operations {
         bytes += match operation {
@@ -67,12 +59,7 @@ pub(crate) fn check(inner: &Inner, work: &Work) -> Result<(), DocumentError> {
     for document in event_documents(inner, &work.events, numbering) {
         bytes += json_bytes(&document);
     }
-    if bytes > MAX_BATCH_BYTES {
-        return Err(DocumentError::TooLarge(format!(
-            "{bytes} bytes in one commit; {MAX_BATCH_BYTES} are allowed: split it"
-        )));
-    }
-    Ok(())
+    check_commit_bytes(bytes)
 }
 
 fn check_partition_key(work: &Work, id: &str, key: &str) -> Result<()> {

@@ -17,7 +17,7 @@ use crate::CosmosStore;
 use crate::checkpoints::{Change, encode};
 use crate::control::{Kept, MAX_BATCH_BYTES, Write, Written};
 use crate::letter_parts::{self, removal, whole};
-use crate::letters::{HEAD, Head, LETTER, Letter, changed, letter, park, state_text};
+use crate::letters::{HEAD, Head, LETTER, Letter, changed, letter, park};
 use crate::position::Place;
 
 /// Heads of letters, and keys, that are asked for at once.
@@ -69,7 +69,7 @@ impl CosmosStore {
         let consumer = filter.consumer.as_ref().map(ConsumerName::as_str);
         also(" AND c.consumer = @consumer", "@consumer", consumer);
         also(" AND c.key = @key", "@key", filter.key.as_ref().map(Key::as_str));
-        also(" AND c.state = @state", "@state", filter.state.map(state_text));
+        also(" AND c.state = @state", "@state", filter.state.map(DeadLetterState::as_str));
         clause.push_str(" ORDER BY c.number");
         self.inner.control.query(LETTER, &clause, &values, most).await
     }
@@ -297,8 +297,8 @@ impl DeadLetters for CosmosStore {
             after = last.body.number;
             for kept in found {
                 let body = &kept.body;
-                if body.is_malformed() || body.state == state_text(DeadLetterState::Parked) {
-                    if body.state == state_text(DeadLetterState::Parked) {
+                if body.is_malformed() || body.state == DeadLetterState::Parked.as_str() {
+                    if body.state == DeadLetterState::Parked.as_str() {
                         held.extend(body.key.clone());
                     }
                     continue;
@@ -369,9 +369,7 @@ impl DeadLetters for CosmosStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
-        if !matches!(state, DeadLetterState::Parked | DeadLetterState::Skipped) {
-            return Err(Error::permanent("a refused dead letter is parked again or skipped"));
-        }
+        state.check_refused()?;
         let control = &self.inner.control;
         let mut under = self.under(lease);
         loop {
@@ -383,8 +381,8 @@ impl DeadLetters for CosmosStore {
             for kept in &found {
                 let mut next = kept.body.clone();
                 // A person who gave it up meanwhile has the last word.
-                if next.state != state_text(DeadLetterState::Skipped) {
-                    state_text(state).clone_into(&mut next.state);
+                if next.state != DeadLetterState::Skipped.as_str() {
+                    state.as_str().clone_into(&mut next.state);
                 }
                 reason.clone_into(&mut next.reason);
                 next.attempts = next.attempts.saturating_add(attempts);

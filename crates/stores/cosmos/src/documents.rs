@@ -23,7 +23,7 @@ use crate::batch::{Answer, Batch, Work, check};
 use crate::document_json::{Stored, Wire};
 use crate::error::{CONFLICT, NOT_FOUND, cosmos_error, failed, status};
 use crate::event_document;
-use crate::numbers::{counting, id};
+use crate::numbers::counting;
 
 const READ: &str = "read the document";
 const NOT_MODIFIED: u16 = 304;
@@ -125,7 +125,7 @@ impl CosmosStore {
                     (id, if_match.as_ref(), Some(at) == counting)
                 }
             };
-            let made_here = work.operations[..at].iter().any(|other| self::id(other) == id);
+            let made_here = work.operations[..at].iter().any(|other| other.id() == id);
             let leaves = matches!(operation, DocumentOperation::Delete { .. });
             let needed = counts || (leaves && if_match.is_none());
             let known = if_match.and_then(|etag| self.inner.numbers.of(key, etag));
@@ -164,7 +164,7 @@ impl CosmosStore {
             let id = event.map(|event| event.id().to_string()).unwrap_or_default();
             return Ok(DocumentError::Conflict { id });
         };
-        let id = id(operation).to_owned();
+        let id = operation.id().to_owned();
         Ok(match status {
             CONFLICT => DocumentError::Conflict { id },
             NOT_FOUND => DocumentError::NotFound { id },
@@ -191,7 +191,7 @@ impl CosmosStore {
         }
         let mut saved = Vec::with_capacity(work.operations.len());
         for operation in &work.operations {
-            let id = id(operation);
+            let id = operation.id();
             let now = self.current(&work.partition_key, id).await?;
             let etag = match (operation, now) {
                 (
@@ -266,7 +266,7 @@ fn answers(work: &Work, seen: &[Seen], etags: &[String]) -> Vec<SavedDocument> {
                     ETag::new(&**etag)
                 }
             };
-            SavedDocument { id: id(operation).to_owned(), etag }
+            SavedDocument { id: operation.id().to_owned(), etag }
         })
         .collect()
 }
@@ -295,7 +295,7 @@ impl DocumentStore for CosmosStore {
     /// this very content, was saved before and succeeds again, without saving anything. A document
     /// that was changed since then is answered with a version that none has.
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
-        if batch.operations.is_empty() && batch.events.is_empty() {
+        if batch.is_empty() {
             return Ok(Vec::new());
         }
         let DocumentBatch { partition_key, operations, events } = batch;

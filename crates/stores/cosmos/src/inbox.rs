@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use azure_data_cosmos::TransactionalBatch;
-use postrider_core::{ConsumerName, Error, EventId, Result};
+use postrider_core::{ConsumerName, Error, EventId, InboxOptions, Result};
 use serde_json::json;
 
 use crate::CosmosStore;
@@ -17,24 +17,6 @@ use crate::error::{NOT_FOUND, cosmos_error, failed, status};
 
 /// The document type of notes.
 const NOTE: &str = "inboxNote";
-
-/// How long ids are remembered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InboxOptions {
-    /// So long after they were handled; whole seconds count.
-    pub dedup_window: Duration,
-    /// The longest time after which the broker may still deliver a message again: its retention,
-    /// or its time to live. The window may not be shorter.
-    pub broker_horizon: Duration,
-}
-
-impl Default for InboxOptions {
-    /// 14 days for both: the longest default retention of the brokers that Postrider knows.
-    fn default() -> Self {
-        let fortnight = Duration::from_secs(14 * 24 * 60 * 60);
-        Self { dedup_window: fortnight, broker_horizon: fortnight }
-    }
-}
 
 /// An inbox in the container of the handler's own documents.
 #[derive(Debug, Clone)]
@@ -51,13 +33,7 @@ impl CosmosInbox {
     /// handled twice; or if it is more than 68 years.
     pub fn new(store: CosmosStore, options: InboxOptions) -> Result<Self> {
         let window_seconds = options.dedup_window.as_secs();
-        if options.dedup_window < options.broker_horizon {
-            return Err(Error::permanent(format!(
-                "dedup_window ({window_seconds} s) is shorter than the broker's horizon ({} s); a \
-                 message delivered again after it would be handled twice: raise dedup_window",
-                options.broker_horizon.as_secs()
-            )));
-        }
+        options.check()?;
         if !(1..=i32::MAX as u64).contains(&window_seconds) {
             return Err(Error::permanent(format!(
                 "dedup_window is {window_seconds} s; give 1 to {} s",

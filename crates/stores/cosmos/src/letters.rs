@@ -96,25 +96,6 @@ pub(crate) struct Made {
     pub(crate) beside: Option<Vec<u8>>,
 }
 
-pub(crate) const fn state_text(state: DeadLetterState) -> &'static str {
-    match state {
-        DeadLetterState::Parked => "parked",
-        DeadLetterState::Waiting => "waiting",
-        DeadLetterState::Requeued => "requeued",
-        DeadLetterState::Skipped => "skipped",
-    }
-}
-
-fn state_of(text: &str) -> Result<DeadLetterState> {
-    match text {
-        "parked" => Ok(DeadLetterState::Parked),
-        "waiting" => Ok(DeadLetterState::Waiting),
-        "requeued" => Ok(DeadLetterState::Requeued),
-        "skipped" => Ok(DeadLetterState::Skipped),
-        _ => Err(Error::corrupt(format!("a dead letter has the unknown state {text:?}"))),
-    }
-}
-
 /// One event has one letter of a consumer: an event is met at another place when the page it
 /// stands on is cut differently.
 fn letter_id(consumer: &str, entry: &Entry) -> String {
@@ -149,7 +130,7 @@ impl Letter {
             consumer: consumer.to_owned(),
             partition: partition.to_owned(),
             position: encode(new.entry.position()),
-            state: state_text(new.state).to_owned(),
+            state: new.state.as_str().to_owned(),
             reason: new.reason.clone(),
             attempts: new.attempts,
             parked_ms: None,
@@ -221,7 +202,7 @@ pub(crate) fn letter(kept: &Kept<Letter>) -> Result<DeadLetter> {
         consumer: ConsumerName::new(body.consumer.as_str())?,
         partition: PartitionId::new(body.partition.as_str())?,
         entry: body.entry()?,
-        state: state_of(&body.state)?,
+        state: body.state.parse()?,
         reason: body.reason.clone(),
         attempts: body.attempts,
         parked_at: body.parked_ms.map_or(kept.written_at, Timestamp::from_millis),

@@ -47,7 +47,7 @@ pub use append::Numbering;
 pub use azure_data_cosmos;
 pub use config::{Auth, CosmosConfig, EntraCredential};
 pub use error::cosmos_error;
-pub use inbox::{CosmosInbox, InboxOptions};
+pub use inbox::CosmosInbox;
 pub use migrate::create_containers;
 
 /// A container with business documents and their events. Cloning shares its connections.

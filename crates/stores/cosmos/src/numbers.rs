@@ -18,17 +18,7 @@ const MAX_VERSIONS: usize = 4_096;
 /// The entity that counts a batch's events: the document that its partition key names. Of several
 /// writes of it the last one carries the number.
 pub(crate) fn counting(work: &Work) -> Option<usize> {
-    work.operations.iter().rposition(|operation| id(operation) == work.partition_key)
-}
-
-/// The document that an operation writes.
-pub(crate) fn id(operation: &DocumentOperation) -> &str {
-    match operation {
-        DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. } => {
-            &document.id
-        }
-        DocumentOperation::Delete { id, .. } => id,
-    }
+    work.operations.iter().rposition(|operation| operation.id() == work.partition_key)
 }
 
 /// The last numbers of versions that this process has read or written, so that most commits need

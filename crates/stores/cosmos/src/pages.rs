@@ -12,6 +12,7 @@ use azure_data_cosmos::options::{MaxItemCountHint, QueryOptions};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use futures_util::StreamExt;
+use postrider_core::limits::MAX_PAGE_DOCUMENTS;
 use postrider_core::{DocumentPage, Error, PageRequest, Result};
 use sha2::{Digest, Sha256};
 
@@ -20,8 +21,6 @@ use crate::document_json::{Stored, Wire};
 use crate::error::failed;
 
 const READ_PAGE: &str = "read a page of documents";
-/// Most documents in a page, as the service has it.
-const MAX_PAGE: u32 = 1_000;
 /// Most requests for one page: a range without documents of the type answers with an empty one.
 const MAX_REQUESTS: usize = 16;
 
@@ -32,14 +31,14 @@ const OF_A_TYPE: &str = "SELECT * FROM c WHERE c.type = @type AND (\
 
 impl CosmosStore {
     pub(crate) async fn page(&self, request: &PageRequest) -> Result<DocumentPage> {
-        let size = request.size.clamp(1, MAX_PAGE) as usize;
+        let size = request.size.clamp(1, MAX_PAGE_DOCUMENTS) as usize;
         let mut token = match &request.continuation {
             None => None,
             Some(text) => Some(self.open_continuation(&request.document_type, text)?),
         };
         let mut documents = Vec::with_capacity(size);
         for _ in 0..MAX_REQUESTS {
-            let missing = u32::try_from(size - documents.len()).unwrap_or(MAX_PAGE);
+            let missing = u32::try_from(size - documents.len()).unwrap_or(MAX_PAGE_DOCUMENTS);
             let (found, next) = self.part(&request.document_type, missing, token).await?;
             documents.extend(found.into_iter().map(|wire| Stored::from(wire).document));
             token = next;

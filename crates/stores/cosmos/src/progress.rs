@@ -72,10 +72,7 @@ impl CosmosStore {
             let page = self.read_on(partition, &after, COUNTED, Looks::No).await?;
             let moved = page.position != after;
             count += page.entries.len() as u64;
-            let first = page.entries.first().map(|entry| match entry {
-                Entry::Record(record) => record.appended_at,
-                Entry::Malformed(malformed) => malformed.appended_at,
-            });
+            let first = page.entries.first().map(Entry::appended_at);
             oldest = oldest.or(first);
             after = page.position;
             if !moved || page.ended.is_some() {

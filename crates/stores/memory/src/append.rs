@@ -9,22 +9,11 @@ use std::collections::HashSet;
 use ahash::AHashSet;
 use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::{
-    DocumentError, DocumentOperation, Error, Event, EventId, NewEvent, Result, SavedDocument,
-    key_hash,
+    DocumentError, DocumentOperation, Error, Event, EventId, NewEvent, OnDuplicate, Result,
+    SavedDocument, key_hash,
 };
 
 use crate::{Inner, MemoryStore};
-
-/// What an append does with an id that was appended before and is still kept.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum OnDuplicate {
-    /// The append fails with `Permanent`, and so does the commit of a transaction that lost the
-    /// race for an id.
-    #[default]
-    Fail,
-    /// The event is left out: the first one stands.
-    Ignore,
-}
 
 struct StagedEvent {
     event: Event,
@@ -137,11 +126,6 @@ impl MemoryTransaction {
 
     /// Forgets everything that was staged; the same as dropping it.
     pub fn rollback(self) {}
-
-    /// The payload bytes of all staged events.
-    pub(crate) fn payload_bytes(&self) -> usize {
-        self.events.iter().map(|staged| staged.event.payload().len()).sum()
-    }
 
     /// Applies documents and events under their locks, or nothing.
     pub(crate) fn save(self) -> Result<Vec<SavedDocument>, DocumentError> {

@@ -288,9 +288,7 @@ impl DeadLetters for MemoryStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
-        if !matches!(state, DeadLetterState::Parked | DeadLetterState::Skipped) {
-            return Err(Error::permanent("a refused dead letter is parked again or skipped"));
-        }
+        state.check_refused()?;
         let now = self.inner.clock.now();
         let mut ledger = self.inner.ledger();
         ledger.fence(lease)?;

@@ -15,12 +15,6 @@ use std::time::Duration;
 
 use crate::MemoryStore;
 
-/// Most operations and events in one batch: the limit of an Azure Cosmos DB transactional batch,
-/// kept here so that a service moves between stores.
-pub const MAX_BATCH_OPERATIONS: usize = 100;
-/// Most bytes of content in one batch: the same batch's limit.
-pub const MAX_BATCH_BYTES: usize = 2 * 1024 * 1024;
-
 /// Partition key and id.
 type Place = (String, String);
 
@@ -154,28 +148,6 @@ fn check_version(
     Ok(current)
 }
 
-fn check_limits(batch: &DocumentBatch, event_bytes: usize) -> Result<(), DocumentError> {
-    let operations = batch.operations.len() + batch.events.len();
-    if operations > MAX_BATCH_OPERATIONS {
-        return Err(DocumentError::TooLarge(format!(
-            "a batch has {operations} operations and events; {MAX_BATCH_OPERATIONS} are allowed"
-        )));
-    }
-    let content = |operation: &DocumentOperation| match operation {
-        DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. } => {
-            document.data.len()
-        }
-        DocumentOperation::Delete { .. } => 0,
-    };
-    let bytes = batch.operations.iter().map(content).sum::<usize>() + event_bytes;
-    if bytes > MAX_BATCH_BYTES {
-        return Err(DocumentError::TooLarge(format!(
-            "a batch has {bytes} bytes of content; {MAX_BATCH_BYTES} are allowed"
-        )));
-    }
-    Ok(())
-}
-
 #[async_trait]
 impl DocumentStore for MemoryStore {
     async fn read(
@@ -187,11 +159,7 @@ impl DocumentStore for MemoryStore {
         let now = self.inner.clock.now();
         let documents = self.inner.documents();
         let place = (partition_key.to_owned(), id.to_owned());
-        Ok(match documents.live(&place, now) {
-            None => DocumentRead::NotFound,
-            Some(document) if Some(&document.etag) == if_none_match => DocumentRead::NotModified,
-            Some(document) => DocumentRead::Found(document.clone()),
-        })
+        Ok(DocumentRead::new(documents.live(&place, now).cloned(), if_none_match))
     }
 
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage> {
@@ -224,7 +192,7 @@ impl DocumentStore for MemoryStore {
         }
         let mut transaction = self.begin();
         transaction.append(&batch.events)?;
-        check_limits(&batch, transaction.payload_bytes())?;
+        batch.check()?;
         for operation in batch.operations {
             transaction.write_document(batch.partition_key.clone(), operation);
         }

@@ -23,8 +23,7 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-pub use append::{MemoryTransaction, OnDuplicate};
-pub use documents::{MAX_BATCH_BYTES, MAX_BATCH_OPERATIONS};
+pub use append::MemoryTransaction;
 
 use checkpoints::Ledger;
 use documents::Documents;

@@ -9,7 +9,8 @@
 use std::collections::HashSet;
 
 use postrider_core::limits::MAX_APPEND_EVENTS;
-use postrider_core::{Error, Event, EventId, NewEvent, Result};
+use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
+use postrider_core::{Error, Event, EventId, NewEvent, OnDuplicate, Result};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
 use uuid::Uuid;
@@ -18,25 +19,13 @@ use crate::PostgresStore;
 use crate::config::{PayloadType, PostgresOptions};
 use crate::error::append_error;
 use crate::names::Names;
-use crate::row::headers_text;
 use crate::statement::{Param, query_rows};
 
-/// What `append` does with an event whose id was appended before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum OnDuplicate {
-    /// Fails with `Permanent`.
-    #[default]
-    Fail,
-    /// Leaves the first one as it is.
-    Ignore,
-}
-
-impl OnDuplicate {
-    pub(crate) fn as_sql(self) -> &'static str {
-        match self {
-            Self::Fail => "fail",
-            Self::Ignore => "ignore",
-        }
+/// Returns the choice as the SQL functions take it.
+pub(crate) fn to_sql(on_duplicate: OnDuplicate) -> &'static str {
+    match on_duplicate {
+        OnDuplicate::Fail => "fail",
+        OnDuplicate::Ignore => "ignore",
     }
 }
 
@@ -153,17 +142,6 @@ impl PostgresStore {
     }
 }
 
-/// Refuses what needs no server to be refused.
-pub(crate) fn check_count(events: &[NewEvent]) -> Result<()> {
-    if events.len() > MAX_APPEND_EVENTS {
-        return Err(Error::permanent(format!(
-            "{} events in one append; {MAX_APPEND_EVENTS} are allowed: append in parts",
-            events.len()
-        )));
-    }
-    Ok(())
-}
-
 /// An event with its id, and whether the caller gave that.
 pub(crate) struct Identified {
     pub(crate) event: Event,
@@ -181,19 +159,7 @@ pub(crate) fn identified(events: &[NewEvent]) -> Vec<Identified> {
 
 /// The events in parts that fit a statement each.
 pub(crate) fn parts(events: &[Identified]) -> Vec<&[Identified]> {
-    let mut parts = Vec::new();
-    let mut first = 0;
-    let mut bytes = 0;
-    for (n, Identified { event, .. }) in events.iter().enumerate() {
-        let cost = event.payload().len() + EVENT_BYTES;
-        if bytes + cost > MAX_STATEMENT_BYTES && n > first {
-            parts.push(&events[first..n]);
-            (first, bytes) = (n, 0);
-        }
-        bytes += cost;
-    }
-    parts.push(&events[first..]);
-    parts
+    split_by_bytes(events, MAX_STATEMENT_BYTES, |new| new.event.payload().len() + EVENT_BYTES)
 }
 
 /// The distinct keys of the events.
@@ -228,7 +194,7 @@ impl<'a> Columns<'a> {
             topics: each().map(|event| event.topic().as_str()).collect(),
             types: each().map(|event| event.event_type().as_str()).collect(),
             content_types: each().map(|event| event.content_type().as_str()).collect(),
-            headers: each().map(|event| headers_text(event.headers())).collect(),
+            headers: each().map(|event| encode_headers(event.headers())).collect(),
             payloads: each().map(|event| event.payload().as_ref()).collect(),
         }
     }
@@ -242,7 +208,7 @@ pub(crate) async fn append_in(
     events: &[NewEvent],
     on_duplicate: OnDuplicate,
 ) -> Result<Vec<EventId>> {
-    check_count(events)?;
+    check_append_count(events)?;
     let events = identified(events);
     match &events[..] {
         [] => {}
@@ -279,9 +245,9 @@ async fn append_one(
         (&event.topic().as_str(), Type::TEXT),
         (&event.event_type().as_str(), Type::TEXT),
         (&event.content_type().as_str(), Type::TEXT),
-        (&headers_text(event.headers()), Type::TEXT),
+        (&encode_headers(event.headers()), Type::TEXT),
         (&event.payload().as_ref(), Type::BYTEA),
-        (&on_duplicate.as_sql(), Type::TEXT),
+        (&to_sql(on_duplicate), Type::TEXT),
     ];
     query_rows(tx.client(), &names.fill(APPEND_ONE), &params).await.map_err(append_error)?;
     Ok(())
@@ -302,7 +268,7 @@ async fn append_part(
         (&columns.content_types, Type::TEXT_ARRAY),
         (&columns.headers, Type::TEXT_ARRAY),
         (&columns.payloads, Type::BYTEA_ARRAY),
-        (&on_duplicate.as_sql(), Type::TEXT),
+        (&to_sql(on_duplicate), Type::TEXT),
     ];
     query_rows(tx.client(), sql, &params).await.map_err(append_error)?;
     Ok(())

@@ -3,17 +3,17 @@
 //! What lives here: `Outbox::append_sqlx`. What does not: what an append is (`append.rs`).
 //! Invariant: the same statements with the same parameters as for `tokio-postgres`.
 
-use postrider_core::{EventId, NewEvent, Result};
+use postrider_core::store::{check_append_count, encode_headers};
+use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
 use sqlx::postgres::{PgArguments, PgConnection};
 use sqlx::query::Query;
 use sqlx::{Acquire as _, AssertSqlSafe, Postgres};
 
 use crate::append::{
-    APPEND_ALL, APPEND_ONE, Columns, Identified, LOCK_KEYS, OnDuplicate, Outbox, check_count,
-    identified, ids_of, keys_of, parts,
+    APPEND_ALL, APPEND_ONE, Columns, Identified, LOCK_KEYS, Outbox, identified, ids_of, keys_of,
+    parts, to_sql,
 };
 use crate::error::append_sqlx_error;
-use crate::row::headers_text;
 
 impl Outbox {
     /// [`Outbox::append`] inside a transaction of `sqlx`: pass `&mut tx`, or the connection on
@@ -42,7 +42,7 @@ impl Outbox {
         events: &[NewEvent],
         on_duplicate: OnDuplicate,
     ) -> Result<Vec<EventId>> {
-        check_count(events)?;
+        check_append_count(events)?;
         let events = identified(events);
         match &events[..] {
             [] => {}
@@ -84,9 +84,9 @@ fn one(
         .bind(event.topic().as_str())
         .bind(event.event_type().as_str())
         .bind(event.content_type().as_str())
-        .bind(headers_text(event.headers()))
+        .bind(encode_headers(event.headers()))
         .bind(event.payload().as_ref())
-        .bind(on_duplicate.as_sql())
+        .bind(to_sql(on_duplicate))
 }
 
 fn all(sql: String, columns: Columns<'_>, on_duplicate: OnDuplicate) -> Statement<'_> {
@@ -99,7 +99,7 @@ fn all(sql: String, columns: Columns<'_>, on_duplicate: OnDuplicate) -> Statemen
         .bind(columns.content_types)
         .bind(columns.headers)
         .bind(columns.payloads)
-        .bind(on_duplicate.as_sql())
+        .bind(to_sql(on_duplicate))
 }
 
 async fn run(connection: &mut PgConnection, statement: Statement<'_>) -> Result<()> {

@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 
 use async_trait::async_trait;
+use postrider_core::store::count_fitting;
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
     DeadLetters, Error, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
@@ -16,7 +17,7 @@ use tokio_postgres::types::Type;
 use crate::PostgresStore;
 use crate::checkpoints::whole;
 use crate::leases::{LeaseKey, fence, held};
-use crate::letters::{Columns, letter_columns, read_letters, state_text, storable};
+use crate::letters::{Columns, letter_columns, read_letters, storable};
 use crate::statement::Param;
 
 /// What a person means: `$1` numbers, `$2` consumer, `$3` key, `$4` state; NULL means any.
@@ -193,7 +194,7 @@ impl<'a> Filter<'a> {
             numbers: (!filter.ids.is_empty()).then_some(numbers),
             consumer: filter.consumer.as_ref().map(ConsumerName::as_str),
             key: filter.key.as_ref().map(Key::as_str),
-            state: filter.state.map(state_text),
+            state: filter.state.map(DeadLetterState::as_str),
         }
     }
 
@@ -217,7 +218,7 @@ impl PostgresStore {
         from: [DeadLetterState; 2],
         to: DeadLetterState,
     ) -> Result<u64> {
-        let (from, to) = (from.map(state_text), state_text(to));
+        let (from, to) = (from.map(DeadLetterState::as_str), to.as_str());
         let from = from.as_slice();
         let filter = Filter::of(filter);
         let params = filter.params(&[(&from, Type::TEXT_ARRAY), (&to, Type::TEXT)]);
@@ -281,13 +282,7 @@ impl DeadLetters for PostgresStore {
         ];
         let rows = self.query("read the released dead letters", RELEASED, &params).await?;
         let mut letters = read_letters(&rows)?;
-        let mut bytes = 0usize;
-        let fits = |(at, letter): &(usize, &DeadLetter)| {
-            bytes = bytes.saturating_add(letter.entry.cost_bytes());
-            *at == 0 || bytes <= limit.bytes
-        };
-        let fitting = letters.iter().enumerate().take_while(fits).count();
-        letters.truncate(fitting);
+        letters.truncate(count_fitting(&letters, limit.bytes, |letter| letter.entry.cost_bytes()));
         Ok(letters)
     }
 
@@ -311,10 +306,8 @@ impl DeadLetters for PostgresStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
-        if !matches!(state, DeadLetterState::Parked | DeadLetterState::Skipped) {
-            return Err(Error::permanent("a refused dead letter is parked again or skipped"));
-        }
-        let (key, number, state) = (LeaseKey::of(lease), whole(id.get()), state_text(state));
+        state.check_refused()?;
+        let (key, number, state) = (LeaseKey::of(lease), whole(id.get()), state.as_str());
         let (reason, attempts) = (storable(reason), i64::from(attempts));
         let params = key.params(&[
             (&number, Type::INT8),

@@ -10,30 +10,23 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use postrider_core::store::{Pager, check_version, format_etag};
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
-    DocumentStore, ETag, Error, ErrorKind, Event, EventId, NewEvent, PageRequest, Result,
+    DocumentStore, ETag, Error, ErrorKind, EventId, NewEvent, OnDuplicate, PageRequest, Result,
     SavedDocument,
 };
-use sha2::{Digest, Sha256};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 use uuid::Uuid;
 
 use crate::PostgresStore;
-use crate::append::{OnDuplicate, append_in};
+use crate::append::append_in;
 use crate::checkpoints::timestamp;
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
 use crate::statement::{Param, query_rows};
-
-/// As a transactional batch of Azure Cosmos DB, so that services can move there.
-const MAX_OPERATIONS: usize = 100;
-/// 2 MB, as Cosmos DB counts.
-const MAX_BATCH_BYTES: usize = 2 * 1024 * 1024;
-/// Most documents in a page.
-const MAX_PAGE: u32 = 1_000;
 
 /// A document `d`, in the order in which [`from_row`] takes it.
 macro_rules! columns {
@@ -110,10 +103,6 @@ const REMOVE_EXPIRED: &str = concat!(
 
 const GIVEN: &str = "SELECT id FROM {schema}.{outbox_given} WHERE id = ANY ($1) LIMIT 1";
 
-fn etag(version: i64) -> ETag {
-    ETag::new(format!("\"{version:016x}\""))
-}
-
 fn from_row(row: &Row) -> (Document, i64) {
     let document = Document {
         id: row.get(0),
@@ -122,7 +111,7 @@ fn from_row(row: &Row) -> (Document, i64) {
         data: Bytes::copy_from_slice(row.get(3)),
         ttl_seconds: row.get(4),
         deleted: row.get(5),
-        etag: etag(row.get(6)),
+        etag: format_etag(row.get(6)),
         written_at: timestamp(row.get(7)),
     };
     (document, row.get(8))
@@ -139,83 +128,6 @@ pub(crate) async fn remove_expired(
     let params: [Param<'_>; 1] = [(&most, Type::INT8)];
     let rows = connections.query("remove expired documents", &sql, &params).await?;
     Ok(rows[0].get::<_, i64>(0).unsigned_abs())
-}
-
-/// The continuation after document `number`, and a seal by which it is known again.
-fn continuation(identity: &str, document_type: &str, number: i64) -> String {
-    let seal = Sha256::new()
-        .chain_update(identity)
-        .chain_update([0])
-        .chain_update(document_type)
-        .chain_update([0])
-        .chain_update(number.to_be_bytes())
-        .finalize();
-    let seal: String = seal.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    format!("{number:016x}{seal}")
-}
-
-fn page_after(identity: &str, request: &PageRequest) -> Result<i64> {
-    let Some(text) = &request.continuation else { return Ok(0) };
-    let number = text.get(..16).and_then(|digits| i64::from_str_radix(digits, 16).ok());
-    number
-        .filter(|number| continuation(identity, &request.document_type, *number) == *text)
-        .ok_or_else(|| {
-            Error::permanent(
-                "the continuation is not one that this store gave for this type; begin at the \
-                 first page",
-            )
-        })
-}
-
-/// Everything that can be refused before the database is asked.
-fn check(batch: &DocumentBatch) -> Result<(), DocumentError> {
-    let operations = batch.operations.len() + batch.events.len();
-    if operations > MAX_OPERATIONS {
-        return Err(DocumentError::TooLarge(format!(
-            "{operations} operations and events in one commit; {MAX_OPERATIONS} are allowed: \
-             split it"
-        )));
-    }
-    let mut bytes = 0usize;
-    for operation in &batch.operations {
-        let (DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. }) =
-            operation
-        else {
-            continue;
-        };
-        check_document(batch, document)?;
-        bytes += document.data.len() + document.id.len() + document.partition_key.len();
-    }
-    bytes += batch.events.iter().map(event_bytes).sum::<usize>();
-    if bytes > MAX_BATCH_BYTES {
-        return Err(DocumentError::TooLarge(format!(
-            "{bytes} bytes in one commit; {MAX_BATCH_BYTES} are allowed: split it"
-        )));
-    }
-    Ok(())
-}
-
-fn check_document(batch: &DocumentBatch, document: &Document) -> Result<()> {
-    if document.partition_key != batch.partition_key {
-        return Err(Error::permanent(format!(
-            "document {} has the partition key {:?}, its batch {:?}; commit them apart",
-            document.id, document.partition_key, batch.partition_key
-        )));
-    }
-    if document.ttl_seconds != -1 && !(1..=i64::from(i32::MAX)).contains(&document.ttl_seconds) {
-        return Err(Error::permanent(format!(
-            "document {} has a time to live of {} s; give -1 (for ever) or 1 to {}",
-            document.id,
-            document.ttl_seconds,
-            i32::MAX
-        )));
-    }
-    Ok(())
-}
-
-fn event_bytes(event: &NewEvent) -> usize {
-    let nil = EventId::from_uuid(Uuid::nil());
-    event.clone().identified(|| nil).cost_bytes() - Event::OVERHEAD_BYTES
 }
 
 /// One document in the course of a batch.
@@ -239,30 +151,6 @@ struct Plan<'a> {
     saved: Vec<SavedDocument>,
 }
 
-fn id_of(operation: &DocumentOperation) -> &str {
-    match operation {
-        DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. } => {
-            &document.id
-        }
-        DocumentOperation::Delete { id, .. } => id,
-    }
-}
-
-/// Refuses to go on unless the document exists in the version asked for.
-fn expect_version(
-    version: Option<i64>,
-    id: &str,
-    if_match: Option<&ETag>,
-) -> Result<i64, DocumentError> {
-    let version = version.ok_or_else(|| DocumentError::NotFound { id: id.to_owned() })?;
-    let current_etag = etag(version);
-    if if_match.is_some_and(|wanted| *wanted != current_etag) {
-        let current_etag = Some(current_etag);
-        return Err(DocumentError::PreconditionFailed { id: id.to_owned(), current_etag });
-    }
-    Ok(version)
-}
-
 impl<'a> Plan<'a> {
     /// Applies the operations in order to what was found; each write takes the next of `versions`.
     fn make(
@@ -272,7 +160,7 @@ impl<'a> Plan<'a> {
     ) -> Result<Self, DocumentError> {
         let mut plan = Self { slots: HashMap::new(), order: Vec::new(), saved: Vec::new() };
         for operation in operations {
-            let id = id_of(operation);
+            let id = operation.id();
             if !plan.slots.contains_key(id) {
                 let row = found.iter().find(|row| row.get::<_, &str>(0) == id);
                 let slot = row.map_or_else(Slot::default, |row| {
@@ -291,16 +179,16 @@ impl<'a> Plan<'a> {
                 }
                 DocumentOperation::Create(document) => slot.put(document, next()),
                 DocumentOperation::Replace { document, if_match } => {
-                    expect_version(slot.version, id, if_match.as_ref())?;
+                    check_version(slot.version, id, if_match.as_ref())?;
                     slot.put(document, next())
                 }
                 DocumentOperation::Delete { if_match, .. } => {
-                    let last = expect_version(slot.version, id, if_match.as_ref())?;
+                    let last = check_version(slot.version, id, if_match.as_ref())?;
                     *slot = Slot { row: slot.row, row_goes: true, version: None, write: None };
                     last
                 }
             };
-            plan.saved.push(SavedDocument { id: id.to_owned(), etag: etag(version) });
+            plan.saved.push(SavedDocument { id: id.to_owned(), etag: format_etag(version) });
         }
         Ok(plan)
     }
@@ -380,10 +268,10 @@ async fn save(
     batch: &DocumentBatch,
 ) -> Result<Vec<SavedDocument>, DocumentError> {
     let place = "read the documents' versions";
-    let ids: Vec<&str> = batch.operations.iter().map(id_of).collect();
+    let ids: Vec<&str> = batch.operations.iter().map(DocumentOperation::id).collect();
     let writes = batch.operations.iter();
     let writes = writes.filter(|one| !matches!(one, DocumentOperation::Delete { .. })).count();
-    let writes = i32::try_from(writes).expect("at most MAX_OPERATIONS");
+    let writes = i32::try_from(writes).expect("at most MAX_COMMIT_OPERATIONS");
     let current: [Param<'_>; 2] = [(&batch.partition_key, Type::TEXT), (&ids, Type::TEXT_ARRAY)];
     let drawn: [Param<'_>; 1] = [(&writes, Type::INT4)];
     let (current_sql, versions_sql) = (names.fill(CURRENT), names.fill(VERSIONS));
@@ -425,8 +313,7 @@ impl PostgresStore {
         let params: [Param<'_>; 1] = [(&given, Type::UUID_ARRAY)];
         let rows = self.query("look up the events' ids", GIVEN, &params).await?;
         let known = rows.first().map(|row| row.get::<_, Uuid>(0));
-        let twice = || given.iter().find(|id| given.iter().filter(|two| two == id).count() > 1);
-        Ok(known.or_else(|| twice().copied()).map(EventId::from_uuid))
+        Ok(known.map(EventId::from_uuid).or_else(|| batch.find_repeated_id()))
     }
 }
 
@@ -440,37 +327,23 @@ impl DocumentStore for PostgresStore {
     ) -> Result<DocumentRead, Error> {
         let params: [Param<'_>; 2] = [(&partition_key, Type::TEXT), (&id, Type::TEXT)];
         let rows = self.query("read the document", READ, &params).await?;
-        Ok(match rows.first().map(from_row) {
-            None => DocumentRead::NotFound,
-            Some((document, _)) if if_none_match == Some(&document.etag) => {
-                DocumentRead::NotModified
-            }
-            Some((document, _)) => DocumentRead::Found(document),
-        })
+        Ok(DocumentRead::new(rows.first().map(|row| from_row(row).0), if_none_match))
     }
 
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage, Error> {
-        let identity = &self.inner.identity;
-        let after = page_after(identity, request)?;
-        let size = request.size.clamp(1, MAX_PAGE) as usize;
+        let pager = Pager::new(&self.inner.identity, request)?;
         let params: [Param<'_>; 3] = [
             (&request.document_type, Type::TEXT),
-            (&after, Type::INT8),
-            (&i64::try_from(size + 1).unwrap_or(i64::MAX), Type::INT8),
+            (&pager.after, Type::INT8),
+            (&pager.limit, Type::INT8),
         ];
         let rows = self.query("read a page of documents", READ_PAGE, &params).await?;
-        let mut found: Vec<(Document, i64)> = rows.iter().map(from_row).collect();
-        let more = found.len() > size;
-        found.truncate(size);
-        let last = found.last().map(|(_, number)| *number).filter(|_| more);
-        let continuation = last.map(|last| continuation(identity, &request.document_type, last));
-        let documents = found.into_iter().map(|(document, _)| document).collect();
-        Ok(DocumentPage { documents, continuation })
+        Ok(pager.into_page(rows.iter().map(from_row).collect()))
     }
 
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
-        check(&batch)?;
-        if batch.operations.is_empty() && batch.events.is_empty() {
+        batch.check()?;
+        if batch.is_empty() {
             return Ok(Vec::new());
         }
         let batch = Arc::new(batch);
@@ -491,8 +364,7 @@ impl DocumentStore for PostgresStore {
                     None => error.into(),
                 })
             }
-            Ok(saved) => Ok(saved),
-            Err(error) => Err(error),
+            outcome => outcome,
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use postrider_core::{ConsumerName, Error, EventId, Result, Timestamp};
+use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
 
@@ -76,33 +76,6 @@ impl Outbox {
     }
 }
 
-/// How long ids are remembered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InboxOptions {
-    /// At least this long after they were handled.
-    pub dedup_window: Duration,
-    /// The longest time after which the broker may still deliver a message again: its retention,
-    /// or its time to live. The window may not be shorter.
-    pub broker_horizon: Duration,
-}
-
-impl Default for InboxOptions {
-    /// 14 days for both: the longest default retention of the brokers that Postrider knows.
-    fn default() -> Self {
-        let fortnight = Duration::from_secs(14 * 24 * 60 * 60);
-        Self { dedup_window: fortnight, broker_horizon: fortnight }
-    }
-}
-
-/// What became of a message.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Handled<T> {
-    /// The handler ran and its writes are committed.
-    Now(T),
-    /// It was handled before; the handler did not run.
-    Before,
-}
-
 /// An inbox in the same database as the handler's own tables.
 #[derive(Debug, Clone)]
 pub struct PostgresInbox {
@@ -117,14 +90,7 @@ impl PostgresInbox {
     /// `Permanent` if the window is shorter than the broker's horizon: a late redelivery would be
     /// handled twice.
     pub fn new(store: PostgresStore, options: InboxOptions) -> Result<Self> {
-        if options.dedup_window < options.broker_horizon {
-            return Err(Error::permanent(format!(
-                "dedup_window ({} s) is shorter than the broker's horizon ({} s); a message \
-                 delivered again after it would be handled twice: raise dedup_window",
-                options.dedup_window.as_secs(),
-                options.broker_horizon.as_secs()
-            )));
-        }
+        options.check()?;
         Ok(Self { store, options })
     }
 

@@ -39,13 +39,13 @@ use std::sync::Arc;
 
 use postrider_core::Result;
 
-pub use append::{OnDuplicate, Outbox};
+pub use append::Outbox;
 pub use config::{
     MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresOptions, SchemaOnOpen,
 };
 pub use deadpool_postgres;
 pub use error::postgres_error;
-pub use inbox::{Handled, InboxOptions, PostgresInbox};
+pub use inbox::PostgresInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use postrider_transport::TlsConfig;
 pub use store::PostgresStore;

@@ -48,7 +48,7 @@ impl PostgresStore {
     ///
     /// ```no_run
     /// # use postrider_core::{NewEvent, Result};
-    /// # use postrider_store_postgres::{OnDuplicate, PostgresStore, postgres_error};
+    /// # use postrider_store_postgres::{PostgresStore, postgres_error};
     /// # async fn f(store: &PostgresStore, placed: NewEvent) -> Result<()> {
     /// let outbox = store.outbox();
     /// store

@@ -6,23 +6,13 @@
 //! `seq` and `at_ms` are chosen: the order of writing is the order of the feed.
 
 use postrider_core::limits::MAX_APPEND_EVENTS;
-use postrider_core::{Error, EventId, NewEvent, Result, key_hash};
+use postrider_core::store::{check_append_count, encode_headers};
+use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result, key_hash};
 use rusqlite::{Connection, Transaction};
 use uuid::Uuid;
 
 use crate::clock::wall_ms;
 use crate::error::{failed, is_duplicate, sqlite_error};
-use crate::row::headers_text;
-
-/// What `append` does with an event whose id is in the outbox already.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum OnDuplicate {
-    /// Fails with `Permanent`, and nothing of this `append` stays.
-    #[default]
-    Fail,
-    /// Leaves the first one as it is.
-    Ignore,
-}
 
 /// Takes the write lock if it is not held, then chooses: `seq` is one above the largest (the
 /// largest row is never deleted), `at_ms` never falls behind the last one, and the partition is
@@ -74,23 +64,13 @@ pub fn append_with(
     append_at(tx, events, on_duplicate, wall_ms())
 }
 
-fn check_count(events: &[NewEvent]) -> Result<()> {
-    if events.len() > MAX_APPEND_EVENTS {
-        return Err(Error::permanent(format!(
-            "{} events in one append; {MAX_APPEND_EVENTS} are allowed: append in parts",
-            events.len()
-        )));
-    }
-    Ok(())
-}
-
 pub(crate) fn append_at(
     tx: &Connection,
     events: &[NewEvent],
     on_duplicate: OnDuplicate,
     now_ms: i64,
 ) -> Result<Vec<EventId>> {
-    check_count(events)?;
+    check_append_count(events)?;
     if tx.is_autocommit() {
         return Err(Error::permanent(
             "append outside a transaction; it was committed or rolled back before",
@@ -134,7 +114,7 @@ fn insert_all(
             event.topic().as_str(),
             event.event_type().as_str(),
             event.content_type().as_str(),
-            headers_text(event.headers()),
+            encode_headers(event.headers()),
             event.payload().as_ref(),
             now_ms,
         ));
@@ -179,7 +159,7 @@ pub async fn append_sqlx_with(
     use sqlx::Acquire as _;
 
     use crate::error::sqlx_error;
-    check_count(events)?;
+    check_append_count(events)?;
     let place = "append events";
     // A savepoint, so that a failure in the middle leaves nothing; undone when dropped.
     let mut part = tx.begin().await.map_err(|error| sqlx_error(place, error))?;
@@ -195,7 +175,7 @@ pub async fn append_sqlx_with(
             .bind(event.topic().as_str())
             .bind(event.event_type().as_str())
             .bind(event.content_type().as_str())
-            .bind(headers_text(event.headers()))
+            .bind(encode_headers(event.headers()))
             .bind(event.payload().as_ref())
             .bind(now_ms)
             .execute(&mut *part)

@@ -4,6 +4,7 @@
 //! Invariant: numbers only grow, and within a key letters leave in the order of their numbers.
 
 use async_trait::async_trait;
+use postrider_core::store::{RowDecoder, encode_headers};
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
     DeadLetters, Entry, Error, HeldLease, Key, Malformed, NewDeadLetter, PartitionId, Position,
@@ -16,72 +17,14 @@ use crate::checkpoints;
 use crate::error::failed;
 use crate::leases::{copy, fence};
 use crate::positions::{ms, timestamp};
-use crate::row::{Decoder, headers_text};
+use crate::row::RowCells;
 
 const COLUMNS: &str = "d.number, d.consumer, d.partition, d.position, d.state, d.reason, \
      d.attempts, d.parked_ms, d.updated_ms, d.at_ms, d.malformed, d.id, d.key, d.topic, d.type, \
      d.content_type, d.headers, d.payload";
-/// Where the event's own columns begin in [`COLUMNS`].
-const EVENT_AT: usize = 11;
-
-const fn state_text(state: DeadLetterState) -> &'static str {
-    match state {
-        DeadLetterState::Parked => "parked",
-        DeadLetterState::Waiting => "waiting",
-        DeadLetterState::Requeued => "requeued",
-        DeadLetterState::Skipped => "skipped",
-    }
-}
-
-fn state_of(text: &str) -> Result<DeadLetterState> {
-    match text {
-        "parked" => Ok(DeadLetterState::Parked),
-        "waiting" => Ok(DeadLetterState::Waiting),
-        "requeued" => Ok(DeadLetterState::Requeued),
-        "skipped" => Ok(DeadLetterState::Skipped),
-        _ => Err(Error::corrupt(format!("a dead letter has the unknown state {text:?}"))),
-    }
-}
 
 fn whole(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
-}
-
-fn read_letter(row: &Row<'_>, decoder: &mut Decoder) -> Result<DeadLetter> {
-    let place = "read a dead letter";
-    let sql = || -> rusqlite::Result<_> {
-        let number: i64 = row.get(0)?;
-        let texts: [String; 4] = [row.get(1)?, row.get(2)?, row.get(4)?, row.get(5)?];
-        let position: Vec<u8> = row.get(3)?;
-        let times: [i64; 3] = [row.get(7)?, row.get(8)?, row.get(9)?];
-        Ok((number, texts, position, row.get::<_, u32>(6)?, times))
-    };
-    let (number, [consumer, partition, state, reason], position, attempts, times) =
-        sql().map_err(failed(place))?;
-    let position = Position::from_bytes(&position)?;
-    let at = timestamp(times[2]);
-    let malformed: Option<String> = row.get(10).map_err(failed(place))?;
-    let entry = match malformed {
-        None => decoder.entry(row, EVENT_AT, position, at).map_err(failed(place))?,
-        Some(why) => {
-            let key: Option<String> = row.get(EVENT_AT + 1).map_err(failed(place))?;
-            let raw: Vec<u8> = row.get(EVENT_AT + 6).map_err(failed(place))?;
-            let key = key.map(Key::new).transpose()?;
-            let raw = raw.into();
-            Entry::Malformed(Malformed { position, appended_at: at, key, reason: why, raw })
-        }
-    };
-    Ok(DeadLetter {
-        id: DeadLetterId::new(number.unsigned_abs()),
-        consumer: ConsumerName::new(consumer)?,
-        partition: PartitionId::new(partition)?,
-        entry,
-        state: state_of(&state)?,
-        reason,
-        attempts,
-        parked_at: timestamp(times[0]),
-        updated_at: timestamp(times[1]),
-    })
 }
 
 const PARK: &str = "INSERT INTO postrider_dead_letter
@@ -98,50 +41,27 @@ fn insert(
     now_ms: i64,
 ) -> Result<usize> {
     let place = "park a dead letter";
-    let position = letter.entry.position().as_bytes();
-    let state = state_text(letter.state);
+    let entry = &letter.entry;
+    let event = entry.event();
     let mut statement = tx.prepare_cached(PARK).map_err(failed(place))?;
-    let inserted = match &letter.entry {
-        Entry::Record(record) => {
-            let event = &record.event;
-            statement.execute(rusqlite::params![
-                consumer,
-                partition,
-                position,
-                state,
-                letter.reason,
-                letter.attempts,
-                now_ms,
-                ms(record.appended_at),
-                None::<&str>,
-                event.id().as_uuid().as_bytes().as_slice(),
-                event.key().as_str(),
-                event.topic().as_str(),
-                event.event_type().as_str(),
-                event.content_type().as_str(),
-                headers_text(event.headers()),
-                event.payload().as_ref(),
-            ])
-        }
-        Entry::Malformed(malformed) => statement.execute(rusqlite::params![
-            consumer,
-            partition,
-            position,
-            state,
-            letter.reason,
-            letter.attempts,
-            now_ms,
-            ms(malformed.appended_at),
-            malformed.reason,
-            None::<&[u8]>,
-            malformed.key.as_ref().map(Key::as_str),
-            None::<&str>,
-            None::<&str>,
-            None::<&str>,
-            None::<&str>,
-            malformed.raw.as_ref(),
-        ]),
-    };
+    let inserted = statement.execute(rusqlite::params![
+        consumer,
+        partition,
+        entry.position().as_bytes(),
+        letter.state.as_str(),
+        letter.reason,
+        letter.attempts,
+        now_ms,
+        ms(entry.appended_at()),
+        entry.malformed_reason(),
+        event.map(|event| event.id().as_uuid().into_bytes()),
+        entry.key().map(Key::as_str),
+        event.map(|event| event.topic().as_str()),
+        event.map(|event| event.event_type().as_str()),
+        event.map(|event| event.content_type().as_str()),
+        event.and_then(|event| encode_headers(event.headers())),
+        entry.payload(),
+    ]);
     inserted.map_err(failed(place))
 }
 
@@ -184,7 +104,7 @@ fn clause(filter: &DeadLetterFilter) -> (String, Vec<Box<dyn ToSql>>) {
     let consumer = filter.consumer.as_ref().map(|name| name.as_str().to_owned());
     also(" AND d.consumer = ?", consumer);
     also(" AND d.key = ?", filter.key.as_ref().map(|key| key.as_str().to_owned()));
-    also(" AND d.state = ?", filter.state.map(|state| state_text(state).to_owned()));
+    also(" AND d.state = ?", filter.state.map(|state| state.as_str().to_owned()));
     (text, values)
 }
 
@@ -197,11 +117,11 @@ fn transit(
     now_ms: i64,
 ) -> Result<u64> {
     let (clause, values) = clause(filter);
-    let [first, second] = from.map(state_text);
+    let [first, second] = from.map(DeadLetterState::as_str);
     let sql = format!(
         "UPDATE postrider_dead_letter AS d SET state = '{}', updated_ms = {now_ms}
          WHERE d.state IN ('{first}', '{second}') AND {clause}",
-        state_text(to)
+        to.as_str()
     );
     let changed = tx
         .execute(&sql, rusqlite::params_from_iter(values))
@@ -256,11 +176,11 @@ fn released(
     let mut statement =
         tx.prepare_cached(&format!("SELECT {COLUMNS} {RELEASED}")).map_err(failed(place))?;
     let mut rows = statement.query((consumer, partition, most)).map_err(failed(place))?;
-    let mut decoder = Decoder::default();
+    let mut decoder = RowDecoder::default();
     let mut page: Vec<DeadLetter> = Vec::new();
     let mut bytes = 0usize;
     while let Some(row) = rows.next().map_err(failed(place))? {
-        let letter = read_letter(row, &mut decoder)?;
+        let letter = decoder.read_dead_letter(&RowCells(row))?;
         bytes = bytes.saturating_add(letter.entry.cost_bytes());
         if !page.is_empty() && bytes > limit.bytes {
             break;
@@ -275,10 +195,10 @@ fn select(tx: &Connection, tail: &str, values: Vec<Box<dyn ToSql>>) -> Result<Ve
     let sql = format!("SELECT {COLUMNS} FROM postrider_dead_letter d WHERE {tail}");
     let mut statement = tx.prepare_cached(&sql).map_err(failed(place))?;
     let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(failed(place))?;
-    let mut decoder = Decoder::default();
+    let mut decoder = RowDecoder::default();
     let mut letters = Vec::new();
     while let Some(row) = rows.next().map_err(failed(place))? {
-        letters.push(read_letter(row, &mut decoder)?);
+        letters.push(decoder.read_dead_letter(&RowCells(row))?);
     }
     Ok(letters)
 }
@@ -414,9 +334,7 @@ impl DeadLetters for SqliteStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
-        if !matches!(state, DeadLetterState::Parked | DeadLetterState::Skipped) {
-            return Err(Error::permanent("a refused dead letter is parked again or skipped"));
-        }
+        state.check_refused()?;
         let (lease, reason) = (copy(lease), reason.to_owned());
         let now_ms = self.inner.clock.wall_ms();
         self.write_tx(move |tx| {
@@ -430,7 +348,7 @@ impl DeadLetters for SqliteStore {
             )
             .and_then(|mut statement| {
                 let (number, partition) = (whole(id.get()), lease.partition().as_str());
-                statement.execute((number, partition, state_text(state), reason, attempts, now_ms))
+                statement.execute((number, partition, state.as_str(), reason, attempts, now_ms))
             })
             .map(drop)
             .map_err(failed("park the dead letter again"))

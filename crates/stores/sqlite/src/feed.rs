@@ -6,6 +6,7 @@
 //! it, and rows are written in `seq` order only, so nothing can appear behind the reader.
 
 use async_trait::async_trait;
+use postrider_core::store::RowDecoder;
 use postrider_core::{
     BatchLimit, ConsumerName, Entry, Feed, FeedPage, PartitionId, Position, Result, Timestamp,
 };
@@ -15,7 +16,7 @@ use crate::SqliteStore;
 use crate::error::failed;
 use crate::partitions::{self, Partition};
 use crate::positions::{self, Place};
-use crate::row::Decoder;
+use crate::row::RowCells;
 
 /// Takes no lock that a writer would meet: a snapshot of the write-ahead log.
 const READ: &str = "SELECT at_ms, seq, id, key, topic, type, content_type, headers, payload
@@ -45,7 +46,7 @@ fn read_page(
     let mut last = None;
     let mut bytes = 0usize;
     let mut reached_end = true;
-    let mut decoder = Decoder::default();
+    let mut decoder = RowDecoder::default();
     let mut statement = tx.prepare_cached(READ).map_err(failed(place))?;
     let sql_limit = i64::try_from(most).unwrap_or(i64::MAX);
     let mut rows =
@@ -56,7 +57,7 @@ fn read_page(
             seq: row.get(1).map_err(failed(place))?,
         };
         let at = positions::timestamp(found.at_ms);
-        let entry = decoder.entry(row, 2, found.position(), at).map_err(failed(place))?;
+        let entry = decoder.read_entry(&RowCells(row), 2, found.position(), at)?;
         let cost = entry.cost_bytes();
         if !entries.is_empty() && bytes.saturating_add(cost) > limit.bytes {
             reached_end = false;

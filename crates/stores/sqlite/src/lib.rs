@@ -25,10 +25,10 @@ mod wakeup;
 
 use std::sync::Arc;
 
-use postrider_core::{Error, EventId, NewEvent, Result};
+use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result};
 use rusqlite::Transaction;
 
-pub use append::{OnDuplicate, append, append_with};
+pub use append::{append, append_with};
 #[cfg(feature = "sqlx")]
 pub use append::{append_sqlx, append_sqlx_with};
 pub use clock::ClockOffset;
@@ -36,7 +36,7 @@ pub use config::{SchemaOnOpen, SqliteOptions, Synchronous};
 pub use error::sqlite_error;
 #[cfg(feature = "sqlx")]
 pub use inbox::first_time_sqlx;
-pub use inbox::{Handled, InboxOptions, SqliteInbox, first_time};
+pub use inbox::{SqliteInbox, first_time};
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use rusqlite;
 

@@ -8,8 +8,8 @@
 use std::collections::HashSet;
 
 use futures_util::io::{AsyncRead, AsyncWrite};
-use postrider_core::limits::MAX_APPEND_EVENTS;
-use postrider_core::{Error, Event, EventId, NewEvent, Result, key_hash};
+use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
+use postrider_core::{Error, Event, EventId, NewEvent, OnDuplicate, Result, key_hash};
 use serde::Serialize;
 use tiberius::Client;
 use tiberius::error::Error as DriverError;
@@ -22,18 +22,7 @@ use crate::config::check_schema;
 use crate::connections::Param;
 use crate::error::{is_duplicate, sqlserver_error};
 use crate::names::Names;
-use crate::row::headers_text;
 use crate::sql;
-
-/// What `append` does with an event whose id was appended before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum OnDuplicate {
-    /// Fails with `Permanent`.
-    #[default]
-    Fail,
-    /// Leaves the first one as it is.
-    Ignore,
-}
 
 /// Most bytes of payloads in one statement (32 MiB): the server holds them several times over.
 const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
@@ -160,20 +149,8 @@ struct Part {
 
 /// The events in as few parts as their payloads allow, in order.
 fn parts(events: &[(Event, bool)]) -> Vec<Part> {
-    let mut parts = Vec::new();
-    let mut rest = events;
-    while !rest.is_empty() {
-        let mut bytes = 0;
-        let fits = |(event, _): &&(Event, bool)| {
-            bytes += event.payload().len();
-            bytes <= MAX_STATEMENT_BYTES
-        };
-        let count = rest.iter().take_while(fits).count().max(1);
-        let (now, later) = rest.split_at(count);
-        parts.push(part(now));
-        rest = later;
-    }
-    parts
+    let parts = split_by_bytes(events, MAX_STATEMENT_BYTES, |(event, _)| event.payload().len());
+    parts.into_iter().map(part).collect()
 }
 
 fn part(events: &[(Event, bool)]) -> Part {
@@ -193,7 +170,7 @@ fn part(events: &[(Event, bool)]) -> Part {
                 t: event.topic().as_str(),
                 e: event.event_type().as_str(),
                 c: event.content_type().as_str(),
-                d: headers_text(event.headers()),
+                d: encode_headers(event.headers()),
                 o,
                 l: event.payload().len(),
             }
@@ -255,12 +232,7 @@ pub(crate) async fn append_in<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    if events.len() > MAX_APPEND_EVENTS {
-        return Err(Error::permanent(format!(
-            "{} events in one append; {MAX_APPEND_EVENTS} are allowed: append in parts",
-            events.len()
-        )));
-    }
+    check_append_count(events)?;
     let (ids, events) = identified(events, on_duplicate);
     let mut locks = keys(&events);
     let ignore = i32::from(on_duplicate == OnDuplicate::Ignore);

@@ -5,6 +5,7 @@
 //! Invariant: numbers only grow, and within a key letters leave in the order of their numbers.
 
 use async_trait::async_trait;
+use postrider_core::store::count_fitting;
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
     DeadLetters, Error, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, key_hash,
@@ -15,7 +16,7 @@ use tiberius::Row;
 use crate::SqlServerStore;
 use crate::connections::Param;
 use crate::leases::{Fence, short_answer};
-use crate::letters::{Letters, page, read_letters, state_text};
+use crate::letters::{Letters, read_letters};
 use crate::names::exact;
 use crate::row::{number, whole};
 use crate::sql;
@@ -56,7 +57,7 @@ impl<'a> Wanted<'a> {
             consumer: filter.consumer.as_ref().map_or("", ConsumerName::as_str),
             hash: filter.key.as_ref().map(|key| i64::from(key_hash(key))),
             key: filter.key.as_ref().map_or("", Key::as_str),
-            state: filter.state.map_or("", state_text),
+            state: filter.state.map_or("", DeadLetterState::as_str),
         }
     }
 }
@@ -76,8 +77,8 @@ impl SqlServerStore {
     ) -> Result<u64> {
         let place = "change the dead letters' state";
         let wanted = Wanted::of(filter);
-        let [first, second] = from.map(state_text);
-        let to = state_text(to);
+        let [first, second] = from.map(DeadLetterState::as_str);
+        let to = to.as_str();
         let params: [Param<'_>; 8] = [
             &wanted.ids,
             &wanted.consumer,
@@ -165,7 +166,10 @@ impl DeadLetters for SqlServerStore {
         let params: [Param<'_>; 4] = [&consumer.as_str(), &partition.as_str(), &most, &bytes];
         let place = "read the released dead letters";
         let sets = self.run(place, sql::DEAD_LETTER_RELEASED, &params).await?;
-        Ok(page(read_letters(&sets)?, limit))
+        let mut letters = read_letters(&sets)?;
+        // The server counts bytes less exactly.
+        letters.truncate(count_fitting(&letters, limit.bytes, |letter| letter.entry.cost_bytes()));
+        Ok(letters)
     }
 
     async fn resolve(
@@ -189,11 +193,9 @@ impl DeadLetters for SqlServerStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
-        if !matches!(state, DeadLetterState::Parked | DeadLetterState::Skipped) {
-            return Err(Error::permanent("a refused dead letter is parked again or skipped"));
-        }
+        state.check_refused()?;
         let Fence { group, partition, holder, epoch } = Fence::of(lease);
-        let (id, state, attempts) = (whole(id.get()), state_text(state), i64::from(attempts));
+        let (id, state, attempts) = (whole(id.get()), state.as_str(), i64::from(attempts));
         let params: [Param<'_>; 8] =
             [&group, &partition, &holder, &epoch, &id, &state, &reason, &attempts];
         self.run("park the dead letter again", sql::DEAD_LETTER_REFUSE, &params).await.map(drop)

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use postrider_core::store::Pager;
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
-    DocumentStore, ETag, Error, ErrorKind, Event, EventId, NewEvent, PageRequest, Result,
-    SavedDocument,
+    DocumentStore, ETag, Error, ErrorKind, Event, EventId, NewEvent, OnDuplicate, PageRequest,
+    Result, SavedDocument,
 };
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -20,7 +21,7 @@ use tiberius::Row;
 use uuid::Uuid;
 
 use crate::SqlServerStore;
-use crate::append::{OnDuplicate, append_in};
+use crate::append::append_in;
 use crate::connections::{Param, Session};
 use crate::error::failed;
 use crate::leases::short_answer;
@@ -28,12 +29,6 @@ use crate::names::{Names, exact};
 use crate::row::{bytes, maybe_bytes, number, text, timestamp, uuid};
 use crate::sql;
 
-/// As a transactional batch of Azure Cosmos DB, so that services can move there.
-const MAX_OPERATIONS: usize = 100;
-/// 2 MB, as Cosmos DB counts.
-const MAX_BATCH_BYTES: usize = 2 * 1024 * 1024;
-/// Most documents in a page.
-const MAX_PAGE: u32 = 1_000;
 /// Longest id, partition key or type of a document, in UTF-16, so that they fit an index.
 const MAX_NAME_CHARS: usize = 255;
 /// A version that no row ever has.
@@ -69,58 +64,14 @@ fn from_row(row: &Row) -> Result<(Document, i64)> {
     Ok((document, number(row, 8, "number")?))
 }
 
-/// The continuation after document `number`, and a seal by which it is known again.
-fn continuation(identity: &str, document_type: &str, number: i64) -> String {
-    let seal = Sha256::new()
-        .chain_update(identity)
-        .chain_update([0])
-        .chain_update(document_type)
-        .chain_update([0])
-        .chain_update(number.to_be_bytes())
-        .finalize();
-    let seal: String = seal.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    format!("{number:016x}{seal}")
-}
-
-fn page_after(identity: &str, request: &PageRequest) -> Result<i64> {
-    let Some(text) = &request.continuation else { return Ok(0) };
-    let number = text.get(..16).and_then(|digits| i64::from_str_radix(digits, 16).ok());
-    number
-        .filter(|number| continuation(identity, &request.document_type, *number) == *text)
-        .ok_or_else(|| {
-            Error::permanent(
-                "the continuation is not one that this store gave for this type; begin at the \
-                 first page",
-            )
-        })
-}
-
-/// Everything that can be refused before the database is asked.
-fn check(batch: &DocumentBatch) -> Result<(), DocumentError> {
-    let operations = batch.operations.len() + batch.events.len();
-    if operations > MAX_OPERATIONS {
-        return Err(DocumentError::TooLarge(format!(
-            "{operations} operations and events in one commit; {MAX_OPERATIONS} are allowed: \
-             split it"
-        )));
-    }
+/// Checks that the batch's names fit SQL Server's indexes and comparisons.
+fn check_names(batch: &DocumentBatch) -> Result<(), DocumentError> {
     check_name("partition key", &batch.partition_key)?;
-    let mut bytes = 0usize;
     for operation in &batch.operations {
-        check_name("document id", id_of(operation))?;
-        let (DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. }) =
-            operation
-        else {
-            continue;
-        };
-        check_document(batch, document)?;
-        bytes += document.data.len() + document.id.len() + document.partition_key.len();
-    }
-    bytes += batch.events.iter().map(event_bytes).sum::<usize>();
-    if bytes > MAX_BATCH_BYTES {
-        return Err(DocumentError::TooLarge(format!(
-            "{bytes} bytes in one commit; {MAX_BATCH_BYTES} are allowed: split it"
-        )));
+        check_name("document id", operation.id())?;
+        if let Some(document) = operation.document() {
+            check_name("document type", &document.document_type)?;
+        }
     }
     Ok(())
 }
@@ -134,41 +85,6 @@ fn check_name(what: &str, name: &str) -> Result<(), DocumentError> {
         )));
     }
     Ok(())
-}
-
-fn check_document(batch: &DocumentBatch, document: &Document) -> Result<(), DocumentError> {
-    check_name("document type", &document.document_type)?;
-    if document.partition_key != batch.partition_key {
-        return Err(Error::permanent(format!(
-            "document {} has the partition key {:?}, its batch {:?}; commit them apart",
-            document.id, document.partition_key, batch.partition_key
-        ))
-        .into());
-    }
-    if document.ttl_seconds != -1 && !(1..=i64::from(i32::MAX)).contains(&document.ttl_seconds) {
-        return Err(Error::permanent(format!(
-            "document {} has a time to live of {} s; give -1 (for ever) or 1 to {}",
-            document.id,
-            document.ttl_seconds,
-            i32::MAX
-        ))
-        .into());
-    }
-    Ok(())
-}
-
-fn event_bytes(event: &NewEvent) -> usize {
-    let nil = EventId::from_uuid(Uuid::nil());
-    event.clone().identified(|| nil).cost_bytes() - Event::OVERHEAD_BYTES
-}
-
-fn id_of(operation: &DocumentOperation) -> &str {
-    match operation {
-        DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. } => {
-            &document.id
-        }
-        DocumentOperation::Delete { id, .. } => id,
-    }
 }
 
 /// An operation as `document_save.sql` reads it.
@@ -210,7 +126,7 @@ fn request(operations: &[DocumentOperation]) -> (String, Vec<u8>) {
             OperationRow {
                 n,
                 p,
-                i: id_of(operation),
+                i: operation.id(),
                 t: document.map(|document| document.document_type.as_str()),
                 s: document.map(|document| document.ttl_seconds),
                 d: document.map(|document| u8::from(document.deleted)),
@@ -240,7 +156,7 @@ fn outcome(
     }
     if code != 0 {
         let operation = at(number(verdict, 1, "n")?).ok_or_else(|| short_answer(PLACE))?;
-        let id = id_of(operation).to_owned();
+        let id = operation.id().to_owned();
         return Err(match code {
             1 => DocumentError::Conflict { id },
             2 => DocumentError::NotFound { id },
@@ -255,7 +171,7 @@ fn outcome(
     }
     let saved = saved.iter().zip(operations).map(|(row, operation)| {
         let etag = etag(bytes(row, 1, "etag")?);
-        Ok(SavedDocument { id: id_of(operation).to_owned(), etag })
+        Ok(SavedDocument { id: operation.id().to_owned(), etag })
     });
     saved.collect::<Result<_>>().map_err(DocumentError::Store)
 }
@@ -310,8 +226,7 @@ impl SqlServerStore {
         if let Some(row) = sets.first().and_then(|set| set.first()) {
             return Ok(Some(EventId::from_uuid(uuid(row, 0, "id")?)));
         }
-        let twice = given.iter().find(|id| given.iter().filter(|two| two == id).count() > 1);
-        Ok(twice.copied().map(EventId::from_uuid))
+        Ok(batch.find_repeated_id())
     }
 }
 
@@ -329,36 +244,22 @@ impl DocumentStore for SqlServerStore {
         }
         let params: [Param<'_>; 2] = [&partition_key, &id];
         let sets = self.run("read the document", sql::DOCUMENT_READ, &params).await?;
-        let Some(row) = sets.first().and_then(|set| set.first()) else {
-            return Ok(DocumentRead::NotFound);
-        };
-        let (document, _) = from_row(row)?;
-        Ok(match if_none_match == Some(&document.etag) {
-            true => DocumentRead::NotModified,
-            false => DocumentRead::Found(document),
-        })
+        let found = sets.first().and_then(|set| set.first()).map(from_row).transpose()?;
+        Ok(DocumentRead::new(found.map(|(document, _)| document), if_none_match))
     }
 
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage, Error> {
-        let identity = &self.inner.identity;
-        let after = page_after(identity, request)?;
-        let size = request.size.clamp(1, MAX_PAGE) as usize;
-        let most = i64::try_from(size + 1).unwrap_or(i64::MAX);
-        let params: [Param<'_>; 3] = [&request.document_type, &after, &most];
+        let pager = Pager::new(&self.inner.identity, request)?;
+        let params: [Param<'_>; 3] = [&request.document_type, &pager.after, &pager.limit];
         let sets = self.run("read a page of documents", sql::DOCUMENT_PAGE, &params).await?;
         let rows = sets.first().map_or(&[][..], Vec::as_slice);
-        let mut found: Vec<(Document, i64)> = rows.iter().map(from_row).collect::<Result<_>>()?;
-        let more = found.len() > size;
-        found.truncate(size);
-        let last = found.last().map(|(_, number)| *number).filter(|_| more);
-        let continuation = last.map(|last| continuation(identity, &request.document_type, last));
-        let documents = found.into_iter().map(|(document, _)| document).collect();
-        Ok(DocumentPage { documents, continuation })
+        Ok(pager.into_page(rows.iter().map(from_row).collect::<Result<_>>()?))
     }
 
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
-        check(&batch)?;
-        if batch.operations.is_empty() && batch.events.is_empty() {
+        batch.check()?;
+        check_names(&batch)?;
+        if batch.is_empty() {
             return Ok(Vec::new());
         }
         let batch = Arc::new(batch);
@@ -372,8 +273,7 @@ impl DocumentStore for SqlServerStore {
                     None => error.into(),
                 })
             }
-            Ok(saved) => Ok(saved),
-            Err(error) => Err(error),
+            outcome => outcome,
         }
     }
 }

@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use postrider_core::store::RowDecoder;
 use postrider_core::ulid::Ulid;
 use postrider_core::{
     BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, PartitionId, Position, Result,
@@ -20,7 +21,7 @@ use crate::SqlServerStore;
 use crate::connections::Param;
 use crate::leases::short_answer;
 use crate::names::exact;
-use crate::row::{Decoder, maybe_number, ms, number, position, timestamp};
+use crate::row::{RowCells, maybe_number, ms, number, position, timestamp};
 use crate::sql;
 
 /// Most events in one page: the server writes a page down before it sends any of it.
@@ -125,14 +126,14 @@ fn later(after: &Position, time_ms: Option<i64>) -> Result<Position> {
 
 /// The entries of a page up to its limit, and how many rows the server had found.
 fn entries(rows: &[Row], limit: BatchLimit) -> Result<(Vec<Entry>, usize)> {
-    let mut decoder = Decoder::default();
+    let mut decoder = RowDecoder::default();
     let mut page: Vec<Entry> = Vec::with_capacity(rows.len());
     let (mut bytes, mut found) = (0usize, 0);
     for row in rows {
         found = usize::try_from(number(row, 9, "found")?).unwrap_or(usize::MAX);
         let at = position(row, 0, "ulid")?;
         let appended_at = timestamp(number(row, 1, "appended_ms")?);
-        let entry = decoder.entry(row, 2, at, appended_at)?;
+        let entry = decoder.read_entry(&RowCells(row), 2, at, appended_at)?;
         bytes = bytes.saturating_add(entry.cost_bytes());
         if !page.is_empty() && bytes > limit.bytes {
             break;

@@ -32,12 +32,12 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
 
-pub use append::{OnDuplicate, Outbox};
+pub use append::Outbox;
 pub use config::{AccessTokens, MAX_SCHEMA_NAME_CHARS, SchemaOnOpen, SqlServerOptions};
 #[cfg(feature = "entra")]
 pub use entra::{EntraCredential, entra_tokens};
 pub use error::sqlserver_error;
-pub use inbox::{Handled, InboxOptions, SqlServerInbox};
+pub use inbox::SqlServerInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use postrider_transport::TlsConfig;
 pub use tiberius;

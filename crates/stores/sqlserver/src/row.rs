@@ -1,19 +1,11 @@
-//! Columns of an answer, and headers as JSON.
+//! The columns of an answer.
 //!
-//! What lives here: reading one value as what it should be, and the decoder of events that shares
-//! equal names within a page. What does not: any statement.
-//! Invariant: what cannot be read as an event becomes `Malformed` with the bytes as found, never an
-//! error that would stop the feed; what Postrider alone writes is `Corrupt` when it is otherwise.
+//! What lives here: reading a value as the type that its column should have. What does not: the
+//! decoder of events, which all SQL stores share.
+//! Invariant: a value of another type is `Corrupt`, never a panic.
 
-use std::fmt;
-
-use bytes::Bytes;
-use postrider_core::{
-    ContentType, Entry, Error, EventId, EventType, Headers, Key, Malformed, NewEvent, Position,
-    Record, Result, Timestamp, Topic,
-};
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
-use serde::ser::Serializer as _;
+use postrider_core::store::Cells;
+use postrider_core::{Error, Position, Result, Timestamp};
 use tiberius::{ColumnData, Row};
 use uuid::Uuid;
 
@@ -113,137 +105,23 @@ pub(crate) fn uuid(row: &Row, at: usize, what: &'static str) -> Result<Uuid> {
     }
 }
 
-/// Headers as the column holds them.
-pub(crate) fn headers_text(headers: &Headers) -> Option<String> {
-    if headers.is_empty() {
-        return None;
-    }
-    let mut text = Vec::new();
-    serde_json::Serializer::new(&mut text)
-        .collect_map(headers.iter())
-        .expect("texts always serialise");
-    Some(String::from_utf8(text).expect("JSON is UTF-8"))
-}
+/// A row as the shared decoder reads it.
+pub(crate) struct RowCells<'a>(pub(crate) &'a Row);
 
-/// Headers in the order in which the JSON object has them.
-struct HeaderObject(Headers);
-
-impl<'de> Deserialize<'de> for HeaderObject {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        struct Object;
-        impl<'de> Visitor<'de> for Object {
-            type Value = HeaderObject;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object of texts")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(
-                self,
-                mut map: A,
-            ) -> std::result::Result<Self::Value, A::Error> {
-                let mut headers = Headers::new();
-                while let Some((name, value)) = map.next_entry::<String, String>()? {
-                    headers.insert(&name, &value).map_err(serde::de::Error::custom)?;
-                }
-                Ok(HeaderObject(headers))
-            }
-        }
-        deserializer.deserialize_map(Object)
-    }
-}
-
-/// Reads entries and lets those of a page share their names.
-#[derive(Default)]
-pub(crate) struct Decoder {
-    keys: Shared<Key>,
-    topics: Shared<Topic>,
-    types: Shared<EventType>,
-    content_types: Shared<ContentType>,
-}
-
-/// The values met lately; a page has few, so a short search beats a map.
-struct Shared<T>(Vec<T>);
-
-/// Above this many distinct values sharing costs more than it saves.
-const SHARED: usize = 8;
-
-impl<T> Default for Shared<T> {
-    fn default() -> Self {
-        Self(Vec::new())
-    }
-}
-
-impl<T: Clone> Shared<T> {
-    fn get(
-        &mut self,
-        text: &str,
-        as_str: impl Fn(&T) -> &str,
-        make: impl FnOnce(&str) -> Result<T>,
-    ) -> Result<T> {
-        if let Some(known) = self.0.iter().find(|known| as_str(known) == text) {
-            return Ok(known.clone());
-        }
-        let value = make(text)?;
-        if self.0.len() == SHARED {
-            self.0.remove(0);
-        }
-        self.0.push(value.clone());
-        Ok(value)
-    }
-}
-
-impl Decoder {
-    /// Reads `id, key, topic, type, content_type, headers, payload`, which begin at column `first`.
-    pub(crate) fn entry(
-        &mut self,
-        row: &Row,
-        first: usize,
-        position: Position,
-        appended_at: Timestamp,
-    ) -> Result<Entry> {
-        let payload = Bytes::copy_from_slice(bytes(row, first + 6, "payload")?);
-        let key = text(row, first + 1, "key")
-            .and_then(|text| self.keys.get(text, Key::as_str, |text| Key::new(text)));
-        let (key, why) = match key {
-            Ok(key) => match self.event(row, first, &key, &payload) {
-                Ok((id, new)) => {
-                    let event = new.identified(|| id);
-                    return Ok(Entry::Record(Record { position, appended_at, event }));
-                }
-                Err(why) => (Some(key), why),
-            },
-            Err(why) => (None, why),
-        };
-        let reason = why.chain();
-        Ok(Entry::Malformed(Malformed { position, appended_at, key, reason, raw: payload }))
+impl Cells for RowCells<'_> {
+    fn text(&self, at: usize, name: &'static str) -> Result<Option<&str>> {
+        maybe_text(self.0, at, name)
     }
 
-    fn event(
-        &mut self,
-        row: &Row,
-        first: usize,
-        key: &Key,
-        payload: &Bytes,
-    ) -> Result<(EventId, NewEvent)> {
-        let id = EventId::from_uuid(uuid(row, first, "id")?);
-        let topic = text(row, first + 2, "topic")?;
-        let topic = self.topics.get(topic, Topic::as_str, |text| Topic::new(text))?;
-        let event_type = text(row, first + 3, "type")?;
-        let event_type =
-            self.types.get(event_type, EventType::as_str, |text| EventType::new(text))?;
-        let content_type = text(row, first + 4, "content_type")?;
-        let content_type = self
-            .content_types
-            .get(content_type, ContentType::as_str, |text| ContentType::new(text))?;
-        let mut builder = NewEvent::builder(key.clone(), topic, event_type)
-            .id(id)
-            .payload(content_type, payload.clone());
-        if let Some(headers) = maybe_text(row, first + 5, "headers")? {
-            let HeaderObject(headers) = serde_json::from_str(headers)
-                .map_err(|error| Error::corrupt("headers").with_source(error))?;
-            builder = builder.headers(headers);
-        }
-        Ok((id, builder.build()?))
+    fn bytes(&self, at: usize, name: &'static str) -> Result<Option<&[u8]>> {
+        maybe_bytes(self.0, at, name)
+    }
+
+    fn number(&self, at: usize, name: &'static str) -> Result<Option<i64>> {
+        maybe_number(self.0, at, name)
+    }
+
+    fn uuid(&self, at: usize, name: &'static str) -> Result<Option<Uuid>> {
+        uuid(self.0, at, name).map(Some)
     }
 }

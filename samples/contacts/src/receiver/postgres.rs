@@ -7,8 +7,8 @@
 
 use async_trait::async_trait;
 use postrider::postgres::tokio_postgres::{self, Row, Transaction};
-use postrider::postgres::{Handled, InboxOptions, PostgresInbox, PostgresStore, postgres_error};
-use postrider::{ConsumerName, Error, Result};
+use postrider::postgres::{PostgresInbox, PostgresStore, postgres_error};
+use postrider::{ConsumerName, Error, Handled, InboxOptions, Result};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 

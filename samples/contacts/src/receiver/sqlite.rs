@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use postrider::sqlite::rusqlite::{Connection, OpenFlags, Row, Transaction, params};
-use postrider::sqlite::{Handled, InboxOptions, SqliteInbox, SqliteStore, sqlite_error};
-use postrider::{ConsumerName, Error, Result};
+use postrider::sqlite::{SqliteInbox, SqliteStore, sqlite_error};
+use postrider::{ConsumerName, Error, Handled, InboxOptions, Result};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 

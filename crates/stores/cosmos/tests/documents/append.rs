@@ -6,8 +6,8 @@
 
 use azure_data_cosmos::TransactionalBatch;
 use azure_data_cosmos::models::TransactionalBatchResponse;
-use postrider_core::{ConsumerName, EventId};
-use postrider_store_cosmos::{CosmosInbox, InboxOptions, Numbering, azure_data_cosmos};
+use postrider_core::{ConsumerName, EventId, InboxOptions};
+use postrider_store_cosmos::{CosmosInbox, Numbering, azure_data_cosmos};
 use serde_json::json;
 use uuid::Uuid;
 

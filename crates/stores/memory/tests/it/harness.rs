@@ -10,10 +10,10 @@ use async_trait::async_trait;
 use postrider_conformance::clock::ManualClock;
 use postrider_conformance::store::{Prunes, StoreFeatures, StoreHarness, Supports, Times, Writers};
 use postrider_core::{
-    Document, DocumentOperation, DocumentRead, DocumentStore, ETag, EventId, NewEvent, Result,
-    Timestamp,
+    Document, DocumentOperation, DocumentRead, DocumentStore, ETag, EventId, NewEvent, OnDuplicate,
+    Result, Timestamp,
 };
-use postrider_store_memory::{MemoryStore, MemoryTransaction, OnDuplicate};
+use postrider_store_memory::{MemoryStore, MemoryTransaction};
 
 pub(crate) struct MemoryHarness {
     pub(crate) store: Arc<MemoryStore>,

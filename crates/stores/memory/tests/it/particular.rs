@@ -13,10 +13,10 @@ use postrider_conformance::samples::{
     WHOLE, consumer, event, event_with_id, fresh_id, group, number, relay,
 };
 use postrider_core::{
-    Acquired, Checkpoints, Clock, Entry, ErrorKind, Feed, Leases, PartitionId, Position, Retention,
-    RetentionPolicy, Tally, Timestamp,
+    Acquired, Checkpoints, Clock, Entry, ErrorKind, Feed, Leases, OnDuplicate, PartitionId,
+    Position, Retention, RetentionPolicy, Tally, Timestamp,
 };
-use postrider_store_memory::{MemoryStore, MemoryTransaction, OnDuplicate};
+use postrider_store_memory::{MemoryStore, MemoryTransaction};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 fn store() -> (MemoryStore, Arc<ManualClock>) {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use postrider_core::OnDuplicate;
 use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{OnDuplicate, Outbox, PostgresOptions, PostgresStore};
+use postrider_store_postgres::{Outbox, PostgresOptions, PostgresStore};
 use tokio::task::JoinSet;
 use tokio_postgres::Client;
 use uuid::Uuid;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use postrider_conformance::store::{Prunes, StoreFeatures, StoreHarness, Supports, Times, Writers};
-use postrider_core::{EventId, Feed, NewEvent, PartitionId, Result};
+use postrider_core::{EventId, Feed, NewEvent, OnDuplicate, PartitionId, Result};
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{OnDuplicate, PostgresStore, postgres_error};
+use postrider_store_postgres::{PostgresStore, postgres_error};
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::{Client, Transaction};
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use postrider_core::*;
+use postrider_core::{Handled, InboxOptions};
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::tokio_postgres::Transaction;
-use postrider_store_postgres::{Handled, InboxOptions, PostgresInbox, postgres_error};
+use postrider_store_postgres::{PostgresInbox, postgres_error};
 use uuid::Uuid;
 
 use crate::support::*;
@@ -125,10 +126,10 @@ mod through_sqlx {
 async fn o31_an_id_outlives_every_redelivery(version: Version) {
     let world = world_with_effects(version).await;
     let hour = Duration::from_secs(3_600);
-    let short = InboxOptions { dedup_window: hour, broker_horizon: 2 * hour };
+    let short = InboxOptions::default().dedup_window(hour).broker_horizon(2 * hour);
     let error = PostgresInbox::new(world.store.clone(), short).expect_err("too short");
     assert!(error.to_string().contains("raise dedup_window"), "{error}");
-    let options = InboxOptions { dedup_window: hour, broker_horizon: hour };
+    let options = InboxOptions::default().dedup_window(hour).broker_horizon(hour);
     let inbox = PostgresInbox::new(world.store.clone(), options).expect("inbox");
     let me = consumer("billing");
     assert_eq!(handled(&inbox, &me, id(1)).await, Handled::Now(()));

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use postrider_core::{
     BatchLimit, ConsumerName, ContentType, Entry, ErrorKind, EventType, Feed, Key, NewEvent,
-    Position, Result, Topic,
+    OnDuplicate, Position, Result, Topic,
 };
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_postgres::{OnDuplicate, PostgresOptions, PostgresStore, tokio_postgres};
+use postrider_store_postgres::{PostgresOptions, PostgresStore, tokio_postgres};
 
 use crate::connections::ask;
 

@@ -1,9 +1,10 @@
 //! Payloads, keys and headers: what is appended is what the feed hands on, byte for byte, or it is
 //! refused at append with the reason.
 
+use postrider_core::OnDuplicate;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{OnDuplicate, Outbox, PayloadType};
+use postrider_store_postgres::{Outbox, PayloadType};
 use tokio_postgres::Client;
 
 use crate::support::{World, builder, on_both_versions, p};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use postrider_core::OnDuplicate;
 use postrider_core::*;
-use postrider_store_sqlite::{OnDuplicate, append, append_with};
+use postrider_store_sqlite::{append, append_with};
 use uuid::Uuid;
 
 use crate::support::*;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_conformance::store::{Prunes, StoreFeatures, StoreHarness, Supports, Times, Writers};
-use postrider_core::{EventId, NewEvent, Result};
-use postrider_store_sqlite::{OnDuplicate, SqliteStore, sqlite_error};
+use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
+use postrider_store_sqlite::{SqliteStore, sqlite_error};
 use rusqlite::{OptionalExtension, Transaction, TransactionBehavior};
 
 use crate::support::World;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use postrider_core::OnDuplicate;
 use postrider_core::ulid::Ulid;
 use postrider_core::*;
-use postrider_store_sqlite::{OnDuplicate, append};
+use postrider_store_sqlite::append;
 
 use crate::support::*;
 

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{
-    Handled, InboxOptions, SqliteInbox, append, first_time, sqlite_error,
-};
+use postrider_core::{Handled, InboxOptions};
+use postrider_store_sqlite::{SqliteInbox, append, first_time, sqlite_error};
 use uuid::Uuid;
 
 use crate::support::*;
@@ -75,10 +74,10 @@ async fn the_note_shares_the_fate_of_the_callers_transaction() {
 async fn o31_an_id_outlives_every_redelivery() {
     let world = world_with_effects().await;
     let hour = Duration::from_secs(3_600);
-    let short = InboxOptions { dedup_window: hour, broker_horizon: 2 * hour };
+    let short = InboxOptions::default().dedup_window(hour).broker_horizon(2 * hour);
     let error = SqliteInbox::new(world.store.clone(), short).expect_err("too short");
     assert!(error.to_string().contains("raise dedup_window"), "{error}");
-    let options = InboxOptions { dedup_window: hour, broker_horizon: hour };
+    let options = InboxOptions::default().dedup_window(hour).broker_horizon(hour);
     let inbox = SqliteInbox::new(world.store.clone(), options).expect("inbox");
     let me = consumer("billing");
     let handled = || inbox.handle(&me, id(1), |tx| insert(tx, 1));

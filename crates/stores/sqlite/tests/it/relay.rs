@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use postrider_core::OnDuplicate;
 use postrider_core::*;
-use postrider_store_sqlite::{OnDuplicate, SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{SqliteOptions, SqliteStore};
 
 use crate::support::*;
 

@@ -2,8 +2,9 @@
 
 use std::str::FromStr as _;
 
+use postrider_core::OnDuplicate;
 use postrider_core::*;
-use postrider_store_sqlite::{OnDuplicate, append_sqlx, append_sqlx_with, first_time_sqlx};
+use postrider_store_sqlite::{append_sqlx, append_sqlx_with, first_time_sqlx};
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePool, SqlitePoolOptions};
 use uuid::Uuid;
 

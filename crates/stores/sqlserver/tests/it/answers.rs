@@ -5,9 +5,8 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlserver::{
-    Handled, InboxOptions, OnDuplicate, SchemaOnOpen, SqlServerInbox, SqlServerStore, schema_sql,
-};
+use postrider_core::{Handled, InboxOptions, OnDuplicate};
+use postrider_store_sqlserver::{SchemaOnOpen, SqlServerInbox, SqlServerStore, schema_sql};
 use serde_json::{Value as Json, json};
 use uuid::Uuid;
 
@@ -876,7 +875,7 @@ async fn the_inbox_runs_a_handler_once_and_forgets_what_is_old() {
     let fortnight = 14 * 24 * 60 * 60 * 1_000;
     let values = [text("sink"), int(fortnight), Value::Null, int(50)];
     assert_eq!(asked(&mock, "inbox_prune").values(), values);
-    let short = InboxOptions { dedup_window: Duration::ZERO, ..InboxOptions::default() };
+    let short = InboxOptions::default().dedup_window(Duration::ZERO);
     assert!(SqlServerInbox::new(store, short).is_err());
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_conformance::store::{Prunes, StoreFeatures, StoreHarness, Supports, Times, Writers};
-use postrider_core::{EventId, NewEvent, Result};
+use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
 use postrider_store_sqlserver::{
-    OnDuplicate, SqlServerClient, SqlServerOptions, SqlServerStore, sqlserver_error,
+    SqlServerClient, SqlServerOptions, SqlServerStore, sqlserver_error,
 };
 use uuid::Uuid;
 

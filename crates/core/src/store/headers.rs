@@ -1,0 +1,83 @@
+//! An event's headers as a JSON object in a column.
+//!
+//! What lives here: writing and reading the object. What does not: the rules for a header.
+//! Invariant: headers keep their order in both directions.
+
+use std::fmt;
+
+use serde::de::{Deserializer as _, Error as _, MapAccess, Visitor};
+use serde::ser::Serializer as _;
+use serde_json::value::RawValue;
+
+use crate::Headers;
+
+/// Returns the headers as a JSON object, or `None` if there are none.
+pub fn encode_headers(headers: &Headers) -> Option<String> {
+    if headers.is_empty() {
+        return None;
+    }
+    let mut text = Vec::new();
+    let mut serializer = serde_json::Serializer::new(&mut text);
+    serializer.collect_map(headers.iter()).expect("texts always serialise");
+    Some(String::from_utf8(text).expect("JSON is UTF-8"))
+}
+
+/// Which JSON values a column of headers may hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum HeaderValues {
+    /// Strings only.
+    #[default]
+    Strings,
+    /// Anything but null, for an application's own table. Other values become their JSON text.
+    AnyJson,
+}
+
+pub(super) fn decode_headers(text: &str, values: HeaderValues) -> serde_json::Result<Headers> {
+    let mut json = serde_json::Deserializer::from_str(text);
+    let headers = json.deserialize_map(HeaderVisitor(values))?;
+    json.end()?;
+    Ok(headers)
+}
+
+struct HeaderVisitor(HeaderValues);
+
+impl<'de> Visitor<'de> for HeaderVisitor {
+    type Value = Headers;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object of texts")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Headers, A::Error> {
+        let mut headers = Headers::new();
+        while let Some(name) = map.next_key::<String>()? {
+            let value: String = match self.0 {
+                HeaderValues::Strings => map.next_value()?,
+                HeaderValues::AnyJson => match map.next_value::<&RawValue>()?.get() {
+                    json if json.starts_with(['"', 'n']) => {
+                        serde_json::from_str(json).map_err(A::Error::custom)?
+                    }
+                    json => json.to_owned(),
+                },
+            };
+            headers.insert(&name, &value).map_err(A::Error::custom)?;
+        }
+        Ok(headers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_other_than_strings_are_read_only_on_request() {
+        let text = r#"{"z":"a","b":[1]}"#;
+        assert!(decode_headers(text, HeaderValues::Strings).is_err());
+        let headers = decode_headers(text, HeaderValues::AnyJson).expect("readable");
+        assert_eq!(encode_headers(&headers).as_deref(), Some(r#"{"z":"a","b":"[1]"}"#));
+        for text in [r#"{"a":null}"#, "[]", "{} x"] {
+            assert!(decode_headers(text, HeaderValues::AnyJson).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Reads events and dead letters from the rows of a SQL store.
+//!
+//! What lives here: the order of the columns and their decoder. What does not: any driver's types.
+//! Invariant: an invalid event becomes `Malformed` with its bytes as found; it never stops a feed.
+
+use std::str::FromStr;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::headers::{HeaderValues, decode_headers};
+use crate::{
+    ContentType, DeadLetter, DeadLetterId, Entry, Error, Event, EventId, EventType, Key, Malformed,
+    NewEvent, Position, Record, Result, Timestamp, Topic,
+};
+
+/// The cells of one row. Each method reads the column with index `at`, returns `None` for NULL, and
+/// fails for a value of another type. `name` is the column's name, for that error.
+pub trait Cells {
+    /// Reads a text.
+    fn text(&self, at: usize, name: &'static str) -> Result<Option<&str>>;
+    /// Reads bytes.
+    fn bytes(&self, at: usize, name: &'static str) -> Result<Option<&[u8]>>;
+    /// Reads an integer.
+    fn number(&self, at: usize, name: &'static str) -> Result<Option<i64>>;
+    /// Reads a UUID.
+    fn uuid(&self, at: usize, name: &'static str) -> Result<Option<Uuid>>;
+}
+
+/// An event's columns, unchecked, in the order in which every query selects them. A valid event has
+/// all of them except `headers`.
+#[derive(Default)]
+pub struct EventColumns<'a> {
+    /// The event's id.
+    pub id: Option<Uuid>,
+    /// Its key.
+    pub key: Option<&'a str>,
+    /// Its topic.
+    pub topic: Option<&'a str>,
+    /// Its type.
+    pub event_type: Option<&'a str>,
+    /// The payload's media type.
+    pub content_type: Option<&'a str>,
+    /// The headers as a JSON object.
+    pub headers: Option<&'a str>,
+    /// The payload.
+    pub payload: Option<&'a [u8]>,
+}
+
+impl<'a> EventColumns<'a> {
+    fn read(row: &'a impl Cells, first: usize, payload: &'a [u8]) -> Result<Self> {
+        Ok(Self {
+            key: row.text(first + 1, "key")?,
+            id: row.uuid(first, "id")?,
+            topic: row.text(first + 2, "topic")?,
+            event_type: row.text(first + 3, "type")?,
+            content_type: row.text(first + 4, "content_type")?,
+            headers: row.text(first + 5, "headers")?,
+            payload: Some(payload),
+        })
+    }
+
+    fn to_malformed(&self, position: Position, appended_at: Timestamp, reason: String) -> Entry {
+        let key = self.key.and_then(|key| Key::new(key).ok());
+        let raw = Bytes::copy_from_slice(self.payload.unwrap_or_default());
+        Entry::Malformed(Malformed { position, appended_at, key, reason, raw })
+    }
+}
+
+/// Decodes rows. Events from one decoder share the memory of equal names.
+#[derive(Debug, Default)]
+pub struct RowDecoder {
+    header_values: HeaderValues,
+    topics: Vec<Topic>,
+    types: Vec<EventType>,
+    content_types: Vec<ContentType>,
+}
+
+impl RowDecoder {
+    /// Creates a decoder that accepts these values in headers.
+    pub fn new(header_values: HeaderValues) -> Self {
+        Self { header_values, ..Self::default() }
+    }
+
+    /// Returns the event in the columns, or a malformed entry that says what is wrong with them.
+    pub fn decode(
+        &mut self,
+        columns: &EventColumns<'_>,
+        position: Position,
+        appended_at: Timestamp,
+    ) -> Entry {
+        match self.build_event(columns) {
+            Ok(event) => Entry::Record(Record { position, appended_at, event }),
+            Err(error) => columns.to_malformed(position, appended_at, error.chain()),
+        }
+    }
+
+    /// Decodes the [`EventColumns`] that start at index `first`.
+    ///
+    /// # Errors
+    /// Only if the payload can't be read. Any other unreadable cell gives a malformed entry.
+    pub fn read_entry(
+        &mut self,
+        row: &impl Cells,
+        first: usize,
+        position: Position,
+        appended_at: Timestamp,
+    ) -> Result<Entry> {
+        let payload = require("payload", row.bytes(first + 6, "payload")?)?;
+        Ok(match EventColumns::read(row, first, payload) {
+            Ok(columns) => self.decode(&columns, position, appended_at),
+            Err(error) => {
+                let key = row.text(first + 1, "key").ok().flatten();
+                let rest = EventColumns { key, payload: Some(payload), ..EventColumns::default() };
+                rest.to_malformed(position, appended_at, error.chain())
+            }
+        })
+    }
+
+    /// Reads a dead letter from `number, consumer, partition, position, state, reason, attempts,
+    /// parked_ms, updated_ms, appended_ms, malformed`, followed by the [`EventColumns`].
+    ///
+    /// # Errors
+    /// If one of the letter's own columns is missing or invalid.
+    pub fn read_dead_letter(&mut self, row: &impl Cells) -> Result<DeadLetter> {
+        const EVENT_AT: usize = 11;
+        let text = |at, name| require(name, row.text(at, name)?);
+        let bytes = |at, name| require(name, row.bytes(at, name)?);
+        let number =
+            |at, name| require(name, row.number(at, name)?).map(|n| n.max(0).unsigned_abs());
+        let position = Position::from_bytes(bytes(3, "position")?)?;
+        let appended_at = Timestamp::from_millis(number(9, "appended_ms")?);
+        let entry = match row.text(10, "malformed")? {
+            None => self.read_entry(row, EVENT_AT, position, appended_at)?,
+            Some(reason) => Entry::Malformed(Malformed {
+                position,
+                appended_at,
+                key: row.text(EVENT_AT + 1, "key")?.map(Key::new).transpose()?,
+                reason: reason.to_owned(),
+                raw: Bytes::copy_from_slice(bytes(EVENT_AT + 6, "payload")?),
+            }),
+        };
+        Ok(DeadLetter {
+            id: DeadLetterId::new(number(0, "number")?),
+            consumer: text(1, "consumer")?.parse()?,
+            partition: text(2, "partition")?.parse()?,
+            entry,
+            state: text(4, "state")?.parse()?,
+            reason: text(5, "reason")?.to_owned(),
+            attempts: u32::try_from(number(6, "attempts")?).unwrap_or(u32::MAX),
+            parked_at: Timestamp::from_millis(number(7, "parked_ms")?),
+            updated_at: Timestamp::from_millis(number(8, "updated_ms")?),
+        })
+    }
+
+    fn build_event(&mut self, columns: &EventColumns<'_>) -> Result<Event> {
+        let key = Key::new(require("key", columns.key)?)?;
+        let payload = Bytes::copy_from_slice(require("payload", columns.payload)?);
+        let id = EventId::from_uuid(require("id", columns.id)?);
+        let topic = intern(&mut self.topics, require("topic", columns.topic)?)?;
+        let event_type = intern(&mut self.types, require("type", columns.event_type)?)?;
+        let content_type = require("content_type", columns.content_type)?;
+        let content_type = intern(&mut self.content_types, content_type)?;
+        let mut builder = NewEvent::builder(key, topic, event_type).payload(content_type, payload);
+        if let Some(headers) = columns.headers {
+            let headers = decode_headers(headers, self.header_values)
+                .map_err(|error| Error::corrupt("headers").with_source(error))?;
+            builder = builder.headers(headers);
+        }
+        Ok(builder.build()?.identified(|| id))
+    }
+}
+
+fn require<T>(name: &str, value: Option<T>) -> Result<T> {
+    value.ok_or_else(|| Error::corrupt(format!("{name} is missing")))
+}
+
+/// A page has few distinct names, so a short search beats a map.
+const MAX_RECENT: usize = 8;
+
+/// Returns the recent name with this text, or parses and remembers a new one.
+fn intern<T: Clone + AsRef<str> + FromStr<Err = Error>>(
+    recent: &mut Vec<T>,
+    text: &str,
+) -> Result<T> {
+    if let Some(name) = recent.iter().find(|name| name.as_ref() == text) {
+        return Ok(name.clone());
+    }
+    let name: T = text.parse()?;
+    if recent.len() == MAX_RECENT {
+        recent.remove(0);
+    }
+    recent.push(name.clone());
+    Ok(name)
+}
