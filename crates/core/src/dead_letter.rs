@@ -153,7 +153,7 @@ pub trait DeadLetters: Send + Sync {
     ) -> Result<u64>;
 
     /// Which of `keys` have letters that hold later events back (any state but `Skipped`).
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
@@ -161,7 +161,8 @@ pub trait DeadLetters: Send + Sync {
     ) -> Result<Vec<Key>>;
 
     /// How many letters hold keys back in this partition: `Skipped` ones do not count.
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64>;
+    async fn count_blocking(&self, consumer: &ConsumerName, partition: &PartitionId)
+    -> Result<u64>;
 
     /// Letters that may be sent now, oldest first: of each key, those before its first `Parked`
     /// one, `Skipped` ones left out. Unreadable ones never come, and none before the consumer's

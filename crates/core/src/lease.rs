@@ -165,7 +165,7 @@ pub trait Leases: Send + Sync {
 
     /// How long a relay that shares partitions with others waits between two looks at their leases:
     /// so much later it notices what it may take. A store that charges for each look waits longer.
-    fn standby(&self) -> Duration {
+    fn poll_interval(&self) -> Duration {
         Duration::from_millis(50)
     }
 

@@ -202,7 +202,7 @@ impl Coordinator {
         }
         self.give_back();
         // A planned hand-over takes twice this at most.
-        Ok(self.store.leases.standby())
+        Ok(self.store.leases.poll_interval())
     }
 
     /// The live relays as the keeper has heard, if that was lately and this one is among them.

@@ -106,17 +106,21 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
         self.struck("parking", self.inner.park(lease, consumer, letters)).await
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
         keys: &[Key],
     ) -> Result<Vec<Key>> {
-        self.struck("looking up keys", self.inner.blocked(consumer, partition, keys)).await
+        self.struck("looking up keys", self.inner.blocked_keys(consumer, partition, keys)).await
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
-        self.struck("counting letters", self.inner.blocking(consumer, partition)).await
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
+        self.struck("counting letters", self.inner.count_blocking(consumer, partition)).await
     }
 
     async fn released(

@@ -112,10 +112,10 @@ impl<H: StoreHarness> Desk<H> {
     async fn blocked(&self, keys: &[&str]) -> (Vec<String>, u64) {
         let (sink, only) = (consumer("sink"), partition(0, 1));
         let keys: Vec<_> = keys.iter().map(|text| key(text)).collect();
-        let found = self.store.blocked(&sink, &only, &keys).await.expect("readable");
+        let found = self.store.blocked_keys(&sink, &only, &keys).await.expect("readable");
         let mut found: Vec<String> = found.iter().map(|key| key.as_str().to_owned()).collect();
         found.sort();
-        (found, self.store.blocking(&sink, &only).await.expect("readable"))
+        (found, self.store.count_blocking(&sink, &only).await.expect("readable"))
     }
 }
 
@@ -345,9 +345,9 @@ pub async fn letters_are_listed_by_filter_and_page<H: StoreHarness>() {
 pub async fn consumers_have_letters_of_their_own<H: StoreHarness>() {
     let desk = Desk::<H>::with(&[("a", Parked)]).await;
     let (other, only) = (consumer("other"), partition(0, 1));
-    let blocked = desk.store.blocked(&other, &only, &[key("a")]).await.expect("readable");
+    let blocked = desk.store.blocked_keys(&other, &only, &[key("a")]).await.expect("readable");
     assert!(blocked.is_empty());
-    assert_eq!(desk.store.blocking(&other, &only).await.expect("readable"), 0);
+    assert_eq!(desk.store.count_blocking(&other, &only).await.expect("readable"), 0);
     let same = [letter(&desk.records[0], Parked)];
     assert_eq!(desk.store.park(&desk.lease, &other, &same).await.expect("parked"), 1);
     let mine = DeadLetterFilter { consumer: Some(other.clone()), ..DeadLetterFilter::default() };

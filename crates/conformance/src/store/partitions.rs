@@ -155,14 +155,14 @@ pub async fn a_letter_follows_its_key<H: StoreHarness>() {
     for (text, number_of) in [("a", 1), ("b", 2)] {
         let new = partition(key_hash(&key(text)) % 16, 16);
         let keys = [key("a"), key("b")];
-        let blocked = store.blocked(&sink, &new, &keys).await.expect("readable");
+        let blocked = store.blocked_keys(&sink, &new, &keys).await.expect("readable");
         assert_eq!(blocked, [key(text)], "in {new}");
         let free = store.released(&sink, &new, WHOLE).await.expect("readable");
         let postrider_core::Entry::Record(record) = &free[0].entry else { panic!("a record") };
         assert_eq!((free.len(), number(&record.event)), (1, number_of));
         let held = lease(&harness, &new, "one", TTL).await;
         store.resolve(&held, &sink, &[free[0].id]).await.expect("resolved");
-        assert_eq!(store.blocking(&sink, &new).await.expect("readable"), 0);
+        assert_eq!(store.count_blocking(&sink, &new).await.expect("readable"), 0);
     }
 }
 

@@ -35,7 +35,7 @@ impl Pipeline {
         let desk = self.set.desk.clone();
         let look_up = async move {
             let partition = desk.lease.partition();
-            let read = || desk.store.dead_letters.blocked(&desk.consumer, partition, &keys);
+            let read = || desk.store.dead_letters.blocked_keys(&desk.consumer, partition, &keys);
             let mut retry = desk.retry("looking up parked keys", STORE_BACKOFF);
             Ok(retry.run(&*desk.clock, read, |_| Ok(())).await?.into_iter().collect())
         };
@@ -145,7 +145,8 @@ impl Pipeline {
             let mut letters =
                 desk.store.dead_letters.released(&desk.consumer, partition, limit).await?;
             letters.retain(|letter| !in_memory.contains(&letter.id));
-            let blocking = desk.store.dead_letters.blocking(&desk.consumer, partition).await?;
+            let blocking =
+                desk.store.dead_letters.count_blocking(&desk.consumer, partition).await?;
             Ok((letters, blocking))
         }));
     }

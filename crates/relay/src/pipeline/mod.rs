@@ -357,7 +357,7 @@ async fn load(set: &Setting) -> Result<(StartFrom, u64)> {
     let read = || async {
         let checkpoint = store.checkpoints.checkpoint(consumer, lease.partition()).await?;
         let resume = checkpoint.map(|found| StartFrom::After(found.position));
-        let blocking = store.dead_letters.blocking(consumer, lease.partition()).await?;
+        let blocking = store.dead_letters.count_blocking(consumer, lease.partition()).await?;
         Ok((resume.unwrap_or_else(|| set.options.from.clone()), blocking))
     };
     let check_trust = |_: &Error| match set.trust.remaining(clock.elapsed()) {

@@ -171,19 +171,23 @@ impl DeadLetters for Hooked {
         self.inner.park(lease, consumer, letters).await
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
         keys: &[Key],
     ) -> Result<Vec<Key>> {
         self.meet(Call::Blocked).await?;
-        self.inner.blocked(consumer, partition, keys).await
+        self.inner.blocked_keys(consumer, partition, keys).await
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
         self.meet(Call::Other("blocking")).await?;
-        self.inner.blocking(consumer, partition).await
+        self.inner.count_blocking(consumer, partition).await
     }
 
     async fn released(

@@ -250,13 +250,13 @@ impl DeadLetters for CosmosStore {
         Ok(added)
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
         keys: &[Key],
     ) -> Result<Vec<Key>> {
-        if self.blocking(consumer, partition).await? == 0 {
+        if self.count_blocking(consumer, partition).await? == 0 {
             return Ok(Vec::new());
         }
         let mut blocked = HashSet::new();
@@ -271,7 +271,11 @@ impl DeadLetters for CosmosStore {
         Ok(keys.iter().filter(|key| blocked.contains(key.as_str())).cloned().collect())
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
         let clause = format!("{OF} {BLOCKS}");
         self.inner.control.count(LETTER, &clause, &of(consumer, partition)).await
     }

@@ -32,7 +32,7 @@ const NEWS_WITHIN: u32 = 10;
 pub(crate) const TRIES: u32 = 20;
 /// Between two looks at others' leases. One that was renewed just after a look is seen to run out
 /// twice this and its time to live later, which stays below a second with room for the requests.
-const STANDBY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A lease; kept also when free, because its epoch must never repeat.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -365,8 +365,8 @@ impl Leases for CosmosStore {
     }
 
     /// Each look is a query, and costs some request units.
-    fn standby(&self) -> Duration {
-        STANDBY
+    fn poll_interval(&self) -> Duration {
+        POLL_INTERVAL
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {

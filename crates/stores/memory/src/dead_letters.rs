@@ -217,7 +217,7 @@ impl DeadLetters for MemoryStore {
         Ok(added)
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
@@ -228,7 +228,11 @@ impl DeadLetters for MemoryStore {
         Ok(keys.iter().filter(|key| shelf.lines.contains_key(*key)).cloned().collect())
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
         let ledger = self.inner.ledger();
         let lines = ledger.letters.shelf(consumer, partition).into_iter().flat_map(|s| &s.lines);
         Ok(lines.map(|(_, line)| line.len() as u64).sum())

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use postrider_core::store::count_fitting;
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, Error, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
+    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
 };
 use tokio_postgres::types::Type;
 
@@ -244,7 +244,7 @@ impl DeadLetters for PostgresStore {
         Ok(rows[0].get::<_, i64>(1).unsigned_abs())
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
@@ -261,7 +261,11 @@ impl DeadLetters for PostgresStore {
         Ok(keys.iter().filter(|key| blocked.contains(key.as_str())).cloned().collect())
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
         let params: [Param<'_>; 2] =
             [(&consumer.as_str(), Type::TEXT), (&partition.as_str(), Type::TEXT)];
         let rows = self.query("count the blocking dead letters", BLOCKING, &params).await?;

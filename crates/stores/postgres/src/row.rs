@@ -64,12 +64,7 @@ impl Decoder {
     }
 
     /// The event that the columns hold, or what of it could be read.
-    pub fn entry_of(
-        &mut self,
-        columns: &Columns<'_>,
-        position: Position,
-        at: Timestamp,
-    ) -> Entry {
+    pub fn entry_of(&mut self, columns: &Columns<'_>, position: Position, at: Timestamp) -> Entry {
         self.0.decode(columns, position, at)
     }
 }

@@ -251,7 +251,7 @@ impl DeadLetters for SqliteStore {
         .await
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
@@ -288,7 +288,11 @@ impl DeadLetters for SqliteStore {
         .await
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
         let (consumer, partition) = (consumer.clone(), partition.clone());
         self.read_tx(move |tx| {
             tx.prepare_cached(

@@ -124,7 +124,7 @@ impl DeadLetters for SqlServerStore {
         Ok(added)
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
@@ -148,7 +148,11 @@ impl DeadLetters for SqlServerStore {
         Ok(found.into_iter().map(|n| keys[n].clone()).collect())
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
         let place = "count the blocking dead letters";
         let params: [Param<'_>; 2] = [&consumer.as_str(), &partition.as_str()];
         let sets = self.run(place, sql::DEAD_LETTER_BLOCKING, &params).await?;

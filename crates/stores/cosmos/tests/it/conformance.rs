@@ -212,17 +212,21 @@ impl DeadLetters for Numbered {
         self.0.park(&Self::lease(lease), consumer, letters).await
     }
 
-    async fn blocked(
+    async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
         partition: &PartitionId,
         keys: &[Key],
     ) -> Result<Vec<Key>> {
-        self.0.blocked(consumer, &Self::range(partition), keys).await
+        self.0.blocked_keys(consumer, &Self::range(partition), keys).await
     }
 
-    async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
-        self.0.blocking(consumer, &Self::range(partition)).await
+    async fn count_blocking(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Result<u64> {
+        self.0.count_blocking(consumer, &Self::range(partition)).await
     }
 
     async fn released(

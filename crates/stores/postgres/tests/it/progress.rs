@@ -237,7 +237,7 @@ async fn a_key_with_many_letters_costs_one_look(version: Version) {
             client.batch_execute("ANALYZE postrider.dead_letter").await.expect("analysed");
         }
         let looked = rows_read_of(&client, "dead_letter", async {
-            let found = world.store.blocked(&consumer(SINK), &p(0, 1), &keys).await;
+            let found = world.store.blocked_keys(&consumer(SINK), &p(0, 1), &keys).await;
             assert_eq!(found.expect("readable"), [key("hot")]);
         });
         let looked = looked.await;

@@ -205,8 +205,8 @@ async fn released_letters_keep_their_keys_order() {
     assert_eq!(store.skip(&first).await.expect("skip"), 1);
     assert_eq!(released().await, [ids[1], ids[2], ids[4]]);
     let keys = [key("a"), key("b"), key("c")];
-    assert_eq!(store.blocked(&me, &part, &keys).await.expect("blocked"), [key("a"), key("b")]);
-    assert_eq!(store.blocking(&me, &part).await.expect("blocking"), 4);
+    assert_eq!(store.blocked_keys(&me, &part, &keys).await.expect("blocked"), [key("a"), key("b")]);
+    assert_eq!(store.count_blocking(&me, &part).await.expect("blocking"), 4);
 }
 
 /// Case O37: an outage longer than the retention; what is unsent stays, and the newest event too.
@@ -303,10 +303,11 @@ async fn dead_letters_follow_their_keys_into_the_successors() {
     for number in 0..9 {
         let key = key(&format!("k{number}"));
         let heir = p(key_hash(&key) % 4, 4);
-        let blocked = store.blocked(&me, &heir, std::slice::from_ref(&key)).await.expect("blocked");
+        let blocked =
+            store.blocked_keys(&me, &heir, std::slice::from_ref(&key)).await.expect("blocked");
         assert_eq!(blocked, [key]);
     }
-    assert_eq!(store.blocking(&me, &p(0, 1)).await.expect("blocking"), 0);
+    assert_eq!(store.count_blocking(&me, &p(0, 1)).await.expect("blocking"), 0);
 }
 
 #[tokio::test]

@@ -627,11 +627,11 @@ async fn dead_letters_are_written_moved_and_counted() {
     let positions = [ulid(5, 6).to_bytes(), ulid(5, 7).to_bytes()].concat();
     assert_eq!(request.values()[6..], [bytes(b"{}raw"), bytes(&positions)]);
     let keys = [key("a"), key("b"), key("c")];
-    let found = store.blocked(&sink, &p(0, 8), &keys).await.expect("looked up");
+    let found = store.blocked_keys(&sink, &p(0, 8), &keys).await.expect("looked up");
     assert_eq!(found, [key("a"), key("c")]);
     let request = asked(&mock, "dead_letter_blocked");
     assert_eq!(json_of(&request, 2)[0], json!({"n": 0, "h": 0xca97_8112u32, "k": "a"}));
-    assert_eq!(store.blocking(&sink, &p(0, 8)).await.expect("counted"), 4);
+    assert_eq!(store.count_blocking(&sink, &p(0, 8)).await.expect("counted"), 4);
     let ids = [DeadLetterId::new(5)];
     store.resolve(&lease(), &sink, &ids).await.expect("resolved");
     assert_eq!(asked(&mock, "dead_letter_resolve").values()[5], text("[{\"i\":5}]"));
@@ -650,7 +650,7 @@ async fn dead_letters_are_written_moved_and_counted() {
     assert_eq!(asked(&mock, "dead_letter_transit").values()[5..], values);
     assert_eq!(store.discard(&all).await.expect("dropped"), 3);
     asked(&mock, "dead_letter_discard");
-    assert!(store.blocked(&sink, &p(0, 8), &[]).await.expect("nothing to ask").is_empty());
+    assert!(store.blocked_keys(&sink, &p(0, 8), &[]).await.expect("nothing to ask").is_empty());
 }
 
 fn document(id: &str) -> Document {
