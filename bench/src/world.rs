@@ -66,7 +66,7 @@ pub(crate) fn sqlite_with_backlog(path: &Path, events: u64, keys: u64) -> Result
     while at < events {
         let to = (at + 10_000).min(events);
         let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
-        postrider_store_sqlite::append(&tx, &maker.dealt(at, to, keys)?)?;
+        postrider_store_sqlite::Outbox::default().append(&tx, &maker.dealt(at, to, keys)?)?;
         tx.commit()?;
         at = to;
     }

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
 use postrider_store_sqlite::rusqlite::{Connection, OpenFlags, TransactionBehavior};
-use postrider_store_sqlite::{SqliteOptions, SqliteStore, append};
+use postrider_store_sqlite::{Outbox, SqliteOptions, SqliteStore};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -213,7 +213,7 @@ impl Backlog {
                 })
                 .collect::<Result<_>>()?;
             let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            append(&tx, &batch).context("append a backlog")?;
+            Outbox::default().append(&tx, &batch).context("append a backlog")?;
             tx.commit().context("append a backlog")?;
             at = to;
         }

@@ -18,7 +18,7 @@ use postrider_store_cosmos::azure_data_cosmos::feed::{FeedRange, FeedScope};
 use postrider_store_cosmos::azure_data_cosmos::options::{
     ChangeFeedOptions, ChangeFeedStartFrom, MaxItemCountHint,
 };
-use postrider_store_cosmos::{CosmosConfig, CosmosStore, Numbering};
+use postrider_store_cosmos::{CosmosConfig, CosmosStore, CosmosTransaction, Numbering};
 use serde_json::{Value, json};
 
 use crate::world::Maker;
@@ -104,9 +104,9 @@ impl Account {
         });
         let batch = TransactionalBatch::new(key.clone()).upsert_item(entity, None)?;
         let events = (0..count).map(|_| self.maker.event(&key)).collect::<Result<Vec<_>>>()?;
-        let numbering = Numbering::After(last);
-        let (batch, _) = self.store.append(batch, &key, &events, numbering)?;
-        self.execute(batch).await
+        let mut tx = CosmosTransaction::new(batch, Numbering::After(last));
+        self.store.outbox().append(&mut tx, &events)?;
+        self.execute(tx.into_batch()?).await
     }
 
     /// Saves an entity, with an event or without.

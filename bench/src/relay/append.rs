@@ -57,7 +57,7 @@ fn timed(connection: &mut Connection, transactions: u32, maker: Option<&Maker>) 
             .execute((format!("customer-{n}"), n, &note))?;
         if let Some(maker) = maker {
             let event = maker.event(&format!("customer-{n}"))?;
-            postrider_store_sqlite::append(&tx, &[event])?;
+            postrider_store_sqlite::Outbox::default().append(&tx, &[event])?;
         }
         tx.commit()?;
     }

@@ -152,6 +152,6 @@ fn store_append(
     tx: &rusqlite::Transaction<'_>,
     event: postrider_core::NewEvent,
 ) -> SeamResult<EventId> {
-    let ids = postrider_store_sqlite::append(tx, &[event])?;
+    let ids = postrider_store_sqlite::Outbox::default().append(tx, &[event])?;
     Ok(ids[0])
 }

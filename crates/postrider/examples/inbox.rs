@@ -3,8 +3,8 @@
 //! What lives here: the consumer's side. What does not: receiving; the two deliveries are calls.
 //! Invariant: the handler's row, its own event and the note "seen" share one transaction.
 
-use postrider::sqlite::{SqliteInbox, SqliteOptions, SqliteStore};
-use postrider::sqlite::{append, rusqlite};
+use postrider::sqlite::rusqlite;
+use postrider::sqlite::{Outbox, SqliteInbox, SqliteOptions, SqliteStore};
 use postrider::{ConsumerName, DomainEvent, Error, EventId, Handled, InboxOptions};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -19,7 +19,7 @@ struct StockReserved {
 fn reserve(tx: &rusqlite::Transaction<'_>, order: u64) -> Result<(), Error> {
     let failed = |error: rusqlite::Error| postrider::sqlite::sqlite_error("reserve stock", error);
     tx.execute("INSERT INTO reserved VALUES (?1)", [order.cast_signed()]).map_err(failed)?;
-    append(tx, &[StockReserved { order }.to_event()?])?;
+    Outbox::default().append(tx, &[StockReserved { order }.to_event()?])?;
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use postrider::relay::{
     CancellationToken, Relay, RelayOptions, SinkOptions, SystemClock, feed_of, this_process,
 };
 use postrider::sinks::jsonl::{JsonLines, JsonlConfig};
-use postrider::sqlite::{SqliteOptions, SqliteStore, append};
+use postrider::sqlite::{SqliteOptions, SqliteStore};
 use postrider::{ConsumerName, DomainEvent, GroupName, NewEvent};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -34,7 +34,8 @@ async fn main() -> Result<(), AnyError> {
         .map(|moved| moved.to_event())
         .collect();
     let events = events?;
-    store.transaction(move |tx| append(tx, &events)).await?;
+    let outbox = store.outbox();
+    store.transaction(move |tx| outbox.append(tx, &events)).await?;
 
     let options = RelayOptions::new(GroupName::new("parcels")?, this_process());
     let clock = Arc::new(SystemClock);

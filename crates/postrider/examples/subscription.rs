@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use postrider::relay::{CancellationToken, SubscriptionOptions, feed_of, this_process};
-use postrider::sqlite::{SqliteOptions, SqliteStore, append};
+use postrider::sqlite::{SqliteOptions, SqliteStore};
 use postrider::{ConsumerName, DomainEvent, Subscription};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -26,7 +26,8 @@ async fn main() -> Result<(), AnyError> {
     for celsius in 19..=21 {
         events.push(TemperatureRead { room: "kitchen", celsius }.to_event()?);
     }
-    store.transaction(move |tx| append(tx, &events)).await?;
+    let outbox = store.outbox();
+    store.transaction(move |tx| outbox.append(tx, &events)).await?;
 
     let options = SubscriptionOptions::new(ConsumerName::new("display")?, this_process());
     let subscription = Subscription::new(feed_of(store.clone()), Arc::new(store), options);

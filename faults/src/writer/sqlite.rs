@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use postrider_core::{ContentType, EventId, EventType, Headers, Key, NewEvent, Topic};
-use postrider_store_sqlite::append;
+use postrider_store_sqlite::Outbox;
 use postrider_store_sqlite::rusqlite::{Connection, Transaction, TransactionBehavior};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -109,7 +109,7 @@ fn event(
             .headers(headers)
             .payload(ContentType::new(content_type)?, payload.clone())
             .build()?;
-        append(tx, &[event])?;
+        Outbox::default().append(tx, &[event])?;
     }
     tx.prepare_cached(
         "INSERT INTO fault_truth

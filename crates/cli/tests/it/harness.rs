@@ -163,7 +163,7 @@ pub(crate) fn append_traced(
             .expect("valid")
         })
         .collect();
-    postrider_store_sqlite::append(&tx, &events).expect("appended");
+    postrider_store_sqlite::Outbox::default().append(&tx, &events).expect("appended");
     tx.commit().expect("committed");
 }
 

@@ -85,7 +85,7 @@ fn append_all(home: &Home, events: &[NewEvent]) {
     let mut connection = Connection::open(home.path("app.db")).expect("opened");
     connection.busy_timeout(Duration::from_secs(30)).expect("set");
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    postrider_store_sqlite::append(&tx, events).expect("appended");
+    postrider_store_sqlite::Outbox::default().append(&tx, events).expect("appended");
     tx.commit().expect("committed");
 }
 

@@ -1,8 +1,8 @@
-use postrider::sqlite::{append, rusqlite::Transaction};
+use postrider::sqlite::{rusqlite::Transaction, Outbox};
 
 fn place_order(tx: Transaction<'_>) {
     tx.commit().unwrap();
-    append(&tx, &[]).unwrap();
+    Outbox::default().append(&tx, &[]).unwrap();
 }
 
 fn main() {}

@@ -1,9 +1,9 @@
-use postrider::sqlite::{append, rusqlite::Transaction};
+use postrider::sqlite::{rusqlite::Transaction, Outbox};
 
 fn later<'tx>(tx: Transaction<'tx>) -> impl FnOnce() + 'tx {
     let tx = &tx;
     move || {
-        append(tx, &[]).unwrap();
+        Outbox::default().append(tx, &[]).unwrap();
     }
 }
 

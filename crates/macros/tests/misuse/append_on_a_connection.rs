@@ -1,7 +1,7 @@
-use postrider::sqlite::{append, rusqlite::Connection};
+use postrider::sqlite::{rusqlite::Connection, Outbox};
 
 fn place_order(shop: &Connection) -> postrider::Result<()> {
-    append(shop, &[])?;
+    Outbox::default().append(shop, &[])?;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
-use postrider::sqlite::{SqliteStore, append};
+use postrider::sqlite::{SqliteStore, Outbox};
 
 fn place_order(store: &SqliteStore) -> postrider::Result<()> {
-    append(store, &[])?;
+    Outbox::default().append(store, &[])?;
     Ok(())
 }
 

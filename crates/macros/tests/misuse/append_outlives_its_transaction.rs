@@ -1,4 +1,4 @@
-use postrider::sqlite::{append, rusqlite::Connection};
+use postrider::sqlite::{rusqlite::Connection, Outbox};
 
 fn later(work: impl FnOnce() + 'static) {
     work();
@@ -7,7 +7,7 @@ fn later(work: impl FnOnce() + 'static) {
 fn place_order(shop: &mut Connection) {
     let tx = shop.transaction().unwrap();
     later(move || {
-        append(&tx, &[]).unwrap();
+        Outbox::default().append(&tx, &[]).unwrap();
     });
 }
 

@@ -1,7 +1,7 @@
-use postrider::sqlite::{append, rusqlite::Transaction};
+use postrider::sqlite::{rusqlite::Transaction, Outbox};
 
 fn place_order(tx: &Transaction<'_>) {
-    append(tx, &["OrderPlaced"]).unwrap();
+    Outbox::default().append(tx, &["OrderPlaced"]).unwrap();
 }
 
 fn main() {}

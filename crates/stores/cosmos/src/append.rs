@@ -5,7 +5,7 @@
 //! Invariant: an event has its id before it is in a batch, so that a batch that is sent again can't
 //! save it twice.
 
-use azure_data_cosmos::TransactionalBatch;
+use azure_data_cosmos::{PartitionKey, TransactionalBatch};
 use postrider_core::limits::MAX_COMMIT_OPERATIONS;
 use postrider_core::{Error, Event, EventId, NewEvent, Result};
 use serde_json::{Value, json};
@@ -33,59 +33,86 @@ pub(crate) fn identified(events: &[NewEvent]) -> Vec<Event> {
     events.iter().map(|event| event.clone().identified(fresh)).collect()
 }
 
-/// The documents of events, in order.
-pub(crate) fn event_documents<'a>(
-    inner: &'a Inner,
-    events: &'a [Event],
-    numbering: Numbering,
-) -> impl Iterator<Item = Value> + 'a {
-    let count = i64::try_from(events.len()).unwrap_or(i64::MAX);
-    events.iter().zip(0i64..).map(move |(event, at)| {
-        let mut json = document(event, inner.event_ttl_seconds, 0, inner.default_topic.as_str());
-        json["seq"] = match numbering {
-            Numbering::After(last) => json!(last + 1 + at.unsigned_abs()),
-            Numbering::WithoutEntity => json!(at - count),
-        };
-        json
-    })
+/// Appends events to a [`CosmosTransaction`]. Get it from [`CosmosStore::outbox`].
+///
+/// A [`DocumentStore`](postrider_core::DocumentStore)'s `commit` does this and sends the batch.
+#[derive(Debug, Clone)]
+pub struct Outbox {
+    store: CosmosStore,
 }
 
 impl CosmosStore {
-    /// Adds events to a batch of the SDK's, each as a document. They are saved if and only if the
-    /// batch is. Returns their ids; send the same ids again when a batch's outcome is unknown, and
-    /// a second save answers 409.
-    ///
-    /// A [`DocumentStore`](postrider_core::DocumentStore)'s `commit` does all of this and the rest.
+    /// Returns this store's outbox.
+    pub fn outbox(&self) -> Outbox {
+        Outbox { store: self.clone() }
+    }
+}
+
+impl Outbox {
+    /// Adds events to `tx` in the given order and returns their ids. They are saved if and only if
+    /// its batch is. If the outcome is unknown, send the same batch again: a second save gets 409.
     ///
     /// # Errors
     /// `Permanent` for an event whose key is not the batch's partition key, and for more events
-    /// than a batch may have; the batch is given up then.
-    pub fn append(
-        &self,
-        batch: TransactionalBatch,
-        partition_key: &str,
-        events: &[NewEvent],
-        numbering: Numbering,
-    ) -> Result<(TransactionalBatch, Vec<EventId>)> {
-        if events.len() > MAX_COMMIT_OPERATIONS {
+    /// than a batch may have. A failed call leaves `tx` unchanged.
+    pub fn append(&self, tx: &mut CosmosTransaction, events: &[NewEvent]) -> Result<Vec<EventId>> {
+        let count = tx.events.len() + events.len();
+        if count > MAX_COMMIT_OPERATIONS {
             return Err(Error::permanent(format!(
-                "{} events in one batch; {MAX_COMMIT_OPERATIONS} operations are allowed: split \
-                 it",
-                events.len()
+                "{count} events in one batch; {MAX_COMMIT_OPERATIONS} operations are allowed: \
+                 split it"
             )));
         }
         let events = identified(events);
-        if let Some(other) = events.iter().find(|event| event.key().as_str() != partition_key) {
-            return Err(Error::permanent(format!(
-                "an event has the key {:?} and its batch the partition key {partition_key:?}; send \
-                 them apart",
-                other.key().as_str()
-            )));
+        for key in events.iter().map(Event::key) {
+            if PartitionKey::from(key.to_string()) != *tx.batch.partition_key() {
+                return Err(Error::permanent(format!(
+                    "the event key {key:?} is not the batch's partition key; use one batch per key"
+                )));
+            }
         }
-        let mut batch = batch;
-        for document in event_documents(&self.inner, &events, numbering) {
-            batch = batch.create_item(document).map_err(failed("append events"))?;
-        }
-        Ok((batch, events.iter().map(Event::id).collect()))
+        tx.push_events(&self.store.inner, &events);
+        Ok(events.iter().map(Event::id).collect())
     }
+}
+
+/// A batch of the SDK with the application's own changes, and the events appended to it.
+#[must_use = "nothing is saved until the result of `into_batch` is executed"]
+pub struct CosmosTransaction {
+    batch: TransactionalBatch,
+    numbering: Numbering,
+    events: Vec<Value>,
+}
+
+impl CosmosTransaction {
+    /// Wraps a batch, so that events can be appended to it.
+    pub fn new(batch: TransactionalBatch, numbering: Numbering) -> Self {
+        Self { batch, numbering, events: Vec::new() }
+    }
+
+    /// Numbers the events and returns the batch with them, ready to be executed.
+    ///
+    /// # Errors
+    /// If the SDK refuses an event's document.
+    pub fn into_batch(self) -> Result<TransactionalBatch> {
+        let count = i64::try_from(self.events.len()).unwrap_or(i64::MAX);
+        let mut batch = self.batch;
+        for (mut event, at) in self.events.into_iter().zip(0i64..) {
+            event["seq"] = match self.numbering {
+                Numbering::After(last) => json!(last + 1 + at.unsigned_abs()),
+                Numbering::WithoutEntity => json!(at - count),
+            };
+            batch = batch.create_item(event).map_err(failed("append events"))?;
+        }
+        Ok(batch)
+    }
+
+    pub(crate) fn push_events(&mut self, inner: &Inner, events: &[Event]) {
+        self.events.extend(events.iter().map(|event| to_document(inner, event)));
+    }
+}
+
+/// Returns an event's document, not yet numbered.
+pub(crate) fn to_document(inner: &Inner, event: &Event) -> Value {
+    document(event, inner.event_ttl_seconds, 0, inner.default_topic.as_str())
 }

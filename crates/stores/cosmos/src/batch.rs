@@ -13,7 +13,7 @@ use postrider_core::store::{check_commit_bytes, check_commit_operations};
 use postrider_core::{DocumentError, DocumentOperation, ETag, Error, ErrorKind, Event, Result};
 use serde_json::Value;
 
-use crate::append::{Numbering, event_documents};
+use crate::append::{CosmosTransaction, Numbering, to_document};
 use crate::document_json::{check_id, to_json};
 use crate::documents::Seen;
 use crate::error::{
@@ -54,10 +54,7 @@ pub(crate) fn check(inner: &Inner, work: &Work) -> Result<(), DocumentError> {
     }
     for event in &work.events {
         check_partition_key(work, &event.id().to_string(), event.key().as_str())?;
-    }
-    let numbering = Numbering::WithoutEntity;
-    for document in event_documents(inner, &work.events, numbering) {
-        bytes += json_bytes(&document);
+        bytes += json_bytes(&to_document(inner, event));
     }
     check_commit_bytes(bytes)
 }
@@ -106,12 +103,11 @@ impl Batch {
             let number = last_seq.filter(|_| Some(at) == counting);
             laid = add(laid, operation, number, seen[at].etag.as_ref())?;
         }
-        for document in event_documents(inner, &work.events, numbering) {
-            laid = laid.create_item(document).map_err(failed(SAVE))?;
-        }
+        let mut tx = CosmosTransaction::new(laid, numbering);
+        tx.push_events(inner, &work.events);
         let ours = (0..seen.len()).filter(|at| seen[*at].ours).collect();
         let operations = work.operations.len() + work.events.len();
-        Ok(Self { batch: laid, operations, last_seq, ours })
+        Ok(Self { batch: tx.into_batch()?, operations, last_seq, ours })
     }
 
     pub(crate) fn last_seq(&self) -> Option<u64> {

@@ -18,7 +18,7 @@ use postrider_core::{
 use serde_json::Value;
 
 use crate::CosmosStore;
-use crate::append::identified;
+use crate::append::{identified, to_document};
 use crate::batch::{Answer, Batch, Work, check};
 use crate::document_json::{Stored, Wire};
 use crate::error::{CONFLICT, NOT_FOUND, cosmos_error, failed, status};
@@ -216,8 +216,7 @@ impl CosmosStore {
             Err(error) => return Err(cosmos_error("look for the event", &error)),
         };
         let mut found: Value = found.into_model().map_err(failed("look for the event"))?;
-        let topic = self.inner.default_topic.as_str();
-        let mut ours = event_document::document(event, self.inner.event_ttl_seconds, 0, topic);
+        let mut ours = to_document(&self.inner, event);
         // Numbers differ when it is sent again; the rest is the service's own.
         for json in [&mut found, &mut ours] {
             if let Value::Object(json) = json {

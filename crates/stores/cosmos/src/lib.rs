@@ -43,7 +43,7 @@ use std::sync::Arc;
 use azure_data_cosmos::clients::ContainerClient;
 use postrider_core::{Result, Topic};
 
-pub use append::Numbering;
+pub use append::{CosmosTransaction, Numbering, Outbox};
 pub use azure_data_cosmos;
 pub use config::{Auth, CosmosConfig, EntraCredential};
 pub use error::cosmos_error;

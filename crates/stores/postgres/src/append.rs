@@ -1,22 +1,18 @@
 //! Appending events inside the caller's own transaction.
 //!
-//! What lives here: `Outbox`, the handle that needs no store, and its append for `tokio-postgres`
-//! and `deadpool`. What does not: `sqlx` (`append_sqlx.rs`), the order of locks, transaction id and
-//! seq (`migrations/0002_append.sql`), reading.
+//! What lives here: the statements, and sending them by `tokio-postgres`. What does not: `sqlx`
+//! (`append_sqlx.rs`), the order of locks, transaction id and seq (`migrations/0002_append.sql`).
 //! Invariant: a call takes all its key locks before it draws the first seq; what needs no server to
 //! be refused is refused before any I/O.
 
 use std::collections::HashSet;
 
-use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
-use postrider_core::{Error, Event, EventId, NewEvent, OnDuplicate, Result};
+use postrider_core::{Event, EventId, NewEvent, OnDuplicate, Result};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
-use crate::PostgresStore;
-use crate::config::{PayloadType, PostgresOptions};
 use crate::error::append_error;
 use crate::names::Names;
 use crate::statement::{Param, query_rows};
@@ -46,101 +42,6 @@ const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
 
 /// What an event costs of a statement beside its payload, in bytes: an estimate of its texts.
 const EVENT_BYTES: usize = 256;
-
-/// An outbox by its name, for applications that append and read nothing. The default is the outbox
-/// `postrider.outbox`.
-///
-/// It holds no connection and does no check: what is missing is told by the first append.
-///
-/// ```no_run
-/// # async fn f(client: &mut postrider_store_postgres::tokio_postgres::Client,
-/// #     event: postrider_core::NewEvent) -> Result<(), Box<dyn std::error::Error>> {
-/// use postrider_store_postgres::Outbox;
-///
-/// let tx = client.transaction().await?;
-/// // … the change that the event tells of, in the same transaction …
-/// Outbox::default().append(&tx, &[event]).await?;
-/// tx.commit().await?;
-/// # Ok(()) }
-/// ```
-#[derive(Debug, Clone)]
-pub struct Outbox {
-    pub(crate) names: Names,
-}
-
-impl Default for Outbox {
-    fn default() -> Self {
-        let names = Names::new("postrider", "outbox", PayloadType::default());
-        Self { names }
-    }
-}
-
-impl Outbox {
-    /// The outbox of that name in that schema; any names, they are always quoted.
-    ///
-    /// # Errors
-    /// `Permanent` for a name that no outbox can have.
-    pub fn new(schema: &str, outbox: &str) -> Result<Self> {
-        PostgresOptions::new("").schema(schema).outbox(outbox).check_names()?;
-        Ok(Self { names: Names::new(schema, outbox, PayloadType::default()) })
-    }
-
-    /// Appends events in the given order and returns their ids; they appear in the feed when `tx`
-    /// commits and never if it does not.
-    ///
-    /// Until then the events' keys are locked: another transaction that appends under one of them
-    /// waits, so that a key's order in the feed is the order of its commits. Two transactions that
-    /// each append twice, under the same keys in opposite order, can wait for each other; the
-    /// server then ends one of them, with `Transient`.
-    ///
-    /// A transaction of `deadpool` is passed in the same way: `append(&tx, …)`.
-    ///
-    /// # Errors
-    /// `Permanent` for an id that was appended before, too many events, a value that the outbox
-    /// refuses, a transaction that is READ ONLY or has failed; `Transient` for a deadlock or a lost
-    /// connection. PostgreSQL fails the whole transaction with the call: roll it back, or to a
-    /// savepoint, and nothing of the call stays.
-    ///
-    /// # Cancellation
-    /// A dropped future may leave some of the events in the transaction: roll it back, as dropping
-    /// it does.
-    pub async fn append(&self, tx: &Transaction<'_>, events: &[NewEvent]) -> Result<Vec<EventId>> {
-        append_in(tx, &self.names, events, OnDuplicate::Fail).await
-    }
-
-    /// [`Outbox::append`], with a choice for ids that were appended before.
-    ///
-    /// # Errors
-    /// As [`Outbox::append`].
-    pub async fn append_with(
-        &self,
-        tx: &Transaction<'_>,
-        events: &[NewEvent],
-        on_duplicate: OnDuplicate,
-    ) -> Result<Vec<EventId>> {
-        append_in(tx, &self.names, events, on_duplicate).await
-    }
-}
-
-impl PostgresStore {
-    /// The outbox of this store, for appending to it elsewhere.
-    pub fn outbox(&self) -> Outbox {
-        Outbox { names: self.inner.names.clone() }
-    }
-
-    /// Appends to this store's outbox: [`Outbox::append_with`].
-    ///
-    /// # Errors
-    /// As [`Outbox::append`].
-    pub async fn append(
-        &self,
-        tx: &Transaction<'_>,
-        events: &[NewEvent],
-        on_duplicate: OnDuplicate,
-    ) -> Result<Vec<EventId>> {
-        append_in(tx, &self.inner.names, events, on_duplicate).await
-    }
-}
 
 /// An event with its id, and whether the caller gave that.
 pub(crate) struct Identified {
@@ -200,8 +101,7 @@ impl<'a> Columns<'a> {
     }
 }
 
-/// [`Outbox::append_with`] for the names of an open store: one round trip, unless the events are
-/// too large for one statement.
+/// Appends in one round trip, unless the events are too large for one statement.
 pub(crate) async fn append_in(
     tx: &Transaction<'_>,
     names: &Names,

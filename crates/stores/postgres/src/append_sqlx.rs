@@ -1,73 +1,52 @@
 //! Appending inside a transaction of `sqlx`.
 //!
-//! What lives here: `Outbox::append_sqlx`. What does not: what an append is (`append.rs`).
+//! What lives here: sending the statements. What does not: what an append is (`append.rs`).
 //! Invariant: the same statements with the same parameters as for `tokio-postgres`.
 
 use postrider_core::store::{check_append_count, encode_headers};
 use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
 use sqlx::postgres::{PgArguments, PgConnection};
 use sqlx::query::Query;
-use sqlx::{Acquire as _, AssertSqlSafe, Postgres};
+use sqlx::{AssertSqlSafe, Connection as _, Postgres};
 
 use crate::append::{
-    APPEND_ALL, APPEND_ONE, Columns, Identified, LOCK_KEYS, Outbox, identified, ids_of, keys_of,
-    parts, to_sql,
+    APPEND_ALL, APPEND_ONE, Columns, Identified, LOCK_KEYS, identified, ids_of, keys_of, parts,
+    to_sql,
 };
 use crate::error::append_sqlx_error;
+use crate::names::Names;
 
-impl Outbox {
-    /// [`Outbox::append`] inside a transaction of `sqlx`: pass `&mut tx`, or the connection on
-    /// which one was begun. On a connection without a transaction the events are committed at once.
-    ///
-    /// # Errors
-    /// As [`Outbox::append`].
-    ///
-    /// # Cancellation
-    /// As [`Outbox::append`].
-    pub async fn append_sqlx(
-        &self,
-        connection: &mut PgConnection,
-        events: &[NewEvent],
-    ) -> Result<Vec<EventId>> {
-        self.append_sqlx_with(connection, events, OnDuplicate::Fail).await
-    }
-
-    /// [`Outbox::append_sqlx`], with a choice for ids that were appended before.
-    ///
-    /// # Errors
-    /// As [`Outbox::append`].
-    pub async fn append_sqlx_with(
-        &self,
-        connection: &mut PgConnection,
-        events: &[NewEvent],
-        on_duplicate: OnDuplicate,
-    ) -> Result<Vec<EventId>> {
-        check_append_count(events)?;
-        let events = identified(events);
-        match &events[..] {
-            [] => {}
-            [event] => {
-                run(connection, one(self.names.fill(APPEND_ONE), event, on_duplicate)).await?;
-            }
-            _ => {
-                let sql = self.names.fill(APPEND_ALL);
-                let parts = parts(&events);
-                if let [part] = parts[..] {
-                    run(connection, all(sql, Columns::of(part), on_duplicate)).await?;
-                    return Ok(ids_of(&events));
-                }
-                // On a connection without a transaction, all parts or none; else a savepoint.
-                let mut whole = connection.begin().await.map_err(append_sqlx_error)?;
-                let lock = sqlx::query(AssertSqlSafe(self.names.fill(LOCK_KEYS)));
-                run(&mut whole, lock.bind(keys_of(&events))).await?;
-                for part in parts {
-                    run(&mut whole, all(sql.clone(), Columns::of(part), on_duplicate)).await?;
-                }
-                whole.commit().await.map_err(append_sqlx_error)?;
-            }
+pub(crate) async fn append_sqlx(
+    connection: &mut PgConnection,
+    names: &Names,
+    events: &[NewEvent],
+    on_duplicate: OnDuplicate,
+) -> Result<Vec<EventId>> {
+    check_append_count(events)?;
+    let events = identified(events);
+    match &events[..] {
+        [] => {}
+        [event] => {
+            run(connection, one(names.fill(APPEND_ONE), event, on_duplicate)).await?;
         }
-        Ok(ids_of(&events))
+        _ => {
+            let sql = names.fill(APPEND_ALL);
+            let parts = parts(&events);
+            if let [part] = parts[..] {
+                run(connection, all(sql, Columns::of(part), on_duplicate)).await?;
+                return Ok(ids_of(&events));
+            }
+            // On a connection without a transaction, all parts or none; else a savepoint.
+            let mut whole = connection.begin().await.map_err(append_sqlx_error)?;
+            let lock = sqlx::query(AssertSqlSafe(names.fill(LOCK_KEYS)));
+            run(&mut whole, lock.bind(keys_of(&events))).await?;
+            for part in parts {
+                run(&mut whole, all(sql.clone(), Columns::of(part), on_duplicate)).await?;
+            }
+            whole.commit().await.map_err(append_sqlx_error)?;
+        }
     }
+    Ok(ids_of(&events))
 }
 
 type Statement<'q> = Query<'q, Postgres, PgArguments>;

@@ -4,17 +4,16 @@
 //! not: receiving messages.
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
-use std::time::Duration;
-
 use futures_util::future::BoxFuture;
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
-use crate::append::Outbox;
 use crate::checkpoints::whole;
+use crate::driver::{Driver, OutboxTransaction};
 use crate::error::failed;
+use crate::outbox::Outbox;
 use crate::statement::{Param, query_rows};
 
 /// Of two deliveries at once the second waits for the end of the first one's transaction, and then
@@ -43,36 +42,28 @@ impl Outbox {
     ///
     /// # Errors
     /// `Transient` when the connection was lost or the wait was cut short.
-    pub async fn first_time(
+    pub fn first_time<'a>(
         &self,
-        tx: &Transaction<'_>,
-        consumer: &ConsumerName,
+        tx: impl OutboxTransaction<'a>,
+        consumer: &'a ConsumerName,
         id: EventId,
-    ) -> Result<bool> {
-        let (consumer, id) = (consumer.as_str(), id.as_uuid());
-        let params: [Param<'_>; 2] = [(&consumer, Type::TEXT), (&id, Type::UUID)];
-        let rows = query_rows(tx.client(), &self.names.fill(FIRST_TIME), &params).await;
-        Ok(!rows.map_err(failed(NOTE))?.is_empty())
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(note(tx.into_driver(), self.names.fill(FIRST_TIME), consumer.as_str(), id))
     }
+}
 
-    /// [`Outbox::first_time`] inside a transaction of `sqlx`.
-    ///
-    /// # Errors
-    /// As [`Outbox::first_time`].
-    #[cfg(feature = "sqlx")]
-    pub async fn first_time_sqlx(
-        &self,
-        tx: &mut sqlx::PgConnection,
-        consumer: &ConsumerName,
-        id: EventId,
-    ) -> Result<bool> {
-        sqlx::query(sqlx::AssertSqlSafe(self.names.fill(FIRST_TIME)))
-            .bind(consumer.as_str())
-            .bind(id.as_uuid())
-            .fetch_optional(tx)
-            .await
-            .map(|row| row.is_some())
-            .map_err(|error| crate::error::sqlx_error(NOTE, error))
+async fn note(tx: Driver<'_>, sql: String, consumer: &str, id: EventId) -> Result<bool> {
+    match tx {
+        Driver::TokioPostgres(tx) => {
+            let params: [Param<'_>; 2] = [(&consumer, Type::TEXT), (id.as_uuid(), Type::UUID)];
+            Ok(!query_rows(tx.client(), &sql, &params).await.map_err(failed(NOTE))?.is_empty())
+        }
+        #[cfg(feature = "sqlx")]
+        Driver::Sqlx(tx) => {
+            let query = sqlx::query(sqlx::AssertSqlSafe(sql)).bind(consumer).bind(id.as_uuid());
+            let row = query.fetch_optional(tx).await;
+            Ok(row.map_err(|error| crate::error::sqlx_error(NOTE, error))?.is_some())
+        }
     }
 }
 

@@ -15,6 +15,7 @@ mod config;
 mod connections;
 mod dead_letters;
 mod documents;
+mod driver;
 mod error;
 mod feed;
 mod head;
@@ -25,6 +26,7 @@ mod leases;
 mod letters;
 mod migrate;
 mod names;
+mod outbox;
 mod partitions;
 mod positions;
 mod retention;
@@ -39,15 +41,18 @@ use std::sync::Arc;
 
 use postrider_core::Result;
 
-pub use append::Outbox;
 pub use config::{
     MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresOptions, SchemaOnOpen,
 };
 pub use deadpool_postgres;
+pub use driver::OutboxTransaction;
 pub use error::postgres_error;
 pub use inbox::PostgresInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use outbox::Outbox;
 pub use postrider_transport::TlsConfig;
+#[cfg(feature = "sqlx")]
+pub use sqlx;
 pub use store::PostgresStore;
 pub use tokio_postgres;
 

@@ -10,7 +10,7 @@ use postrider_core::{
     BatchLimit, ContentType, EventType, Feed, Key, NewEvent, PartitionId, Position, Topic,
 };
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
-use postrider_store_sqlite::{SqliteOptions, SqliteStore, append};
+use postrider_store_sqlite::{Outbox, SqliteOptions, SqliteStore};
 
 const PAIRS: usize = 11;
 const TRANSACTIONS: usize = 150;
@@ -42,7 +42,7 @@ fn write(
         tx.prepare_cached("INSERT INTO business (name, note) VALUES (?1, ?2)")?
             .execute((format!("row {number}"), "x".repeat(200)))?;
         if with_event {
-            append(&tx, &[event(number)])?;
+            Outbox::default().append(&tx, &[event(number)])?;
         }
         tx.commit()?;
     }
@@ -86,7 +86,7 @@ async fn read_cost(store: &SqliteStore) -> Anything {
     for chunk in 0..ROWS / 10_000 {
         let events: Vec<NewEvent> = (0..10_000).map(|i| event(chunk * 10_000 + i)).collect();
         let begun = Instant::now();
-        store.transaction(move |tx| append(tx, &events)).await?;
+        store.transaction(move |tx| Outbox::default().append(tx, &events)).await?;
         if chunk == 0 {
             let per = begun.elapsed().as_secs_f64() * 1e6 / 10_000.0;
             println!("append: {per:.1} µs per event in one transaction of 10,000");

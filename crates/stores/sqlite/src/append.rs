@@ -5,13 +5,11 @@
 //! Invariant: the first statement is a write, so that it takes SQLite's one write lock before
 //! `seq` and `at_ms` are chosen: the order of writing is the order of the feed.
 
-use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::store::{check_append_count, encode_headers};
 use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result, key_hash};
-use rusqlite::{Connection, Transaction};
+use rusqlite::Connection;
 use uuid::Uuid;
 
-use crate::clock::wall_ms;
 use crate::error::{failed, is_duplicate, sqlite_error};
 
 /// Takes the write lock if it is not held, then chooses: `seq` is one above the largest (the
@@ -36,32 +34,6 @@ const fn statement(on_duplicate: OnDuplicate) -> &'static str {
         OnDuplicate::Fail => APPEND,
         OnDuplicate::Ignore => APPEND_OR_IGNORE,
     }
-}
-
-/// Appends events in the given order and returns their ids; they appear in the feed when `tx`
-/// commits and never if it does not.
-///
-/// Begin the transaction as IMMEDIATE when it reads before it writes: SQLite refuses to write
-/// after another connection wrote in between. Call [`SqliteStore::ring`](crate::SqliteStore::ring)
-/// after the commit, or let the store see it by itself a few milliseconds later.
-///
-/// # Errors
-/// `Permanent` for an id that is in the outbox already or too many events, `Transient` when the
-/// database is locked or full. Nothing of this call stays, whatever becomes of `tx`.
-pub fn append(tx: &Transaction<'_>, events: &[NewEvent]) -> Result<Vec<EventId>> {
-    append_with(tx, events, OnDuplicate::Fail)
-}
-
-/// [`append`], with a choice for ids that are there already.
-///
-/// # Errors
-/// As [`append`].
-pub fn append_with(
-    tx: &Transaction<'_>,
-    events: &[NewEvent],
-    on_duplicate: OnDuplicate,
-) -> Result<Vec<EventId>> {
-    append_at(tx, events, on_duplicate, wall_ms())
 }
 
 pub(crate) fn append_at(
@@ -130,40 +102,20 @@ fn duplicate(id: EventId) -> Error {
     Error::permanent(format!("event {id} was appended before; give each event an id of its own"))
 }
 
-/// [`append`] inside a transaction of `sqlx`.
-///
-/// # Errors
-/// As [`append`].
-///
-/// # Cancellation
-/// A dropped future may leave some of the events in the transaction: roll it back, as dropping it
-/// does.
 #[cfg(feature = "sqlx")]
-pub async fn append_sqlx(
-    tx: &mut sqlx::Transaction<'_, sqlx::Sqlite>,
-    events: &[NewEvent],
-) -> Result<Vec<EventId>> {
-    append_sqlx_with(tx, events, OnDuplicate::Fail).await
-}
-
-/// [`append_sqlx`], with a choice for ids that are there already.
-///
-/// # Errors
-/// As [`append`].
-#[cfg(feature = "sqlx")]
-pub async fn append_sqlx_with(
-    tx: &mut sqlx::Transaction<'_, sqlx::Sqlite>,
+pub(crate) async fn append_sqlx(
+    tx: &mut sqlx::SqliteConnection,
     events: &[NewEvent],
     on_duplicate: OnDuplicate,
+    now_ms: i64,
 ) -> Result<Vec<EventId>> {
-    use sqlx::Acquire as _;
+    use sqlx::Connection as _;
 
     use crate::error::sqlx_error;
     check_append_count(events)?;
     let place = "append events";
     // A savepoint, so that a failure in the middle leaves nothing; undone when dropped.
     let mut part = tx.begin().await.map_err(|error| sqlx_error(place, error))?;
-    let now_ms = wall_ms();
     let mut ids = Vec::with_capacity(events.len());
     for event in events {
         let id = event.id().unwrap_or_else(|| EventId::from_uuid(Uuid::now_v7()));

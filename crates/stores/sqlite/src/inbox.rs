@@ -4,13 +4,11 @@
 //! not: receiving messages.
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
-use std::time::Duration;
-
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use rusqlite::Transaction;
 
 use crate::SqliteStore;
-use crate::clock::{to_ms, wall_ms};
+use crate::clock::to_ms;
 use crate::error::failed;
 use crate::positions::ms;
 
@@ -18,16 +16,12 @@ use crate::positions::ms;
 const FIRST_TIME: &str = "INSERT INTO postrider_inbox (consumer, id, seen_ms) VALUES (?1, ?2, ?3)
     ON CONFLICT (consumer, id) DO NOTHING";
 
-/// Notes in `tx` that `consumer` handles the event, and tells whether it is the first time. If
-/// not, skip the handler and commit.
-///
-/// # Errors
-/// `Transient` when the database is locked or full.
-pub fn first_time(tx: &Transaction<'_>, consumer: &ConsumerName, id: EventId) -> Result<bool> {
-    note(tx, consumer, id, wall_ms())
-}
-
-fn note(tx: &Transaction<'_>, consumer: &ConsumerName, id: EventId, now_ms: i64) -> Result<bool> {
+pub(crate) fn note(
+    tx: &Transaction<'_>,
+    consumer: &ConsumerName,
+    id: EventId,
+    now_ms: i64,
+) -> Result<bool> {
     tx.prepare_cached(FIRST_TIME)
         .and_then(|mut statement| {
             statement.execute((consumer.as_str(), id.as_uuid().as_bytes().as_slice(), now_ms))
@@ -36,21 +30,18 @@ fn note(tx: &Transaction<'_>, consumer: &ConsumerName, id: EventId, now_ms: i64)
         .map_err(failed("note the event as handled"))
 }
 
-/// [`first_time`] inside a transaction of `sqlx`.
-///
-/// # Errors
-/// As [`first_time`].
 #[cfg(feature = "sqlx")]
-pub async fn first_time_sqlx(
-    tx: &mut sqlx::Transaction<'_, sqlx::Sqlite>,
+pub(crate) async fn note_sqlx(
+    tx: &mut sqlx::SqliteConnection,
     consumer: &ConsumerName,
     id: EventId,
+    now_ms: i64,
 ) -> Result<bool> {
     sqlx::query(FIRST_TIME)
         .bind(consumer.as_str())
         .bind(id.as_uuid().as_bytes().as_slice())
-        .bind(wall_ms())
-        .execute(&mut **tx)
+        .bind(now_ms)
+        .execute(tx)
         .await
         .map(|done| done.rows_affected() == 1)
         .map_err(|error| crate::error::sqlx_error("note the event as handled", error))

@@ -17,10 +17,12 @@ mod feed;
 mod inbox;
 mod leases;
 mod migrate;
+mod outbox;
 mod partitions;
 mod positions;
 mod retention;
 mod row;
+mod transaction;
 mod wakeup;
 
 use std::sync::Arc;
@@ -28,17 +30,16 @@ use std::sync::Arc;
 use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result};
 use rusqlite::Transaction;
 
-pub use append::{append, append_with};
-#[cfg(feature = "sqlx")]
-pub use append::{append_sqlx, append_sqlx_with};
 pub use clock::ClockOffset;
 pub use config::{SchemaOnOpen, SqliteOptions, Synchronous};
 pub use error::sqlite_error;
-#[cfg(feature = "sqlx")]
-pub use inbox::first_time_sqlx;
-pub use inbox::{SqliteInbox, first_time};
+pub use inbox::SqliteInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use outbox::Outbox;
 pub use rusqlite;
+#[cfg(feature = "sqlx")]
+pub use sqlx;
+pub use transaction::OutboxTransaction;
 
 use connections::Connections;
 use wakeup::Wakeup;
@@ -115,20 +116,6 @@ impl SqliteStore {
         let value = self.inner.connections.write(work).await?;
         wakeup.ring();
         Ok(value)
-    }
-
-    /// [`append_with`], with event times of this store's own clock, which
-    /// [`SqliteOptions::clock_offset`] moves. `tx` must be one on this store's database.
-    ///
-    /// # Errors
-    /// As [`append()`].
-    pub fn append(
-        &self,
-        tx: &Transaction<'_>,
-        events: &[NewEvent],
-        on_duplicate: OnDuplicate,
-    ) -> Result<Vec<EventId>> {
-        append::append_at(tx, events, on_duplicate, self.inner.clock.wall_ms())
     }
 
     /// Wakes this process's readers: call it after committing an append of your own connection.

@@ -7,7 +7,7 @@
 use azure_data_cosmos::TransactionalBatch;
 use azure_data_cosmos::models::TransactionalBatchResponse;
 use postrider_core::{ConsumerName, EventId, InboxOptions};
-use postrider_store_cosmos::{CosmosInbox, Numbering, azure_data_cosmos};
+use postrider_store_cosmos::{CosmosInbox, CosmosTransaction, Numbering, azure_data_cosmos};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -26,8 +26,10 @@ async fn events_share_the_fate_of_the_callers_own_change() {
     let own = json!({ "id": "c1", "partitionKey": "c1", "type": "order", "lastSeq": 2 });
     let batch = TransactionalBatch::new("c1").create_item(&own).expect("valid");
     let events = [event("Placed"), event("Paid")];
-    let appended = world.store.append(batch, "c1", &events, Numbering::After(0));
-    let (batch, ids) = appended.expect("within the limits");
+    let mut tx = CosmosTransaction::new(batch, Numbering::After(0));
+    let appended = world.store.outbox().append(&mut tx, &events);
+    let ids = appended.expect("within the limits");
+    let batch = tx.into_batch().expect("valid");
     assert_eq!(statuses(&world, batch.clone()).await, [201, 201, 201]);
     assert_eq!(world.numbers().await, [1, 2]);
     let documents = world.documents().await;
@@ -37,8 +39,10 @@ async fn events_share_the_fate_of_the_callers_own_change() {
     assert_eq!(statuses(&world, batch).await, [409, 424, 424]);
     let events = [event("Cancelled")];
     let batch = TransactionalBatch::new("c1").create_item(&own).expect("valid");
-    let appended = world.store.append(batch, "c1", &events, Numbering::WithoutEntity);
-    assert_eq!(statuses(&world, appended.expect("valid").0).await, [409, 424]);
+    let mut tx = CosmosTransaction::new(batch, Numbering::WithoutEntity);
+    let appended = world.store.outbox().append(&mut tx, &events);
+    appended.expect("valid");
+    assert_eq!(statuses(&world, tx.into_batch().expect("valid")).await, [409, 424]);
     assert_eq!(world.numbers().await, [1, 2]);
 }
 
@@ -46,12 +50,12 @@ async fn events_share_the_fate_of_the_callers_own_change() {
 async fn what_can_not_be_appended_is_refused() {
     let world = World::new().await;
     let foreign = [event_with(Uuid::now_v7(), "c2", "{}", "A")];
-    let refused =
-        world.store.append(TransactionalBatch::new("c1"), "c1", &foreign, Numbering::After(0));
+    let mut tx = CosmosTransaction::new(TransactionalBatch::new("c1"), Numbering::After(0));
+    let refused = world.store.outbox().append(&mut tx, &foreign);
     assert!(refused.is_err());
     let many: Vec<_> = (0..101).map(|_| event("A")).collect();
-    let refused =
-        world.store.append(TransactionalBatch::new("c1"), "c1", &many, Numbering::WithoutEntity);
+    let mut tx = CosmosTransaction::new(TransactionalBatch::new("c1"), Numbering::WithoutEntity);
+    let refused = world.store.outbox().append(&mut tx, &many);
     assert!(refused.is_err());
 }
 
@@ -75,4 +79,17 @@ async fn a_message_that_is_delivered_twice_has_one_effect() {
     assert_eq!(note.expect("the note")["ttl"], 14 * 86_400);
     let other = ConsumerName::new("other").expect("a name");
     assert!(!inbox.handled("c1", &other, id).await.expect("readable"));
+}
+
+#[tokio::test]
+async fn numbers_continue_over_several_appends_and_a_refused_one_adds_nothing() {
+    let world = World::new().await;
+    let outbox = world.store.outbox();
+    let mut tx = CosmosTransaction::new(TransactionalBatch::new("c1"), Numbering::After(4));
+    outbox.append(&mut tx, &[event("A")]).expect("valid");
+    let mixed = [event("B"), event_with(Uuid::now_v7(), "c2", "{}", "B")];
+    outbox.append(&mut tx, &mixed).expect_err("another key");
+    outbox.append(&mut tx, &[event("C")]).expect("valid");
+    assert_eq!(statuses(&world, tx.into_batch().expect("valid")).await, [201, 201]);
+    assert_eq!(world.numbers().await, [5, 6]);
 }

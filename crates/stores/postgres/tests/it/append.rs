@@ -41,10 +41,10 @@ async fn a_batch_keeps_its_order_and_shows_with_the_commit_only(version: Version
     let events: Vec<NewEvent> =
         names.iter().enumerate().map(|(n, name)| event(&format!("k{}", n % 7), name)).collect();
     let tx = client.transaction().await.expect("begin");
-    world.store.append(&tx, &events[..1], OnDuplicate::Fail).await.expect("append");
+    world.store.outbox().append(&tx, &events[..1]).await.expect("append");
     tx.rollback().await.expect("roll back");
     let tx = client.transaction().await.expect("begin");
-    let ids = world.store.append(&tx, &events, OnDuplicate::Fail).await.expect("append");
+    let ids = world.store.outbox().append(&tx, &events).await.expect("append");
     assert!(world.records(&p(0, 1)).await.is_empty());
     tx.commit().await.expect("commit");
     let records = world.records(&p(0, 1)).await;
@@ -460,27 +460,27 @@ mod with_sqlx {
         let mut connection = PgConnection::connect(&world.database.url()).await.expect("connect");
         let outbox = Outbox::default();
         let mut tx = connection.begin().await.expect("begin");
-        outbox.append_sqlx(&mut tx, &[event("a", "0")]).await.expect("append");
+        outbox.append(&mut tx, &[event("a", "0")]).await.expect("append");
         tx.rollback().await.expect("roll back");
         let mut tx = connection.begin().await.expect("begin");
         let events = [event("a", "1"), event("b", "2")];
-        let mut ids = outbox.append_sqlx(&mut tx, &events).await.expect("append");
-        ids.extend(outbox.append_sqlx(&mut tx, &[given("c", 3)]).await.expect("append"));
+        let mut ids = outbox.append(&mut tx, &events).await.expect("append");
+        ids.extend(outbox.append(&mut tx, &[given("c", 3)]).await.expect("append"));
         tx.commit().await.expect("commit");
         // A connection will do, too.
-        ids.extend(outbox.append_sqlx(&mut connection, &[event("d", "4")]).await.expect("append"));
+        ids.extend(outbox.append(&mut connection, &[event("d", "4")]).await.expect("append"));
         let records = world.records(&p(0, 1)).await;
         assert_eq!(records.iter().map(|r| r.event.id()).collect::<Vec<_>>(), ids);
         let mut tx = connection.begin().await.expect("begin");
-        let error = outbox.append_sqlx(&mut tx, &[given("c", 3)]).await.expect_err("twice");
+        let error = outbox.append(&mut tx, &[given("c", 3)]).await.expect_err("twice");
         assert_eq!(error.kind(), ErrorKind::Permanent);
         assert!(error.to_string().contains("was appended before"), "{error}");
-        let error = outbox.append_sqlx(&mut tx, &[given("c", 4)]).await.expect_err("failed");
+        let error = outbox.append(&mut tx, &[given("c", 4)]).await.expect_err("failed");
         assert!(error.to_string().contains("roll it back"), "{error}");
         drop(tx);
         let mut tx = connection.begin().await.expect("begin");
         let twice = [given("c", 3), given("e", 5)];
-        outbox.append_sqlx_with(&mut tx, &twice, OnDuplicate::Ignore).await.expect("append");
+        outbox.append_with(&mut tx, &twice, OnDuplicate::Ignore).await.expect("append");
         tx.commit().await.expect("commit");
         // More than one statement, outside a transaction: all or nothing.
         let octets = ContentType::new("application/octet-stream").expect("valid");
@@ -490,9 +490,9 @@ mod with_sqlx {
             builder("k").id(id).payload(octets.clone(), payload).build().expect("valid")
         };
         let batch = [large(20), large(21), large(22), large(3)];
-        outbox.append_sqlx(&mut connection, &batch).await.expect_err("the last one is known");
+        outbox.append(&mut connection, &batch).await.expect_err("the last one is known");
         assert_eq!(world.records(&p(0, 1)).await.len(), 5);
-        outbox.append_sqlx(&mut connection, &batch[..3]).await.expect("append");
+        outbox.append(&mut connection, &batch[..3]).await.expect("append");
         assert_eq!(world.records(&p(0, 1)).await.len(), 8);
     }
 }

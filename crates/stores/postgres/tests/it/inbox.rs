@@ -115,7 +115,7 @@ mod through_sqlx {
         let (me, outbox) = (consumer("billing"), world.store.outbox());
         for (commit, expected) in [(false, true), (true, true), (true, false)] {
             let mut tx = connection.begin().await.expect("begin");
-            let first = outbox.first_time_sqlx(&mut tx, &me, id(1)).await;
+            let first = outbox.first_time(&mut tx, &me, id(1)).await;
             assert_eq!(first.expect("note"), expected);
             if commit { tx.commit().await } else { tx.rollback().await }.expect("end");
         }

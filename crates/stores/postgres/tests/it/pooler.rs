@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use postrider_core::{
     BatchLimit, ConsumerName, ContentType, Entry, ErrorKind, EventType, Feed, Key, NewEvent,
-    OnDuplicate, Position, Result, Topic,
+    Position, Result, Topic,
 };
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Database, Version, shared};
@@ -30,7 +30,7 @@ pub(crate) async fn append(store: &PostgresStore, key: &str) -> Result<()> {
     let work = store.clone();
     store
         .transaction(|tx| {
-            Box::pin(async move { work.append(tx, &[event], OnDuplicate::Fail).await.map(drop) })
+            Box::pin(async move { work.outbox().append(tx, &[event]).await.map(drop) })
         })
         .await
 }

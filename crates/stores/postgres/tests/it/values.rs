@@ -1,7 +1,6 @@
 //! Payloads, keys and headers: what is appended is what the feed hands on, byte for byte, or it is
 //! refused at append with the reason.
 
-use postrider_core::OnDuplicate;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::{Outbox, PayloadType};
@@ -136,9 +135,9 @@ async fn append_by_sqlx(world: &World, documents: &[String]) -> usize {
     let mut connection = PgConnection::connect(&world.database.url()).await.expect("connect");
     let outbox = Outbox::default();
     let mut tx = connection.begin().await.expect("begin");
-    outbox.append_sqlx(&mut tx, &events).await.expect("append all");
+    outbox.append(&mut tx, &events).await.expect("append all");
     for event in &events {
-        outbox.append_sqlx(&mut tx, std::slice::from_ref(event)).await.expect("append one");
+        outbox.append(&mut tx, std::slice::from_ref(event)).await.expect("append one");
     }
     tx.commit().await.expect("commit");
     2
@@ -197,14 +196,14 @@ async fn w61_what_is_no_json_is_refused_with_the_reason(version: Version) {
         let event = builder("k").payload(json.clone(), payload.to_vec()).build().expect("valid");
         for events in [vec![event.clone()], vec![json_event("1"), event]] {
             let tx = client.transaction().await.expect("begin");
-            let error = world.store.append(&tx, &events, OnDuplicate::Fail).await;
+            let error = world.store.outbox().append(&tx, &events).await;
             let error = error.expect_err("no JSON");
             assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
             assert!(error.to_string().contains(says), "{payload:?}: {error:?}");
         }
     }
     let tx = client.transaction().await.expect("begin");
-    let error = world.store.append(&tx, &[json_event(&deep)], OnDuplicate::Fail).await;
+    let error = world.store.outbox().append(&tx, &[json_event(&deep)]).await;
     let error = error.expect_err("too deep");
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
     assert!(error.to_string().contains("nested deeper than the server can follow"), "{error:?}");
@@ -246,10 +245,10 @@ async fn w63_extreme_values_in_keys_headers_and_payloads(version: Version) {
     events.push(builder(&long).payload(octets, most).build().expect("valid"));
     events.push(builder("nothing").build().expect("valid"));
     let tx = client.transaction().await.expect("begin");
-    world.store.append(&tx, &events, OnDuplicate::Fail).await.expect("append all");
+    world.store.outbox().append(&tx, &events).await.expect("append all");
     for event in &events {
         let one = std::slice::from_ref(event);
-        world.store.append(&tx, one, OnDuplicate::Fail).await.expect("append one");
+        world.store.outbox().append(&tx, one).await.expect("append one");
     }
     tx.commit().await.expect("commit");
     let records = world.records(&p(0, 1)).await;

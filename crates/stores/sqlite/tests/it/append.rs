@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_core::OnDuplicate;
 use postrider_core::*;
-use postrider_store_sqlite::{append, append_with};
+use postrider_store_sqlite::Outbox;
 use uuid::Uuid;
 
 use crate::support::*;
@@ -16,12 +16,14 @@ async fn an_event_has_the_fate_of_its_business_row() {
     connection.execute("CREATE TABLE business (id INTEGER)", []).expect("table");
     let tx = connection.transaction().expect("begin");
     tx.execute("INSERT INTO business VALUES (1)", []).expect("insert");
-    append(&tx, &[event("a", "rolled back")]).expect("append");
+    Outbox::default().append(&tx, &[event("a", "rolled back")]).expect("append");
     tx.rollback().expect("rollback");
     assert!(world.drain().await.is_empty());
     let tx = connection.transaction().expect("begin");
     tx.execute("INSERT INTO business VALUES (2)", []).expect("insert");
-    let ids = append(&tx, &[event("a", "1"), event("b", "2"), event("a", "3")]).expect("append");
+    let ids = Outbox::default()
+        .append(&tx, &[event("a", "1"), event("b", "2"), event("a", "3")])
+        .expect("append");
     assert!(world.drain().await.is_empty(), "nothing is seen before the commit");
     tx.commit().expect("commit");
     let records = world.drain().await;
@@ -54,11 +56,12 @@ async fn an_id_is_appended_once_and_a_failed_append_leaves_nothing() {
     world.append(vec![known.clone()]).await;
     let mut connection = world.connection();
     let tx = connection.transaction().expect("begin");
-    let error = append(&tx, &[event("k", "before"), known.clone()]).expect_err("twice");
+    let error =
+        Outbox::default().append(&tx, &[event("k", "before"), known.clone()]).expect_err("twice");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains(&id.to_string()), "{error}");
-    append(&tx, &[event("k", "after")]).expect("the transaction goes on");
-    let ids = append_with(&tx, &[known], OnDuplicate::Ignore).expect("ignored");
+    Outbox::default().append(&tx, &[event("k", "after")]).expect("the transaction goes on");
+    let ids = Outbox::default().append_with(&tx, &[known], OnDuplicate::Ignore).expect("ignored");
     assert_eq!(ids, [id]);
     tx.commit().expect("commit");
     let texts: Vec<_> = world.drain().await.iter().map(|r| r.event.payload().clone()).collect();
@@ -72,14 +75,16 @@ async fn o51_an_append_takes_the_write_lock_with_its_first_statement() {
     let world = World::new(1).await;
     let (mut one, mut two) = (world.connection(), world.connection());
     let slow = one.transaction().expect("begin");
-    append(&slow, &[event("k", "1")]).expect("append");
+    Outbox::default().append(&slow, &[event("k", "1")]).expect("append");
     two.busy_timeout(Duration::ZERO).expect("set");
     let late = two.transaction().expect("begin");
-    let error = append(&late, &[event("k", "2")]).expect_err("locked");
+    let error = Outbox::default().append(&late, &[event("k", "2")]).expect_err("locked");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("locked by another connection"), "{error}");
     slow.commit().expect("commit");
-    append(&late, &[event("k", "2")]).expect("the lock is free, the snapshot is new");
+    Outbox::default()
+        .append(&late, &[event("k", "2")])
+        .expect("the lock is free, the snapshot is new");
     late.commit().expect("commit");
     let page = world.page(&p(0, 1), &Position::START).await;
     assert_eq!(payloads(&page), ["1", "2"]);
@@ -95,7 +100,7 @@ async fn o51_a_read_before_the_append_names_the_remedy() {
         tx.query_row("SELECT count(*) FROM postrider_outbox", [], |row| row.get(0)).expect("read");
     assert_eq!(count, 0);
     world.append(vec![event("k", "1")]).await;
-    let error = append(&tx, &[event("k", "2")]).expect_err("stale");
+    let error = Outbox::default().append(&tx, &[event("k", "2")]).expect_err("stale");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("begin it as IMMEDIATE"), "{error}");
 }
@@ -107,6 +112,6 @@ async fn o9_an_append_after_the_end_of_its_transaction_is_refused() {
     let mut connection = world.connection();
     let tx = connection.transaction().expect("begin");
     tx.execute_batch("COMMIT").expect("ended behind its back");
-    let error = append(&tx, &[event("k", "1")]).expect_err("no transaction");
+    let error = Outbox::default().append(&tx, &[event("k", "1")]).expect_err("no transaction");
     assert!(error.to_string().contains("outside a transaction"), "{error}");
 }

@@ -111,7 +111,7 @@ impl StoreHarness for SqliteHarness {
 
     async fn append(&self, open: &mut Open, events: &[NewEvent]) -> Result<Vec<EventId>> {
         let (store, events) = (self.0.store.clone(), events.to_vec());
-        open.run(move |tx| store.append(tx, &events, OnDuplicate::Fail))
+        open.run(move |tx| store.outbox().append(tx, &events))
     }
 
     async fn append_ignoring_repeats(
@@ -120,7 +120,7 @@ impl StoreHarness for SqliteHarness {
         events: &[NewEvent],
     ) -> Result<Vec<EventId>> {
         let (store, events) = (self.0.store.clone(), events.to_vec());
-        open.run(move |tx| store.append(tx, &events, OnDuplicate::Ignore))
+        open.run(move |tx| store.outbox().append_with(tx, &events, OnDuplicate::Ignore))
     }
 
     async fn write_row(&self, open: &mut Open, id: &str, value: &str) {

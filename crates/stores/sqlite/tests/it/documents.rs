@@ -222,7 +222,7 @@ async fn a_cancelled_write_leaves_no_transaction_open() {
     let write = store.transaction(move |tx| {
         begun.send(()).expect("the test waits");
         held.recv().expect("the test lets go");
-        postrider_store_sqlite::append(tx, &[event("k", "1")])
+        postrider_store_sqlite::Outbox::default().append(tx, &[event("k", "1")])
     });
     tokio::select! {
         biased;

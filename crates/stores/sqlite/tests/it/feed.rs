@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use postrider_core::OnDuplicate;
 use postrider_core::ulid::Ulid;
 use postrider_core::*;
-use postrider_store_sqlite::append;
+use postrider_store_sqlite::Outbox;
 
 use crate::support::*;
 
@@ -26,7 +25,9 @@ async fn o1_nothing_is_skipped_while_many_write_and_read() {
                 for number in 0..50 {
                     let tx = connection.transaction().expect("begin");
                     let key = format!("{writer}-{}", number % 5);
-                    append(&tx, &[event(&key, &number.to_string())]).expect("append");
+                    Outbox::default()
+                        .append(&tx, &[event(&key, &number.to_string())])
+                        .expect("append");
                     if number % 7 == 0 { tx.rollback() } else { tx.commit() }.expect("end");
                 }
             })
@@ -65,7 +66,7 @@ async fn o13_an_open_writer_stops_no_reader() {
     world.append(vec![event("k", "1")]).await;
     let mut connection = world.connection();
     let idle = connection.transaction().expect("begin");
-    append(&idle, &[event("k", "unseen")]).expect("append");
+    Outbox::default().append(&idle, &[event("k", "unseen")]).expect("append");
     let page = world.page(&p(0, 1), &Position::START).await;
     assert_eq!(payloads(&page), ["1"]);
     drop(idle);
@@ -147,10 +148,7 @@ async fn a_time_finds_the_first_event_at_or_after_it() {
     for number in 0..40 {
         let store_of = store.clone();
         let new = event("k", &number.to_string());
-        store
-            .transaction(move |tx| store_of.append(tx, &[new], OnDuplicate::Fail))
-            .await
-            .expect("append");
+        store.transaction(move |tx| store_of.outbox().append(tx, &[new])).await.expect("append");
         clock.advance(Duration::from_millis(if number % 3 == 0 { 0 } else { 50 }));
     }
     let records = world.drain().await;
@@ -180,9 +178,7 @@ async fn a_clock_set_back_never_reorders() {
         let store = world.store.clone();
         world
             .store
-            .transaction(move |tx| {
-                store.append(tx, &[event("k", &step.to_string())], OnDuplicate::Fail)
-            })
+            .transaction(move |tx| store.outbox().append(tx, &[event("k", &step.to_string())]))
             .await
             .expect("append");
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_core::{Handled, InboxOptions};
-use postrider_store_sqlite::{SqliteInbox, append, first_time, sqlite_error};
+use postrider_store_sqlite::{Outbox, SqliteInbox, sqlite_error};
 use uuid::Uuid;
 
 use crate::support::*;
@@ -46,7 +46,7 @@ async fn a_handler_runs_once_per_consumer_and_a_failed_one_may_run_again() {
     for expected in [Handled::Now(7), Handled::Before, Handled::Before] {
         let handled = inbox.handle(&me, id(1), |tx| {
             insert(tx, 1)?;
-            append(tx, &[event("k", "follow-up")])?;
+            Outbox::default().append(tx, &[event("k", "follow-up")])?;
             Ok::<_, Error>(7)
         });
         assert_eq!(handled.await.expect("handled"), expected);
@@ -64,7 +64,7 @@ async fn the_note_shares_the_fate_of_the_callers_transaction() {
     let me = consumer("billing");
     for (commit, expected) in [(false, true), (true, true), (true, false)] {
         let tx = connection.transaction().expect("begin");
-        assert_eq!(first_time(&tx, &me, id(1)).expect("note"), expected);
+        assert_eq!(Outbox::default().first_time(&tx, &me, id(1)).expect("note"), expected);
         if commit { tx.commit() } else { tx.rollback() }.expect("end");
     }
 }

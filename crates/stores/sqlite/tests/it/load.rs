@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{SqliteOptions, SqliteStore, append};
+use postrider_store_sqlite::{Outbox, SqliteOptions, SqliteStore};
 
 use crate::support::*;
 
@@ -13,13 +13,15 @@ async fn o3_a_slow_writer_and_one_behind_it_both_arrive() {
     let world = World::new(1).await;
     let mut slow = world.connection();
     let tx = slow.transaction().expect("begin");
-    append(&tx, &[event("k", "slow")]).expect("append");
+    Outbox::default().append(&tx, &[event("k", "slow")]).expect("append");
     let mut fast = world.connection();
     let (started, wait) = std::sync::mpsc::channel();
     let behind = std::thread::spawn(move || {
         let tx = fast.transaction().expect("begin");
         started.send(()).expect("the test waits");
-        append(&tx, &[event("k", "fast")]).expect("append, once the lock is free");
+        Outbox::default()
+            .append(&tx, &[event("k", "fast")])
+            .expect("append, once the lock is free");
         tx.commit().expect("commit");
     });
     wait.recv().expect("it has begun");
@@ -44,7 +46,7 @@ async fn o33_o35_the_table_stays_bounded_under_load() {
             let tx = connection.transaction().expect("begin");
             let events: Vec<_> =
                 (0..20).map(|i| event("k", &(round * 20 + i).to_string())).collect();
-            append(&tx, &events).expect("append");
+            Outbox::default().append(&tx, &events).expect("append");
             tx.commit().expect("commit");
         }
     });
@@ -123,11 +125,13 @@ async fn o63_two_appends_in_one_transaction_keep_their_order() {
     let world = World::new(1).await;
     let mut connection = world.connection();
     let tx = connection.transaction().expect("begin");
-    append(&tx, &[event("k", "undone")]).expect("append");
+    Outbox::default().append(&tx, &[event("k", "undone")]).expect("append");
     drop(tx);
     let tx = connection.transaction().expect("begin");
-    append(&tx, &[event("k", "1"), event("k", "2")]).expect("append");
-    append(&tx, &[event("k", "2"), event("k", "3")]).expect("two identical events are two");
+    Outbox::default().append(&tx, &[event("k", "1"), event("k", "2")]).expect("append");
+    Outbox::default()
+        .append(&tx, &[event("k", "2"), event("k", "3")])
+        .expect("two identical events are two");
     tx.commit().expect("commit");
     let page = world.page(&p(0, 1), &Position::START).await;
     assert_eq!(payloads(&page), ["1", "2", "2", "3"]);

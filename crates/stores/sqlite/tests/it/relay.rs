@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use postrider_core::OnDuplicate;
 use postrider_core::*;
 use postrider_store_sqlite::{SqliteOptions, SqliteStore};
 
@@ -246,10 +245,7 @@ async fn o37_nothing_unsent_is_pruned_however_old() {
     assert_eq!(left.entries, page.entries[9..], "the newest seeds the next");
     let store_of = store.clone();
     let next = event("k", "next");
-    store
-        .transaction(move |tx| store_of.append(tx, &[next], OnDuplicate::Fail))
-        .await
-        .expect("append");
+    store.transaction(move |tx| store_of.outbox().append(tx, &[next])).await.expect("append");
     assert_eq!(payloads(&world.page(&part, &page.position).await), ["next"]);
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{ClockOffset, SqliteOptions, SqliteStore, append};
+use postrider_store_sqlite::{ClockOffset, Outbox, SqliteOptions, SqliteStore};
 use tempfile::TempDir;
 
 pub(crate) struct World {
@@ -39,7 +39,10 @@ impl World {
     }
 
     pub(crate) async fn append(&self, events: Vec<NewEvent>) -> Vec<EventId> {
-        self.store.transaction(move |tx| append(tx, &events)).await.expect("append")
+        self.store
+            .transaction(move |tx| Outbox::default().append(tx, &events))
+            .await
+            .expect("append")
     }
 
     pub(crate) async fn held(&self, partition: &PartitionId, relay: &str) -> HeldLease {

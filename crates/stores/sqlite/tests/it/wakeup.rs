@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use postrider_core::*;
-use postrider_store_sqlite::append;
+use postrider_store_sqlite::Outbox;
 
 use crate::support::*;
 
@@ -45,7 +45,7 @@ async fn o55_a_commit_by_somebody_else_wakes_readers_too() {
     let heard = heard_after(&world, async || {
         let mut connection = world.connection();
         let tx = connection.transaction().expect("begin");
-        append(&tx, &[event("k", "1")]).expect("append");
+        Outbox::default().append(&tx, &[event("k", "1")]).expect("append");
         tx.commit().expect("commit");
     })
     .await;

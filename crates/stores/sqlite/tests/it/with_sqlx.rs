@@ -4,7 +4,7 @@ use std::str::FromStr as _;
 
 use postrider_core::OnDuplicate;
 use postrider_core::*;
-use postrider_store_sqlite::{append_sqlx, append_sqlx_with, first_time_sqlx};
+use postrider_store_sqlite::Outbox;
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePool, SqlitePoolOptions};
 use uuid::Uuid;
 
@@ -33,7 +33,7 @@ async fn o7_nothing_is_skipped_through_a_pool_of_four() {
             for number in 0..20 {
                 let mut tx = pool.begin().await.expect("begin");
                 let new = event(&format!("w{writer}"), &number.to_string());
-                append_sqlx(&mut tx, &[new]).await.expect("append");
+                Outbox::default().append(&mut tx, &[new]).await.expect("append");
                 tx.commit().await.expect("commit");
             }
         });
@@ -57,11 +57,11 @@ async fn o63_a_reused_connection_carries_nothing_over() {
     let world = World::new(1).await;
     let pool = pool(&world, 1).await;
     let mut tx = pool.begin().await.expect("begin");
-    append_sqlx(&mut tx, &[event("k", "rolled back")]).await.expect("append");
+    Outbox::default().append(&mut tx, &[event("k", "rolled back")]).await.expect("append");
     drop(tx);
     let mut tx = pool.begin().await.expect("begin");
-    append_sqlx(&mut tx, &[event("k", "1"), event("k", "2")]).await.expect("append");
-    append_sqlx(&mut tx, &[event("k", "3")]).await.expect("append");
+    Outbox::default().append(&mut tx, &[event("k", "1"), event("k", "2")]).await.expect("append");
+    Outbox::default().append(&mut tx, &[event("k", "3")]).await.expect("append");
     tx.commit().await.expect("commit");
     let page = world.page(&p(0, 1), &Position::START).await;
     assert_eq!(payloads(&page), ["1", "2", "3"]);
@@ -78,11 +78,19 @@ async fn every_part_and_every_refusal_is_as_with_rusqlite() {
     let new = builder("Zoë").id(id).headers(headers).payload(octets, vec![0, 255, 1]);
     let new = new.build().expect("valid");
     let mut tx = pool.begin().await.expect("begin");
-    assert_eq!(append_sqlx(&mut tx, std::slice::from_ref(&new)).await.expect("append"), [id]);
-    let twice = append_sqlx(&mut tx, &[event("k", "lost"), new.clone()]).await.expect_err("twice");
+    assert_eq!(
+        Outbox::default().append(&mut tx, std::slice::from_ref(&new)).await.expect("append"),
+        [id]
+    );
+    let twice = Outbox::default()
+        .append(&mut tx, &[event("k", "lost"), new.clone()])
+        .await
+        .expect_err("twice");
     assert_eq!(twice.kind(), ErrorKind::Permanent);
     assert!(twice.to_string().contains("appended before"), "{twice}");
-    let ignored = append_sqlx_with(&mut tx, std::slice::from_ref(&new), OnDuplicate::Ignore).await;
+    let ignored = Outbox::default()
+        .append_with(&mut tx, std::slice::from_ref(&new), OnDuplicate::Ignore)
+        .await;
     assert_eq!(ignored.expect("ignored"), [id]);
     tx.commit().await.expect("commit");
     let records = world.drain().await;
@@ -100,7 +108,7 @@ async fn a_lock_is_transient_through_sqlx_too() {
     let held = holder.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate);
     let held = held.expect("begin");
     let mut tx = pool.begin().await.expect("begin");
-    let error = append_sqlx(&mut tx, &[event("k", "1")]).await.expect_err("locked");
+    let error = Outbox::default().append(&mut tx, &[event("k", "1")]).await.expect_err("locked");
     assert_eq!(error.kind(), ErrorKind::Transient, "{error:?}");
     drop(held);
 }
@@ -112,7 +120,7 @@ async fn an_inbox_note_shares_the_fate_of_its_sqlx_transaction() {
     let (me, id) = (consumer("billing"), EventId::from_uuid(Uuid::from_u128(1)));
     for (commit, expected) in [(false, true), (true, true), (true, false)] {
         let mut tx = pool.begin().await.expect("begin");
-        assert_eq!(first_time_sqlx(&mut tx, &me, id).await.expect("note"), expected);
+        assert_eq!(Outbox::default().first_time(&mut tx, &me, id).await.expect("note"), expected);
         if commit { tx.commit().await } else { tx.rollback().await }.expect("end");
     }
 }

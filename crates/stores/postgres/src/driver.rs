@@ -1,0 +1,41 @@
+//! The transactions that an [`Outbox`](crate::Outbox) writes in.
+//!
+//! What lives here: one trait over the drivers. What does not: the statements (`append.rs`).
+//! Invariant: the generic part of a call ends here, so its body is compiled once.
+
+/// A reference to an open transaction: `&mut tx` or `&tx` of `tokio-postgres` or `deadpool`, or
+/// `&mut tx` of `sqlx`. Only this crate implements it.
+///
+/// `&mut sqlx::PgConnection` works too. Without an open transaction, a call on it commits at once.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a reference to an open PostgreSQL transaction",
+    note = "begin a transaction and pass `&mut tx`; `sqlx` needs the feature `postgres-sqlx`"
+)]
+pub trait OutboxTransaction<'a> {
+    #[doc(hidden)]
+    fn into_driver(self) -> Driver<'a>;
+}
+
+/// A transaction by its driver. Other crates can't name this type, which seals the trait.
+pub enum Driver<'a> {
+    TokioPostgres(&'a tokio_postgres::Transaction<'a>),
+    #[cfg(feature = "sqlx")]
+    Sqlx(&'a mut sqlx::PgConnection),
+}
+
+macro_rules! accept {
+    ($driver:ident: $($reference:ty),+) => {$(
+        impl<'a> OutboxTransaction<'a> for $reference {
+            fn into_driver(self) -> Driver<'a> {
+                Driver::$driver(self)
+            }
+        }
+    )+};
+}
+
+accept!(TokioPostgres:
+    &'a tokio_postgres::Transaction<'_>, &'a mut tokio_postgres::Transaction<'_>,
+    &'a deadpool_postgres::Transaction<'_>, &'a mut deadpool_postgres::Transaction<'_>
+);
+#[cfg(feature = "sqlx")]
+accept!(Sqlx: &'a mut sqlx::Transaction<'_, sqlx::Postgres>, &'a mut sqlx::PgConnection);

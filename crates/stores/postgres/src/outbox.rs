@@ -1,0 +1,111 @@
+//! The handle with which an application appends events in its own transactions.
+//!
+//! What lives here: `Outbox`. What does not: the statements (`append.rs`, `inbox.rs`).
+//! Invariant: it holds no connection; it writes only through the transaction that it is given.
+
+use futures_util::future::BoxFuture;
+use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
+
+use crate::PostgresStore;
+use crate::append::append_in;
+#[cfg(feature = "sqlx")]
+use crate::append_sqlx::append_sqlx;
+use crate::config::{PayloadType, PostgresOptions};
+use crate::driver::{Driver, OutboxTransaction};
+use crate::names::Names;
+
+/// An outbox by its name, for applications that append and read nothing. The default is the outbox
+/// `postrider.outbox`.
+///
+/// It holds no connection and does no check: what is missing is told by the first append.
+///
+/// ```no_run
+/// # async fn f(client: &mut postrider_store_postgres::tokio_postgres::Client,
+/// #     event: postrider_core::NewEvent) -> Result<(), Box<dyn std::error::Error>> {
+/// use postrider_store_postgres::Outbox;
+///
+/// let mut tx = client.transaction().await?;
+/// // … the change that the event tells of, in the same transaction …
+/// Outbox::default().append(&mut tx, &[event]).await?;
+/// tx.commit().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Outbox {
+    pub(crate) names: Names,
+}
+
+impl Default for Outbox {
+    fn default() -> Self {
+        let names = Names::new("postrider", "outbox", PayloadType::default());
+        Self { names }
+    }
+}
+
+impl Outbox {
+    /// The outbox of that name in that schema; any names, they are always quoted.
+    ///
+    /// # Errors
+    /// `Permanent` for a name that no outbox can have.
+    pub fn new(schema: &str, outbox: &str) -> Result<Self> {
+        PostgresOptions::new("").schema(schema).outbox(outbox).check_names()?;
+        Ok(Self { names: Names::new(schema, outbox, PayloadType::default()) })
+    }
+
+    /// Appends events in the given order and returns their ids; they appear in the feed when `tx`
+    /// commits and never if it does not.
+    ///
+    /// Until then the events' keys are locked: another transaction that appends under one of them
+    /// waits, so that a key's order in the feed is the order of its commits. Two transactions that
+    /// each append twice, under the same keys in opposite order, can wait for each other; the
+    /// server then ends one of them, with `Transient`.
+    ///
+    /// # Errors
+    /// `Permanent` for an id that was appended before, too many events, a value that the outbox
+    /// refuses, a transaction that is READ ONLY or has failed; `Transient` for a deadlock or a lost
+    /// connection. PostgreSQL fails the whole transaction with the call: roll it back, or to a
+    /// savepoint, and nothing of the call stays.
+    ///
+    /// # Cancellation
+    /// A dropped future may leave some of the events in the transaction: roll it back, as dropping
+    /// it does.
+    pub fn append<'a>(
+        &'a self,
+        tx: impl OutboxTransaction<'a>,
+        events: &'a [NewEvent],
+    ) -> BoxFuture<'a, Result<Vec<EventId>>> {
+        self.append_with(tx, events, OnDuplicate::Fail)
+    }
+
+    /// Appends like [`append`](Self::append), with a choice for ids that were appended before.
+    pub fn append_with<'a>(
+        &'a self,
+        tx: impl OutboxTransaction<'a>,
+        events: &'a [NewEvent],
+        on_duplicate: OnDuplicate,
+    ) -> BoxFuture<'a, Result<Vec<EventId>>> {
+        tx.into_driver().append(&self.names, events, on_duplicate)
+    }
+}
+
+impl<'a> Driver<'a> {
+    fn append(
+        self,
+        names: &'a Names,
+        events: &'a [NewEvent],
+        on_duplicate: OnDuplicate,
+    ) -> BoxFuture<'a, Result<Vec<EventId>>> {
+        match self {
+            Self::TokioPostgres(tx) => Box::pin(append_in(tx, names, events, on_duplicate)),
+            #[cfg(feature = "sqlx")]
+            Self::Sqlx(tx) => Box::pin(append_sqlx(tx, names, events, on_duplicate)),
+        }
+    }
+}
+
+impl PostgresStore {
+    /// The outbox of this store, for appending to it elsewhere.
+    pub fn outbox(&self) -> Outbox {
+        Outbox { names: self.inner.names.clone() }
+    }
+}

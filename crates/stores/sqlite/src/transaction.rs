@@ -1,0 +1,76 @@
+//! The transactions that an [`Outbox`](crate::Outbox) writes in.
+//!
+//! What lives here: one trait over the drivers. What does not: the statements (`append.rs`).
+//! Invariant: a plain connection is not a transaction, so appending on one does not compile.
+
+use postrider_core::{ConsumerName, EventId, NewEvent, OnDuplicate, Result};
+
+use crate::append::append_at;
+use crate::inbox::note;
+
+/// A reference to an open transaction: `&mut tx` or `&tx` of `rusqlite`, or `&mut tx` of `sqlx`.
+/// Only this crate implements it.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a reference to an open SQLite transaction",
+    note = "begin a transaction and pass `&mut tx`; `sqlx` needs the feature `sqlite-sqlx`"
+)]
+pub trait OutboxTransaction<'a> {
+    /// What a call returns: `Result<T>` with `rusqlite`, a future of it with `sqlx`.
+    type Output<T: 'a>;
+
+    #[doc(hidden)]
+    fn append(
+        self,
+        events: &'a [NewEvent],
+        on_duplicate: OnDuplicate,
+        now: Now,
+    ) -> Self::Output<Vec<EventId>>;
+
+    #[doc(hidden)]
+    fn note(self, consumer: &'a ConsumerName, id: EventId, now: Now) -> Self::Output<bool>;
+}
+
+/// The outbox's time in milliseconds. Other crates can't name this type, which seals the trait.
+pub struct Now(pub(crate) i64);
+
+impl<'a> OutboxTransaction<'a> for &rusqlite::Transaction<'_> {
+    type Output<T: 'a> = Result<T>;
+
+    fn append(self, events: &[NewEvent], choice: OnDuplicate, now: Now) -> Result<Vec<EventId>> {
+        append_at(self, events, choice, now.0)
+    }
+
+    fn note(self, consumer: &ConsumerName, id: EventId, now: Now) -> Result<bool> {
+        note(self, consumer, id, now.0)
+    }
+}
+
+impl<'a> OutboxTransaction<'a> for &mut rusqlite::Transaction<'_> {
+    type Output<T: 'a> = Result<T>;
+
+    fn append(self, events: &[NewEvent], choice: OnDuplicate, now: Now) -> Result<Vec<EventId>> {
+        (&*self).append(events, choice, now)
+    }
+
+    fn note(self, consumer: &ConsumerName, id: EventId, now: Now) -> Result<bool> {
+        (&*self).note(consumer, id, now)
+    }
+}
+
+#[cfg(feature = "sqlx")]
+impl<'a> OutboxTransaction<'a> for &'a mut sqlx::Transaction<'_, sqlx::Sqlite> {
+    type Output<T: 'a> = std::pin::Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
+    fn append(
+        self,
+        events: &'a [NewEvent],
+        choice: OnDuplicate,
+        now: Now,
+    ) -> Self::Output<Vec<EventId>> {
+        Box::pin(crate::append::append_sqlx(self, events, choice, now.0))
+    }
+
+    fn note(self, consumer: &'a ConsumerName, id: EventId, now: Now) -> Self::Output<bool> {
+        Box::pin(crate::inbox::note_sqlx(self, consumer, id, now.0))
+    }
+}
