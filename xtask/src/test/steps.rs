@@ -147,7 +147,10 @@ fn sqlserver(workspace: &Workspace) -> Result<Outcome> {
     }
     let mut command = workspace.cargo();
     command.args(["test", "--workspace", "--all-features", "--locked", "--no-fail-fast"]);
-    judged("sqlserver", command.args(["--test", "sql", "--test", "server"]))
+    judged(
+        "sqlserver",
+        command.args(["--test", "it", "--", "sql::behaviour::", "server::suites::"]),
+    )
 }
 
 fn fault_smoke(workspace: &Workspace) -> Result<Outcome> {

@@ -2,5 +2,7 @@
 
 mod conformance;
 mod control;
+mod documents;
 mod feed;
+mod sdk;
 mod support;

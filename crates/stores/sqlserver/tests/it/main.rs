@@ -1,13 +1,15 @@
-//! The SQL Server store without a server: against a stand-in that speaks its wire protocol.
+//! The SQL Server store: one binary for all tests, most against a stand-in server.
 //!
 //! What lives here: how the client reads every answer, and what it makes of every fault. What does
-//! not: whether SQL Server gives those answers (`tests/server`, where one is named).
+//! not: whether SQL Server gives those answers (`server/`, where one is named).
 //! Invariant: each statement of the store is asked for and answered here at least once.
 
 mod answers;
 mod encryption;
 mod faults;
 mod others;
+mod server;
+mod sql;
 mod support;
 mod tds;
 mod ulids;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::gate::{self, GATE};
 use super::world::{START, Session, World, enqueue, run_with_feed, ulid};
-use crate::text::{Feed, template};
+use crate::sql::text::{Feed, template};
 
 const NOON: &str = "2023-05-31T12:00:00";
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::text::{FILES, Template, batches, blocks, literals, templates};
+use crate::sql::text::{FILES, Template, batches, blocks, literals, templates};
 
 /// One parameter of a procedure or function.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,7 +120,7 @@ fn texts() -> Vec<(String, String)> {
         let text = std::fs::read_to_string(&path).expect("a text");
         texts.push((path.file_name().expect("a name").to_string_lossy().into_owned(), text));
     }
-    let page = include_str!("../../../../../docs/stores/sqlserver.md");
+    let page = include_str!("../../../../../../docs/stores/sqlserver.md");
     texts.extend(blocks(page).into_iter().map(|(_, block)| ("the guide".to_owned(), block)));
     texts.into_iter().map(|(name, text)| (name, plain(&text))).collect()
 }

@@ -17,8 +17,8 @@ async fn reads_and_writes(sdk: Sdk) -> Vec<String> {
     let world = World::new().await;
     world.create_contact("Created").await;
     let (name, text) = match sdk {
-        Sdk::Python => ("steps.py", include_str!("steps.py")),
-        Sdk::JavaScript => ("steps.mjs", include_str!("steps.mjs")),
+        Sdk::Python => ("steps.py", include_str!("../../sdk/steps.py")),
+        Sdk::JavaScript => ("steps.mjs", include_str!("../../sdk/steps.mjs")),
     };
     let printed = Script::new(sdk, name, text).run(&world).await;
     assert_eq!(world.last_number().await, 3);

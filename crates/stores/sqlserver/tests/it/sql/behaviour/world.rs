@@ -8,7 +8,7 @@ use tiberius::{AuthMethod, Client, Config, Row};
 use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 
-use crate::text::{FILES, batches};
+use crate::sql::text::{FILES, batches};
 
 /// An ADO connection string of a database in which tests may make schemas, logins and roles.
 const SERVER: &str = "POSTRIDER_TEST_SQLSERVER";

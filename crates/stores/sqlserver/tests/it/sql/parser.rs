@@ -5,7 +5,7 @@ use std::path::Path;
 
 use postrider_servers::tsql_parser::{Grammar, complaint};
 
-use crate::text::{FILES, Feed, batches, blocks, literals, template, templates};
+use crate::sql::text::{FILES, Feed, batches, blocks, literals, template, templates};
 
 /// What the parser says about a text, in the grammar in which it has to complain first.
 fn refused(text: &str) -> Option<String> {
@@ -60,13 +60,15 @@ fn every_function_that_is_made_for_one_engine_parses() {
 /// Statements of the client, and fixtures of these tests.
 #[test]
 fn every_text_of_the_client_and_every_fixture_parses() {
-    for folder in ["src/sql", "tests/sql/mutations"] {
+    for folder in ["src/sql", "tests/it/sql/mutations"] {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
         let mut texts = Vec::new();
         for entry in std::fs::read_dir(folder).expect("the folder is there") {
             let path = entry.expect("an entry").path();
             let text = std::fs::read_to_string(path).expect("a text");
-            texts.push(sample().render(&crate::text::Template { text, ..template("read_feed") }));
+            texts.push(
+                sample().render(&crate::sql::text::Template { text, ..template("read_feed") }),
+            );
         }
         all_accepted("texts in files", texts);
     }
@@ -75,7 +77,7 @@ fn every_text_of_the_client_and_every_fixture_parses() {
 /// The blocks of the guide, one by one; `behaviour/guide.rs` runs them.
 #[test]
 fn every_block_of_the_guide_parses() {
-    let page = include_str!("../../../../../docs/stores/sqlserver.md");
+    let page = include_str!("../../../../../../docs/stores/sqlserver.md");
     let texts: Vec<String> = blocks(page).into_iter().map(|(_, text)| text).collect();
     assert!(texts.len() > 10, "{} blocks", texts.len());
     all_accepted("docs/stores/sqlserver.md", texts);

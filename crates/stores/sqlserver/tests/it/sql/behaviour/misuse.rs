@@ -77,7 +77,7 @@ fn setting_up_again_keeps_what_is_there() {
         let before = everything(&mut session).await;
         session.run("exec changefeed.setup_feed N'myservice.MyEvent', @outbox = 1").await;
         session.run("exec changefeed.upgrade_feeds").await;
-        world.migrate(crate::text::FILES[0].1).await;
+        world.migrate(crate::sql::text::FILES[0].1).await;
         assert_eq!(everything(&mut session).await, before);
         assert_eq!(session.read(0, START, 1).await, first);
         assert_eq!(session.read(0, first[0].ulid, 10).await.len(), 1);

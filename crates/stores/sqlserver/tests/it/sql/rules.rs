@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::text::{FILES, templates};
+use crate::sql::text::{FILES, templates};
 
 /// A text without its comments, in lower case.
 fn code(text: &str) -> String {
@@ -80,7 +80,7 @@ fn whoever_changes_the_state_takes_the_shards_lock_first() {
 /// be waited for: never the second behind the first, and no transaction around several.
 #[test]
 fn pruning_locks_a_partition_before_the_lease_and_each_by_itself() {
-    let text = code(include_str!("../../src/sql/retention_prune.sql"));
+    let text = code(include_str!("../../../src/sql/retention_prune.sql"));
     let steps = ["begin transaction", "[lock_shard:outbox]", "[fence]", "[prune_feed:outbox]"];
     let steps = steps.iter().chain(&["commit transaction", "begin transaction", "[fence]"]);
     let mut rest = text.as_str();
@@ -123,7 +123,7 @@ fn every_error_is_in_the_table_of_the_design_page_and_no_other_is() {
     for (_, file) in FILES {
         thrown.extend(numbers(&code(file), "throw "));
     }
-    let page = include_str!("../../../../../docs/design/sqlserver-feed.md");
+    let page = include_str!("../../../../../../docs/design/sqlserver-feed.md");
     let listed = numbers(page, "\n| ");
     assert_eq!(thrown, listed);
 }

@@ -3,7 +3,7 @@
 //! fixture differs from the procedure in just that place; `behaviour/mutations.rs` shows on a
 //! server that a scenario fails on it.
 
-use crate::text::{FILES, batches, template};
+use crate::sql::text::{FILES, batches, template};
 
 /// A procedure with a bug in it.
 pub(crate) struct Mutation {

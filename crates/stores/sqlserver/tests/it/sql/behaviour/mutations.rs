@@ -8,10 +8,10 @@ use super::scenarios::{
     check, first_allocation_counts, my_event, shards_are_apart, the_feed_is_read_again,
 };
 use super::world::{World, run, run_with_feed};
-use crate::mutations::{
+use crate::sql::mutations::{
     FIRST_ALLOCATION, KEY_COLUMNS, Mutation, ONE_SCAN, READ_AGAIN, SHARD_FILTER,
 };
-use crate::text::{Template, template};
+use crate::sql::text::{Template, template};
 
 /// Puts the procedure with the bug in place of the feed's own.
 async fn put_back(world: &Arc<World>, mutation: &Mutation) {

@@ -5,8 +5,8 @@ use sha2::{Digest, Sha256};
 
 /// Every file of `migrations/`, in order.
 pub(crate) const FILES: [(&str, &str); 2] = [
-    ("0001_changefeed.sql", include_str!("../../migrations/0001_changefeed.sql")),
-    ("0002_relay.sql", include_str!("../../migrations/0002_relay.sql")),
+    ("0001_changefeed.sql", include_str!("../../../migrations/0001_changefeed.sql")),
+    ("0002_relay.sql", include_str!("../../../migrations/0002_relay.sql")),
 ];
 
 /// The batches of a file: what stands between lines that are `go` alone.

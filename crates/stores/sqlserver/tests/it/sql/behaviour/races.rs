@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::scenarios::check;
 use super::world::{START, Session, World, run, run_with_feed};
-use crate::text::FILES;
+use crate::sql::text::FILES;
 
 /// How long a session may take until it waits for another.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -9,7 +9,7 @@ use postrider_servers::cosmos_sdk::Sdk;
 use super::run::Script;
 use super::world::World;
 
-const PAGE: &str = include_str!("../../../../../docs/stores/cosmos.md");
+const PAGE: &str = include_str!("../../../../../../docs/stores/cosmos.md");
 
 /// The page's one block in a language.
 fn block(language: &str) -> &'static str {

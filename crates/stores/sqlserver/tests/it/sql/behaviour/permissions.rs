@@ -2,7 +2,7 @@
 //! directly, and moves it by the procedure alone.
 
 use super::world::{START, run, run_with_feed};
-use crate::text::FILES;
+use crate::sql::text::FILES;
 
 const PASSWORD: &str = "a-Long_enough1Password";
 
@@ -68,8 +68,10 @@ fn each_role_may_do_its_part_and_nothing_else() {
 }
 
 /// What opening a store asks for, as `src/migrate.rs` and `src/lib.rs` ask it.
-const OPENING: [&str; 2] =
-    [include_str!("../../../src/sql/version.sql"), include_str!("../../../src/sql/identity.sql")];
+const OPENING: [&str; 2] = [
+    include_str!("../../../../src/sql/version.sql"),
+    include_str!("../../../../src/sql/identity.sql"),
+];
 
 #[test]
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]

@@ -1,13 +1,13 @@
 //! The guide, block by block, as a reader runs it.
 
 use super::world::run;
-use crate::text::{FILES, blocks};
+use crate::sql::text::{FILES, blocks};
 
 #[test]
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn every_block_of_the_guide_runs_in_its_order() {
     run(|world| async move {
-        let page = include_str!("../../../../../../docs/stores/sqlserver.md");
+        let page = include_str!("../../../../../../../docs/stores/sqlserver.md");
         let mut session = world.session().await;
         let mut relay = false;
         for (tag, block) in blocks(page) {

@@ -2,7 +2,7 @@
 //!
 //! What lives here: the harness, on the database that `POSTRIDER_TEST_SQLSERVER` names by a
 //! connection string; each store has a schema of its own there, which goes with it. What does not:
-//! the procedures by themselves (`tests/sql`), the client's faults (`tests/it`).
+//! the procedures by themselves (`tests/it/sql`), the client's faults (`faults.rs`).
 //! Invariant: where no server is named, one test stands for all of these, counted as not run.
 
 #[cfg(sqlserver_named)]

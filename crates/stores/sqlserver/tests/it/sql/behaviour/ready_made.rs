@@ -1,7 +1,7 @@
 //! The ready-made outbox by T-SQL: appending, the key's partition, more partitions, leases.
 
 use super::world::{Session, run};
-use crate::text::FILES;
+use crate::sql::text::FILES;
 
 async fn append(session: &mut Session, arguments: &str) {
     session.run(&format!("begin transaction; {} commit transaction;", call(arguments))).await;

@@ -3,7 +3,7 @@
 
 use super::scenarios::my_event;
 use super::world::{run, run_with_feed};
-use crate::text::{quoted, templates};
+use crate::sql::text::{quoted, templates};
 
 #[test]
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
