@@ -15,8 +15,8 @@ use postrider_core::{
 };
 
 use crate::domain_event::builder;
+use crate::entity::Raised;
 use crate::envelope::{Envelope, event_data};
-use crate::pending::Raised;
 use crate::{CommitError, DomainEvent, Entity};
 
 /// What becomes of a deleted entity's document.

@@ -1,7 +1,7 @@
 //! Domain events: what happened, as a type of the application.
 //!
 //! What lives here: the trait, its way to a `NewEvent`, and the link from an event to its entity.
-//! What does not: collecting events (`pending.rs`) and the article's extra members
+//! What does not: collecting events (`entity.rs`) and the article's extra members
 //! (`envelope.rs`).
 //! Invariant: `TYPE` and `TOPIC` are constants, so that renaming a struct changes no message.
 

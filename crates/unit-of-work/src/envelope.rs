@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use crate::pending::Raised;
+use crate::entity::Raised;
 
 /// The document type of an event document.
 pub const DOMAIN_EVENT: &str = "domainEvent";

@@ -13,15 +13,13 @@ mod domain_event;
 mod entity;
 mod envelope;
 mod error;
-mod pending;
 mod repository;
 mod unit_of_work;
 
 pub use changes::{Changes, Removal};
 pub use domain_event::{DomainEvent, EVENT_VERSION, EventOf, ToJson};
-pub use entity::Entity;
+pub use entity::{Entity, PendingEvent, PendingEvents};
 pub use envelope::{DOMAIN_EVENT, Envelope};
 pub use error::{BoxError, CommitError};
-pub use pending::{PendingEvent, PendingEvents};
 pub use repository::{EntityPage, EntityRead, Repository};
 pub use unit_of_work::{Committed, HandlerFuture, MAX_HANDLED_EVENTS, UnitOfWork};

@@ -11,6 +11,7 @@ mod domain;
 mod page;
 mod problem;
 mod receiver;
+mod router;
 mod server;
 mod service;
 mod trace;

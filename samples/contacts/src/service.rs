@@ -5,27 +5,22 @@
 //! Invariant: a change is made on the version that was read, or not at all: two clients can never
 //! overwrite each other unseen, whether they send `If-Match` or not.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::middleware::from_fn;
 use postrider::{
     Clock, CommitError, DocumentError, DocumentStore, ETag, EntityRead, ErrorKind, Removal,
     Repository, Timestamp, UnitOfWork,
 };
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::api::{self, IfMatch};
+use crate::api::IfMatch;
 use crate::config::Preconditions;
 use crate::domain::{Contact, NewContact};
-use crate::problem::{Problem, answer_with_problems};
+use crate::problem::Problem;
 use crate::receiver::{EventStream, Receiver};
-use crate::trace::{RequestTrace, continue_trace};
-use crate::{page, server};
+use crate::trace::RequestTrace;
 
 /// How often a change is tried when others change the same contact at the same time.
 const MAX_ATTEMPTS: u32 = 8;
@@ -47,23 +42,6 @@ pub(crate) struct Parts {
 impl Service {
     pub(crate) fn new(parts: Parts) -> Self {
         Self(Arc::new(parts))
-    }
-
-    /// Everything the service answers: the API, the receiver and the pages.
-    pub fn router(&self) -> Router {
-        api::routes()
-            .merge(page::routes())
-            .fallback(|| async { Problem::not_found("there is nothing at this path") })
-            .method_not_allowed_fallback(|| async { Problem::method_not_allowed() })
-            .layer(from_fn(answer_with_problems))
-            .layer(from_fn(continue_trace))
-            .with_state(self.clone())
-    }
-
-    /// Serves until `stop` completes; then drains: requests under way are answered, and event
-    /// streams end.
-    pub async fn serve(&self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        server::serve(listener, self.router(), self.draining().clone(), stop).await;
     }
 
     /// The events that the receiver gets, from the opening of this service on.

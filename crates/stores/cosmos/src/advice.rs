@@ -23,14 +23,10 @@ const RECKONED: Duration = Duration::from_secs(60);
 /// person is told.
 const TTL_TO_LAG: u32 = 4;
 
-/// What the database said of its time last.
-#[derive(Debug, Default)]
-pub(crate) struct ClockSeen(Mutex<Option<(Instant, Timestamp)>>);
-
 impl CosmosStore {
     /// The database's time, to the second.
     pub(crate) async fn now(&self) -> Result<Timestamp> {
-        let seen = *self.inner.clock.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = *self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((at, time)) = seen
             && at.elapsed() < RECKONED
         {
@@ -53,7 +49,7 @@ impl CosmosStore {
         // Whoever wrote it last, just now: its time is the database's.
         let time = control.read::<serde_json::Value>(&id).await?;
         let time = time.map_or_else(Timestamp::default, |found| found.written_at);
-        *self.inner.clock.0.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((Instant::now(), time));
         Ok(time)
     }

@@ -15,12 +15,10 @@ use serde_json::Value;
 
 use crate::append::{CosmosTransaction, Numbering, to_document};
 use crate::document_json::{check_id, to_json};
-use crate::documents::Seen;
 use crate::error::{
     CONFLICT, FAILED_DEPENDENCY, NOT_FOUND, PRECONDITION_FAILED, TOO_LARGE, cosmos_error, failed,
     status, status_error,
 };
-use crate::numbers::counting;
 use crate::{CosmosStore, Inner};
 
 const SAVE: &str = "save the documents";
@@ -228,6 +226,23 @@ impl Batch {
             }
         }
     }
+}
+
+/// The entity that counts a batch's events: the document that its partition key names. Of several
+/// writes of it the last one carries the number.
+pub(crate) fn counting(work: &Work) -> Option<usize> {
+    work.operations.iter().rposition(|operation| operation.id() == work.partition_key)
+}
+
+/// What a batch relies on for one operation.
+#[derive(Debug, Default)]
+pub(crate) struct Seen {
+    /// The version to demand, if any.
+    pub(crate) etag: Option<ETag>,
+    /// The number that its last event had.
+    pub(crate) last_seq: Option<u64>,
+    /// Whether the caller demanded no version, so that another one is as good.
+    pub(crate) ours: bool,
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use azure_data_cosmos::diagnostics::{
     CosmosOperationContext, DiagnosticsContext, DiagnosticsHandler,
 };
 
-use crate::connection::Health;
+use crate::health::Health;
 
 /// What the service charged, by operation and container: thousandths of request units, as the
 /// counter counts whole numbers and a point read costs one unit.

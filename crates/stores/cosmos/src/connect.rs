@@ -18,20 +18,11 @@ use azure_data_cosmos::{
 };
 use postrider_core::{Error, Result};
 
-use crate::Inner;
 use crate::account;
-use crate::advice::ClockSeen;
 use crate::charge::Charges;
-use crate::checkpoints::Known;
 use crate::config::{Account, Auth, CosmosConfig};
-use crate::connection::{Connection, Containers, Health};
-use crate::control::Control;
 use crate::error::failed;
-use crate::expired::Expired;
-use crate::feed::Ahead;
-use crate::leases::Seen;
-use crate::numbers::Numbers;
-use crate::relays::Own;
+use crate::health::Health;
 
 const CONNECT: &str = "connect to the account";
 /// The partition key of both containers.
@@ -40,41 +31,24 @@ pub(crate) const PARTITION_KEY: &str = "/partitionKey";
 /// for a batch at the longest. Without it the SDK goes on for most of a minute.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn open(config: &CosmosConfig) -> Result<Inner> {
+/// Looks up and checks both containers. Also returns the settings of the documents' container.
+pub(crate) async fn open(
+    config: &CosmosConfig,
+    health: &Arc<Health>,
+) -> Result<(Containers, ContainerProperties)> {
     config.check()?;
     account::check(config).await?;
-    let health = Arc::new(Health::default());
-    let containers = containers(client(config, &health).await?, config).await?;
+    let containers = containers(client(config, health).await?, config).await?;
     let read = containers.documents.read(None).await;
     let read = read.map_err(failed("read the container's settings"))?;
     let properties = read.into_model().map_err(failed("read the container's settings"))?;
     check(&config.container, &properties)?;
     check_leases(config, &containers.leases).await?;
-    let connection = Arc::new(Connection::new(config.clone(), health, containers));
-    let kept = format!("{}/{}", config.database, config.container);
-    let control = Control::new(Arc::clone(&connection), kept);
-    Ok(Inner {
-        account: host(config)?,
-        database_name: config.database.clone(),
-        connection,
-        container_name: config.container.clone(),
-        container_rid: properties.system_properties.resource_id.unwrap_or_default(),
-        default_topic: config.topic()?,
-        event_ttl_seconds: config.event_ttl_seconds(),
-        max_items: config.max_items,
-        control,
-        numbers: Numbers::default(),
-        seen: Seen::default(),
-        known: Known::default(),
-        own: Own::default(),
-        clock: ClockSeen::default(),
-        ahead: Ahead::default(),
-        expired: Expired::default(),
-    })
+    Ok((containers, properties))
 }
 
 /// The account's host, and its port where it is not the usual one.
-fn host(config: &CosmosConfig) -> Result<String> {
+pub(crate) fn host(config: &CosmosConfig) -> Result<String> {
     let account = config.account()?;
     let endpoint: AccountEndpoint =
         account.endpoint.parse().map_err(failed("read the account's address"))?;
@@ -190,4 +164,11 @@ fn reference(config: &CosmosConfig, account: Account) -> Result<AccountReference
             "auth = \"entra\" is not in this build; build with the feature cosmos-entra",
         )),
     }
+}
+
+/// The clients.
+#[derive(Clone)]
+pub(crate) struct Containers {
+    pub(crate) documents: ContainerClient,
+    pub(crate) leases: ContainerClient,
 }

@@ -14,11 +14,11 @@ use postrider_core::{
 use serde_json::{Value, json};
 
 use crate::CosmosStore;
-use crate::checkpoints::{Change, encode};
 use crate::control::{Kept, MAX_BATCH_BYTES, Write, Written};
 use crate::letter_parts::{self, removal, whole};
 use crate::letters::{HEAD, Head, LETTER, Letter, changed, letter, park};
 use crate::position::Place;
+use crate::standing::{Change, encode};
 
 /// Heads of letters, and keys, that are asked for at once.
 const PAGE: usize = 100;

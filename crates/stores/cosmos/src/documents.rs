@@ -19,11 +19,10 @@ use serde_json::Value;
 
 use crate::CosmosStore;
 use crate::append::{identified, to_document};
-use crate::batch::{Answer, Batch, Work, check};
+use crate::batch::{Answer, Batch, Seen, Work, check, counting};
 use crate::document_json::{Stored, Wire};
 use crate::error::{CONFLICT, NOT_FOUND, cosmos_error, failed, status};
 use crate::event_document;
-use crate::numbers::counting;
 
 const READ: &str = "read the document";
 const NOT_MODIFIED: u16 = 304;
@@ -225,17 +224,6 @@ impl CosmosStore {
         }
         Ok(found == ours)
     }
-}
-
-/// What a batch relies on for one operation.
-#[derive(Debug, Default)]
-pub(crate) struct Seen {
-    /// The version to demand, if any.
-    pub(crate) etag: Option<ETag>,
-    /// The number that its last event had.
-    pub(crate) last_seq: Option<u64>,
-    /// Whether the caller demanded no version, so that another one is as good.
-    pub(crate) ours: bool,
 }
 
 enum Looked {

@@ -14,7 +14,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use postrider_core::{PartitionId, Position, Successor, Timestamp};
 use serde_json::Value;
 
-use crate::CosmosStore;
 use crate::event_document::{is_event, seq, text, written_seconds};
 
 /// Keys whose numbers are remembered, of all readers together: beyond them the readers that read
@@ -118,20 +117,18 @@ impl Expired {
         self.count.fetch_add(missing, Ordering::Relaxed);
         gaps
     }
-}
 
-impl CosmosStore {
     /// Tells of events that were deleted before anybody read them here.
-    pub(crate) fn look_for_expired(
+    pub(crate) fn report_gaps(
         &self,
         partition: &PartitionId,
         seen: &mut Seen,
         page: &[Value],
         now: Timestamp,
+        ttl_seconds: u64,
     ) {
-        let ttl = self.inner.event_ttl_seconds.unsigned_abs();
-        let before = (now.as_millis() / 1_000).saturating_sub(ttl);
-        let gaps = self.inner.expired.told(seen.look(page, before));
+        let before = (now.as_millis() / 1_000).saturating_sub(ttl_seconds);
+        let gaps = self.told(seen.look(page, before));
         let events: u64 = gaps.iter().map(|gap| gap.count).sum();
         let unknown = gaps.iter().filter(|gap| gap.count == 0).count();
         if unknown > 0 {

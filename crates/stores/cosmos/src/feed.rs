@@ -26,6 +26,7 @@ use serde_json::Value;
 
 use crate::CosmosStore;
 use crate::batch_order::{LSN, in_order};
+use crate::cache::Page;
 use crate::control::MAX_BATCH_OPERATIONS;
 use crate::error::failed;
 use crate::event_document::{entry, is_event, text, written_seconds};
@@ -46,8 +47,6 @@ const EMPTY_AT_MOST: usize = 8;
 const QUIET_AT_MOST: Duration = Duration::from_secs(60);
 /// What the emulator's etag calls the number.
 const EMULATED_LSN: &str = "lsn";
-/// Pages that were read ahead and are kept until their turn; the service gives 4 MB in one.
-const MAX_AHEAD: usize = 16;
 
 /// Whether a reading looks for events that were deleted before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,43 +55,6 @@ pub(crate) enum Looks {
     Yes,
     /// One that counts alone: what a relay has seen is not its own.
     No,
-}
-
-/// One page as the library gave it.
-#[derive(Debug, Clone)]
-struct Page {
-    /// Events of one key in the order of their numbers; none where the place alone has moved.
-    documents: Vec<Value>,
-    /// From where it can be read again.
-    before: String,
-    /// From where the next one follows.
-    after: String,
-    /// Whether it has as many documents as were asked for: more may follow.
-    full: bool,
-}
-
-/// Pages that were read ahead, each with its range and its place.
-#[derive(Debug, Default)]
-pub(crate) struct Ahead(Mutex<VecDeque<(String, Page)>>);
-
-impl Ahead {
-    fn pages(&self) -> MutexGuard<'_, VecDeque<(String, Page)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn keep(&self, place: String, page: Page) {
-        let mut pages = self.pages();
-        if pages.len() >= MAX_AHEAD {
-            pages.pop_front();
-        }
-        pages.push_back((place, page));
-    }
-
-    fn take(&self, place: &str) -> Option<Page> {
-        let mut pages = self.pages();
-        let at = pages.iter().position(|(of, _)| of == place)?;
-        pages.remove(at).map(|(_, page)| page)
-    }
 }
 
 impl CosmosStore {
@@ -244,7 +206,8 @@ impl CosmosStore {
         // From here on nothing fails: what was seen is kept.
         if let Some(now) = now {
             let mut seen = self.inner.expired.at(partition, after);
-            self.look_for_expired(partition, &mut seen, &whole, now);
+            let ttl = self.inner.event_ttl_seconds.unsigned_abs();
+            self.inner.expired.report_gaps(partition, &mut seen, &whole, now, ttl);
             self.inner.expired.keep(partition, &position, seen);
         }
         Ok((FeedPage { entries: handing.entries, position, ended: None }, is_empty))

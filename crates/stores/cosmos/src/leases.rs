@@ -22,10 +22,10 @@ use postrider_core::{
 use serde::{Deserialize, Serialize};
 
 use crate::CosmosStore;
+use crate::cache::Slot;
 use crate::control::{Control, Kept, MAX_BATCH_OPERATIONS, Write, Written, id};
-use crate::relays::RELAY;
+use crate::lease_documents::{LEASE, Lease, RELAY, lease_id, ms};
 
-pub(crate) const LEASE: &str = "lease";
 /// The part of a lease's time to live that news may take: a tenth.
 const NEWS_WITHIN: u32 = 10;
 /// How often a write that met another's is tried again before it is left to the caller.
@@ -33,90 +33,6 @@ pub(crate) const TRIES: u32 = 20;
 /// Between two looks at others' leases. One that was renewed just after a look is seen to run out
 /// twice this and its time to live later, which stays below a second with room for the requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-
-/// A lease; kept also when free, because its epoch must never repeat.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Lease {
-    #[serde(rename = "leaseGroup")]
-    group: String,
-    partition: String,
-    holder: String,
-    epoch: u64,
-    released: bool,
-    ttl_ms: u64,
-    /// Changes with each renewal, which is what makes it last.
-    renewals: u64,
-    /// Changes with each other write, so that the document does.
-    beat: u64,
-}
-
-/// A lease in the version under which this process may write; one writer at a time.
-type Slot = Arc<tokio::sync::Mutex<Option<Kept<Lease>>>>;
-
-/// What this process saw of the documents that run out.
-#[derive(Debug, Default)]
-pub(crate) struct Seen {
-    /// By document: its version, and since when it has had it.
-    since: Mutex<HashMap<String, (String, Instant)>>,
-    /// By lease.
-    held: Mutex<HashMap<String, Slot>>,
-}
-
-impl Seen {
-    /// How long the document would still last without becoming another `version`.
-    pub(crate) fn remaining(&self, id: &str, version: &str, ttl: Duration) -> Duration {
-        let now = Instant::now();
-        let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
-        let seen = since.entry(id.to_owned()).or_insert_with(|| (version.to_owned(), now));
-        if seen.0 != version {
-            *seen = (version.to_owned(), now);
-        }
-        ttl.saturating_sub(now.saturating_duration_since(seen.1))
-    }
-
-    pub(crate) fn forget(&self, id: &str) {
-        self.since.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
-    }
-
-    fn slot(&self, id: &str) -> Slot {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(held.entry(id.to_owned()).or_default())
-    }
-}
-
-pub(crate) fn lease_id(group: &str, partition: &str) -> String {
-    id(LEASE, &[group.as_bytes(), partition.as_bytes()])
-}
-
-pub(crate) fn ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-impl Lease {
-    fn ttl(&self) -> Duration {
-        Duration::from_millis(self.ttl_ms)
-    }
-
-    fn is_of(&self, lease: &HeldLease) -> bool {
-        !self.released
-            && self.holder == lease.holder().as_str()
-            && self.epoch == lease.epoch().get()
-    }
-
-    /// The same with another version.
-    fn beaten(&self) -> Self {
-        Self { beat: self.beat.wrapping_add(1), ..self.clone() }
-    }
-
-    fn renewed(&self, ttl: Duration) -> Self {
-        Self { renewals: self.renewals.wrapping_add(1), ttl_ms: ms(ttl), ..self.clone() }
-    }
-
-    /// What changes whenever the time to live begins anew, and not with other writes.
-    fn age(&self) -> String {
-        format!("{}/{}", self.epoch, self.renewals)
-    }
-}
 
 /// Writing under a lease: read what is needed, write, and begin anew while the answer is no.
 pub(crate) struct Under<'a> {

@@ -13,12 +13,9 @@ use serde_json::json;
 
 use crate::control::{Control, Kept, Write, id};
 use crate::leases::Under;
-use crate::letters::Letter;
+use crate::letters::{Letter, MAX_PART_BYTES};
 
 const PART: &str = "part";
-/// Most bytes of content in one document. In base64, and with all that stands beside it, a document
-/// stays below the service's 2 MB.
-pub(crate) const MAX_PART_BYTES: usize = 1_000_000;
 
 /// A part of a letter's content, in base64.
 #[derive(Debug, Serialize, Deserialize)]

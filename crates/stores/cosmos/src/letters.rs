@@ -17,14 +17,16 @@ use postrider_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::checkpoints::{Change, decode, encode};
 use crate::control::{Control, Kept, Write, id};
 use crate::event_document;
-use crate::letter_parts::MAX_PART_BYTES;
 use crate::position::Place;
+use crate::standing::{Change, decode, encode};
 
 pub(crate) const LETTER: &str = "letter";
 const NUMBERS: &str = "numbers";
+/// Most bytes of content in one document. In base64, and with all that stands beside it, a document
+/// stays below the service's 2 MB.
+pub(crate) const MAX_PART_BYTES: usize = 1_000_000;
 
 /// The last number given.
 #[derive(Debug, Default, Serialize, Deserialize)]

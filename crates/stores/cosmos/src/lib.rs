@@ -10,6 +10,7 @@ mod advice;
 mod append;
 mod batch;
 mod batch_order;
+mod cache;
 mod charge;
 mod checkpoints;
 mod config;
@@ -25,7 +26,9 @@ mod error;
 mod event_document;
 mod expired;
 mod feed;
+mod health;
 mod inbox;
+mod lease_documents;
 mod leases;
 mod letter_parts;
 mod letters;
@@ -37,11 +40,13 @@ mod progress;
 mod ranges;
 mod relays;
 mod retention;
+mod standing;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use azure_data_cosmos::clients::ContainerClient;
-use postrider_core::{Result, Topic};
+use postrider_core::{Result, Timestamp, Topic};
 
 pub use append::{CosmosTransaction, Numbering, Outbox};
 pub use azure_data_cosmos;
@@ -75,15 +80,15 @@ struct Inner {
     /// The last numbers of documents that were read or written.
     numbers: numbers::Numbers,
     /// What was seen of leases.
-    seen: leases::Seen,
+    seen: cache::Seen,
     /// What this process knows of checkpoints.
-    known: checkpoints::Known,
+    known: cache::LastWritten<standing::Standing>,
     /// This process's relays.
-    own: relays::Own,
+    own: cache::LastWritten<lease_documents::Relay>,
     /// What the database said of its time.
-    clock: advice::ClockSeen,
+    clock: Mutex<Option<(Instant, Timestamp)>>,
     /// Pages of the change feed that were read ahead.
-    ahead: feed::Ahead,
+    ahead: cache::Ahead,
     /// What was seen of the events' numbers.
     expired: expired::Expired,
 }
@@ -95,7 +100,29 @@ impl CosmosStore {
     /// `Permanent` for settings that can't be, a key that is refused, or a container that does not
     /// exist; `Transient` if the account can't be reached.
     pub async fn open(config: &CosmosConfig) -> Result<Self> {
-        let inner = connect::open(config).await?;
+        let health = Arc::default();
+        let (containers, properties) = connect::open(config, &health).await?;
+        let connection = Arc::new(connection::Connection::new(config.clone(), health, containers));
+        let kept = format!("{}/{}", config.database, config.container);
+        let control = control::Control::new(Arc::clone(&connection), kept);
+        let inner = Inner {
+            account: connect::host(config)?,
+            database_name: config.database.clone(),
+            connection,
+            container_name: config.container.clone(),
+            container_rid: properties.system_properties.resource_id.unwrap_or_default(),
+            default_topic: config.topic()?,
+            event_ttl_seconds: config.event_ttl_seconds(),
+            max_items: config.max_items,
+            control,
+            numbers: numbers::Numbers::default(),
+            seen: cache::Seen::default(),
+            known: cache::LastWritten::new(),
+            own: cache::LastWritten::new(),
+            clock: Mutex::default(),
+            ahead: cache::Ahead::default(),
+            expired: expired::Expired::default(),
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 

@@ -1,6 +1,6 @@
 //! The numbers of events: `seq` of an event, `lastSeq` of its entity.
 //!
-//! What lives here: which document of a batch counts, and what was last seen of a version's number.
+//! What lives here: what was last seen of a version's number.
 //! What does not: looking for gaps (`expired.rs`).
 //! Invariant: a number is taken from the very version that the batch demands, so that no two
 //! batches of one entity use the same.
@@ -8,18 +8,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 
-use postrider_core::{DocumentOperation, ETag};
-
-use crate::batch::Work;
+use postrider_core::ETag;
 
 /// Most versions remembered: a few hundred kilobytes.
 const MAX_VERSIONS: usize = 4_096;
-
-/// The entity that counts a batch's events: the document that its partition key names. Of several
-/// writes of it the last one carries the number.
-pub(crate) fn counting(work: &Work) -> Option<usize> {
-    work.operations.iter().rposition(|operation| operation.id() == work.partition_key)
-}
 
 /// The last numbers of versions that this process has read or written, so that most commits need
 /// no read of their own.

@@ -17,14 +17,14 @@ use postrider_core::{
 use serde_json::json;
 
 use crate::CosmosStore;
-use crate::checkpoints::Standing;
 use crate::control::Kept;
 use crate::error::{cosmos_error, failed};
 use crate::event_document::EVENT_TYPE;
 use crate::feed::Looks;
-use crate::leases::Lease;
+use crate::lease_documents::Lease;
 use crate::position::Place;
 use crate::ranges;
+use crate::standing::Standing;
 
 /// Events that are read to be counted; beyond them the database counts.
 const COUNTED: BatchLimit = BatchLimit { records: 100, bytes: 16 * 1024 * 1024 };
@@ -106,7 +106,7 @@ impl CosmosStore {
     /// Whether a lease is renewed still. A process that never saw it before has to look for its
     /// whole time to live.
     pub(crate) async fn lease_is_alive(&self, group: &str, partition: &str) -> Result<bool> {
-        let id = crate::leases::lease_id(group, partition);
+        let id = crate::lease_documents::lease_id(group, partition);
         let control = &self.inner.control;
         let Some(first) = control.read::<Lease>(&id).await? else { return Ok(false) };
         let remaining = self.lease_remaining(&id, &first);

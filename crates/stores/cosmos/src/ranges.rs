@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::CosmosStore;
-use crate::checkpoints::standings;
 use crate::control::{Write, Written, id};
 use crate::error::failed;
+use crate::standing::standings;
 
 const RANGES: &str = "ranges";
 /// How the lowest value is shown, which is an empty text.

@@ -15,38 +15,12 @@ use serde_json::{Value, json};
 
 use crate::CosmosStore;
 use crate::control::{Kept, Write, Written, id, read_as};
-use crate::leases::{LEASE, Lease, TRIES, busy, ms};
+use crate::lease_documents::{LEASE, Lease, RELAY, Relay, ms};
+use crate::leases::{TRIES, busy};
 use crate::letters::is_any_requeued;
 
-pub(crate) const RELAY: &str = "relay";
 /// How long a relay's document outlives its last word, by the database's own time to live.
 const RELAY_TTL_SECONDS: u64 = 3_600;
-
-/// A relay that said it is alive.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Relay {
-    #[serde(rename = "leaseGroup")]
-    group: String,
-    relay: String,
-    ttl_ms: u64,
-    beat: u64,
-    /// The database's own: an old relay's document goes by itself.
-    ttl: u64,
-}
-
-/// The documents of this process's relays, as they were written last.
-#[derive(Debug, Default)]
-pub(crate) struct Own(Mutex<HashMap<String, (Relay, String)>>);
-
-impl Own {
-    fn take(&self, id: &str) -> Option<(Relay, String)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id)
-    }
-
-    fn keep(&self, id: String, relay: Relay, etag: String) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, (relay, etag));
-    }
-}
 
 fn relay_id(group: &str, relay: &str) -> String {
     id(RELAY, &[group.as_bytes(), relay.as_bytes()])

@@ -1,73 +1,18 @@
-//! Checkpoints, and the ledger that holds everything a relay keeps beside the events.
+//! Checkpoints.
 //!
 //! What lives here: consumers' standings. What does not: leases and letters, which have files of
 //! their own over the same ledger.
 //! Invariant: a checkpoint never moves back and is only written under the newest epoch.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use async_trait::async_trait;
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Epoch, Error, GroupName, HeldLease,
-    PartitionId, Position, RelayId, Result, Successor, Tally, Timestamp,
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
+    Position, Result, Successor, Tally,
 };
 
 use crate::MemoryStore;
-use crate::dead_letters::Letters;
-use crate::leases::LeaseRow;
-use crate::outbox::START;
-
-/// A consumer in one partition.
-#[derive(Default)]
-pub(crate) struct Standing {
-    pub(crate) position: Option<Ulid>,
-    pub(crate) published: u64,
-    pub(crate) dropped: u64,
-    updated_at: Timestamp,
-    pub(crate) ended: bool,
-    /// The lease under which it last advanced.
-    advanced_under: Option<(GroupName, Epoch)>,
-}
-
-/// Leases, live relays, checkpoints and dead letters.
-#[derive(Default)]
-pub(crate) struct Ledger {
-    pub(crate) leases: BTreeMap<GroupName, BTreeMap<PartitionId, LeaseRow>>,
-    pub(crate) members: BTreeMap<GroupName, BTreeMap<RelayId, Duration>>,
-    pub(crate) standings: BTreeMap<ConsumerName, BTreeMap<PartitionId, Standing>>,
-    pub(crate) letters: Letters,
-}
-
-impl Ledger {
-    pub(crate) fn standing(
-        &self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-    ) -> Option<&Standing> {
-        self.standings.get(consumer)?.get(partition)
-    }
-
-    pub(crate) fn standing_mut(
-        &mut self,
-        consumer: &ConsumerName,
-        partition: &PartitionId,
-    ) -> &mut Standing {
-        let standings = self.standings.entry(consumer.clone()).or_default();
-        standings.entry(partition.clone()).or_default()
-    }
-
-    /// What every known consumer has passed in a partition; none without any consumer.
-    pub(crate) fn slowest(&self, partition: &PartitionId) -> Option<Ulid> {
-        let passed = |standings: &BTreeMap<PartitionId, Standing>| match standings.get(partition) {
-            Some(standing) if standing.ended => Ulid::from_bytes([0xff; 16]),
-            Some(standing) => standing.position.unwrap_or(START),
-            None => START,
-        };
-        self.standings.values().map(passed).min()
-    }
-}
+use crate::ledger::Standing;
 
 #[async_trait]
 impl Checkpoints for MemoryStore {

@@ -1,73 +1,17 @@
 //! Leases and the list of live relays.
 //!
-//! What lives here: the seam over the ledger, and the one fence that every write passes. What does
-//! not: when to renew.
+//! What lives here: the seam over the ledger. What does not: when to renew.
 //! Invariant: each acquisition raises the epoch; only the newest epoch, unreleased, may write.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, Epoch, Error, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId, Renewal,
-    Result,
+    Acquired, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId, Renewal, Result,
 };
 
 use crate::MemoryStore;
-use crate::checkpoints::Ledger;
-
-/// One lease, kept also when free: its epoch must never repeat.
-pub(crate) struct LeaseRow {
-    holder: RelayId,
-    epoch: Epoch,
-    /// When it expires, on the monotonic clock; none once released.
-    until: Option<Duration>,
-}
-
-impl LeaseRow {
-    fn remaining(&self, now: Duration) -> Duration {
-        self.until.unwrap_or_default().saturating_sub(now)
-    }
-
-    fn is(&self, lease: &HeldLease) -> bool {
-        self.until.is_some() && self.epoch == lease.epoch() && self.holder == *lease.holder()
-    }
-}
-
-impl Ledger {
-    fn lease_of(&self, lease: &HeldLease) -> Option<&LeaseRow> {
-        let row = self.leases.get(lease.group())?.get(lease.partition())?;
-        row.is(lease).then_some(row)
-    }
-
-    fn lease_of_mut(&mut self, lease: &HeldLease) -> Option<&mut LeaseRow> {
-        let row = self.leases.get_mut(lease.group())?.get_mut(lease.partition())?;
-        row.is(lease).then_some(row)
-    }
-
-    /// Refuses a write under a lease that is no longer the newest.
-    pub(crate) fn fence(&self, lease: &HeldLease) -> Result<()> {
-        match self.lease_of(lease) {
-            Some(_) => Ok(()),
-            None => Err(Error::fenced(format!(
-                "lease of partition {} under epoch {} was taken over or released",
-                lease.partition(),
-                lease.epoch().get()
-            ))),
-        }
-    }
-
-    /// Whether the lease of this epoch still runs.
-    pub(crate) fn runs(
-        &self,
-        group: &GroupName,
-        partition: &PartitionId,
-        epoch: Epoch,
-        now: Duration,
-    ) -> bool {
-        let row = self.leases.get(group).and_then(|leases| leases.get(partition));
-        row.is_some_and(|row| row.epoch == epoch && !row.remaining(now).is_zero())
-    }
-}
+use crate::ledger::LeaseRow;
 
 #[async_trait]
 impl Leases for MemoryStore {

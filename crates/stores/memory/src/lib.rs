@@ -8,9 +8,12 @@
 mod append;
 mod checkpoints;
 mod dead_letters;
+mod document_table;
 mod documents;
 mod feed;
 mod leases;
+mod ledger;
+mod letters;
 mod outbox;
 mod partitions;
 mod retention;
@@ -25,8 +28,8 @@ use uuid::Uuid;
 
 pub use append::MemoryTransaction;
 
-use checkpoints::Ledger;
-use documents::Documents;
+use document_table::Documents;
+use ledger::Ledger;
 use outbox::Outbox;
 
 /// Events, leases, checkpoints, dead letters and documents in memory. Clones share one store.

@@ -7,17 +7,17 @@
 
 use async_trait::async_trait;
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, Key, PartitionId,
     Position, Result, Successor, Tally, key_hash,
 };
 use rusqlite::{Connection, OptionalExtension, Transaction};
 
 use crate::SqliteStore;
-use crate::dead_letters::keys_of;
 use crate::error::failed;
 use crate::leases::{copy, fence, runs};
 use crate::partitions;
-use crate::positions::{self, timestamp};
+use crate::place::timestamp;
+use crate::positions::{self};
 
 /// Adds to a consumer's totals, whether it has a position yet or not.
 pub(crate) fn count(
@@ -312,4 +312,19 @@ fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) 
         forgotten += tx.execute(sql, [consumer]).map_err(failed(place))?;
     }
     Ok(forgotten > 0)
+}
+
+/// The keys that have letters of a consumer in a partition; `None` stands for unreadable ones.
+fn keys_of(tx: &Connection, consumer: &str, partition: &str) -> Result<Vec<Option<Key>>> {
+    let place = "read the dead letters' keys";
+    let mut statement = tx
+        .prepare_cached(
+            "SELECT DISTINCT key FROM postrider_dead_letter
+             WHERE consumer = ?1 AND partition = ?2",
+        )
+        .map_err(failed(place))?;
+    let rows = statement
+        .query_map((consumer, partition), |row| row.get::<_, Option<String>>(0))
+        .map_err(failed(place))?;
+    rows.map(|row| row.map_err(failed(place))?.map(Key::new).transpose()).collect()
 }

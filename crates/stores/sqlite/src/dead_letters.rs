@@ -7,16 +7,15 @@ use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, encode_headers};
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, Entry, Error, HeldLease, Key, Malformed, NewDeadLetter, PartitionId, Position,
-    Result,
+    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
 };
-use rusqlite::{Connection, Row, ToSql, Transaction};
+use rusqlite::{Connection, ToSql, Transaction};
 
 use crate::SqliteStore;
 use crate::checkpoints;
 use crate::error::failed;
 use crate::leases::{copy, fence};
-use crate::positions::{ms, timestamp};
+use crate::positions::ms;
 use crate::row::RowCells;
 
 const COLUMNS: &str = "d.number, d.consumer, d.partition, d.position, d.state, d.reason, \
@@ -63,25 +62,6 @@ fn insert(
         entry.payload(),
     ]);
     inserted.map_err(failed(place))
-}
-
-/// The keys that have letters of a consumer in a partition; `None` stands for unreadable ones.
-pub(crate) fn keys_of(
-    tx: &Connection,
-    consumer: &str,
-    partition: &str,
-) -> Result<Vec<Option<Key>>> {
-    let place = "read the dead letters' keys";
-    let mut statement = tx
-        .prepare_cached(
-            "SELECT DISTINCT key FROM postrider_dead_letter
-             WHERE consumer = ?1 AND partition = ?2",
-        )
-        .map_err(failed(place))?;
-    let rows = statement
-        .query_map((consumer, partition), |row| row.get::<_, Option<String>>(0))
-        .map_err(failed(place))?;
-    rows.map(|row| row.map_err(failed(place))?.map(Key::new).transpose()).collect()
 }
 
 /// What a filter asks for, as SQL: a clause over `d`, and its values.

@@ -8,14 +8,14 @@ use async_trait::async_trait;
 use postrider_core::store::{Pager, check_version, format_etag};
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
-    DocumentStore, ETag, Error, Event, OnDuplicate, PageRequest, Result, SavedDocument,
+    DocumentStore, ETag, Error, OnDuplicate, PageRequest, Result, SavedDocument,
 };
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
 use crate::SqliteStore;
 use crate::append::append_at;
 use crate::error::failed;
-use crate::positions::timestamp;
+use crate::place::timestamp;
 
 const COLUMNS: &str = "id, partition_key, type, data, ttl, deleted, version, written_ms, number";
 /// Not past its time to live at the moment `?1`.

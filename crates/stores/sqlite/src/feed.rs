@@ -15,7 +15,8 @@ use rusqlite::Connection;
 use crate::SqliteStore;
 use crate::error::failed;
 use crate::partitions::{self, Partition};
-use crate::positions::{self, Place};
+use crate::place::{Place, head, timestamp};
+use crate::positions::{self};
 use crate::row::RowCells;
 
 /// Takes no lock that a writer would meet: a snapshot of the write-ahead log.
@@ -26,7 +27,7 @@ const READ: &str = "SELECT at_ms, seq, id, key, topic, type, content_type, heade
 fn quiet_place(tx: &Connection, partition: &Partition) -> Result<Place> {
     let place = match partition.ended {
         Some(end) => end,
-        None => positions::head(tx)?.unwrap_or_default(),
+        None => head(tx)?.unwrap_or_default(),
     };
     Ok(place.max(partition.horizon))
 }
@@ -56,7 +57,7 @@ fn read_page(
             at_ms: row.get(0).map_err(failed(place))?,
             seq: row.get(1).map_err(failed(place))?,
         };
-        let at = positions::timestamp(found.at_ms);
+        let at = timestamp(found.at_ms);
         let entry = decoder.read_entry(&RowCells(row), 2, found.position(), at)?;
         let cost = entry.cost_bytes();
         if !entries.is_empty() && bytes.saturating_add(cost) > limit.bytes {
@@ -125,7 +126,7 @@ impl Feed for SqliteStore {
                 let what = format!("time {} ms", plain.at_ms);
                 return Err(positions::below_horizon(&what, horizon));
             }
-            let head = positions::head(tx)?.unwrap_or_default();
+            let head = head(tx)?.unwrap_or_default();
             // Later than the head is the head: a clock set back could still fill that time.
             Ok(if plain > head { head.position() } else { plain.position() })
         })

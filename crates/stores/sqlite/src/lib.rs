@@ -19,6 +19,7 @@ mod leases;
 mod migrate;
 mod outbox;
 mod partitions;
+mod place;
 mod positions;
 mod retention;
 mod row;

@@ -10,7 +10,7 @@ use postrider_core::{ConsumerName, Error, PartitionId, Result, Successor};
 use rusqlite::{Connection, OptionalExtension, Transaction};
 
 use crate::error::failed;
-use crate::positions::{self, Place};
+use crate::place::{Place, head};
 
 /// One partition as it is kept.
 #[derive(Debug, Clone)]
@@ -72,7 +72,7 @@ pub(crate) fn raise(tx: &Transaction<'_>, count: u32) -> Result<()> {
              {MAX_PARTITIONS}, so that every key moves as a whole"
         )));
     }
-    let end = positions::head(tx)?.unwrap_or_default();
+    let end = head(tx)?.unwrap_or_default();
     tx.execute(
         "UPDATE postrider_partition SET ended_ms = ?1, ended_seq = ?2 WHERE generation = ?3",
         (end.at_ms, end.seq, generation),

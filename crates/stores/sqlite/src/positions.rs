@@ -1,7 +1,7 @@
 //! Places in the feed and the positions that name them.
 //!
-//! What lives here: a place (time and sequence number), its ULID, the head, the horizon, the
-//! search by time, and the check of a position from outside. What does not: reading records.
+//! What lives here: the horizon, the search by time, and the check of a position from outside.
+//! What does not: reading records.
 //! Invariant: `seq` and `at_ms` both only grow along the outbox, so that a time is found by
 //! halving and a position is computed, never stored.
 
@@ -11,35 +11,7 @@ use rusqlite::{Connection, OptionalExtension};
 
 use crate::error::failed;
 use crate::partitions::Partition;
-
-/// Where an event stands; `Default` is the start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct Place {
-    pub(crate) at_ms: i64,
-    pub(crate) seq: i64,
-}
-
-impl Place {
-    pub(crate) fn position(self) -> Position {
-        Ulid::from_parts(timestamp(self.at_ms), 0, self.seq.unsigned_abs()).into()
-    }
-}
-
-/// A stored time; the table's CHECK keeps it in range.
-pub(crate) fn timestamp(at_ms: i64) -> Timestamp {
-    Timestamp::from_millis(u64::try_from(at_ms).unwrap_or(0))
-}
-
-fn place(row: &rusqlite::Row<'_>) -> rusqlite::Result<Place> {
-    Ok(Place { at_ms: row.get(0)?, seq: row.get(1)? })
-}
-
-/// The newest event, which retention never deletes.
-pub(crate) fn head(tx: &Connection) -> Result<Option<Place>> {
-    tx.prepare_cached("SELECT at_ms, seq FROM postrider_outbox ORDER BY seq DESC LIMIT 1")
-        .and_then(|mut statement| statement.query_row([], place).optional())
-        .map_err(failed("read the head"))
-}
+use crate::place::{Place, head, place};
 
 /// The oldest event that is kept.
 pub(crate) fn oldest(tx: &Connection) -> Result<Option<Place>> {

@@ -14,7 +14,8 @@ use crate::documents;
 use crate::error::failed;
 use crate::leases::{copy, fence};
 use crate::partitions::{self, Partition};
-use crate::positions::{self, Place};
+use crate::place::{Place, head};
+use crate::positions::{self};
 
 /// Each known consumer's standing in one partition; without a row in it, it has not begun there.
 const STANDINGS: &str = "SELECT n.consumer, c.position, ifnull(c.ended, 0)
@@ -73,7 +74,7 @@ fn forget(tx: &Transaction<'_>, partition: &Partition, last: Place) -> Result<()
 
 fn prune(tx: &Transaction<'_>, policy: &RetentionPolicy, now_ms: i64) -> Result<Pruned> {
     let mut pruned = Pruned::default();
-    let newest = positions::head(tx)?.unwrap_or_default();
+    let newest = head(tx)?.unwrap_or_default();
     // Older than `keep`, and never the newest.
     let old = positions::last_before(tx, now_ms.saturating_sub(to_ms(policy.keep)) + 1)?;
     let old = old.min(newest.seq - 1);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::config::SqliteOptions;
 use crate::connections::connect;
-use crate::positions;
+use crate::place::head;
 
 /// The look-out's first and longest pause; each look without news doubles it.
 const LOOK_BUSY: Duration = Duration::from_millis(4);
@@ -62,7 +62,7 @@ impl LookOut {
 
     /// Whether the head moved since the last look; leases and checkpoints do not move it.
     fn moved(&mut self) -> Result<bool> {
-        let head = positions::head(&self.connection)?.unwrap_or_default();
+        let head = head(&self.connection)?.unwrap_or_default();
         let moved = head.seq != self.head_seq;
         self.head_seq = head.seq;
         Ok(moved)

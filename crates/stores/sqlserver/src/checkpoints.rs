@@ -15,7 +15,8 @@ use tiberius::Row;
 
 use crate::SqlServerStore;
 use crate::connections::Param;
-use crate::leases::{Fence, short_answer};
+use crate::error::short_answer;
+use crate::leases::Fence;
 use crate::names::exact;
 use crate::row::{maybe_number, maybe_text, number, position, text, timestamp, whole};
 use crate::sql;

@@ -8,14 +8,15 @@ use async_trait::async_trait;
 use postrider_core::store::count_fitting;
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, Error, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, key_hash,
+    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, key_hash,
 };
 use serde::Serialize;
 use tiberius::Row;
 
 use crate::SqlServerStore;
 use crate::connections::Param;
-use crate::leases::{Fence, short_answer};
+use crate::error::short_answer;
+use crate::leases::Fence;
 use crate::letters::{Letters, read_letters};
 use crate::names::exact;
 use crate::row::{number, whole};

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use postrider_core::store::Pager;
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
-    DocumentStore, ETag, Error, ErrorKind, Event, EventId, NewEvent, OnDuplicate, PageRequest,
-    Result, SavedDocument,
+    DocumentStore, ETag, Error, ErrorKind, EventId, NewEvent, OnDuplicate, PageRequest, Result,
+    SavedDocument,
 };
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -23,8 +23,7 @@ use uuid::Uuid;
 use crate::SqlServerStore;
 use crate::append::append_in;
 use crate::connections::{Param, Session};
-use crate::error::failed;
-use crate::leases::short_answer;
+use crate::error::{failed, short_answer};
 use crate::names::{Names, exact};
 use crate::row::{bytes, maybe_bytes, number, text, timestamp, uuid};
 use crate::sql;

@@ -289,6 +289,11 @@ pub(crate) fn breaks_connection(error: &DriverError) -> bool {
     }
 }
 
+/// An answer that has not the result sets which its statement gives.
+pub(crate) fn short_answer(place: &str) -> Error {
+    Error::corrupt(format!("{place}: the server's answer has not what was asked for"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,11 +1,9 @@
 //! The feed: the outbox's read side.
 //!
-//! What lives here: `Feed` for the store, and how large a page is. What does not: giving events
+//! What lives here: `Feed` for the store. What does not: giving events
 //! their places (`migrations/0001_changefeed.sql`), waiting beyond this process's own appends.
 //! Invariant: what an empty page says is told by what was read before it (`sql/feed_read.sql`), so
 //! that neither an end nor a quiet partition's position ever passes an event by.
-
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use postrider_core::store::RowDecoder;
@@ -15,60 +13,19 @@ use postrider_core::{
     Successor, Timestamp,
 };
 use tiberius::Row;
-use tokio::sync::Notify;
 
 use crate::SqlServerStore;
 use crate::connections::Param;
-use crate::leases::short_answer;
+use crate::error::short_answer;
 use crate::names::exact;
 use crate::row::{RowCells, maybe_number, ms, number, position, timestamp};
 use crate::sql;
 
-/// Most events in one page: the server writes a page down before it sends any of it.
-const MOST_RECORDS: usize = 1_000;
-/// Least events in one page that is cut by its bytes.
-const LEAST_RECORDS: usize = 8;
 /// A quiet partition's time is moved on when it is this old, in milliseconds: readers hand a quiet
 /// position out about as often.
 const QUIET_MS: i64 = 1_000;
 /// The last millisecond of `datetime2`.
 const LAST_MS: i64 = 253_402_300_799_999;
-
-/// How many events the next page asks for: fewer while payloads are large.
-#[derive(Debug)]
-pub(crate) struct PageSize(AtomicUsize);
-
-impl PageSize {
-    pub(crate) fn new() -> Self {
-        Self(AtomicUsize::new(MOST_RECORDS))
-    }
-
-    fn ask(&self, limit: BatchLimit) -> i32 {
-        let most = limit.records.clamp(1, self.0.load(Ordering::Relaxed));
-        i32::try_from(most).unwrap_or(1)
-    }
-
-    /// `found` were written down, of which `sent` came.
-    fn learn(&self, found: usize, sent: usize) {
-        let now = self.0.load(Ordering::Relaxed);
-        let next = match found > sent.saturating_mul(2) {
-            true => now / 2,
-            false if found == sent => now.saturating_mul(2),
-            false => now,
-        };
-        self.0.store(next.clamp(LEAST_RECORDS, MOST_RECORDS), Ordering::Relaxed);
-    }
-}
-
-/// Wakes this process's own readers.
-#[derive(Debug, Default)]
-pub(crate) struct Bell(Notify);
-
-impl Bell {
-    pub(crate) fn ring(&self) {
-        self.0.notify_waiters();
-    }
-}
 
 pub(crate) fn unknown(id: &PartitionId) -> Error {
     Error::permanent(format!(
@@ -253,26 +210,13 @@ impl Feed for SqlServerStore {
     }
 
     async fn changed(&self) {
-        self.inner.bell.0.notified().await;
+        self.inner.bell.notified().await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_page_asks_for_fewer_events_while_they_are_large() {
-        let size = PageSize::new();
-        let limit = BatchLimit { records: 5_000, bytes: 1 << 20 };
-        assert_eq!(size.ask(limit), 1_000);
-        (0..20).for_each(|_| size.learn(100, 1));
-        assert_eq!(size.ask(limit), 8);
-        assert_eq!(size.ask(BatchLimit { records: 3, ..limit }), 3);
-        assert_eq!(size.ask(BatchLimit { records: 0, ..limit }), 1);
-        (0..20).for_each(|_| size.learn(10, 10));
-        assert_eq!(size.ask(limit), 1_000);
-    }
 
     #[test]
     fn a_quiet_position_never_moves_back() {

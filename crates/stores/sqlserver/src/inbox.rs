@@ -4,8 +4,6 @@
 //! not: receiving messages.
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
-use std::time::Duration;
-
 use futures_util::future::BoxFuture;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
@@ -15,8 +13,7 @@ use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
 use crate::connections::Param;
-use crate::error::failed;
-use crate::leases::short_answer;
+use crate::error::{failed, short_answer};
 use crate::names::{Names, exact};
 use crate::row::{ms, number};
 use crate::{Outbox, SqlServerClient, SqlServerStore, sql};

@@ -16,6 +16,7 @@ use tiberius::Row;
 
 use crate::SqlServerStore;
 use crate::connections::Param;
+use crate::error::short_answer;
 use crate::names::exact;
 use crate::row::{maybe_number, maybe_text, number, text, whole};
 use crate::sql;
@@ -101,11 +102,6 @@ impl SqlServerStore {
         let requeued = number(requeued, 0, "requeued")? != 0;
         Ok(Heartbeat { renewals, news: Some(News { relays: relays(live)?, requeued }) })
     }
-}
-
-/// An answer that has not the result sets which its statement gives.
-pub(crate) fn short_answer(place: &str) -> Error {
-    Error::corrupt(format!("{place}: the server's answer has not what was asked for"))
 }
 
 #[async_trait]

@@ -22,6 +22,7 @@ mod leases;
 mod letters;
 mod migrate;
 mod names;
+mod page_size;
 mod retention;
 mod row;
 mod sql;
@@ -31,6 +32,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
+use tokio::sync::Notify;
 
 pub use append::Outbox;
 pub use config::{AccessTokens, MAX_SCHEMA_NAME_CHARS, SchemaOnOpen, SqlServerOptions};
@@ -58,8 +60,8 @@ struct Inner {
     connections: Connections,
     names: Names,
     identity: String,
-    page_size: feed::PageSize,
-    bell: feed::Bell,
+    page_size: page_size::PageSize,
+    bell: Notify,
 }
 
 impl std::fmt::Debug for SqlServerStore {
@@ -84,8 +86,8 @@ impl SqlServerStore {
             connections,
             names,
             identity,
-            page_size: feed::PageSize::new(),
-            bell: feed::Bell::default(),
+            page_size: page_size::PageSize::new(),
+            bell: Notify::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -93,7 +95,7 @@ impl SqlServerStore {
     /// Lets this process's readers look at once: call it after the commit of an append. Without it
     /// they see the events after their next poll.
     pub fn ring(&self) {
-        self.inner.bell.ring();
+        self.inner.bell.notify_waiters();
     }
 
     /// A connection of the caller's own to the store's database, set up as the store's are: an

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::config::{SchemaOnOpen, SqlServerOptions};
 use crate::connections::{Connections, Param, Sets};
-use crate::leases::short_answer;
+use crate::error::short_answer;
 use crate::names::Names;
 use crate::row::{number, uuid};
 use crate::sql;

@@ -10,7 +10,8 @@ use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};
 
 use crate::SqlServerStore;
 use crate::connections::Param;
-use crate::leases::{Fence, short_answer};
+use crate::error::short_answer;
+use crate::leases::Fence;
 use crate::row::{maybe_bytes, number, position};
 use crate::sql;
 

@@ -4,14 +4,13 @@
 //! sample of the article used for both. What does not: the current version, which the store knows.
 //! Invariant: a header that cannot be read is refused, never taken for "no condition".
 
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use postrider::ETag;
 
 use crate::config::Preconditions;
 use crate::problem::Problem;
-use crate::service::Service;
 
 /// Most bytes of a condition's header: a client knows a handful of versions at most.
 const MAX_CONDITION_BYTES: usize = 1_024;
@@ -46,12 +45,15 @@ impl IfMatch {
     }
 }
 
-impl FromRequestParts<Service> for IfMatch {
+impl<S: Sync> FromRequestParts<S> for IfMatch
+where
+    Preconditions: FromRef<S>,
+{
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, state: &Service) -> Result<Self, Problem> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let condition = Self(read(&parts.headers, header::IF_MATCH)?);
-        match (state.preconditions(), &condition.0) {
+        match (Preconditions::from_ref(state), &condition.0) {
             (Preconditions::Required, None) => Err(Problem::precondition_required()),
             (Preconditions::Required, Some(_)) | (Preconditions::Optional, _) => Ok(condition),
         }
@@ -75,10 +77,10 @@ impl IfNoneMatch {
     }
 }
 
-impl FromRequestParts<Service> for IfNoneMatch {
+impl<S: Sync> FromRequestParts<S> for IfNoneMatch {
     type Rejection = Problem;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Service) -> Result<Self, Problem> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         Ok(Self(read(&parts.headers, header::IF_NONE_MATCH)?))
     }
 }

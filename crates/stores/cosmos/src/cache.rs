@@ -1,0 +1,105 @@
+//! What this process remembers between requests.
+//!
+//! What lives here: versions of documents and pages read ahead. What does not: any request.
+//! Invariant: losing an entry costs a request or a wait, never an event.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::control::Kept;
+use crate::lease_documents::Lease;
+
+/// Documents as this process last wrote them, with their ETags, by id.
+pub(crate) struct LastWritten<T>(Mutex<HashMap<String, (T, String)>>);
+
+impl<T> LastWritten<T> {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    /// Removes the entry, so that a write with an unknown outcome leaves no stale version behind.
+    pub(crate) fn take(&self, id: &str) -> Option<(T, String)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id)
+    }
+
+    pub(crate) fn keep(&self, id: String, body: T, etag: String) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, (body, etag));
+    }
+}
+
+/// A lease in the version under which this process may write; one writer at a time.
+pub(crate) type Slot = Arc<tokio::sync::Mutex<Option<Kept<Lease>>>>;
+
+/// What this process saw of the documents that run out.
+#[derive(Debug, Default)]
+pub(crate) struct Seen {
+    /// By document: its version, and since when it has had it.
+    since: Mutex<HashMap<String, (String, Instant)>>,
+    /// By lease.
+    held: Mutex<HashMap<String, Slot>>,
+}
+
+impl Seen {
+    /// How long the document would still last without becoming another `version`.
+    pub(crate) fn remaining(&self, id: &str, version: &str, ttl: Duration) -> Duration {
+        let now = Instant::now();
+        let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = since.entry(id.to_owned()).or_insert_with(|| (version.to_owned(), now));
+        if seen.0 != version {
+            *seen = (version.to_owned(), now);
+        }
+        ttl.saturating_sub(now.saturating_duration_since(seen.1))
+    }
+
+    pub(crate) fn forget(&self, id: &str) {
+        self.since.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
+    }
+
+    pub(crate) fn slot(&self, id: &str) -> Slot {
+        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(held.entry(id.to_owned()).or_default())
+    }
+}
+
+/// Pages that were read ahead and are kept until their turn; the service gives 4 MB in one.
+const MAX_AHEAD: usize = 16;
+
+/// One page as the library gave it.
+#[derive(Debug, Clone)]
+pub(crate) struct Page {
+    /// Events of one key in the order of their numbers; none where the place alone has moved.
+    pub(crate) documents: Vec<Value>,
+    /// From where it can be read again.
+    pub(crate) before: String,
+    /// From where the next one follows.
+    pub(crate) after: String,
+    /// Whether it has as many documents as were asked for: more may follow.
+    pub(crate) full: bool,
+}
+
+/// Pages that were read ahead, each with its range and its place.
+#[derive(Debug, Default)]
+pub(crate) struct Ahead(Mutex<VecDeque<(String, Page)>>);
+
+impl Ahead {
+    fn pages(&self) -> MutexGuard<'_, VecDeque<(String, Page)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn keep(&self, place: String, page: Page) {
+        let mut pages = self.pages();
+        if pages.len() >= MAX_AHEAD {
+            pages.pop_front();
+        }
+        pages.push_back((place, page));
+    }
+
+    pub(crate) fn take(&self, place: &str) -> Option<Page> {
+        let mut pages = self.pages();
+        let at = pages.iter().position(|(of, _)| of == place)?;
+        pages.remove(at).map(|(_, page)| page)
+    }
+}

@@ -1,0 +1,132 @@
+//! The document with a consumer's checkpoint and totals in one partition.
+//!
+//! What lives here: its fields, reading and writing it. What does not: the seam (`checkpoints.rs`).
+//! Invariant: a change is written only over the version that was read.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+
+use async_trait::async_trait;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use postrider_core::{
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
+    Position, Result, Successor, Tally,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::control::{Control, Kept, MAX_BATCH_OPERATIONS, Write, Written, id};
+use crate::position::Place;
+
+const CHECKPOINT: &str = "checkpoint";
+
+/// A consumer's standing in one partition.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Standing {
+    pub(crate) consumer: String,
+    pub(crate) partition: String,
+    /// Base64; none where it has letters only.
+    pub(crate) position: Option<String>,
+    pub(crate) published: u64,
+    pub(crate) dropped: u64,
+    pub(crate) ended: bool,
+    /// Under whose leases it moved last.
+    pub(crate) group: Option<String>,
+    /// Who takes over, once that is decided: letters move to them before it has ended.
+    #[serde(default)]
+    pub(crate) heirs: Vec<Heir>,
+}
+
+/// A successor, as a standing names it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Heir {
+    pub(crate) partition: String,
+    pub(crate) from: String,
+}
+
+impl Heir {
+    pub(crate) fn of(successor: &Successor) -> Self {
+        let partition = successor.partition.as_str().to_owned();
+        Self { partition, from: encode(&successor.from) }
+    }
+
+    pub(crate) fn successor(&self) -> Result<Successor> {
+        let partition = PartitionId::new(self.partition.as_str())?;
+        Ok(Successor { partition, from: decode(&self.from)? })
+    }
+}
+
+pub(crate) fn encode(position: &Position) -> String {
+    BASE64.encode(position.as_bytes())
+}
+
+pub(crate) fn decode(text: &str) -> Result<Position> {
+    let bytes = BASE64.decode(text).map_err(|error| {
+        Error::corrupt("a position in the lease container is no base64").with_source(error)
+    })?;
+    Position::from_bytes(&bytes)
+}
+
+impl Standing {
+    pub(crate) fn of(consumer: &str, partition: &str) -> Self {
+        let (consumer, partition) = (consumer.to_owned(), partition.to_owned());
+        Self { consumer, partition, ..Self::default() }
+    }
+
+    pub(crate) fn id(&self) -> String {
+        id(CHECKPOINT, &[self.consumer.as_bytes(), self.partition.as_bytes()])
+    }
+
+    pub(crate) fn position(&self) -> Result<Option<Position>> {
+        self.position.as_deref().map(decode).transpose()
+    }
+}
+
+/// A standing to be changed: as it is kept, or new.
+pub(crate) struct Change {
+    pub(crate) standing: Standing,
+    pub(crate) etag: Option<String>,
+}
+
+impl Change {
+    pub(crate) async fn read(control: &Control, consumer: &str, partition: &str) -> Result<Self> {
+        let new = Standing::of(consumer, partition);
+        Ok(match control.read::<Standing>(&new.id()).await? {
+            Some(found) => Self { standing: found.body, etag: Some(found.etag) },
+            None => Self { standing: new, etag: None },
+        })
+    }
+
+    /// The write that keeps it.
+    pub(crate) fn write(self, control: &Control) -> Result<Write> {
+        let document = control.document(CHECKPOINT, &self.standing.id(), &self.standing)?;
+        Ok(match self.etag {
+            Some(etag) => Write::Replace(document, etag),
+            None => Write::Create(document),
+        })
+    }
+
+    pub(crate) fn is_new(&self) -> bool {
+        self.etag.is_none()
+    }
+}
+
+/// Every consumer's standings, by consumer and partition.
+pub(crate) async fn standings(
+    control: &Control,
+    consumer: Option<&ConsumerName>,
+) -> Result<Vec<Kept<Standing>>> {
+    let mut all = match consumer {
+        None => control.query::<Standing>(CHECKPOINT, "", &[], usize::MAX).await?,
+        Some(consumer) => {
+            let of = [("@consumer", json!(consumer.as_str()))];
+            let clause = "AND c.consumer = @consumer";
+            control.query::<Standing>(CHECKPOINT, clause, &of, usize::MAX).await?
+        }
+    };
+    all.sort_by(|a, b| {
+        (&a.body.consumer, &a.body.partition).cmp(&(&b.body.consumer, &b.body.partition))
+    });
+    Ok(all)
+}

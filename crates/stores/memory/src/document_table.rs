@@ -1,0 +1,144 @@
+//! The documents, and the plan of a batch.
+//!
+//! What lives here: the data. What does not: the seam and its pages (`documents.rs`).
+//! Invariant: making a plan changes nothing, and applying one never fails.
+
+use std::collections::BTreeMap;
+
+use postrider_core::{
+    Document, DocumentError, DocumentOperation, ETag, Error, Result, SavedDocument, Timestamp,
+};
+use std::time::Duration;
+
+/// Partition key and id.
+pub(crate) type Place = (String, String);
+
+/// All documents.
+#[derive(Default)]
+pub(crate) struct Documents {
+    last_version: u64,
+    pub(crate) by_place: BTreeMap<Place, Document>,
+}
+
+/// What a batch will do, once nothing can fail any more.
+#[derive(Default)]
+pub(crate) struct Plan {
+    last_version: u64,
+    changes: BTreeMap<Place, Option<Document>>,
+    saved: Vec<SavedDocument>,
+}
+
+pub(crate) fn expired(document: &Document, now: Timestamp) -> bool {
+    u64::try_from(document.ttl_seconds)
+        .is_ok_and(|ttl| now.since(document.written_at) >= Duration::from_secs(ttl))
+}
+
+impl Documents {
+    pub(crate) fn live(&self, place: &Place, now: Timestamp) -> Option<&Document> {
+        self.by_place.get(place).filter(|document| !expired(document, now))
+    }
+
+    /// Checks the operations in order, each seeing the ones before it.
+    pub(crate) fn plan(
+        &self,
+        operations: &[(String, DocumentOperation)],
+        now: Timestamp,
+    ) -> Result<Plan, DocumentError> {
+        let mut plan = Plan { last_version: self.last_version, ..Plan::default() };
+        for (partition_key, operation) in operations {
+            let id = match operation {
+                DocumentOperation::Create(document)
+                | DocumentOperation::Replace { document, .. } => {
+                    if document.partition_key != *partition_key {
+                        return Err(DocumentError::Store(Error::permanent(format!(
+                            "document {} belongs to another partition than its batch",
+                            document.id
+                        ))));
+                    }
+                    document.id.clone()
+                }
+                DocumentOperation::Delete { id, .. } => id.clone(),
+            };
+            let place = (partition_key.clone(), id);
+            let current = match plan.changes.get(&place) {
+                Some(changed) => changed.as_ref(),
+                None => self.live(&place, now),
+            };
+            let current = current.map(|document| document.etag.clone());
+            plan.step(place, current, operation, now)?;
+        }
+        Ok(plan)
+    }
+
+    /// Writes a plan that was made under the same lock.
+    pub(crate) fn apply(&mut self, plan: Plan) -> Vec<SavedDocument> {
+        self.last_version = plan.last_version;
+        for (place, change) in plan.changes {
+            match change {
+                Some(document) => self.by_place.insert(place, document),
+                None => self.by_place.remove(&place),
+            };
+        }
+        plan.saved
+    }
+
+    /// Frees what can't be read any more.
+    pub(crate) fn remove_expired(&mut self, now: Timestamp) {
+        self.by_place.retain(|_, document| !expired(document, now));
+    }
+}
+
+impl Plan {
+    fn step(
+        &mut self,
+        place: Place,
+        current: Option<ETag>,
+        operation: &DocumentOperation,
+        now: Timestamp,
+    ) -> Result<(), DocumentError> {
+        let id = place.1.clone();
+        match operation {
+            DocumentOperation::Create(document) => {
+                if current.is_some() {
+                    return Err(DocumentError::Conflict { id });
+                }
+                self.write(place, document, now);
+            }
+            DocumentOperation::Replace { document, if_match } => {
+                check_version(&id, current, if_match.as_ref())?;
+                self.write(place, document, now);
+            }
+            DocumentOperation::Delete { if_match, .. } => {
+                let etag = check_version(&id, current, if_match.as_ref())?;
+                self.changes.insert(place, None);
+                self.saved.push(SavedDocument { id, etag });
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, place: Place, document: &Document, now: Timestamp) {
+        self.last_version += 1;
+        let etag = ETag::new(format!("\"{:016x}\"", self.last_version));
+        self.saved.push(SavedDocument { id: document.id.clone(), etag: etag.clone() });
+        let document = Document { etag, written_at: now, ..document.clone() };
+        self.changes.insert(place, Some(document));
+    }
+}
+
+fn check_version(
+    id: &str,
+    current: Option<ETag>,
+    if_match: Option<&ETag>,
+) -> Result<ETag, DocumentError> {
+    let Some(current) = current else {
+        return Err(DocumentError::NotFound { id: id.to_owned() });
+    };
+    if if_match.is_some_and(|wanted| *wanted != current) {
+        return Err(DocumentError::PreconditionFailed {
+            id: id.to_owned(),
+            current_etag: Some(current),
+        });
+    }
+    Ok(current)
+}

@@ -1,0 +1,119 @@
+//! Everything that a relay keeps beside the events, under one lock.
+//!
+//! What lives here: the data, and the fence that every write passes. What does not: the seams.
+//! Invariant: only the newest epoch of a lease, unreleased, may write.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use postrider_core::ulid::Ulid;
+use postrider_core::{
+    ConsumerName, Epoch, Error, GroupName, HeldLease, PartitionId, RelayId, Result, Timestamp,
+};
+
+use crate::letters::Letters;
+use crate::outbox::START;
+
+/// A consumer in one partition.
+#[derive(Default)]
+pub(crate) struct Standing {
+    pub(crate) position: Option<Ulid>,
+    pub(crate) published: u64,
+    pub(crate) dropped: u64,
+    pub(crate) updated_at: Timestamp,
+    pub(crate) ended: bool,
+    /// The lease under which it last advanced.
+    pub(crate) advanced_under: Option<(GroupName, Epoch)>,
+}
+
+/// Leases, live relays, checkpoints and dead letters.
+#[derive(Default)]
+pub(crate) struct Ledger {
+    pub(crate) leases: BTreeMap<GroupName, BTreeMap<PartitionId, LeaseRow>>,
+    pub(crate) members: BTreeMap<GroupName, BTreeMap<RelayId, Duration>>,
+    pub(crate) standings: BTreeMap<ConsumerName, BTreeMap<PartitionId, Standing>>,
+    pub(crate) letters: Letters,
+}
+
+impl Ledger {
+    pub(crate) fn standing(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Option<&Standing> {
+        self.standings.get(consumer)?.get(partition)
+    }
+
+    pub(crate) fn standing_mut(
+        &mut self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> &mut Standing {
+        let standings = self.standings.entry(consumer.clone()).or_default();
+        standings.entry(partition.clone()).or_default()
+    }
+
+    /// What every known consumer has passed in a partition; none without any consumer.
+    pub(crate) fn slowest(&self, partition: &PartitionId) -> Option<Ulid> {
+        let passed = |standings: &BTreeMap<PartitionId, Standing>| match standings.get(partition) {
+            Some(standing) if standing.ended => Ulid::from_bytes([0xff; 16]),
+            Some(standing) => standing.position.unwrap_or(START),
+            None => START,
+        };
+        self.standings.values().map(passed).min()
+    }
+}
+
+/// One lease, kept also when free: its epoch must never repeat.
+pub(crate) struct LeaseRow {
+    pub(crate) holder: RelayId,
+    pub(crate) epoch: Epoch,
+    /// When it expires, on the monotonic clock; none once released.
+    pub(crate) until: Option<Duration>,
+}
+
+impl LeaseRow {
+    pub(crate) fn remaining(&self, now: Duration) -> Duration {
+        self.until.unwrap_or_default().saturating_sub(now)
+    }
+
+    pub(crate) fn is(&self, lease: &HeldLease) -> bool {
+        self.until.is_some() && self.epoch == lease.epoch() && self.holder == *lease.holder()
+    }
+}
+
+impl Ledger {
+    pub(crate) fn lease_of(&self, lease: &HeldLease) -> Option<&LeaseRow> {
+        let row = self.leases.get(lease.group())?.get(lease.partition())?;
+        row.is(lease).then_some(row)
+    }
+
+    pub(crate) fn lease_of_mut(&mut self, lease: &HeldLease) -> Option<&mut LeaseRow> {
+        let row = self.leases.get_mut(lease.group())?.get_mut(lease.partition())?;
+        row.is(lease).then_some(row)
+    }
+
+    /// Refuses a write under a lease that is no longer the newest.
+    pub(crate) fn fence(&self, lease: &HeldLease) -> Result<()> {
+        match self.lease_of(lease) {
+            Some(_) => Ok(()),
+            None => Err(Error::fenced(format!(
+                "lease of partition {} under epoch {} was taken over or released",
+                lease.partition(),
+                lease.epoch().get()
+            ))),
+        }
+    }
+
+    /// Whether the lease of this epoch still runs.
+    pub(crate) fn runs(
+        &self,
+        group: &GroupName,
+        partition: &PartitionId,
+        epoch: Epoch,
+        now: Duration,
+    ) -> bool {
+        let row = self.leases.get(group).and_then(|leases| leases.get(partition));
+        row.is_some_and(|row| row.epoch == epoch && !row.remaining(now).is_zero())
+    }
+}

@@ -1,0 +1,195 @@
+//! The dead letters and their indexes.
+//!
+//! What lives here: the data. What does not: the seam (`dead_letters.rs`).
+//! Invariant: every change to a letter updates the indexes.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use postrider_core::{
+    ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, Key,
+    NewDeadLetter, PartitionId, Position, Successor, Timestamp, key_hash,
+};
+
+/// The letters of one consumer in one partition.
+#[derive(Default)]
+pub(crate) struct Shelf {
+    pub(crate) places: HashMap<Position, DeadLetterId>,
+    pub(crate) lines: BTreeMap<Key, BTreeSet<DeadLetterId>>,
+}
+
+/// All letters, by number, and the shelves that index them.
+#[derive(Default)]
+pub(crate) struct Letters {
+    last_id: u64,
+    pub(crate) by_id: BTreeMap<DeadLetterId, DeadLetter>,
+    shelves: BTreeMap<ConsumerName, BTreeMap<PartitionId, Shelf>>,
+    /// Letters that came from a finished partition: their places were passed there.
+    pub(crate) followed: BTreeSet<DeadLetterId>,
+}
+
+impl Letters {
+    pub(crate) fn shelf(&self, consumer: &ConsumerName, partition: &PartitionId) -> Option<&Shelf> {
+        self.shelves.get(consumer)?.get(partition)
+    }
+
+    fn index(&mut self, letter: &DeadLetter) {
+        let shelves = self.shelves.entry(letter.consumer.clone()).or_default();
+        let shelf = shelves.entry(letter.partition.clone()).or_default();
+        shelf.places.insert(letter.entry.position().clone(), letter.id);
+        if let Some(key) = letter.entry.key()
+            && letter.state != DeadLetterState::Skipped
+        {
+            shelf.lines.entry(key.clone()).or_default().insert(letter.id);
+        }
+    }
+
+    fn unindex(&mut self, letter: &DeadLetter) {
+        let shelf = self
+            .shelves
+            .get_mut(&letter.consumer)
+            .and_then(|shelves| shelves.get_mut(&letter.partition))
+            .expect("a letter that is kept stands on its shelf");
+        shelf.places.remove(letter.entry.position());
+        if let Some(key) = letter.entry.key()
+            && let Some(line) = shelf.lines.get_mut(key)
+        {
+            line.remove(&letter.id);
+            if line.is_empty() {
+                shelf.lines.remove(key);
+            }
+        }
+    }
+
+    pub(crate) fn add(
+        &mut self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        new: &NewDeadLetter,
+        now: Timestamp,
+    ) -> bool {
+        let shelf = self.shelf(consumer, partition);
+        if shelf.is_some_and(|shelf| shelf.places.contains_key(new.entry.position())) {
+            return false;
+        }
+        self.last_id += 1;
+        let letter = DeadLetter {
+            id: DeadLetterId::new(self.last_id),
+            consumer: consumer.clone(),
+            partition: partition.clone(),
+            entry: new.entry.clone(),
+            state: new.state,
+            reason: new.reason.clone(),
+            attempts: new.attempts,
+            parked_at: now,
+            updated_at: now,
+        };
+        self.index(&letter);
+        self.by_id.insert(letter.id, letter);
+        true
+    }
+
+    pub(crate) fn take(&mut self, id: DeadLetterId) -> Option<DeadLetter> {
+        let letter = self.by_id.remove(&id)?;
+        self.unindex(&letter);
+        Some(letter)
+    }
+
+    pub(crate) fn change(&mut self, id: DeadLetterId, change: impl FnOnce(&mut DeadLetter)) {
+        if let Some(mut letter) = self.take(id) {
+            change(&mut letter);
+            self.index(&letter);
+            self.by_id.insert(id, letter);
+        }
+    }
+
+    pub(crate) fn matching<'a>(
+        &'a self,
+        filter: &'a DeadLetterFilter,
+    ) -> impl Iterator<Item = &'a DeadLetter> + 'a {
+        self.by_id.values().filter(move |letter| matches(filter, letter))
+    }
+
+    /// Moves letters that match and stand in one of `from` to another state.
+    pub(crate) fn transit(
+        &mut self,
+        filter: &DeadLetterFilter,
+        from: [DeadLetterState; 2],
+        to: DeadLetterState,
+        now: Timestamp,
+    ) -> u64 {
+        let movable = self.matching(filter).filter(|letter| from.contains(&letter.state));
+        let ids: Vec<DeadLetterId> = movable.map(|letter| letter.id).collect();
+        for id in &ids {
+            self.change(*id, |letter| {
+                letter.state = to;
+                letter.updated_at = now;
+            });
+        }
+        ids.len() as u64
+    }
+
+    /// Of each key, the letters before its first parked one; by number.
+    pub(crate) fn released(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Vec<&DeadLetter> {
+        let lines = self.shelf(consumer, partition).into_iter().flat_map(|shelf| &shelf.lines);
+        let free = lines.flat_map(|(_, line)| {
+            let letters = line.iter().map(|id| &self.by_id[id]);
+            letters.take_while(|letter| letter.state != DeadLetterState::Parked)
+        });
+        let mut free: Vec<&DeadLetter> =
+            free.filter(|letter| matches!(letter.entry, Entry::Record(_))).collect();
+        free.sort_unstable_by_key(|letter| letter.id);
+        free
+    }
+
+    /// How many letters a consumer has in a partition.
+    pub(crate) fn kept(&self, consumer: &ConsumerName, partition: &PartitionId) -> u64 {
+        self.shelf(consumer, partition).map_or(0, |shelf| shelf.places.len() as u64)
+    }
+
+    /// Letters of a finished partition go to the successor that has their key now: nobody leases
+    /// the old partition any more, and the key's later events must find them. A letter without a
+    /// readable key goes to the first.
+    pub(crate) fn follow(
+        &mut self,
+        consumer: &ConsumerName,
+        finished: &PartitionId,
+        successors: &[Successor],
+    ) {
+        let shelf = self.shelf(consumer, finished);
+        let ids: Vec<DeadLetterId> =
+            shelf.into_iter().flat_map(|shelf| shelf.places.values().copied()).collect();
+        self.followed.extend(&ids);
+        for id in ids {
+            self.change(id, |letter| {
+                let heir = successors.iter().find(|successor| {
+                    let numbers = successor.partition.to_numbers();
+                    numbers.is_some_and(|(index, count)| {
+                        letter.entry.key().is_none_or(|key| key_hash(key) % count == index)
+                    })
+                });
+                if let Some(heir) = heir {
+                    letter.partition = heir.partition.clone();
+                }
+            });
+        }
+    }
+
+    /// Forgets a consumer's letters; returns whether there were any.
+    pub(crate) fn remove(&mut self, consumer: &ConsumerName) -> bool {
+        let before = self.by_id.len();
+        self.by_id.retain(|_, letter| letter.consumer != *consumer);
+        self.shelves.remove(consumer);
+        self.by_id.len() < before
+    }
+}
+
+fn matches(filter: &DeadLetterFilter, letter: &DeadLetter) -> bool {
+    (filter.ids.is_empty() || filter.ids.contains(&letter.id))
+        && filter.consumer.as_ref().is_none_or(|consumer| letter.consumer == *consumer)
+        && filter.key.as_ref().is_none_or(|key| letter.entry.key() == Some(key))
+        && filter.state.is_none_or(|state| letter.state == state)
+}

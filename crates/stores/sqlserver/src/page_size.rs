@@ -1,0 +1,58 @@
+//! How many events the next page of the feed asks for.
+//!
+//! What lives here: adapting that number to the size of payloads. What does not: reading.
+//! Invariant: a page asks for at least one event and at most `MOST_RECORDS`.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use postrider_core::BatchLimit;
+
+/// Most events in one page: the server writes a page down before it sends any of it.
+const MOST_RECORDS: usize = 1_000;
+
+/// Least events in one page that is cut by its bytes.
+const LEAST_RECORDS: usize = 8;
+
+/// How many events the next page asks for: fewer while payloads are large.
+#[derive(Debug)]
+pub(crate) struct PageSize(AtomicUsize);
+
+impl PageSize {
+    pub(crate) fn new() -> Self {
+        Self(AtomicUsize::new(MOST_RECORDS))
+    }
+
+    pub(crate) fn ask(&self, limit: BatchLimit) -> i32 {
+        let most = limit.records.clamp(1, self.0.load(Ordering::Relaxed));
+        i32::try_from(most).unwrap_or(1)
+    }
+
+    /// `found` were written down, of which `sent` came.
+    pub(crate) fn learn(&self, found: usize, sent: usize) {
+        let now = self.0.load(Ordering::Relaxed);
+        let next = match found > sent.saturating_mul(2) {
+            true => now / 2,
+            false if found == sent => now.saturating_mul(2),
+            false => now,
+        };
+        self.0.store(next.clamp(LEAST_RECORDS, MOST_RECORDS), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_asks_for_fewer_events_while_they_are_large() {
+        let size = PageSize::new();
+        let limit = BatchLimit { records: 5_000, bytes: 1 << 20 };
+        assert_eq!(size.ask(limit), 1_000);
+        (0..20).for_each(|_| size.learn(100, 1));
+        assert_eq!(size.ask(limit), 8);
+        assert_eq!(size.ask(BatchLimit { records: 3, ..limit }), 3);
+        assert_eq!(size.ask(BatchLimit { records: 0, ..limit }), 1);
+        (0..20).for_each(|_| size.learn(10, 10));
+        assert_eq!(size.ask(limit), 1_000);
+    }
+}
