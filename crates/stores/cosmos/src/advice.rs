@@ -5,7 +5,7 @@
 //! Invariant: ages are judged in the database's time, which is what it writes into a document of
 //! ours.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use postrider_core::{Checkpoints, ConsumerProgress, Result, Timestamp};
@@ -38,10 +38,7 @@ impl CosmosStore {
             let beats = found.as_ref().and_then(|found| found.body["beat"].as_u64());
             let next = json!({ "beat": beats.unwrap_or(0).wrapping_add(1) });
             let document = control.document(CLOCK, &id, &next)?;
-            let write = match found {
-                Some(found) => Write::Replace(document, found.etag),
-                None => Write::Create(document),
-            };
+            let write = Write::put(document, found.map(|found| found.etag));
             if let Written::All(_) = control.write(&[write]).await? {
                 break;
             }

@@ -19,6 +19,7 @@ use crate::error::{
     CONFLICT, FAILED_DEPENDENCY, NOT_FOUND, PRECONDITION_FAILED, TOO_LARGE, cosmos_error, failed,
     status, status_error,
 };
+use crate::sdk;
 use crate::{CosmosStore, Inner};
 
 const SAVE: &str = "save the documents";
@@ -155,7 +156,7 @@ impl CosmosStore {
     /// `TooLarge` as the service counts, and what no other try would change.
     pub(crate) async fn send(&self, batch: &Batch) -> Result<Answer, DocumentError> {
         let container = self.current_container().await;
-        let answer = match container.execute_transactional_batch(batch.batch.clone(), None).await {
+        let answer = match sdk::execute_batch(&container, batch.batch.clone()).await {
             Ok(answer) => answer,
             Err(error) => {
                 let (code, _) = status(&error);

@@ -13,8 +13,7 @@ use azure_data_cosmos::clients::ContainerClient;
 use azure_data_cosmos::models::{ContainerProperties, TimeToLive};
 use azure_data_cosmos::options::{OperationOptions, Region};
 use azure_data_cosmos::{
-    AccountEndpoint, AccountReference, CosmosClient, CosmosClientBuilder, CosmosRuntime,
-    RoutingStrategy,
+    AccountEndpoint, AccountReference, CosmosClient, CosmosClientBuilder, RoutingStrategy,
 };
 use postrider_core::{Error, Result};
 
@@ -23,6 +22,7 @@ use crate::charge::Charges;
 use crate::config::{Account, Auth, CosmosConfig};
 use crate::error::failed;
 use crate::health::Health;
+use crate::sdk;
 
 const CONNECT: &str = "connect to the account";
 /// The partition key of both containers.
@@ -39,9 +39,8 @@ pub(crate) async fn open(
     config.check()?;
     account::check(config).await?;
     let containers = containers(client(config, health).await?, config).await?;
-    let read = containers.documents.read(None).await;
-    let read = read.map_err(failed("read the container's settings"))?;
-    let properties = read.into_model().map_err(failed("read the container's settings"))?;
+    let read = sdk::read_properties(&containers.documents).await;
+    let properties = read.map_err(failed("read the container's settings"))?;
     check(&config.container, &properties)?;
     check_leases(config, &containers.leases).await?;
     Ok((containers, properties))
@@ -65,7 +64,7 @@ pub(crate) async fn containers_anew(
     health: &Arc<Health>,
 ) -> Result<Containers> {
     // What is known of accounts is shared by all clients of a runtime.
-    let runtime = CosmosRuntime::builder().build().await.map_err(failed(CONNECT))?;
+    let runtime = sdk::build_runtime().await.map_err(failed(CONNECT))?;
     let client = built(builder(health).with_runtime(runtime), config).await?;
     containers(client, config).await
 }
@@ -73,7 +72,7 @@ pub(crate) async fn containers_anew(
 async fn containers(client: CosmosClient, config: &CosmosConfig) -> Result<Containers> {
     let database = client.database_client(config.database.clone());
     let find = async |name: &str, place| {
-        database.container_client(name.to_owned(), None).await.map_err(failed(place))
+        sdk::find_container(&database, name.to_owned()).await.map_err(failed(place))
     };
     let documents = find(&config.container, "look the container up").await?;
     let leases = find(&config.lease_container, "look the lease container up").await?;
@@ -83,8 +82,8 @@ async fn containers(client: CosmosClient, config: &CosmosConfig) -> Result<Conta
 /// In the container of what relays keep documents name their own time to live or none.
 async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Result<()> {
     let place = "look the lease container up";
-    let read = container.read(None).await.map_err(failed(place))?;
-    let properties = read.into_model().map_err(failed(place))?;
+    let read = sdk::read_properties(container).await;
+    let properties = read.map_err(failed(place))?;
     check_key(&config.lease_container, &properties)?;
     match properties.default_ttl {
         TimeToLive::NoDefault => Ok(()),
@@ -143,7 +142,7 @@ async fn built(builder: CosmosClientBuilder, config: &CosmosConfig) -> Result<Co
     let reference = reference(config, account)?;
     let regions = config.preferred_regions.iter().map(|name| Region::new(name.clone()));
     let strategy = RoutingStrategy::PreferredRegions(regions.collect());
-    builder.build(reference, strategy).await.map_err(failed(CONNECT))
+    sdk::build_client(builder, reference, strategy).await.map_err(failed(CONNECT))
 }
 
 fn reference(config: &CosmosConfig, account: Account) -> Result<AccountReference> {

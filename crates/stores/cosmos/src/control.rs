@@ -24,6 +24,7 @@ use crate::connection::Connection;
 use crate::error::{
     CONFLICT, FAILED_DEPENDENCY, NOT_FOUND, PRECONDITION_FAILED, failed, status, status_error,
 };
+use crate::sdk;
 
 /// Operations that one batch may have: the service's own limit.
 pub(crate) const MAX_BATCH_OPERATIONS: usize = 100;
@@ -52,6 +53,16 @@ pub(crate) enum Write {
     Delete(String, String),
     /// Must be there, in whatever version.
     Drop(String),
+}
+
+impl Write {
+    /// Replaces the version that was read, or creates the document if none was found.
+    pub(crate) fn put(document: Value, etag: Option<String>) -> Self {
+        match etag {
+            Some(etag) => Self::Replace(document, etag),
+            None => Self::Create(document),
+        }
+    }
 }
 
 /// What became of a batch.
@@ -105,7 +116,7 @@ impl Control {
     /// A document, if it is there.
     pub(crate) async fn read<T: DeserializeOwned>(&self, id: &str) -> Result<Option<Kept<T>>> {
         let place = "read the lease container";
-        let read = self.container().read_item(self.partition_key.clone(), id, None).await;
+        let read = sdk::read_item(&self.container(), &self.partition_key, id, None).await;
         match read {
             Ok(found) => {
                 let document: Value = found.into_model().map_err(failed(place))?;
@@ -158,7 +169,7 @@ impl Control {
         most: usize,
     ) -> Result<Vec<Kept<T>>> {
         let mut found = Vec::new();
-        let mut documents = self.documents::<Value>(text, values).await?;
+        let mut documents = self.documents(text, values).await?;
         let place = "query the lease container";
         while let Some(document) = documents.try_next().await.map_err(failed(place))? {
             found.push(kept(document)?);
@@ -181,10 +192,10 @@ impl Control {
     ) -> Result<HashSet<String>> {
         let text = format!("SELECT VALUE {property} FROM c WHERE c.kind = @kind {clause}");
         let mut found = HashSet::new();
-        let mut texts = self.documents::<String>(text, &of_kind(kind, values)).await?;
+        let mut texts = self.documents(text, &of_kind(kind, values)).await?;
         let place = "query the lease container";
         while let Some(text) = texts.try_next().await.map_err(failed(place))? {
-            found.insert(text);
+            found.insert(parse_value(text)?);
             if found.len() == most {
                 break;
             }
@@ -200,24 +211,24 @@ impl Control {
         values: &[(&str, Value)],
     ) -> Result<u64> {
         let text = format!("SELECT VALUE COUNT(1) FROM c WHERE c.kind = @kind {clause}");
-        let counts = self.documents::<u64>(text, &of_kind(kind, values)).await?;
-        let counts: Vec<u64> =
+        let counts = self.documents(text, &of_kind(kind, values)).await?;
+        let counts: Vec<Value> =
             counts.try_collect().await.map_err(failed("count in the lease container"))?;
-        Ok(counts.into_iter().sum())
+        counts.into_iter().map(parse_value::<u64>).sum()
     }
 
-    async fn documents<T: DeserializeOwned + Send + 'static>(
+    async fn documents(
         &self,
         text: String,
         values: &[(&str, Value)],
-    ) -> Result<azure_data_cosmos::feed::QueryItemIterator<T>> {
+    ) -> Result<azure_data_cosmos::feed::QueryItemIterator<Value>> {
         let place = "query the lease container";
         let mut query = Query::from(text);
         for (name, value) in values {
             query = query.with_parameter(*name, value).map_err(failed(place))?;
         }
         let scope = FeedScope::partition(self.partition_key.clone());
-        self.container().query_items(query, scope, None).await.map_err(failed(place))
+        sdk::query_values(&self.container(), query, scope).await.map_err(failed(place))
     }
 
     /// Writes all of a batch, or nothing.
@@ -242,7 +253,7 @@ impl Control {
                 Write::Drop(id) => batch.delete_item(id.clone(), None),
             };
         }
-        let answer = match self.container().execute_transactional_batch(batch, None).await {
+        let answer = match sdk::execute_batch(&self.container(), batch).await {
             Ok(answer) => answer,
             // A batch of one may fail as that one does.
             Err(error) if is_missing(&error) || is_taken(status(&error).0) => {
@@ -317,6 +328,11 @@ fn kept<T: DeserializeOwned>(document: Value) -> Result<Kept<T>> {
     Ok(Kept { body, etag, written_at: Timestamp::from_millis(seconds.saturating_mul(1_000)) })
 }
 
+/// Reads one result of a `SELECT VALUE` query.
+fn parse_value<T: DeserializeOwned>(value: Value) -> Result<T> {
+    serde_json::from_value(value)
+        .map_err(|_| Error::corrupt("query the lease container: a value has the wrong type"))
+}
 #[cfg(test)]
 mod tests {
     use super::*;

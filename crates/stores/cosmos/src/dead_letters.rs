@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use async_trait::async_trait;
 use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, Error, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, Successor,
+    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, Successor,
 };
 use serde_json::{Value, json};
 
@@ -38,6 +38,17 @@ const BLOCKS: &str = "AND c.state IN ('parked', 'waiting', 'requeued')";
 
 fn of<'a>(consumer: &ConsumerName, partition: &PartitionId) -> Vec<(&'a str, Value)> {
     vec![("@consumer", json!(consumer.as_str())), ("@partition", json!(partition.as_str()))]
+}
+
+/// What an operator does to dead letters.
+#[derive(Clone, Copy)]
+enum Edit {
+    /// Changes the state of those in one of two states.
+    Move { from: [DeadLetterState; 2], to: DeadLetterState },
+    /// Deletes them and counts them as dropped.
+    Discard,
+    /// Deletes them without counting, because their consumer is removed.
+    Forget,
 }
 
 impl CosmosStore {
@@ -74,13 +85,9 @@ impl CosmosStore {
         self.inner.control.query(LETTER, &clause, &values, most).await
     }
 
-    /// Changes every letter that matches, one after the other: `change` gives what it becomes, or
-    /// nothing to leave it. A letter that changes meanwhile is looked at again.
-    async fn change_all(
-        &self,
-        filter: &DeadLetterFilter,
-        change: impl Fn(&Letter) -> Option<Letter>,
-    ) -> Result<u64> {
+    /// Applies an edit to every letter that matches and counts the changed ones. A letter that
+    /// somebody else changes meanwhile is read again.
+    async fn edit_all(&self, filter: &DeadLetterFilter, edit: Edit) -> Result<u64> {
         let control = &self.inner.control;
         let (mut count, mut after) = (0, 0);
         loop {
@@ -91,39 +98,7 @@ impl CosmosStore {
                 let mut current = Some(found);
                 for _ in 0..TRIES {
                     let Some(found) = current else { break };
-                    let Some(next) = change(&found.body) else { break };
-                    let write = [changed(control, &found, next)?];
-                    if let Written::All(_) = control.write(&write).await? {
-                        count += 1;
-                        break;
-                    }
-                    current = control.read::<Letter>(&found.body.id).await?;
-                }
-            }
-        }
-    }
-
-    /// Deletes every letter that matches, and counts it as dropped by its consumer.
-    async fn discard_all(&self, filter: &DeadLetterFilter, count_dropped: bool) -> Result<u64> {
-        let control = &self.inner.control;
-        let (mut count, mut after) = (0, 0);
-        loop {
-            let page = self.matching(filter, after, WHOLE).await?;
-            let Some(last) = page.last() else { return Ok(count) };
-            after = last.body.number;
-            for found in page {
-                let mut current = Some(found);
-                for _ in 0..TRIES {
-                    let Some(found) = current else { break };
-                    let letter = &found.body;
-                    let mut writes = removal(control, &letter.id, letter.parts).await?;
-                    writes.push(Write::Delete(letter.id.clone(), found.etag.clone()));
-                    if count_dropped {
-                        let (consumer, partition) = (&found.body.consumer, &found.body.partition);
-                        let mut change = Change::read(control, consumer, partition).await?;
-                        change.standing.dropped += 1;
-                        writes.push(change.write(control)?);
-                    }
+                    let Some(writes) = self.plan_edit(&found, edit).await? else { break };
                     if let Written::All(_) = control.write(&writes).await? {
                         count += 1;
                         break;
@@ -134,10 +109,31 @@ impl CosmosStore {
         }
     }
 
+    /// Returns the writes that edit one letter, or `None` if the edit does not apply to it.
+    async fn plan_edit(&self, found: &Kept<Letter>, edit: Edit) -> Result<Option<Vec<Write>>> {
+        let control = &self.inner.control;
+        let letter = &found.body;
+        if let Edit::Move { from, to } = edit {
+            if !from.iter().any(|state| state.as_str() == letter.state) {
+                return Ok(None);
+            }
+            let next = Letter { state: to.as_str().to_owned(), ..letter.clone() };
+            return Ok(Some(vec![changed(control, found, next)?]));
+        }
+        let mut writes = removal(control, &letter.id, letter.parts).await?;
+        writes.push(Write::Delete(letter.id.clone(), found.etag.clone()));
+        if let Edit::Discard = edit {
+            let mut change = Change::read(control, &letter.consumer, &letter.partition).await?;
+            change.standing.dropped += 1;
+            writes.push(change.write(control)?);
+        }
+        Ok(Some(writes))
+    }
+
     /// Deletes all letters of a consumer that is forgotten.
     pub(crate) async fn discard_letters(&self, consumer: &ConsumerName) -> Result<u64> {
         let all = DeadLetterFilter { consumer: Some(consumer.clone()), ..Default::default() };
-        self.discard_all(&all, false).await
+        self.edit_all(&all, Edit::Forget).await
     }
 
     /// Letters of a finished partition go to the successor that has their key now: nobody leases
@@ -413,23 +409,17 @@ impl DeadLetters for CosmosStore {
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        self.change_all(filter, |letter| {
-            let may = ["parked", "skipped"].contains(&letter.state.as_str());
-            may.then(|| Letter { state: "requeued".to_owned(), ..letter.clone() })
-        })
-        .await
+        let from = [DeadLetterState::Parked, DeadLetterState::Skipped];
+        self.edit_all(filter, Edit::Move { from, to: DeadLetterState::Requeued }).await
     }
 
     async fn skip(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        self.change_all(filter, |letter| {
-            let may = ["parked", "requeued"].contains(&letter.state.as_str());
-            may.then(|| Letter { state: "skipped".to_owned(), ..letter.clone() })
-        })
-        .await
+        let from = [DeadLetterState::Parked, DeadLetterState::Requeued];
+        self.edit_all(filter, Edit::Move { from, to: DeadLetterState::Skipped }).await
     }
 
     async fn discard(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        self.discard_all(filter, true).await
+        self.edit_all(filter, Edit::Discard).await
     }
 
     async fn at(

@@ -22,7 +22,7 @@ use crate::append::{identified, to_document};
 use crate::batch::{Answer, Batch, Seen, Work, check, counting};
 use crate::document_json::{Stored, Wire};
 use crate::error::{CONFLICT, NOT_FOUND, cosmos_error, failed, status};
-use crate::event_document;
+use crate::sdk;
 
 const READ: &str = "read the document";
 const NOT_MODIFIED: u16 = 304;
@@ -48,7 +48,7 @@ impl CosmosStore {
             let unless = Precondition::if_none_match(Etag::from(etag.as_str().to_owned()));
             options = options.with_precondition(unless);
         }
-        let read = self.container().read_item(key.to_owned(), id, Some(options)).await;
+        let read = sdk::read_item(&self.container(), key, id, Some(options)).await;
         let found = match read {
             Ok(found) if u16::from(found.status().status_code()) == NOT_MODIFIED => {
                 return Ok(Point::NotModified);
@@ -208,8 +208,8 @@ impl CosmosStore {
 
     /// Whether the container has an event with this very content.
     async fn has_event(&self, event: &Event) -> Result<bool> {
-        let (key, id) = (event.key().as_str().to_owned(), event.id().to_string());
-        let found = match self.container().read_item(key, &id, None).await {
+        let id = event.id().to_string();
+        let found = match sdk::read_item(&self.container(), event.key().as_str(), &id, None).await {
             Ok(found) => found,
             Err(error) if status(&error).0 == NOT_FOUND => return Ok(false),
             Err(error) => return Err(cosmos_error("look for the event", &error)),

@@ -6,13 +6,12 @@
 //! reading on from it gives every event that was not, whatever the size of pages and whether the
 //! range was split since. Events of one key that one page has come in the order of their numbers.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use azure_data_cosmos::feed::{ChangeFeedPageIterator, ContinuationToken, FeedRange, FeedScope};
+use azure_data_cosmos::feed::{ContinuationToken, FeedRange, FeedScope};
 use azure_data_cosmos::models::ChangeFeedItem;
 use azure_data_cosmos::options::{ChangeFeedOptions, ChangeFeedStartFrom, MaxItemCountHint};
 use base64::Engine;
@@ -32,10 +31,9 @@ use crate::error::failed;
 use crate::event_document::{entry, is_event, text, written_seconds};
 use crate::position::{At, Passed, Place};
 use crate::ranges;
+use crate::sdk::{self, Pages};
 
 const READ: &str = "read the change feed";
-
-type Pages = ChangeFeedPageIterator<ChangeFeedItem<Value>>;
 
 /// Marks that are carried on at most: documents that changed or were deleted since are never met.
 const MAX_CARRIED: usize = 50;
@@ -65,7 +63,7 @@ impl CosmosStore {
         options: ChangeFeedOptions,
     ) -> Result<Pages> {
         let scope = FeedScope::range(range.clone());
-        let pages = self.container().query_change_feed(scope, start, Some(options)).await;
+        let pages = sdk::query_changes(&self.container(), scope, start, options).await;
         pages.map_err(failed(READ))
     }
 

@@ -6,14 +6,13 @@
 //! partition; an id is forgotten, by its time to live, only when the broker can no longer deliver
 //! it again.
 
-use std::time::Duration;
-
 use azure_data_cosmos::TransactionalBatch;
 use postrider_core::{ConsumerName, Error, EventId, InboxOptions, Result};
 use serde_json::json;
 
 use crate::CosmosStore;
 use crate::error::{NOT_FOUND, cosmos_error, failed, status};
+use crate::sdk;
 
 /// The document type of notes.
 const NOTE: &str = "inboxNote";
@@ -54,7 +53,7 @@ impl CosmosInbox {
         id: EventId,
     ) -> Result<bool> {
         let note = note_id(consumer, id);
-        let read = self.store.container().read_item(partition_key.to_owned(), &note, None).await;
+        let read = sdk::read_item(&self.store.container(), partition_key, &note, None).await;
         match read {
             Ok(_) => Ok(true),
             Err(error) => match status(&error) {

@@ -10,20 +10,17 @@
 //! time to live, as seen by whoever wants it. The first look at a lease can't tell how old
 //! it is, so a relay that comes new waits a whole time to live.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
     Acquired, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, PartitionId,
     RelayId, Renewal, Result,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::CosmosStore;
 use crate::cache::Slot;
-use crate::control::{Control, Kept, MAX_BATCH_OPERATIONS, Write, Written, id};
+use crate::control::{Control, Kept, MAX_BATCH_OPERATIONS, Write, Written};
 use crate::lease_documents::{LEASE, Lease, RELAY, lease_id, ms};
 
 /// The part of a lease's time to live that news may take: a tenth.
@@ -118,10 +115,7 @@ impl CosmosStore {
 
     async fn put_lease(&self, id: &str, next: &Lease, seen: Option<&str>) -> Result<bool> {
         let document = self.control().document(LEASE, id, next)?;
-        let write = match seen {
-            None => Write::Create(document),
-            Some(etag) => Write::Replace(document, etag.to_owned()),
-        };
+        let write = Write::put(document, seen.map(str::to_owned));
         let Written::All(_) = self.control().write(&[write]).await? else { return Ok(false) };
         // From here on its time to live runs, for this process as for all others.
         self.inner.seen.remaining(id, &next.age(), next.ttl());

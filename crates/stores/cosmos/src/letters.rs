@@ -11,8 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use postrider_core::{
-    ConsumerName, DeadLetter, DeadLetterId, DeadLetterState, Entry, Error, HeldLease, Key,
-    Malformed, NewDeadLetter, PartitionId, Result, Timestamp, Topic,
+    ConsumerName, DeadLetter, DeadLetterId, Entry, Error, HeldLease, Key, Malformed, NewDeadLetter,
+    PartitionId, Result, Timestamp, Topic,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -272,10 +272,7 @@ pub(crate) async fn park(
     }
     if last > first {
         let document = control.document(NUMBERS, &numbers_id, &Numbers { last })?;
-        writes.push(match numbers {
-            Some(found) => Write::Replace(document, found.etag),
-            None => Write::Create(document),
-        });
+        writes.push(Write::put(document, numbers.map(|found| found.etag)));
     }
     Ok((writes, last - first))
 }

@@ -40,6 +40,7 @@ mod progress;
 mod ranges;
 mod relays;
 mod retention;
+mod sdk;
 mod standing;
 
 use std::sync::{Arc, Mutex};

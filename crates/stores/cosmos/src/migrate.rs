@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use azure_data_cosmos::CosmosError;
-use azure_data_cosmos::clients::DatabaseClient;
 use azure_data_cosmos::models::{
     ContainerProperties, IndexingMode, IndexingPolicy, PartitionKeyDefinition, TimeToLive,
 };
@@ -16,6 +15,7 @@ use postrider_core::Result;
 use crate::config::CosmosConfig;
 use crate::connect::{PARTITION_KEY, client};
 use crate::error::{CONFLICT, cosmos_error, status};
+use crate::sdk;
 
 /// What reading pages asks for; everything else would only make each write dearer.
 const INDEXED: [&str; 3] = ["/type/?", "/deleted/?", "/data/deleted/?"];
@@ -31,8 +31,8 @@ pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     config.check()?;
     let client = client(config, &Arc::default()).await?;
     let mut made = Vec::new();
-    let database = client.create_database(&config.database, None).await;
-    if is_new("make the database", database.map(drop))? {
+    let database = sdk::create_database(&client, &config.database).await;
+    if is_new("make the database", database)? {
         made.push(config.database.clone());
     }
     let database = client.database_client(config.database.clone());
@@ -43,7 +43,7 @@ pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     let documents = properties(&config.container).with_indexing_policy(policy);
     for properties in [documents, properties(&config.lease_container)] {
         let name = properties.id.to_string();
-        if create(&database, properties).await? {
+        if is_new("make the container", sdk::create_container(&database, properties).await)? {
             made.push(name);
         }
     }
@@ -54,11 +54,6 @@ pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
 fn properties(name: &str) -> ContainerProperties {
     let key = PartitionKeyDefinition::from(PARTITION_KEY);
     ContainerProperties::new(name.to_owned(), key).with_default_ttl(TimeToLive::NoDefault)
-}
-
-async fn create(database: &DatabaseClient, properties: ContainerProperties) -> Result<bool> {
-    let created = database.create_container(properties, None).await;
-    is_new("make the container", created.map(drop))
 }
 
 /// Whether something was made; if it was there before, that is well, too.

@@ -7,7 +7,7 @@
 use std::num::NonZeroU32;
 
 use azure_data_cosmos::Query;
-use azure_data_cosmos::feed::{ContinuationToken, FeedScope};
+use azure_data_cosmos::feed::ContinuationToken;
 use azure_data_cosmos::options::{MaxItemCountHint, QueryOptions};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -19,6 +19,7 @@ use sha2::{Digest, Sha256};
 use crate::CosmosStore;
 use crate::document_json::{Stored, Wire};
 use crate::error::failed;
+use crate::sdk;
 
 const READ_PAGE: &str = "read a page of documents";
 /// Most requests for one page: a range without documents of the type answers with an empty one.
@@ -67,8 +68,7 @@ impl CosmosStore {
         let query = Query::from(OF_A_TYPE)
             .with_parameter("@type", document_type)
             .map_err(failed(READ_PAGE))?;
-        let scope = FeedScope::full_container();
-        let asked = self.container().query_items::<Wire>(query, scope, Some(options)).await;
+        let asked = sdk::query_documents(&self.container(), query, options).await;
         let mut pages = asked.map_err(failed(READ_PAGE))?.into_pages();
         let Some(page) = pages.next().await else { return Ok((Vec::new(), None)) };
         let page = page.map_err(failed(READ_PAGE))?;

@@ -7,7 +7,6 @@
 //! partitions of one consumer ever overlap.
 
 use azure_data_cosmos::feed::FeedRange;
-use azure_data_cosmos::options::ReadFeedRangesOptions;
 use postrider_core::{ConsumerName, Error, PartitionId, Position, Result, Successor};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -15,6 +14,7 @@ use serde_json::json;
 use crate::CosmosStore;
 use crate::control::{Write, Written, id};
 use crate::error::failed;
+use crate::sdk;
 use crate::standing::standings;
 
 const RANGES: &str = "ranges";
@@ -71,8 +71,7 @@ fn within(whole: &FeedRange, part: &FeedRange) -> Result<Option<FeedRange>> {
 impl CosmosStore {
     /// The container's ranges, as this process knows them; `refresh` asks the service.
     pub(crate) async fn ranges(&self, refresh: bool) -> Result<Vec<FeedRange>> {
-        let options = ReadFeedRangesOptions::default().with_force_refresh(refresh);
-        let ranges = self.container().read_feed_ranges(Some(options)).await;
+        let ranges = sdk::read_ranges(&self.container(), refresh).await;
         ranges.map_err(failed("read the container's ranges"))
     }
 
@@ -139,7 +138,7 @@ impl CosmosStore {
     ) -> Result<Option<&'a PartitionId>> {
         let place = "look up a key's range";
         let container = &self.container();
-        let points = container.feed_range_from_partition_key(key.to_owned(), None).await;
+        let points = sdk::find_range(container, key.to_owned()).await;
         let points = points.map_err(failed(place))?;
         let Some(point) = points.first() else { return Ok(None) };
         for successor in successors {

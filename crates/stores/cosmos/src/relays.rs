@@ -5,12 +5,9 @@
 //! Invariant: a relay is off the list once it has said nothing for its time to live, as seen by
 //! whoever asks; one that has left is put back by nobody but itself.
 
-use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::{GroupName, HeldLease, News, RelayId, Result};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::CosmosStore;
@@ -39,10 +36,7 @@ impl CosmosStore {
     async fn put_relay(&self, id: &str, next: Relay, etag: Option<String>) -> Result<bool> {
         let control = &self.inner.control;
         let document = control.document(RELAY, id, &next)?;
-        let write = match etag {
-            None => Write::Create(document),
-            Some(etag) => Write::Replace(document, etag),
-        };
+        let write = Write::put(document, etag);
         let Written::All(etags) = control.write(&[write]).await? else { return Ok(false) };
         self.inner.own.keep(id.to_owned(), next, etags.into_iter().next().unwrap_or_default());
         Ok(true)

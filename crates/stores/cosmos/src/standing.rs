@@ -3,21 +3,13 @@
 //! What lives here: its fields, reading and writing it. What does not: the seam (`checkpoints.rs`).
 //! Invariant: a change is written only over the version that was read.
 
-use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
-
-use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
-    Position, Result, Successor, Tally,
-};
+use postrider_core::{ConsumerName, Error, PartitionId, Position, Result, Successor};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::control::{Control, Kept, MAX_BATCH_OPERATIONS, Write, Written, id};
-use crate::position::Place;
+use crate::control::{Control, Kept, Write, id};
 
 const CHECKPOINT: &str = "checkpoint";
 
@@ -101,10 +93,7 @@ impl Change {
     /// The write that keeps it.
     pub(crate) fn write(self, control: &Control) -> Result<Write> {
         let document = control.document(CHECKPOINT, &self.standing.id(), &self.standing)?;
-        Ok(match self.etag {
-            Some(etag) => Write::Replace(document, etag),
-            None => Write::Create(document),
-        })
+        Ok(Write::put(document, self.etag))
     }
 
     pub(crate) fn is_new(&self) -> bool {

@@ -5,12 +5,14 @@
 //! Invariant: work that was begun runs to its end in a transaction that is committed or rolled
 //! back, also when the future that asked for it is dropped.
 
+use std::any::Any;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use postrider_core::{Error, Result};
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use tokio::sync::{Mutex, Semaphore};
+use tokio::task::{JoinError, JoinHandle};
 
 use crate::config::{SqliteOptions, Synchronous};
 use crate::error::failed;
@@ -102,15 +104,15 @@ impl Connections {
         E: From<Error> + Send + 'static,
     {
         let mut writer = Arc::clone(&self.writer).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || {
+        run_blocking(move || {
             let tx = writer
                 .transaction_with_behavior(TransactionBehavior::Immediate)
                 .map_err(failed("begin a write"))?;
             let value = work(&tx)?;
             tx.commit().map_err(failed("commit"))?;
             Ok(value)
-        });
-        joined(done.await)
+        })
+        .await
     }
 
     /// Runs `work` on one snapshot of the database.
@@ -125,7 +127,7 @@ impl Connections {
             Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
         let free = Arc::clone(&self.free_readers);
         let options = self.options.clone();
-        let done = tokio::task::spawn_blocking(move || {
+        run_blocking(move || {
             let kept = free.lock().unwrap_or_else(PoisonError::into_inner).pop();
             let mut reader = match kept {
                 Some(reader) => reader,
@@ -137,20 +139,32 @@ impl Connections {
             free.lock().unwrap_or_else(PoisonError::into_inner).push(reader);
             drop(permit);
             value
-        });
-        joined(done.await)
+        })
+        .await
     }
 }
 
-/// A panic of the work goes on in the caller; a runtime that shuts down is a passing fault.
-pub(crate) fn joined<T, E: From<Error>>(
-    done: std::result::Result<Result<T, E>, tokio::task::JoinError>,
+/// Runs `work` off the async runtime. A panic continues in the caller.
+///
+/// The closure and its result are boxed, so that Tokio's task code is compiled once and not again
+/// for every statement of the store.
+pub(crate) async fn run_blocking<T: Send + 'static, E: From<Error> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
-    match done {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(error) => {
-            Err(Error::transient("the runtime is shutting down").with_source(error).into())
-        }
+    let result = spawn_boxed(Box::new(|| Box::new(work()))).await.map_err(join_error)?;
+    *result.downcast().expect("the task returns what the work returned")
+}
+
+type AnyResult = Box<dyn Any + Send>;
+
+#[inline(never)]
+fn spawn_boxed(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
+    tokio::task::spawn_blocking(work)
+}
+
+fn join_error(error: JoinError) -> Error {
+    match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(error) => Error::transient("the runtime is shutting down").with_source(error),
     }
 }

@@ -28,7 +28,7 @@ mod wakeup;
 
 use std::sync::Arc;
 
-use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result};
+use postrider_core::{Error, Result};
 use rusqlite::Transaction;
 
 pub use clock::ClockOffset;
@@ -75,7 +75,7 @@ impl SqliteStore {
     pub async fn open(options: SqliteOptions) -> Result<Self> {
         options.check()?;
         let opening = options.clone();
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = connections::run_blocking(move || -> Result<_> {
             let mut writer = connections::connect(&opening)?;
             match opening.schema {
                 SchemaOnOpen::Migrate => migrate::migrate(&mut writer, opening.partitions)?,
@@ -86,7 +86,7 @@ impl SqliteStore {
                 .map_err(error::failed("read the outbox's identity"))?;
             Ok((writer, identity))
         });
-        let (writer, identity) = connections::joined(opened.await)?;
+        let (writer, identity) = opened.await?;
         Ok(Self {
             inner: Arc::new(Inner {
                 connections: Connections::new(writer, &options),

@@ -1,0 +1,117 @@
+//! The calls that start a request in the SDK, each boxed.
+//!
+//! What lives here: one non-generic function for each call. What does not: handling its result.
+//! Invariant: no other file awaits a client of the SDK directly. Its futures contain the driver's
+//! whole pipeline, and the compiler builds that again for each module and crate that awaits one.
+
+use azure_data_cosmos::clients::{ContainerClient, DatabaseClient};
+use azure_data_cosmos::feed::{ChangeFeedPageIterator, FeedRange, FeedScope, QueryItemIterator};
+use azure_data_cosmos::models::{BatchResponse, ChangeFeedItem, ContainerProperties, ItemResponse};
+use azure_data_cosmos::options::{
+    ChangeFeedOptions, ChangeFeedStartFrom, ItemReadOptions, QueryOptions, ReadFeedRangesOptions,
+};
+use azure_data_cosmos::{
+    AccountReference, CosmosClient, CosmosClientBuilder, CosmosError, CosmosRuntime, Query,
+    RoutingStrategy, TransactionalBatch,
+};
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+
+use crate::document_json::Wire;
+
+type Call<'a, T> = BoxFuture<'a, Result<T, CosmosError>>;
+pub(crate) type Pages = ChangeFeedPageIterator<ChangeFeedItem<Value>>;
+
+#[inline(never)]
+pub(crate) fn read_item<'a>(
+    container: &'a ContainerClient,
+    key: &str,
+    id: &'a str,
+    options: Option<ItemReadOptions>,
+) -> Call<'a, ItemResponse> {
+    Box::pin(container.read_item(key.to_owned(), id, options))
+}
+
+#[inline(never)]
+pub(crate) fn execute_batch(
+    container: &ContainerClient,
+    batch: TransactionalBatch,
+) -> Call<'_, BatchResponse> {
+    Box::pin(container.execute_transactional_batch(batch, None))
+}
+
+#[inline(never)]
+pub(crate) fn query_values(
+    container: &ContainerClient,
+    query: Query,
+    scope: FeedScope,
+) -> Call<'_, QueryItemIterator<Value>> {
+    Box::pin(container.query_items(query, scope, None))
+}
+
+#[inline(never)]
+pub(crate) fn query_documents(
+    container: &ContainerClient,
+    query: Query,
+    options: QueryOptions,
+) -> Call<'_, QueryItemIterator<Wire>> {
+    Box::pin(container.query_items(query, FeedScope::full_container(), Some(options)))
+}
+
+#[inline(never)]
+pub(crate) fn query_changes(
+    container: &ContainerClient,
+    scope: FeedScope,
+    start: ChangeFeedStartFrom,
+    options: ChangeFeedOptions,
+) -> Call<'_, Pages> {
+    Box::pin(container.query_change_feed(scope, start, Some(options)))
+}
+
+#[inline(never)]
+pub(crate) fn read_ranges(container: &ContainerClient, refresh: bool) -> Call<'_, Vec<FeedRange>> {
+    let options = ReadFeedRangesOptions::default().with_force_refresh(refresh);
+    Box::pin(container.read_feed_ranges(Some(options)))
+}
+
+#[inline(never)]
+pub(crate) fn find_range(container: &ContainerClient, key: String) -> Call<'_, Vec<FeedRange>> {
+    Box::pin(container.feed_range_from_partition_key(key, None))
+}
+
+#[inline(never)]
+pub(crate) fn read_properties(container: &ContainerClient) -> Call<'_, ContainerProperties> {
+    Box::pin(async { container.read(None).await?.into_model() })
+}
+
+#[inline(never)]
+pub(crate) fn find_container(database: &DatabaseClient, name: String) -> Call<'_, ContainerClient> {
+    Box::pin(database.container_client(name, None))
+}
+
+#[inline(never)]
+pub(crate) fn create_database<'a>(client: &'a CosmosClient, name: &'a str) -> Call<'a, ()> {
+    Box::pin(async { client.create_database(name, None).await.map(drop) })
+}
+
+#[inline(never)]
+pub(crate) fn create_container(
+    database: &DatabaseClient,
+    properties: ContainerProperties,
+) -> Call<'_, ()> {
+    Box::pin(async { database.create_container(properties, None).await.map(drop) })
+}
+
+#[inline(never)]
+pub(crate) fn build_runtime() -> Call<'static, CosmosRuntime> {
+    Box::pin(CosmosRuntime::builder().build())
+}
+
+#[inline(never)]
+pub(crate) fn build_client(
+    builder: CosmosClientBuilder,
+    account: AccountReference,
+    strategy: RoutingStrategy,
+) -> Call<'static, CosmosClient> {
+    Box::pin(builder.build(account, strategy))
+}
