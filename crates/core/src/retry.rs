@@ -39,6 +39,7 @@ impl Jitter {
 
 /// How failures are met.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RetryPolicy {
     /// Upper bound of the first wait.
     pub base_delay: Duration,
@@ -60,6 +61,32 @@ impl Default for RetryPolicy {
             max_attempts: 12,
             on_failure: OnFailure::Park,
         }
+    }
+}
+
+impl RetryPolicy {
+    /// Sets the upper bound of the first wait.
+    #[must_use]
+    pub fn base_delay(self, base_delay: Duration) -> Self {
+        Self { base_delay, ..self }
+    }
+
+    /// Sets the upper bound of every wait.
+    #[must_use]
+    pub fn max_delay(self, max_delay: Duration) -> Self {
+        Self { max_delay, ..self }
+    }
+
+    /// Sets after how many attempts a transient failure counts as permanent.
+    #[must_use]
+    pub fn max_attempts(self, max_attempts: u32) -> Self {
+        Self { max_attempts, ..self }
+    }
+
+    /// Sets what happens to an event that can't be delivered.
+    #[must_use]
+    pub fn on_failure(self, on_failure: OnFailure) -> Self {
+        Self { on_failure, ..self }
     }
 }
 

@@ -162,7 +162,7 @@ impl Health {
     ) {
         self.open_failures = self.open_failures.saturating_add(1);
         let max_delay = policy.max_delay.min(LONGEST_WAIT);
-        let endless = RetryPolicy { max_attempts: u32::MAX, max_delay, ..policy.clone() };
+        let endless = policy.clone().max_attempts(u32::MAX).max_delay(max_delay);
         let attempt = Attempt(self.open_failures.min(u32::MAX - 1));
         if let Reaction::RetryAfter(wait) = react(kind, attempt, &endless, jitter) {
             // Full jitter may give next to nothing; an open circuit waits at least a little.

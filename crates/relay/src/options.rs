@@ -17,6 +17,7 @@ const MIN_BUDGET_BYTES: usize = 64 * 1024;
 
 /// Where leases are renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Keeper {
     /// On a thread of its own, which a stalled sink or a starved runtime cannot delay.
     #[default]
@@ -36,6 +37,7 @@ pub struct Retain {
 
 /// What holds for a whole relay.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct RelayOptions {
     /// Relays of one group share the partitions between them.
     pub group: GroupName,
@@ -98,6 +100,7 @@ impl RelayOptions {
 
 /// What holds for one sink.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct SinkOptions {
     /// Names the sink and its checkpoints; unique in the relay, and kept over restarts.
     pub name: ConsumerName,

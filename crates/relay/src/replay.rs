@@ -17,6 +17,7 @@ use crate::lanes::{Lanes, NewItem, Origin, Turn};
 use crate::reading::PAGE;
 
 /// What to send again, and how.
+#[non_exhaustive]
 pub struct Replay {
     /// The outbox's feed.
     pub feed: Arc<dyn Feed>,
@@ -40,6 +41,7 @@ pub struct Replay {
 
 /// How far a replay is.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct ReplayProgress {
     /// Records read.
     pub read: u64,
@@ -55,6 +57,7 @@ pub struct ReplayProgress {
 
 /// What a replay did.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct ReplayReport {
     /// The totals.
     pub progress: ReplayProgress,
@@ -69,6 +72,21 @@ const TOLD_FROM_ROUND: u32 = 4;
 const MAX_REPORTED: usize = 1_000;
 
 impl Replay {
+    /// Creates a replay of everything in `feed` from `from` on. It only counts until `sink` is set.
+    pub fn new(feed: Arc<dyn Feed>, from: StartFrom, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            feed,
+            sink: None,
+            clock,
+            from,
+            to_time: None,
+            to_position: None,
+            key: None,
+            new_ids: None,
+            retry: RetryPolicy::default(),
+        }
+    }
+
     /// Sends the range, partition by partition, calling `progress` after each page.
     ///
     /// # Errors

@@ -146,6 +146,7 @@ struct Inner {
 
 /// One moment of a relay.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Snapshot {
     /// Partitions that this relay works on.
     pub partitions: Vec<PartitionId>,
@@ -159,6 +160,7 @@ pub struct Snapshot {
 
 /// One moment of one sink, since the relay started.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SinkSnapshot {
     /// The sink.
     pub name: ConsumerName,

@@ -31,6 +31,7 @@ const LAST_TRIES: u32 = 5;
 
 /// What a subscriber is handed: records of one partition, in feed order.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Delivery {
     /// The subscription's name, under which its checkpoint stands.
     pub consumer: ConsumerName,
@@ -47,6 +48,7 @@ pub struct Delivery {
 
 /// What holds for a subscription.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct SubscriptionOptions {
     /// Names the subscription and its checkpoints, kept over restarts.
     pub name: ConsumerName,
@@ -287,7 +289,7 @@ impl SubscriptionWork {
             position,
             lease: Arc::clone(&held.lease),
         };
-        let endless = RetryPolicy { max_attempts: u32::MAX, ..self.options.retry.clone() };
+        let endless = self.options.retry.clone().max_attempts(u32::MAX);
         let mut attempt = 1u32;
         loop {
             if held.trust.remaining(self.clock.elapsed()).is_none() {

@@ -106,11 +106,9 @@ impl World {
         for (name, broker) in SINKS.iter().zip(self.brokers.clone()) {
             let mut sink = SinkOptions::new(consumer(name));
             sink.publish_timeout = Duration::from_secs(2);
-            sink.retry = RetryPolicy {
-                max_attempts: self.rng.random_range(2..=6),
-                max_delay: Duration::from_secs(2),
-                ..RetryPolicy::default()
-            };
+            sink.retry = RetryPolicy::default()
+                .max_attempts(self.rng.random_range(2..=6))
+                .max_delay(Duration::from_secs(2));
             let broker = Arc::new(KeptOpen(broker));
             builder =
                 builder.sink(sink, Arc::new(Faulty::new(broker, Arc::clone(&self.sink_dice))));

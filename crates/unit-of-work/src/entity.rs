@@ -88,6 +88,7 @@ pub(crate) struct Raised {
 
 /// One entry of the list, as it can be looked at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PendingEvent {
     /// The id under which it will be delivered.
     pub id: EventId,

@@ -37,20 +37,17 @@ pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<
     let (sink_config, sink) = only(open_sinks(&config)?, &name);
     block_on(async {
         let opened = open(&config).await?;
-        let replay = Replay {
-            feed: Arc::clone(&opened.feed),
-            sink: (!args.dry_run).then(|| Arc::clone(&sink)),
-            clock: Arc::new(SystemClock),
-            from: args.from.clone(),
-            to_time,
-            to_position,
-            key: args.key.clone(),
-            new_ids: args.new_ids.then(|| {
-                let fresh = || EventId::from_uuid(uuid::Uuid::now_v7());
-                Box::new(fresh) as Box<dyn Fn() -> EventId + Send + Sync>
-            }),
-            retry: sink_config.retry,
-        };
+        let mut replay =
+            Replay::new(Arc::clone(&opened.feed), args.from.clone(), Arc::new(SystemClock));
+        replay.sink = (!args.dry_run).then(|| Arc::clone(&sink));
+        replay.to_time = to_time;
+        replay.to_position = to_position;
+        replay.key = args.key.clone();
+        replay.new_ids = args.new_ids.then(|| {
+            let fresh = || EventId::from_uuid(uuid::Uuid::now_v7());
+            Box::new(fresh) as Box<dyn Fn() -> EventId + Send + Sync>
+        });
+        replay.retry = sink_config.retry;
         let bar = output.progress(if args.dry_run { "events counted" } else { "events published" });
         let consumer = ConsumerName::new("postrider-replay")?;
         let report = tokio::select! {

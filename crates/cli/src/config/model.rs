@@ -323,16 +323,17 @@ impl Rules<'_> {
             let place = fields.place("base_delay").or(fields.place("max_delay"));
             self.add(place, &format!("{prefix}.base_delay"), text);
         }
-        RetryPolicy {
-            base_delay,
-            max_delay,
-            max_attempts: u32::try_from(fields.number("max_attempts").unwrap_or(12))
-                .expect("the table of keys bounds it"),
-            on_failure: match fields.text("on_failure") {
+        RetryPolicy::default()
+            .base_delay(base_delay)
+            .max_delay(max_delay)
+            .max_attempts(
+                u32::try_from(fields.number("max_attempts").unwrap_or(12))
+                    .expect("the table of keys bounds it"),
+            )
+            .on_failure(match fields.text("on_failure") {
                 Some("skip") => OnFailure::Skip,
                 Some("halt") => OnFailure::Halt,
                 _ => OnFailure::Park,
-            },
-        }
+            })
     }
 }

@@ -9,8 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, DeadLetterState, Error, ErrorKind, NewDeadLetter, Outcome, Reaction, RetryPolicy,
-    react,
+    Attempt, DeadLetterState, Error, ErrorKind, NewDeadLetter, Outcome, Reaction, react,
 };
 
 use super::{Exit, Pipeline, Published};
@@ -165,7 +164,7 @@ impl Pipeline {
         let reaction = if counted >= policy.max_attempts {
             react(error.kind(), Attempt(counted), &policy, jitter)
         } else {
-            let endless = RetryPolicy { max_attempts: u32::MAX, ..policy };
+            let endless = policy.max_attempts(u32::MAX);
             react(error.kind(), Attempt(all.min(u32::MAX - 1)), &endless, jitter)
         };
         match reaction {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use postrider_conformance::samples::{event, key, number};
 use postrider_core::{Capabilities, Chain, ErrorKind, Outcome, Publish, Sink};
-use postrider_relay::{Relay, SinkOptions, SinkState};
+use postrider_relay::{Relay, SinkState};
 use postrider_sink_memory::{Delivery, Fault, MemorySink};
 
 use crate::world::{Running, World, start};
@@ -70,7 +70,8 @@ impl Flow {
     fn with_budget(budget_bytes: usize) -> Self {
         let world = World::new(1);
         world.sink.set_latency(Duration::from_millis(10));
-        let options = SinkOptions { budget_bytes, ..World::sink_options() };
+        let mut options = World::sink_options();
+        options.budget_bytes = budget_bytes;
         let relay = world.relay_with(World::options("a"), options);
         Self { world, relay, next: 0, appended: Vec::new() }
     }

@@ -317,7 +317,7 @@ async fn a_failing_key_is_set_aside_before_the_window_is_full() {
     world.sink.fail_key(key("slow"), TROUBLE);
     world.append(&[event("slow", 0), event("slow", 1)]);
     let mut options = World::sink_options();
-    options.retry = RetryPolicy { max_attempts: 1_000, ..RetryPolicy::default() };
+    options.retry = RetryPolicy::default().max_attempts(1_000);
     let relay = world.relay_with(World::options("a"), options);
     world.append_dealt(120_000, 1_000);
     world.until_delivered(120_000).await;

@@ -75,7 +75,7 @@ fn counted(world: &World, name: &str) -> (Running, Calls) {
     let store = Hooked { inner: world.store.clone(), hook: Arc::new(hook), heartbeats };
     let source = Counted { inner: world.source(), calls: Arc::clone(&calls) };
     let mut sink = World::sink_options();
-    sink.retry = RetryPolicy { on_failure: OnFailure::Skip, ..RetryPolicy::default() };
+    sink.retry = RetryPolicy::default().on_failure(OnFailure::Skip);
     let relay = Relay::builder(Arc::new(source), Arc::new(store), World::options(name))
         .clock(Arc::clone(&world.clock))
         .sink(sink, Arc::new(KeptOpen(world.sink.clone())))

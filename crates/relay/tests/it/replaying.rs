@@ -5,7 +5,7 @@ use std::sync::Arc;
 use postrider_conformance::samples::{consumer, fresh_id, key, number};
 use postrider_core::{
     BatchLimit, Capabilities, ConsumerName, ErrorKind, Feed, FeedPage, PartitionId, Position,
-    Result, RetryPolicy, Sink, StartFrom, Successor, Timestamp,
+    Result, Sink, StartFrom, Successor, Timestamp,
 };
 use postrider_relay::{Replay, ReplayReport};
 use postrider_sink_memory::Fault;
@@ -13,17 +13,11 @@ use postrider_sink_memory::Fault;
 use crate::world::World;
 
 fn replay(world: &World) -> Replay {
-    Replay {
-        feed: Arc::new(world.store.clone()),
-        sink: Some(Arc::new(world.sink.clone())),
-        clock: Arc::clone(&world.clock),
-        from: StartFrom::Oldest,
-        to_time: None,
-        to_position: None,
-        key: None,
-        new_ids: None,
-        retry: RetryPolicy { max_attempts: 3, ..RetryPolicy::default() },
-    }
+    let feed = Arc::new(world.store.clone());
+    let mut replay = Replay::new(feed, StartFrom::Oldest, Arc::clone(&world.clock));
+    replay.sink = Some(Arc::new(world.sink.clone()));
+    replay.retry.max_attempts = 3;
+    replay
 }
 
 async fn run(replay: Replay) -> ReplayReport {
@@ -80,7 +74,10 @@ async fn what_the_broker_had_already_is_counted_apart() {
 async fn a_dry_run_counts_and_sends_nothing() {
     let world = World::new(2);
     world.append_dealt(100, 10);
-    let report = run(Replay { sink: None, key: Some(key("k3")), ..replay(&world) }).await;
+    let mut changed = replay(&world);
+    changed.sink = None;
+    changed.key = Some(key("k3"));
+    let report = run(changed).await;
     assert_eq!((report.progress.read, report.progress.matched), (100, 10));
     assert_eq!(world.sink.delivered(), 0);
 }
@@ -93,10 +90,14 @@ async fn a_range_ends_at_its_time_and_new_ids_are_new() {
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     world.append_dealt(10, 1);
     let new_ids: Box<dyn Fn() -> postrider_core::EventId + Send + Sync> = Box::new(fresh_id);
-    let report =
-        run(Replay { to_time: Some(until), new_ids: Some(new_ids), ..replay(&world) }).await;
+    let mut changed = replay(&world);
+    changed.to_time = Some(until);
+    changed.new_ids = Some(new_ids);
+    let report = run(changed).await;
     assert_eq!(report.progress.published, 10);
-    let all = run(Replay { to_time: None, ..replay(&world) }).await;
+    let mut changed = replay(&world);
+    changed.to_time = None;
+    let all = run(changed).await;
     assert_eq!(all.progress.published, 20);
     assert_eq!(world.repetitions(), 0, "the first ten went out under new ids");
 }
@@ -167,7 +168,9 @@ async fn a_place_without_events_is_no_end_and_a_successor_goes_on_where_it_begin
     let world = World::new(1);
     world.append_dealt(10, 2);
     let feed = Arc::new(Moved(Arc::new(world.store.clone())));
-    let report = run(Replay { feed, ..replay(&world) }).await;
+    let mut changed = replay(&world);
+    changed.feed = feed;
+    let report = run(changed).await;
     assert_eq!(report.progress.published, 10);
     assert_eq!(world.repetitions(), 0);
 }

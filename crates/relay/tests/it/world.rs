@@ -198,5 +198,5 @@ pub(crate) fn start(relay: Relay) -> Running {
 }
 
 pub(crate) fn quick_retries(max_attempts: u32) -> RetryPolicy {
-    RetryPolicy { max_attempts, ..RetryPolicy::default() }
+    RetryPolicy::default().max_attempts(max_attempts)
 }

@@ -196,11 +196,11 @@ mod tests {
     #[test]
     fn retries_take_as_long_as_their_waits_and_attempts() {
         let secs = Duration::from_secs;
-        let retry = |base, max, attempts| RetryPolicy {
-            base_delay: secs(base),
-            max_delay: secs(max),
-            max_attempts: attempts,
-            ..RetryPolicy::default()
+        let retry = |base, max, attempts| {
+            RetryPolicy::default()
+                .base_delay(secs(base))
+                .max_delay(secs(max))
+                .max_attempts(attempts)
         };
         assert_eq!(retries_take(&retry(1, 5, 5), secs(2)), secs(1 + 2 + 4 + 5 + 5 * 2));
         assert_eq!(retries_take(&retry(1, 5, 1), secs(2)), secs(2));

@@ -70,6 +70,7 @@ impl Found {
 
 /// What a person should look at, a sentence each, with the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct WalAdvice {
     /// Trouble now.
     pub attention: Vec<String>,

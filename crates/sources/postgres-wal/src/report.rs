@@ -54,6 +54,7 @@ impl SlotStanding {
 
 /// One consumer in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WalConsumer {
     /// Who.
     pub consumer: ConsumerName,
@@ -68,6 +69,7 @@ pub struct WalConsumer {
 
 /// How the log stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WalReport {
     /// What the slot is.
     pub slot: SlotStanding,

@@ -17,6 +17,7 @@ use crate::{CosmosStore, Inner};
 
 /// From where the numbers of a batch's events go on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Numbering {
     /// After the number that the entity's document has as `lastSeq`; 0 for a new entity. The batch
     /// has to write the entity, in the version in which that number was read, with the last

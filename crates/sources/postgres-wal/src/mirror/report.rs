@@ -12,6 +12,7 @@ use crate::PostgresWal;
 
 /// One consumer in the copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MirroredConsumer {
     /// Who.
     pub consumer: String,
@@ -25,6 +26,7 @@ pub struct MirroredConsumer {
 
 /// How the copy stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MirrorReport {
     /// Where it is, without secrets.
     pub place: String,
