@@ -2,7 +2,7 @@
 //!
 //! What lives here: the run over `tests/misuse`; the programs name the façade alone, as users do.
 //! They stand beside the derives and not beside the façade, so that they are always compiled with
-//! its default features. What does not: programs that compile.
+//! the same features. What does not: programs that compile.
 //! Invariant: each program fails for the one reason that its file's name gives.
 
 /// Case O9: an append that outlives its transaction is among them (`append_after_commit`,

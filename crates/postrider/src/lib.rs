@@ -28,11 +28,10 @@
 //! # }
 //! ```
 //!
-//! Each store has its own `append`, because each driver has its own transactions: for SQLite see
-//! [`sqlite::append`], for PostgreSQL [`postgres::Outbox`](postgres), for SQL Server
-//! [`sqlserver::Outbox`](sqlserver), for Azure Cosmos DB [`cosmos::CosmosStore::append`]. Where
-//! entities are stored as documents, a [`UnitOfWork`] saves them and the events they raised in one
-//! commit.
+//! On every store the call is `store.outbox().append(&mut tx, &events)`, where `tx` is your own
+//! transaction: see [`sqlite::Outbox`], [`postgres::Outbox`], [`sqlserver::Outbox`] and
+//! [`cosmos::Outbox`]. Where entities are stored as documents, a [`UnitOfWork`] saves them and the
+//! events they raised in one commit.
 //!
 //! # Delivering it
 //!
@@ -43,12 +42,14 @@
 //!
 //! # Features
 //!
+//! No store is on by default: choose yours.
+//!
 //! | feature | default | gives |
 //! |---|---|---|
-//! | `sqlite` | yes | [`sqlite`]: outbox, feed, documents and inbox in SQLite, by `rusqlite` |
-//! | `sqlx` | no | SQLite: append and inbox inside transactions of `sqlx` |
+//! | `sqlite` | no | [`sqlite`]: outbox, feed, documents and inbox in SQLite, by `rusqlite` |
+//! | `sqlite-sqlx` | no | append and inbox inside transactions of `sqlx` |
 //! | `postgres` | no | [`postgres`]: the same in PostgreSQL, by `tokio-postgres` and `deadpool` |
-//! | `postgres-sqlx` | no | append in transactions of `sqlx` |
+//! | `postgres-sqlx` | no | append and inbox inside transactions of `sqlx` |
 //! | `postgres-wal` | no | [`postgres_wal`]: reads that outbox from the write-ahead log |
 //! | `sqlserver` | no | [`sqlserver`]: the same in SQL Server and Azure SQL, by `tiberius` |
 //! | `sqlserver-entra` | no | the same with tokens of Microsoft Entra ID |
@@ -62,15 +63,22 @@
 //! | `rabbitmq` | no | [`sinks::rabbitmq`](sinks): events as messages of RabbitMQ |
 //! | `redis` | no | [`sinks::redis`](sinks): events as entries of Redis streams |
 //! | `servicebus` | no | [`sinks::servicebus`](sinks): events as Azure Service Bus messages |
+//! | `servicebus-entra` | no | the same with tokens of Microsoft Entra ID |
 
 extern crate self as postrider;
 
+pub mod adapter;
 #[cfg(feature = "relay")]
 pub mod relay;
 pub mod sinks;
 
 #[doc(inline)]
-pub use postrider_core::*;
+pub use postrider_core::{
+    Clock, ConsumerName, ContentType, DocumentError, DocumentStore, ETag, EntraCredential, Error,
+    ErrorKind, Event, EventId, EventType, GroupName, Handled, Headers, InboxOptions, Key, NewEvent,
+    NewEventBuilder, OnDuplicate, PartitionId, Position, Record, Result, SchemaOnOpen, Secret,
+    TRACEPARENT, TRACESTATE, Timestamp, Topic, TraceContext, Unroutable, limits,
+};
 #[doc(inline)]
 pub use postrider_macros::{DomainEvent, Entity};
 #[cfg(feature = "postgres-wal")]
@@ -89,7 +97,12 @@ pub use postrider_store_sqlite as sqlite;
 #[doc(inline)]
 pub use postrider_store_sqlserver as sqlserver;
 #[doc(inline)]
-pub use postrider_unit_of_work::*;
+pub use postrider_unit_of_work as unit_of_work;
+#[doc(inline)]
+pub use postrider_unit_of_work::{
+    CommitError, DomainEvent, Entity, EntityRead, EventOf, PendingEvents, Removal, Repository,
+    UnitOfWork,
+};
 #[cfg(feature = "relay")]
 #[doc(inline)]
 pub use relay::{Relay, Subscription, SystemClock};

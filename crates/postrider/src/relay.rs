@@ -8,13 +8,12 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 
+pub use postrider_core::{OnFailure, RelayId, RetentionPolicy, RetryPolicy, StartFrom};
 pub use postrider_relay::*;
 pub use tokio_util::sync::CancellationToken;
 
-use crate::{
-    ConsumerName, Feed, FeedSource, GroupName, PollInterval, RelayId, RelayStore, Result, Sink,
-    Source,
-};
+use crate::adapter::{Feed, FeedSource, PollInterval, RelayStore, Sink, Source};
+use crate::{ConsumerName, GroupName, Result};
 
 /// The group of relays that are embedded in an application.
 const EMBEDDED_GROUP: &str = "embedded";
@@ -24,7 +23,8 @@ const EMBEDDED_GROUP: &str = "embedded";
 /// Every process of an application may run one: they share the partitions between them.
 ///
 /// # Examples
-/// ```
+#[cfg_attr(all(feature = "jsonl", feature = "sqlite"), doc = "```")]
+#[cfg_attr(not(all(feature = "jsonl", feature = "sqlite")), doc = "```ignore")]
 /// use postrider::relay::embedded;
 /// use postrider::sinks::jsonl::JsonLines;
 /// use postrider::sqlite::{SqliteOptions, SqliteStore};

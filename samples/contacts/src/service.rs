@@ -186,6 +186,7 @@ async fn commit(unit: &mut UnitOfWork<dyn DocumentStore>, id: Uuid) -> Result<ET
         Err(CommitError::Invalid(error)) => Problem::internal(error.chain()),
         Err(CommitError::Handler(error)) => Problem::internal(error.to_string()),
         Err(CommitError::Store(error)) => error.into(),
+        Err(other) => Problem::internal(other.to_string()),
     };
     Err(Failure::Other(problem))
 }
@@ -203,9 +204,9 @@ mod tests {
 
     use async_trait::async_trait;
     use axum::response::IntoResponse as _;
-    use postrider::{
+    use postrider::SystemClock;
+    use postrider::adapter::{
         Document, DocumentBatch, DocumentPage, DocumentRead, PageRequest, SavedDocument,
-        SystemClock,
     };
 
     use super::*;

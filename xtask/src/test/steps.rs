@@ -147,10 +147,8 @@ fn sqlserver(workspace: &Workspace) -> Result<Outcome> {
     }
     let mut command = workspace.cargo();
     command.args(["test", "--workspace", "--all-features", "--locked", "--no-fail-fast"]);
-    judged(
-        "sqlserver",
-        command.args(["--test", "it", "--", "sql::behaviour::", "server::suites::"]),
-    )
+    command.args(["--test", "it", "--", "--include-ignored"]);
+    judged("sqlserver", command.args(["sql::behaviour::", "server::suites::", "sqlserver_outbox"]))
 }
 
 fn fault_smoke(workspace: &Workspace) -> Result<Outcome> {

@@ -4,7 +4,7 @@
 //! Invariant: what the README shows is what is compiled and run here.
 
 use std::io::{BufRead, BufReader};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use crate::examples::{example, exit_in_time};
 
@@ -38,7 +38,15 @@ fn it_takes_at_most_twelve_lines_of_user_code() {
 #[test]
 fn it_delivers_its_event_and_ctrl_c_drains_it() {
     let folder = tempfile::tempdir().unwrap();
-    let mut child = example("hello_outbox", &folder).stdout(Stdio::piped()).spawn().unwrap();
+    assert_delivers(&mut example("hello_outbox", &folder));
+    let shop = postrider::sqlite::rusqlite::Connection::open(folder.path().join("shop.db"));
+    let total = shop.unwrap().query_row("SELECT total FROM orders", [], |row| row.get(0));
+    assert_eq!(total, Ok(1999));
+}
+
+/// Runs the program of any store until its event arrives, then stops it with Ctrl-C.
+pub(crate) fn assert_delivers(command: &mut Command) {
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
     lines.read_line(&mut line).unwrap();
@@ -51,7 +59,37 @@ fn it_delivers_its_event_and_ctrl_c_drains_it() {
     assert_eq!(delivered["topic"], "orders");
     assert_eq!(delivered["key"], "42");
     assert_eq!(delivered["data"], serde_json::json!({ "order": 42 }));
-    let shop = postrider::sqlite::rusqlite::Connection::open(folder.path().join("shop.db"));
-    let total = shop.unwrap().query_row("SELECT total FROM orders", [], |row| row.get(0));
-    assert_eq!(total, Ok(1999));
+}
+
+#[test]
+fn every_store_has_the_same_program() {
+    let start = SOURCE.find("#[derive").unwrap();
+    let event = &SOURCE[start..SOURCE.find("    let store").unwrap()];
+    let relay = &SOURCE[SOURCE.find("Ok(embedded").unwrap()..];
+    for other in [
+        include_str!("../../examples/cosmos_outbox.rs"),
+        include_str!("../../examples/postgres_outbox.rs"),
+        include_str!("../../examples/sqlserver_outbox.rs"),
+    ] {
+        assert!(other.contains(event) && other.ends_with(relay), "{other}");
+        assert!(other.contains("tx, &[OrderPlaced { order: 42 }.to_event()?])"), "{other}");
+    }
+}
+
+#[cfg(feature = "cosmos")]
+#[test]
+fn cosmos_outbox_delivers_its_event() {
+    let folder = tempfile::tempdir().unwrap();
+    let account = postrider_servers::cosmos::Cosmos::start().unwrap();
+    let url = account.connection_string();
+    assert_delivers(example("cosmos_outbox", &folder).env("DATABASE_URL", url));
+}
+
+#[cfg(feature = "sqlserver")]
+#[test]
+#[ignore = "needs a server; `cargo xtask test` runs it where POSTRIDER_TEST_SQLSERVER names one"]
+fn sqlserver_outbox_delivers_its_event() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = std::env::var("POSTRIDER_TEST_SQLSERVER").unwrap();
+    assert_delivers(example("sqlserver_outbox", &folder).env("DATABASE_URL", url));
 }

@@ -8,6 +8,7 @@
 #![expect(clippy::unwrap_used, reason = "in a test, a panic is the report")]
 
 mod examples;
+mod features;
 mod hello;
 #[cfg(feature = "postgres")]
 mod on_postgres;

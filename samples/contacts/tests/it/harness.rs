@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use postrider::adapter::{BatchLimit, Entry, Feed};
 use postrider::postgres::{PostgresOptions, PostgresStore};
 use postrider::sqlite::rusqlite::Connection;
 use postrider::sqlite::{SqliteOptions, SqliteStore};
-use postrider::{BatchLimit, ConsumerName, Entry, Feed, Position, Record};
+use postrider::{ConsumerName, Position, Record};
 use postrider_sample_contacts::{Config, StoreConfig, serve};
 use postrider_servers::postgres;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};

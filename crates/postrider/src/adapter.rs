@@ -1,0 +1,15 @@
+//! The traits that stores and sinks implement, and the values that they exchange with a relay.
+//!
+//! What lives here: what you need to write a store or sink, or to call one directly, for example to
+//! read a feed or list dead letters. What does not: what is needed to append and deliver events.
+//! Invariant: a struct that an adapter fills in is exhaustive, so that no new field goes unnoticed.
+
+#[doc(inline)]
+pub use postrider_core::{
+    Acquired, Batch, BatchLimit, Capabilities, Chain, Checkpoint, Checkpoints, ConsumerProgress,
+    DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, Document,
+    DocumentBatch, DocumentOperation, DocumentPage, DocumentRead, Entry, Epoch, Feed, FeedPage,
+    FeedSource, Heartbeat, HeldLease, LeaseInfo, Leases, Malformed, NewDeadLetter, News, Outcome,
+    PageRequest, PollInterval, Pruned, Publish, ReadOutcome, Reader, RelayStore, Renewal,
+    Retention, SavedDocument, Sink, Source, Successor, Tally, by_key, key_hash, store, ulid,
+};
