@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 #[cfg(feature = "cosmos")]
 use postrider::cosmos::{CosmosConfig, CosmosStore, create_containers};
 use postrider::postgres::{PostgresOptions, PostgresStore};
@@ -29,7 +30,13 @@ const TOPIC: &str = "contacts";
 ///
 /// # Errors
 /// The store cannot be opened, or a secret has not the form of one.
-pub async fn open(config: Config) -> anyhow::Result<Service> {
+#[inline(never)]
+pub fn open(config: Config) -> BoxFuture<'static, anyhow::Result<Service>> {
+    // Boxed, so that opening the stores is compiled here and not in each caller.
+    Box::pin(build_service(config))
+}
+
+async fn build_service(config: Config) -> anyhow::Result<Service> {
     let (documents, journal) = open_store(config.store).await?;
     let secrets = &config.webhook_secrets;
     let verifier = (!secrets.is_empty()).then(|| Verifier::new(secrets)).transpose();

@@ -6,7 +6,9 @@
 use axum::Router;
 use axum::extract::FromRef;
 use axum::middleware::from_fn;
+use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Preconditions;
 use crate::problem::{Problem, answer_with_problems};
@@ -29,7 +31,19 @@ impl Service {
     /// Serves until `stop` completes; then drains: requests under way are answered, and event
     /// streams end.
     pub async fn serve(&self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        server::serve(listener, self.router(), self.draining().clone(), stop).await;
+        let stopped = CancellationToken::new();
+        let wait = async {
+            stop.await;
+            stopped.cancel();
+        };
+        tokio::join!(wait, self.serve_boxed(listener, stopped.clone()));
+    }
+
+    /// Not generic and boxed, so that the server is compiled here and not in each caller.
+    #[inline(never)]
+    fn serve_boxed(&self, listener: TcpListener, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        let draining = self.draining().clone();
+        Box::pin(server::serve(listener, self.router(), draining, stop.cancelled_owned()))
     }
 }
 
