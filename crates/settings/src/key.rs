@@ -1,0 +1,171 @@
+//! A key of the configuration file, and the values it takes.
+//!
+//! What lives here: `Key`, `Shape`, `Value`, and parsing a text by its key. What does not: TOML
+//! (`reader.rs`) and Rust's field types (`setting.rs`).
+//! Invariant: an error never repeats a value whose shape is a text or a secret.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::problem::suggest;
+use crate::units::{format_duration, format_size, parse_duration, parse_size, to_millis};
+
+/// How a key's value is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shape {
+    /// A text that is not empty.
+    Text,
+    /// A text that may be empty.
+    TextOrEmpty,
+    /// A path. A relative one starts at the folder of the file; `-` is kept as it is.
+    Path,
+    /// A text that is never shown.
+    Secret,
+    /// A list of texts that are never shown.
+    Secrets,
+    /// A table of names and texts that are never shown.
+    SecretTable,
+    /// One of these words.
+    Choice(&'static [&'static str]),
+    /// A length of time, such as `"5s"`.
+    Duration,
+    /// A length of time, or `"off"` for `None`.
+    DurationOrOff,
+    /// A size, such as `"64MiB"`. A bare number counts bytes.
+    Size,
+    /// A whole number.
+    Integer,
+    /// A number from 0 to 1.
+    Fraction,
+    /// `true` or `false`.
+    Switch,
+}
+
+/// A value that fits its key. It may hold secrets, so it has no `Debug`.
+#[derive(Clone)]
+pub enum Value {
+    /// No value: left out without a default, or `"off"`.
+    Absent,
+    /// A text, a secret or the word of a choice.
+    Text(String),
+    /// A path, already joined to the folder of the file.
+    Path(PathBuf),
+    /// A list of texts.
+    List(Vec<String>),
+    /// Names and texts.
+    Table(Vec<(String, String)>),
+    /// A count, milliseconds or bytes.
+    Number(u64),
+    /// A number from 0 to 1.
+    Fraction(f64),
+    /// `true` or `false`.
+    Switch(bool),
+}
+
+/// One key, as `#[derive(Settings)]` declares it.
+#[derive(Debug)]
+pub struct Key {
+    /// The name in the file.
+    pub name: &'static str,
+    /// What it means, as one line of Markdown.
+    pub doc: &'static str,
+    /// How its value is written.
+    pub shape: Shape,
+    /// Whether it must be given.
+    pub required: bool,
+    /// The default, as in the file but without quotes.
+    pub default: Option<&'static str>,
+    /// The bounds of a count, of milliseconds or of bytes.
+    pub range: RangeInclusive<u64>,
+    /// The name in earlier versions.
+    pub was: Option<&'static str>,
+}
+
+impl Key {
+    /// Parses a single value that is written without quotes.
+    pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
+        let refuse = |what: &str| format!("{what}; write {}", self.describe_value());
+        let check = |number: Option<u64>, shown: String| {
+            let number = number.filter(|number| self.range.contains(number));
+            number.map(Value::Number).ok_or_else(|| self.describe_out_of_range(&shown))
+        };
+        match self.shape {
+            shape if text.is_empty() && shape != Shape::TextOrEmpty => Err(refuse("is empty")),
+            Shape::Choice(words) if !words.contains(&text) => {
+                let hint = suggest(text, words.iter().copied());
+                Err(format!("{text:?} is not one of {}{hint}", self.describe_value()))
+            }
+            Shape::Text | Shape::TextOrEmpty | Shape::Secret | Shape::Path | Shape::Choice(_) => {
+                Ok(Value::Text(text.to_owned()))
+            }
+            Shape::DurationOrOff if text == "off" => Ok(Value::Absent),
+            Shape::Duration | Shape::DurationOrOff => {
+                check(Some(to_millis(parse_duration(text)?)), format!("{text:?}"))
+            }
+            Shape::Size => check(Some(parse_size(text)?), format!("{text:?}")),
+            Shape::Integer => check(text.parse().ok(), text.to_owned()),
+            Shape::Fraction => match text.parse() {
+                Ok(number) if (0.0..=1.0).contains(&number) => Ok(Value::Fraction(number)),
+                _ => Err(refuse(&format!("{text} is out of range"))),
+            },
+            Shape::Switch => text.parse().map(Value::Switch).map_err(|_| refuse("found a text")),
+            Shape::Secrets | Shape::SecretTable => Err(refuse("found a text")),
+        }
+    }
+
+    pub(crate) fn parse_default(&self) -> Value {
+        let Some(text) = self.default else { return Value::Absent };
+        self.parse(text).expect("a declared default fits its key")
+    }
+
+    /// Returns whether a single value of this key is written in quotes.
+    pub fn is_quoted(&self) -> bool {
+        !matches!(self.shape, Shape::Integer | Shape::Fraction | Shape::Switch)
+    }
+
+    /// Returns the default as TOML, which is also valid JSON.
+    pub fn format_default(&self) -> Option<String> {
+        let text = self.default?;
+        Some(if self.is_quoted() { format!("{text:?}") } else { text.to_owned() })
+    }
+
+    /// Returns the range with its units, such as `1ms to 10m`.
+    pub fn format_range(&self) -> String {
+        let least = self.format_number(*self.range.start());
+        format!("{least} to {}", self.format_number(*self.range.end()))
+    }
+
+    pub(crate) fn format_number(&self, number: u64) -> String {
+        match self.shape {
+            Shape::Duration | Shape::DurationOrOff => {
+                format_duration(Duration::from_millis(number))
+            }
+            Shape::Size => format_size(number),
+            _ => number.to_string(),
+        }
+    }
+
+    pub(crate) fn describe_out_of_range(&self, shown: &str) -> String {
+        format!("{shown} is out of range; give {}", self.format_range())
+    }
+
+    /// Describes a valid value, for an error.
+    pub(crate) fn describe_value(&self) -> String {
+        let text = match self.shape {
+            Shape::Text | Shape::TextOrEmpty | Shape::Path | Shape::Secret => {
+                "a text in quotes, such as \"…\""
+            }
+            Shape::Secrets => "a list of texts, such as [\"env:SECRET\"]",
+            Shape::SecretTable => "a table, such as { authorization = \"env:TOKEN\" }",
+            Shape::Choice(words) => &format!("\"{}\"", words.join("\" or \"")),
+            Shape::Duration => "a length of time, such as \"5s\" or \"100ms\"",
+            Shape::DurationOrOff => "a length of time, such as \"7d\", or \"off\"",
+            Shape::Size => "a size, such as \"64MiB\"",
+            Shape::Integer => &format!("a whole number from {}", self.format_range()),
+            Shape::Fraction => "a number from 0 to 1",
+            Shape::Switch => "true or false, without quotes",
+        };
+        text.to_owned()
+    }
+}

@@ -1,0 +1,32 @@
+//! Settings that are declared once: for Rust callers, `postrider.toml`, its schema and its page.
+//!
+//! What lives here: [`Settings`] and its derive, keys, units, and (with the feature `toml`) reading
+//! one table of a file. What does not: the keys of any store or sink, and the layout of the file.
+//! Invariant: a key has the same default and the same range in Rust and in the file.
+
+// The derive's output names this crate.
+extern crate self as postrider_settings;
+
+mod entra;
+mod key;
+mod problem;
+#[cfg(feature = "toml")]
+mod reader;
+#[cfg(feature = "toml")]
+mod references;
+mod section;
+mod setting;
+mod settings;
+pub mod units;
+
+pub use entra::EntraConfig;
+pub use key::{Key, Shape, Value};
+pub use postrider_settings_derive::Settings;
+pub use problem::{Place, Problem, Problems, nearest, suggest};
+#[cfg(feature = "toml")]
+pub use reader::{Reader, describe_type, from_toml, upgrade_value};
+#[cfg(feature = "toml")]
+pub use references::Lookup;
+pub use section::Section;
+pub use setting::Setting;
+pub use settings::{Settings, SinkContext, SinkSettings};

@@ -1,0 +1,274 @@
+//! From a TOML table to a section.
+//!
+//! What lives here: syntax errors, unknown, former and missing keys, and the types of values. What
+//! does not: which tables a file has, and rules between values.
+//! Invariant: reading continues after a problem, so that all problems are reported at once.
+
+use std::path::Path;
+
+use toml::Spanned;
+use toml::de::{DeInteger, DeTable, DeValue};
+
+use crate::references::{Lookup, look_up};
+use crate::units::SECOND;
+use crate::{Key, Place, Problem, Problems, Section, Settings, Shape, Value, nearest};
+
+/// Reads settings from TOML that holds their keys and nothing else.
+///
+/// `env:` and `file:` values are looked up, so the text must come from a trusted source. Relative
+/// paths start at the current folder. Rules between keys are left to the struct's own `check`.
+///
+/// # Errors
+/// All problems, each with its line and column.
+pub fn from_toml<T: Settings>(text: &str) -> Result<T, Problems> {
+    let mut reader = Reader::new(text, Path::new("TOML"), Lookup::Resolve);
+    let table = reader.parse()?;
+    let section = reader.read_section("settings", Place::START, &table, T::keys());
+    reader.check()?;
+    Ok(T::read(&section))
+}
+
+/// Reads the tables of one file and collects its problems.
+pub struct Reader<'a> {
+    text: &'a str,
+    file: &'a Path,
+    /// Whether `env:` and `file:` values are looked up.
+    pub lookup: Lookup,
+    /// The problems found so far.
+    pub problems: Vec<Problem>,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader for `text`, the contents of `file`.
+    pub fn new(text: &'a str, file: &'a Path, lookup: Lookup) -> Self {
+        Self { text, file, lookup, problems: Vec::new() }
+    }
+
+    /// Parses the text.
+    ///
+    /// # Errors
+    /// All syntax errors. Checking the keys of a broken file would add false problems.
+    pub fn parse(&mut self) -> Result<DeTable<'a>, Problems> {
+        let (table, errors) = DeTable::parse_recoverable(self.text);
+        for error in errors {
+            let place = Place::of(self.text, error.span().map_or(0, |span| span.start));
+            self.report(place, "", &format!("not TOML: {}", error.message().replace('\n', "; ")));
+        }
+        self.check().map(|()| table.into_inner())
+    }
+
+    /// Checks that no problem was found so far.
+    ///
+    /// # Errors
+    /// The problems, in the order of the file.
+    pub fn check(&self) -> Result<(), Problems> {
+        Problems::check(self.file, self.problems.clone())
+    }
+
+    /// Returns where a key or value starts.
+    pub fn place_of<T>(&self, item: &Spanned<T>) -> Place {
+        Place::of(self.text, item.span().start)
+    }
+
+    /// Adds a problem.
+    pub fn report(&mut self, place: Place, key: &str, text: &str) {
+        self.problems.push(Problem { place: Some(place), key: key.into(), text: text.into() });
+    }
+
+    /// Reads the table `name`, which starts at `place`. A refused value counts as left out.
+    pub fn read_section(
+        &mut self,
+        name: &str,
+        place: Place,
+        table: &DeTable<'_>,
+        keys: Vec<&'static Key>,
+    ) -> Section {
+        let mut section = Section {
+            name: name.to_owned(),
+            place: Some(place),
+            folder: self.file.parent().unwrap_or(Path::new("")).to_owned(),
+            ..Section::default()
+        };
+        for (given, value) in table {
+            let full_name = format!("{name}.{}", given.get_ref());
+            let Some(key) = keys.iter().find(|key| key.name == given.get_ref()) else {
+                let text = describe_unknown_key(given.get_ref(), value.get_ref(), &keys);
+                self.report(self.place_of(given), &full_name, &text);
+                continue;
+            };
+            let place = self.place_of(value);
+            match self.read_value(key, value.get_ref(), &section.folder) {
+                Ok(Some(value)) => section.values.push((key.name, value, place)),
+                Ok(None) => {
+                    section.unresolved.push(key.name);
+                    section.values.push((key.name, key.parse_default(), place));
+                }
+                Err(text) => self.report(place, &full_name, &text),
+            }
+        }
+        for key in keys.iter().filter(|key| key.required && !table.contains_key(key.name)) {
+            let text = format!("is missing; write {} = {}", key.name, key.describe_value());
+            self.problems.push(section.refuse(key.name, &text));
+        }
+        Section { keys, ..section }
+    }
+
+    /// Returns `None` if the value has a reference that is not looked up.
+    fn read_value(
+        &self,
+        key: &Key,
+        value: &DeValue<'_>,
+        folder: &Path,
+    ) -> Result<Option<Value>, String> {
+        let refuse = |what: &str| format!("{what}; write {}", key.describe_value());
+        let read_item = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
+            DeValue::String(text) if text.is_empty() => Err(refuse("has an empty text")),
+            DeValue::String(text) => look_up(text, folder, self.lookup),
+            other => Err(refuse(&format!("found {} in it", describe_type(other)))),
+        };
+        let text = match (key.shape, value) {
+            (Shape::Secrets, DeValue::Array(list)) => {
+                let texts: Option<_> = list.iter().map(read_item).collect::<Result<_, _>>()?;
+                return Ok(texts.map(Value::List));
+            }
+            (Shape::SecretTable, DeValue::Table(table)) => {
+                let texts: Option<Vec<_>> =
+                    table.values().map(read_item).collect::<Result<_, _>>()?;
+                let names = table.keys().map(|name| name.get_ref().to_string());
+                return Ok(texts.map(|texts| Value::Table(names.zip(texts).collect())));
+            }
+            (_, DeValue::String(text)) if key.is_quoted() => {
+                let Some(text) = look_up(text, folder, self.lookup)? else { return Ok(None) };
+                text
+            }
+            (Shape::Integer | Shape::Size | Shape::Fraction, DeValue::Integer(number)) => {
+                read_integer(number).map_or(number.to_string(), |number| number.to_string())
+            }
+            (Shape::Fraction, DeValue::Float(number)) => number.as_str().to_owned(),
+            (Shape::Switch, DeValue::Boolean(on)) => on.to_string(),
+            (Shape::Text, DeValue::Datetime(time)) => time.to_string(),
+            _ => return Err(refuse(&format!("found {}", describe_type(value)))),
+        };
+        let value = key.parse(&text)?;
+        let is_path = key.shape == Shape::Path && text != "-";
+        Ok(Some(if is_path { Value::Path(folder.join(text)) } else { value }))
+    }
+}
+
+fn read_integer(number: &DeInteger<'_>) -> Option<u64> {
+    u64::from_str_radix(number.as_str(), number.radix()).ok()
+}
+
+fn describe_unknown_key(given: &str, value: &DeValue<'_>, keys: &[&Key]) -> String {
+    if let Some(key) = keys.iter().find(|key| key.was == Some(given)) {
+        let value = upgrade_value(key, value).unwrap_or_else(|| key.describe_value());
+        let name = key.name;
+        return format!("was renamed; write {name} = {value}, or run postrider config upgrade");
+    }
+    let valid: Vec<_> = keys.iter().map(|key| key.name).collect();
+    match nearest(given, valid.iter().copied()) {
+        Some(near) => format!("unknown key; did you mean {near:?}?"),
+        None => format!("unknown key; valid are {}", valid.join(", ")),
+    }
+}
+
+/// Converts the number of a key's former name to a TOML text with a unit: `5000` to `"5s"`.
+///
+/// The former name's ending gives the unit. Returns `None` if there is nothing to convert.
+pub fn upgrade_value(key: &Key, value: &DeValue<'_>) -> Option<String> {
+    let unit = match key.was?.rsplit_once('_')?.1 {
+        "ms" | "bytes" => 1,
+        "seconds" => SECOND,
+        _ => return None,
+    };
+    let number = read_integer(value.as_integer()?)?.checked_mul(unit)?;
+    Some(format!("{:?}", key.format_number(number)))
+}
+
+/// Names the type of a TOML value, for an error.
+pub fn describe_type(value: &DeValue<'_>) -> &'static str {
+    match value {
+        DeValue::String(_) => "a text",
+        DeValue::Integer(_) => "a whole number",
+        DeValue::Float(_) => "a number",
+        DeValue::Boolean(_) => "true or false",
+        DeValue::Datetime(_) => "a date",
+        DeValue::Array(_) => "a list",
+        DeValue::Table(_) => "a table",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use postrider_core::{Secret, Unroutable};
+
+    use super::*;
+    use crate::EntraConfig;
+    use crate::units::{GIB, TIMEOUTS};
+
+    /// A sample.
+    #[derive(Debug, Settings)]
+    struct Sample {
+        /// The server,
+        /// in two lines.
+        ///
+        /// Only for rustdoc.
+        #[setting(required, key = "url")]
+        server: Secret,
+        /// A time.
+        #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+        timeout: Duration,
+        /// A size.
+        #[setting(shape = Size, range = 1..=GIB)]
+        limit: Option<usize>,
+        /// A choice.
+        unroutable: Unroutable,
+        /// A group.
+        #[setting(flatten)]
+        entra: EntraConfig,
+        /// Not a key.
+        #[setting(skip)]
+        hidden: bool,
+    }
+
+    #[test]
+    fn fields_take_the_values_of_the_file_or_their_defaults() {
+        let text = "url = 'a'\nlimit = '2KiB'\nunroutable = 'park'\ntenant_id = 't'";
+        let sample: Sample = from_toml(text).expect("valid");
+        assert_eq!(sample.server.expose(), "a");
+        assert_eq!(sample.timeout, Duration::from_secs(5));
+        assert_eq!(sample.limit, Some(2_048));
+        assert_eq!(sample.unroutable, Unroutable::Park);
+        assert_eq!(sample.entra.tenant_id.as_deref(), Some("t"));
+        assert!(!sample.hidden);
+        assert_eq!(Sample::keys()[0].doc, "The server, in two lines.");
+    }
+
+    #[test]
+    fn all_problems_are_reported_with_their_places() {
+        let text = "limit = '2GiB'\ntimeout_ms = 90_000\nhidden = true\ntennant_id = 't'";
+        let problems = from_toml::<Sample>(text).expect_err("invalid").to_string();
+        for part in [
+            "1:1: settings.url: is missing",
+            "1:9: settings.limit: \"2GiB\" is out of range; give 1B to 1GiB",
+            "2:1: settings.timeout_ms: was renamed; write timeout = \"90s\"",
+            "3:1: settings.hidden: unknown key",
+            "4:1: settings.tennant_id: unknown key; did you mean \"tenant_id\"?",
+        ] {
+            assert!(problems.contains(part), "{part}: {problems}");
+        }
+    }
+
+    #[test]
+    fn a_value_set_in_rust_has_the_range_of_the_file() {
+        let sample = || Sample::read(&Section::default());
+        sample().check_ranges().expect("the defaults");
+        for timeout in [Duration::ZERO, Duration::from_millis(600_001), Duration::MAX] {
+            let error = Sample { timeout, ..sample() }.check_ranges().expect_err("refused").chain();
+            assert!(error.starts_with("timeout: ") && error.ends_with("1ms to 10m"), "{error}");
+        }
+        assert!(Sample { limit: Some(0), ..sample() }.check_ranges().is_err());
+    }
+}

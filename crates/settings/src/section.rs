@@ -1,0 +1,67 @@
+//! The values of one table of the configuration file.
+//!
+//! What lives here: `Section`, and placing a problem at one of its keys. What does not: filling it
+//! (`reader.rs`).
+//! Invariant: every value fits the shape and the range of its key.
+
+use std::path::PathBuf;
+
+use postrider_core::Error;
+
+use crate::{Key, Place, Problem, Setting, Value};
+
+/// One table of the file after reading. The default is a table without values.
+#[derive(Clone, Default)]
+pub struct Section {
+    /// The name in messages, such as `sink[0]`.
+    pub name: String,
+    /// Where the table starts; `None` if the file does not have it.
+    pub place: Option<Place>,
+    /// The folder at which relative paths start.
+    pub folder: PathBuf,
+    /// The keys whose `env:` or `file:` value was not looked up. They read as their defaults.
+    pub unresolved: Vec<&'static str>,
+    pub(crate) keys: Vec<&'static Key>,
+    pub(crate) values: Vec<(&'static str, Value, Place)>,
+}
+
+impl Section {
+    /// Returns the key's value, or its default.
+    ///
+    /// # Panics
+    /// If the key declares a default that it refuses.
+    pub fn get<T: Setting>(&self, key: &Key) -> T {
+        T::from_value(self.get_value(key))
+    }
+
+    fn get_value(&self, key: &Key) -> Value {
+        let given = self.values.iter().find(|(name, ..)| *name == key.name);
+        given.map_or_else(|| key.parse_default(), |(_, value, _)| value.clone())
+    }
+
+    /// Returns the value or default of a key that only some kinds have, such as `partitions`.
+    pub fn find<T: Setting>(&self, name: &str) -> Option<T> {
+        self.get(self.keys.iter().find(|key| key.name == name)?)
+    }
+
+    /// Returns where the file gives a value for the key, if it does.
+    pub fn place_of(&self, key: &str) -> Option<Place> {
+        self.values.iter().find(|(name, ..)| *name == key).map(|(.., place)| *place)
+    }
+
+    /// Builds a problem at the key's value, or at the table if the key was left out.
+    pub fn refuse(&self, key: &str, text: &str) -> Problem {
+        let place = self.place_of(key).or(self.place);
+        Problem { place, key: format!("{}.{key}", self.name), text: text.to_owned() }
+    }
+
+    /// Places an adapter's error at the first of `keys` that its text names.
+    pub fn locate(&self, keys: &[&Key], error: &Error) -> Problem {
+        let text = error.chain();
+        let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        match words.find(|word| keys.iter().any(|key| key.name == *word)) {
+            Some(key) => self.refuse(key, text.strip_prefix(&format!("{key}: ")).unwrap_or(&text)),
+            None => Problem { place: self.place, key: self.name.clone(), text },
+        }
+    }
+}
