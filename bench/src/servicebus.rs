@@ -125,7 +125,8 @@ async fn one_by_one(events: usize, latency: Duration) -> Result<Run> {
 async fn open(latency: Duration) -> Result<(Emulator, ServiceBus)> {
     let entity = Entity { requires_session: true, ..Entity::default() };
     let emulator = Emulator::start(Config::default().with_queue(QUEUE, entity)).await?;
-    let mut config = ServiceBusConfig::new(Secret::new(emulator.connection_string()));
+    let mut config =
+        ServiceBusConfig::new().connection_string(Secret::new(emulator.connection_string()));
     config.entity = Some(QUEUE.to_owned());
     let sink = ServiceBus::new(&config, Arc::new(SystemClock))?;
     sink.check().await?;

@@ -165,17 +165,17 @@ impl Setup {
                 "kind = \"webhook\"\nurl = \"http://{address}/\"\nallow_private = true\n\
                  signing_keys = [\"{signing_key}\"]\n\
                  headers = {{ {RELAY_HEADER} = \"{number}\" }}\n\
-                 timeout_ms = 1500\nconcurrency = 8\n"
+                 timeout = \"1500ms\"\nconcurrency = 8\n"
             ),
             Target::Jsonl { path, rotate_bytes } => {
-                let rotation = rotate_bytes.map(|bytes| format!("rotate_bytes = {bytes}\n"));
+                let rotation = rotate_bytes.map(|bytes| format!("rotate_size = \"{bytes}B\"\n"));
                 format!("kind = \"jsonl\"\npath = {path:?}\n{}", rotation.unwrap_or_default())
             }
             // As patient as with the receiver of a webhook.
             Target::Servicebus { connection_string } => format!(
                 "kind = \"servicebus\"\nconnection_string = {connection_string:?}\n\
-                 entity = \"{QUEUE}\"\ndedup_window = \"1h\"\ntimeout_ms = 1500\n\
-                 connect_timeout_ms = 1500\n"
+                 entity = \"{QUEUE}\"\ndedup_window = \"1h\"\ntimeout = \"1500ms\"\n\
+                 connect_timeout = \"1500ms\"\n"
             ),
             Target::Broker { settings } => settings.clone(),
         };

@@ -147,11 +147,12 @@ fn record(number: u128, key: &str) -> Record {
 async fn play(right: u8, wrong: Wrong<'_>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
-    let mut config = ServiceBusConfig::new(Secret::new(format!(
+    let mut config = ServiceBusConfig::new().connection_string(Secret::new(format!(
         "Endpoint=sb://127.0.0.1:{port};SharedAccessKeyName=RootManageSharedAccessKey;\
          SharedAccessKey=SAS_KEY_VALUE;UseDevelopmentEmulator=true;EntityPath=orders"
     )));
-    (config.timeout_ms, config.connect_timeout_ms) = (WAIT_MS, WAIT_MS);
+    config.timeout = std::time::Duration::from_millis(WAIT_MS);
+    config.connect_timeout = config.timeout;
     let sink = ServiceBus::new(&config, Arc::new(Still)).expect("the settings are right");
     let service = async {
         if let Ok((socket, _)) = listener.accept().await {

@@ -62,15 +62,13 @@ pub(crate) fn sink(place: &str) -> Result<Arc<dyn Sink>> {
     });
     match parts {
         Some(("nats", address, name)) => {
-            let config = NatsConfig {
-                subject: format!("{name}.{{topic}}"),
-                stream: Some(name.to_owned()),
-                ..NatsConfig::new(vec![Secret::new(format!("nats://{address}"))])
-            };
+            let config = NatsConfig::new(vec![Secret::new(format!("nats://{address}"))])
+                .subject(format!("{name}.{{topic}}"))
+                .stream(name);
             Ok(Arc::new(postrider_sink_nats::Nats::new(&config)?))
         }
         Some(("kafka", address, name)) => {
-            let config = KafkaConfig { topic: name.to_owned(), ..KafkaConfig::new(address) };
+            let config = KafkaConfig::new(address).topic(name);
             Ok(Arc::new(postrider_sink_kafka::Kafka::new(&config)?))
         }
         _ => bail!("{place} is no place: nats://HOST:PORT/STREAM or kafka://HOST:PORT/TOPIC"),

@@ -79,7 +79,7 @@ fn sqlite_to_jsonl(events: u64) -> Result<f64> {
     sqlite_with_backlog(&database, events, 10_000)?;
     runtime()?.block_on(async {
         let store = SqliteStore::open(SqliteOptions::new(&database)).await?;
-        let config = JsonlConfig::file(folder.path().join("events.jsonl"));
+        let config = JsonlConfig::new(folder.path().join("events.jsonl"));
         let sink = Arc::new(JsonLines::new(&config, clock())?);
         let took = drain(relay(Arc::new(store), sink)?, events).await?;
         Ok(per_second(events, took))
@@ -107,7 +107,7 @@ fn peak_memory(events: u64) -> Result<f64> {
 pub(crate) fn drain_and_tell(database: &Path, file: &Path, events: u64) -> Result<()> {
     runtime()?.block_on(async {
         let store = SqliteStore::open(SqliteOptions::new(database)).await?;
-        let sink = Arc::new(JsonLines::new(&JsonlConfig::file(file), clock())?);
+        let sink = Arc::new(JsonLines::new(&JsonlConfig::new(file), clock())?);
         drain(relay(Arc::new(store), sink)?, events).await
     })?;
     println!("{}", peak_kib()?);

@@ -95,7 +95,7 @@ impl Broker for Topics {
             }
         };
         let brokers = format!("127.0.0.1:{port}");
-        let config = KafkaConfig { topic: name.to_owned(), ..KafkaConfig::new(brokers) };
+        let config = KafkaConfig::new(brokers).topic(name);
         Ok(Arc::new(postrider_sink_kafka::Kafka::new(&config)?))
     }
 

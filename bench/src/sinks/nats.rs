@@ -57,11 +57,8 @@ impl Broker for JetStream {
 
     fn sink(&self, name: &str, port: u16) -> Result<Arc<dyn Sink>> {
         let server = Secret::new(format!("nats://127.0.0.1:{port}"));
-        let config = NatsConfig {
-            subject: format!("{name}.{{topic}}"),
-            stream: Some(name.to_owned()),
-            ..NatsConfig::new(vec![server])
-        };
+        let config =
+            NatsConfig::new(vec![server]).subject(format!("{name}.{{topic}}")).stream(name);
         Ok(Arc::new(postrider_sink_nats::Nats::new(&config)?))
     }
 

@@ -56,10 +56,7 @@ impl Broker for Queues {
 
     fn sink(&self, name: &str, port: u16) -> Result<Arc<dyn Sink>> {
         let server = Secret::new(format!("amqp://guest:guest@127.0.0.1:{port}"));
-        let config = RabbitMqConfig {
-            routing_key: name.to_owned(),
-            ..RabbitMqConfig::new(vec![server], "")
-        };
+        let config = RabbitMqConfig::new(vec![server], "").routing_key(name);
         Ok(Arc::new(postrider_sink_rabbitmq::RabbitMq::new(&config)?))
     }
 

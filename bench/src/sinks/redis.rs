@@ -69,7 +69,7 @@ impl Broker for Streams {
 
     fn sink(&self, name: &str, port: u16) -> Result<Arc<dyn Sink>> {
         let url = Secret::new(format!("redis://127.0.0.1:{port}"));
-        let config = RedisConfig { stream: name.to_owned(), ..RedisConfig::new(url) };
+        let config = RedisConfig::new(url).stream(name);
         Ok(Arc::new(postrider_sink_redis::Redis::new(&config)?))
     }
 

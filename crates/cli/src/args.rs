@@ -12,8 +12,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use postrider_core::{
     ConsumerName, DeadLetterFilter, DeadLetterId, DeadLetterState, Key, StartFrom, Topic,
 };
+use postrider_settings::units::parse_duration;
 
-use crate::config::value::{read_duration, read_start};
+use crate::config::parse_start;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -186,7 +187,7 @@ Examples:
   postrider tail --from 2026-11-27T22:00:00Z --json  JSON lines for programs")]
 pub(crate) struct TailArgs {
     /// Begin at oldest, now, a time (RFC 3339) or a position
-    #[arg(long, value_name = "PLACE", default_value = "now", value_parser = read_start)]
+    #[arg(long, value_name = "PLACE", default_value = "now", value_parser = parse_start)]
     pub(crate) from: StartFrom,
     /// Only events with this key
     #[arg(long, value_parser = key)]
@@ -308,10 +309,10 @@ Examples:
   postrider replay --from oldest --sink audit --key order-17")]
 pub(crate) struct ReplayArgs {
     /// Begin at oldest, a time (RFC 3339) or after a position
-    #[arg(long, value_name = "PLACE", value_parser = read_start)]
+    #[arg(long, value_name = "PLACE", value_parser = parse_start)]
     pub(crate) from: StartFrom,
     /// End at a time (RFC 3339), a position, or now
-    #[arg(long, value_name = "PLACE", default_value = "now", value_parser = read_start)]
+    #[arg(long, value_name = "PLACE", default_value = "now", value_parser = parse_start)]
     pub(crate) to: StartFrom,
     /// The sink; may be left out when there is one only
     #[arg(long, value_parser = consumer)]
@@ -347,7 +348,7 @@ pub(crate) enum ConsumersCommand {
 #[derive(Debug, Args)]
 pub(crate) struct PruneArgs {
     /// Keep events younger than this; without it [relay] retention
-    #[arg(long, value_name = "DURATION", value_parser = read_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) keep: Option<Duration>,
     /// Count, and delete nothing
     #[arg(long)]
@@ -381,6 +382,14 @@ pub(crate) enum ConfigCommand {
     },
     /// Print the JSON Schema of the file
     Schema,
+    /// Rewrite the keys of an earlier version; comments and layout are kept
+    Upgrade {
+        /// The file; without it the one of --config
+        file: Option<PathBuf>,
+        /// List the changes and write nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
 }
 
 /// `completions`.

@@ -7,8 +7,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use postrider_core::{Error, ErrorKind};
-
-use crate::config::Problems;
+use postrider_settings::Problems;
 
 /// It failed, or not everything could be done.
 pub(crate) const FAILURE: u8 = 1;

@@ -12,7 +12,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-use crate::config::{LogConfig, TraceConfig, nearest};
+use crate::config::{LogConfig, LogFormat, TraceConfig, check_level};
 use crate::exit::Usage;
 #[cfg(feature = "otlp")]
 use crate::otlp;
@@ -56,27 +56,7 @@ impl Tracing {
 
 /// What a command without a configuration file of its own logs: warnings.
 pub(crate) fn quiet() -> LogConfig {
-    LogConfig { json: false, level: "warn".to_owned() }
-}
-
-/// Refuses what is no level and no list of directives. A bare word that is no level would be taken
-/// for a module's name, and everything else would fall silent.
-///
-/// # Errors
-/// What is wrong and what to write.
-pub(crate) fn check_level(text: &str) -> Result<(), String> {
-    const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
-    let remedy = "write error, warn, info, debug or trace, or directives such as \
-                  info,postrider_relay=debug";
-    for part in text.split(',').map(str::trim).filter(|part| !part.contains(['=', '['])) {
-        if !LEVELS.contains(&part.to_ascii_lowercase().as_str()) {
-            let meant = nearest(part, LEVELS.iter().copied());
-            let meant = meant.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default();
-            return Err(format!("{part:?} is no log level{meant}; {remedy}"));
-        }
-    }
-    let parsed = EnvFilter::builder().parse(text);
-    parsed.map(drop).map_err(|error| format!("{text:?} is no log level: {error}; {remedy}"))
+    LogConfig { format: LogFormat::Text, level: "warn".to_owned() }
 }
 
 /// The same with others' libraries as in [`OTHERS`], unless it names them.
@@ -107,7 +87,7 @@ pub(crate) fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Trac
     let directives = with_others(&directives);
     let filter = EnvFilter::builder().parse(&directives).context("read the log level")?;
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    let lines: Box<dyn Layer<Registry> + Send + Sync> = if log.json {
+    let lines: Box<dyn Layer<Registry> + Send + Sync> = if log.format == LogFormat::Json {
         lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
     } else {
         let color = colors_wanted() && std::io::stderr().is_terminal();

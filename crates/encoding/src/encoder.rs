@@ -12,19 +12,22 @@ use crate::source::EventSource;
 use crate::time::format_rfc3339;
 
 /// How an event becomes a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Encoding {
     /// The payload as body; the rest in the medium's own fields and headers.
     #[default]
-    #[serde(rename = "plain")]
     Plain,
     /// CloudEvents 1.0, binary mode: the payload as body, attributes as headers.
-    #[serde(rename = "cloudevents-binary")]
     CloudEventsBinary,
     /// CloudEvents 1.0, structured mode: one JSON document with the payload inside.
-    #[serde(rename = "cloudevents-structured")]
     CloudEventsStructured,
 }
+
+postrider_settings::choices!(Encoding {
+    Plain = "plain",
+    CloudEventsBinary = "cloudevents-binary",
+    CloudEventsStructured = "cloudevents-structured",
+});
 
 /// An encoded event.
 #[derive(Clone, PartialEq, Eq)]

@@ -39,8 +39,8 @@ async fn main() -> Result<(), AnyError> {
 
     let options = RelayOptions::new(GroupName::new("parcels")?, this_process());
     let clock = Arc::new(SystemClock);
-    let first = JsonLines::new(&JsonlConfig::file("first.jsonl"), clock.clone())?;
-    let second = JsonLines::new(&JsonlConfig::file("second.jsonl"), clock)?;
+    let first = JsonLines::new(&JsonlConfig::new("first.jsonl"), clock.clone())?;
+    let second = JsonLines::new(&JsonlConfig::new("second.jsonl"), clock)?;
     let relay = Relay::builder(feed_of(store.clone()), Arc::new(store), options)
         .sink(SinkOptions::new(ConsumerName::new("first")?), Arc::new(first))
         .sink(SinkOptions::new(ConsumerName::new("second")?), Arc::new(second))

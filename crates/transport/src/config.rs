@@ -7,10 +7,11 @@
 use std::path::PathBuf;
 
 use postrider_core::{Error, Result};
+use postrider_settings::Settings;
 
 /// Which servers a connection trusts, how the client proves itself, and where plain text may go.
-#[derive(Debug, Clone, Default, serde::Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct TlsConfig {
     /// PEM file with the only certificate authorities to trust. Without it, the system's are
     /// trusted.
@@ -22,6 +23,7 @@ pub struct TlsConfig {
     /// PEM file with the private key of `client_certificate_file`.
     pub client_key_file: Option<PathBuf>,
     /// Allows connections without TLS to hosts other than loopback.
+    #[setting(was = "allow_http")]
     pub allow_plain: bool,
 }
 

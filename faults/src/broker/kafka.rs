@@ -160,10 +160,10 @@ impl Server for Topic {
     fn hurry(&self) -> &'static str {
         const { assert!(LARGEST >= 65_536, "batch.size below is smaller") };
         if self.in_transactions {
-            return "timeout_ms = 3000\nconnect_timeout_ms = 3000\n\
+            return "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
                     librdkafka = { \"batch.size\" = \"65536\" }\n";
         }
-        "timeout_ms = 3000\nconnect_timeout_ms = 3000\n\
+        "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
          librdkafka = { \"queue.buffering.max.messages\" = \"16\", \"batch.size\" = \"65536\" }\n"
     }
 

@@ -79,7 +79,7 @@ impl Server for Stream {
     }
 
     fn hurry(&self) -> &'static str {
-        "timeout_ms = 1500\nconnect_timeout_ms = 1500\n"
+        "timeout = \"1500ms\"\nconnect_timeout = \"1500ms\"\n"
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -118,7 +118,7 @@ impl Server for Queue {
     }
 
     fn hurry(&self) -> &'static str {
-        "in_flight = 16\ntimeout_ms = 3000\nconnect_timeout_ms = 3000\n"
+        "in_flight = 16\ntimeout = \"3s\"\nconnect_timeout = \"3s\"\n"
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -111,7 +111,7 @@ impl Server for Stream {
     }
 
     fn hurry(&self) -> &'static str {
-        "timeout_ms = 3000\nconnect_timeout_ms = 3000\n"
+        "timeout = \"3s\"\nconnect_timeout = \"3s\"\n"
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -78,12 +78,12 @@ impl Server for Stream {
         let login = if self.limited { "relay:relay@" } else { "" };
         format!(
             "kind = \"redis\"\nurl = \"redis://{login}127.0.0.1:{port}\"\nstream = \"{STREAM}\"\n\
-             seen_for_ms = 3600000\n"
+             seen_for = \"1h\"\n"
         )
     }
 
     fn hurry(&self) -> &'static str {
-        "timeout_ms = 1500\nconnect_timeout_ms = 1500\n"
+        "timeout = \"1500ms\"\nconnect_timeout = \"1500ms\"\n"
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -13,8 +13,8 @@ use anyhow::{Context, Result};
 use postrider_servers::postgres::{Options, Version};
 
 use super::outcome::{Outcome, test_binaries};
+use super::sql_pages;
 use super::tally::Tally;
-use super::{settings, sql_pages};
 use crate::process;
 use crate::workspace::{TextFile, Workspace};
 
@@ -33,13 +33,6 @@ pub(super) fn run(workspace: &Workspace) -> Result<Outcome> {
     let target = test_binaries(workspace)?;
     let mut tally = Tally::default();
     let mut output = String::new();
-    match settings::undocumented(workspace, &target.join("postrider"))? {
-        None => tally.passed += 1,
-        Some(shown) => {
-            tally.failed += 1;
-            output.push_str(&shown);
-        }
-    }
     let files = workspace.files()?;
     let of_sql = sql_pages::run(&files, &target, &mut output)?;
     tally.passed += of_sql.passed;

@@ -11,7 +11,6 @@ pub(crate) mod excluded;
 mod outcome;
 mod quick;
 mod sdks;
-mod settings;
 mod sql_pages;
 mod steps;
 mod tally;

@@ -1,4 +1,4 @@
-//! `config check` and `config schema`.
+//! `config check`, `config schema` and `config upgrade`.
 //!
 //! What lives here: saying what is wrong with a file, or what may stand in one. What does not: the
 //! checks themselves (`crate::config`, and each sink's own).
@@ -7,12 +7,12 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use postrider_settings::{Lookup, Problem, Problems};
 use serde_json::json;
 
 use crate::args::{ConfigCommand, Global};
-use crate::compose;
-use crate::config::{self as configuration, Demand, Lookup, Problem, Problems, schema};
+use crate::config::{self as configuration, Demand, schema, upgrade};
 use crate::exit::USAGE;
 use crate::output::{Output, Tone};
 
@@ -24,6 +24,10 @@ pub(super) fn run(global: &Global, command: ConfigCommand, output: Output) -> Re
     match command {
         ConfigCommand::Schema => {
             output.json_document(&schema::schema())?;
+            Ok(ExitCode::SUCCESS)
+        }
+        ConfigCommand::Upgrade { file, dry_run } => {
+            upgrade_file(file.as_deref().unwrap_or(&global.config), dry_run, output)?;
             Ok(ExitCode::SUCCESS)
         }
         ConfigCommand::Check { file, skip_references } => {
@@ -50,22 +54,41 @@ pub(super) fn run(global: &Global, command: ConfigCommand, output: Output) -> Re
 
 fn check(file: &Path, lookup: Lookup) -> Result<String, Problems> {
     let config = configuration::load(file, Demand::SourceAndSinks, lookup)?;
-    let mut list = Vec::new();
     if lookup == Lookup::Resolve {
-        for sink in &config.sinks {
-            list.extend(compose::open_sink(sink).err());
-        }
+        config.build_sinks()?;
     }
-    if !list.is_empty() {
-        return Err(Problems::new(file, list));
-    }
-    let sinks: Vec<_> = config.sinks.iter().map(|sink| sink.name.as_str()).collect();
+    let sinks: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
     Ok(format!(
         "{}: usable; source {}, sinks {}",
         file.display(),
         config.source.kind,
         sinks.join(", ")
     ))
+}
+
+fn upgrade_file(file: &Path, dry_run: bool, output: Output) -> Result<()> {
+    let plan = upgrade::plan(&configuration::read_text(file, Demand::SourceAndSinks)?, file)?;
+    let shown = file.display();
+    let is_written = !dry_run && !plan.changes.is_empty();
+    if is_written {
+        upgrade::replace_file(file, &plan.text).with_context(|| format!("rewrite {shown}"))?;
+    }
+    if output.json {
+        let answer = json!({ "written": is_written, "changes": plan.changes, "notes": plan.notes });
+        return Ok(output.json_line(&answer)?);
+    }
+    for change in &plan.changes {
+        output.line(change)?;
+    }
+    for note in &plan.notes {
+        output.line(output.paint(Tone::Warn, format!("note: {note}")))?;
+    }
+    let outcome = match plan.changes.len() {
+        0 => "no key needs a new name",
+        _ if dry_run => "not written, because of --dry-run",
+        _ => "rewritten; now run postrider config check",
+    };
+    Ok(output.line(output.paint(Tone::Good, format!("{shown}: {outcome}")))?)
 }
 
 fn as_json(problems: &Problems) -> serde_json::Value {

@@ -11,7 +11,7 @@ use postrider_core::{ConsumerName, ConsumerProgress, Feed};
 use serde_json::json;
 
 use super::dead_letters::confirm;
-use super::{block_on, open, source_config};
+use super::prepare::{block_on, open, source_config};
 use crate::args::{ConsumersCommand, Global};
 use crate::exit::SourceContext;
 use crate::output::{Cell, Output, escape, time};

@@ -12,8 +12,8 @@ use postrider_core::{
 };
 use serde_json::{Value as Json, json};
 
+use super::prepare::{block_on, open, source_config};
 use super::tail::{headers_json, insert_payload};
-use super::{block_on, open, source_config};
 use crate::args::{DeadLettersCommand, Global, SettleArgs};
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Cell, Output, Tone, escape, is_interactive, time};

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use postrider_core::Secret;
+use postrider_core::{SchemaOnOpen, Secret};
 use postrider_sample_contacts as contacts;
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -27,11 +27,10 @@ use tokio_util::sync::CancellationToken;
 
 use servicebus::Bus;
 
-use super::open_with;
-use super::run::{build, open_sinks};
+use super::prepare::open_with;
+use super::run::build;
 use crate::admin;
 use crate::args::DemoArgs;
-use crate::compose::OnSchema;
 use crate::config::{self as configuration, AdminConfig, Config};
 use crate::logging;
 use crate::output::{Output, Tone, escape};
@@ -144,8 +143,8 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
         false => None,
     };
     let config = relay_config(&database, own, &key, bus.as_ref())?;
-    let opened = open_with(&config, OnSchema::Create).await?;
-    let sinks = open_sinks(&config)?;
+    let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
+    let sinks = config.build_sinks()?;
     let metrics = admin::record_metrics()?;
     let relay = build(&config, &opened, &sinks)?;
     let admin_listener = admin::bind(AdminConfig::Usual).await?;

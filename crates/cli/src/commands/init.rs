@@ -6,12 +6,11 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use postrider_core::ConsumerName;
+use postrider_core::{ConsumerName, SchemaOnOpen};
 use serde_json::json;
 
-use super::{block_on, open_with, source_config};
+use super::prepare::{block_on, open_with, source_config};
 use crate::args::{Global, InitArgs};
-use crate::compose::{self, OnSchema};
 use crate::exit::SourceContext;
 use crate::output::{Output, Tone, escape};
 
@@ -21,8 +20,9 @@ use crate::output::{Output, Tone, escape};
 /// When the database can't be opened or changed.
 pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<ExitCode> {
     let config = source_config(global)?;
+    let section = &config.source.section;
     if args.sql {
-        let sql = compose::schema_sql(&config.source)?;
+        let sql = config.source.adapter.schema_sql(section)?;
         if output.json {
             output.json_line(&json!({ "sql": sql }))?;
         } else {
@@ -31,7 +31,7 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
         return Ok(ExitCode::SUCCESS);
     }
     block_on(async {
-        let opened = open_with(&config, OnSchema::Create).await?;
+        let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
         let partitions = opened.source.partitions(&ConsumerName::new("init")?).await;
         let partitions = partitions.source_context("list partitions")?.len();
         if output.json {
@@ -46,7 +46,7 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
                 None => format!("{} is ready, with {partitions} partitions", opened.shown),
             };
             output.line(output.paint(Tone::Good, text))?;
-            let asked = compose::partitions_asked(&config.source);
+            let asked = section.place_of("partitions").and(section.find::<u64>("partitions"));
             if let Some(asked) = asked.filter(|asked| *asked != partitions as u64) {
                 let text = format!(
                     "[source] partitions = {asked} changes nothing: an outbox that exists keeps \

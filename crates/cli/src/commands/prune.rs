@@ -8,11 +8,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use postrider_core::RetentionPolicy;
+use postrider_settings::units::format_duration;
 use serde_json::json;
 
-use super::{block_on, open, source_config};
+use super::prepare::{block_on, open, source_config};
 use crate::args::{Global, PruneArgs};
-use crate::config::value::show_duration;
 use crate::exit::{SourceContext, Usage};
 use crate::output::Output;
 
@@ -61,7 +61,7 @@ pub(super) fn run(global: &Global, args: &PruneArgs, output: Output) -> Result<E
             };
             output.line(format!(
                 "{events} events {verb}: older than {} and passed by every consumer{unread}",
-                show_duration(keep)
+                format_duration(keep)
             ))?;
         }
         Ok(ExitCode::SUCCESS)

@@ -12,10 +12,9 @@ use postrider_core::{ConsumerName, EventId, StartFrom};
 use postrider_relay::{Replay, ReplayReport, SystemClock};
 use serde_json::json;
 
-use super::run::{OpenSink, open_sinks};
-use super::{block_on, full_config, open};
+use super::prepare::{block_on, full_config, open};
 use crate::args::{Global, ReplayArgs};
-use crate::config::Config;
+use crate::config::{Config, OpenSink};
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Output, Tone, escape};
 
@@ -34,7 +33,7 @@ pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<
         }
     };
     let name = chosen(&config, args.sink.as_ref())?;
-    let (sink_config, sink) = only(open_sinks(&config)?, &name);
+    let (sink_config, sink) = only(config.build_sinks()?, &name);
     block_on(async {
         let opened = open(&config).await?;
         let mut replay =
@@ -66,15 +65,17 @@ pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<
 }
 
 fn chosen(config: &Config, asked: Option<&ConsumerName>) -> Result<ConsumerName> {
-    let names: Vec<_> = config.sinks.iter().map(|sink| sink.name.as_str()).collect();
+    let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
     let names = names.join(", ");
     match (asked, config.sinks.as_slice()) {
-        (Some(name), sinks) if sinks.iter().any(|sink| sink.name == *name) => Ok(name.clone()),
+        (Some(name), sinks) if sinks.iter().any(|sink| sink.options.name == *name) => {
+            Ok(name.clone())
+        }
         (Some(name), _) => {
             let text = format!("there is no sink {}; there are {names}", escape(name.as_str()));
             Err(Usage(text).into())
         }
-        (None, [only]) => Ok(only.name.clone()),
+        (None, [only]) => Ok(only.options.name.clone()),
         (None, _) => Err(Usage(format!("say which sink with --sink: {names}")).into()),
     }
 }

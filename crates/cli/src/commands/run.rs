@@ -10,16 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use postrider_core::{RelayId, RetentionPolicy, Sink};
-use postrider_relay::{Relay, RelayOptions, Retain, SinkOptions};
+use postrider_core::{RelayId, RetentionPolicy, SchemaOnOpen};
+use postrider_relay::{Relay, RelayOptions, Retain};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::{full_config, open_with, status};
+use super::prepare::{full_config, open_with};
+use super::status;
 use crate::admin;
 use crate::args::{Global, RunArgs};
-use crate::compose::{self, OnSchema, Opened};
-use crate::config::{AdminConfig, Config, Problems, SinkConfig};
+use crate::compose::Opened;
+use crate::config::{AdminConfig, Config, OpenSink};
 use crate::exit::NotReady;
 use crate::failpoints;
 use crate::logging;
@@ -38,7 +39,7 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
     if let Some(address) = args.admin {
         config.admin = AdminConfig::At(address);
     }
-    let sinks = open_sinks(&config)?;
+    let sinks = config.build_sinks()?;
     failpoints::arm()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -52,7 +53,7 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
             (config, sink)
         };
         let sinks = sinks.into_iter().map(traced).collect();
-        let schema = if args.init { OnSchema::Create } else { OnSchema::Require };
+        let schema = if args.init { SchemaOnOpen::Migrate } else { SchemaOnOpen::Require };
         let result = deliver(&config, sinks, schema).await;
         let _ = tokio::task::spawn_blocking(move || tracing.finish()).await;
         result
@@ -61,26 +62,7 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
     result.map(|()| ExitCode::SUCCESS)
 }
 
-/// A configured sink and what was made of it.
-pub(super) type OpenSink = (SinkConfig, Arc<dyn Sink>);
-
-/// Makes every sink; nothing is connected to.
-///
-/// # Errors
-/// All problems of all sinks.
-pub(super) fn open_sinks(config: &Config) -> Result<Vec<OpenSink>> {
-    let mut problems = Vec::new();
-    let mut sinks = Vec::new();
-    for sink in &config.sinks {
-        match compose::open_sink(sink) {
-            Ok(open) => sinks.push((sink.clone(), open)),
-            Err(problem) => problems.push(problem),
-        }
-    }
-    if problems.is_empty() { Ok(sinks) } else { Err(Problems::new(&config.file, problems).into()) }
-}
-
-async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: OnSchema) -> Result<()> {
+async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) -> Result<()> {
     let mut tasks = JoinSet::new();
     let stop = signals::stop_token(&mut tasks)?;
     let opened = open_with(config, schema).await?;
@@ -111,7 +93,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: OnSchema) -> Res
     tracing::info!(
         source = opened.shown,
         sinks = names.join(","),
-        group = config.relay.group.as_str(),
+        group = config.group.as_str(),
         "delivering"
     );
     let result = relay.run(stop).await.context("deliver");
@@ -128,7 +110,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: OnSchema) -> Res
 /// # Errors
 /// When its options can't be run.
 pub(super) fn build(config: &Config, opened: &Opened, sinks: &[OpenSink]) -> Result<Relay> {
-    let mut options = RelayOptions::new(config.relay.group.clone(), relay_id()?);
+    let mut options = RelayOptions::new(config.group.clone(), relay_id()?);
     options.lease_ttl = config.relay.lease_ttl;
     options.drain_timeout = config.relay.drain_timeout;
     options.checkpoint_every = config.relay.checkpoint_every;
@@ -137,20 +119,10 @@ pub(super) fn build(config: &Config, opened: &Opened, sinks: &[OpenSink]) -> Res
         policy: RetentionPolicy { keep, batch: config.relay.prune_batch, dry_run: false },
     });
     let mut builder = Relay::builder(Arc::clone(&opened.source), opened.store.clone(), options);
-    for (config, sink) in sinks {
-        builder = builder.sink(sink_options(config), Arc::clone(sink));
+    for (options, sink) in sinks {
+        builder = builder.sink(options.clone(), Arc::clone(sink));
     }
     builder.build().context("build the relay")
-}
-
-/// What the relay has to know of a sink.
-fn sink_options(config: &SinkConfig) -> SinkOptions {
-    let mut options = SinkOptions::new(config.name.clone());
-    options.from = config.from.clone();
-    options.retry = config.retry.clone();
-    options.publish_timeout = config.publish_timeout;
-    options.budget_bytes = config.budget_bytes;
-    options
 }
 
 /// Host, process and a random part: unique for each start, and readable in `status`.

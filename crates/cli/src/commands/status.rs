@@ -16,7 +16,8 @@ use postrider_core::{
 use postrider_relay::SystemClock;
 use serde_json::{Value as Json, json};
 
-use super::{block_on, log_standing, open, source_config};
+use super::log_standing;
+use super::prepare::{block_on, open, source_config};
 use crate::args::{Global, StatusArgs};
 use crate::compose::{LogMirror, LogStanding, Opened};
 use crate::config::Config;
@@ -36,7 +37,7 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
     let config = source_config(global)?;
     let group = match &args.group {
         Some(name) => GroupName::new(name.as_str()).map_err(|error| Usage(error.to_string()))?,
-        None => config.relay.group.clone(),
+        None => config.group.clone(),
     };
     block_on(async {
         let opened = open(&config).await?;
@@ -114,7 +115,7 @@ fn totals(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName, Total> {
 
 /// Consumers that no sink of the configuration is: what they have not passed is kept for ever.
 pub(super) fn strays(progress: &[ConsumerProgress], config: &Config) -> Vec<String> {
-    let known = |name: &ConsumerName| config.sinks.iter().any(|sink| sink.name == *name);
+    let known = |name: &ConsumerName| config.sinks.iter().any(|sink| sink.options.name == *name);
     let strays = totals(progress).into_iter().filter(|(name, _)| !known(name));
     strays
         .map(|(name, total)| {
@@ -212,8 +213,8 @@ impl Picture {
             }
         }
         for sink in &config.sinks {
-            if !totals.contains_key(&sink.name) {
-                let name = sink.name.as_str();
+            if !totals.contains_key(&sink.options.name) {
+                let name = sink.options.name.as_str();
                 warnings.push(format!("sink {name:?} has no checkpoint yet; it has not run"));
             }
         }

@@ -18,7 +18,7 @@ use postrider_core::{
 };
 use serde_json::{Map, Value as Json, json};
 
-use super::{block_on, open, source_config};
+use super::prepare::{block_on, open, source_config};
 use crate::args::{Global, TailArgs};
 use crate::exit::SourceContext;
 use crate::output::{Output, Tone, escape, time};

@@ -1,95 +1,67 @@
 //! `kind = "postgres-feed"`.
 //!
-//! What lives here: the keys that it alone has, and opening it. What does not: what it shares with
-//! the log (`postgres.rs`).
-//! Invariant: none of its own.
+//! What lives here: opening it for the commands. What does not: its keys (the store's `config.rs`).
+//! Invariant: the URL is never shown, because it may hold a password.
 
 use std::sync::Arc;
 
-use anyhow::Result;
-use futures_util::FutureExt;
-use postrider_core::{FeedSource, PollInterval};
-use postrider_relay::SystemClock;
-use postrider_store_postgres::{PostgresOptions, schema_sql as sql_of};
-
-use super::postgres::{
-    self, CA_FILE, CONNECTIONS, OUTBOX, PAYLOAD, SCHEMA, STATEMENT_TIMEOUT, URL,
-};
-use super::{OnSchema, Opened};
-use crate::config::keys::{Kind, Need, Shape, key, ms, s};
-use crate::config::{Problem, SourceConfig};
-
-pub(super) const NAME: &str = "postgres-feed";
-
-pub(super) const KIND: Kind = Kind {
-    name: NAME,
-    doc: "An outbox in a PostgreSQL database, read as a feed.",
-    keys: &[
-        URL,
-        SCHEMA,
-        OUTBOX,
-        key(
-            "partitions",
-            Shape::Integer { min: 1, max: postrider_core::limits::MAX_PARTITIONS as u64 },
-            Need::Default("8"),
-            "Partitions of an outbox that init creates; an existing one keeps its number.",
-        ),
-        PAYLOAD,
-        CONNECTIONS,
-        STATEMENT_TIMEOUT,
-        key(
-            "tick_interval",
-            Shape::Duration { min: ms(1), max: s(60) },
-            Need::Default("\"20ms\""),
-            "Least time between two ticks: an event waits up to this long before it can be read.",
-        ),
-        CA_FILE,
-    ],
+use postrider_core::{PollInterval, Result, SchemaOnOpen};
+use postrider_settings::{Section, Settings};
+use postrider_store_postgres::{
+    PayloadType, PostgresOptions, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
-fn options(config: &SourceConfig) -> PostgresOptions {
-    let fields = &config.fields;
-    let mut options = postgres::options(config);
-    if let Some(count) = fields.number("partitions").and_then(|n| u32::try_from(n).ok()) {
-        options = options.partitions(count);
+use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use crate::output::escape;
+
+impl SourceAdapter for AdapterOf<PostgresOptions> {
+    fn describe(&self, section: &Section) -> String {
+        describe_outbox("postgres-feed", section)
     }
-    if let Some(interval) = fields.duration("tick_interval") {
-        options = options.tick_interval(interval);
+
+    fn check(&self, section: &Section) -> Result<()> {
+        PostgresOptions::read(section).check()
     }
-    options
+
+    fn schema_sql(&self, section: &Section) -> Result<String> {
+        Ok(schema_sql(&PostgresOptions::read(section)))
+    }
+
+    fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {
+        Box::pin(async move {
+            let store = PostgresStore::open(PostgresOptions::read(section).on_open(schema)).await?;
+            let payload = read_given_payload(section);
+            let shown = self.describe(section);
+            let advise = move |store: Arc<PostgresStore>| async move {
+                collect_advice(&store, store.adopted_warnings().await?, payload).await
+            };
+            Ok(Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise))
+        })
+    }
 }
 
-pub(super) fn schema_sql(config: &SourceConfig) -> String {
-    sql_of(&options(config))
+pub(super) fn describe_outbox(kind: &str, section: &Section) -> String {
+    let config = PostgresOptions::read(section);
+    format!("{kind} {}.{}", escape(&config.schema), escape(&config.outbox))
 }
 
-pub(super) fn check(config: &SourceConfig) -> Option<Problem> {
-    // A reference that was left on purpose has no value to check.
-    config.fields.text(URL.name)?;
-    let error = options(config).check().err()?;
-    Some(super::problem(KIND.keys, &config.fields, config.place, "source", &error))
+/// Returns `payload` if the file names it.
+pub(super) fn read_given_payload(section: &Section) -> Option<PayloadType> {
+    section.place_of("payload").map(|_| PostgresOptions::read(section).payload)
 }
 
-pub(super) async fn open(config: &SourceConfig, schema: OnSchema) -> Result<Opened> {
-    let store = Arc::new(postgres::open(options(config), schema).await?);
-    let source =
-        FeedSource::new(Arc::clone(&store), Arc::new(SystemClock), PollInterval::default());
-    let adviser = Arc::clone(&store);
-    let ignored = postgres::ignored(config, store.payload());
-    Ok(Opened {
-        source: Arc::new(source),
-        feed: Arc::clone(&store) as Arc<dyn postrider_core::Feed>,
-        store: store.into(),
-        shown: postgres::show(NAME, config),
-        schema_version: postrider_store_postgres::SCHEMA_VERSION,
-        log: None,
-        look: Box::new(move || {
-            let (store, ignored) = (Arc::clone(&adviser), ignored.clone());
-            async move {
-                let weaker = store.adopted_warnings().await?;
-                postgres::advice(&store, weaker, ignored).await
-            }
-            .boxed()
-        }),
-    })
+/// Adds the advice that applies to both the feed and the log to `weaker`.
+pub(super) async fn collect_advice(
+    store: &PostgresStore,
+    mut weaker: Vec<String>,
+    given: Option<PayloadType>,
+) -> Result<Advice> {
+    if let Some(given) = given.filter(|given| *given != store.payload()) {
+        let [given, has] = [given, store.payload()].map(|one| format!("{one:?}").to_lowercase());
+        weaker.push(format!(
+            "[source] payload = {given:?} changes nothing: an outbox that exists stays {has:?}"
+        ));
+    }
+    weaker.extend(store.missing_bounds().await?);
+    Ok(Advice { attention: store.warnings().await?, weaker })
 }

@@ -1,45 +1,44 @@
 //! The configuration file: `postrider.toml`.
 //!
 //! What lives here: the way from a path to a `Config`. What does not: the keys of one store or
-//! sink (`compose.rs`).
+//! sink (its own `config.rs`).
 //! Invariant: a `Config` exists only if every value in it is possible; nothing was connected to.
 
-pub(crate) mod keys;
+#[cfg(test)]
+mod declarations;
 mod model;
 mod parse;
-mod problem;
 pub(crate) mod schema;
-mod secrets;
-pub(crate) mod value;
+mod sections;
+pub(crate) mod upgrade;
 
 use std::io::Read;
 use std::path::Path;
 
-pub(crate) use model::{AdminConfig, Config, LogConfig, SinkConfig, SourceConfig, TraceConfig};
-pub(crate) use problem::{Place, Problem, Problems, nearest};
-pub(crate) use secrets::Lookup;
+use postrider_settings::{Lookup, Place, Problem, Problems};
 
-use crate::compose;
+pub(crate) use model::{AdminConfig, Config, OpenSink};
+pub(crate) use parse::Demand;
+pub(crate) use sections::{LogConfig, LogFormat, TraceConfig, check_level, parse_start};
 
 /// Longest configuration: more than anybody writes, and little to hold.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
-
-/// What a command needs of the file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Demand {
-    /// The source alone: `env:` and `file:` of sinks are not looked up.
-    Source,
-    /// The source and at least one sink.
-    SourceAndSinks,
-}
 
 /// Reads, parses and checks the file.
 ///
 /// # Errors
 /// All problems at once, each with its place, key and remedy.
 pub(crate) fn load(file: &Path, demand: Demand, lookup: Lookup) -> Result<Config, Problems> {
+    parse::parse(&read_text(file, demand)?, file, demand, lookup)
+}
+
+/// Reads the file's text.
+///
+/// # Errors
+/// When the file is missing, unreadable, too large or not UTF-8.
+pub(crate) fn read_text(file: &Path, demand: Demand) -> Result<String, Problems> {
     let text = read(file).map_err(|error| unreadable(file, demand, &error))?;
-    let text = String::from_utf8(text).map_err(|error| {
+    String::from_utf8(text).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let valid = String::from_utf8_lossy(&error.as_bytes()[..at]).into_owned();
         let problem = Problem {
@@ -48,19 +47,7 @@ pub(crate) fn load(file: &Path, demand: Demand, lookup: Lookup) -> Result<Config
             text: "not UTF-8 from here on; save the file as UTF-8".to_owned(),
         };
         Problems::new(file, vec![problem])
-    })?;
-    checked(parse::parse(&text, file, demand, lookup)?, demand)
-}
-
-/// What the source's own rules refuse is refused here, so that every command says it alike; of
-/// sinks only where they are asked for.
-fn checked(config: Config, demand: Demand) -> Result<Config, Problems> {
-    let mut problems = Vec::new();
-    compose::check_source(&config.source, &mut problems);
-    if demand == Demand::SourceAndSinks {
-        compose::check_sinks(&config.source, &config.sinks, &mut problems);
-    }
-    if problems.is_empty() { Ok(config) } else { Err(Problems::new(&config.file, problems)) }
+    })
 }
 
 /// The configuration that `--source PATH` stands for: a SQLite database and all defaults.
@@ -71,8 +58,7 @@ pub(crate) fn of_source(path: &str) -> Result<Config, Problems> {
     let escaped = toml::Value::from(path).to_string();
     let text = format!("[source]\nkind = \"sqlite\"\nurl = {escaped}\n");
     let name = Path::new("--source");
-    let config = parse::parse(&text, name, Demand::Source, Lookup::Resolve)
-        .and_then(|config| checked(config, Demand::Source));
+    let config = parse::parse(&text, name, Demand::Source, Lookup::Resolve);
     // Lines and keys of a text that nobody wrote would only mislead.
     config.map_err(|problems| {
         let plain = |problem: &Problem| Problem {
@@ -90,8 +76,7 @@ pub(crate) fn of_source(path: &str) -> Result<Config, Problems> {
 /// As [`load`].
 #[cfg(feature = "demo")]
 pub(crate) fn of_text(text: &str, name: &str) -> Result<Config, Problems> {
-    let demand = Demand::SourceAndSinks;
-    checked(parse::parse(text, Path::new(name), demand, Lookup::Resolve)?, demand)
+    parse::parse(text, Path::new(name), Demand::SourceAndSinks, Lookup::Resolve)
 }
 
 /// Reads the whole file, or refuses one that can't be meant, such as a database.

@@ -1,94 +1,53 @@
 //! What a configuration means, once all its values are known.
 //!
-//! What lives here: the typed parts of a `Config` and the rules between values. What does not:
-//! reading the file (`parse.rs`), making a store or sink of it (`compose.rs`).
-//! Invariant: built only by `build`, which reports every rule that is broken.
+//! What lives here: `Config` and the rules between values. What does not: reading the file
+//! (`parse.rs`), and the rules of one store or sink, which its own crate has.
+//! Invariant: only `build` makes a `Config`, and it reports every rule that is broken.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{ConsumerName, GroupName, OnFailure, RetryPolicy, StartFrom};
+use postrider_core::{ConsumerName, GroupName, Sink};
+use postrider_relay::{SinkOptions, SystemClock};
+use postrider_settings::units::{format_duration, to_millis};
+use postrider_settings::{Problem, Problems, Section, Settings, SinkContext};
 
-use super::value::{Fields, show_duration};
-use super::{Demand, Place, Problem};
-use crate::logging;
+use super::sections::{
+    DeliveryConfig, ListenConfig, LogConfig, RelayConfig, TraceConfig, check_level, parse_start,
+};
+use crate::compose::{SinkAdapter, SourceAdapter};
 
 /// A whole configuration.
-#[derive(Debug, Clone)]
 pub(crate) struct Config {
     /// The file it came from, for messages.
     pub(crate) file: PathBuf,
-    /// `[source]`.
-    pub(crate) source: SourceConfig,
-    /// Every `[[sink]]`.
+    pub(crate) source: Chosen<dyn SourceAdapter>,
     pub(crate) sinks: Vec<SinkConfig>,
-    /// `[relay]`.
+    pub(crate) group: GroupName,
     pub(crate) relay: RelayConfig,
-    /// `[admin]`.
     pub(crate) admin: AdminConfig,
-    /// `[log]`.
     pub(crate) log: LogConfig,
-    /// `[trace]`.
     pub(crate) trace: TraceConfig,
 }
 
-/// `[source]`: its kind, and the values that the kind knows.
-#[derive(Debug, Clone)]
-pub(crate) struct SourceConfig {
-    /// Which kind.
+/// A section, and the adapter that its `kind` selects.
+pub(crate) struct Chosen<A: ?Sized + 'static> {
     pub(crate) kind: &'static str,
-    /// The kind's values.
-    pub(crate) fields: Fields,
-    /// Where the section stands.
-    pub(crate) place: Place,
-    /// Where relative paths begin.
-    pub(crate) folder: PathBuf,
+    pub(crate) adapter: &'static A,
+    pub(crate) section: Section,
 }
 
 /// One `[[sink]]`.
-#[derive(Debug, Clone)]
 pub(crate) struct SinkConfig {
-    /// Which kind.
-    pub(crate) kind: &'static str,
-    /// Its consumer name.
-    pub(crate) name: ConsumerName,
-    /// Where it begins without a checkpoint.
-    pub(crate) from: StartFrom,
-    /// How it meets failures.
-    pub(crate) retry: RetryPolicy,
-    /// When a publish has an unknown fate.
-    pub(crate) publish_timeout: Duration,
-    /// Its byte budget.
-    pub(crate) budget_bytes: usize,
-    /// The kind's values.
-    pub(crate) fields: Fields,
-    /// Where the section stands.
-    pub(crate) place: Place,
-    /// Its key's prefix, such as `sink[0]`.
-    pub(crate) prefix: String,
-    /// Where relative paths begin.
-    pub(crate) folder: PathBuf,
+    /// What the relay needs to know of it.
+    pub(crate) options: SinkOptions,
+    chosen: Chosen<dyn SinkAdapter>,
 }
 
-/// `[relay]`.
-#[derive(Debug, Clone)]
-pub(crate) struct RelayConfig {
-    /// Whose leases it shares.
-    pub(crate) group: GroupName,
-    /// Time to live of a lease.
-    pub(crate) lease_ttl: Duration,
-    /// How long a stop waits.
-    pub(crate) drain_timeout: Duration,
-    /// How often a checkpoint is written.
-    pub(crate) checkpoint_every: Duration,
-    /// How long passed events are kept; none keeps them for ever.
-    pub(crate) retention: Option<Duration>,
-    /// How often to look for events to prune.
-    pub(crate) prune_every: Duration,
-    /// Most events deleted in one transaction.
-    pub(crate) prune_batch: u32,
-}
+/// A sink that was built, with the relay's options for it.
+pub(crate) type OpenSink = (SinkOptions, Arc<dyn Sink>);
 
 /// `[admin]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,96 +60,93 @@ pub(crate) enum AdminConfig {
     Off,
 }
 
-/// `[log]`.
-#[derive(Debug, Clone)]
-pub(crate) struct LogConfig {
-    /// Lines as JSON.
-    pub(crate) json: bool,
-    /// Level or directives.
-    pub(crate) level: String,
-}
-
-/// `[trace]`.
-#[derive(Debug, Clone)]
-#[cfg_attr(not(feature = "otlp"), expect(dead_code, reason = "read by the otlp exporter alone"))]
-pub(crate) struct TraceConfig {
-    /// The collector; none exports nothing.
-    pub(crate) otlp: Option<String>,
-    /// The service's name.
-    pub(crate) service_name: String,
-    /// The share of traces that is recorded.
-    pub(crate) sample: f64,
-}
-
-/// What the parser found.
-#[derive(Default)]
-pub(super) struct Parts {
-    /// `[source]`, if it could be read.
-    pub(super) source: Option<SourcePart>,
-    /// Every readable `[[sink]]`.
-    pub(super) sinks: Vec<SinkPart>,
-    /// The sections with fixed keys.
-    pub(super) sections: Vec<(&'static str, Fields)>,
-}
-
-/// A readable `[source]`.
-pub(super) struct SourcePart {
-    /// Its kind.
-    pub(super) kind: &'static str,
-    /// Its values.
-    pub(super) fields: Fields,
-    /// Where it stands.
-    pub(super) place: Place,
-}
-
-/// A readable `[[sink]]`.
-pub(super) struct SinkPart {
-    /// Its kind.
-    pub(super) kind: &'static str,
-    /// Its values.
-    pub(super) fields: Fields,
-    /// Where it stands.
-    pub(super) place: Place,
-    /// Its key's prefix.
-    pub(super) prefix: String,
-}
-
-/// Makes a configuration of the parts; rules that are broken are added to `problems`.
-pub(super) fn build(
-    parts: Parts,
-    file: &Path,
-    demand: Demand,
-    problems: &mut Vec<Problem>,
-) -> Option<Config> {
-    let folder = file.parent().unwrap_or(Path::new("")).to_owned();
-    let mut rules = Rules { problems };
-    let section = |name| &find(&parts.sections, name).1;
-    let relay = rules.relay(section("relay"));
-    let admin = match section("admin").listen("listen") {
-        None => AdminConfig::Usual,
-        Some(Some(address)) => AdminConfig::At(address),
-        Some(None) => AdminConfig::Off,
-    };
-    let log = rules.log(section("log"));
-    let trace = rules.trace(section("trace"));
-    if demand == Demand::SourceAndSinks && parts.sinks.is_empty() && rules.problems.is_empty() {
-        let text = "is missing; add [[sink]] with kind, so that events have somewhere to go";
-        rules.add(Some(Place { line: 1, column: 1 }), "sink", text.to_owned());
+impl Config {
+    /// Builds every sink without connecting.
+    ///
+    /// # Errors
+    /// All problems of all sinks.
+    pub(crate) fn build_sinks(&self) -> Result<Vec<OpenSink>, Problems> {
+        let mut problems = Vec::new();
+        let mut sinks = Vec::new();
+        for SinkConfig { options, chosen: Chosen { adapter, section, .. } } in &self.sinks {
+            let context =
+                SinkContext { clock: Arc::new(SystemClock), retry: options.retry.clone() };
+            match adapter.build(section, context) {
+                Ok(sink) => sinks.push((options.clone(), sink)),
+                Err(error) => problems.push(section.locate(&adapter.keys(), &error)),
+            }
+        }
+        Problems::check(&self.file, problems).map(|()| sinks)
     }
-    let mut sinks: Vec<SinkConfig> = Vec::new();
-    for part in parts.sinks {
-        if let Some(sink) = rules.sink(part, &sinks, &folder) {
-            sinks.push(sink);
+
+    /// Applies the source's own rules, unless a value is unknown because it was not looked up.
+    pub(super) fn check_source(&self) -> Option<Problem> {
+        let Chosen { adapter, section, .. } = &self.source;
+        if !section.unresolved.is_empty() {
+            return None;
+        }
+        Some(section.locate(&adapter.keys(), &adapter.check(section).err()?))
+    }
+
+    /// Finds the sinks that can't be fed from this source, or can't run beside an earlier sink.
+    pub(super) fn check_sinks(&self) -> Vec<Problem> {
+        let partitions = self.source.section.find("partitions").unwrap_or(1);
+        let mut problems = Vec::new();
+        for (index, SinkConfig { options, chosen }) in self.sinks.iter().enumerate() {
+            let Chosen { kind, adapter, section } = chosen;
+            let from = section.place_of("from").map(|_| &options.from);
+            if let Err(text) = self.source.adapter.check_start(from) {
+                problems.push(section.refuse("from", text));
+            }
+            let beside = self.sinks[..index]
+                .iter()
+                .filter(|other| other.chosen.kind == *kind)
+                .try_for_each(|other| adapter.check_beside(section, &other.chosen.section));
+            for result in [adapter.check_partitions(partitions), beside] {
+                problems.extend(result.err().map(|error| section.locate(&adapter.keys(), &error)));
+            }
+        }
+        problems
+    }
+}
+
+/// The sections that the parser could read.
+pub(super) struct Parts {
+    pub(super) source: Option<Chosen<dyn SourceAdapter>>,
+    pub(super) sinks: Vec<Chosen<dyn SinkAdapter>>,
+    /// In the order of `list_fixed_sections`.
+    pub(super) fixed: [Section; 4],
+}
+
+/// Builds a configuration, and adds the broken rules to `problems`. `None` comes with a problem.
+pub(super) fn build(parts: Parts, file: &Path, problems: &mut Vec<Problem>) -> Option<Config> {
+    let mut rules = Rules { problems };
+    let [relay_section, admin, log_section, trace] = &parts.fixed;
+    let relay = rules.read_relay(relay_section);
+    let group = rules.accept(relay_section, "group", GroupName::new(relay.group.as_str()));
+    let admin = rules.accept(admin, "listen", parse_listen(&ListenConfig::read(admin)));
+    let log = LogConfig::read(log_section);
+    rules.accept(log_section, "level", check_level(&log.level));
+    let trace = rules.read_trace(trace);
+    let mut sinks = Vec::new();
+    for chosen in parts.sinks {
+        if let Some(options) = rules.read_sink(&chosen, &sinks) {
+            sinks.push(SinkConfig { options, chosen });
         }
     }
-    let SourcePart { kind, fields, place } = parts.source?;
-    let source = SourceConfig { kind, fields, place, folder };
-    Some(Config { file: file.to_owned(), source, sinks, relay: relay?, admin, log, trace })
+    let file = file.to_owned();
+    let source = parts.source?;
+    Some(Config { file, source, sinks, group: group?, relay, admin: admin?, log, trace })
 }
 
-fn find<'a>(sections: &'a [(&'static str, Fields)], name: &str) -> &'a (&'static str, Fields) {
-    let found = sections.iter().find(|(have, _)| *have == name);
-    found.expect("the parser gives every section, with defaults when it is left out")
+fn parse_listen(config: &ListenConfig) -> Result<AdminConfig, String> {
+    match config.listen.as_deref() {
+        None => Ok(AdminConfig::Usual),
+        Some("off") => Ok(AdminConfig::Off),
+        Some(text) => text.parse().map(AdminConfig::At).map_err(|_| {
+            format!("{text:?} is not an address; write one such as \"127.0.0.1:9180\", or \"off\"")
+        }),
+    }
 }
 
 struct Rules<'a> {
@@ -198,142 +154,110 @@ struct Rules<'a> {
 }
 
 impl Rules<'_> {
-    fn add(&mut self, place: Option<Place>, key: &str, text: String) {
-        self.problems.push(Problem { place, key: key.to_owned(), text });
+    /// Returns the value, or reports the error at the key.
+    fn accept<T>(
+        &mut self,
+        section: &Section,
+        key: &str,
+        result: Result<T, impl ToString>,
+    ) -> Option<T> {
+        result.map_err(|error| self.problems.push(section.refuse(key, &error.to_string()))).ok()
     }
 
-    fn relay(&mut self, fields: &Fields) -> Option<RelayConfig> {
-        let group = fields.text("group").unwrap_or("default");
-        let group = GroupName::new(group)
-            .map_err(|error| self.add(fields.place("group"), "relay.group", error.to_string()))
-            .ok()?;
-        let lease_ttl = fields.duration("lease_ttl").unwrap_or_default();
-        let checkpoint_every = fields.duration("checkpoint_every").unwrap_or_default();
-        if checkpoint_every >= lease_ttl && !lease_ttl.is_zero() {
-            let text = format!(
-                "{} is not shorter than lease_ttl ({}); a take-over would repeat too much",
-                show_duration(checkpoint_every),
-                show_duration(lease_ttl)
-            );
-            let place = fields.place("checkpoint_every").or(fields.place("lease_ttl"));
-            self.add(place, "relay.checkpoint_every", text);
-        }
-        Some(RelayConfig {
-            group,
-            lease_ttl,
-            drain_timeout: fields.duration("drain_timeout").unwrap_or_default(),
-            checkpoint_every,
-            retention: fields.duration("retention"),
-            prune_every: fields.duration("prune_every").unwrap_or_default(),
-            prune_batch: u32::try_from(fields.number("prune_batch").unwrap_or_default())
-                .expect("the table of keys bounds it"),
-        })
-    }
-
-    fn log(&mut self, fields: &Fields) -> LogConfig {
-        let level = fields.text("level").unwrap_or("info").to_owned();
-        if let Err(text) = logging::check_level(&level) {
-            self.add(fields.place("level"), "log.level", text);
-        }
-        LogConfig { json: fields.text("format") == Some("json"), level }
-    }
-
-    fn trace(&mut self, fields: &Fields) -> TraceConfig {
-        let otlp = fields.text("otlp").map(str::to_owned);
-        if let Some(url) = &otlp {
-            let place = fields.place("otlp");
-            if cfg!(not(feature = "otlp")) {
-                let text = "OTLP is not in this build; build with --features otlp".to_owned();
-                self.add(place, "trace.otlp", text);
-            } else if !(url.starts_with("http://") || url.starts_with("https://")) {
-                let text = "is no web address; write http://HOST:4318/v1/traces".to_owned();
-                self.add(place, "trace.otlp", text);
-            }
-        }
-        TraceConfig {
-            otlp,
-            service_name: fields.text("service_name").unwrap_or("postrider").to_owned(),
-            sample: fields.fraction("sample").unwrap_or(1.0),
-        }
-    }
-
-    fn sink(&mut self, part: SinkPart, before: &[SinkConfig], folder: &Path) -> Option<SinkConfig> {
-        let SinkPart { kind, fields, place, prefix } = part;
-        let name_at = fields.place("name").or(Some(place));
-        let key = format!("{prefix}.name");
-        let name = ConsumerName::new(fields.text("name").unwrap_or(kind))
-            .map_err(|error| self.add(name_at, &key, error.to_string()))
-            .ok()?;
-        if let Some(other) = before.iter().find(|other| other.name == name) {
-            let text = format!(
-                "{:?} is also the name of {} (line {}); give each sink a name of its own",
-                name.as_str(),
-                other.prefix,
-                other.place.line
-            );
-            self.add(name_at, &key, text);
-        }
-        let retry = self.retry(&fields, &prefix);
-        let publish_timeout = fields.duration("publish_timeout").unwrap_or_default();
-        self.time_for_an_answer(&fields, publish_timeout, &prefix);
-        Some(SinkConfig {
-            kind,
-            name,
-            from: fields.start("from").cloned().unwrap_or(StartFrom::Oldest),
-            retry,
-            publish_timeout,
-            budget_bytes: usize::try_from(fields.number("budget").unwrap_or_default())
-                .unwrap_or(usize::MAX),
-            fields,
-            place,
-            prefix,
-            folder: folder.to_owned(),
-        })
-    }
-
-    /// A call begins to send for a third of `publish_timeout`, so that an answer may be waited for
-    /// in the other two. Of what comes later the relay has forgotten the call.
-    fn time_for_an_answer(&mut self, fields: &Fields, publish_timeout: Duration, prefix: &str) {
-        let Some(timeout_ms) = fields.number("timeout_ms") else { return };
-        let timeout = Duration::from_millis(timeout_ms);
-        if publish_timeout.is_zero() || timeout <= publish_timeout * 2 / 3 {
+    /// Reports that two keys don't fit together, at the first of them that the file has.
+    fn refuse_pair(&mut self, section: &Section, [key, other]: [&str; 2], text: &str) {
+        if section.unresolved.iter().any(|name| [key, other].contains(name)) {
             return;
         }
-        let text = format!(
-            "{timeout_ms} ms are more than two thirds of publish_timeout ({}), after which the \
-             call is forgotten and what it stored is sent again; give {} at most, or \
-             publish_timeout = \"{}\"",
-            show_duration(publish_timeout),
-            (publish_timeout * 2 / 3).as_millis(),
-            show_duration(Duration::from_millis((timeout_ms * 3).div_ceil(2))),
-        );
-        let place = fields.place("timeout_ms").or(fields.place("publish_timeout"));
-        self.add(place, &format!("{prefix}.timeout_ms"), text);
+        let place = section.place_of(key).or(section.place_of(other));
+        self.problems.push(Problem { place, ..section.refuse(key, text) });
     }
 
-    fn retry(&mut self, fields: &Fields, prefix: &str) -> RetryPolicy {
-        let base_delay = fields.duration("base_delay").unwrap_or_default();
-        let max_delay = fields.duration("max_delay").unwrap_or_default();
-        if base_delay > max_delay && fields.duration("max_delay").is_some() {
+    fn read_relay(&mut self, section: &Section) -> RelayConfig {
+        let relay = RelayConfig::read(section);
+        if relay.checkpoint_every >= relay.lease_ttl {
+            let text = format!(
+                "{} is not shorter than lease_ttl ({}); a take-over would repeat too much",
+                format_duration(relay.checkpoint_every),
+                format_duration(relay.lease_ttl)
+            );
+            self.refuse_pair(section, ["checkpoint_every", "lease_ttl"], &text);
+        }
+        relay
+    }
+
+    fn read_trace(&mut self, section: &Section) -> TraceConfig {
+        let trace = TraceConfig::read(section);
+        let checked = match &trace.otlp {
+            Some(_) if cfg!(not(feature = "otlp")) => {
+                Err("OTLP is not in this build; build with --features otlp")
+            }
+            Some(url) if !url.starts_with("http://") && !url.starts_with("https://") => {
+                Err("is no web address; write http://HOST:4318/v1/traces")
+            }
+            _ => Ok(()),
+        };
+        self.accept(section, "otlp", checked);
+        trace
+    }
+
+    fn read_sink(
+        &mut self,
+        chosen: &Chosen<dyn SinkAdapter>,
+        earlier: &[SinkConfig],
+    ) -> Option<SinkOptions> {
+        let section = &chosen.section;
+        let delivery = DeliveryConfig::read(section);
+        self.check_delays(section, &delivery);
+        self.check_timeout(section, delivery.publish_timeout);
+        let from = self.accept(section, "from", parse_start(&delivery.from));
+        let name = delivery.name.as_deref().unwrap_or(chosen.kind);
+        if let Some(other) = earlier.iter().find(|other| other.options.name.as_str() == name) {
+            let other = &other.chosen.section;
+            let text = format!(
+                "{name:?} is also the name of {} (line {}); give each sink a name of its own",
+                other.name,
+                other.place.map_or(1, |place| place.line)
+            );
+            self.problems.push(section.refuse("name", &text));
+        }
+        let mut options =
+            SinkOptions::new(self.accept(section, "name", ConsumerName::new(name))?);
+        options.from = from?;
+        options.retry.base_delay = delivery.base_delay;
+        options.retry.max_delay = delivery.max_delay;
+        options.retry.max_attempts = delivery.max_attempts;
+        options.retry.on_failure = delivery.on_failure;
+        options.publish_timeout = delivery.publish_timeout;
+        options.budget_bytes = delivery.budget;
+        Some(options)
+    }
+
+    /// A publish keeps sending for a third of `publish_timeout`, which leaves two thirds for the
+    /// last answer. The relay ignores a later answer.
+    fn check_timeout(&mut self, section: &Section, publish_timeout: Duration) {
+        let most = publish_timeout * 2 / 3;
+        let timeout = section.find::<Duration>("timeout");
+        let Some(timeout) = timeout.filter(|timeout| *timeout > most) else { return };
+        let text = format!(
+            "{} is more than two thirds of publish_timeout ({}), so events with a late answer \
+             would be sent again; give \"{}\" at most, or publish_timeout = \"{}\"",
+            format_duration(timeout),
+            format_duration(publish_timeout),
+            format_duration(most),
+            format_duration(Duration::from_millis((to_millis(timeout) * 3).div_ceil(2))),
+        );
+        self.refuse_pair(section, ["timeout", "publish_timeout"], &text);
+    }
+
+    fn check_delays(&mut self, section: &Section, delivery: &DeliveryConfig) {
+        if delivery.base_delay > delivery.max_delay {
             let text = format!(
                 "{} is longer than max_delay ({}); shorten it or raise max_delay",
-                show_duration(base_delay),
-                show_duration(max_delay)
+                format_duration(delivery.base_delay),
+                format_duration(delivery.max_delay)
             );
-            let place = fields.place("base_delay").or(fields.place("max_delay"));
-            self.add(place, &format!("{prefix}.base_delay"), text);
+            self.refuse_pair(section, ["base_delay", "max_delay"], &text);
         }
-        RetryPolicy::default()
-            .base_delay(base_delay)
-            .max_delay(max_delay)
-            .max_attempts(
-                u32::try_from(fields.number("max_attempts").unwrap_or(12))
-                    .expect("the table of keys bounds it"),
-            )
-            .on_failure(match fields.text("on_failure") {
-                Some("skip") => OnFailure::Skip,
-                Some("halt") => OnFailure::Halt,
-                _ => OnFailure::Park,
-            })
     }
 }

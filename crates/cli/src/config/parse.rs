@@ -1,20 +1,28 @@
-//! From the file's text to the values of its sections.
+//! From the file's text to a configuration.
 //!
-//! What lives here: syntax, unknown keys, kinds, required keys, shapes of values. What does not:
-//! what values mean together (`model.rs`).
-//! Invariant: reading goes on after a problem, so that a person sees all of them at once.
+//! What lives here: the sections of the file and their kinds. What does not: the keys within a
+//! section (`postrider-settings`), and what values mean together (`model.rs`).
+//! Invariant: reading continues after a problem, so that all problems are reported at once.
 
 use std::path::Path;
 
-use toml::Spanned;
+use postrider_settings::{
+    Key, Lookup, Place, Problems, Reader, Section, Settings, describe_type, nearest, suggest,
+};
 use toml::de::{DeTable, DeValue};
 
-use super::keys::{KIND, Key, Kind, Need, SECTIONS, SINK_KEYS, Section, Shape};
-use super::model::{self, Config, Parts, SinkPart, SourcePart};
-use super::secrets::{Found, look_up};
-use super::value::{Fields, Value, example, read_plain, read_text, type_of};
-use super::{Demand, Lookup, Place, Problem, Problems, nearest};
-use crate::compose;
+use super::model::{self, Chosen, Config, Parts};
+use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
+use crate::compose::{Adapter, Kind, SINKS, SOURCES, SinkAdapter, SourceAdapter};
+
+/// What a command needs of the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Demand {
+    /// The source alone: `env:` and `file:` of sinks are not looked up.
+    Source,
+    /// The source and at least one sink.
+    SourceAndSinks,
+}
 
 /// Parses and checks `text`, which `file` holds.
 ///
@@ -26,295 +34,152 @@ pub(super) fn parse(
     demand: Demand,
     lookup: Lookup,
 ) -> Result<Config, Problems> {
-    let (table, errors) = DeTable::parse_recoverable(text);
-    if !errors.is_empty() {
-        // What the parser recovered may be nonsense: judging it would add false problems.
-        let list = errors.iter().map(|error| syntax_problem(text, error)).collect();
-        return Err(Problems::new(file, list));
+    let mut reader = Reader::new(text, file, lookup);
+    let rest = reader.parse()?;
+    let mut document = Document { reader, rest };
+    let source = document.read_source();
+    let fixed = list_fixed_sections().map(|(name, _, keys)| document.read_fixed(name, keys));
+    if demand == Demand::Source {
+        document.reader.lookup = Lookup::Leave;
     }
-    let folder = file.parent().unwrap_or(Path::new(""));
-    let mut walk = Walk { text, folder, lookup, problems: Vec::new() };
-    let parts = walk.document(table.get_ref(), demand);
-    let mut problems = walk.problems;
-    let config = model::build(parts, file, demand, &mut problems);
-    match config {
-        Some(config) if problems.is_empty() => Ok(config),
-        _ => Err(Problems::new(file, problems)),
+    let sinks = document.read_sinks();
+    document.report_unknown_sections();
+    let mut reader = document.reader;
+    let config = model::build(Parts { source, sinks, fixed }, file, &mut reader.problems);
+    reader.check()?;
+    // An adapter would take a refused value for a missing one, so its rules come last.
+    let config = config.expect("a part is only missing after a problem was reported");
+    reader.problems.extend(config.check_source());
+    if demand == Demand::SourceAndSinks {
+        if config.sinks.is_empty() {
+            let text = "is missing; add [[sink]] with kind, so that events have somewhere to go";
+            reader.report(Place::START, "sink", text);
+        }
+        reader.problems.extend(config.check_sinks());
     }
+    reader.check().map(|()| config)
 }
 
-fn syntax_problem(text: &str, error: &toml::de::Error) -> Problem {
-    let place = error.span().map(|span| Place::of(text, span.start));
-    let text = format!("not TOML: {}", error.message().replace('\n', "; "));
-    Problem { place, key: String::new(), text }
+/// Returns the name and the adapter of a section's kind, or reports why it has none.
+pub(super) fn find_kind<A: ?Sized>(
+    reader: &mut Reader<'_>,
+    name: &str,
+    place: Place,
+    table: &DeTable<'_>,
+    kinds: &[Kind<A>],
+) -> Option<(&'static str, &'static A)> {
+    let built = kinds.iter().filter(|kind| kind.adapter.is_some());
+    let built: Vec<_> = built.map(|kind| kind.name).collect();
+    let names = format!("\"{}\"", built.join("\" or \""));
+    let value = table.get(KIND);
+    let text = match value.map(|value| value.get_ref()) {
+        None => format!("is missing; write kind = {names}"),
+        Some(DeValue::String(given)) => match kinds.iter().find(|kind| kind.name == given) {
+            Some(&Kind { name, adapter: Some(adapter), .. }) => return Some((name, adapter)),
+            Some(Kind { feature, .. }) => {
+                format!("{given} is not in this build; build with --features {feature}")
+            }
+            None => {
+                format!("{given:?} is unknown; this build has {names}{}", suggest(given, built))
+            }
+        },
+        Some(other) => format!("found {}; write {names}", describe_type(other)),
+    };
+    let place = value.map_or(place, |value| reader.place_of(value));
+    reader.report(place, &format!("{name}.{KIND}"), &text);
+    None
 }
 
-type Table<'i> = DeTable<'i>;
-
-struct Walk<'a> {
-    text: &'a str,
-    folder: &'a Path,
-    lookup: Lookup,
-    problems: Vec<Problem>,
+struct Document<'a> {
+    reader: Reader<'a>,
+    /// The sections that were not read yet.
+    rest: DeTable<'a>,
 }
 
-impl Walk<'_> {
-    fn place<T>(&self, spanned: &Spanned<T>) -> Place {
-        Place::of(self.text, spanned.span().start)
+impl<'a> Document<'a> {
+    fn take(&mut self, name: &str) -> Option<(Place, DeValue<'a>)> {
+        let (key, value) = self.rest.remove_entry(name)?;
+        Some((self.reader.place_of(&key), value.into_inner()))
     }
 
-    fn problem(&mut self, place: Place, key: impl Into<String>, text: impl Into<String>) {
-        self.problems.push(Problem { place: Some(place), key: key.into(), text: text.into() });
-    }
-
-    fn document(&mut self, table: &Table<'_>, demand: Demand) -> Parts {
-        let mut parts = Parts::default();
-        for (key, value) in table {
-            let place = self.place(key);
-            match key.get_ref().as_ref() {
-                "source" => parts.source = self.source(place, value),
-                "sink" => {
-                    // A command that needs the source alone runs without the sinks' secrets.
-                    let full = self.lookup;
-                    if demand == Demand::Source {
-                        self.lookup = Lookup::Leave;
-                    }
-                    parts.sinks = self.sinks(place, value);
-                    self.lookup = full;
-                }
-                name => match SECTIONS.iter().find(|section| section.name == name) {
-                    Some(section) => {
-                        let fields = self.section(section, place, value);
-                        parts.sections.push((section.name, fields));
-                    }
-                    None => self.unknown_section(place, name),
-                },
-            }
+    fn expect_table(
+        &mut self,
+        name: &str,
+        place: Place,
+        value: DeValue<'a>,
+        header: &str,
+    ) -> Option<DeTable<'a>> {
+        if let DeValue::Table(table) = value {
+            return Some(table);
         }
-        if !table.keys().any(|key| key.get_ref() == "source") {
-            let start = Place { line: 1, column: 1 };
-            self.problem(start, "source", "is missing; add [source] with kind and url");
-        }
-        for section in SECTIONS {
-            if !parts.sections.iter().any(|(name, _)| *name == section.name) {
-                let mut fields = Fields::default();
-                add_defaults(&mut fields, section.keys.iter());
-                parts.sections.push((section.name, fields));
-            }
-        }
-        parts
+        self.reader.report(
+            place,
+            name,
+            &format!("found {}; write {header}", describe_type(&value)),
+        );
+        None
     }
 
-    fn unknown_section(&mut self, place: Place, name: &str) {
-        let valid = ["source", "sink"].into_iter().chain(SECTIONS.iter().map(|s| s.name));
-        let hint = match nearest(name, valid) {
-            Some("sink") => "; did you mean [[sink]]?".to_owned(),
-            Some(section) => format!("; did you mean [{section}]?"),
-            None => "; there are [source], [[sink]], [relay], [admin], [log], [trace]".to_owned(),
-        };
-        self.problem(place, name, format!("unknown section{hint}"));
+    fn read_fixed(&mut self, name: &str, keys: Vec<&'static Key>) -> Section {
+        let Some((place, value)) = self.take(name) else { return Section::default() };
+        let table = self.expect_table(name, place, value, &format!("[{name}]"));
+        self.reader.read_section(name, place, &table.unwrap_or_default(), keys)
     }
 
-    fn section(&mut self, section: &Section, place: Place, value: &Spanned<DeValue<'_>>) -> Fields {
-        match value.get_ref() {
-            DeValue::Table(table) => {
-                self.fields(section.name, table, section.keys.iter(), place, false)
-            }
-            other => {
-                let text = format!("found {}; write [{}]", type_of(other), section.name);
-                self.problem(place, section.name, text);
-                let mut fields = Fields::default();
-                add_defaults(&mut fields, section.keys.iter());
-                fields
-            }
-        }
-    }
-
-    fn source(&mut self, place: Place, value: &Spanned<DeValue<'_>>) -> Option<SourcePart> {
-        let DeValue::Table(table) = value.get_ref() else {
-            let text = format!("found {}; write [source] once", type_of(value.get_ref()));
-            self.problem(place, "source", text);
+    fn read_source(&mut self) -> Option<Chosen<dyn SourceAdapter>> {
+        let Some((place, value)) = self.take("source") else {
+            self.reader.report(
+                Place::START,
+                "source",
+                "is missing; add [source] with kind and url",
+            );
             return None;
         };
-        let kind = self.kind("source", table, place, compose::SOURCE_KINDS)?;
-        let fields = self.fields("source", table, kind.keys.iter(), place, true);
-        Some(SourcePart { kind: kind.name, fields, place })
+        let table = self.expect_table("source", place, value, "[source] once")?;
+        self.read_kind("source", place, table, SOURCES, Vec::new())
     }
 
-    fn sinks(&mut self, place: Place, value: &Spanned<DeValue<'_>>) -> Vec<SinkPart> {
-        let DeValue::Array(list) = value.get_ref() else {
-            self.problem(place, "sink", "is one table; write [[sink]] with two brackets");
+    fn read_sinks(&mut self) -> Vec<Chosen<dyn SinkAdapter>> {
+        let Some((place, value)) = self.take("sink") else { return Vec::new() };
+        let DeValue::Array(list) = value else {
+            self.reader.report(place, "sink", "is one table; write [[sink]] with two brackets");
             return Vec::new();
         };
-        let mut parts = Vec::new();
-        for (index, item) in list.iter().enumerate() {
-            let prefix = format!("sink[{index}]");
-            let place = self.place(item);
-            let DeValue::Table(table) = item.get_ref() else {
-                let text = format!("found {}; write [[sink]]", type_of(item.get_ref()));
-                self.problem(place, prefix, text);
-                continue;
-            };
-            let Some(kind) = self.kind(&prefix, table, place, compose::SINK_KINDS) else {
-                continue;
-            };
-            let keys = SINK_KEYS.iter().chain(kind.keys);
-            let fields = self.fields(&prefix, table, keys, place, true);
-            parts.push(SinkPart { kind: kind.name, fields, place, prefix });
-        }
-        parts
+        let sinks = list.into_iter().enumerate().filter_map(|(index, item)| {
+            let name = format!("sink[{index}]");
+            let place = self.reader.place_of(&item);
+            let table = self.expect_table(&name, place, item.into_inner(), "[[sink]]")?;
+            self.read_kind(&name, place, table, SINKS, DeliveryConfig::keys())
+        });
+        sinks.collect()
     }
 
-    /// Finds which kind a section is; without one its other keys can't be judged.
-    fn kind(
+    /// Reads a section that has `keys` and the keys of its kind.
+    fn read_kind<A: Adapter + ?Sized>(
         &mut self,
-        prefix: &str,
-        table: &Table<'_>,
+        name: &str,
         place: Place,
-        kinds: &'static [Kind],
-    ) -> Option<&'static Kind> {
-        let full = format!("{prefix}.{KIND}");
-        let Some((_, value)) = table.iter().find(|(key, _)| key.get_ref() == KIND) else {
-            self.problem(place, full, format!("is missing; write kind = {}", names(kinds)));
-            return None;
-        };
-        let place = self.place(value);
-        let DeValue::String(name) = value.get_ref() else {
-            let text = format!("found {}; write {}", type_of(value.get_ref()), names(kinds));
-            self.problem(place, full, text);
-            return None;
-        };
-        let found = kinds.iter().find(|kind| kind.name == name.as_ref());
-        if found.is_none() {
-            let text = match compose::ABSENT.iter().find(|(kind, _)| *kind == name.as_ref()) {
-                Some((kind, feature)) => {
-                    format!("{kind} is not in this build; build with --features {feature}")
-                }
-                None => {
-                    let hint = nearest(name, kinds.iter().map(|kind| kind.name))
-                        .map_or(String::new(), |near| format!("; did you mean {near:?}?"));
-                    format!("{name:?} is unknown; this build has {}{hint}", names(kinds))
-                }
+        mut table: DeTable<'_>,
+        kinds: &[Kind<A>],
+        mut keys: Vec<&'static Key>,
+    ) -> Option<Chosen<A>> {
+        let (kind, adapter) = find_kind(&mut self.reader, name, place, &table, kinds)?;
+        table.remove(KIND);
+        keys.extend(adapter.keys());
+        Some(Chosen { kind, adapter, section: self.reader.read_section(name, place, &table, keys) })
+    }
+
+    fn report_unknown_sections(&mut self) {
+        let fixed = list_fixed_sections().map(|(name, ..)| name);
+        for key in self.rest.keys() {
+            let hint = match nearest(key.get_ref(), ["source", "sink"].into_iter().chain(fixed)) {
+                Some("sink") => "did you mean [[sink]]?".to_owned(),
+                Some(section) => format!("did you mean [{section}]?"),
+                None => format!("there are [source], [[sink]], [{}]", fixed.join("], [")),
             };
-            self.problem(place, full, text);
+            let place = self.reader.place_of(key);
+            self.reader.report(place, key.get_ref(), &format!("unknown section; {hint}"));
         }
-        found
-    }
-
-    /// Reads every key of a section, reports what is unknown or missing, and adds defaults.
-    fn fields(
-        &mut self,
-        prefix: &str,
-        table: &Table<'_>,
-        keys: impl Iterator<Item = &'static Key> + Clone,
-        section: Place,
-        has_kind: bool,
-    ) -> Fields {
-        let mut fields = Fields::default();
-        let mut failed = Vec::new();
-        for (name, value) in table {
-            let given = name.get_ref().as_ref();
-            if has_kind && given == KIND {
-                continue;
-            }
-            let full = format!("{prefix}.{given}");
-            let Some(key) = keys.clone().find(|key| key.name == given) else {
-                let valid = keys.clone().map(|key| key.name);
-                let hint = match nearest(given, valid.clone()) {
-                    Some(near) => format!("did you mean {near:?}?"),
-                    None => format!("valid are {}", valid.collect::<Vec<_>>().join(", ")),
-                };
-                let place = self.place(name);
-                self.problem(place, full, format!("unknown key; {hint}"));
-                continue;
-            };
-            let place = self.place(value);
-            match self.value(key, value.get_ref()) {
-                Ok(value) => fields.insert(key.name, value, Some(place)),
-                Err(text) => {
-                    failed.push(key.name);
-                    self.problem(place, full, text);
-                }
-            }
-        }
-        for key in keys.clone() {
-            let absent = fields.place(key.name).is_none() && !failed.contains(&key.name);
-            if key.need == Need::Required && absent {
-                let text = format!("is missing; write {} = {}", key.name, example(key.shape));
-                self.problem(section, format!("{prefix}.{}", key.name), text);
-            }
-        }
-        add_defaults(&mut fields, keys);
-        fields
-    }
-
-    fn value(&self, key: &Key, value: &DeValue<'_>) -> Result<Value, String> {
-        match (key.shape, value) {
-            (Shape::Secrets, DeValue::Array(list)) => {
-                let secrets = list.iter().map(|item| self.secret(key.shape, item.get_ref()));
-                self.collect(secrets, Value::Secrets)
-            }
-            (Shape::SecretTable, DeValue::Table(table)) => {
-                let secrets = table.iter().map(|(name, item)| {
-                    let secret = self.secret(key.shape, item.get_ref())?;
-                    Ok(secret.map(|secret| (name.get_ref().to_string(), secret)))
-                });
-                self.collect(secrets, Value::SecretTable)
-            }
-            (shape, DeValue::String(text)) => match look_up(text, self.folder, self.lookup)? {
-                Found::Text(text) => read_text(shape, &text),
-                Found::Left => Ok(Value::Unresolved),
-            },
-            (shape, other) => read_plain(shape, other),
-        }
-    }
-
-    fn secret(
-        &self,
-        shape: Shape,
-        value: &DeValue<'_>,
-    ) -> Result<Option<postrider_core::Secret>, String> {
-        let DeValue::String(text) = value else {
-            return Err(format!("found {} in it; write {}", type_of(value), example(shape)));
-        };
-        match look_up(text, self.folder, self.lookup)? {
-            Found::Text(text) if text.is_empty() => {
-                Err(format!("has an empty text; write {}", example(shape)))
-            }
-            Found::Text(text) => Ok(Some(postrider_core::Secret::new(text))),
-            Found::Left => Ok(None),
-        }
-    }
-
-    /// A list in which one reference was left unresolved is unresolved as a whole.
-    fn collect<T>(
-        &self,
-        items: impl Iterator<Item = Result<Option<T>, String>>,
-        whole: fn(Vec<T>) -> Value,
-    ) -> Result<Value, String> {
-        let items = items.collect::<Result<Option<Vec<T>>, String>>()?;
-        Ok(items.map_or(Value::Unresolved, whole))
-    }
-}
-
-fn names(kinds: &[Kind]) -> String {
-    kinds.iter().map(|kind| format!("{:?}", kind.name)).collect::<Vec<_>>().join(" or ")
-}
-
-/// Fills in what the table of keys says of keys that were left out.
-pub(super) fn add_defaults(fields: &mut Fields, keys: impl Iterator<Item = &'static Key>) {
-    for key in keys {
-        let Need::Default(toml) = key.need else { continue };
-        if fields.place(key.name).is_some() {
-            continue;
-        }
-        let parsed = DeValue::parse(toml).expect("the table's defaults are TOML, a test checks");
-        let value = match parsed.get_ref() {
-            DeValue::String(text) => read_text(key.shape, text),
-            other => read_plain(key.shape, other),
-        };
-        let value = value.expect("the table's defaults are within bounds, a test checks");
-        fields.insert(key.name, value, None);
     }
 }
 
@@ -338,8 +203,33 @@ mod tests {
     fn a_good_file_becomes_what_it_says() {
         let config = parsed(GOOD).expect("good");
         assert_eq!(config.relay.prune_batch, 16);
-        assert_eq!(config.sinks[0].retry.base_delay.as_secs(), 1);
+        assert_eq!(config.sinks[0].options.retry.base_delay.as_secs(), 1);
         assert_eq!(config.relay.retention.map(|keep| keep.as_secs()), Some(7 * 86_400));
+    }
+
+    #[cfg(all(feature = "sqlite", feature = "jsonl"))]
+    #[test]
+    fn the_defaults_of_the_file_are_those_of_the_relay() {
+        let text = "source = { kind = 'sqlite', url = 'a' }\n[[sink]]\nkind = 'jsonl'\npath = 'b'";
+        let config = parsed(text).expect("good");
+        let sink = &config.sinks[0].options;
+        let defaults = postrider_relay::SinkOptions::new(sink.name.clone());
+        assert_eq!(format!("{sink:?}"), format!("{defaults:?}"));
+        let id = postrider_core::RelayId::new("a").expect("a name");
+        let defaults = postrider_relay::RelayOptions::new(config.group, id);
+        assert_eq!(config.relay.lease_ttl, defaults.lease_ttl);
+        assert_eq!(config.relay.drain_timeout, defaults.drain_timeout);
+        assert_eq!(config.relay.checkpoint_every, defaults.checkpoint_every);
+    }
+
+    #[cfg(all(feature = "sqlite", feature = "jsonl"))]
+    #[test]
+    fn a_reference_that_is_not_looked_up_breaks_no_rule() {
+        let text = "source = { kind = 'sqlite', url = 'env:A' }\nlog.level = 'env:A'\n\
+                    relay = { group = 'env:A', lease_ttl = 'env:A', checkpoint_every = '9s' }\n\
+                    [[sink]]\nkind = 'jsonl'\npath = 'env:A'\nfrom = 'env:A'\n\
+                    base_delay = '1m'\nmax_delay = 'env:A'";
+        parse(text, Path::new("a.toml"), Demand::SourceAndSinks, Lookup::Leave).expect("good");
     }
 
     proptest! {

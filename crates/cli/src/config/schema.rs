@@ -4,23 +4,21 @@
 //! Invariant: whatever the parser takes, the schema allows; it may allow more, since `env:` and
 //! `file:` stand for any value that is written as text.
 
+use postrider_settings::{Key, Settings, Shape};
 use serde_json::{Map, Value as Json, json};
 
-use super::keys::{KIND, Key, Kind, Need, SECTIONS, SINK_KEYS, Section, Shape};
-use crate::compose;
+use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
+use crate::compose::{Adapter, Kind, SINKS, SOURCES};
 
 /// The whole schema.
 pub(crate) fn schema() -> Json {
-    let mut properties = Map::new();
-    properties.insert("source".to_owned(), one_of(compose::SOURCE_KINDS, &[]));
-    let sinks = json!({
-        "type": "array",
-        "description": "Where events go; each with checkpoints of its own.",
-        "items": one_of(compose::SINK_KINDS, SINK_KEYS),
+    let sink = describe_kinds(SINKS, &DeliveryConfig::keys());
+    let mut properties = json!({
+        "source": describe_kinds(SOURCES, &[]),
+        "sink": { "type": "array", "description": DeliveryConfig::DOC, "items": sink },
     });
-    properties.insert("sink".to_owned(), sinks);
-    for section in SECTIONS {
-        properties.insert(section.name.to_owned(), table(section));
+    for (name, doc, keys) in list_fixed_sections() {
+        properties[name] = describe_table(doc, &keys, Vec::new());
     }
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -33,36 +31,27 @@ pub(crate) fn schema() -> Json {
     })
 }
 
-fn one_of(kinds: &[Kind], shared: &[Key]) -> Json {
-    let kinds = kinds.iter().map(|kind| {
-        let mut properties = Map::new();
-        properties.insert(KIND.to_owned(), json!({ "const": kind.name, "description": kind.doc }));
-        let mut required = vec![KIND];
-        for key in shared.iter().chain(kind.keys) {
-            properties.insert(key.name.to_owned(), property(key));
-            if key.need == Need::Required {
-                required.push(key.name);
-            }
-        }
-        json!({
-            "type": "object",
-            "title": kind.name,
-            "description": kind.doc,
-            "properties": properties,
-            "required": required,
-            "additionalProperties": false,
-        })
+fn describe_kinds<A: Adapter + ?Sized>(kinds: &[Kind<A>], shared: &[&Key]) -> Json {
+    let kinds = kinds.iter().filter_map(|kind| {
+        let adapter = kind.adapter?;
+        let keys = [shared, &adapter.keys()].concat();
+        let mut table = describe_table(adapter.doc(), &keys, vec![KIND]);
+        table["title"] = kind.name.into();
+        table["properties"][KIND] = json!({ "const": kind.name, "description": adapter.doc() });
+        Some(table)
     });
     json!({ "oneOf": kinds.collect::<Vec<_>>() })
 }
 
-fn table(section: &Section) -> Json {
+fn describe_table(doc: &str, keys: &[&Key], mut required: Vec<&str>) -> Json {
+    required.extend(keys.iter().filter(|key| key.required).map(|key| key.name));
     let properties: Map<String, Json> =
-        section.keys.iter().map(|key| (key.name.to_owned(), property(key))).collect();
+        keys.iter().map(|key| (key.name.to_owned(), describe_key(key))).collect();
     json!({
         "type": "object",
-        "description": section.doc,
+        "description": doc,
         "properties": properties,
+        "required": required,
         "additionalProperties": false,
     })
 }
@@ -70,70 +59,42 @@ fn table(section: &Section) -> Json {
 const REFERENCE: &str = "^(env|file):.+";
 const DURATION: &str = r"^\s*([0-9]+\s*(ms|s|m|min|h|d)\s*)+$";
 
-fn property(key: &Key) -> Json {
-    let mut schema = shape(key.shape);
-    let object = schema.as_object_mut().expect("every shape is an object");
-    object.insert("description".to_owned(), Json::from(key.doc));
-    if let Need::Default(toml) = key.need {
-        // The defaults are texts, numbers and switches, which TOML and JSON write alike.
-        let default = serde_json::from_str(toml).expect("a default that JSON reads, a test checks");
-        object.insert("default".to_owned(), default);
+fn describe_key(key: &Key) -> Json {
+    let mut schema = describe_value(key);
+    schema["description"] = key.doc.into();
+    if let Some(default) = key.format_default() {
+        schema["default"] = serde_json::from_str(&default).expect("a declared default is JSON");
     }
     schema
 }
 
-fn shape(shape: Shape) -> Json {
+fn describe_value(key: &Key) -> Json {
+    let (min, max) = key.range.clone().into_inner();
     let text = json!({ "type": "string", "minLength": 1 });
     let reference = json!({ "type": "string", "pattern": REFERENCE });
-    match shape {
-        Shape::Text | Shape::Secret | Shape::Start | Shape::Listen => text,
+    match key.shape {
+        Shape::Text | Shape::Secret | Shape::Path => text,
+        Shape::TextOrEmpty => json!({ "type": "string" }),
         Shape::Secrets => json!({ "type": "array", "items": text }),
         Shape::SecretTable => json!({ "type": "object", "additionalProperties": text }),
         Shape::Choice(words) => json!({ "anyOf": [{ "enum": words }, reference] }),
-        Shape::Duration { .. } => {
+        Shape::Duration => {
             json!({ "anyOf": [{ "type": "string", "pattern": DURATION }, reference] })
         }
-        Shape::DurationOrOff { .. } => json!({
+        Shape::DurationOrOff => json!({
             "anyOf": [{ "type": "string", "pattern": DURATION }, { "const": "off" }, reference],
         }),
-        Shape::Size { min, max } => json!({
+        Shape::Size => json!({
             "anyOf": [
                 { "type": "integer", "minimum": min, "maximum": max },
                 { "type": "string", "pattern": r"^\s*[0-9]+\s*([kKmMgG][iI]?)?[bB]?\s*$" },
                 reference,
             ],
         }),
-        Shape::Integer { min, max } => {
+        Shape::Integer => {
             json!({ "type": "integer", "minimum": min, "maximum": max })
         }
         Shape::Fraction => json!({ "type": "number", "minimum": 0, "maximum": 1 }),
         Shape::Switch => json!({ "type": "boolean" }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::parse::add_defaults;
-    use super::super::value::Fields;
-    use super::*;
-
-    #[test]
-    fn every_default_is_readable_and_within_its_bounds() {
-        let kinds = compose::SOURCE_KINDS.iter().chain(compose::SINK_KINDS);
-        for keys in kinds.map(|kind| kind.keys).chain(SECTIONS.iter().map(|s| s.keys)) {
-            add_defaults(&mut Fields::default(), keys.iter());
-        }
-        add_defaults(&mut Fields::default(), SINK_KEYS.iter());
-        assert!(schema().is_object());
-    }
-
-    #[test]
-    fn no_kind_redefines_a_key_that_every_sink_has() {
-        for kind in compose::SINK_KINDS {
-            for key in kind.keys {
-                assert!(SINK_KEYS.iter().all(|shared| shared.name != key.name), "{}", key.name);
-                assert_ne!(key.name, KIND);
-            }
-        }
     }
 }

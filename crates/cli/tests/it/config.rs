@@ -78,19 +78,19 @@ fn a_time_out_that_outlasts_its_call_is_refused_with_both_keys() {
         )
     };
     let home = Home::new();
-    let fits = ["", "timeout_ms = 20000\n", "publish_timeout = \"15s\"\n"];
+    let fits = ["", "timeout = \"20s\"\n", "publish_timeout = \"15s\"\n"];
     for times in fits {
         home.write("postrider.toml", sink(times));
         home.postrider(&["config", "check"]).expect(0);
     }
     refused(
-        &sink("timeout_ms = 20001\n"),
-        &["postrider.toml:9:14: sink[0].timeout_ms: ", "publish_timeout (30s)", "30002ms", "20000"],
+        &sink("timeout = \"20001ms\"\n"),
+        &["postrider.toml:9:11: sink[0].timeout: ", "publish_timeout (30s)", "30002ms", "\"20s\""],
     );
     // The default of the one does not fit the other.
     refused(
         &sink("publish_timeout = \"12s\"\n"),
-        &["postrider.toml:9:19: sink[0].timeout_ms: 10000 ms", "publish_timeout = \"15s\""],
+        &["postrider.toml:9:19: sink[0].timeout: 10s", "publish_timeout = \"15s\""],
     );
 }
 

@@ -114,7 +114,7 @@ fn kills_of_the_relay_and_stops_of_the_broker_lose_nothing_and_keep_each_keys_or
         "postrider.toml",
         format!(
             "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"kafka\"\n\
-             brokers = \"{brokers}\"\ntimeout_ms = 2000\n\
+             brokers = \"{brokers}\"\ntimeout = \"2s\"\n\
              librdkafka = {{ \"compression.type\" = \"zstd\" }}\n\n[admin]\nlisten = \"off\"\n"
         ),
     );
@@ -163,7 +163,7 @@ fn two_sinks(brokers: &str, settings: [(&str, &str); 2]) -> String {
     let sink = |(name, more): (&str, &str)| {
         format!(
             "[[sink]]\nkind = \"kafka\"\nname = \"{name}\"\nbrokers = \"{brokers}\"\n\
-             max_delay = \"500ms\"\ntimeout_ms = 2000\n{more}\n\n"
+             max_delay = \"500ms\"\ntimeout = \"2s\"\n{more}\n\n"
         )
     };
     let source = "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n";

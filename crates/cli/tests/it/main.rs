@@ -37,7 +37,9 @@ mod run;
 mod servicebus;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;
+mod toy_sink;
 #[cfg(feature = "otlp")]
 mod traces;
 mod trouble;
+mod upgrade;
 mod usage;

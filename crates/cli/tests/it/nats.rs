@@ -101,7 +101,7 @@ fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
         format!(
             "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"nats\"\n\
              servers = [\"{}\"]\nsubject = \"events.{{topic}}\"\nstream = \"{STREAM}\"\n\
-             timeout_ms = 1000\n\n[admin]\nlisten = \"off\"\n",
+             timeout = \"1s\"\n\n[admin]\nlisten = \"off\"\n",
             server.url()
         ),
     );

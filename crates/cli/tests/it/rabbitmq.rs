@@ -84,7 +84,7 @@ fn kills_and_restarts_lose_nothing_and_keep_each_keys_order() {
         format!(
             "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"rabbitmq\"\n\
              servers = [\"{url}\"]\nexchange = \"events\"\ndeclare = true\nqueue = \"orders\"\n\
-             queue_type = \"classic\"\ntimeout_ms = 2000\n\n[admin]\nlisten = \"off\"\n"
+             queue_type = \"classic\"\ntimeout = \"2s\"\n\n[admin]\nlisten = \"off\"\n"
         ),
     );
     append(&home, 0);

@@ -95,7 +95,7 @@ fn kills_of_relay_and_server_lose_nothing_and_the_stream_has_each_event_once() {
         "postrider.toml",
         format!(
             "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"redis\"\n\
-             url = \"{}\"\nstream = \"events:{{topic}}\"\ntimeout_ms = 1000\n\n\
+             url = \"{}\"\nstream = \"events:{{topic}}\"\ntimeout = \"1s\"\n\n\
              [admin]\nlisten = \"off\"\n",
             server.url()
         ),
@@ -144,13 +144,13 @@ fn two_sinks_of_one_stream_are_refused_unless_they_are_apart() {
     let url = "url = \"redis://127.0.0.1:6379/0\"";
     for same in [url, "url = \"redis://u:p@localhost/\""] {
         let seen = check(url, same).expect(2);
-        seen.err_has(&["sink[1].stream: \"{topic}\" is that of sink[0]", "seen_for_ms = 0"]);
+        seen.err_has(&["sink[1].stream: \"{topic}\" is that of sink[0]", "seen_for = \"0s\""]);
     }
     for apart in [
         "url = \"redis://127.0.0.1:6379/1\"".to_owned(),
         "url = \"redis://127.0.0.1:6380/0\"".to_owned(),
         format!("{url}\nstream = \"ce:{{topic}}\""),
-        format!("{url}\nseen_for_ms = 0"),
+        format!("{url}\nseen_for = \"0s\""),
     ] {
         check(url, &apart).expect(0);
     }
@@ -219,7 +219,7 @@ fn settings_are_told_at_the_key_that_they_name() {
     refused("stream = \"a\"", "sink[0].url: is missing");
     refused("url = \"redis://u:hunter2@example.com\"", "allow_plain = true");
     refused("url = \"redis://127.0.0.1\"\nstream = \"{nope}\"", "sink[0].stream: ");
-    refused("url = \"redis://127.0.0.1\"\nseen_for_ms = -1", "sink[0].seen_for_ms");
+    refused("url = \"redis://127.0.0.1\"\nseen_for = \"-1s\"", "sink[0].seen_for");
     refused("url = \"redis://127.0.0.1\"\nunroutable = \"drop\"", "sink[0].unroutable");
     refused("url = \"redis://127.0.0.1\"\nuser = \"a\"", "password");
 }

@@ -5,40 +5,37 @@
 //! Invariant: whatever `check` passes can be opened, save for what only the file system knows.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use postrider_core::{Error, Result};
-use serde::Deserialize;
+use postrider_settings::Settings;
+use postrider_settings::units::{DECADE, SECOND};
 
-/// Settings of a [`JsonLines`](crate::JsonLines) sink.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// Each event as a line of JSON, in a file or on standard output.
+///
+/// The settings of a [`JsonLines`](crate::JsonLines) sink.
+#[derive(Debug, Clone, PartialEq, Eq, Settings)]
+#[non_exhaustive]
 pub struct JsonlConfig {
     /// The file, or `-` for standard output. Its folder must exist.
+    #[setting(required)]
     pub path: PathBuf,
-    /// Whether a confirmation waits until the disk has the lines (default). Without it, a power
-    /// cut may lose confirmed events; a crash of the process alone never does.
-    #[serde(default = "yes")]
+    /// Whether a confirmation waits until the lines are on disk. Without it, a power cut may lose
+    /// confirmed events; a crash of the process does not.
+    #[setting(default = "true")]
     pub fsync: bool,
-    /// Start a new file before this one would pass so many bytes.
-    pub rotate_bytes: Option<u64>,
-    /// Start a new file once this one is so many seconds old.
-    pub rotate_seconds: Option<u64>,
-    /// How many rotated files to keep; all of them without it.
+    /// Starts a new file before this one would exceed this many bytes.
+    #[setting(shape = Size, range = 1..=1 << 50, was = "rotate_bytes")]
+    pub rotate_size: Option<u64>,
+    /// Starts a new file when this one reaches this age.
+    #[setting(range = SECOND..=DECADE, was = "rotate_seconds")]
+    pub rotate_age: Option<Duration>,
+    /// How many rotated files to keep; by default all.
+    #[setting(range = 0..=1_000_000)]
     pub keep: Option<usize>,
 }
 
 impl JsonlConfig {
-    /// The defaults for a file: synced, never rotated.
-    pub fn file(path: impl Into<PathBuf>) -> Self {
-        Self {
-            path: path.into(),
-            fsync: true,
-            rotate_bytes: None,
-            rotate_seconds: None,
-            keep: None,
-        }
-    }
-
     /// Whether the lines go to standard output.
     pub fn is_standard_output(&self) -> bool {
         self.path.as_os_str() == "-"
@@ -49,8 +46,9 @@ impl JsonlConfig {
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
+        self.check_ranges()?;
         let refuse = |text| Err(Error::permanent(text));
-        let rotates = self.rotate_bytes.is_some() || self.rotate_seconds.is_some();
+        let rotates = self.rotate_size.is_some() || self.rotate_age.is_some();
         if self.is_standard_output() {
             return match rotates || self.keep.is_some() {
                 true => refuse("path = \"-\" is standard output, which cannot be rotated"),
@@ -60,21 +58,11 @@ impl JsonlConfig {
         if self.path.file_name().is_none() {
             return refuse("path names no file; give one such as \"events.jsonl\"");
         }
-        if self.rotate_bytes == Some(0) {
-            return refuse("rotate_bytes is 0; give at least 1, or leave it out");
-        }
-        if self.rotate_seconds == Some(0) {
-            return refuse("rotate_seconds is 0; give at least 1, or leave it out");
-        }
         if self.keep.is_some() && !rotates {
-            return refuse("keep has no effect without rotate_bytes or rotate_seconds");
+            return refuse("keep has no effect without rotate_size or rotate_age");
         }
         Ok(())
     }
-}
-
-fn yes() -> bool {
-    true
 }
 
 #[cfg(test)]
@@ -83,24 +71,27 @@ mod tests {
 
     #[test]
     fn defaults_are_safe_and_unknown_keys_refused() {
-        let config: JsonlConfig = toml::from_str("path = 'events.jsonl'").expect("valid");
-        assert_eq!(config, JsonlConfig::file("events.jsonl"));
-        assert!(toml::from_str::<JsonlConfig>("path = 'a'\nfsnyc = true").is_err());
+        let config: JsonlConfig =
+            postrider_settings::from_toml("path = 'events.jsonl'").expect("valid");
+        assert_eq!(config, JsonlConfig::new("events.jsonl"));
+        assert!(postrider_settings::from_toml::<JsonlConfig>("path = 'a'\nfsnyc = true").is_err());
     }
 
     #[test]
     fn impossible_values_are_refused_by_key() {
         for (text, key) in [
             ("path = '-'\nkeep = 1", "rotated"),
-            ("path = '-'\nrotate_bytes = 1", "rotated"),
+            ("path = '-'\nrotate_size = 1", "rotated"),
             ("path = '/'", "path"),
             ("path = ''", "path"),
-            ("path = 'a'\nrotate_bytes = 0", "rotate_bytes"),
-            ("path = 'a'\nrotate_seconds = 0", "rotate_seconds"),
+            ("path = 'a'\nrotate_size = 0", "rotate_size"),
+            ("path = 'a'\nrotate_age = '0s'", "rotate_age"),
             ("path = 'a'\nkeep = 3", "keep"),
         ] {
-            let config: JsonlConfig = toml::from_str(text).expect("well-formed");
-            let error = config.check().expect_err(text).to_string();
+            let error = match postrider_settings::from_toml::<JsonlConfig>(text) {
+                Ok(config) => config.check().expect_err(text).to_string(),
+                Err(problems) => problems.to_string(),
+            };
             assert!(error.contains(key), "{text}: {error}");
         }
     }

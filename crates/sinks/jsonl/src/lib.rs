@@ -8,6 +8,7 @@
 mod config;
 mod encode;
 mod error;
+mod kind;
 mod log_file;
 mod publish;
 mod rotation;

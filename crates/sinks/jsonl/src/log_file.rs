@@ -166,11 +166,8 @@ impl LogFile {
             return Ok(false);
         }
         let full = |limit: u64| metadata.len().saturating_add(more as u64) > limit;
-        let old = |limit: u64| {
-            self.clock.now().since(started_at(&metadata)) >= Duration::from_secs(limit)
-        };
-        Ok(self.config.rotate_bytes.is_some_and(full)
-            || self.config.rotate_seconds.is_some_and(old))
+        let old = |limit: Duration| self.clock.now().since(started_at(&metadata)) >= limit;
+        Ok(self.config.rotate_size.is_some_and(full) || self.config.rotate_age.is_some_and(old))
     }
 
     /// Renames the file if no other writer is in the middle of an append.
@@ -340,7 +337,7 @@ mod tests {
     const LINE: &[u8] = b"{\"id\":\"1\"}\n";
 
     fn log_file(path: &Path) -> LogFile {
-        LogFile::new(JsonlConfig::file(path), Arc::new(Fixed(0)))
+        LogFile::new(JsonlConfig::new(path), Arc::new(Fixed(0)))
     }
 
     /// Writes `first` bytes of the first call, then fails as a full disk does.
@@ -449,7 +446,8 @@ mod tests {
     fn a_file_rotates_by_age_and_a_stopped_writer_postpones_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("events.jsonl");
-        let config = JsonlConfig { rotate_seconds: Some(60), ..JsonlConfig::file(&path) };
+        let config =
+            JsonlConfig { rotate_age: Some(Duration::from_secs(60)), ..JsonlConfig::new(&path) };
         let far = Arc::new(Fixed(10_000_000_000_000));
         let mut log = LogFile::new(config, far);
         log.append(LINE).expect("an empty file is not rotated");

@@ -15,10 +15,8 @@
 //! | the client's queue is full | throttled |
 //! | no broker can be reached, login refused, the producer gave up, anything else | transient |
 
-use postrider_core::{Error, ErrorKind};
+use postrider_core::{Error, ErrorKind, Unroutable};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-
-use crate::config::Unroutable;
 
 const UNKNOWN: &str = "whether the topic has the event is unknown";
 

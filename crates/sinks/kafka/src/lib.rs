@@ -12,6 +12,7 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod kind;
 mod login;
 mod look;
 mod missing;
@@ -21,6 +22,7 @@ mod seen;
 mod transact;
 mod wait;
 
-pub use config::{KafkaConfig, RecordTime, Sasl, Unroutable};
+pub use config::{KafkaConfig, RecordTime, Sasl};
+pub use postrider_core::Unroutable;
 pub use postrider_transport::TlsConfig;
 pub use publish::Kafka;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
+use postrider_settings::units::to_millis;
 use postrider_transport::{check_plain_text, is_loopback, tls};
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
@@ -90,7 +91,7 @@ impl Login {
 
     /// Time for connecting, with the login and the first look at the brokers.
     pub(crate) fn patience(&self) -> Duration {
-        Duration::from_millis(self.config.connect_timeout_ms)
+        self.config.connect_timeout
     }
 
     /// Whether the files of certificates can be read: the library does not say which can't. One may
@@ -118,7 +119,7 @@ impl Login {
         let mut client = ClientConfig::new();
         client.set_log_level(RDKafkaLogLevel::Warning);
         let (least, most) = SOCKET_TIMEOUT_MS;
-        let setup = config.connect_timeout_ms.max(SETUP_TIMEOUT_MS);
+        let setup = to_millis(config.connect_timeout).max(SETUP_TIMEOUT_MS);
         let protocol = match (self.has_tls(), config.sasl.is_some()) {
             (false, false) => "plaintext",
             (false, true) => "sasl_plaintext",
@@ -129,7 +130,7 @@ impl Login {
             ("bootstrap.servers", config.brokers.as_str()),
             ("client.id", "postrider"),
             ("security.protocol", protocol),
-            ("socket.timeout.ms", &config.timeout_ms.clamp(least, most).to_string()),
+            ("socket.timeout.ms", &to_millis(config.timeout).clamp(least, most).to_string()),
             ("socket.connection.setup.timeout.ms", &setup.to_string()),
             ("socket.nagle.disable", "true"),
             ("socket.keepalive.enable", "true"),
@@ -171,7 +172,8 @@ impl Login {
     /// What a producer needs whose events go in transactions. Only one with this id is heard.
     pub(crate) fn transactional(&self, id: &str) -> ClientConfig {
         let mut client = self.producer(Batches::Full);
-        let timeout = (2 * self.config.timeout_ms + TRANSACTION_BEYOND_MS).min(MAX_TRANSACTION_MS);
+        let timeout =
+            (2 * to_millis(self.config.timeout) + TRANSACTION_BEYOND_MS).min(MAX_TRANSACTION_MS);
         client.set("transactional.id", id);
         client.set("transaction.timeout.ms", timeout.to_string());
         client
@@ -181,7 +183,7 @@ impl Login {
     pub(crate) fn producer(&self, batches: Batches) -> ClientConfig {
         let config = &self.config;
         let mut client = self.client();
-        let timeout = config.timeout_ms.to_string();
+        let timeout = to_millis(config.timeout).to_string();
         for (name, value) in [
             ("enable.idempotence", "true"),
             ("acks", "all"),
@@ -313,7 +315,8 @@ mod tests {
     #[test]
     fn a_transaction_may_take_as_long_as_its_parts() {
         for (timeout_ms, expected) in [(1, "20002"), (10_000, "40000"), (600_000, "900000")] {
-            let config = KafkaConfig { timeout_ms, ..KafkaConfig::new("127.0.0.1:9092") };
+            let config =
+                KafkaConfig::new("127.0.0.1:9092").timeout(Duration::from_millis(timeout_ms));
             let client = login(&config).transactional("orders");
             assert_eq!(client.get("transaction.timeout.ms"), Some(expected));
             client.create_native_config().expect("names and values that the library has");

@@ -90,14 +90,14 @@ const OWN: &[(&str, &str)] = &[
     ("ssl.ca.location", "ca_file"),
     ("ssl.certificate.location", "client_certificate_file"),
     ("ssl.key.location", "client_key_file"),
-    ("message.timeout.ms", "timeout_ms"),
-    ("delivery.timeout.ms", "timeout_ms"),
-    ("request.timeout.ms", "timeout_ms"),
-    ("socket.timeout.ms", "timeout_ms"),
-    ("socket.connection.setup.timeout.ms", "connect_timeout_ms"),
+    ("message.timeout.ms", "timeout"),
+    ("delivery.timeout.ms", "timeout"),
+    ("request.timeout.ms", "timeout"),
+    ("socket.timeout.ms", "timeout"),
+    ("socket.connection.setup.timeout.ms", "connect_timeout"),
     ("allow.auto.create.topics", "create_topics"),
     ("transactional.id", "transactions"),
-    ("transaction.timeout.ms", "timeout_ms"),
+    ("transaction.timeout.ms", "timeout"),
 ];
 
 /// Why nothing is loaded from a library that is named in the settings.
@@ -145,7 +145,7 @@ fn check_one(name: &str, value: &str, timeout_ms: u64) -> Result<()> {
     }
     let lingers = matches!(name, "linger.ms" | "queue.buffering.max.ms");
     if lingers && value.parse::<f64>().is_ok_and(|linger| linger * 2.0 > timeout_ms as f64) {
-        return Err(refused(name, "is longer than half of timeout_ms; events would time out"));
+        return Err(refused(name, "is longer than half of timeout; events would time out"));
     }
     Ok(())
 }
@@ -194,8 +194,8 @@ mod tests {
             ("ssl.endpoint.identification.algorithm", "none", "ca_file"),
             ("bootstrap.servers", "a:9092", "brokers"),
             ("sasl.password", "hunter2", "own password"),
-            ("message.timeout.ms", "0", "timeout_ms"),
-            ("delivery.timeout.ms", "0", "timeout_ms"),
+            ("message.timeout.ms", "0", "timeout"),
+            ("delivery.timeout.ms", "0", "timeout"),
             ("allow.auto.create.topics", "true", "create_topics"),
             ("test.mock.num.brokers", "3", "none"),
             ("transactional.id", "a", "own transactions"),
@@ -204,7 +204,7 @@ mod tests {
             ("ssl.engine.id", "x", "foreign code"),
             ("ssl.providers", "default,legacy", "foreign code"),
             ("enable.gapless.guarantee", "true", "whole producer"),
-            ("linger.ms", "9000", "half of timeout_ms"),
+            ("linger.ms", "9000", "half of timeout"),
             ("linger", "5", "no setting"),
             ("batch.size", "many", "no setting of librdkafka, or this is no value"),
         ] {

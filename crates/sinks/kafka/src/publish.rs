@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink};
+use postrider_core::{
+    Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable,
+};
 use postrider_encoding::{Encoder, EventSource, Message, Template};
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::fail_call;
@@ -23,7 +25,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::call::{self, Call, Refused, Waiting};
-use crate::config::{KafkaConfig, RecordTime, Unroutable};
+use crate::config::{KafkaConfig, RecordTime};
 use crate::connect::{Answer, Letter, Link};
 use crate::encode::{headers, topic, why_no_topic};
 use crate::error::{
@@ -89,7 +91,7 @@ impl Kafka {
             None => EventSource::default(),
         };
         let login = Arc::new(Login::new(config)?);
-        let timeout = Duration::from_millis(config.timeout_ms);
+        let timeout = config.timeout;
         let transactions = config.transactions.as_deref().map(|name| {
             let own = (name, config.transactions_topic.as_str());
             let login = Arc::clone(&login);

@@ -4,119 +4,76 @@
 //! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
-use postrider_core::{Error, Result, RetryPolicy, Secret};
+use std::time::Duration;
+
+use postrider_core::{Error, Result, RetryPolicy, Secret, Unroutable};
 use postrider_encoding::Encoding;
+use postrider_settings::Settings;
+use postrider_settings::units::TIMEOUTS;
 use postrider_transport::TlsConfig;
-use serde::{Deserialize, Deserializer};
 
-use crate::login::places;
-
-/// Longest time that one acknowledgement may take.
-const MAX_TIMEOUT_MS: u64 = 600_000;
 /// Most servers in the list: a cluster tells about its others by itself.
 const MAX_SERVERS: usize = 64;
 
-/// What becomes of an event for whose subject no stream answers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Unroutable {
-    /// It is tried again until a stream takes it: the stream may be made, or have no leader now.
-    #[default]
-    Retry,
-    /// It is parked as a dead letter.
-    Park,
-}
-
-/// Settings of a [`Nats`](crate::Nats) sink.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// Each event as a message of NATS JetStream.
+///
+/// The settings of a [`Nats`](crate::Nats) sink.
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct NatsConfig {
-    /// Servers to begin with: `nats://host:4222` or `tls://host:4222`. Secret, since they may
-    /// carry a user and a password.
-    #[serde(deserialize_with = "secrets")]
+    /// The servers to contact first: `nats://host:4222` or `tls://host:4222`.
+    #[setting(required)]
     pub servers: Vec<Secret>,
-    /// Subject of an event's message; a template.
-    #[serde(default = "default_subject")]
+    /// The message's subject, with placeholders such as `{topic}`, `{type}` and `{key}`.
+    #[setting(default = "{topic}")]
     pub subject: String,
-    /// Stream that has to take the events; another one whose subjects overlap is refused.
+    /// The stream that must take the events; by default any stream that has their subjects.
     pub stream: Option<String>,
-    /// User, with `password`.
+    /// The user. Needs `password`.
     pub user: Option<String>,
     /// The user's password.
-    #[serde(default, deserialize_with = "optional_secret")]
     pub password: Option<Secret>,
-    /// A token instead.
-    #[serde(default, deserialize_with = "optional_secret")]
+    /// A token, instead of a user.
     pub token: Option<Secret>,
-    /// The seed of an NKEY instead: `SU…`.
-    #[serde(default, deserialize_with = "optional_secret")]
+    /// The seed of an NKEY (`SU…`), instead of a user.
     pub nkey: Option<Secret>,
-    /// The text of a credentials file (a JWT and its seed) instead.
-    #[serde(default, deserialize_with = "optional_secret")]
+    /// The contents of a credentials file (`"file:app.creds"`), instead of a user.
     pub credentials: Option<Secret>,
     /// Certificates, and whether plain text may leave this host.
-    #[serde(flatten)]
+    #[setting(flatten)]
     pub tls: TlsConfig,
-    /// What becomes of events that no stream takes.
-    #[serde(default)]
+    /// What happens to an event that no stream takes.
     pub unroutable: Unroutable,
-    /// `plain`, `cloudevents-binary` or `cloudevents-structured`.
-    #[serde(default)]
+    /// How an event becomes a message.
     pub encoding: Encoding,
-    /// `source` of CloudEvents; `/postrider` without it.
+    /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
-    /// Time for one acknowledgement, in milliseconds.
-    #[serde(default = "default_timeout_ms")]
-    pub timeout_ms: u64,
-    /// Time for connecting, in milliseconds.
-    #[serde(default = "default_connect_timeout_ms")]
-    pub connect_timeout_ms: u64,
-    /// How the relay tries again, as far as it is known here: a stream that forgets ids before the
-    /// last attempt is warned of. No key of the table; the relay has its own.
-    #[serde(skip)]
+    /// How long to wait for an acknowledgement before the event is sent again.
+    #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+    pub timeout: Duration,
+    /// How long connecting may take.
+    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    pub connect_timeout: Duration,
+    /// How the relay retries. The sink warns if a stream forgets ids before the last attempt.
+    #[setting(skip)]
     pub retry: RetryPolicy,
 }
 
 impl NatsConfig {
-    /// The defaults for some servers: subject `{topic}`, any stream, nobody logged in.
-    pub fn new(servers: Vec<Secret>) -> Self {
-        Self {
-            servers,
-            subject: default_subject(),
-            stream: None,
-            user: None,
-            password: None,
-            token: None,
-            nkey: None,
-            credentials: None,
-            tls: TlsConfig::default(),
-            unroutable: Unroutable::Retry,
-            encoding: Encoding::Plain,
-            source: None,
-            timeout_ms: default_timeout_ms(),
-            connect_timeout_ms: default_connect_timeout_ms(),
-            retry: RetryPolicy::default(),
-        }
-    }
-
     /// Refuses impossible values, naming the key and the remedy.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
-        for (key, value) in
-            [("timeout_ms", self.timeout_ms), ("connect_timeout_ms", self.connect_timeout_ms)]
-        {
-            if !(1..=MAX_TIMEOUT_MS).contains(&value) {
-                return Err(refused(format!("{key} is {value}; give 1 to {MAX_TIMEOUT_MS}")));
-            }
-        }
+        self.check_ranges()?;
         if self.servers.is_empty() || self.servers.len() > MAX_SERVERS {
             let count = self.servers.len();
-            return Err(refused(format!("servers has {count} of them; give 1 to {MAX_SERVERS}")));
+            return Err(Error::permanent(format!(
+                "servers has {count} of them; give 1 to {MAX_SERVERS}"
+            )));
         }
         if self.user.is_some() != self.password.is_some() {
-            return Err(refused("user and password belong together; give both or none"));
+            return Err(Error::permanent("user and password belong together; give both or none"));
         }
         self.tls.check()?;
         let ways = [
@@ -127,26 +84,11 @@ impl NatsConfig {
         ];
         let given: Vec<&str> = ways.iter().filter(|way| way.1).map(|way| way.0).collect();
         match given.as_slice() {
-            [first, second, ..] => {
-                Err(refused(format!("{second}: {first} is given as well; keep one of them")))
-            }
+            [first, second, ..] => Err(Error::permanent(format!(
+                "{second}: {first} is given as well; keep one of them"
+            ))),
             _ => stream_name(self.stream.as_deref()),
         }
-    }
-
-    /// Whether the events of both sinks may go into one stream: on a server that both name, into
-    /// the same stream or into one that the settings don't name.
-    ///
-    /// A stream takes an event's id once, whatever the subject: of two sinks with one stream, the
-    /// events of the second would be on no subject of its own, and count as repetitions. Logins
-    /// make no difference, since they don't tell whose streams they see.
-    pub fn may_share_a_stream(&self, other: &Self) -> bool {
-        let streams_differ = match (&self.stream, &other.stream) {
-            (Some(own), Some(others)) => own != others,
-            (None, _) | (_, None) => false,
-        };
-        let others = places(&other.servers);
-        !streams_differ && places(&self.servers).iter().any(|place| others.contains(place))
     }
 }
 
@@ -154,37 +96,11 @@ impl NatsConfig {
 fn stream_name(stream: Option<&str>) -> Result<()> {
     let illegal = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
     match stream {
-        Some(name) if name.is_empty() || name.len() > 255 || name.contains(illegal) => {
-            Err(refused("stream is no stream's name; it has no spaces and none of . * > / \\"))
-        }
+        Some(name) if name.is_empty() || name.len() > 255 || name.contains(illegal) => Err(
+            Error::permanent("stream is no stream's name; it has no spaces and none of . * > / \\"),
+        ),
         _ => Ok(()),
     }
-}
-
-fn refused(text: impl Into<std::borrow::Cow<'static, str>>) -> Error {
-    Error::permanent(text)
-}
-
-fn default_subject() -> String {
-    "{topic}".to_owned()
-}
-
-/// As the broker's own clients wait.
-fn default_timeout_ms() -> u64 {
-    5_000
-}
-
-fn default_connect_timeout_ms() -> u64 {
-    5_000
-}
-
-fn optional_secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
-    Ok(Option::<String>::deserialize(deserializer)?.map(Secret::new))
-}
-
-fn secrets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Secret>, D::Error> {
-    let texts = Vec::<String>::deserialize(deserializer)?;
-    Ok(texts.into_iter().map(Secret::new).collect())
 }
 
 #[cfg(test)]
@@ -194,7 +110,8 @@ mod tests {
     const MINIMAL: &str = "servers = ['nats://u:hunter2@127.0.0.1']\n";
 
     fn read(more: &str) -> Result<NatsConfig, String> {
-        toml::from_str(&format!("{MINIMAL}{more}")).map_err(|error| error.to_string())
+        postrider_settings::from_toml(&format!("{MINIMAL}{more}"))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -210,38 +127,19 @@ mod tests {
         assert!(read("subjct = 'a'").is_err());
         assert!(read("unroutable = 'drop'").expect_err("unknown").contains("park"));
         for (more, key) in [
-            ("timeout_ms = 0", "timeout_ms"),
-            ("connect_timeout_ms = 600001", "connect_timeout_ms"),
+            ("timeout = '0s'", "timeout"),
+            ("connect_timeout = '600001ms'", "connect_timeout"),
             ("user = 'a'", "password"),
             ("client_key_file = 'a'", "client_certificate_file"),
             ("token = 'a'\nnkey = 'b'", "nkey"),
             ("stream = 'a.b'", "stream"),
             ("stream = ''", "stream"),
         ] {
-            let error = read(more).expect("well-formed").check().expect_err(more).to_string();
+            let error = read(more).and_then(|config| config.check().map_err(|error| error.chain()));
+            let error = error.expect_err(more);
             assert!(error.contains(key), "{more}: {error}");
         }
         assert!(NatsConfig::new(Vec::new()).check().is_err());
         assert!(read("user = 'a'\npassword = 'b'").expect("well-formed").check().is_ok());
-    }
-
-    #[test]
-    fn sinks_that_may_have_one_stream_are_told() {
-        let sink = |servers: &[&str], stream: Option<&str>| NatsConfig {
-            stream: stream.map(str::to_owned),
-            ..NatsConfig::new(servers.iter().map(|text| Secret::new(*text)).collect())
-        };
-        let one = sink(&["tls://a.example", "tls://u:hunter2@B.example:4222"], Some("A"));
-        for (other, shares) in [
-            (sink(&["tls://b.example:4222"], Some("A")), true),
-            (sink(&["tls://c.example", "a.example:4222"], None), true),
-            (sink(&["tls://other:login@a.example"], Some("A")), true),
-            (sink(&["tls://a.example"], Some("B")), false),
-            (sink(&["tls://a.example:4223"], Some("A")), false),
-            (sink(&["tls://c.example"], None), false),
-        ] {
-            assert_eq!(one.may_share_a_stream(&other), shares, "{other:?}");
-            assert_eq!(other.may_share_a_stream(&one), shares, "{other:?}");
-        }
     }
 }

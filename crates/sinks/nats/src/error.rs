@@ -20,9 +20,7 @@ use std::error::Error as _;
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{ConnectError, ConnectErrorKind};
-use postrider_core::{Error, ErrorKind};
-
-use crate::config::Unroutable;
+use postrider_core::{Error, ErrorKind, Unroutable};
 
 /// From this status on an answer of JetStream is about the broker, and below about the request, as
 /// with HTTP.

@@ -9,11 +9,13 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod kind;
 mod login;
 mod look;
 mod publish;
 mod singles;
 
-pub use config::{NatsConfig, Unroutable};
+pub use config::NatsConfig;
+pub use postrider_core::Unroutable;
 pub use postrider_transport::TlsConfig;
 pub use publish::Nats;

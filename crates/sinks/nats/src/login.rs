@@ -75,7 +75,7 @@ impl Login {
         patience: Duration,
     ) -> Result<ConnectOptions> {
         let way = self.way.clone();
-        let timeout = Duration::from_millis(self.config.connect_timeout_ms);
+        let timeout = self.config.connect_timeout;
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
             std::future::ready(match connected.load(Ordering::Acquire) {
                 false => way.auth(&nonce),

@@ -16,7 +16,8 @@ use async_nats::jetstream::message::PublishMessage;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use postrider_core::{
-    Capabilities, Chain, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, by_key,
+    Capabilities, Chain, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, Unroutable,
+    by_key,
 };
 use postrider_encoding::{Encoder, Escape, EventSource, Template};
 use postrider_transport::SharedConnection;
@@ -24,7 +25,7 @@ use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::config::{NatsConfig, Unroutable};
+use crate::config::NatsConfig;
 use crate::connect::Link;
 use crate::encode::headers;
 use crate::error::{
@@ -81,7 +82,7 @@ impl Nats {
             Some(text) => EventSource::new(text.as_str())?,
             None => EventSource::default(),
         };
-        let timeout = Duration::from_millis(config.timeout_ms);
+        let timeout = config.timeout;
         Ok(Self {
             login: Login::new(config)?,
             subject,

@@ -4,35 +4,23 @@
 //! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
-use postrider_core::{Error, Result, Secret};
-use postrider_encoding::Encoding;
-use postrider_transport::TlsConfig;
-use serde::{Deserialize, Deserializer};
+use std::time::Duration;
 
-/// Longest time that one confirmation may take.
-const MAX_TIMEOUT_MS: u64 = 600_000;
+use postrider_core::{Error, Result, Secret, Unroutable};
+use postrider_encoding::Encoding;
+use postrider_settings::units::{MIB, TIMEOUTS};
+use postrider_settings::{Settings, choices};
+use postrider_transport::TlsConfig;
+
 /// Most servers in the list: more nodes than any cluster has.
 const MAX_SERVERS: usize = 64;
 /// Most events under way: less than a third of the channels that a server allows one connection
 /// (2,047), since it closes a channel with each event that it refuses, and no number is used again.
 pub(crate) const MAX_IN_FLIGHT: usize = 640;
-/// The largest message that any version takes (`max_message_size`): 512 MiB.
-const MAX_MESSAGE_BYTES: usize = 512 << 20;
-
-/// What becomes of an event that no queue takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Unroutable {
-    /// It is tried again until a queue takes it: one may be bound, or its node come back.
-    #[default]
-    Retry,
-    /// It is parked as a dead letter.
-    Park,
-}
 
 /// Type of an exchange that is declared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum ExchangeType {
     /// By the words of the routing key.
     #[default]
@@ -45,9 +33,16 @@ pub enum ExchangeType {
     Headers,
 }
 
+choices!(ExchangeType {
+    Topic = "topic",
+    Direct = "direct",
+    Fanout = "fanout",
+    Headers = "headers",
+});
+
 /// Type of a queue that is declared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum QueueType {
     /// Replicated over the nodes of a cluster.
     #[default]
@@ -56,109 +51,74 @@ pub enum QueueType {
     Classic,
 }
 
-/// Settings of a [`RabbitMq`](crate::RabbitMq) sink.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+choices!(QueueType { Quorum = "quorum", Classic = "classic" });
+
+/// Each event as a message of RabbitMQ, over AMQP 0-9-1.
+///
+/// The settings of a [`RabbitMq`](crate::RabbitMq) sink.
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct RabbitMqConfig {
-    /// Servers, tried in turn: `amqps://user:password@host:5671/vhost`. Secret, since they may
-    /// carry a password.
-    #[serde(deserialize_with = "secrets")]
+    /// The servers, tried in turn: `amqps://host:5671/vhost` or `amqp://host:5672/vhost`.
+    #[setting(required)]
     pub servers: Vec<Secret>,
-    /// Exchange of an event's message, a template; empty for the default exchange, whose routing
-    /// key is the queue's name.
+    /// The message's exchange, with placeholders such as `{topic}`. `""` is the default exchange,
+    /// whose routing key is the name of a queue.
+    #[setting(required, shape = TextOrEmpty)]
     pub exchange: String,
-    /// Routing key of an event's message; a template.
-    #[serde(default = "default_routing_key")]
+    /// The message's routing key, with placeholders such as `{topic}`, `{type}` and `{key}`.
+    #[setting(default = "{topic}")]
     pub routing_key: String,
-    /// What becomes of events that no queue takes, or whose exchange does not exist.
-    #[serde(default)]
+    /// What happens to an event that no queue takes, or whose exchange is missing.
     pub unroutable: Unroutable,
-    /// A queue that has to exist.
+    /// A queue that must exist.
     pub queue: Option<String>,
-    /// Makes the exchange, and the queue with its binding, where they are missing; both durable.
-    #[serde(default)]
+    /// Creates the exchange, the queue and its binding if they are missing. They are durable.
     pub declare: bool,
-    /// Type of the exchange that `declare` makes.
-    #[serde(default)]
+    /// The type of the exchange that `declare` creates.
     pub exchange_type: ExchangeType,
-    /// Type of the queue that `declare` makes.
-    #[serde(default)]
+    /// The type of the queue that `declare` creates.
     pub queue_type: QueueType,
-    /// Binding key of the queue that `declare` makes.
-    #[serde(default = "default_binding_key")]
+    /// The key of the binding that `declare` creates.
+    #[setting(default = "#")]
     pub binding_key: String,
-    /// User, with `password`; the URL's without.
+    /// The user; by default the one in the URL, or `guest`. Needs `password`.
     pub user: Option<String>,
     /// The user's password.
-    #[serde(default, deserialize_with = "optional_secret")]
     pub password: Option<Secret>,
-    /// Logs in as whom the client certificate names (SASL EXTERNAL).
-    #[serde(default)]
+    /// Logs in as the user that the client certificate names (SASL EXTERNAL).
     pub external: bool,
     /// Certificates, and whether plain text may leave this host.
-    #[serde(flatten)]
+    #[setting(flatten)]
     pub tls: TlsConfig,
-    /// `plain`, `cloudevents-binary` or `cloudevents-structured`.
-    #[serde(default)]
+    /// How an event becomes a message.
     pub encoding: Encoding,
-    /// `source` of CloudEvents; `/postrider` without it.
+    /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
-    /// The server's `max_message_size`, in bytes. Larger events are parked unsent; where the
-    /// server's own is lower, it refuses them and they are parked as well.
-    #[serde(default = "default_max_message_bytes")]
-    pub max_message_bytes: usize,
-    /// Events under way at a time, over all keys: each on a channel of its own.
-    #[serde(default = "default_in_flight")]
+    /// The server's setting of this name. Larger events are parked without being sent.
+    ///
+    /// In bytes. The default is that of RabbitMQ 3.8 to 3.13; no version takes more than 512 MiB.
+    #[setting(default = "128MiB", shape = Size, range = 1..=512 * MIB, was = "max_message_bytes")]
+    pub max_message_size: usize,
+    /// The most unconfirmed events, over all keys. Each uses a channel.
+    #[setting(default = "256", range = 1..=MAX_IN_FLIGHT as u64)]
     pub in_flight: usize,
-    /// Time for one confirmation, in milliseconds.
-    #[serde(default = "default_timeout_ms")]
-    pub timeout_ms: u64,
-    /// Time for connecting and logging in, in milliseconds.
-    #[serde(default = "default_timeout_ms")]
-    pub connect_timeout_ms: u64,
+    /// How long to wait for a confirmation before the event is sent again.
+    #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
+    pub timeout: Duration,
+    /// How long connecting and logging in may take, for each server.
+    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    pub connect_timeout: Duration,
 }
 
 impl RabbitMqConfig {
-    /// The defaults for some servers and an exchange: routing key `{topic}`, nothing declared.
-    pub fn new(servers: Vec<Secret>, exchange: impl Into<String>) -> Self {
-        Self {
-            servers,
-            exchange: exchange.into(),
-            routing_key: default_routing_key(),
-            unroutable: Unroutable::Retry,
-            queue: None,
-            declare: false,
-            exchange_type: ExchangeType::Topic,
-            queue_type: QueueType::Quorum,
-            binding_key: default_binding_key(),
-            user: None,
-            password: None,
-            external: false,
-            tls: TlsConfig::default(),
-            encoding: Encoding::Plain,
-            source: None,
-            max_message_bytes: default_max_message_bytes(),
-            in_flight: default_in_flight(),
-            timeout_ms: default_timeout_ms(),
-            connect_timeout_ms: default_timeout_ms(),
-        }
-    }
-
     /// Refuses impossible values, naming the key and the remedy.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
+        self.check_ranges()?;
         self.access().check()?;
-        check_times(self.timeout_ms, self.connect_timeout_ms)?;
-        for (key, value, most) in [
-            ("in_flight", self.in_flight, MAX_IN_FLIGHT),
-            ("max_message_bytes", self.max_message_bytes, MAX_MESSAGE_BYTES),
-        ] {
-            if !(1..=most).contains(&value) {
-                return Err(refused(format!("{key}: {value} of it; give 1 to {most}")));
-            }
-        }
         let names = [("binding_key", Some(&self.binding_key)), ("queue", self.queue.as_ref())];
         for (key, name) in names {
             if name.is_some_and(|name| name.len() > 255 || name.is_empty() && key == "queue") {
@@ -220,52 +180,8 @@ impl Access<'_> {
     }
 }
 
-/// Refuses times that are none, naming the key.
-pub(crate) fn check_times(timeout_ms: u64, connect_timeout_ms: u64) -> Result<()> {
-    for (key, value) in [("timeout_ms", timeout_ms), ("connect_timeout_ms", connect_timeout_ms)] {
-        if !(1..=MAX_TIMEOUT_MS).contains(&value) {
-            return Err(refused(format!("{key} is {value}; give 1 to {MAX_TIMEOUT_MS}")));
-        }
-    }
-    Ok(())
-}
-
 pub(crate) fn refused(text: impl Into<std::borrow::Cow<'static, str>>) -> Error {
     Error::permanent(text)
-}
-
-fn default_routing_key() -> String {
-    "{topic}".to_owned()
-}
-
-fn default_binding_key() -> String {
-    "#".to_owned()
-}
-
-/// The default of 3.8 to 3.13; the default of 4 is 16 MiB, which is as much as `append` takes.
-fn default_max_message_bytes() -> usize {
-    128 << 20
-}
-
-/// Hides a round trip of several milliseconds at the rates of one connection.
-fn default_in_flight() -> usize {
-    256
-}
-
-/// As long as the sink of NATS waits.
-pub(crate) fn default_timeout_ms() -> u64 {
-    5_000
-}
-
-pub(crate) fn optional_secret<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Secret>, D::Error> {
-    Ok(Option::<String>::deserialize(deserializer)?.map(Secret::new))
-}
-
-pub(crate) fn secrets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Secret>, D::Error> {
-    let texts = Vec::<String>::deserialize(deserializer)?;
-    Ok(texts.into_iter().map(Secret::new).collect())
 }
 
 #[cfg(test)]
@@ -275,7 +191,8 @@ mod tests {
     const MINIMAL: &str = "servers = ['amqp://u:hunter2@127.0.0.1']\nexchange = 'e'\n";
 
     fn read(more: &str) -> Result<RabbitMqConfig, String> {
-        toml::from_str(&format!("{MINIMAL}{more}")).map_err(|error| error.to_string())
+        postrider_settings::from_toml(&format!("{MINIMAL}{more}"))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -289,16 +206,17 @@ mod tests {
         assert!(read("exchnge = 'a'").is_err());
         assert!(read("unroutable = 'drop'").expect_err("unknown").contains("park"));
         for (more, key) in [
-            ("timeout_ms = 0", "timeout_ms"),
-            ("connect_timeout_ms = 600001", "connect_timeout_ms"),
+            ("timeout = '0s'", "timeout"),
+            ("connect_timeout = '600001ms'", "connect_timeout"),
             ("in_flight = 641", "in_flight"),
-            ("max_message_bytes = 0", "max_message_bytes"),
+            ("max_message_size = 0", "max_message_size"),
             ("user = 'a'", "password"),
             ("client_key_file = 'a'", "client_certificate_file"),
             ("external = true", "client_certificate_file"),
             ("queue = ''", "queue"),
         ] {
-            let error = read(more).expect("well-formed").check().expect_err(more).to_string();
+            let error = read(more).and_then(|config| config.check().map_err(|error| error.chain()));
+            let error = error.expect_err(more);
             assert!(error.contains(key), "{more}: {error}");
         }
         assert!(RabbitMqConfig::new(Vec::new(), "e").check().is_err());

@@ -17,9 +17,7 @@
 use lapin::ErrorKind as Failure;
 use lapin::message::BasicReturnMessage;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
-use postrider_core::Error;
-
-use crate::config::Unroutable;
+use postrider_core::{Error, Unroutable};
 
 /// Of an event that no queue takes.
 fn unroutable(how: Unroutable, text: String) -> Error {

@@ -9,6 +9,7 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod kind;
 mod login;
 mod publish;
 mod reach;
@@ -17,7 +18,8 @@ mod stream;
 mod topology;
 mod under_way;
 
-pub use config::{ExchangeType, QueueType, RabbitMqConfig, Unroutable};
+pub use config::{ExchangeType, QueueType, RabbitMqConfig};
+pub use postrider_core::Unroutable;
 pub use postrider_transport::TlsConfig;
 pub use publish::RabbitMq;
 pub use stream::{RabbitMqStream, RabbitMqStreamConfig};

@@ -14,13 +14,15 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use lapin::Confirmation;
 use lapin::types::ShortString;
-use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, by_key};
+use postrider_core::{
+    Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable, by_key,
+};
 use postrider_encoding::{Encoder, Escape, EventSource, Template};
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::config::{RabbitMqConfig, Unroutable};
+use crate::config::RabbitMqConfig;
 use crate::connect::Link;
 use crate::encode::{properties, short};
 use crate::error::{
@@ -57,7 +59,7 @@ pub struct RabbitMq {
     topology: Topology,
     encoder: Encoder,
     unroutable: Unroutable,
-    max_message_bytes: usize,
+    max_message_size: usize,
     in_flight: usize,
     timeout: Duration,
     connect_timeout: Duration,
@@ -97,10 +99,10 @@ impl RabbitMq {
             routing_key: template("routing_key", &config.routing_key)?,
             encoder: Encoder::new(config.encoding, source),
             unroutable: config.unroutable,
-            max_message_bytes: config.max_message_bytes,
+            max_message_size: config.max_message_size,
             in_flight: config.in_flight,
-            timeout: Duration::from_millis(config.timeout_ms),
-            connect_timeout: Duration::from_millis(config.connect_timeout_ms),
+            timeout: config.timeout,
+            connect_timeout: config.connect_timeout,
             link: SharedConnection::new("RabbitMQ", Link::is_up),
             next_server: AtomicUsize::new(0),
         })
@@ -151,11 +153,11 @@ impl RabbitMq {
     async fn send(&self, link: &Link, record: &Record, room: Room) -> Result<()> {
         let Place { exchange, routing_key } = self.place(record)?;
         let message = self.encoder.encode(record);
-        if message.body.len() > self.max_message_bytes {
+        if message.body.len() > self.max_message_size {
             return Err(Error::permanent(format!(
-                "the event's message has {} bytes; {} are allowed (max_message_bytes)",
+                "the event's message has {} bytes; {} are allowed (max_message_size)",
                 message.body.len(),
-                self.max_message_bytes
+                self.max_message_size
             )));
         }
         let properties = properties(record, &message, link.frame_max())?;
@@ -290,7 +292,7 @@ impl fmt::Debug for RabbitMq {
 impl Sink for RabbitMq {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            max_event_bytes: Some(self.max_message_bytes),
+            max_event_bytes: Some(self.max_message_size),
             max_batch_records: BATCH_RECORDS,
             max_batch_bytes: BATCH_BYTES,
             max_in_flight: IN_FLIGHT,

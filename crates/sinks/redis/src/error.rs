@@ -16,10 +16,8 @@
 
 use std::borrow::Cow;
 
-use postrider_core::{Error, ErrorKind};
+use postrider_core::{Error, ErrorKind, Unroutable};
 use redis::RedisError;
-
-use crate::config::Unroutable;
 
 /// Of an event whose stream does not exist.
 pub(crate) fn unroutable(how: Unroutable, stream: &str) -> Error {

@@ -11,10 +11,12 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod kind;
 mod login;
 mod look;
 mod publish;
 
-pub use config::{RedisConfig, Unroutable};
+pub use config::RedisConfig;
+pub use postrider_core::Unroutable;
 pub use postrider_transport::TlsConfig;
 pub use publish::Redis;

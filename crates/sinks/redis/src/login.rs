@@ -38,7 +38,7 @@ impl Login {
 
     /// Time for connecting, with the login and the first look at the server.
     pub(crate) fn patience(&self) -> Duration {
-        Duration::from_millis(self.config.connect_timeout_ms)
+        self.config.connect_timeout
     }
 
     /// What makes a connection. The files of certificates are read for each, so that a new
@@ -113,7 +113,7 @@ pub(crate) fn place(url: &str) -> Option<(String, u16, i64)> {
 /// What was given up with a connection must not be sent later by the operating system.
 fn tcp(config: &RedisConfig) -> TcpSettings {
     let settings = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
-    let patience = Duration::from_millis(config.timeout_ms).saturating_mul(3);
+    let patience = config.timeout.saturating_mul(3);
     #[cfg(target_os = "linux")]
     let settings = settings.set_user_timeout(patience);
     #[cfg(not(target_os = "linux"))]

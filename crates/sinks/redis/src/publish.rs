@@ -13,8 +13,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, by_key};
+use postrider_core::{
+    Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable, by_key,
+};
 use postrider_encoding::{Encoder, Escape, EventSource, Template};
+use postrider_settings::units::to_millis;
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, sort_outcomes};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -22,7 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::append::{Answer, Append, Call};
 use crate::bundle::{bundles, dealt, piece};
-use crate::config::{RedisConfig, Unroutable};
+use crate::config::RedisConfig;
 use crate::connect::{Link, UNDER_WAY};
 use crate::encode::fields;
 use crate::error::{
@@ -80,11 +83,11 @@ impl Redis {
             login: Login::new(config)?,
             stream,
             encoder: Encoder::new(config.encoding, source),
-            append: Append::new(config.seen_for_ms, config.create_streams),
+            append: Append::new(to_millis(config.seen_for), config.create_streams),
             unroutable: config.unroutable,
             creates: config.create_streams,
-            seen_for: Duration::from_millis(config.seen_for_ms),
-            timeout: Duration::from_millis(config.timeout_ms),
+            seen_for: config.seen_for,
+            timeout: config.timeout,
             link: SharedConnection::new("Redis", Link::is_up),
             under_way: Semaphore::new(UNDER_WAY),
             max_text_bytes: AtomicUsize::new(0),

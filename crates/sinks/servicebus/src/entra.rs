@@ -19,10 +19,10 @@ use azure_identity::{
     ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
     WorkloadIdentityCredentialOptions,
 };
-use postrider_core::{Error, ErrorKind, Result, Secret, Timestamp};
+use postrider_core::{EntraCredential, Error, ErrorKind, Result, Secret, Timestamp};
 use postrider_transport::tls::{self, Verify};
 
-use crate::config::{EntraCredential, ServiceBusConfig};
+use crate::config::ServiceBusConfig;
 use crate::error::clean;
 use crate::token::{JWT, Token, TokenSource};
 
@@ -42,12 +42,11 @@ struct Entra {
 /// [`ErrorKind::Permanent`] for settings, or variables of the environment, that can't be.
 pub(crate) fn tokens(config: &ServiceBusConfig) -> Result<Arc<dyn TokenSource>> {
     let options = options(config)?;
-    let made = match config.credential {
-        Some(EntraCredential::ManagedIdentity) => managed_identity(config, options),
-        Some(EntraCredential::WorkloadIdentity) => workload_identity(config, options),
-        Some(EntraCredential::ClientSecret) => client_secret(config, options),
-        Some(EntraCredential::AzureCli) => azure_cli(config),
-        None => return Err(Error::permanent("credential: is missing")),
+    let made = match config.entra.to_credential()? {
+        EntraCredential::ManagedIdentity { .. } => managed_identity(config, options),
+        EntraCredential::WorkloadIdentity { .. } => workload_identity(config, options),
+        EntraCredential::ClientSecret { .. } => client_secret(config, options),
+        EntraCredential::AzureCli { .. } => azure_cli(config),
     };
     let credential = made
         .map_err(|error| Error::permanent(format!("credential: {}", clean(&error.to_string()))))?;
@@ -57,7 +56,7 @@ pub(crate) fn tokens(config: &ServiceBusConfig) -> Result<Arc<dyn TokenSource>> 
 type Made = azure_core::Result<Arc<dyn TokenCredential>>;
 
 fn managed_identity(config: &ServiceBusConfig, client_options: ClientOptions) -> Made {
-    let user_assigned_id = config.client_id.clone().map(UserAssignedId::ClientId);
+    let user_assigned_id = config.entra.client_id.clone().map(UserAssignedId::ClientId);
     let options = ManagedIdentityCredentialOptions { user_assigned_id, client_options };
     Ok(ManagedIdentityCredential::new(Some(options))?)
 }
@@ -65,8 +64,8 @@ fn managed_identity(config: &ServiceBusConfig, client_options: ClientOptions) ->
 fn workload_identity(config: &ServiceBusConfig, client_options: ClientOptions) -> Made {
     let options = WorkloadIdentityCredentialOptions {
         credential_options: ClientAssertionCredentialOptions { client_options },
-        client_id: config.client_id.clone(),
-        tenant_id: config.tenant_id.clone(),
+        client_id: config.entra.client_id.clone(),
+        tenant_id: config.entra.tenant_id.clone(),
         ..WorkloadIdentityCredentialOptions::default()
     };
     Ok(WorkloadIdentityCredential::new(Some(options))?)
@@ -74,14 +73,14 @@ fn workload_identity(config: &ServiceBusConfig, client_options: ClientOptions) -
 
 fn client_secret(config: &ServiceBusConfig, client_options: ClientOptions) -> Made {
     let text = |given: &Option<String>| given.clone().unwrap_or_default();
-    let secret = config.client_secret.as_ref().map_or("", Secret::expose).to_owned();
+    let secret = config.entra.client_secret.as_ref().map_or("", Secret::expose).to_owned();
     let options = ClientSecretCredentialOptions { client_options };
-    let (tenant, client) = (text(&config.tenant_id), text(&config.client_id));
+    let (tenant, client) = (text(&config.entra.tenant_id), text(&config.entra.client_id));
     Ok(ClientSecretCredential::new(&tenant, client, AzureSecret::new(secret), Some(options))?)
 }
 
 fn azure_cli(config: &ServiceBusConfig) -> Made {
-    let tenant_id = config.tenant_id.clone();
+    let tenant_id = config.entra.tenant_id.clone();
     let options = AzureCliCredentialOptions { tenant_id, ..AzureCliCredentialOptions::default() };
     Ok(AzureCliCredential::new(Some(options))?)
 }
@@ -90,7 +89,7 @@ fn azure_cli(config: &ServiceBusConfig) -> Made {
 fn options(config: &ServiceBusConfig) -> Result<ClientOptions> {
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(tls::load(&config.tls, Verify::Full)?)
-        .timeout(Duration::from_millis(config.connect_timeout_ms))
+        .timeout(config.connect_timeout)
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
         .build()

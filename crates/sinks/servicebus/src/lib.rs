@@ -15,12 +15,14 @@ mod encode;
 mod entra;
 mod error;
 mod frames;
+mod kind;
 mod publish;
 mod token;
 mod worker;
 
-pub use config::{Auth, EntraCredential, LongKeys, ServiceBusConfig};
+pub use config::{Auth, LongKeys, ServiceBusConfig};
 pub use encode::{KEY_PROPERTY, TOPIC_PROPERTY};
+pub use postrider_core::EntraCredential;
 pub use postrider_transport::TlsConfig;
 pub use publish::ServiceBus;
 pub use token::{JWT, Token, TokenSource};

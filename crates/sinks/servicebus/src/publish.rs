@@ -106,8 +106,8 @@ impl ServiceBus {
         tokens: Option<Arc<dyn TokenSource>>,
     ) -> Result<Self> {
         let mut address = ConnectionString::parse(&config.address())?;
-        let entity = config.entity(address.entity.as_deref())?;
-        let ttl = Duration::from_millis(config.token_ttl_ms);
+        let entity = config.resolve_entity(address.entity.as_deref())?;
+        let ttl = config.token_ttl;
         let tokens = match (tokens, address.credential.take()) {
             (Some(tokens), None) => tokens,
             (None, Some(credential)) => Arc::new(SharedAccess { credential, ttl }),
@@ -139,16 +139,16 @@ impl ServiceBus {
             encoder: Encoder::new(config.encoding, source),
             long_keys: config.long_keys,
         };
-        let connect_timeout = Duration::from_millis(config.connect_timeout_ms);
-        let doubts = Doubts::new(&entity, config.dedup_window(), Arc::clone(&clock));
+        let connect_timeout = config.connect_timeout;
+        let doubts = Doubts::new(&entity, config.dedup_window, Arc::clone(&clock));
         let dialer = Dialer { address, entity, tokens, tls, clock, timeout: connect_timeout };
         Ok(Self {
             dialer: Arc::new(dialer),
             encoder,
             permits: Semaphore::new(config.in_flight),
             in_flight: config.in_flight,
-            timeout: Duration::from_millis(config.timeout_ms),
-            dedup_window: config.dedup_window(),
+            timeout: config.timeout,
+            dedup_window: config.dedup_window,
             doubts,
             limits: SharedLimits::default(),
             running: Mutex::default(),

@@ -5,90 +5,58 @@
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret};
 use postrider_encoding::Encoding;
+use postrider_settings::Settings;
+use postrider_settings::units::TIMEOUTS;
 use postrider_transport::TlsConfig;
-use serde::{Deserialize, Deserializer};
 
-/// Longest time a request may take; the relay's byte budget waits for it meanwhile.
-const MAX_TIMEOUT_MS: u64 = 600_000;
-/// Most requests at a time to one host.
-const MAX_CONCURRENCY: usize = 1_024;
-
-/// Settings of a [`Webhook`](crate::Webhook) sink. Limits: at most 16 signing keys and 64 headers.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// Each event as a signed HTTP request (Standard Webhooks).
+///
+/// The settings of a [`Webhook`](crate::Webhook) sink. It needs `signing_keys` or `unsigned`.
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct WebhookConfig {
-    /// Where to send: `https://…`, with placeholders after the host if needed. Secret, since
-    /// many services carry a token in it.
-    #[serde(deserialize_with = "secret")]
+    /// Where to send: `https://…`, with placeholders such as `{topic}` after the host.
+    #[setting(required)]
     pub url: Secret,
-    /// Keys to sign with, each of which adds a signature: `whsec_…` or `whsk_…`.
-    #[serde(default, deserialize_with = "secrets")]
+    /// Up to 16 keys (`whsec_…` or `whsk_…`); each adds a signature. Required unless `unsigned`.
     pub signing_keys: Vec<Secret>,
-    /// Sends without signatures; has to be said, since receivers can't tell who sends.
-    #[serde(default)]
+    /// Sends without signatures. The receiver then can't verify the sender.
     pub unsigned: bool,
-    /// Fixed headers, for example `authorization`.
-    #[serde(default, deserialize_with = "secret_map")]
+    /// Up to 64 fixed headers, such as `{ authorization = "env:TOKEN" }`.
     pub headers: BTreeMap<String, Secret>,
-    /// `plain`, `cloudevents-binary` or `cloudevents-structured`.
-    #[serde(default)]
+    /// How an event becomes a message.
     pub encoding: Encoding,
-    /// `source` of CloudEvents; `/postrider` without it.
+    /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
-    /// Permits private, loopback and link-local addresses.
-    #[serde(default)]
+    /// Allows private, loopback and link-local addresses.
     pub allow_private: bool,
-    /// Requests at a time to this host, shared by all sinks of the process that send to it.
-    #[serde(default = "default_concurrency")]
+    /// The most concurrent requests to this host, over all sinks of the process.
+    #[setting(default = "16", range = 1..=1_024)]
     pub concurrency: usize,
-    /// Time for one request, from connecting to the answer's status, in milliseconds.
-    #[serde(default = "default_timeout_ms")]
-    pub timeout_ms: u64,
-    /// Time for connecting, in milliseconds.
-    #[serde(default = "default_connect_timeout_ms")]
-    pub connect_timeout_ms: u64,
+    /// How long a request may take, including connecting, before the event is sent again.
+    #[setting(default = "10s", range = TIMEOUTS, was = "timeout_ms")]
+    pub timeout: Duration,
+    /// How long connecting may take.
+    #[setting(default = "5s", range = TIMEOUTS, was = "connect_timeout_ms")]
+    pub connect_timeout: Duration,
     /// Certificates, and whether plain text may leave this host.
-    #[serde(flatten)]
+    #[setting(flatten)]
     pub tls: TlsConfig,
-    /// Proxy to send through. Variables such as `HTTPS_PROXY` are never read.
-    #[serde(default, deserialize_with = "optional_secret")]
+    /// The proxy to send through. Variables such as `HTTPS_PROXY` are never read.
     pub proxy: Option<Secret>,
 }
 
 impl WebhookConfig {
-    /// The defaults for a URL: signed with `signing_keys`, public addresses only, https only.
-    pub fn new(url: Secret, signing_keys: Vec<Secret>) -> Self {
-        Self {
-            url,
-            signing_keys,
-            unsigned: false,
-            headers: BTreeMap::new(),
-            encoding: Encoding::Plain,
-            source: None,
-            allow_private: false,
-            concurrency: default_concurrency(),
-            timeout_ms: default_timeout_ms(),
-            connect_timeout_ms: default_connect_timeout_ms(),
-            tls: TlsConfig::default(),
-            proxy: None,
-        }
-    }
-
     /// Refuses impossible values, naming the key and the remedy.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
-        let within = |key: &str, value: u64, most: u64| match (1..=most).contains(&value) {
-            true => Ok(()),
-            false => Err(Error::permanent(format!("{key} is {value}; give 1 to {most}"))),
-        };
-        within("timeout_ms", self.timeout_ms, MAX_TIMEOUT_MS)?;
-        within("connect_timeout_ms", self.connect_timeout_ms, MAX_TIMEOUT_MS)?;
-        within("concurrency", self.concurrency as u64, MAX_CONCURRENCY as u64)?;
+        self.check_ranges()?;
         match (self.signing_keys.len(), self.unsigned) {
             (0, false) => Err(Error::permanent(
                 "signing_keys is missing: receivers could not tell who sends; give a key \
@@ -106,40 +74,6 @@ impl WebhookConfig {
     }
 }
 
-/// Enough to hide the latency of a distant host, and few enough for a small one.
-fn default_concurrency() -> usize {
-    16
-}
-
-fn default_timeout_ms() -> u64 {
-    10_000
-}
-
-fn default_connect_timeout_ms() -> u64 {
-    5_000
-}
-
-fn secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
-    String::deserialize(deserializer).map(Secret::new)
-}
-
-fn optional_secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
-    Ok(Option::<String>::deserialize(deserializer)?.map(Secret::new))
-}
-
-fn secrets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Secret>, D::Error> {
-    let texts = Vec::<String>::deserialize(deserializer)?;
-    Ok(texts.into_iter().map(Secret::new).collect())
-}
-
-fn secret_map<'de, D>(deserializer: D) -> Result<BTreeMap<String, Secret>, D::Error>
-where
-    D: Deserializer<'de>,
-{
-    let texts = BTreeMap::<String, String>::deserialize(deserializer)?;
-    Ok(texts.into_iter().map(|(name, text)| (name, Secret::new(text))).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,7 +81,8 @@ mod tests {
     const MINIMAL: &str = "url = 'https://u:hunter2@example.com/tok3n'\n";
 
     fn read(more: &str) -> Result<WebhookConfig, String> {
-        toml::from_str(&format!("{MINIMAL}{more}")).map_err(|error| error.to_string())
+        postrider_settings::from_toml(&format!("{MINIMAL}{more}"))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -168,11 +103,12 @@ mod tests {
         for (more, key) in [
             ("", "signing_keys"),
             ("signing_keys = ['a']\nunsigned = true", "unsigned"),
-            ("unsigned = true\ntimeout_ms = 0", "timeout_ms"),
-            ("unsigned = true\nconnect_timeout_ms = 999999999", "connect_timeout_ms"),
+            ("unsigned = true\ntimeout = '0s'", "timeout"),
+            ("unsigned = true\nconnect_timeout = '999999999ms'", "connect_timeout"),
             ("unsigned = true\nconcurrency = 0", "concurrency"),
         ] {
-            let error = read(more).expect("well-formed").check().expect_err(more).to_string();
+            let error = read(more).and_then(|config| config.check().map_err(|error| error.chain()));
+            let error = error.expect_err(more);
             assert!(error.contains(key), "{more}: {error}");
         }
         assert!(read("unsigned = true").expect("well-formed").check().is_ok());

@@ -87,7 +87,7 @@ impl Webhook {
             proxied,
             permits: permits(&host_and_port, config.concurrency),
             concurrency: config.concurrency,
-            connect_timeout: Duration::from_millis(config.connect_timeout_ms),
+            connect_timeout: config.connect_timeout,
             target,
             clock,
             closed: AtomicBool::new(false),
@@ -142,8 +142,8 @@ fn client(config: &WebhookConfig, target: &Target, resolver: GuardedResolver) ->
         // The environment's proxies would see every event, and connect to private addresses.
         .no_proxy()
         .dns_resolver(Arc::new(resolver))
-        .timeout(Duration::from_millis(config.timeout_ms))
-        .connect_timeout(Duration::from_millis(config.connect_timeout_ms))
+        .timeout(config.timeout)
+        .connect_timeout(config.connect_timeout)
         .pool_max_idle_per_host(config.concurrency);
     if let Some(proxy) = &config.proxy {
         let proxy = Proxy::all(proxy.expose()).map_err(|cause| {

@@ -128,7 +128,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn target(url: &str, change: impl FnOnce(&mut WebhookConfig)) -> Result<Target> {
-        let mut config = WebhookConfig::new(Secret::new(url), Vec::new());
+        let mut config = WebhookConfig::new(Secret::new(url));
         change(&mut config);
         Target::new(&config)
     }

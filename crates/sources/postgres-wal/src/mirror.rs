@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::history::{self, History};
 use crate::ledger::Delivered;
-use crate::options::MirrorOption;
+use crate::options::WalOptions;
 use crate::shared::{Books, Wal};
 use database::MirrorDatabase;
 use facts::{Facts, Owner};
@@ -98,15 +98,18 @@ pub(crate) struct Mirror {
 }
 
 impl Mirror {
+    /// Returns `None` if the settings ask for no copy.
+    ///
     /// # Errors
     /// `Permanent` for an address that is none.
-    pub(crate) fn new(option: &MirrorOption) -> Result<Self> {
-        let target = match option {
-            MirrorOption::File(path) => Target::File(Arc::new(MirrorFile::new(path.clone()))),
-            MirrorOption::Database(options) => Target::Database(MirrorDatabase::new(options)?),
+    pub(crate) fn new(options: &WalOptions) -> Result<Option<Self>> {
+        let target = match (&options.mirror_file, &options.mirror_database) {
+            (Some(path), _) => Target::File(Arc::new(MirrorFile::new(path.clone()))),
+            (None, Some(database)) => Target::Database(MirrorDatabase::new(database)?),
+            (None, None) => return Ok(None),
         };
         let writing = tokio::sync::Mutex::new(HashMap::new());
-        Ok(Self { target, due: Mutex::default(), changed: Notify::new(), writing })
+        Ok(Some(Self { target, due: Mutex::default(), changed: Notify::new(), writing }))
     }
 
     fn due(&self) -> MutexGuard<'_, HashMap<ConsumerName, Due>> {

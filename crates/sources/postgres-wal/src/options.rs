@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 
 use postrider_core::{Error, Result};
+use postrider_settings::{Settings, choices};
 use postrider_store_postgres::PostgresOptions;
 use postrider_store_postgres::internal::address_of;
 
@@ -15,6 +16,7 @@ pub const MAX_SLOT_NAME_BYTES: usize = 63;
 
 /// What to do when the slot can't give what comes next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Recover {
     /// Read from the table exactly what is missing, and go on.
     #[default]
@@ -23,72 +25,41 @@ pub enum Recover {
     Halt,
 }
 
-/// Which slot, and what to do without it.
-#[derive(Debug, Clone, Default)]
+choices!(Recover { Auto = "auto", Halt = "halt" });
+
+/// An outbox in a PostgreSQL database, read from the server's write-ahead log.
+///
+/// The settings of a [`PostgresWal`](crate::PostgresWal).
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct WalOptions {
-    pub(crate) slot: String,
-    pub(crate) publication: String,
-    pub(crate) recover: Recover,
-    pub(crate) messages: Option<String>,
-    pub(crate) mirror: Option<MirrorOption>,
+    /// The replication slot, which the first run creates: lower-case letters, digits and `_`. Each
+    /// outbox needs its own; by default `postrider_` and the outbox's name.
+    pub slot: String,
+    /// The publication, which `init` creates; by default `postrider_` and the outbox's name.
+    pub publication: String,
+    /// What happens when the slot has lost events: `auto` reads them from the table, `halt` stops
+    /// and reports what is missing.
+    pub recover: Recover,
+    /// Reads the log messages with this prefix, which the SQL function `emit` writes, instead of
+    /// the outbox's rows. **If the slot is lost, its unread messages are lost.**
+    ///
+    /// Reading then halts, whatever `recover` says.
+    pub messages: Option<String>,
+    /// Keeps a copy of the checkpoints in this file. Each outbox needs its own.
+    ///
+    /// Only the owner may read the file. It is written after the database, at most once a second
+    /// and at the end. At a start the copy is used if the database is behind it and has the same
+    /// history up to the copy's position.
+    pub mirror_file: Option<PathBuf>,
+    /// Keeps the copy in a second database instead, in the table `postrider.wal_checkpoint_mirror`.
+    ///
+    /// The table is created if it is missing. Only the URL and the TLS settings are used.
+    #[setting(key = "mirror_url")]
+    pub mirror_database: Option<PostgresOptions>,
 }
 
 impl WalOptions {
-    /// Slot and publication `postrider_<outbox>`; recovery by itself.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// The replication slot; one for each outbox. Small letters, digits and `_`.
-    #[must_use]
-    pub fn slot(mut self, name: impl Into<String>) -> Self {
-        self.slot = name.into();
-        self
-    }
-
-    /// The publication that has the outbox; any name, it is always quoted.
-    #[must_use]
-    pub fn publication(mut self, name: impl Into<String>) -> Self {
-        self.publication = name.into();
-        self
-    }
-
-    /// What to do when the slot can't give what comes next.
-    #[must_use]
-    pub fn recover(mut self, what: Recover) -> Self {
-        self.recover = what;
-        self
-    }
-
-    /// Reads the messages of this prefix instead of the outbox's rows: what the SQL function `emit`
-    /// writes, to the log and to no table. They cost no row and no retention, and **what a lost
-    /// slot took along is lost**: then reading halts, whatever `recover` says, and tells where.
-    #[must_use]
-    pub fn messages(mut self, prefix: impl Into<String>) -> Self {
-        self.messages = Some(prefix.into());
-        self
-    }
-
-    /// Keeps a copy of the checkpoints in a file, which only its owner may read: for each consumer
-    /// all that the source's database has of it, written after that, at most once a second and at
-    /// the end. At the next start the copy counts where the database has less, and shares its
-    /// history up to the copy's place. One file for an outbox; the last of this and
-    /// [`mirror_database`](Self::mirror_database) counts.
-    #[must_use]
-    pub fn mirror_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.mirror = Some(MirrorOption::File(path.into()));
-        self
-    }
-
-    /// The same in the table `postrider.wal_checkpoint_mirror` of a second database, which is made
-    /// when it is missing. Of the options, only those of the connection count: the URL and the
-    /// authorities.
-    #[must_use]
-    pub fn mirror_database(mut self, options: PostgresOptions) -> Self {
-        self.mirror = Some(MirrorOption::Database(Box::new(options)));
-        self
-    }
-
     /// With names for what has none.
     pub(crate) fn checked(mut self, outbox: &str) -> Result<Self> {
         if self.slot.is_empty() {
@@ -102,16 +73,18 @@ impl WalOptions {
         if self.messages.as_deref().is_some_and(str::is_empty) {
             return Err(Error::permanent("messages: the prefix is empty; give it a name"));
         }
-        match &self.mirror {
-            Some(MirrorOption::File(path)) if path.file_name().is_none() => {
-                return Err(Error::permanent("mirror_file: the path has no name of a file"));
+        if self.mirror_file.as_ref().is_some_and(|path| path.file_name().is_none()) {
+            return Err(Error::permanent("mirror_file: the path has no name of a file"));
+        }
+        if let Some(database) = &self.mirror_database {
+            if self.mirror_file.is_some() {
+                return Err(Error::permanent(
+                    "mirror_url: mirror_file is given, too, and there is one copy; remove one",
+                ));
             }
-            Some(MirrorOption::Database(options)) => {
-                let address = address_of(options);
-                // It says which part of the URL, and never repeats it.
-                address.map_err(|error| Error::permanent(format!("mirror_url: {error}")))?;
-            }
-            Some(MirrorOption::File(_)) | None => {}
+            // It says which part of the URL, and never repeats it.
+            address_of(database)
+                .map_err(|error| Error::permanent(format!("mirror_url: {error}")))?;
         }
         let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
         if self.slot.len() > MAX_SLOT_NAME_BYTES || !self.slot.bytes().all(legal) {
@@ -131,13 +104,4 @@ impl WalOptions {
         }
         Ok(self)
     }
-}
-
-/// Where the copy goes.
-#[derive(Debug, Clone)]
-pub(crate) enum MirrorOption {
-    /// A file, replaced as a whole.
-    File(PathBuf),
-    /// A table in a second database.
-    Database(Box<PostgresOptions>),
 }

@@ -44,7 +44,7 @@ impl PostgresWal {
         let counts = counts::Counters::default();
         // A message that the slot has passed is gone: it is held until the consumer is removed.
         let hub = Hub::new(options.messages.is_none().then_some(hub::HELD_FOR));
-        let mirror = options.mirror.as_ref().map(Mirror::new).transpose()?.map(Arc::new);
+        let mirror = Mirror::new(&options)?.map(Arc::new);
         let wal = Arc::new(Wal { store, options, hub, books, counts });
         let mut task = JoinSet::new();
         task.spawn(session::serve(Arc::clone(&wal), mirror.clone()));

@@ -7,28 +7,17 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, Result, Secret, Topic};
+use postrider_core::{Error, PollInterval, Result, Secret, Topic};
+use postrider_settings::units::{MINUTE, MS, SECOND};
+use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::check_plain_text;
-use serde::{Deserialize, Deserializer};
 
-/// The topic of events whose documents name none.
-const DEFAULT_TOPIC: &str = "events";
-/// Of the article: all components involved then have time to process what waits.
-const DEFAULT_EVENT_TTL: Duration = Duration::from_secs(10 * 86_400);
-/// The service counts seconds in 31 bits.
-const MAX_EVENT_TTL: Duration = Duration::from_secs(i32::MAX as u64);
-/// A place within a page names the events of it that were handed out, and a position holds no more.
-const MAX_ITEMS: u32 = 50;
 /// Longest name of a database or container.
 const MAX_NAME_BYTES: usize = 255;
 
-const ENTRA_NEEDS: &str = "auth = \"entra\" needs a credential (managed-identity, \
-    workload-identity, client-secret or azure-cli), and client-secret a tenant_id, a client_id and \
-    a client_secret";
-
-/// What the account believes the store by.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+/// How the store authenticates to the account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Auth {
     /// The account's key.
     #[default]
@@ -37,67 +26,56 @@ pub enum Auth {
     Entra,
 }
 
-/// As whom to sign in at Microsoft Entra ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum EntraCredential {
-    /// The identity of the virtual machine or of the App Service that this runs on.
-    ManagedIdentity,
-    /// The identity of a pod in Kubernetes.
-    WorkloadIdentity,
-    /// An application and its secret.
-    ClientSecret,
-    /// Whoever is signed in at the Azure CLI of this machine.
-    AzureCli,
-}
+choices!(Auth { Key = "key", Entra = "entra" });
 
-/// Settings of a [`CosmosStore`](crate::CosmosStore).
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// Events beside their documents in an Azure Cosmos DB container, read from its change feed.
+///
+/// The settings of a [`CosmosStore`](crate::CosmosStore).
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct CosmosConfig {
-    /// The account's address, such as `https://shop.documents.azure.com/`, or the portal's whole
-    /// connection string, `AccountEndpoint=…;AccountKey=…;`.
-    #[serde(default = "no_secret", deserialize_with = "secret")]
+    /// The account's address, such as `https://shop.documents.azure.com/`, or the whole connection
+    /// string from the portal.
+    #[setting(required)]
     pub url: Secret,
-    /// The account's key, unless the connection string has it.
-    #[serde(default, deserialize_with = "optional_secret")]
+    /// The account's key, if `url` is an address and `auth = "key"`.
     pub key: Option<Secret>,
-    /// By what the account believes the store.
-    #[serde(default)]
+    /// How the store authenticates: with the account's key, or with Microsoft Entra ID (needs the
+    /// cargo feature `entra`).
     pub auth: Auth,
-    /// As whom to sign in, for `auth = "entra"`.
-    pub credential: Option<EntraCredential>,
-    /// The directory's id, for `auth = "entra"`.
-    pub tenant_id: Option<String>,
-    /// The application's or the identity's id, for `auth = "entra"`.
-    pub client_id: Option<String>,
-    /// The application's secret, for `credential = "client-secret"`.
-    #[serde(default, deserialize_with = "optional_secret")]
-    pub client_secret: Option<Secret>,
+    /// The identity for `auth = "entra"`.
+    #[setting(flatten)]
+    pub entra: EntraConfig,
     /// The database.
+    #[setting(required)]
     pub database: String,
-    /// The container with documents and events. Its partition key is `/partitionKey`.
+    /// The container with documents and events. Its partition key must be `/partitionKey`.
+    #[setting(required)]
     pub container: String,
-    /// The container with leases, checkpoints and dead letters. Its partition key is
-    /// `/partitionKey`, too.
-    #[serde(default = "default_lease_container")]
+    /// The container for leases, checkpoints and dead letters. Its partition key must be
+    /// `/partitionKey`.
+    #[setting(default = "leases")]
     pub lease_container: String,
-    /// Regions in the order in which they are tried, such as `West Europe`; without any the
-    /// account's own order.
-    #[serde(default)]
+    /// The regions to try, in order: `"West Europe, North Europe"`. By default the account's order.
     pub preferred_regions: Vec<String>,
-    /// How long an event's document lives, in milliseconds; whole seconds count. It has to outlast
-    /// every outage of relay and sink.
-    #[serde(default = "default_event_ttl_ms")]
-    pub event_ttl_ms: u64,
+    /// How long an event's document lives. It must outlast every outage of relay and sink; `status`
+    /// warns before an unsent event expires.
+    ///
+    /// The service counts whole seconds in 31 bits.
+    #[setting(default = "10d", range = SECOND..=i32::MAX as u64 * SECOND)]
+    pub event_ttl: Duration,
     /// The topic of events whose documents name none.
-    #[serde(default = "default_topic")]
+    #[setting(default = "events")]
     pub topic: String,
-    /// Most documents in one page of the change feed.
-    #[serde(default = "default_max_items")]
+    /// The most documents in one page of the change feed.
+    ///
+    /// A position lists the events of its page that were read, and has room for 50.
+    #[setting(default = "50", range = 1..=50)]
     pub max_items: u32,
+    /// The longest wait between two polls of an idle range. Each poll costs a request unit.
+    #[setting(default = "1s", range = 50 * MS..=MINUTE)]
+    pub poll_interval: Duration,
     /// Allows connections without TLS to hosts other than loopback.
-    #[serde(default)]
     pub allow_plain: bool,
 }
 
@@ -108,29 +86,9 @@ pub(crate) struct Account {
 }
 
 impl CosmosConfig {
-    /// The defaults for an address or connection string, a database and a container.
-    pub fn new(
-        url: impl Into<String>,
-        database: impl Into<String>,
-        container: impl Into<String>,
-    ) -> Self {
-        Self {
-            url: Secret::new(url),
-            key: None,
-            auth: Auth::Key,
-            credential: None,
-            tenant_id: None,
-            client_id: None,
-            client_secret: None,
-            database: database.into(),
-            container: container.into(),
-            lease_container: default_lease_container(),
-            preferred_regions: Vec::new(),
-            event_ttl_ms: default_event_ttl_ms(),
-            topic: default_topic(),
-            max_items: default_max_items(),
-            allow_plain: false,
-        }
+    /// Returns the waits for a `FeedSource`: 50 ms after an event, doubling up to `poll_interval`.
+    pub fn to_poll_interval(&self) -> PollInterval {
+        PollInterval { busy: Duration::from_millis(50), idle: self.poll_interval }
     }
 
     /// Refuses impossible values, naming the key and the remedy.
@@ -138,6 +96,7 @@ impl CosmosConfig {
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
+        self.check_ranges()?;
         let names = [
             ("database", &self.database),
             ("container", &self.container),
@@ -152,53 +111,9 @@ impl CosmosConfig {
                  back in the change feed: name another one",
             ));
         }
-        let ttl = Duration::from_millis(self.event_ttl_ms);
-        if ttl < Duration::from_secs(1) || ttl > MAX_EVENT_TTL {
-            return Err(Error::permanent(format!(
-                "event_ttl is {} ms; give a second to {} s",
-                self.event_ttl_ms,
-                MAX_EVENT_TTL.as_secs()
-            )));
-        }
-        if !(1..=MAX_ITEMS).contains(&self.max_items) {
-            return Err(Error::permanent(format!(
-                "max_items is {}; give 1 to {MAX_ITEMS}",
-                self.max_items
-            )));
-        }
-        self.topic()?;
-        self.check_auth()?;
+        self.parse_topic()?;
+        self.entra.check(self.auth == Auth::Entra)?;
         self.account().map(drop)
-    }
-
-    fn check_auth(&self) -> Result<()> {
-        let entra = [
-            ("credential", self.credential.is_some()),
-            ("tenant_id", self.tenant_id.is_some()),
-            ("client_id", self.client_id.is_some()),
-            ("client_secret", self.client_secret.is_some()),
-        ];
-        if self.auth == Auth::Key {
-            return match entra.iter().find(|(_, given)| *given) {
-                Some((key, _)) => {
-                    Err(Error::permanent(format!("{key} means nothing without auth = \"entra\"")))
-                }
-                None => Ok(()),
-            };
-        }
-        let missing =
-            |key: &str| Err(Error::permanent(format!("{key}: is missing; {ENTRA_NEEDS}")));
-        match self.credential {
-            None => missing("credential"),
-            Some(EntraCredential::ClientSecret) => match entra.iter().find(|(_, given)| !*given) {
-                Some((key, _)) => missing(key),
-                None => Ok(()),
-            },
-            Some(_) if self.client_secret.is_some() => Err(Error::permanent(
-                "client_secret means nothing without credential = \"client-secret\"",
-            )),
-            Some(_) => Ok(()),
-        }
     }
 
     /// The account's address and key, out of `url` and `key`.
@@ -229,12 +144,12 @@ impl CosmosConfig {
         }
     }
 
-    pub(crate) fn topic(&self) -> Result<Topic> {
+    pub(crate) fn parse_topic(&self) -> Result<Topic> {
         Topic::new(self.topic.as_str())
     }
 
     pub(crate) fn event_ttl_seconds(&self) -> i64 {
-        i64::try_from(self.event_ttl_ms / 1_000).unwrap_or(i64::MAX)
+        i64::try_from(self.event_ttl.as_secs()).unwrap_or(i64::MAX)
     }
 }
 
@@ -293,35 +208,6 @@ fn connection_string(text: &str) -> Result<(String, Option<Secret>)> {
     Ok((endpoint.unwrap_or_default(), key))
 }
 
-fn default_lease_container() -> String {
-    "leases".to_owned()
-}
-
-fn default_topic() -> String {
-    DEFAULT_TOPIC.to_owned()
-}
-
-fn default_event_ttl_ms() -> u64 {
-    u64::try_from(DEFAULT_EVENT_TTL.as_millis()).expect("ten days are few milliseconds")
-}
-
-/// Enough for a page to be worth its request; a page's bytes are bounded by the service.
-fn default_max_items() -> u32 {
-    MAX_ITEMS
-}
-
-fn no_secret() -> Secret {
-    Secret::new("")
-}
-
-fn optional_secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Secret>, D::Error> {
-    secret(deserializer).map(Some)
-}
-
-fn secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
-    String::deserialize(deserializer).map(Secret::new)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -330,8 +216,8 @@ mod tests {
     const URL: &str = "url = 'AccountEndpoint=https://h.example/;AccountKey=aHVudGVyMg==;'\n";
 
     fn given(text: &str) -> Result<(), String> {
-        let config: CosmosConfig =
-            toml::from_str(&format!("{MINIMAL}{text}")).map_err(|error| error.to_string())?;
+        let config: CosmosConfig = postrider_settings::from_toml(&format!("{MINIMAL}{text}"))
+            .map_err(|error| error.to_string())?;
         assert!(!format!("{config:?}").contains("aHVudGVyMg"), "{config:?}");
         config.check().map_err(|error| error.to_string())
     }
@@ -340,7 +226,8 @@ mod tests {
     fn an_address_and_a_key_come_in_one_text_or_in_two() {
         assert_eq!(given(URL), Ok(()));
         assert_eq!(given("url = 'https://h.example:443/'\nkey = 'aHVudGVyMg=='"), Ok(()));
-        let whole: CosmosConfig = toml::from_str(&format!("{MINIMAL}{URL}")).expect("valid");
+        let whole: CosmosConfig =
+            postrider_settings::from_toml(&format!("{MINIMAL}{URL}")).expect("valid");
         let account = whole.account().expect("valid");
         assert_eq!(account.endpoint, "https://h.example/");
         assert_eq!(account.key.as_ref().map(Secret::expose), Some("aHVudGVyMg=="));
@@ -372,8 +259,8 @@ mod tests {
             ("key = 'k'", "remove one of them"),
             ("lease_container = 'contacts'", "lease_container is the container itself"),
             ("lease_container = 'a/b'", "lease_container is no name"),
-            ("event_ttl_ms = 999", "event_ttl"),
-            ("event_ttl_ms = 9999999999999", "event_ttl"),
+            ("event_ttl = '999ms'", "event_ttl"),
+            ("event_ttl = '9999999999999ms'", "event_ttl"),
             ("max_items = 0", "max_items"),
             ("topic = ''", "topic"),
             ("tenant_id = 'a'", "tenant_id means nothing"),
@@ -392,7 +279,7 @@ mod tests {
         for (more, says) in [
             (String::new(), "credential: is missing"),
             (format!("{secret}client_id = 'a'"), "tenant_id: is missing"),
-            ("credential = 'azure-cli'\nclient_secret = 's'".to_owned(), "means nothing"),
+            ("credential = 'azure-cli'\nclient_secret = 's'".to_owned(), "is only used"),
         ] {
             let error = given(&format!("{entra}{more}")).expect_err(says);
             assert!(error.contains(says), "{more}: {error}");

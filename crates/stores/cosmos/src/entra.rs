@@ -11,9 +11,9 @@ use azure_identity::{
     ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId,
     WorkloadIdentityCredential, WorkloadIdentityCredentialOptions,
 };
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{EntraCredential, Error, Result, Secret};
 
-use crate::config::{CosmosConfig, EntraCredential};
+use crate::config::CosmosConfig;
 
 type Made = azure_core::Result<Arc<dyn TokenCredential>>;
 
@@ -22,19 +22,18 @@ type Made = azure_core::Result<Arc<dyn TokenCredential>>;
 /// # Errors
 /// `Permanent` for settings, or variables of the environment, that can't be.
 pub(crate) fn credential(config: &CosmosConfig) -> Result<Arc<dyn TokenCredential>> {
-    let made = match config.credential {
-        Some(EntraCredential::ManagedIdentity) => managed_identity(config),
-        Some(EntraCredential::WorkloadIdentity) => workload_identity(config),
-        Some(EntraCredential::ClientSecret) => client_secret(config),
-        Some(EntraCredential::AzureCli) => azure_cli(config),
-        None => return Err(Error::permanent("credential: is missing")),
+    let made = match config.entra.to_credential()? {
+        EntraCredential::ManagedIdentity { .. } => managed_identity(config),
+        EntraCredential::WorkloadIdentity { .. } => workload_identity(config),
+        EntraCredential::ClientSecret { .. } => client_secret(config),
+        EntraCredential::AzureCli { .. } => azure_cli(config),
     };
     // The library's errors may hold whole answers: their own sentence is taken alone.
     made.map_err(|error| Error::permanent(format!("credential: {error}")))
 }
 
 fn managed_identity(config: &CosmosConfig) -> Made {
-    let user_assigned_id = config.client_id.clone().map(UserAssignedId::ClientId);
+    let user_assigned_id = config.entra.client_id.clone().map(UserAssignedId::ClientId);
     let options = ManagedIdentityCredentialOptions {
         user_assigned_id,
         ..ManagedIdentityCredentialOptions::default()
@@ -44,8 +43,8 @@ fn managed_identity(config: &CosmosConfig) -> Made {
 
 fn workload_identity(config: &CosmosConfig) -> Made {
     let options = WorkloadIdentityCredentialOptions {
-        client_id: config.client_id.clone(),
-        tenant_id: config.tenant_id.clone(),
+        client_id: config.entra.client_id.clone(),
+        tenant_id: config.entra.tenant_id.clone(),
         ..WorkloadIdentityCredentialOptions::default()
     };
     Ok(WorkloadIdentityCredential::new(Some(options))?)
@@ -53,13 +52,13 @@ fn workload_identity(config: &CosmosConfig) -> Made {
 
 fn client_secret(config: &CosmosConfig) -> Made {
     let text = |given: &Option<String>| given.clone().unwrap_or_default();
-    let secret = config.client_secret.as_ref().map_or("", Secret::expose).to_owned();
-    let (tenant, client) = (text(&config.tenant_id), text(&config.client_id));
+    let secret = config.entra.client_secret.as_ref().map_or("", Secret::expose).to_owned();
+    let (tenant, client) = (text(&config.entra.tenant_id), text(&config.entra.client_id));
     Ok(ClientSecretCredential::new(&tenant, client, AzureSecret::new(secret), None)?)
 }
 
 fn azure_cli(config: &CosmosConfig) -> Made {
-    let tenant_id = config.tenant_id.clone();
+    let tenant_id = config.entra.tenant_id.clone();
     let options = AzureCliCredentialOptions { tenant_id, ..AzureCliCredentialOptions::default() };
     Ok(AzureCliCredential::new(Some(options))?)
 }

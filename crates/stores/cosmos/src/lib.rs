@@ -51,10 +51,11 @@ use postrider_core::{Result, Timestamp, Topic};
 
 pub use append::{CosmosTransaction, Numbering, Outbox};
 pub use azure_data_cosmos;
-pub use config::{Auth, CosmosConfig, EntraCredential};
+pub use config::{Auth, CosmosConfig};
 pub use error::cosmos_error;
 pub use inbox::CosmosInbox;
 pub use migrate::create_containers;
+pub use postrider_core::EntraCredential;
 
 /// A container with business documents and their events. Cloning shares its connections.
 #[derive(Clone)]
@@ -112,7 +113,7 @@ impl CosmosStore {
             connection,
             container_name: config.container.clone(),
             container_rid: properties.system_properties.resource_id.unwrap_or_default(),
-            default_topic: config.topic()?,
+            default_topic: config.parse_topic()?,
             event_ttl_seconds: config.event_ttl_seconds(),
             max_items: config.max_items,
             control,

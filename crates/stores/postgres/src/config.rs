@@ -3,12 +3,12 @@
 //! What lives here: the options, their defaults and their checks. What does not: connecting.
 //! Invariant: every default is safe; impossible values are refused before any connection.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use postrider_core::limits::MAX_PARTITIONS;
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{Error, Result, SchemaOnOpen, Secret};
 use postrider_postgres_connect::Address;
+use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
+use postrider_settings::{Setting, Settings, Shape, Value, choices};
 use postrider_transport::TlsConfig;
 
 /// Longest name of an outbox, in bytes: PostgreSQL cuts names at 63, and the names of an outbox's
@@ -27,160 +27,77 @@ pub enum PayloadType {
     Json,
 }
 
-/// What opening does when the tables are missing or of an older version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum SchemaOnOpen {
-    /// Create or upgrade them.
-    #[default]
-    Migrate,
-    /// Refuse.
-    Require,
+choices!(PayloadType { Bytea = "bytea", Json = "json" });
+
+/// An outbox in a PostgreSQL database, read as a feed.
+///
+/// The settings of a [`PostgresStore`](crate::PostgresStore).
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
+pub struct PostgresOptions {
+    /// The database: `postgres://user:password@host:5432/name`, or libpq's `key=value` words.
+    /// Several hosts, separated by commas, are tried in order.
+    ///
+    /// A read-only server is skipped unless the URL says `target_session_attrs=any`. To any other
+    /// host than this one, `sslmode` defaults to `verify-full`. The URL may say `verify-ca`,
+    /// `require` (any certificate) or, with `allow_plain`, `disable`. It also takes `sslrootcert`,
+    /// `sslcert`, `sslkey`, `channel_binding`, `application_name`, `connect_timeout` and libpq's
+    /// keepalive settings. `PG…` variables and `.pgpass` are not read.
+    #[setting(required)]
+    pub url: Secret,
+    /// The name of the schema that holds Postrider's tables and functions. It is always quoted.
+    #[setting(default = "postrider")]
+    pub schema: String,
+    /// The name of the outbox in the schema. It is always quoted.
+    #[setting(default = "outbox")]
+    pub outbox: String,
+    /// The partitions of a new outbox. An existing outbox keeps its number.
+    #[setting(default = "8", range = PARTITIONS)]
+    pub partitions: u32,
+    /// How a new outbox stores payloads: any bytes, or only JSON text. An existing outbox keeps its
+    /// type.
+    pub payload: PayloadType,
+    /// The most open connections.
+    #[setting(default = "8", range = 1..=1_000)]
+    pub connections: usize,
+    /// How long a statement may take, and the wait for a lock or a free connection.
+    ///
+    /// The server cancels what takes longer. A silent server is given up one second later.
+    #[setting(default = "30s", range = 100 * MS..=HOUR)]
+    pub statement_timeout: Duration,
+    /// How long connecting and logging in may take, for each host. `connect_timeout` in `url`
+    /// overrides it.
+    #[setting(default = "10s", range = 100 * MS..=HOUR)]
+    pub connect_timeout: Duration,
+    /// The shortest time between two ticks. An event waits up to this long before it can be read.
+    #[setting(default = "20ms", range = 0..=MINUTE)]
+    pub tick_interval: Duration,
+    /// Certificates, and whether plain text may leave this host. A `ca_file` turns TLS on, also for
+    /// this host.
+    #[setting(flatten)]
+    pub tls: TlsConfig,
+    /// What opening does if the tables are missing or of an older version.
+    #[setting(skip)]
+    pub on_open: SchemaOnOpen,
 }
 
-/// Which outbox of which database, and how to reach it.
-#[derive(Debug, Clone)]
-pub struct PostgresOptions {
-    pub(crate) url: Secret,
-    pub(crate) schema: String,
-    pub(crate) outbox: String,
-    pub(crate) partitions: u32,
-    pub(crate) payload: PayloadType,
-    pub(crate) on_open: SchemaOnOpen,
-    pub(crate) connections: usize,
-    pub(crate) statement_timeout: Duration,
-    pub(crate) connect_timeout: Duration,
-    pub(crate) tls: TlsConfig,
-    pub(crate) tick_interval: Duration,
+/// As the value of one key, such as `mirror_url`, a database is its URL.
+impl Setting for PostgresOptions {
+    const SHAPE: Shape = Shape::Secret;
+
+    fn from_value(value: Value) -> Self {
+        Self::new(Secret::from_value(value))
+    }
 }
 
 impl PostgresOptions {
-    /// The outbox `postrider.outbox` of the database at `url`
-    /// (`postgres://user:password@host:5432/database`, or libpq's `host=… dbname=…`).
-    ///
-    /// Several hosts (`postgres://user@a,b:6432/database`) are tried in their order; a server that
-    /// takes no writes is passed over, unless the URL says `target_session_attrs=any`. Off the own
-    /// machine a connection is encrypted and the certificate checked (`sslmode=verify-full`) unless
-    /// the URL says otherwise: `verify-ca`, `require` (any certificate) or `disable`. The URL also
-    /// takes `sslrootcert`, `sslcert` and `sslkey`, `channel_binding`, `application_name`,
-    /// `connect_timeout` and what else libpq knows of keepalives. Nothing is read from `PG…`
-    /// variables or `.pgpass`.
-    pub fn new(url: impl Into<String>) -> Self {
-        Self {
-            url: Secret::new(url.into()),
-            schema: "postrider".to_owned(),
-            outbox: "outbox".to_owned(),
-            partitions: 8,
-            payload: PayloadType::default(),
-            on_open: SchemaOnOpen::default(),
-            connections: 8,
-            statement_timeout: Duration::from_secs(30),
-            connect_timeout: Duration::from_secs(10),
-            tls: TlsConfig::default(),
-            tick_interval: Duration::from_millis(20),
-        }
-    }
-
-    /// The schema that holds all of Postrider's tables; any name, it is always quoted.
-    #[must_use]
-    pub fn schema(mut self, name: impl Into<String>) -> Self {
-        self.schema = name.into();
-        self
-    }
-
-    /// Which outbox of the schema; any name, it is always quoted.
-    #[must_use]
-    pub fn outbox(mut self, name: impl Into<String>) -> Self {
-        self.outbox = name.into();
-        self
-    }
-
-    /// Partitions of an outbox that opening creates; an existing one keeps its number.
-    #[must_use]
-    pub fn partitions(mut self, count: u32) -> Self {
-        self.partitions = count;
-        self
-    }
-
-    /// How an outbox that opening creates stores payloads; an existing one stays as it is.
-    #[must_use]
-    pub fn payload(mut self, payload: PayloadType) -> Self {
-        self.payload = payload;
-        self
-    }
-
-    /// What to do about missing or older tables.
-    #[must_use]
-    pub fn on_open(mut self, what: SchemaOnOpen) -> Self {
-        self.on_open = what;
-        self
-    }
-
-    /// Most connections held at a time.
-    #[must_use]
-    pub fn connections(mut self, count: usize) -> Self {
-        self.connections = count;
-        self
-    }
-
-    /// A file of certificates (PEM) of the authorities that may vouch for the server, instead of
-    /// the system's own. Giving one asks for TLS, also on the own machine.
-    #[must_use]
-    pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.tls.ca_file = Some(file.into());
-        self
-    }
-
-    /// Sets the certificates, and whether plain text may leave this host.
-    #[must_use]
-    pub fn tls(mut self, tls: TlsConfig) -> Self {
-        self.tls = tls;
-        self
-    }
-
-    /// Longest time to connect to one host, login included. The URL's own `connect_timeout` wins.
-    #[must_use]
-    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout;
-        self
-    }
-
-    /// Longest time for one statement or one transaction, for a lock, and for a connection to be
-    /// free. The server ends what takes longer; a server that does not answer at all is given up a
-    /// second later.
-    #[must_use]
-    pub fn statement_timeout(mut self, timeout: Duration) -> Self {
-        self.statement_timeout = timeout;
-        self
-    }
-
-    /// Least time between two ticks: an event waits up to this long before it can be read.
-    #[must_use]
-    pub fn tick_interval(mut self, interval: Duration) -> Self {
-        self.tick_interval = interval;
-        self
-    }
-
     /// Refuses what can't work, before anything is connected to.
     ///
     /// # Errors
     /// `Permanent`, naming the option.
     pub fn check(&self) -> Result<()> {
+        self.check_ranges()?;
         self.check_names()?;
-        if self.partitions == 0 || self.partitions > MAX_PARTITIONS {
-            return Err(Error::permanent(format!(
-                "partitions: {} is not between 1 and {MAX_PARTITIONS}",
-                self.partitions
-            )));
-        }
-        if self.connections == 0 {
-            return Err(Error::permanent("connections: at least 1 is needed"));
-        }
-        if self.statement_timeout < Duration::from_millis(100) {
-            return Err(Error::permanent("statement_timeout: give at least 100 ms"));
-        }
-        if self.connect_timeout < Duration::from_millis(100) {
-            return Err(Error::permanent("connect_timeout: give at least 100 ms"));
-        }
         self.address().map(drop)
     }
 

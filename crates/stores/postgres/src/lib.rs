@@ -41,15 +41,14 @@ use std::sync::Arc;
 
 use postrider_core::Result;
 
-pub use config::{
-    MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresOptions, SchemaOnOpen,
-};
+pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresOptions};
 pub use deadpool_postgres;
 pub use driver::OutboxTransaction;
 pub use error::postgres_error;
 pub use inbox::PostgresInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use outbox::Outbox;
+pub use postrider_core::SchemaOnOpen;
 pub use postrider_transport::TlsConfig;
 #[cfg(feature = "sqlx")]
 pub use sqlx;

@@ -231,7 +231,7 @@ pub(crate) fn open<'a>(
 }
 
 async fn open_in(tx: &Transaction<'_>, options: PostgresOptions) -> Result<Names> {
-    use crate::config::SchemaOnOpen::{Migrate, Require};
+    use postrider_core::SchemaOnOpen::{Migrate, Require};
     let place = "create Postrider's tables";
     let mut names = Names::new(&options.schema, &options.outbox, options.payload);
     check_server(tx).await?;

@@ -43,7 +43,7 @@ fn configure(connection: &Connection, options: &SqliteOptions) -> Result<()> {
     };
     connection.pragma_update(None, "synchronous", synchronous).map_err(failed(place))?;
     connection.pragma_update(None, "cache_size", CACHE_SIZE).map_err(failed(place))?;
-    if let Some(bytes) = options.max_file_bytes {
+    if let Some(bytes) = options.max_file_size {
         let page: i64 = connection
             .pragma_query_value(None, "page_size", |row| row.get(0))
             .map_err(failed(place))?;

@@ -32,11 +32,12 @@ use postrider_core::{Error, Result};
 use rusqlite::Transaction;
 
 pub use clock::ClockOffset;
-pub use config::{SchemaOnOpen, SqliteOptions, Synchronous};
+pub use config::{SqliteOptions, Synchronous};
 pub use error::sqlite_error;
 pub use inbox::SqliteInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use outbox::Outbox;
+pub use postrider_core::SchemaOnOpen;
 pub use rusqlite;
 #[cfg(feature = "sqlx")]
 pub use sqlx;
@@ -77,7 +78,7 @@ impl SqliteStore {
         let opening = options.clone();
         let opened = connections::run_blocking(move || -> Result<_> {
             let mut writer = connections::connect(&opening)?;
-            match opening.schema {
+            match opening.on_open {
                 SchemaOnOpen::Migrate => migrate::migrate(&mut writer, opening.partitions)?,
                 SchemaOnOpen::Require => migrate::require(&writer)?,
             }

@@ -4,140 +4,87 @@
 //! reading the connection string (`address.rs`).
 //! Invariant: every default is safe; impossible values are refused before any connection.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use postrider_core::limits::MAX_PARTITIONS;
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{Error, PollInterval, Result, SchemaOnOpen, Secret};
+use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
+use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::TlsConfig;
 
 use crate::address::Address;
+use crate::tokens::AccessTokens;
 
 /// Longest name of a schema, in characters: the names of its objects and locks are built from it.
 pub const MAX_SCHEMA_NAME_CHARS: usize = 19;
-/// Shortest of the time-outs.
-const LEAST_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What opening does when the tables are missing or of an older version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum SchemaOnOpen {
-    /// Create or upgrade them.
-    #[default]
-    Migrate,
-    /// Refuse.
-    Require,
+/// How the store authenticates to the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Auth {
+    /// With the user and password of the connection string.
+    Sql,
+    /// With tokens of Microsoft Entra ID. Needs the feature `entra`.
+    Entra,
 }
 
-/// Gives the tokens of Microsoft Entra ID by which a login is believed; asked for each connection.
-#[async_trait]
-pub trait AccessTokens: Send + Sync + std::fmt::Debug {
-    /// A token for `https://database.windows.net/`.
-    ///
-    /// # Errors
-    /// `Transient` if the directory can't be reached, `Permanent` if it refuses.
-    async fn token(&self) -> Result<Secret>;
-}
+choices!(Auth { Sql = "sql", Entra = "entra" });
 
-/// Which outbox of which database, and how to reach it.
-#[derive(Debug, Clone)]
+/// An outbox in a SQL Server or Azure SQL database, read as a feed.
+///
+/// The settings of a [`SqlServerStore`](crate::SqlServerStore).
+#[derive(Debug, Clone, Settings)]
+#[non_exhaustive]
 pub struct SqlServerOptions {
-    pub(crate) connection: Secret,
-    pub(crate) schema: String,
-    pub(crate) partitions: u32,
-    pub(crate) on_open: SchemaOnOpen,
-    pub(crate) connections: usize,
-    pub(crate) statement_timeout: Duration,
-    pub(crate) connect_timeout: Duration,
-    pub(crate) tls: TlsConfig,
-    pub(crate) tokens: Option<Arc<dyn AccessTokens>>,
+    /// A connection string in ADO.NET's form: `Server=host,1433;Database=name;User
+    /// ID=…;Password=…`. Put a value that contains `;` in single quotes.
+    ///
+    /// By default the connection is encrypted and the certificate is checked.
+    /// `TrustServerCertificate=true` accepts any certificate; `Encrypt=false` encrypts only the
+    /// login.
+    #[setting(required)]
+    pub url: Secret,
+    /// How the store authenticates: with the user and password in `url`, or with Microsoft Entra ID
+    /// (needs the cargo feature `entra`).
+    pub auth: Auth,
+    /// The identity for `auth = "entra"`.
+    #[setting(flatten)]
+    pub entra: EntraConfig,
+    /// The name of the schema that holds Postrider's tables and procedures: up to 19 characters.
+    #[setting(default = "postrider")]
+    pub schema: String,
+    /// The partitions of a new outbox. An existing outbox keeps its number.
+    #[setting(default = "8", range = PARTITIONS)]
+    pub partitions: u32,
+    /// The most open connections.
+    #[setting(default = "8", range = 1..=1_000)]
+    pub connections: usize,
+    /// How long a statement may take, and the wait for a lock or a free connection. `Command
+    /// Timeout` in `url` overrides it.
+    #[setting(default = "30s", range = 100 * MS..=HOUR)]
+    pub statement_timeout: Duration,
+    /// How long connecting and logging in may take, for each host. `Connect Timeout` in `url`
+    /// overrides it.
+    #[setting(default = "15s", range = 100 * MS..=HOUR)]
+    pub connect_timeout: Duration,
+    /// The longest wait between two polls of an idle partition.
+    #[setting(default = "1s", range = 5 * MS..=MINUTE)]
+    pub poll_interval: Duration,
+    /// Certificates, and whether plain text may leave this host.
+    #[setting(flatten)]
+    pub tls: TlsConfig,
+    /// What opening does if the tables are missing or of an older version.
+    #[setting(skip)]
+    pub on_open: SchemaOnOpen,
+    /// Logs in with tokens from this source, whatever `auth` says.
+    #[setting(skip)]
+    pub access_tokens: Option<Arc<dyn AccessTokens>>,
 }
 
 impl SqlServerOptions {
-    /// The outbox of schema `postrider` in the database that a connection string in ADO.NET's form
-    /// names: `Server=host,1433;Database=name;User ID=…;Password=…`.
-    ///
-    /// The connection is encrypted and the certificate checked unless the string says otherwise:
-    /// `TrustServerCertificate=true` believes any, `Encrypt=false` encrypts the login alone.
-    pub fn new(connection: impl Into<String>) -> Self {
-        Self {
-            connection: Secret::new(connection.into()),
-            schema: "postrider".to_owned(),
-            partitions: 8,
-            on_open: SchemaOnOpen::default(),
-            connections: 8,
-            statement_timeout: Duration::from_secs(30),
-            connect_timeout: Duration::from_secs(15),
-            tls: TlsConfig::default(),
-            tokens: None,
-        }
-    }
-
-    /// The schema that holds all of Postrider's tables; any name, it is always quoted.
-    #[must_use]
-    pub fn schema(mut self, name: impl Into<String>) -> Self {
-        self.schema = name.into();
-        self
-    }
-
-    /// Partitions of an outbox that opening creates; an existing one keeps its number.
-    #[must_use]
-    pub fn partitions(mut self, count: u32) -> Self {
-        self.partitions = count;
-        self
-    }
-
-    /// What to do about missing or older tables.
-    #[must_use]
-    pub fn on_open(mut self, what: SchemaOnOpen) -> Self {
-        self.on_open = what;
-        self
-    }
-
-    /// Most connections held at a time.
-    #[must_use]
-    pub fn connections(mut self, count: usize) -> Self {
-        self.connections = count;
-        self
-    }
-
-    /// Longest time for one statement, for a lock, and for a connection to be free. The
-    /// connection string's own `Command Timeout` wins.
-    #[must_use]
-    pub fn statement_timeout(mut self, timeout: Duration) -> Self {
-        self.statement_timeout = timeout;
-        self
-    }
-
-    /// Longest time to connect, login included. The connection string's own `Connect Timeout`
-    /// wins.
-    #[must_use]
-    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout;
-        self
-    }
-
-    /// A file of certificates (PEM) of authorities that may vouch for the server, instead of the
-    /// system's own.
-    #[must_use]
-    pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
-        self.tls.ca_file = Some(file.into());
-        self
-    }
-
-    /// Sets the certificates, and whether plain text may leave this host.
-    #[must_use]
-    pub fn tls(mut self, tls: TlsConfig) -> Self {
-        self.tls = tls;
-        self
-    }
-
-    /// Logs in by tokens of Microsoft Entra ID instead of a user and a password.
-    #[must_use]
-    pub fn access_tokens(mut self, tokens: Arc<dyn AccessTokens>) -> Self {
-        self.tokens = Some(tokens);
-        self
+    /// Returns the waits for a `FeedSource`: 5 ms after an event, doubling up to `poll_interval`.
+    pub fn to_poll_interval(&self) -> PollInterval {
+        PollInterval { busy: Duration::from_millis(5), idle: self.poll_interval }
     }
 
     /// Refuses what can't work, before anything is connected to.
@@ -145,34 +92,34 @@ impl SqlServerOptions {
     /// # Errors
     /// `Permanent`, naming the option.
     pub fn check(&self) -> Result<()> {
+        self.check_ranges()?;
         check_schema(&self.schema)?;
-        if self.partitions == 0 || self.partitions > MAX_PARTITIONS {
-            return Err(Error::permanent(format!(
-                "partitions: {} is not between 1 and {MAX_PARTITIONS}",
-                self.partitions
-            )));
-        }
-        if self.connections == 0 {
-            return Err(Error::permanent("connections: at least 1 is needed"));
-        }
-        if self.statement_timeout < LEAST_TIMEOUT {
-            return Err(Error::permanent("statement_timeout: give at least 100 ms"));
-        }
-        if self.connect_timeout < LEAST_TIMEOUT {
-            return Err(Error::permanent("connect_timeout: give at least 100 ms"));
-        }
+        self.build_tokens()?;
         self.address().map(drop)
     }
 
+    /// Returns the source of tokens, unless the login uses a password.
+    pub(crate) fn build_tokens(&self) -> Result<Option<Arc<dyn AccessTokens>>> {
+        if self.access_tokens.is_some() || self.auth == Auth::Sql {
+            self.entra.check(false)?;
+            return Ok(self.access_tokens.clone());
+        }
+        #[cfg(feature = "entra")]
+        return crate::entra::entra_tokens(&self.entra.to_credential()?).map(Some);
+        #[cfg(not(feature = "entra"))]
+        Err(Error::permanent("auth: this build has no Entra ID; add the cargo feature entra"))
+    }
+
     pub(crate) fn address(&self) -> Result<Address> {
-        let address = Address::parse(self.connection.expose(), &self.tls)?;
+        let address = Address::parse(self.url.expose(), &self.tls)?;
         let has_login = address.user.is_some() || address.password.is_some();
-        if self.tokens.is_some() && has_login {
+        let has_tokens = self.access_tokens.is_some() || self.auth == Auth::Entra;
+        if has_tokens && has_login {
             return Err(Error::permanent(
                 "url: User ID and Password are of no use beside auth = \"entra\"; leave them out",
             ));
         }
-        if self.tokens.is_none() && address.user.is_none() {
+        if !has_tokens && address.user.is_none() {
             return Err(Error::permanent(
                 "url: name the login: User ID=…;Password=…, or set auth = \"entra\"",
             ));
@@ -203,6 +150,8 @@ pub(crate) fn check_schema(name: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use postrider_core::limits::MAX_PARTITIONS;
+
     use super::*;
 
     #[test]

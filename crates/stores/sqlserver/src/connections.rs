@@ -26,8 +26,9 @@ use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
 use crate::address::{Address, Encryption, place_name};
-use crate::config::{AccessTokens, SqlServerOptions};
+use crate::config::SqlServerOptions;
 use crate::error::{breaks_connection, failed, is_deadlock, is_duplicate, sqlserver_error};
+use crate::tokens::AccessTokens;
 
 /// A value of a statement.
 pub(crate) type Param<'a> = &'a dyn ToSql;
@@ -72,7 +73,7 @@ impl Servers {
         Ok(Self {
             connect_timeout: address.connect_timeout.unwrap_or(options.connect_timeout),
             statement_timeout: address.command_timeout.unwrap_or(options.statement_timeout),
-            tokens: options.tokens.clone(),
+            tokens: options.build_tokens()?,
             era: AtomicU64::new(0),
             address,
         })

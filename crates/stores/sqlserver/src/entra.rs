@@ -15,42 +15,12 @@ use azure_identity::{
     ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId,
     WorkloadIdentityCredential, WorkloadIdentityCredentialOptions,
 };
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{EntraCredential, Error, Result, Secret};
 
-use crate::config::AccessTokens;
+use crate::tokens::AccessTokens;
 
 /// Azure SQL's own name at the directory.
 const SCOPE: &str = "https://database.windows.net/.default";
-
-/// As whom to sign in at Microsoft Entra ID.
-#[derive(Debug, Clone)]
-pub enum EntraCredential {
-    /// The identity of the virtual machine or of the App Service that this runs on; a user-assigned
-    /// one by its client id.
-    ManagedIdentity {
-        /// The identity's client id, unless it is the machine's own.
-        client_id: Option<String>,
-    },
-    /// The identity of a pod in Kubernetes.
-    WorkloadIdentity {
-        /// The application's id, unless the environment names it.
-        client_id: Option<String>,
-    },
-    /// An application and its secret.
-    ClientSecret {
-        /// The directory's id.
-        tenant_id: String,
-        /// The application's id.
-        client_id: String,
-        /// Its secret.
-        client_secret: Secret,
-    },
-    /// Whoever is signed in at the Azure CLI of this machine.
-    AzureCli {
-        /// The directory's id, unless it is the CLI's own.
-        tenant_id: Option<String>,
-    },
-}
 
 struct Tokens(Arc<dyn TokenCredential>);
 
@@ -97,8 +67,9 @@ fn make(credential: &EntraCredential) -> azure_core::Result<Arc<dyn TokenCredent
             };
             ManagedIdentityCredential::new(Some(options))?
         }
-        EntraCredential::WorkloadIdentity { client_id } => {
+        EntraCredential::WorkloadIdentity { tenant_id, client_id } => {
             let options = WorkloadIdentityCredentialOptions {
+                tenant_id: tenant_id.clone(),
                 client_id: client_id.clone(),
                 ..WorkloadIdentityCredentialOptions::default()
             };

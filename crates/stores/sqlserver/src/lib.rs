@@ -27,6 +27,7 @@ mod retention;
 mod row;
 mod sql;
 mod tls;
+mod tokens;
 
 use std::sync::Arc;
 
@@ -35,14 +36,16 @@ use postrider_core::{Error, Result};
 use tokio::sync::Notify;
 
 pub use append::Outbox;
-pub use config::{AccessTokens, MAX_SCHEMA_NAME_CHARS, SchemaOnOpen, SqlServerOptions};
+pub use config::{Auth, MAX_SCHEMA_NAME_CHARS, SqlServerOptions};
 #[cfg(feature = "entra")]
-pub use entra::{EntraCredential, entra_tokens};
+pub use entra::entra_tokens;
 pub use error::sqlserver_error;
 pub use inbox::SqlServerInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use postrider_core::{EntraCredential, SchemaOnOpen};
 pub use postrider_transport::TlsConfig;
 pub use tiberius;
+pub use tokens::AccessTokens;
 
 use connections::{Connections, Param, Sets};
 use names::Names;

@@ -5,10 +5,10 @@
 //! Invariant: the scripts can be run again at any time; several processes that do so at once wait
 //! for each other; a database of a newer version is never touched.
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Result, SchemaOnOpen};
 use uuid::Uuid;
 
-use crate::config::{SchemaOnOpen, SqlServerOptions};
+use crate::config::SqlServerOptions;
 use crate::connections::{Connections, Param, Sets};
 use crate::error::short_answer;
 use crate::names::Names;

@@ -24,7 +24,7 @@ impl Delivering {
     async fn start(service: &Running) -> Self {
         let store = SqliteStore::open(SqliteOptions::new(service.database())).await;
         let url = Secret::new(format!("{}/webhooks/contacts", service.base));
-        let mut config = WebhookConfig::new(url, vec![secret(KEY)]);
+        let mut config = WebhookConfig::new(url).signing_keys(vec![secret(KEY)]);
         config.allow_private = true;
         config.tls.allow_plain = true;
         let webhook = Webhook::new(&config, Arc::new(SystemClock)).expect("build the webhook");

@@ -163,7 +163,8 @@ async fn the_articles_walk_through_arrives_at_a_session_receiver() {
     let sessions = Entity { requires_session: true, ..Entity::default() };
     let bus = Emulator::start(BusConfig::default().with_queue(QUEUE, sessions)).await;
     let bus = bus.expect("the bus starts");
-    let mut config = ServiceBusConfig::new(Secret::new(bus.connection_string()));
+    let mut config =
+        ServiceBusConfig::new().connection_string(Secret::new(bus.connection_string()));
     config.entity = Some(QUEUE.to_owned());
     let sink = ServiceBus::new(&config, Arc::new(SystemClock)).expect("a valid sink");
     let service = Running::start().await;
@@ -228,7 +229,7 @@ async fn contacts_events_travel_through_a_relay_to_the_receiver() {
     service.get("/api/contacts").await;
     let store = service.kept.store().await;
     let url = Secret::new(format!("{}/webhooks/contacts", service.base));
-    let mut config = WebhookConfig::new(url, vec![secret(KEY)]);
+    let mut config = WebhookConfig::new(url).signing_keys(vec![secret(KEY)]);
     config.allow_private = true;
     config.tls.allow_plain = true;
     let webhook = Webhook::new(&config, Arc::new(SystemClock)).expect("build the webhook");

@@ -33,7 +33,7 @@ async fn contacts_events_travel_through_a_relay_to_the_receiver() {
     let service = Running::with(receiving).await;
     let store = PostgresStore::open(PostgresOptions::new(service.kept.url())).await;
     let url = Secret::new(format!("{}/webhooks/contacts", service.base));
-    let mut config = WebhookConfig::new(url, vec![secret(KEY)]);
+    let mut config = WebhookConfig::new(url).signing_keys(vec![secret(KEY)]);
     config.allow_private = true;
     config.tls.allow_plain = true;
     let webhook = Webhook::new(&config, Arc::new(SystemClock)).expect("build the webhook");

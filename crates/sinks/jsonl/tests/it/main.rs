@@ -112,7 +112,7 @@ fn runtime() -> tokio::runtime::Runtime {
 async fn a_line_has_the_documented_members_in_order() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
-    let sink = open(&JsonlConfig::file(&path));
+    let sink = open(&JsonlConfig::new(&path));
     confirm(&sink, &[record(1, "order-42", "application/json", br#"{"a": 1.0}"#)]).await;
     assert_eq!(
         std::fs::read_to_string(&path).expect("readable"),
@@ -144,7 +144,7 @@ proptest! {
         let content_type = if json { "application/json" } else { "text/plain" };
         let records: Vec<Record> =
             payloads.iter().map(|payload| record(7, &key, content_type, payload)).collect();
-        runtime().block_on(confirm(&open(&JsonlConfig::file(&path)), &records));
+        runtime().block_on(confirm(&open(&JsonlConfig::new(&path)), &records));
         let found = lines(&path);
         prop_assert_eq!(found.len(), records.len());
         for (line, record) in found.iter().zip(&records) {
@@ -168,8 +168,7 @@ proptest! {
 async fn several_writers_neither_mix_lines_nor_lose_any_across_rotations() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
-    let config =
-        JsonlConfig { rotate_bytes: Some(200_000), fsync: false, ..JsonlConfig::file(&path) };
+    let config = JsonlConfig::new(&path).rotate_size(200_000).fsync(false);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..4u128 {
         let sink = open(&config);
@@ -211,7 +210,7 @@ async fn rotation_keeps_as_many_files_as_asked_and_touches_no_others() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
     std::fs::write(folder.path().join("events-notes.jsonl"), "mine").expect("written");
-    let config = JsonlConfig { rotate_bytes: Some(1), keep: Some(2), ..JsonlConfig::file(&path) };
+    let config = JsonlConfig::new(&path).rotate_size(1).keep(2);
     let sink = open(&config);
     for number in 0..6 {
         confirm(&sink, &[record(number, "k", "application/json", b"1")]).await;
@@ -236,11 +235,11 @@ async fn rotation_keeps_as_many_files_as_asked_and_touches_no_others() {
 async fn a_line_torn_by_a_crash_is_gone_at_the_next_start() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
-    confirm(&open(&JsonlConfig::file(&path)), &[record(1, "k", "text/plain", b"a")]).await;
+    confirm(&open(&JsonlConfig::new(&path)), &[record(1, "k", "text/plain", b"a")]).await;
     let whole = std::fs::read(&path).expect("readable");
     let torn = [&whole[..], &whole[..whole.len() / 2]].concat();
     std::fs::write(&path, torn).expect("written");
-    let sink = open(&JsonlConfig::file(&path));
+    let sink = open(&JsonlConfig::new(&path));
     sink.check().await.expect("opened");
     assert_eq!(std::fs::read(&path).expect("readable"), whole);
     confirm(&sink, &[record(2, "k", "text/plain", b"b")]).await;
@@ -253,7 +252,7 @@ async fn a_file_renamed_or_deleted_by_others_is_made_anew() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
     let moved = folder.path().join("moved.jsonl");
-    let sink = open(&JsonlConfig::file(&path));
+    let sink = open(&JsonlConfig::new(&path));
     confirm(&sink, &[record(1, "k", "text/plain", b"a")]).await;
     std::fs::rename(&path, &moved).expect("renamed");
     confirm(&sink, &[record(2, "k", "text/plain", b"b")]).await;
@@ -267,7 +266,7 @@ async fn a_file_renamed_or_deleted_by_others_is_made_anew() {
 async fn json_with_any_line_break_travels_as_base64() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
-    let sink = open(&JsonlConfig::file(&path));
+    let sink = open(&JsonlConfig::new(&path));
     for payload in [&b"[1,\n2]"[..], b"[1,\r2]", b"[1]\n", b" [1]"] {
         confirm(&sink, &[record(1, "k", "application/json", payload)]).await;
         let found = lines(&path).pop().expect("a line");
@@ -279,7 +278,7 @@ async fn json_with_any_line_break_travels_as_base64() {
 #[tokio::test]
 async fn an_output_that_cannot_be_written_parks_nothing() {
     let folder = tempfile::tempdir().expect("a folder");
-    let missing = JsonlConfig::file(folder.path().join("no").join("events.jsonl"));
+    let missing = JsonlConfig::new(folder.path().join("no").join("events.jsonl"));
     let sink = open(&missing);
     assert!(sink.check().await.is_err());
     let records = [record(1, "a", "text/plain", b"x"), record(2, "b", "text/plain", b"x")];
@@ -341,7 +340,7 @@ async fn a_broken_pipe_is_transient_and_its_torn_line_is_ended_before_the_next()
 async fn after_close_nothing_is_confirmed() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
-    let sink = open(&JsonlConfig::file(&path));
+    let sink = open(&JsonlConfig::new(&path));
     let records = [record(1, "k", "text/plain", b"x")];
     confirm(&sink, &records).await;
     sink.close().await.expect("closed");

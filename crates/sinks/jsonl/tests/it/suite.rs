@@ -46,7 +46,7 @@ struct FileHarness {
 impl SinkHarness for FileHarness {
     async fn fresh() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
-        let config = JsonlConfig::file(folder.path().join("events.jsonl"));
+        let config = JsonlConfig::new(folder.path().join("events.jsonl"));
         let sink = Arc::new(open(&config));
         Self { folder, config, sink }
     }

@@ -5,8 +5,10 @@
 //! Invariant: no password is part of what is told, and nothing is sent to whom the certificate does
 //! not name.
 
+use std::time::Duration;
+
 use postrider_core::{ErrorKind, Secret, Sink};
-use postrider_sink_kafka::{KafkaConfig, Sasl};
+use postrider_sink_kafka::Sasl;
 
 use crate::guard::Guard;
 use crate::middle::{ELSEWHERE, Middle};
@@ -25,12 +27,12 @@ async fn every_login_gets_in_by_its_password_alone() {
     ] {
         let guard = Guard { user: Some((mechanism, "app", PASSWORD)), ..Guard::default() };
         let middle = Middle::guarding(broker.address(), guard).await;
-        let login = |password: &str| KafkaConfig {
-            sasl: Some(sasl),
-            user: Some("app".into()),
-            password: Some(Secret::new(password)),
-            connect_timeout_ms: 3_000,
-            ..config(middle.brokers())
+        let login = |password: &str| {
+            config(middle.brokers())
+                .sasl(sasl)
+                .user("app")
+                .password(Secret::new(password))
+                .connect_timeout(Duration::from_secs(3))
         };
         let event = one("a", 1);
         confirm(&sink(&login(PASSWORD)), &event).await;
@@ -61,7 +63,7 @@ async fn certificates_are_verified_on_both_sides() {
         known.user = Some("app".into());
         known.password = Some(Secret::new(PASSWORD));
         known.tls.ca_file = Some(folder.join("authority.crt"));
-        known.connect_timeout_ms = 3_000;
+        known.connect_timeout = Duration::from_secs(3);
         let mut proven = known.clone();
         proven.tls.client_certificate_file = Some(folder.join("server.crt"));
         proven.tls.client_key_file = Some(folder.join("server.key"));
@@ -94,7 +96,7 @@ async fn a_broker_elsewhere_is_not_sent_to_in_the_clear() {
     let broker = broker().await;
     let middle = Middle::before(broker.address()).await;
     middle.orders().elsewhere = true;
-    let settings = KafkaConfig { connect_timeout_ms: 1_000, ..config(middle.brokers()) };
+    let settings = config(middle.brokers()).connect_timeout(Duration::from_secs(1));
     let silent = sink(&settings);
     for told in [fail(&silent, &one("a", 1)).await, silent.check().await.expect_err("elsewhere")] {
         assert_eq!(told.kind(), ErrorKind::Transient);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use postrider_conformance::sink::ReceiverFault;
 use postrider_core::{ErrorKind, EventId, Outcome, Record, Sink};
 use postrider_encoding::Encoding;
-use postrider_sink_kafka::{KafkaConfig, RecordTime, Unroutable};
+use postrider_sink_kafka::{RecordTime, Unroutable};
 use rdkafka::message::Message;
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -30,7 +30,7 @@ const THROTTLED: ErrorKind = ErrorKind::Throttled { retry_after: None };
 async fn a_broker_that_is_gone_is_waited_for_and_keeps_what_it_confirmed() {
     let mut broker = broker().await;
     let brokers = brokers(&broker);
-    let sink = sink(&KafkaConfig { timeout_ms: 1_500, ..config(&*brokers) });
+    let sink = sink(&config(&*brokers).timeout(Duration::from_millis(1_500)));
     let events: Vec<Record> = (0..4).map(|n| one("a", n)).collect();
     confirm(&sink, &events[0]).await;
     for round in 1..=2 {
@@ -69,8 +69,8 @@ async fn a_broker_that_is_gone_is_waited_for_and_keeps_what_it_confirmed() {
 async fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
     let broker = empty_broker().await;
     let brokers = brokers(&broker);
-    let waiting = sink(&KafkaConfig { topic: TOPIC.into(), ..config(&*brokers) });
-    let parking = sink(&KafkaConfig { unroutable: Unroutable::Park, ..config(&*brokers) });
+    let waiting = sink(&config(&*brokers).topic(TOPIC));
+    let parking = sink(&config(&*brokers).unroutable(Unroutable::Park));
     let events = [one("a", 1), one("a", 2)];
     for _ in 0..2 {
         let outcomes = publish(&waiting, &events).await;
@@ -98,7 +98,7 @@ async fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
 async fn a_topic_that_was_deleted_takes_nothing_until_it_is_made_again() {
     let broker = broker().await;
     let brokers = brokers(&broker);
-    let sink = sink(&KafkaConfig { timeout_ms: 1_500, ..config(&*brokers) });
+    let sink = sink(&config(&*brokers).timeout(Duration::from_millis(1_500)));
     confirm(&sink, &one("a", 0)).await;
     delete_topic(&brokers, TOPIC).await;
     let events = [one("a", 1), one("a", 2)];
@@ -129,14 +129,14 @@ async fn brokers_make_a_topic_only_if_they_may() {
     let brokers = brokers(&broker);
     let event = one("a", 1);
     assert_eq!(fail(&sink(&config(&*brokers)), &event).await.kind(), THROTTLED);
-    confirm(&sink(&KafkaConfig { create_topics: true, ..config(&*brokers) }), &event).await;
+    confirm(&sink(&config(&*brokers).create_topics(true)), &event).await;
     assert_eq!(stored_ids(&brokers).await, [event.event.id()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_name_that_no_topic_has_parks() {
     let broker = broker().await;
-    let sink = sink(&KafkaConfig { topic: "{key}".into(), ..config(brokers(&broker)) });
+    let sink = sink(&config(brokers(&broker)).topic("{key}"));
     let error = fail(&sink, &one("Zoë/1", 1)).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.chain().contains("Kafka takes letters"), "{}", error.chain());
@@ -148,7 +148,7 @@ async fn refusals_are_told_apart_and_events_flow_again_afterwards() {
     let broker = broker().await;
     let brokers = brokers(&broker);
     let middle = Middle::before(broker.address()).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 1_500, ..config(middle.brokers()) });
+    let sink = sink(&config(middle.brokers()).timeout(Duration::from_millis(1_500)));
     let mut confirmed = Vec::new();
     for (code, kind, part) in [
         // TOPIC_AUTHORIZATION_FAILED
@@ -194,7 +194,7 @@ async fn short_trouble_is_ridden_out() {
     let cluster = MockCluster::new(3).expect("a cluster");
     cluster.create_topic(TOPIC, 1, 3).expect("made");
     let brokers = cluster.bootstrap_servers();
-    let sink = sink(&KafkaConfig { timeout_ms: 20_000, ..config(&*brokers) });
+    let sink = sink(&config(&*brokers).timeout(Duration::from_secs(20)));
     let events: Vec<Record> = (0..40).map(|n| one(&format!("k{}", n % 4), n)).collect();
     for (round, events) in events.chunks(8).enumerate() {
         let errors = [
@@ -233,7 +233,7 @@ async fn a_topic_without_permission_is_waited_for() {
     cluster.create_topic(TOPIC, 1, 1).expect("made");
     let forbidden = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
     cluster.topic_error(TOPIC, forbidden).expect("told");
-    let sink = sink(&KafkaConfig { topic: TOPIC.into(), ..config(cluster.bootstrap_servers()) });
+    let sink = sink(&config(cluster.bootstrap_servers()).topic(TOPIC));
     let event = one("a", 1);
     let error = fail(&sink, &event).await;
     assert_eq!(error.kind(), THROTTLED);
@@ -251,7 +251,7 @@ async fn a_broker_that_is_gone_does_not_hold_up_the_others_topics() {
         cluster.create_topic(topic, 1, 1).expect("made");
         cluster.partition_leader(topic, 0, Some(leader)).expect("moved");
     }
-    let template = KafkaConfig { topic: "{key}".into(), ..config(cluster.bootstrap_servers()) };
+    let template = config(cluster.bootstrap_servers()).topic("{key}");
     let sink = sink(&template);
     let events = [one("a", 1), one("b", 2), one("a", 3)];
     assert!(all_confirmed(&publish(&sink, &[one("a", 0), one("b", 0)]).await));
@@ -299,7 +299,7 @@ async fn an_answer_that_was_cut_off_doubles_nothing() {
     let broker = broker().await;
     let brokers = brokers(&broker);
     let middle = Middle::before(broker.address()).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 20_000, ..config(middle.brokers()) });
+    let sink = sink(&config(middle.brokers()).timeout(Duration::from_secs(20)));
     let events: Vec<Record> = (0..10).map(|n| one("a", n)).collect();
     for event in &events {
         middle.orders().cut_next = true;
@@ -314,7 +314,7 @@ async fn events_whose_answers_were_lost_come_again_and_none_overtakes() {
     let broker = broker().await;
     let brokers = brokers(&broker);
     let middle = Middle::before(broker.address()).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 1_500, ..config(middle.brokers()) });
+    let sink = sink(&config(middle.brokers()).timeout(Duration::from_millis(1_500)));
     let events: Vec<Record> = (0..60).map(|n| one(&format!("k{}", n % 5), n)).collect();
     let mut pending = events.clone();
     let until = Instant::now() + PATIENCE * 3;
@@ -349,7 +349,7 @@ async fn events_whose_answers_were_lost_come_again_and_none_overtakes() {
 async fn what_a_dropped_call_had_not_sent_is_never_sent() {
     let mut broker = broker().await;
     let brokers = brokers(&broker);
-    let sink = sink(&KafkaConfig { timeout_ms: 60_000, ..config(&*brokers) });
+    let sink = sink(&config(&*brokers).timeout(Duration::from_secs(60)));
     let events = [one("a", 0), one("a", 1), one("a", 2)];
     confirm(&sink, &events[0]).await;
     let mut stopped = blocking(move || {
@@ -380,7 +380,7 @@ async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
     let broker = broker().await;
     let brokers = brokers(&broker);
     let middle = Middle::before(broker.address()).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 60_000, ..config(middle.brokers()) });
+    let sink = sink(&config(middle.brokers()).timeout(Duration::from_secs(60)));
     confirm(&sink, &one("a", 0)).await;
     // On a busy machine answers may take too long; not every time.
     for round in 0..20 {
@@ -417,7 +417,7 @@ async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
 async fn closing_ends_what_is_under_way_without_confirming_it() {
     let broker = broker().await;
     let middle = Middle::before(broker.address()).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 60_000, ..config(middle.brokers()) });
+    let sink = sink(&config(middle.brokers()).timeout(Duration::from_secs(60)));
     confirm(&sink, &one("a", 0)).await;
     middle.hold(true);
     middle.orders().waiting = false;
@@ -440,7 +440,7 @@ async fn closing_ends_what_is_under_way_without_confirming_it() {
 async fn a_place_without_broker_is_named_as_such() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
-    let settings = KafkaConfig { connect_timeout_ms: 500, ..config(&*address) };
+    let settings = config(&*address).connect_timeout(Duration::from_millis(500));
     // First nobody answers there, then nobody is there.
     let silent = sink(&settings).check().await.expect_err("no broker").chain();
     assert!(silent.contains("no broker answers in time"), "{silent}");
@@ -457,7 +457,7 @@ async fn cloud_events_follow_the_binding_for_kafka() {
     let broker = broker().await;
     let brokers = brokers(&broker);
     for encoding in [Encoding::CloudEventsBinary, Encoding::CloudEventsStructured] {
-        confirm(&sink(&KafkaConfig { encoding, ..config(&*brokers) }), &one("a", 1)).await;
+        confirm(&sink(&config(&*brokers).encoding(encoding)), &one("a", 1)).await;
     }
     let found = records(&brokers, TOPIC).await;
     assert_eq!(header(&found[0], "ce_specversion"), Some("1.0"));
@@ -474,7 +474,7 @@ async fn a_record_has_the_time_that_the_settings_say() {
     let brokers = brokers(&broker);
     let event = one("a", 1);
     confirm(&sink(&config(&*brokers)), &event).await;
-    let appended = KafkaConfig { record_time: RecordTime::Appended, ..config(&*brokers) };
+    let appended = config(&*brokers).record_time(RecordTime::Appended);
     confirm(&sink(&appended), &event).await;
     let found = records(&brokers, TOPIC).await;
     let time = |place: usize| found[place].timestamp().to_millis().expect("a time");

@@ -13,7 +13,6 @@ use postrider_conformance::sink::reader::{
 };
 use postrider_encoding::Encoding;
 use postrider_servers::python;
-use postrider_sink_kafka::KafkaConfig;
 
 use crate::{TOPIC, blocking, broker, brokers, config, confirm, sink};
 
@@ -113,7 +112,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
             Shape::Binary => Encoding::CloudEventsBinary,
             Shape::Structured => Encoding::CloudEventsStructured,
         };
-        let settings = KafkaConfig { encoding, source: Some(SOURCE.into()), ..config(&*brokers) };
+        let settings = config(&*brokers).encoding(encoding).source(SOURCE);
         let event = told_event(TOPIC);
         confirm(&sink(&settings), &event).await;
         sent.push((shape, event.event));

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use postrider_conformance::samples::sized_event;
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Secret, Sink};
-use postrider_sink_kafka::KafkaConfig;
 use tokio::time::Instant;
 
 use crate::middle::Middle;
@@ -57,7 +56,7 @@ async fn events_that_are_too_large_only_together_all_arrive() {
     let broker = empty_broker().await;
     let brokers = brokers(&broker);
     make_topic(&brokers, TOPIC, 1, &[("max.message.bytes", "20000")]).await;
-    let mut settings = KafkaConfig { timeout_ms: 20_000, ..config(&*brokers) };
+    let mut settings = config(&*brokers).timeout(Duration::from_secs(20));
     settings.librdkafka.insert("linger.ms".into(), Secret::new("200"));
     let sink = sink(&settings);
     let mut events: Vec<Record> = (0..20).map(|n| sized(&format!("k{n}"), n, 9_000)).collect();
@@ -78,7 +77,7 @@ async fn the_clients_own_limit_is_above_every_event() {
     let broker = empty_broker().await;
     let brokers = brokers(&broker);
     make_topic(&brokers, TOPIC, 1, &[("max.message.bytes", "33000000")]).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 30_000, ..config(&*brokers) });
+    let sink = sink(&config(&*brokers).timeout(Duration::from_secs(30)));
     let event = sized("a", 1, postrider_core::limits::MAX_PAYLOAD_BYTES);
     assert!(all_confirmed(&publish(&sink, std::slice::from_ref(&event)).await));
 }

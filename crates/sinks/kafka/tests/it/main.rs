@@ -92,7 +92,7 @@ async fn set_limit(brokers: &str, topic: &str, bytes: usize) {
 }
 
 fn config(brokers: impl Into<String>) -> KafkaConfig {
-    KafkaConfig { timeout_ms: 3_000, ..KafkaConfig::new(brokers) }
+    KafkaConfig::new(brokers).timeout(Duration::from_secs(3))
 }
 
 fn sink(config: &KafkaConfig) -> Arc<Kafka> {

@@ -34,7 +34,7 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
         make_topic(&brokers, TOPIC, 1, &[("max.message.bytes", "2000000")]).await;
         make_topic(&brokers, NOTES, 1, &[]).await;
         let middle = Middle::before(broker.address()).await;
-        let mut config = KafkaConfig { topic: TOPIC.into(), ..config(middle.brokers()) };
+        let mut config = config(middle.brokers()).topic(TOPIC);
         config.transactions = IN_TRANSACTIONS.then(|| "suite".to_owned());
         config.librdkafka.insert("ssl.key.password".into(), Secret::new(PASSWORD));
         let sink = sink(&config);

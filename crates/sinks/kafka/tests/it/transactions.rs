@@ -38,7 +38,7 @@ async fn broker() -> Broker {
 }
 
 fn settings(brokers: impl Into<String>) -> KafkaConfig {
-    KafkaConfig { transactions: Some("orders".into()), ..config(brokers) }
+    config(brokers).transactions("orders")
 }
 
 /// All that is committed, in order.
@@ -165,7 +165,7 @@ async fn a_commit_that_nobody_heard_of_is_found_out() {
     let broker = broker().await;
     let brokers = brokers(&broker);
     let middle = Middle::before(broker.address()).await;
-    let sink = sink(&KafkaConfig { timeout_ms: 1_500, ..settings(middle.brokers()) });
+    let sink = sink(&settings(middle.brokers()).timeout(Duration::from_millis(1_500)));
     let events = of_keys(6, 2);
     assert!(all_confirmed(&publish(&sink, &events[..2]).await));
     middle.orders().loses_ends = true;
@@ -254,7 +254,7 @@ async fn what_is_sent_alone_was_not_sent_by_another_meanwhile() {
 async fn partitions_that_begin_together_do_not_wait_for_each_others_notes() {
     let broker = broker().await;
     let brokers = brokers(&broker);
-    let sink = sink(&KafkaConfig { timeout_ms: 6_000, ..settings(&*brokers) });
+    let sink = sink(&settings(&*brokers).timeout(Duration::from_secs(6)));
     let events = of_keys(8, 8);
     for number in 0..8 {
         let event = std::slice::from_ref(&events[0]);
@@ -375,9 +375,9 @@ async fn notes_of_other_sinks_do_not_count() {
     make_topic(&brokers, "copies", 1, &[]).await;
     let events = of_keys(5, 2);
     assert!(all_confirmed(&publish(&sink(&settings(&*brokers)), &events).await));
-    let copies = KafkaConfig { topic: "copies".into(), ..settings(&*brokers) };
+    let copies = settings(&*brokers).topic("copies");
     assert!(all_confirmed(&publish(&sink(&copies), &events).await));
-    let named = KafkaConfig { transactions: Some("others".into()), ..settings(&*brokers) };
+    let named = settings(&*brokers).transactions("others");
     assert!(all_confirmed(&publish(&sink(&named), &events).await));
     assert_eq!(committed(&brokers, "copies").await.len(), 5);
 }
@@ -436,7 +436,7 @@ async fn a_topic_of_notes_that_is_compacted_is_told() {
         ("both", "compact,delete", false),
     ] {
         make_topic(&brokers, name, 1, &[("cleanup.policy", policy)]).await;
-        let settings = KafkaConfig { transactions_topic: name.into(), ..settings(&*brokers) };
+        let settings = settings(&*brokers).transactions_topic(name);
         let checked = sink(&settings).check().await.map_err(|error| error.chain());
         assert_eq!(checked.is_ok(), is_fine, "{name}: {checked:?}");
         assert!(checked.err().is_none_or(|text| text.contains("cleanup.policy=delete")), "{name}");

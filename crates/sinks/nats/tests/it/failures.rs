@@ -11,7 +11,7 @@ use nkeys::KeyPair;
 use postrider_conformance::samples::sized_event;
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Secret, Sink};
 use postrider_servers::nats::{Nats as Server, Tls, Version};
-use postrider_sink_nats::{NatsConfig, Unroutable};
+use postrider_sink_nats::Unroutable;
 
 use crate::{STREAM, admin, config, confirm, everything, fail, one, publish, server, sink, stored};
 
@@ -57,13 +57,13 @@ async fn a_missing_stream_is_waited_for_or_parks(version: Version) {
     let server = server(version, "").await;
     let context = admin(&server.url()).await;
     let waiting = sink(&config(server.url()));
-    let parking = sink(&NatsConfig { unroutable: Unroutable::Park, ..config(server.url()) });
+    let parking = sink(&config(server.url()).unroutable(Unroutable::Park));
     let event = one("a", 1);
     let error = fail(&waiting, &event).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None });
     assert!(error.chain().contains("events.orders"), "{}", error.chain());
     assert_eq!(fail(&parking, &event).await.kind(), ErrorKind::Permanent);
-    let named = sink(&NatsConfig { stream: Some(STREAM.into()), ..config(server.url()) });
+    let named = sink(&config(server.url()).stream(STREAM));
     let error = named.check().await.expect_err("there is none").chain();
     assert!(error.contains(STREAM), "{error}");
     context.create_stream(everything()).await.expect("a stream");
@@ -78,7 +78,7 @@ async fn another_stream_than_asked_for_takes_nothing(version: Version) {
     let server = server(version, "").await;
     let context = admin(&server.url()).await;
     context.create_stream(everything()).await.expect("a stream");
-    let other = NatsConfig { stream: Some("OTHER".into()), ..config(server.url()) };
+    let other = config(server.url()).stream("OTHER");
     let error = fail(&sink(&other), &one("a", 1)).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None }, "{}", error.chain());
     assert!(error.chain().contains("another stream"), "{}", error.chain());
@@ -157,7 +157,7 @@ async fn a_stream_that_does_not_acknowledge_is_no_good(version: Version) {
     let context = admin(&server.url()).await;
     let silent = stream::Config { no_ack: true, ..everything() };
     context.create_stream(silent).await.expect("a stream");
-    let named = sink(&NatsConfig { stream: Some(STREAM.into()), ..config(server.url()) });
+    let named = sink(&config(server.url()).stream(STREAM));
     let error = named.check().await.expect_err("it is told").chain();
     assert!(error.contains("take no_ack from it"), "{error}");
 }
@@ -190,7 +190,7 @@ async fn what_failed_while_the_server_was_away_is_not_sent_later(version: Versio
     let server = server(version, "").await;
     let context = admin(&server.url()).await;
     context.create_stream(everything()).await.expect("a stream");
-    let sink = sink(&NatsConfig { timeout_ms: 500, ..config(server.url()) });
+    let sink = sink(&config(server.url()).timeout(Duration::from_millis(500)));
     let events = [one("a", 1), one("b", 2), one("c", 3)];
     confirm(&sink, &events[0]).await;
     let server = stopped(server).await;
@@ -223,7 +223,11 @@ async fn a_silent_server_is_left(version: Version) {
     context.create_stream(everything()).await.expect("a stream");
     let proxy = postrider_servers::proxy::Proxy::start(server.address()).expect("a proxy");
     let url = format!("nats://127.0.0.1:{}", proxy.port());
-    let sink = sink(&NatsConfig { timeout_ms: 500, connect_timeout_ms: 500, ..config(url) });
+    let sink = sink(
+        &config(url)
+            .timeout(Duration::from_millis(500))
+            .connect_timeout(Duration::from_millis(500)),
+    );
     confirm(&sink, &one("a", 1)).await;
     proxy.black_hole();
     let event = one("a", 2);
@@ -249,15 +253,8 @@ async fn logins_are_told_apart(version: Version) {
     let context = async_nats::jetstream::new(admin);
     context.create_stream(everything()).await.expect("a stream");
     let base = config(server.url());
-    let password = |word: &str| NatsConfig {
-        user: Some("app".into()),
-        password: Some(Secret::new(word)),
-        ..base.clone()
-    };
-    let nkey = |pair: &KeyPair| NatsConfig {
-        nkey: Some(Secret::new(pair.seed().expect("made just now"))),
-        ..base.clone()
-    };
+    let password = |word: &str| base.clone().user("app").password(Secret::new(word));
+    let nkey = |pair: &KeyPair| base.clone().nkey(Secret::new(pair.seed().expect("made just now")));
     let in_url = config(server.url().replace("//", "//app:p%40ss@"));
     for (n, good) in [password("p@ss"), nkey(&user), in_url].iter().enumerate() {
         confirm(&sink(good), &one("a", n as u64)).await;
@@ -282,7 +279,7 @@ async fn a_forbidden_subject_is_named(version: Version) {
     let context = async_nats::jetstream::new(admin);
     context.create_stream(everything()).await.expect("a stream");
     let sink =
-        sink(&NatsConfig { timeout_ms: 500, ..config(server.url().replace("//", "//app:b@")) });
+        sink(&config(server.url().replace("//", "//app:b@")).timeout(Duration::from_millis(500)));
     let error = fail(&sink, &one("a", 1)).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None });
     let text = error.chain().to_lowercase();
@@ -352,7 +349,7 @@ async fn a_call_ends_in_time_also_while_others_fill_the_connection(version: Vers
     context.create_stream(everything()).await.expect("a stream");
     let proxy = postrider_servers::proxy::Proxy::start(server.address()).expect("a proxy");
     let url = format!("nats://127.0.0.1:{}", proxy.port());
-    let sink = sink(&NatsConfig { timeout_ms: 60_000, ..config(url) });
+    let sink = sink(&config(url).timeout(Duration::from_secs(60)));
     sink.check().await.expect("connected");
     proxy.black_hole();
     let mut crowd = tokio::task::JoinSet::new();

@@ -12,7 +12,6 @@ use postrider_conformance::sink::reader::{Names, SOURCE, Shape, assert_told, tol
 use postrider_encoding::Encoding;
 use postrider_servers::nats::Version;
 use postrider_servers::python;
-use postrider_sink_nats::NatsConfig;
 
 use crate::{STREAM, admin, config, confirm, everything, server, sink};
 
@@ -102,7 +101,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
             Shape::Binary => Encoding::CloudEventsBinary,
             Shape::Structured => Encoding::CloudEventsStructured,
         };
-        let settings = NatsConfig { encoding, source: Some(SOURCE.into()), ..config(server.url()) };
+        let settings = config(server.url()).encoding(encoding).source(SOURCE);
         let event = told_event("orders");
         confirm(&sink(&settings), &event).await;
         sent.push((shape, event.event));

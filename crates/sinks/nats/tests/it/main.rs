@@ -47,11 +47,9 @@ fn everything() -> stream::Config {
 }
 
 fn config(url: impl Into<String>) -> NatsConfig {
-    NatsConfig {
-        subject: "events.{topic}".into(),
-        timeout_ms: 3_000,
-        ..NatsConfig::new(vec![Secret::new(url)])
-    }
+    NatsConfig::new(vec![Secret::new(url)])
+        .subject("events.{topic}")
+        .timeout(Duration::from_secs(3))
 }
 
 fn sink(config: &NatsConfig) -> Arc<Nats> {

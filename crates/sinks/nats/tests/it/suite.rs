@@ -33,11 +33,7 @@ impl Harness {
         let context = jetstream::new(client);
         context.create_stream(everything()).await.expect("a stream");
         let middle = Middle::before(server.address()).await;
-        let config = NatsConfig {
-            token: Some(Secret::new("s3cret-t0ken")),
-            stream: Some(STREAM.into()),
-            ..config(middle.url())
-        };
+        let config = config(middle.url()).token(Secret::new("s3cret-t0ken")).stream(STREAM);
         let sink = sink(&config);
         Self { context, middle, config, sink, _server: server }
     }

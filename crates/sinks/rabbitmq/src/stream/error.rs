@@ -17,7 +17,7 @@
 use std::io;
 use std::time::Duration;
 
-use postrider_core::Error;
+use postrider_core::{Error, Unroutable};
 
 use super::connect::Refusal;
 use super::lane::{FEWER, MAX_CONNECTIONS};
@@ -25,7 +25,6 @@ use super::wire::{
     ACCESS_REFUSED, Code, FRAME_TOO_LARGE, LOGIN_REFUSED, LOGIN_REFUSED_LOOPBACK, NO_MECHANISM,
     NO_PUBLISHER, NO_STREAM, NOT_AVAILABLE, Node, VHOST_REFUSED,
 };
-use crate::config::Unroutable;
 
 /// The server's own words for a code.
 fn name(code: Code) -> String {

@@ -22,7 +22,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_core::{Clock, Result};
+use postrider_core::{Clock, Result, Unroutable};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
@@ -31,7 +31,6 @@ use super::error::{self, Doing};
 use super::numbers::Numbers;
 use super::seen::Seen;
 use super::wire::{From, MESSAGE_OVERHEAD, Node, PUBLISH_OVERHEAD};
-use crate::config::Unroutable;
 use crate::login::Login;
 use crate::reach;
 

@@ -14,6 +14,7 @@ mod connect;
 mod encode;
 mod error;
 mod incoming;
+mod kind;
 mod lane;
 mod murmur;
 mod numbers;

@@ -116,8 +116,8 @@ impl RabbitMqStream {
             seen: Seen::default(),
             clock,
             unroutable: config.unroutable,
-            timeout: Duration::from_millis(config.timeout_ms),
-            connect_timeout: Duration::from_millis(config.connect_timeout_ms),
+            timeout: config.timeout,
+            connect_timeout: config.connect_timeout,
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
         };
         Ok(Self {

@@ -57,7 +57,7 @@ pub(crate) fn event(key: &str, headers: Headers, payload: &str) -> Record {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_fits_no_frame_or_field_parks_alone() {
     let broker = Broker::bound().await;
-    let by_key = RabbitMqConfig { routing_key: "orders.{key}".into(), ..broker.config() };
+    let by_key = broker.config().routing_key("orders.{key}");
     let (sink, by_key) = (sink(&broker.config()), sink(&by_key));
     let mut headers = Headers::new();
     for n in 0..20 {
@@ -80,7 +80,7 @@ async fn what_fits_no_frame_or_field_parks_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_larger_than_the_settings_allow_is_never_sent() {
     let broker = Broker::bound().await;
-    let sink = sink(&RabbitMqConfig { max_message_bytes: 1_000, ..broker.config() });
+    let sink = sink(&broker.config().max_message_size(1_000));
     assert_eq!(sink.capabilities().max_event_bytes, Some(1_000));
     let error = fail(&sink, &event("a", Headers::new(), &"x".repeat(1_001))).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
@@ -93,9 +93,8 @@ async fn what_is_larger_than_the_settings_allow_is_never_sent() {
 async fn logins_and_virtual_hosts_are_told_apart() {
     let broker = Broker::bound().await;
     let server = broker.url.rsplit_once('@').expect("a login").1.to_owned();
-    let as_whom = |login: &str, path: &str| RabbitMqConfig {
-        servers: vec![Secret::new(format!("amqp://{login}{server}{path}"))],
-        ..broker.config()
+    let as_whom = |login: &str, path: &str| {
+        broker.config().servers(vec![Secret::new(format!("amqp://{login}{server}{path}"))])
     };
     // Who names nobody is the guest.
     confirm(&sink(&as_whom("", "/%2f")), &one("a", 1)).await;
@@ -116,11 +115,10 @@ async fn logins_and_virtual_hosts_are_told_apart() {
 }
 
 fn behind(proxy: &Proxy, broker: &Broker, timeout_ms: u64) -> RabbitMqConfig {
-    RabbitMqConfig {
-        servers: vec![Secret::new(format!("amqp://127.0.0.1:{}", proxy.port()))],
-        timeout_ms,
-        ..broker.config()
-    }
+    broker
+        .config()
+        .servers(vec![Secret::new(format!("amqp://127.0.0.1:{}", proxy.port()))])
+        .timeout(Duration::from_millis(timeout_ms))
 }
 
 fn proxy(broker: &Broker) -> Proxy {
@@ -178,8 +176,7 @@ async fn an_error_of_the_connection_is_no_events_own() {
     let broker = Broker::bound().await;
     let server = broker.url.rsplit_once('@').expect("a login").1;
     let middle = Middle::before(server.parse().expect("an address")).await;
-    let sink =
-        sink(&RabbitMqConfig { servers: vec![Secret::new(middle.url())], ..broker.config() });
+    let sink = sink(&broker.config().servers(vec![Secret::new(middle.url())]));
     // The word and the end of the connection arrive together, now one first, now the other.
     for round in 0..10 {
         confirm(&sink, &one("a", round)).await;
@@ -210,8 +207,7 @@ async fn an_event_that_is_given_up_keeps_its_channel_until_it_is_answered() {
     let broker = Broker::bound().await;
     let server = broker.url.rsplit_once('@').expect("a login").1;
     let middle = Middle::before(server.parse().expect("an address")).await;
-    let sink =
-        sink(&RabbitMqConfig { servers: vec![Secret::new(middle.url())], ..broker.config() });
+    let sink = sink(&broker.config().servers(vec![Secret::new(middle.url())]));
     let events = [one("a", 1), one("a", 2)];
     middle.hold(true);
     let mut given_up = Box::pin(publish(&sink, &events));
@@ -234,15 +230,14 @@ async fn one_connection_is_enough_for_as_many_events_as_the_settings_allow() {
     let broker = Broker::bound().await;
     let server = broker.url.rsplit_once('@').expect("a login").1;
     let middle = Middle::before(server.parse().expect("an address")).await;
-    let config = RabbitMqConfig {
-        servers: vec![Secret::new(middle.url())],
-        exchange: format!("all-{}", broker.exchange),
-        queue: Some(broker.queue.clone()),
-        queue_type: QueueType::Classic,
-        declare: true,
-        in_flight: 640,
-        ..broker.config()
-    };
+    let config = broker
+        .config()
+        .servers(vec![Secret::new(middle.url())])
+        .exchange(format!("all-{}", broker.exchange))
+        .queue(broker.queue.clone())
+        .queue_type(QueueType::Classic)
+        .declare(true)
+        .in_flight(640);
     let sink = sink(&config);
     for round in 0..3 {
         let events: Vec<Record> = (0..1_100).map(|key| one(&format!("k{key}"), round)).collect();
@@ -258,12 +253,11 @@ async fn a_call_ends_in_time_also_while_others_fill_the_connection() {
     let broker = Broker::bound().await;
     let server = broker.url.rsplit_once('@').expect("a login").1;
     let middle = Middle::before(server.parse().expect("an address")).await;
-    let config = RabbitMqConfig {
-        servers: vec![Secret::new(middle.url())],
-        in_flight: 1,
-        timeout_ms: 60_000,
-        ..broker.config()
-    };
+    let config = broker
+        .config()
+        .servers(vec![Secret::new(middle.url())])
+        .in_flight(1)
+        .timeout(Duration::from_secs(60));
     let sink = sink(&config);
     confirm(&sink, &one("a", 1)).await;
     middle.hold(true);
@@ -299,7 +293,7 @@ async fn a_mute_server_is_not_tried_first_again() {
     // It takes connections and says nothing.
     let mute = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = mute.local_addr().expect("bound").port();
-    let mut config = RabbitMqConfig { connect_timeout_ms: 60_000, ..broker.config() };
+    let mut config = broker.config().connect_timeout(Duration::from_secs(60));
     config.servers.insert(0, Secret::new(format!("amqp://127.0.0.1:{port}")));
     let sink = sink(&config);
     let event = one("a", 1);

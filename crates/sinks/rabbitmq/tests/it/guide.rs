@@ -14,7 +14,6 @@ use postrider_conformance::sink::reader::{
 use postrider_core::Event;
 use postrider_encoding::Encoding;
 use postrider_servers::python;
-use postrider_sink_rabbitmq::RabbitMqConfig;
 
 use crate::{Broker, confirm, sink};
 
@@ -128,11 +127,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
     let broker = Broker::bound().await;
     let mut sent = Vec::new();
     for shape in Shape::ALL {
-        let settings = RabbitMqConfig {
-            encoding: encoding(shape),
-            source: Some(SOURCE.into()),
-            ..broker.config()
-        };
+        let settings = broker.config().encoding(encoding(shape)).source(SOURCE);
         let event = told_event("orders");
         confirm(&sink(&settings), &event).await;
         sent.push((shape, event.event));

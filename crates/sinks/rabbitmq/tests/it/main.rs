@@ -15,6 +15,7 @@ mod tls;
 mod trouble;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lapin::options::{
     BasicGetOptions, BasicNackOptions, ExchangeDeclareOptions, QueueBindOptions,
@@ -158,7 +159,7 @@ async fn server(settings: &'static str, tls: Tls) -> Server {
 }
 
 fn config(url: &str, exchange: &str) -> RabbitMqConfig {
-    RabbitMqConfig { timeout_ms: 5_000, ..RabbitMqConfig::new(vec![Secret::new(url)], exchange) }
+    RabbitMqConfig::new(vec![Secret::new(url)], exchange).timeout(Duration::from_secs(5))
 }
 
 fn sink(config: &RabbitMqConfig) -> Arc<RabbitMq> {

@@ -8,7 +8,7 @@ use lapin::ExchangeKind;
 use lapin::options::ExchangeDeclareOptions;
 use lapin::types::FieldTable;
 use postrider_core::{ErrorKind, Outcome, Record, Sink};
-use postrider_sink_rabbitmq::{ExchangeType, QueueType, RabbitMqConfig, Unroutable};
+use postrider_sink_rabbitmq::{ExchangeType, QueueType, Unroutable};
 
 use crate::{Broker, confirm, fail, one, publish, sink, stored};
 
@@ -16,7 +16,7 @@ use crate::{Broker, confirm, fail, one, publish, sink, stored};
 async fn an_event_that_no_queue_takes_is_waited_for_or_parks() {
     let broker = Broker::shared().await;
     let waiting = sink(&broker.config());
-    let parking = sink(&RabbitMqConfig { unroutable: Unroutable::Park, ..broker.config() });
+    let parking = sink(&broker.config().unroutable(Unroutable::Park));
     let event = one("a", 1);
     let error = fail(&waiting, &event).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None });
@@ -38,7 +38,7 @@ async fn among_many_under_way_exactly_those_fail_that_were_returned() {
     for key in (0..90).filter(|key| taken(*key)) {
         broker.bind(&format!("k{key}")).await;
     }
-    let sink = sink(&RabbitMqConfig { routing_key: "{key}".into(), ..broker.config() });
+    let sink = sink(&broker.config().routing_key("{key}"));
     for round in 0..20 {
         let events: Vec<Record> = (0..90).map(|key| one(&format!("k{key}"), round)).collect();
         let outcomes = publish(&sink, &events).await;
@@ -57,7 +57,7 @@ async fn an_exchange_that_does_not_exist_fails_its_own_events_alone() {
     // Of the keys, one makes the exchange's name.
     let (prefix, last) = broker.exchange.split_at(broker.exchange.len() - 1);
     let exchange = format!("{prefix}{{key}}");
-    let waiting = sink(&RabbitMqConfig { exchange: exchange.clone(), ..broker.config() });
+    let waiting = sink(&broker.config().exchange(exchange.clone()));
     let events = [one("none", 1), one(last, 2), one("none", 3), one(last, 4)];
     let outcomes = publish(&waiting, &events).await;
     match &outcomes[0] {
@@ -71,7 +71,7 @@ async fn an_exchange_that_does_not_exist_fails_its_own_events_alone() {
     assert!(matches!(outcomes[2], Outcome::HeldBack), "{outcomes:?}");
     assert!(matches!(outcomes[3], Outcome::Confirmed), "{outcomes:?}");
     assert_eq!(broker.ids().await, [events[1].event.id(), events[3].event.id()]);
-    let parking = RabbitMqConfig { exchange, unroutable: Unroutable::Park, ..broker.config() };
+    let parking = broker.config().exchange(exchange).unroutable(Unroutable::Park);
     assert_eq!(fail(&sink(&parking), &events[0]).await.kind(), ErrorKind::Permanent);
 }
 
@@ -81,7 +81,7 @@ async fn an_exchange_that_does_not_exist_fails_its_own_events_alone() {
 async fn a_missing_exchange_is_waited_for_however_many_events_it_refused() {
     let broker = Broker::shared().await;
     let exchange = format!("later-{}", broker.exchange);
-    let sink = sink(&RabbitMqConfig { exchange: exchange.clone(), ..broker.config() });
+    let sink = sink(&broker.config().exchange(exchange.clone()));
     for round in 0..6 {
         let events: Vec<Record> = (0..512).map(|key| one(&format!("k{key}"), round)).collect();
         for outcome in publish(&sink, &events).await {
@@ -115,11 +115,7 @@ async fn a_missing_exchange_is_waited_for_however_many_events_it_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_exchange_takes_the_queues_name() {
     let broker = Broker::shared().await;
-    let config = RabbitMqConfig {
-        exchange: String::new(),
-        routing_key: broker.queue.clone(),
-        ..broker.config()
-    };
+    let config = broker.config().exchange(String::new()).routing_key(broker.queue.clone());
     let event = one("a", 1);
     confirm(&sink(&config), &event).await;
     assert_eq!(broker.ids().await, [event.event.id()]);
@@ -129,16 +125,15 @@ async fn the_default_exchange_takes_the_queues_name() {
 async fn what_is_missing_is_named_by_the_check_and_made_only_where_asked() {
     let broker = Broker::shared().await;
     let new = |what: &str| format!("{what}-of-{}", broker.exchange);
-    let wanted = RabbitMqConfig {
-        exchange: new("exchange"),
-        queue: Some(new("queue")),
-        routing_key: "{topic}.{type}".into(),
-        binding_key: "orders.*".into(),
-        ..broker.config()
-    };
+    let wanted = broker
+        .config()
+        .exchange(new("exchange"))
+        .queue(new("queue"))
+        .routing_key("{topic}.{type}")
+        .binding_key("orders.*");
     let error = sink(&wanted).check().await.expect_err("no exchange").chain();
     assert!(error.starts_with(&format!("exchange: {:?}", wanted.exchange)), "{error}");
-    let queue_missing = RabbitMqConfig { exchange: broker.exchange.clone(), ..wanted.clone() };
+    let queue_missing = wanted.clone().exchange(broker.exchange.clone());
     let error = sink(&queue_missing).check().await.expect_err("no queue").chain();
     assert!(error.starts_with(&format!("queue: {:?}", new("queue"))), "{error}");
     assert_eq!(
@@ -146,7 +141,7 @@ async fn what_is_missing_is_named_by_the_check_and_made_only_where_asked() {
         ErrorKind::Throttled { retry_after: None }
     );
 
-    let made = RabbitMqConfig { declare: true, ..wanted.clone() };
+    let made = wanted.clone().declare(true);
     let event = one("a", 2);
     confirm(&sink(&made), &event).await;
     sink(&wanted).check().await.expect("both are there now");
@@ -154,10 +149,10 @@ async fn what_is_missing_is_named_by_the_check_and_made_only_where_asked() {
     let found = stored(&broker.channel, &new("queue")).await;
     assert_eq!(found.len(), 1);
     assert_eq!(found[0].id, event.event.id());
-    let other = RabbitMqConfig { exchange_type: ExchangeType::Fanout, ..made.clone() };
+    let other = made.clone().exchange_type(ExchangeType::Fanout);
     let error = sink(&other).check().await.expect_err("another type").chain();
     assert!(error.contains("exchange") && error.contains("type"), "{error}");
-    let other = RabbitMqConfig { queue_type: QueueType::Classic, ..made };
+    let other = made.queue_type(QueueType::Classic);
     let error = sink(&other).check().await.expect_err("another type").chain();
     assert!(error.contains("x-queue-type"), "{error}");
 }

@@ -27,18 +27,17 @@ impl SinkHarness for Harness {
         let (login, server) = broker.url.rsplit_once('@').expect("a login");
         let middle = Middle::before(server.parse().expect("an address")).await;
         let (_, password) = login.rsplit_once(':').expect("a password");
-        let config = RabbitMqConfig {
-            servers: vec![Secret::new(middle.url())],
-            user: Some("guest".into()),
-            password: Some(Secret::new(password)),
+        let config = broker
+            .config()
+            .servers(vec![Secret::new(middle.url())])
+            .user("guest")
+            .password(Secret::new(password))
             // Whatever the topic, it goes to the queue.
-            exchange: format!("all-{}", broker.exchange),
-            queue: Some(broker.queue.clone()),
-            queue_type: QueueType::Classic,
-            declare: true,
-            max_message_bytes: 8 << 20,
-            ..broker.config()
-        };
+            .exchange(format!("all-{}", broker.exchange))
+            .queue(broker.queue.clone())
+            .queue_type(QueueType::Classic)
+            .declare(true)
+            .max_message_size(8 << 20);
         let sink = sink(&config);
         Self { broker, middle, config, sink }
     }

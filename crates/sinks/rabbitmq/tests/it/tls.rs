@@ -7,7 +7,6 @@
 use lapin::types::FieldTable;
 use postrider_core::{ErrorKind, Secret};
 use postrider_servers::rabbitmq::Tls;
-use postrider_sink_rabbitmq::RabbitMqConfig;
 
 use crate::{Broker, confirm, fail, one, server, sink};
 
@@ -22,12 +21,8 @@ async fn certificates_are_verified_on_both_sides_and_may_be_the_login() {
     proven.tls.ca_file = Some(server.authority());
     proven.tls.client_certificate_file = Some(certificate);
     proven.tls.client_key_file = Some(key);
-    let by_certificate = RabbitMqConfig { external: true, ..proven.clone() };
-    let by_password = RabbitMqConfig {
-        user: Some("localhost".into()),
-        password: Some(Secret::new("p4ss")),
-        ..proven.clone()
-    };
+    let by_certificate = proven.clone().external(true);
+    let by_password = proven.clone().user("localhost").password(Secret::new("p4ss"));
     for (n, good) in [&by_certificate, &by_password].into_iter().enumerate() {
         confirm(&sink(good), &one("a", n as u64)).await;
     }

@@ -10,7 +10,6 @@ use lapin::types::FieldTable;
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Sink};
 use postrider_servers::rabbitmq::{RabbitMq as Server, Tls};
-use postrider_sink_rabbitmq::RabbitMqConfig;
 use tokio::time::Instant;
 
 use crate::{Broker, confirm, fail, one, publish, server, sink};
@@ -67,11 +66,7 @@ async fn an_event_above_the_servers_limit_parks_with_the_limit_named() {
         server.control(&["set_permissions", "reader", ".*", "^$", ".*"])
     })
     .await;
-    let reader = RabbitMqConfig {
-        user: Some("reader".into()),
-        password: Some(postrider_core::Secret::new("w0rd")),
-        ..broker.config()
-    };
+    let reader = broker.config().user("reader").password(postrider_core::Secret::new("w0rd"));
     let error = fail(&crate::sink(&reader), &one("a", 9)).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None });
     assert!(error.chain().contains("may not publish"), "{}", error.chain());
@@ -85,7 +80,7 @@ async fn an_event_above_the_servers_limit_parks_with_the_limit_named() {
 async fn what_failed_while_the_server_was_away_is_not_sent_later() {
     let server = server("", Tls::Off).await;
     let broker = bound(&server).await;
-    let sink = sink(&RabbitMqConfig { connect_timeout_ms: 1_000, ..broker.config() });
+    let sink = sink(&broker.config().connect_timeout(Duration::from_secs(1)));
     let events = [one("a", 1), one("b", 2), one("c", 3)];
     confirm(&sink, &events[0]).await;
     let server = off_the_runtime(server, Server::stop).await;
@@ -118,7 +113,7 @@ async fn what_failed_while_the_server_was_away_is_not_sent_later() {
 async fn a_broker_short_of_memory_is_waited_for_without_a_new_connection() {
     let server = server("", Tls::Off).await;
     let broker = bound(&server).await;
-    let sink = sink(&RabbitMqConfig { timeout_ms: 1_000, ..broker.config() });
+    let sink = sink(&broker.config().timeout(Duration::from_secs(1)));
     confirm(&sink, &one("a", 0)).await;
     let server = off_the_runtime(server, |server| server.is_short_of_memory(true)).await;
     // The broker tells a connection only once it publishes again.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use postrider_core::{ErrorKind, Record, Secret, Sink};
 use postrider_servers::proxy::Proxy;
 use postrider_servers::redis::Redis as Server;
-use postrider_sink_redis::RedisConfig;
 use redis::aio::MultiplexedConnection;
 
 use crate::failures::{all_confirmed, first_failed};
@@ -85,7 +84,7 @@ async fn connections(admin: &mut MultiplexedConnection) -> u64 {
 async fn a_server_is_not_left_for_the_name_of_a_stream() {
     let server = server("").await;
     let mut admin = admin(&server.url()).await;
-    let sink = sink(&RedisConfig { stream: "READONLY".into(), ..config(server.url()) });
+    let sink = sink(&config(server.url()).stream("READONLY"));
     run(&mut admin, "SET READONLY x").await;
     fail(&sink, &one("a", 1)).await;
     let before = connections(&mut admin).await;
@@ -105,11 +104,8 @@ async fn a_replica_that_can_be_written_to_confirms_nothing() {
     let mut admin = admin(&server.url()).await;
     run(&mut admin, "REPLICAOF 127.0.0.1 1").await;
     let event = one("a", 1);
-    let logins = ["rolled", "told"].map(|user| RedisConfig {
-        user: Some(user.into()),
-        password: Some(Secret::new("p4ss")),
-        ..config(server.url())
-    });
+    let logins = ["rolled", "told"]
+        .map(|user| config(server.url()).user(user).password(Secret::new("p4ss")));
     for login in [config(server.url())].iter().chain(&logins) {
         let error = fail(&sink(login), &event).await;
         assert_eq!(error.kind(), ErrorKind::Transient);

@@ -14,7 +14,7 @@ use postrider_core::{
 };
 use postrider_servers::proxy::{Direction, Proxy};
 use postrider_servers::redis::{Redis as Server, Tls};
-use postrider_sink_redis::{Redis, RedisConfig, Unroutable};
+use postrider_sink_redis::{Redis, Unroutable};
 
 use crate::middle::Middle;
 use crate::{
@@ -79,9 +79,9 @@ async fn a_primary_that_became_a_replica_is_waited_for() {
 async fn a_missing_stream_is_waited_for_or_parks() {
     let server = server("").await;
     let mut admin = admin(&server.url()).await;
-    let closed = RedisConfig { create_streams: false, ..config(server.url()) };
-    let waiting = sink(&RedisConfig { stream: STREAM.into(), ..closed.clone() });
-    let parking = sink(&RedisConfig { unroutable: Unroutable::Park, ..closed });
+    let closed = config(server.url()).create_streams(false);
+    let waiting = sink(&closed.clone().stream(STREAM));
+    let parking = sink(&closed.unroutable(Unroutable::Park));
     let events = [one("a", 1), one("a", 2)];
     let outcomes = publish(&waiting, &events).await;
     let error = first_failed(&outcomes);
@@ -104,7 +104,7 @@ async fn a_missing_stream_is_waited_for_or_parks() {
 async fn a_key_of_another_type_is_named_and_mended() {
     let server = server("").await;
     let mut admin = admin(&server.url()).await;
-    let sink = sink(&RedisConfig { stream: STREAM.into(), ..config(server.url()) });
+    let sink = sink(&config(server.url()).stream(STREAM));
     run(&mut admin, "SET orders x").await;
     let events = [one("a", 1), one("a", 2)];
     let outcomes = publish(&sink, &events).await;
@@ -125,7 +125,7 @@ async fn nothing_overtakes_an_event_that_is_refused_in_the_middle() {
     let server = server("").await;
     let mut admin = admin(&server.url()).await;
     let middle = Middle::before(server.address()).await;
-    let closed = RedisConfig { create_streams: false, ..config(middle.url()) };
+    let closed = config(middle.url()).create_streams(false);
     let sink = sink(&closed);
     run(&mut admin, "XGROUP CREATE orders readers $ MKSTREAM").await;
     let events: Vec<Record> = (0..4).map(|n| one("a", n)).collect();
@@ -186,7 +186,7 @@ async fn a_repetition_is_told_within_the_window_and_appended_without_one() {
     let seen = format!("postrider:seen:orders:{}", event.event.id());
     let left: i64 = redis::cmd("PTTL").arg(&seen).query_async(&mut admin).await.expect("a time");
     assert!((1..=600_000).contains(&left), "{left}");
-    let without = sink(&RedisConfig { seen_for_ms: 0, ..config(server.url()) });
+    let without = sink(&config(server.url()).seen_for(Duration::ZERO));
     assert_eq!(without.capabilities().dedup_window, None);
     for _ in 0..2 {
         confirm(&without, &event).await;
@@ -212,7 +212,7 @@ async fn a_silent_server_is_left() {
     let admin = admin(&server.url()).await;
     let proxy = Proxy::start(server.address()).expect("a proxy");
     let url = format!("redis://127.0.0.1:{}", proxy.port());
-    let sink = sink(&RedisConfig { timeout_ms: 1_000, ..config(url) });
+    let sink = sink(&config(url).timeout(Duration::from_secs(1)));
     confirm(&sink, &one("a", 1)).await;
     proxy.black_hole();
     let event = one("a", 2);
@@ -259,11 +259,8 @@ async fn logins_are_told_apart() {
     ))
     .await;
     let admin = admin(&server.url().replace("//", "//:adm1n@")).await;
-    let login = |user: &str, word: &str| RedisConfig {
-        user: Some(user.into()),
-        password: Some(Secret::new(word)),
-        ..config(server.url())
-    };
+    let login =
+        |user: &str, word: &str| config(server.url()).user(user).password(Secret::new(word));
     let in_url = config(server.url().replace("//", "//app:p4ss@"));
     for (n, good) in [login("app", "p4ss"), in_url].iter().enumerate() {
         confirm(&sink(good), &one("a", n as u64)).await;
@@ -271,7 +268,7 @@ async fn logins_are_told_apart() {
     // The server would take its events for those of the user `default`.
     let half = Redis::new(&config(server.url().replace("//", "//app@"))).expect_err("no password");
     assert_eq!(half.kind(), ErrorKind::Permanent);
-    let least = sink(&RedisConfig { stream: STREAM.into(), ..login("app", "p4ss") });
+    let least = sink(&login("app", "p4ss").stream(STREAM));
     least.check().await.expect("a login that may not look is no obstacle");
     for (bad, kind, part) in [
         (login("app", "wr0ng"), ErrorKind::Transient, "login is refused"),
@@ -369,7 +366,7 @@ async fn cloud_events_have_their_attributes_beside_the_event() {
     let server = server("").await;
     let admin = admin(&server.url()).await;
     for encoding in [Encoding::CloudEventsBinary, Encoding::CloudEventsStructured] {
-        confirm(&sink(&RedisConfig { encoding, ..config(server.url()) }), &one("a", 1)).await;
+        confirm(&sink(&config(server.url()).encoding(encoding)), &one("a", 1)).await;
     }
     let entries = entries(&admin).await;
     let of = |entry: usize, name: &str| {

@@ -11,7 +11,6 @@ use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::reader::{Names, SOURCE, Shape, assert_told, told_event};
 use postrider_encoding::Encoding;
 use postrider_servers::python;
-use postrider_sink_redis::RedisConfig;
 
 use crate::{STREAM, config, confirm, server, sink};
 
@@ -103,8 +102,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
             Shape::Binary => Encoding::CloudEventsBinary,
             Shape::Structured => Encoding::CloudEventsStructured,
         };
-        let settings =
-            RedisConfig { encoding, source: Some(SOURCE.into()), ..config(server.url()) };
+        let settings = config(server.url()).encoding(encoding).source(SOURCE);
         let event = told_event("orders");
         confirm(&sink(&settings), &event).await;
         sent.push((shape, event.event));

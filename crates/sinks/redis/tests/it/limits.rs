@@ -9,7 +9,6 @@ use std::time::Duration;
 use postrider_conformance::samples::sized_event;
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Sink};
 use postrider_servers::proxy::Proxy;
-use postrider_sink_redis::RedisConfig;
 
 use crate::middle::Middle;
 use crate::{admin, config, confirm, ids, one, publish, run, server, sink, stored_ids};
@@ -86,7 +85,7 @@ async fn a_key_needs_one_round_trip_unless_it_has_many_bytes() {
     let server = server("").await;
     let admin = admin(&server.url()).await;
     let middle = Middle::before(server.address()).await;
-    let sink = sink(&RedisConfig { timeout_ms: 30_000, ..config(middle.url()) });
+    let sink = sink(&config(middle.url()).timeout(Duration::from_secs(30)));
     let small: Vec<Record> = (0..100).map(|n| one("a", n)).collect();
     publish(&sink, &small).await;
     assert_eq!(middle.orders().calls, 1);
@@ -104,7 +103,7 @@ async fn a_key_needs_one_round_trip_unless_it_has_many_bytes() {
 async fn a_call_ends_in_time_and_gives_back_the_rest() {
     let server = server("").await;
     let admin = admin(&server.url()).await;
-    let sink = sink(&RedisConfig { timeout_ms: 30_000, ..config(server.url()) });
+    let sink = sink(&config(server.url()).timeout(Duration::from_secs(30)));
     let events: Vec<Record> = (0..4).map(|n| sized("hot", n, 3 * MIB)).collect();
     let partition = PartitionId::numbered(0, 1);
     for first in 0..events.len() {
@@ -124,7 +123,7 @@ async fn a_large_event_gets_over_a_slow_link() {
     let admin = admin(&server.url()).await;
     let proxy = Proxy::start(server.address()).expect("a proxy");
     let url = format!("redis://127.0.0.1:{}", proxy.port());
-    let sink = sink(&RedisConfig { timeout_ms: 1_000, ..config(url) });
+    let sink = sink(&config(url).timeout(Duration::from_secs(1)));
     confirm(&sink, &one("a", 1)).await;
     proxy.delay(Duration::from_millis(20));
     // The small one is sent behind the large one, and waits for it.
@@ -140,7 +139,7 @@ async fn a_key_without_a_free_place_is_given_back_in_time() {
     let server = server("").await;
     let admin = admin(&server.url()).await;
     let middle = Middle::before(server.address()).await;
-    let sink = sink(&RedisConfig { timeout_ms: 60_000, ..config(middle.url()) });
+    let sink = sink(&config(middle.url()).timeout(Duration::from_secs(60)));
     confirm(&sink, &one("first", 0)).await;
     middle.hold(true);
     let mut crowd = tokio::task::JoinSet::new();
@@ -184,7 +183,7 @@ async fn keys_share_a_call_and_not_their_trouble() {
     let server = server("").await;
     let mut admin = admin(&server.url()).await;
     let middle = Middle::before(server.address()).await;
-    let config = RedisConfig { stream: "{key}".into(), ..config(middle.url()) };
+    let config = config(middle.url()).stream("{key}");
     let sink = sink(&config);
     run(&mut admin, "SET bad text").await;
     let events = [one("a", 1), one("bad", 2), one("a", 3), one("b", 4), one("bad", 5)];
@@ -212,7 +211,7 @@ async fn a_server_that_greets_nobody_is_waited_for_once() {
     let port = listener.local_addr().expect("bound").port();
     let mut accepted = Vec::new();
     let settings = config(format!("redis://127.0.0.1:{port}"));
-    let sink = sink(&RedisConfig { connect_timeout_ms: 500, ..settings });
+    let sink = sink(&settings.connect_timeout(Duration::from_millis(500)));
     let events: Vec<Record> = (0..300).map(|n| one(&format!("k{n}"), n)).collect();
     let outcomes = tokio::select! {
         outcomes = publish(&sink, &events) => outcomes,
@@ -237,7 +236,7 @@ async fn what_arrives_late_is_dropped() {
     let mut admin = admin(&server.url()).await;
     let proxy = Proxy::start(server.address()).expect("a proxy");
     let url = format!("redis://127.0.0.1:{}", proxy.port());
-    let held_up = sink(&RedisConfig { timeout_ms: 2_000, ..config(url) });
+    let held_up = sink(&config(url).timeout(Duration::from_secs(2)));
     let other = sink(&config(server.url()));
     confirm(&held_up, &one("b", 0)).await;
     proxy.freeze();

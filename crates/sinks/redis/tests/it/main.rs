@@ -12,6 +12,7 @@ mod middle;
 mod suite;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::Delivered;
@@ -48,7 +49,7 @@ async fn run(admin: &mut MultiplexedConnection, command: &str) {
 }
 
 fn config(url: impl Into<String>) -> RedisConfig {
-    RedisConfig { timeout_ms: 3_000, ..RedisConfig::new(Secret::new(url)) }
+    RedisConfig::new(Secret::new(url)).timeout(Duration::from_secs(3))
 }
 
 fn sink(config: &RedisConfig) -> Arc<Redis> {

@@ -33,14 +33,12 @@ impl SinkHarness for Harness {
         let mut admin = admin(&url).await;
         run(&mut admin, &format!("XGROUP CREATE {STREAM} readers $ MKSTREAM")).await;
         let middle = Middle::before(server.address()).await;
-        let config = RedisConfig {
-            password: Some(Secret::new(PASSWORD)),
+        let config = config(middle.url())
+            .password(Secret::new(PASSWORD))
             // So that an event whose stream he changes is refused for good.
-            stream: STREAM.into(),
-            create_streams: false,
-            unroutable: Unroutable::Park,
-            ..config(middle.url())
-        };
+            .stream(STREAM)
+            .create_streams(false)
+            .unroutable(Unroutable::Park);
         let sink = sink(&config);
         Self { admin, middle, config, sink, _server: server }
     }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use postrider_core::{Outcome, Record, Sink};
 use postrider_encoding::{CloudEvent, Encoding};
 use postrider_servicebus_emulator::PropertyValue;
-use postrider_sink_servicebus::ServiceBusConfig;
 
 use crate::tap::Seen;
 use crate::{Bus, QUEUE, confirm, ids, record, sink};
@@ -50,7 +49,7 @@ async fn a_message_carries_body_and_attributes_unchanged() {
 async fn cloud_events_arrive_in_both_modes() {
     let bus = Bus::start().await;
     for encoding in [Encoding::CloudEventsBinary, Encoding::CloudEventsStructured] {
-        let config = ServiceBusConfig { encoding, source: Some("/shop".into()), ..bus.config() };
+        let config = bus.config().encoding(encoding).source("/shop");
         confirm(&sink(&config), &[record(1, "k", b"{\"a\": 1.0}")]).await;
     }
     let stored = bus.stored();
@@ -141,7 +140,7 @@ async fn a_key_that_takes_too_long_gives_back_what_it_has_not_begun() {
 #[tokio::test]
 async fn in_flight_bounds_what_is_on_its_way() {
     let bus = Bus::start().await;
-    let config = ServiceBusConfig { in_flight: 3, ..bus.config() };
+    let config = bus.config().in_flight(3);
     let sink = sink(&config);
     sink.check().await.expect("reachable");
     bus.emulator.faults().set_latency(Duration::from_millis(30));

@@ -94,16 +94,16 @@ async fn request(stream: &mut (impl AsyncRead + Unpin)) -> Option<String> {
 
 fn application(bus: &Bus, endpoint: &Endpoint, folder: &Path) -> ServiceBusConfig {
     let text = format!("Endpoint=sb://127.0.0.1:{};UseDevelopmentEmulator=true", bus.tap.port());
-    let mut config = ServiceBusConfig {
-        connection_string: Secret::new(text),
-        auth: Auth::Entra,
-        credential: Some(EntraCredential::ClientSecret),
-        tenant_id: Some("72f988bf-0000-0000-0000-2d7cd011db47".into()),
-        client_id: Some("an-application".into()),
-        client_secret: Some(Secret::new("hunter2")),
-        authority: Some(format!("https://localhost:{}", endpoint.port)),
-        ..bus.config()
-    };
+    let mut config = bus
+        .config()
+        .connection_string(Secret::new(text))
+        .auth(Auth::Entra)
+        .entra(EntraCredential::ClientSecret {
+            tenant_id: "72f988bf-0000-0000-0000-2d7cd011db47".into(),
+            client_id: "an-application".into(),
+            client_secret: Secret::new("hunter2"),
+        })
+        .authority(format!("https://localhost:{}", endpoint.port));
     config.tls.ca_file = Some(folder.join("ca.pem"));
     config
 }
@@ -187,16 +187,15 @@ async fn nobody_else_is_believed_to_be_the_endpoint() {
 
 #[test]
 fn settings_that_cannot_be_are_told_by_key() {
-    let config = ServiceBusConfig {
-        auth: Auth::Entra,
-        namespace: Some("shop.servicebus.windows.net".into()),
-        entity: Some("orders".into()),
-        credential: Some(EntraCredential::ClientSecret),
-        tenant_id: Some("no tenant".into()),
-        client_id: Some("an-application".into()),
-        client_secret: Some(Secret::new("hunter2")),
-        ..ServiceBusConfig::new(Secret::new(""))
-    };
+    let config = ServiceBusConfig::new()
+        .auth(Auth::Entra)
+        .namespace("shop.servicebus.windows.net")
+        .entity("orders")
+        .entra(EntraCredential::ClientSecret {
+            tenant_id: "no tenant".into(),
+            client_id: "an-application".into(),
+            client_secret: Secret::new("hunter2"),
+        });
     let error = ServiceBus::new(&config, Arc::new(Wall)).expect_err("no tenant's id");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().starts_with("credential: "), "{error}");

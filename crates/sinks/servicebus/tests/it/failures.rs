@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use postrider_core::{ErrorKind, Outcome, Record, Secret, Sink};
 use postrider_servicebus_emulator::Status;
-use postrider_sink_servicebus::{ServiceBus, ServiceBusConfig};
+use postrider_sink_servicebus::ServiceBus;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -150,7 +150,7 @@ async fn publish_what_is_left(bus: &Bus, sink: &ServiceBus, open: Vec<Record>) -
 #[tokio::test]
 async fn a_connection_that_dies_amid_many_batches_loses_nothing_and_confirms_nothing_wrongly() {
     let bus = Bus::start().await;
-    let sink = sink(&ServiceBusConfig { in_flight: 4, ..bus.config() });
+    let sink = sink(&bus.config().in_flight(4));
     let mut open: Vec<Record> =
         (0..600).map(|n| record(n, &format!("k{}", n % 60), b"{}")).collect();
     let sending = async {
@@ -219,12 +219,12 @@ async fn throttling_and_a_full_entity_ask_for_a_pause() {
 async fn wrong_credentials_and_unknown_entities_are_told_by_the_check() {
     let bus = Bus::start().await;
     let wrong = bus.config().connection_string.expose().replace("SAS_KEY_VALUE", "hunter2");
-    let config = ServiceBusConfig { connection_string: Secret::new(wrong), ..bus.config() };
+    let config = bus.config().connection_string(Secret::new(wrong));
     let error = sink(&config).check().await.expect_err("refused");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("answered 401"), "{error}");
     assert!(!error.chain().contains("hunter2"), "{error}");
-    let config = ServiceBusConfig { entity: Some("nowhere".into()), ..bus.config() };
+    let config = bus.config().entity("nowhere");
     let error = sink(&config).check().await.expect_err("unknown");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("no such queue or topic"), "{error}");
@@ -236,7 +236,7 @@ async fn wrong_credentials_and_unknown_entities_are_told_by_the_check() {
 #[tokio::test]
 async fn a_transfer_that_is_not_settled_in_time_is_unknown_and_the_next_is_not() {
     let bus = Bus::start().await;
-    let config = ServiceBusConfig { timeout_ms: 300, ..bus.config() };
+    let config = bus.config().timeout(Duration::from_millis(300));
     let sink = sink(&config);
     sink.check().await.expect("reachable");
     bus.emulator.faults().lose_confirmations(QUEUE, 1);
@@ -281,11 +281,10 @@ async fn what_is_no_service_bus_is_told_apart_and_transient() {
             "Endpoint=sb://127.0.0.1:{port};SharedAccessKeyName=x;SharedAccessKey=hunter2;\
              UseDevelopmentEmulator=true"
         );
-        let config = ServiceBusConfig {
-            connection_string: Secret::new(text),
-            connect_timeout_ms: 500,
-            ..bus.config()
-        };
+        let config = bus
+            .config()
+            .connection_string(Secret::new(text))
+            .connect_timeout(Duration::from_millis(500));
         let sink = sink(&config);
         let error = fail(&sink, record(1, "k", b"{}")).await;
         assert_eq!(error.kind(), ErrorKind::Transient, "{expected}: {error:?}");

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Secret, Sink};
-use postrider_sink_servicebus::{ServiceBus, ServiceBusConfig};
+use postrider_sink_servicebus::ServiceBus;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
@@ -15,7 +15,7 @@ use crate::{Bus, QUEUE, confirm, confirm_in_the_end, fail, ids, publish, record,
 
 /// A sink that soon loses its patience with a transfer.
 fn impatient(bus: &Bus) -> ServiceBus {
-    sink(&ServiceBusConfig { timeout_ms: 500, ..bus.config() })
+    sink(&bus.config().timeout(Duration::from_millis(500)))
 }
 
 async fn publish_within(sink: &ServiceBus, records: &[Record], time: Duration) -> Vec<Outcome> {
@@ -139,13 +139,13 @@ async fn a_call_begins_nothing_after_its_time_and_waits_for_nothing_much_longer(
     let port = silent.local_addr().expect("bound").port();
     let text = bus.config().connection_string.expose().to_owned();
     let text = text.replace(&bus.tap.port().to_string(), &port.to_string());
-    let nowhere = sink(&ServiceBusConfig { connection_string: Secret::new(text), ..bus.config() });
+    let nowhere = sink(&bus.config().connection_string(Secret::new(text)));
     let begin = Instant::now();
     let outcomes = publish_within(&nowhere, &[record(1, "k", b"{}")], time).await;
     assert!(matches!(&outcomes[..], [Outcome::Failed(_)]), "{outcomes:?}");
     soon(begin);
     // A call behind another one that has all the permits.
-    let sink = sink(&ServiceBusConfig { in_flight: 1, ..bus.config() });
+    let sink = sink(&bus.config().in_flight(1));
     sink.check().await.expect("reachable");
     bus.tap.hold();
     let (first, behind) = ([record(1, "a", b"{}")], [record(2, "b", b"{}"), record(3, "b", b"{}")]);

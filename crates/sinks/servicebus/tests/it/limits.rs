@@ -6,7 +6,7 @@
 
 use postrider_core::{ErrorKind, Outcome, Record, Sink};
 use postrider_servicebus_emulator::{Entity, MESSAGE_BYTES_STANDARD};
-use postrider_sink_servicebus::{LongKeys, ServiceBusConfig};
+use postrider_sink_servicebus::LongKeys;
 
 use crate::{Bus, QUEUE, confirm, fail, ids, publish, record, sink};
 
@@ -152,7 +152,7 @@ async fn long_keys_are_refused_or_hashed() {
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("129 characters") && error.to_string().contains("128"));
     assert_eq!(bus.stored().len(), 1);
-    let config = ServiceBusConfig { long_keys: LongKeys::Hash, ..bus.config() };
+    let config = bus.config().long_keys(LongKeys::Hash);
     let hashing = sink(&config);
     confirm(&hashing, &[record(3, &long, b"{}"), record(4, &long, b"{}")]).await;
     let other = "y".repeat(129);

@@ -96,7 +96,7 @@ impl Bus {
         let address = self.emulator.address().to_string();
         let tapped = format!("127.0.0.1:{}", self.tap.port());
         let text = self.emulator.connection_string().replace(&address, &tapped);
-        let mut config = ServiceBusConfig::new(Secret::new(text));
+        let mut config = ServiceBusConfig::new().connection_string(Secret::new(text));
         config.entity = Some(QUEUE.into());
         config
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use postrider_core::{ErrorKind, Outcome, Record};
 use postrider_servicebus_emulator::Status;
-use postrider_sink_servicebus::{ServiceBus, ServiceBusConfig};
+use postrider_sink_servicebus::ServiceBus;
 use tokio::time::timeout;
 
 use crate::{Bus, Moved, QUEUE, ids, publish, record};
@@ -32,7 +32,7 @@ impl Stream {
     async fn start() -> Self {
         let bus = Bus::start().await;
         let clock = Arc::new(Moved::default());
-        let config = ServiceBusConfig { timeout_ms: 1_000, ..bus.config() };
+        let config = bus.config().timeout(Duration::from_secs(1));
         let sink = ServiceBus::new(&config, clock.clone()).expect("valid");
         Self { bus, clock, sink }
     }

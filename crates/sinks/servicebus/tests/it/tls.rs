@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use postrider_core::{ErrorKind, Secret, Sink};
 use postrider_sink_servicebus::ServiceBusConfig;
@@ -82,7 +83,7 @@ fn config_of(bus: &Bus, host: &str, port: u16) -> ServiceBusConfig {
         "Endpoint=sb://{host}:{port};SharedAccessKeyName=RootManageSharedAccessKey;\
          SharedAccessKey=SAS_KEY_VALUE"
     );
-    ServiceBusConfig { connection_string: Secret::new(text), ..bus.config() }
+    bus.config().connection_string(Secret::new(text))
 }
 
 #[tokio::test]
@@ -112,7 +113,7 @@ async fn a_namespace_is_spoken_to_by_tls_with_its_certificate_verified() {
 async fn a_server_without_tls_gets_nothing_in_the_clear() {
     let bus = Bus::start().await;
     let config = config_of(&bus, "localhost", bus.emulator.address().port());
-    let config = ServiceBusConfig { connect_timeout_ms: 1_000, ..config };
+    let config = config.connect_timeout(Duration::from_secs(1));
     let error = sink(&config).check().await.expect_err("no TLS there");
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert_eq!(bus.emulator.put_tokens(), 0);

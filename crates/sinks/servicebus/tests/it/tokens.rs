@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use postrider_core::{Error, ErrorKind, Result, Secret, Sink, Timestamp};
-use postrider_sink_servicebus::{JWT, ServiceBus, ServiceBusConfig, Token, TokenSource};
+use postrider_sink_servicebus::{JWT, ServiceBus, Token, TokenSource};
 
 use crate::{Bus, QUEUE, Wall, confirm, confirm_in_the_end, fail, record, sink};
 
 #[tokio::test]
 async fn a_token_is_renewed_in_mid_stream_before_it_expires() {
     let bus = Bus::start().await;
-    let config = ServiceBusConfig { token_ttl_ms: 3_000, ..bus.config() };
+    let config = bus.config().token_ttl(Duration::from_secs(3));
     let sink = sink(&config);
     let begin = Instant::now();
     let mut number = 0;
@@ -83,7 +83,7 @@ async fn tokens_may_come_from_elsewhere_and_are_asked_for_again() {
     let bus = Bus::start().await;
     let endpoint =
         format!("Endpoint=sb://127.0.0.1:{};UseDevelopmentEmulator=true", bus.tap.port());
-    let config = ServiceBusConfig { connection_string: Secret::new(endpoint), ..bus.config() };
+    let config = bus.config().connection_string(Secret::new(endpoint));
     let source = Arc::new(Elsewhere { asked: AtomicUsize::new(0) });
     let without = ServiceBus::new(&config, Arc::new(Wall)).expect_err("no credential");
     assert!(without.to_string().contains("SharedAccessKey are missing"), "{without}");
@@ -119,7 +119,10 @@ impl TokenSource for Troubled {
 fn with(bus: &Bus, source: Troubled, connect_timeout_ms: u64) -> (ServiceBus, Arc<Troubled>) {
     let text = format!("Endpoint=sb://127.0.0.1:{};UseDevelopmentEmulator=true", bus.tap.port());
     let connection_string = Secret::new(text);
-    let config = ServiceBusConfig { connection_string, connect_timeout_ms, ..bus.config() };
+    let config = bus
+        .config()
+        .connection_string(connection_string)
+        .connect_timeout(Duration::from_millis(connect_timeout_ms));
     let source = Arc::new(source);
     let sink = ServiceBus::with_tokens(&config, Arc::new(Wall), source.clone()).expect("valid");
     (sink, source)

@@ -12,7 +12,7 @@ use std::time::Duration;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 use postrider_core::{Outcome, Record};
 use postrider_servicebus_emulator::{Entity, Status};
-use postrider_sink_servicebus::{ServiceBus, ServiceBusConfig};
+use postrider_sink_servicebus::ServiceBus;
 use tracing::subscriber::DefaultGuard;
 
 use crate::{Bus, Moved, QUEUE, confirm, ids, publish, record};
@@ -57,8 +57,8 @@ impl Watched {
             ..Entity::default()
         };
         let bus = Bus::with(entity).await;
-        let dedup_window_ms = dedup_window.map(|window| window.as_millis() as u64);
-        let config = ServiceBusConfig { timeout_ms: 500, dedup_window_ms, ..bus.config() };
+        let mut config = bus.config().timeout(Duration::from_millis(500));
+        config.dedup_window = dedup_window;
         let clock = Arc::new(Moved::default());
         let sink = ServiceBus::new(&config, clock.clone()).expect("valid");
         Self { bus, clock, sink, log, _telling: telling, metrics: recorder.handle() }

@@ -118,7 +118,7 @@ async fn one_host_gets_no_more_requests_at_a_time_than_allowed_whichever_sink_se
         }
     })
     .await;
-    let config = WebhookConfig { concurrency: 3, ..config(receiver.url("/")) };
+    let config = config(receiver.url("/")).concurrency(3);
     let sinks = [Arc::new(webhook(&config)), Arc::new(webhook(&config))];
     assert_eq!(sinks[0].capabilities().max_in_flight, 3);
     assert_eq!(sinks[0].capabilities().chain, Chain::One);
@@ -174,7 +174,7 @@ async fn an_idle_connection_is_used_again_and_a_large_event_passes() {
 async fn names_that_resolve_to_private_addresses_are_refused_at_connect() {
     let receiver = Receiver::answering(200).await;
     let url = receiver.url("/").replace("127.0.0.1", "localhost");
-    let config = WebhookConfig { allow_private: false, ..config(url) };
+    let config = config(url).allow_private(false);
     let sink = webhook(&config);
     let error = fail(&sink, record(1, "k", b"{}")).await;
     assert_eq!(error.kind(), ErrorKind::Transient);
@@ -182,7 +182,7 @@ async fn names_that_resolve_to_private_addresses_are_refused_at_connect() {
     let error = sink.check().await.expect_err("refused");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(receiver.received().is_empty());
-    let allowed = webhook(&WebhookConfig { allow_private: true, ..config });
+    let allowed = webhook(&config.allow_private(true));
     allowed.check().await.expect("reachable");
     confirm(&allowed, record(1, "k", b"{}")).await;
 }
@@ -201,7 +201,7 @@ fn settings_are_checked_before_anything_is_sent() {
     refused(|config| config.signing_keys.push(Secret::new("hunter2")), "signing key");
     refused(|config| config.allow_private = false, "allow_private");
     refused(|config| config.source = Some("a b".into()), "URI-reference");
-    refused(|config| config.timeout_ms = 0, "timeout_ms");
+    refused(|config| config.timeout = Duration::ZERO, "timeout");
     refused(|config| config.tls.ca_file = Some("/nowhere/ca.pem".into()), "ca_file");
     refused(|config| config.proxy = Some(Secret::new("::")), "proxy");
     refused(
@@ -231,7 +231,7 @@ async fn each_active_key_adds_a_signature() {
     confirm(&webhook(&config), record(1, "k", b"{}")).await;
     config.signing_keys.clear();
     config.unsigned = true;
-    config.timeout_ms = Duration::from_secs(20).as_millis() as u64;
+    config.timeout = Duration::from_secs(20);
     confirm(&webhook(&config), record(2, "k", b"{}")).await;
     let requests = receiver.received();
     assert_eq!(requests[0].header("webhook-signature").matches("v1,").count(), 2);

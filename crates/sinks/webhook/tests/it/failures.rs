@@ -110,7 +110,7 @@ async fn a_silent_or_dripping_receiver_is_given_up_in_time() {
     })
     .await;
     for server in [&silent, &dripping] {
-        let config = WebhookConfig { timeout_ms: 300, ..config(server.url()) };
+        let config = config(server.url()).timeout(Duration::from_millis(300));
         let begin = Instant::now();
         let error = error_of(&config).await;
         assert_eq!(error.kind(), ErrorKind::Transient);

@@ -57,10 +57,7 @@ impl Clock for Fixed {
 }
 
 fn config(url: impl Into<String>) -> WebhookConfig {
-    WebhookConfig {
-        allow_private: true,
-        ..WebhookConfig::new(Secret::new(url), vec![Secret::new(KEY)])
-    }
+    WebhookConfig::new(Secret::new(url)).signing_keys(vec![Secret::new(KEY)]).allow_private(true)
 }
 
 fn webhook(config: &WebhookConfig) -> Webhook {

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use postrider_core::ErrorKind;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresOptions, PostgresStore, TlsConfig};
 use tempfile::TempDir;
 
 use crate::connections::{ask, open, refusal};
@@ -70,7 +70,10 @@ async fn each_mode_takes_what_it_says_and_nothing_else() {
         assert!(!error.chain().contains("s3cret"), "{error:?}");
     }
     let file = authority(&server);
-    let store = PostgresStore::open(PostgresOptions::new(&near).ca_file(file)).await.expect("open");
+    let store =
+        PostgresStore::open(PostgresOptions::new(&near).tls(TlsConfig::new().ca_file(file)))
+            .await
+            .expect("open");
     assert_eq!(ask(&store, ENCRYPTED).await.expect("connected"), "true");
 }
 
@@ -134,7 +137,8 @@ async fn an_expired_certificate_is_refused() {
     let (certificate, key) = (folder.path().join("server.crt"), folder.path().join("server.key"));
     replace(&server, &[(&certificate, "server.crt"), (&key, "server.key")]);
     let url = server.url("postgres", "postgres");
-    let options = PostgresOptions::new(url).ca_file(folder.path().join("ca.crt"));
+    let options =
+        PostgresOptions::new(url).tls(TlsConfig::new().ca_file(folder.path().join("ca.crt")));
     let error = refusal(options).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("has expired"), "{error:?}");
@@ -155,7 +159,7 @@ async fn a_client_certificate_is_the_login() {
     let known = authority(&server);
     let place = folder.path().display();
     let with = format!("{url}?sslcert={place}/postgres.crt&sslkey={place}/postgres.key");
-    let options = |url: &str| PostgresOptions::new(url).ca_file(&known);
+    let options = |url: &str| PostgresOptions::new(url).tls(TlsConfig::new().ca_file(&known));
     let store = PostgresStore::open(options(&with)).await.expect("open");
     assert_eq!(ask(&store, ENCRYPTED).await.expect("connected"), "true");
     let error = refusal(options(&url)).await;

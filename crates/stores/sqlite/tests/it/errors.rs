@@ -92,7 +92,7 @@ async fn a_held_lock_is_transient_and_names_the_remedy() {
 #[tokio::test]
 async fn a_full_disk_is_transient_and_saves_nothing() {
     let world = World::new(1).await;
-    let full = SqliteOptions::new(world.path()).max_file_bytes(300 * 1024);
+    let full = SqliteOptions::new(world.path()).max_file_size(300 * 1024);
     let store = SqliteStore::open(full).await.expect("open");
     let big: Vec<NewEvent> = (0..2).map(|_| event("k", &"x".repeat(200_000))).collect();
     store
@@ -122,7 +122,7 @@ async fn tables_of_a_newer_version_are_never_touched() {
         .execute("INSERT INTO postrider_migration VALUES (99, 0)", [])
         .expect("a future version");
     for schema in [SchemaOnOpen::Migrate, SchemaOnOpen::Require] {
-        let error = refused(SqliteOptions::new(world.path()).schema(schema)).await;
+        let error = refused(SqliteOptions::new(world.path()).on_open(schema)).await;
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         let text = error.to_string();
         assert!(text.contains("version 99") && text.contains(&format!("knows {known}")), "{text}");
@@ -134,7 +134,7 @@ async fn tables_of_a_newer_version_are_never_touched() {
 async fn missing_tables_are_told_with_the_remedy() {
     let folder = tempfile::tempdir().expect("folder");
     let path = folder.path().join("empty.db");
-    let options = SqliteOptions::new(&path).schema(SchemaOnOpen::Require);
+    let options = SqliteOptions::new(&path).on_open(SchemaOnOpen::Require);
     let error = refused(options).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("postrider init"), "{error}");

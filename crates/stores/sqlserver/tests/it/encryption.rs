@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use postrider_core::{ErrorKind, Result, Secret};
-use postrider_store_sqlserver::{AccessTokens, SchemaOnOpen, SqlServerOptions, SqlServerStore};
+use postrider_store_sqlserver::{
+    AccessTokens, SchemaOnOpen, SqlServerOptions, SqlServerStore, TlsConfig,
+};
 use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -94,7 +96,8 @@ async fn a_certificate_is_verified_unless_the_string_says_otherwise() {
     assert!(mock.logins().iter().all(|login| login.password == "s3;cret"));
     let port = mock.address().port();
     let text = format!("Server=localhost,{port};User ID=relay;Password=p");
-    let options = SqlServerOptions::new(text).ca_file(folder.path().join("ca.pem"));
+    let options =
+        SqlServerOptions::new(text).tls(TlsConfig::new().ca_file(folder.path().join("ca.pem")));
     SqlServerStore::open(options).await.expect("by the option");
 }
 

@@ -4,9 +4,11 @@
 //! not: what disturbs the server itself (`trouble.rs`).
 //! Invariant: nothing counts as stored that is not in the stream.
 
+use std::time::Duration;
+
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Secret, Sink};
-use postrider_sink_rabbitmq::{RabbitMqStreamConfig, Unroutable};
+use postrider_sink_rabbitmq::Unroutable;
 
 use super::{Broker, confirm, fail, ids_of, make_super, publish, read, sink};
 use crate::one;
@@ -17,9 +19,10 @@ const THROTTLED: ErrorKind = ErrorKind::Throttled { retry_after: None };
 async fn logins_and_virtual_hosts_are_told_apart() {
     let broker = Broker::shared().await;
     let server = broker.address();
-    let as_whom = |login: &str, path: &str| RabbitMqStreamConfig {
-        servers: vec![Secret::new(format!("rabbitmq-stream://{login}{server}{path}"))],
-        ..broker.config()
+    let as_whom = |login: &str, path: &str| {
+        broker
+            .config()
+            .servers(vec![Secret::new(format!("rabbitmq-stream://{login}{server}{path}"))])
     };
     // Who names nobody is the guest.
     confirm(&sink(&as_whom("", "/%2f")), &[one("a", 1)]).await;
@@ -41,11 +44,8 @@ async fn logins_and_virtual_hosts_are_told_apart() {
     assert_eq!(broker.stored().await.len(), 2);
     // A listener of another protocol is none of this one, and is told by time or by its answer.
     let amqp = broker.amqp.replacen("amqp://", "rabbitmq-stream://", 1);
-    let other = RabbitMqStreamConfig {
-        servers: vec![Secret::new(amqp)],
-        connect_timeout_ms: 2_000,
-        ..broker.config()
-    };
+    let other =
+        broker.config().servers(vec![Secret::new(amqp)]).connect_timeout(Duration::from_secs(2));
     assert_eq!(fail(&sink(&other), &one("a", 4)).await.kind(), ErrorKind::Transient);
 }
 
@@ -54,7 +54,7 @@ async fn a_missing_stream_is_waited_for_or_parks() {
     let shared = Broker::shared().await;
     let broker = Broker::without_stream(shared.amqp.clone(), shared.url.clone()).await;
     let retrying = sink(&broker.config());
-    let parking = sink(&RabbitMqStreamConfig { unroutable: Unroutable::Park, ..broker.config() });
+    let parking = sink(&broker.config().unroutable(Unroutable::Park));
     let event = one("a", 1);
     for (sink, kind) in [(&retrying, THROTTLED), (&parking, ErrorKind::Permanent)] {
         for error in [fail(sink, &event).await, sink.check().await.expect_err("it is missing")] {
@@ -120,11 +120,7 @@ async fn keys_are_spread_over_a_super_stream_as_other_clients_do() {
     let broker = Broker::shared().await;
     let channel = broker.channel().await;
     let super_stream = make_super(&broker, 3).await;
-    let config = RabbitMqStreamConfig {
-        stream: super_stream.clone(),
-        super_stream: true,
-        ..broker.config()
-    };
+    let config = broker.config().stream(super_stream.clone()).super_stream(true);
     let sink = sink(&config);
     sink.check().await.expect("it is there");
     let events: Vec<_> = (0..40).map(|n| one(&format!("key-{}", n % 20), n)).collect();
@@ -153,7 +149,7 @@ async fn keys_are_spread_over_a_super_stream_as_other_clients_do() {
     let again = one("key-2", 100);
     assert_eq!(fail(&sink, &again).await.kind(), THROTTLED);
     super::publish_all(&sink, std::slice::from_ref(&again)).await;
-    let missing = RabbitMqStreamConfig { stream: "nothing".into(), ..config };
+    let missing = config.stream("nothing");
     let error = fail(&crate::streams::sink(&missing), &one("a", 1)).await;
     assert_eq!(error.kind(), THROTTLED);
     assert!(error.chain().contains("\"nothing\" does not exist"), "{}", error.chain());

@@ -10,7 +10,6 @@ use std::process::{Command, Stdio};
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::reader::{APPENDED_AT_MS, Names, SOURCE, Shape, told_event};
 use postrider_servers::python;
-use postrider_sink_rabbitmq::RabbitMqStreamConfig;
 
 use super::{Broker, confirm, sink};
 
@@ -114,11 +113,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
     let broker = Broker::shared().await;
     let mut sent = Vec::new();
     for shape in Shape::ALL {
-        let settings = RabbitMqStreamConfig {
-            encoding: encoding(shape),
-            source: Some(SOURCE.into()),
-            ..broker.config()
-        };
+        let settings = broker.config().encoding(encoding(shape)).source(SOURCE);
         let event = told_event("orders");
         confirm(&sink(&settings), std::slice::from_ref(&event)).await;
         sent.push((shape, event.event));

@@ -19,11 +19,7 @@ use crate::one;
 const MAX_CONNECTIONS: usize = 256;
 
 fn through(middle: &Middle, broker: &Broker) -> RabbitMqStreamConfig {
-    RabbitMqStreamConfig {
-        servers: vec![Secret::new(middle.url())],
-        timeout_ms: 120_000,
-        ..broker.config()
-    }
+    broker.config().servers(vec![Secret::new(middle.url())]).timeout(Duration::from_secs(120))
 }
 
 /// The server ends a connection that is silent for two to three times of the second.
@@ -77,11 +73,7 @@ async fn there_are_never_more_connections_than_the_limit() {
     let broker = Broker::shared().await;
     let middle = Middle::before(broker.address()).await;
     let super_stream = make_super(&broker, 4).await;
-    let config = RabbitMqStreamConfig {
-        stream: super_stream,
-        super_stream: true,
-        ..through(&middle, &broker)
-    };
+    let config = through(&middle, &broker).stream(super_stream).super_stream(true);
     let sink = sink(&config);
     let partitions: Vec<PartitionId> = (0..70).map(|n| PartitionId::numbered(n, 70)).collect();
     for partition in &partitions {

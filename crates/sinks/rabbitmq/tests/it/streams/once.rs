@@ -23,13 +23,13 @@ fn events(keys: &str, from: u64) -> Vec<Record> {
 }
 
 fn through(middle: &Middle, broker: &Broker) -> RabbitMqStreamConfig {
-    RabbitMqStreamConfig { servers: vec![Secret::new(middle.url())], ..broker.config() }
+    broker.config().servers(vec![Secret::new(middle.url())])
 }
 
 /// First to the middle, then, whenever a connection ends, to the server itself.
 fn first_through(middle: &Middle, broker: &Broker) -> RabbitMqStreamConfig {
     let servers = vec![Secret::new(middle.url()), Secret::new(broker.url.clone())];
-    RabbitMqStreamConfig { servers, timeout_ms: 1_000, ..broker.config() }
+    broker.config().servers(servers).timeout(Duration::from_secs(1))
 }
 
 /// With the outbox's number as publishing id all of these would be dropped in silence, and
@@ -166,7 +166,7 @@ async fn late_first_bytes_of_a_dead_relay_store_nothing_twice() {
     confirm(&sink(&broker.config()), &before).await;
     let middle = Middle::before(broker.address()).await;
     middle.hold(true);
-    let dead = sink(&RabbitMqStreamConfig { timeout_ms: 1_000, ..through(&middle, &broker) });
+    let dead = sink(&through(&middle, &broker).timeout(Duration::from_secs(1)));
     let sent = events("abab", 2);
     fail(&dead, &sent[0]).await;
     drop(dead);
@@ -200,7 +200,7 @@ async fn who_began_and_sent_nothing_reads_again_before_it_sends() {
 async fn a_producer_that_was_overtaken_takes_no_confirmation_for_one() {
     let broker = Broker::shared().await;
     let middle = Middle::before(broker.address()).await;
-    let paused = sink(&RabbitMqStreamConfig { timeout_ms: 30_000, ..through(&middle, &broker) });
+    let paused = sink(&through(&middle, &broker).timeout(Duration::from_secs(30)));
     let before = events("a", 1);
     confirm(&paused, &before).await;
     middle.hold(true);

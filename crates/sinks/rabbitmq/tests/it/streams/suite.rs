@@ -25,12 +25,11 @@ impl SinkHarness for Harness {
     async fn fresh() -> Self {
         let broker = Broker::shared().await;
         let middle = Middle::before(broker.address()).await;
-        let config = RabbitMqStreamConfig {
-            servers: vec![Secret::new(middle.url())],
-            user: Some("guest".into()),
-            password: Some(Secret::new("guest")),
-            ..broker.config()
-        };
+        let config = broker
+            .config()
+            .servers(vec![Secret::new(middle.url())])
+            .user("guest")
+            .password(Secret::new("guest"));
         let sink = sink(&config);
         Self { broker, middle, config, sink }
     }

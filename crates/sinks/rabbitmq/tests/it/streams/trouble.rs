@@ -9,7 +9,6 @@ use std::time::Duration;
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Record, Secret, Sink};
 use postrider_servers::rabbitmq::{RabbitMq as Server, Tls};
-use postrider_sink_rabbitmq::RabbitMqStreamConfig;
 use tokio::time::Instant;
 
 use super::{Broker, confirm, fail, ids_of, publish, publish_all, sink};
@@ -39,7 +38,7 @@ async fn a_restarted_server_has_each_event_once() {
     let server = server("", Tls::Off).await;
     let broker = on(&server).await;
     let config =
-        RabbitMqStreamConfig { timeout_ms: 2_000, connect_timeout_ms: 2_000, ..broker.config() };
+        broker.config().timeout(Duration::from_secs(2)).connect_timeout(Duration::from_secs(2));
     let first = sink(&config);
     let mut all = events(0);
     confirm(&first, &all).await;
@@ -75,7 +74,7 @@ async fn a_restarted_server_has_each_event_once() {
 async fn an_alarm_is_waited_for_and_repeats_nothing() {
     let server = server("", Tls::Off).await;
     let broker = on(&server).await;
-    let sink = sink(&RabbitMqStreamConfig { timeout_ms: 1_000, ..broker.config() });
+    let sink = sink(&broker.config().timeout(Duration::from_secs(1)));
     let mut all = events(0);
     confirm(&sink, &all).await;
     let server = off_the_runtime(server, |server| server.is_short_of_disk(true)).await;
@@ -127,11 +126,7 @@ async fn limits_and_permissions_are_the_servers_own() {
     })
     .await;
     for (user, permission) in [("reader", "permission: write"), ("writer", "permission: read")] {
-        let config = RabbitMqStreamConfig {
-            user: Some(user.into()),
-            password: Some(Secret::new("w0rd")),
-            ..broker.config()
-        };
+        let config = broker.config().user(user).password(Secret::new("w0rd"));
         let error = fail(&sink(&config), &one("a", 9)).await;
         assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None });
         assert!(error.chain().contains(permission), "{}", error.chain());

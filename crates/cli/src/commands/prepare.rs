@@ -1,0 +1,81 @@
+//! The first steps that several commands share.
+//!
+//! What lives here: loading the configuration, opening the source, starting a runtime. What does
+//! not: any command.
+//! Invariant: a source that can't be opened is reported as "not ready".
+
+use std::future::Future;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use postrider_core::SchemaOnOpen;
+use postrider_settings::Lookup;
+
+use crate::args::Global;
+use crate::compose::Opened;
+use crate::config::{self as configuration, Config, Demand};
+use crate::exit::{NotReady, Usage};
+use crate::logging;
+
+/// The configuration of a command that needs the source alone: the file, or `--source`.
+///
+/// # Errors
+/// All problems of the file.
+pub(super) fn source_config(global: &Global) -> Result<Config> {
+    match &global.source {
+        Some(path) => Ok(configuration::of_source(path)?),
+        None => Ok(configuration::load(&global.config, Demand::Source, Lookup::Resolve)?),
+    }
+}
+
+/// The configuration of a command that needs sinks: the file.
+///
+/// # Errors
+/// All problems of the file, or `--source` beside it.
+pub(super) fn full_config(global: &Global) -> Result<Config> {
+    if global.source.is_some() {
+        let text =
+            "--source names a database and no sinks; this command needs a configuration file";
+        return Err(Usage(text.to_owned()).into());
+    }
+    Ok(configuration::load(&global.config, Demand::SourceAndSinks, Lookup::Resolve)?)
+}
+
+/// Opens the source of an initialised outbox.
+///
+/// # Errors
+/// Marked as not ready.
+pub(super) async fn open(config: &Config) -> Result<Opened> {
+    open_with(config, SchemaOnOpen::Require).await
+}
+
+/// Opens the source.
+///
+/// # Errors
+/// Marked as not ready.
+pub(super) async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<Opened> {
+    let source = &config.source;
+    let shown = source.adapter.describe(&source.section);
+    source
+        .adapter
+        .open(&source.section, schema)
+        .await
+        .with_context(|| NotReady(format!("open {shown}")))
+}
+
+/// Runs a short command's future; warnings go to standard error.
+///
+/// # Errors
+/// The future's own.
+pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    let tracing = logging::start(&logging::quiet(), None)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("start the runtime")?;
+    let result = runtime.block_on(future);
+    // A blocking call that hangs (a locked file) must not keep the process.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    tracing.finish();
+    result
+}

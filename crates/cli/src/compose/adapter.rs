@@ -1,0 +1,150 @@
+//! What the binary asks of a kind of source or sink.
+//!
+//! What lives here: the traits behind a row of `compose.rs`, and an open source. What does not: any
+//! concrete store or sink.
+//! Invariant: only `SourceAdapter::open` connects to anything.
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use postrider_core::{
+    Feed, FeedSource, PollInterval, RelayStore, Result, SchemaOnOpen, Sink, Source, StartFrom,
+};
+use postrider_relay::SystemClock;
+use postrider_settings::{Key, Section, Settings, SinkContext, SinkSettings};
+
+use super::log::Log;
+
+/// The adapter whose settings are the struct `C`.
+pub(super) struct AdapterOf<C>(pub(super) PhantomData<C>);
+
+/// What sources and sinks have in common.
+pub(crate) trait Adapter: Sync {
+    /// Returns one sentence about the kind.
+    fn doc(&self) -> &'static str;
+
+    /// Returns the kind's own keys.
+    fn keys(&self) -> Vec<&'static Key>;
+}
+
+impl<C: Settings + Sync> Adapter for AdapterOf<C> {
+    fn doc(&self) -> &'static str {
+        C::DOC
+    }
+
+    fn keys(&self) -> Vec<&'static Key> {
+        C::keys()
+    }
+}
+
+/// [`SinkSettings`] as a trait object.
+pub(crate) trait SinkAdapter: Adapter {
+    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>>;
+    fn check_beside(&self, section: &Section, other: &Section) -> Result<()>;
+    fn check_partitions(&self, count: u64) -> Result<()>;
+}
+
+impl<C: SinkSettings + Sync> SinkAdapter for AdapterOf<C> {
+    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        C::read(section).build(context)
+    }
+
+    fn check_beside(&self, section: &Section, other: &Section) -> Result<()> {
+        C::read(section).check_beside(&C::read(other), &other.name)
+    }
+
+    fn check_partitions(&self, count: u64) -> Result<()> {
+        C::check_partitions(count)
+    }
+}
+
+/// A kind of `[source]`.
+pub(crate) trait SourceAdapter: Adapter {
+    /// Names the source for messages, without secrets.
+    fn describe(&self, section: &Section) -> String;
+
+    /// Applies the source's own rules. An error names the key.
+    fn check(&self, section: &Section) -> Result<()>;
+
+    /// Checks a sink's `from`, which is `None` if the file leaves it out.
+    fn check_start(&self, _from: Option<&StartFrom>) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    /// Returns the SQL that `init` would run.
+    fn schema_sql(&self, section: &Section) -> Result<String>;
+
+    /// Connects, and checks or migrates the tables.
+    fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a>;
+}
+
+/// The result of [`SourceAdapter::open`].
+pub(crate) type Opening<'a> = BoxFuture<'a, Result<Opened>>;
+
+/// What the source itself asks a person to look at, a sentence each, with the remedy.
+#[derive(Debug, Default)]
+pub(crate) struct Advice {
+    /// Trouble now.
+    pub(crate) attention: Vec<String>,
+    /// What is weaker than it could be, by the way in which the database is set up.
+    pub(crate) weaker: Vec<String>,
+}
+
+/// Asks the source for its advice.
+pub(crate) type Look = Box<dyn Fn() -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
+
+/// An open source and everything kept beside it.
+pub(crate) struct Opened {
+    /// What a relay reads.
+    pub(crate) source: Arc<dyn Source>,
+    /// What people read.
+    pub(crate) feed: Arc<dyn Feed>,
+    /// Leases, checkpoints, dead letters, retention.
+    pub(crate) store: RelayStore,
+    /// For messages, without secrets.
+    pub(crate) shown: String,
+    /// The version of the tables.
+    pub(crate) schema_version: i64,
+    /// The database's log, where the source is read from it.
+    pub(crate) log: Option<Arc<dyn Log>>,
+    /// Beside what every source has in common.
+    pub(super) look: Look,
+}
+
+impl Opened {
+    /// Wraps a store that is read as a feed. `advise` asks it for its advice.
+    pub(super) fn from_feed<S, F>(
+        store: S,
+        poll: PollInterval,
+        shown: String,
+        schema_version: i64,
+        advise: impl Fn(Arc<S>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: Feed + 'static,
+        Arc<S>: Into<RelayStore>,
+        F: Future<Output = Result<Advice>> + Send + 'static,
+    {
+        let store = Arc::new(store);
+        Self {
+            source: Arc::new(FeedSource::new(Arc::clone(&store), Arc::new(SystemClock), poll)),
+            feed: Arc::clone(&store) as _,
+            store: Arc::clone(&store).into(),
+            shown,
+            schema_version,
+            log: None,
+            look: Box::new(move || advise(Arc::clone(&store)).boxed()),
+        }
+    }
+
+    /// What the source asks a person to look at. That it can't be asked is trouble as well, and no
+    /// reason to show nothing else.
+    pub(crate) async fn advice(&self) -> Advice {
+        (self.look)().await.unwrap_or_else(|error| Advice {
+            attention: vec![format!("the source can't say what is in trouble: {}", error.chain())],
+            weaker: Vec::new(),
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! Tests over the declared keys of all sections, stores and sinks.
+//!
+//! What lives here: the rules that every declaration follows, and the generator of the tables in
+//! docs/configuration.md. What does not: the rules of one adapter.
+//! Invariant: a new row in `compose.rs` is covered without a change here.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use postrider_settings::{Key, Lookup, Place, Reader, Section, Setting, Settings, Shape};
+
+use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
+use crate::compose::{SINKS, SOURCES};
+
+const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// Returns the name and the keys of every section and of every kind in this build.
+fn list_tables() -> Vec<(&'static str, Vec<&'static Key>)> {
+    let mut tables = vec![("sink", DeliveryConfig::keys())];
+    tables.extend(list_fixed_sections().map(|(name, _, keys)| (name, keys)));
+    tables.extend(SOURCES.iter().filter_map(|kind| Some((kind.name, kind.adapter?.keys()))));
+    tables.extend(SINKS.iter().filter_map(|kind| Some((kind.name, kind.adapter?.keys()))));
+    tables
+}
+
+fn list_keys() -> impl Iterator<Item = (String, &'static Key)> {
+    list_tables().into_iter().flat_map(|(table, keys)| {
+        keys.into_iter().map(move |key| (format!("{table}.{}", key.name), key))
+    })
+}
+
+fn read<T: Setting>(key: &'static Key, value: &str) -> Result<T, String> {
+    let text = format!("{} = {value}", key.name);
+    let mut reader = Reader::new(&text, Path::new("a.toml"), Lookup::Leave);
+    let table = reader.parse().expect("TOML");
+    let section = reader.read_section("a", Place::START, &table, vec![key]);
+    reader.check().map(|()| section.get(key)).map_err(|problems| problems.to_string())
+}
+
+#[test]
+fn every_default_is_readable_and_within_its_bounds() {
+    for (name, key) in list_keys() {
+        if let Some(default) = key.format_default() {
+            let written: u64 = read(key, &default).expect(&name);
+            assert_eq!(written, Section::default().get::<u64>(key), "{name}");
+        }
+    }
+    assert!(super::schema::schema().is_object());
+}
+
+#[test]
+fn no_kind_redefines_a_key_that_every_sink_has() {
+    for (table, mut keys) in list_tables() {
+        if SINKS.iter().any(|kind| kind.name == table) {
+            keys.extend(DeliveryConfig::keys());
+        }
+        let mut names = BTreeSet::from([KIND]);
+        for name in keys.iter().flat_map(|key| [Some(key.name), key.was]).flatten() {
+            assert!(names.insert(name), "{table} has {name} twice");
+        }
+    }
+}
+
+#[test]
+fn every_time_and_size_is_a_text_with_a_unit_and_has_bounds() {
+    for (name, key) in list_keys() {
+        let last_word = key.name.rsplit('_').next().expect("a word");
+        assert!(!["ms", "millis", "secs", "seconds", "bytes"].contains(&last_word), "{name}");
+        match last_word {
+            "timeout" | "ttl" | "interval" | "delay" | "every" | "window" | "age" => {
+                assert_eq!(key.shape, Shape::Duration, "{name}");
+            }
+            "size" => assert_eq!(key.shape, Shape::Size, "{name}"),
+            _ => {}
+        }
+        let too_much = match key.shape {
+            Shape::Duration | Shape::DurationOrOff => {
+                for text in ["'30s'", "'30000ms'", "'0m30s'"] {
+                    assert_eq!(read(key, text), Ok(Duration::from_secs(30)), "{name}");
+                }
+                let error = read::<Duration>(key, "30000").expect_err(&name);
+                assert!(error.contains("write a length of time"), "{name}: {error}");
+                "'99999d'"
+            }
+            Shape::Size => {
+                assert_eq!(read(key, "'32MiB'"), Ok(32_u64 << 20), "{name}");
+                "'9999999GiB'"
+            }
+            Shape::Integer => "9999999999",
+            _ => continue,
+        };
+        assert!(read::<u64>(key, too_much).expect_err(&name).contains("out of range"), "{name}");
+    }
+}
+
+fn render_table(keys: &[&Key]) -> String {
+    let mut table = "| key | default | values | meaning |\n|---|---|---|---|\n".to_owned();
+    for key in keys {
+        let default = match key.format_default() {
+            _ if key.required => "required".to_owned(),
+            Some(default) => format!("`{default}`"),
+            None => "–".to_owned(),
+        };
+        let values = match key.shape {
+            Shape::Text | Shape::TextOrEmpty => "text",
+            Shape::Path => "path",
+            Shape::Secret => "secret",
+            Shape::Secrets => "list of secrets",
+            Shape::SecretTable => "table of secrets",
+            Shape::Choice(words) => &format!("`{}`", words.join("`, `")),
+            Shape::Duration | Shape::Size | Shape::Integer => &key.format_range(),
+            Shape::DurationOrOff => &format!("{}, `off`", key.format_range()),
+            Shape::Fraction => "0 to 1",
+            Shape::Switch => "`true`, `false`",
+        };
+        let meaning = key.doc.replace('|', "\\|");
+        table += &format!("| `{}` | {default} | {values} | {meaning} |\n", key.name);
+    }
+    table
+}
+
+/// The table of NAME follows the line `<!-- keys: NAME -->`, on the page of settings or in a sink's
+/// README.
+#[test]
+fn the_pages_show_the_declared_keys() {
+    let root = Path::new(CRATES).join("..");
+    let is_rewriting = std::env::var_os("POSTRIDER_REWRITE_PAGES").is_some();
+    for (name, keys) in list_tables() {
+        let marker = format!("<!-- keys: {name} -->\n");
+        let mut pages =
+            ["docs/configuration.md".to_owned(), format!("crates/sinks/{name}/README.md")]
+                .into_iter();
+        let found = pages.find_map(|page| {
+            let text = std::fs::read_to_string(root.join(&page)).ok()?;
+            Some((text.find(&marker)? + marker.len(), text, page))
+        });
+        let (start, mut text, page) = found.unwrap_or_else(|| panic!("no page has {marker}"));
+        let rows = text[start..].split_inclusive('\n').take_while(|line| line.starts_with('|'));
+        let shown: String = rows.collect();
+        let declared = render_table(&keys);
+        if shown != declared {
+            assert!(
+                is_rewriting,
+                "{page}: the table of {name} differs from its declaration; run this test with \
+                 POSTRIDER_REWRITE_PAGES=1 to write:\n{declared}"
+            );
+            text.replace_range(start..start + shown.len(), &declared);
+            std::fs::write(root.join(page), text).expect("a writable page");
+        }
+    }
+}
+
+fn list_entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    std::fs::read_dir(folder).into_iter().flatten().map(|entry| entry.expect("an entry").path())
+}
+
+/// Returns the Rust code below `path`, without comments and test modules.
+fn read_code(path: &Path) -> String {
+    if path.extension().is_none_or(|ending| ending != "rs") {
+        return list_entries(path).map(|entry| read_code(&entry)).collect();
+    }
+    let text = std::fs::read_to_string(path).expect("a readable file");
+    let lines = text.split_inclusive('\n').take_while(|line| !line.starts_with("mod tests {"));
+    lines.filter(|line| !line.trim_start().starts_with("//")).collect()
+}
+
+/// Returns each public field of a settings struct in `code`, and whether `code` reads it.
+fn list_fields(code: &str) -> Vec<(&str, bool)> {
+    let bodies = code.split("Settings)]").skip(1).filter_map(|rest| rest.split("\n}").next());
+    let lines = bodies.flat_map(str::lines);
+    let names = lines.filter_map(|line| Some(line.strip_prefix("    pub ")?.split_once(':')?.0));
+    let is_read = |name| {
+        code.split(&format!(".{name}")).skip(1).any(|after| {
+            let continues = after.starts_with(|c: char| c.is_alphanumeric() || "_(".contains(c));
+            !continues && !after.starts_with(" = ")
+        })
+    };
+    names.map(|name| (name, is_read(name))).collect()
+}
+
+/// The compiler refuses a key that is read and not declared, but it does not report an unused
+/// public field. This search goes by name: a field of the same name in another struct can hide one.
+#[test]
+fn every_declared_setting_is_read_by_its_adapter() {
+    let sample = "#[derive(Settings)]\nstruct A {\n    pub a: u8,\n    pub b: u8,\n}\n\
+                  f(x.a); x.b(1); x.b = 2; x.bb;";
+    assert_eq!(list_fields(sample), [("a", true), ("b", false)]);
+    let crates = Path::new(CRATES);
+    let adapters =
+        ["sinks", "sources", "stores"].iter().flat_map(|one| list_entries(&crates.join(one)));
+    for folder in adapters.chain([crates.join("transport")]) {
+        let code = read_code(&folder.join("src"));
+        let fields = list_fields(&code);
+        let has_settings = folder.join("src/config.rs").exists();
+        assert!(!has_settings || !fields.is_empty(), "{}: no settings found", folder.display());
+        for (field, is_read) in fields {
+            assert!(is_read, "{}: the setting {field} is never read", folder.display());
+        }
+    }
+}

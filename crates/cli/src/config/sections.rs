@@ -1,0 +1,183 @@
+//! The keys that belong to no store and no sink.
+//!
+//! What lives here: `[relay]`, `[admin]`, `[log]`, `[trace]`, and the keys that every `[[sink]]`
+//! has. What does not: rules between values (`model.rs`).
+//! Invariant: the parser, the schema and the page of settings know these keys only from here.
+
+use std::time::Duration;
+
+use postrider_core::{OnFailure, Position, StartFrom, Timestamp};
+use postrider_settings::units::{DAY, DECADE, GIB, HOUR, MIB, MINUTE, MS};
+use postrider_settings::{Key, Settings, choices, suggest};
+use tracing_subscriber::EnvFilter;
+
+/// The key that selects the kind of a source or sink.
+pub(super) const KIND: &str = "kind";
+
+/// Returns the name, the description and the keys of each section that has no `kind`.
+pub(super) fn list_fixed_sections() -> [(&'static str, &'static str, Vec<&'static Key>); 4] {
+    [
+        ("relay", RelayConfig::DOC, RelayConfig::keys()),
+        ("admin", ListenConfig::DOC, ListenConfig::keys()),
+        ("log", LogConfig::DOC, LogConfig::keys()),
+        ("trace", TraceConfig::DOC, TraceConfig::keys()),
+    ]
+}
+
+/// Where events go. Each sink has its own checkpoints.
+#[derive(Settings)]
+pub(super) struct DeliveryConfig {
+    /// The consumer name under which the checkpoints are kept; by default the kind. It must be
+    /// unique. A new name starts again at `from`.
+    pub(super) name: Option<String>,
+    /// Where a sink without a checkpoint starts: `oldest`, `now`, a time (RFC 3339) or a position.
+    /// With `postgres-wal` it is required, and must be `oldest` or `now`.
+    #[setting(default = "oldest")]
+    pub(super) from: String,
+    /// What happens to an event that can't be delivered: `park` (its key waits), `skip` (its key
+    /// continues) or `halt` (the sink stops).
+    pub(super) on_failure: OnFailure,
+    /// Attempts after which an event's transient failure counts as permanent. Outages and
+    /// throttling do not count.
+    #[setting(default = "12", range = 1..=1_000_000)]
+    pub(super) max_attempts: u32,
+    /// The longest wait before the first retry. It doubles with each attempt.
+    #[setting(default = "100ms", range = MS..=HOUR)]
+    pub(super) base_delay: Duration,
+    /// The longest wait before any retry, unless the server asks for more. During an outage the
+    /// sink is tried at least every four seconds.
+    #[setting(default = "30s", range = MS..=DAY)]
+    pub(super) max_delay: Duration,
+    /// A publish that takes longer is retried. The sink's `timeout` may be at most two thirds of
+    /// this, because a publish keeps sending during the first third.
+    #[setting(default = "30s", range = 10 * MS..=HOUR)]
+    pub(super) publish_timeout: Duration,
+    /// The most data that is read for this sink and not yet checkpointed.
+    #[setting(default = "32MiB", shape = Size, range = MIB..=1_024 * GIB)]
+    pub(super) budget: usize,
+}
+
+/// The engine: leases, checkpoints, retention.
+#[derive(Settings)]
+pub(crate) struct RelayConfig {
+    /// Relays of one group share the partitions between them.
+    #[setting(default = "default")]
+    pub(super) group: String,
+    /// How long a dead relay keeps its partitions.
+    #[setting(default = "5s", range = 200 * MS..=10 * MINUTE)]
+    pub(crate) lease_ttl: Duration,
+    /// How long a stop waits for events that are being published.
+    #[setting(default = "10s", range = 0..=10 * MINUTE)]
+    pub(crate) drain_timeout: Duration,
+    /// How often a checkpoint is written. After a kill, the events since the last one are repeated.
+    #[setting(default = "100ms", range = MS..=MINUTE)]
+    pub(crate) checkpoint_every: Duration,
+    /// How long events that every consumer has passed are kept for replays. `"off"` keeps all.
+    #[setting(default = "7d", shape = DurationOrOff, range = 0..=DECADE)]
+    pub(crate) retention: Option<Duration>,
+    /// How often the relay looks for events to delete.
+    #[setting(default = "1m", range = 10 * MS..=DAY)]
+    pub(crate) prune_every: Duration,
+    /// The most events that one transaction deletes, so that writers wait only briefly.
+    #[setting(default = "1000", range = 1..=1_000_000)]
+    pub(crate) prune_batch: u32,
+}
+
+/// The listener for `/metrics`, `/healthz` and `/readyz`.
+#[derive(Settings)]
+pub(super) struct ListenConfig {
+    /// The address, or `"off"`. By default `127.0.0.1:9180`, or a free port if that one is taken.
+    pub(super) listen: Option<String>,
+}
+
+/// How a log line is written.
+#[derive(PartialEq, Eq)]
+pub(crate) enum LogFormat {
+    Text,
+    Json,
+}
+
+choices!(LogFormat { Text = "text", Json = "json" });
+
+/// Log lines on standard error.
+#[derive(Settings)]
+pub(crate) struct LogConfig {
+    /// Text for people or JSON for programs.
+    pub(crate) format: LogFormat,
+    /// `error`, `warn`, `info`, `debug`, `trace`, or directives: `info,postrider_relay=debug`.
+    #[setting(default = "info")]
+    pub(crate) level: String,
+}
+
+/// OpenTelemetry traces by OTLP over HTTP (needs the cargo feature `otlp`).
+#[derive(Settings)]
+#[cfg_attr(not(feature = "otlp"), expect(dead_code, reason = "only the exporter reads them all"))]
+pub(crate) struct TraceConfig {
+    /// The collector's address for traces, such as `http://127.0.0.1:4318/v1/traces`.
+    pub(crate) otlp: Option<String>,
+    /// The service's name in the traces.
+    #[setting(default = "postrider")]
+    pub(crate) service_name: String,
+    /// The share of the traces that start here which is recorded.
+    #[setting(default = "1.0")]
+    pub(crate) sample: f64,
+}
+
+/// Refuses what is no level and no list of directives. A bare word that is no level would be taken
+/// for a module's name, and everything else would fall silent.
+///
+/// # Errors
+/// What is wrong and what to write.
+pub(crate) fn check_level(text: &str) -> Result<(), String> {
+    const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
+    let remedy = "write error, warn, info, debug or trace, or directives such as \
+                  info,postrider_relay=debug";
+    for part in text.split(',').map(str::trim).filter(|part| !part.contains(['=', '['])) {
+        if !LEVELS.contains(&part.to_ascii_lowercase().as_str()) {
+            let meant = suggest(part, LEVELS.iter().copied());
+            return Err(format!("{part:?} is no log level{meant}; {remedy}"));
+        }
+    }
+    let parsed = EnvFilter::builder().parse(text);
+    parsed.map(drop).map_err(|error| format!("{text:?} is no log level: {error}; {remedy}"))
+}
+
+/// Reads `oldest`, `now`, an RFC 3339 time, or a position.
+///
+/// # Errors
+/// What was expected, for a person.
+pub(crate) fn parse_start(text: &str) -> Result<StartFrom, String> {
+    match text {
+        "oldest" => return Ok(StartFrom::Oldest),
+        "now" => return Ok(StartFrom::Now),
+        _ => {}
+    }
+    if let Ok(time) = text.parse::<jiff::Timestamp>() {
+        let ms = u64::try_from(time.as_millisecond())
+            .map_err(|_| format!("{text:?} lies before 1970"))?;
+        return Ok(StartFrom::Time(Timestamp::from_millis(ms)));
+    }
+    Position::parse(text).map(StartFrom::After).map_err(|_| {
+        format!(
+            "{text:?} is no place in a feed; write \"oldest\", \"now\", a time such as \
+             \"2026-11-27T22:00:00Z\", or a position"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_is_a_word_a_time_or_a_position() {
+        assert_eq!(parse_start("oldest"), Ok(StartFrom::Oldest));
+        assert_eq!(
+            parse_start("2023-01-02T15:04:05Z"),
+            Ok(StartFrom::Time(Timestamp::from_millis(1_672_671_845_000)))
+        );
+        assert!(matches!(parse_start("01GNSG5PM8ZZZVZZZZZZZZZZZZ"), Ok(StartFrom::After(_))));
+        assert!(parse_start("yesterday").is_err());
+        assert!(parse_start("1960-01-01T00:00:00Z").is_err());
+    }
+}

@@ -1,0 +1,143 @@
+//! Rewrites a configuration of an earlier version.
+//!
+//! What lives here: replacing former keys in the text, notes on keys whose meaning changed, and
+//! writing the file. What does not: the former names, which each key declares with `was`.
+//! Invariant: only former keys and their values change. Trust is never widened: a note says how.
+
+use std::io::{self, Write};
+use std::ops::Range;
+use std::path::Path;
+
+use postrider_settings::{Key, Lookup, Problems, Reader, upgrade_value};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::parse::find_kind;
+use crate::compose::{Adapter, Kind, SINKS, SOURCES};
+
+/// The kinds whose `ca_file` used to add to the system's certificates.
+const ADDED_TO_SYSTEM_ROOTS: [&str; 6] =
+    ["nats", "rabbitmq", "rabbitmq-stream", "servicebus", "sqlserver", "webhook"];
+/// The parts of a `url` that used to be enough to turn TLS off, in lower case.
+const TLS_OFF: [&str; 4] = ["sslmode=disable", "encrypt=false", "encrypt=no", "encrypt=optional"];
+
+/// The result of an upgrade. Changes and notes hold no secrets.
+#[derive(Default)]
+pub(crate) struct Plan {
+    /// The new text of the file.
+    pub(crate) text: String,
+    /// One line for each key that was replaced.
+    pub(crate) changes: Vec<String>,
+    /// One line for each decision that is left to the user.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Upgrades `text`, the contents of `file`. No `env:` or `file:` value is looked up.
+///
+/// # Errors
+/// Syntax errors, kinds that this build does not know, and keys given under both names.
+pub(crate) fn plan(text: &str, file: &Path) -> Result<Plan, Problems> {
+    let mut reader = Reader::new(text, file, Lookup::Leave);
+    let document = reader.parse()?;
+    let mut upgrade = Upgrade { reader, edits: Vec::new(), plan: Plan::default() };
+    if let Some(source) = document.get("source") {
+        upgrade.visit("source", source, SOURCES);
+    }
+    let sinks = document.get("sink").and_then(|sinks| sinks.get_ref().as_array());
+    for (index, sink) in sinks.into_iter().flatten().enumerate() {
+        upgrade.visit(&format!("sink[{index}]"), sink, SINKS);
+    }
+    upgrade.reader.check()?;
+    // From the end, so that an edit does not move the ones that are still to come.
+    upgrade.edits.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
+    let mut text = text.to_owned();
+    for (span, new) in upgrade.edits {
+        text.replace_range(span, &new);
+    }
+    Ok(Plan { text, ..upgrade.plan })
+}
+
+struct Upgrade<'a> {
+    reader: Reader<'a>,
+    edits: Vec<(Range<usize>, String)>,
+    plan: Plan,
+}
+
+impl Upgrade<'_> {
+    fn visit<A: Adapter + ?Sized>(
+        &mut self,
+        name: &str,
+        section: &Spanned<DeValue<'_>>,
+        kinds: &[Kind<A>],
+    ) {
+        let place = self.reader.place_of(section);
+        if let Some(table) = section.get_ref().as_table()
+            && let Some((kind, adapter)) = find_kind(&mut self.reader, name, place, table, kinds)
+        {
+            adapter.keys().iter().for_each(|key| self.rename(name, table, key));
+            self.add_notes(name, kind, table);
+        }
+    }
+
+    fn rename(&mut self, section: &str, table: &DeTable<'_>, key: &Key) {
+        let Some((old, value)) = key.was.and_then(|was| table.get_key_value(was)) else { return };
+        let place = self.reader.place_of(old);
+        let old_name = format!("{section}.{}", old.get_ref());
+        if table.contains_key(key.name) {
+            let text = format!("its new name {} is given as well; remove one of them", key.name);
+            return self.reader.report(place, &old_name, &text);
+        }
+        let mut change = format!("line {}: {old_name} becomes {}", place.line, key.name);
+        self.edits.push((old.span(), key.name.to_owned()));
+        if let Some(new) = upgrade_value(key, value.get_ref()) {
+            change += &format!(" = {new}");
+            self.edits.push((value.span(), new));
+        }
+        self.plan.changes.push(change);
+    }
+
+    /// A file does not say for which version it was written, so these are notes and not edits.
+    fn add_notes(&mut self, section: &str, kind: &str, table: &DeTable<'_>) {
+        let has = |key| table.contains_key(key);
+        if ADDED_TO_SYSTEM_ROOTS.contains(&kind) && has("ca_file") && !has("system_roots") {
+            self.plan.notes.push(format!(
+                "{section}.ca_file: only these certificates are trusted now; add system_roots = \
+                 true to trust the system's as well, as earlier versions did"
+            ));
+        }
+        for key in ["url", "mirror_url", "tls"] {
+            let is_off = table.get(key).is_some_and(|value| is_tls_off(value.get_ref()));
+            if is_off && !has("allow_plain") {
+                self.plan.notes.push(format!(
+                    "{section}.{key} turns TLS off; unless the server is on this machine, that now \
+                     also needs allow_plain = true"
+                ));
+            }
+        }
+    }
+}
+
+fn is_tls_off(value: &DeValue<'_>) -> bool {
+    let url = value.as_str().unwrap_or_default().replace(' ', "").to_lowercase();
+    value.as_bool() == Some(false) || TLS_OFF.iter().any(|part| url.contains(part))
+}
+
+/// Replaces the file in one step, and keeps its owner and mode. A symbolic link stays one.
+///
+/// # Errors
+/// When the new file can't be written beside it. The old one is then unchanged.
+pub(crate) fn replace_file(file: &Path, text: &str) -> io::Result<()> {
+    let target = file.canonicalize()?;
+    let old = target.metadata()?;
+    let mut new = tempfile::NamedTempFile::new_in(target.parent().unwrap_or(&target))?;
+    new.write_all(text.as_bytes())?;
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::{MetadataExt, fchown};
+        fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
+    }
+    new.as_file().set_permissions(old.permissions())?;
+    new.as_file().sync_all()?;
+    new.persist(&target)?;
+    Ok(())
+}

@@ -1,0 +1,28 @@
+//! This sink as `kind = "kafka"` of the binary.
+//!
+//! What lives here: building it, and which sinks conflict. What does not: its keys (`config.rs`).
+//! Invariant: nothing here connects or writes.
+
+use std::sync::Arc;
+
+use postrider_core::{Error, Result, Sink};
+use postrider_settings::{SinkContext, SinkSettings};
+
+use crate::config::KafkaConfig;
+use crate::publish::Kafka;
+
+impl SinkSettings for KafkaConfig {
+    fn build(self, _: SinkContext) -> Result<Arc<dyn Sink>> {
+        Ok(Arc::new(Kafka::new(&self)?))
+    }
+
+    /// Two sinks with one name of transactions would fence each other.
+    fn check_beside(&self, other: &Self, other_name: &str) -> Result<()> {
+        match &self.transactions {
+            Some(name) if self.transactions == other.transactions => Err(Error::permanent(
+                format!("transactions: {name:?} is that of {other_name} as well; give another"),
+            )),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! This sink as `kind = "nats"` of the binary.
+//!
+//! What lives here: building it, and which sinks conflict. What does not: its keys (`config.rs`).
+//! Invariant: nothing here connects or writes.
+
+use std::sync::Arc;
+
+use postrider_core::{Error, Result, Sink};
+use postrider_settings::{SinkContext, SinkSettings};
+
+use crate::config::NatsConfig;
+use crate::login::places;
+use crate::publish::Nats;
+
+impl SinkSettings for NatsConfig {
+    fn build(self, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        Ok(Arc::new(Nats::new(&self.retry(context.retry))?))
+    }
+
+    fn check_beside(&self, other: &Self, other_name: &str) -> Result<()> {
+        if !self.may_share_a_stream(other) {
+            return Ok(());
+        }
+        let stream = self.stream.as_ref().map_or("left out".to_owned(), |name| format!("{name:?}"));
+        Err(Error::permanent(format!(
+            "stream: is {stream}, and may be that of {other_name} as well, on the same server: a \
+             stream takes each event once, whatever its subject, and the other sink's would be \
+             dropped as repetitions; give each sink a stream of its own, and name both"
+        )))
+    }
+}
+
+impl NatsConfig {
+    /// Whether the events of both sinks may go into one stream: on a server that both name, into
+    /// the same stream or into one that the settings don't name.
+    ///
+    /// A stream takes an event's id once, whatever the subject: of two sinks with one stream, the
+    /// events of the second would be on no subject of its own, and count as repetitions. Logins
+    /// make no difference, since they don't tell whose streams they see.
+    pub fn may_share_a_stream(&self, other: &Self) -> bool {
+        let streams_differ = match (&self.stream, &other.stream) {
+            (Some(own), Some(others)) => own != others,
+            (None, _) | (_, None) => false,
+        };
+        let others = places(&other.servers);
+        !streams_differ && places(&self.servers).iter().any(|place| others.contains(place))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::Secret;
+
+    use super::*;
+
+    #[test]
+    fn sinks_that_may_have_one_stream_are_told() {
+        let sink = |servers: &[&str], stream: Option<&str>| NatsConfig {
+            stream: stream.map(str::to_owned),
+            ..NatsConfig::new(servers.iter().map(|text| Secret::new(*text)).collect())
+        };
+        let one = sink(&["tls://a.example", "tls://u:hunter2@B.example:4222"], Some("A"));
+        for (other, shares) in [
+            (sink(&["tls://b.example:4222"], Some("A")), true),
+            (sink(&["tls://c.example", "a.example:4222"], None), true),
+            (sink(&["tls://other:login@a.example"], Some("A")), true),
+            (sink(&["tls://a.example"], Some("B")), false),
+            (sink(&["tls://a.example:4223"], Some("A")), false),
+            (sink(&["tls://c.example"], None), false),
+        ] {
+            assert_eq!(one.may_share_a_stream(&other), shares, "{other:?}");
+            assert_eq!(other.may_share_a_stream(&one), shares, "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! This sink as `kind = "rabbitmq-stream"` of the binary.
+//!
+//! What lives here: building it, and which sinks conflict. What does not: its keys (`config.rs`).
+//! Invariant: nothing here connects or writes.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use postrider_core::{Error, Result, Sink};
+use postrider_settings::{SinkContext, SinkSettings};
+
+use super::config::RabbitMqStreamConfig;
+use super::publish::RabbitMqStream;
+use crate::login::{Place, stream_place};
+
+/// How many producers the server remembers for one stream.
+const MAX_PRODUCERS: u64 = 255;
+
+impl SinkSettings for RabbitMqStreamConfig {
+    fn build(self, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        Ok(Arc::new(RabbitMqStream::new(&self, context.clock)?))
+    }
+
+    fn check_beside(&self, other: &Self, other_name: &str) -> Result<()> {
+        if !self.meets(other) {
+            return Ok(());
+        }
+        Err(Error::permanent(format!(
+            "producer: {:?} is that of {other_name} as well, for the same stream; give another",
+            self.producer
+        )))
+    }
+
+    fn check_partitions(count: u64) -> Result<()> {
+        if count <= MAX_PRODUCERS {
+            return Ok(());
+        }
+        Err(Error::permanent(format!(
+            "producer: each of the source's {count} partitions is a producer of its own, and \
+             RabbitMQ remembers {MAX_PRODUCERS} of a stream; use fewer partitions, or kind = \
+             \"rabbitmq\""
+        )))
+    }
+}
+
+impl RabbitMqStreamConfig {
+    /// Whether this sink and another would be one producer of one stream, of which each keeps the
+    /// other from sending: they have a server in common, the same `producer`, and the same
+    /// `stream`; or one has a super stream and the other, by its name (`NAME-…`, as RabbitMQ's own
+    /// tools give it), one of its streams. A stream that is bound under another name, and a server
+    /// that is named in two ways, are not seen.
+    #[must_use]
+    pub fn meets(&self, other: &Self) -> bool {
+        let is_part = |part: &Self, whole: &Self| {
+            whole.super_stream
+                && !part.super_stream
+                && part.stream.strip_prefix(&whole.stream).is_some_and(|rest| rest.starts_with('-'))
+        };
+        let places = |config: &Self| -> HashSet<Place> {
+            config.servers.iter().filter_map(|server| stream_place(server.expose())).collect()
+        };
+        self.producer == other.producer
+            && (self.stream == other.stream || is_part(self, other) || is_part(other, self))
+            && !places(self).is_disjoint(&places(other))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::Secret;
+
+    use super::*;
+
+    #[test]
+    fn two_sinks_that_are_one_producer_meet() {
+        let sink = |server: &str, stream: &str, is_super| RabbitMqStreamConfig {
+            servers: vec![Secret::new("rabbitmq-stream://10.0.0.9"), Secret::new(server)],
+            super_stream: is_super,
+            ..RabbitMqStreamConfig::new(Vec::new(), stream, "p")
+        };
+        let one = sink("rabbitmq-stream+tls://Rabbit.example/shop", "events", true);
+        for (mut other, meets) in [
+            (sink("rabbitmq-stream://u:p@127.0.0.1", "events", true), true),
+            (sink("rabbitmq-stream://127.0.0.1", "events-0", false), true),
+            (sink("rabbitmq-stream://127.0.0.1", "events-new", true), false),
+            (sink("rabbitmq-stream://127.0.0.1", "eventsource", false), false),
+        ] {
+            assert_eq!((one.meets(&other), other.meets(&one)), (meets, meets), "{other:?}");
+            other.producer = "q".into();
+            assert!(!one.meets(&other) && !other.meets(&one), "{other:?}");
+        }
+        let alone = |server: &str| RabbitMqStreamConfig {
+            servers: vec![Secret::new(server)],
+            ..sink("", "events", false)
+        };
+        let one = alone("rabbitmq-stream+tls://u:p@Rabbit.example/shop");
+        for (server, meets) in [
+            ("rabbitmq-stream+tls://rabbit.example:5551/shop", true),
+            ("rabbitmq-stream+tls://rabbit.example:5553/shop", false),
+            ("rabbitmq-stream+tls://rabbit.example", false),
+            ("rabbitmq-stream+tls://other.example/shop", false),
+        ] {
+            assert_eq!(one.meets(&alone(server)), meets, "{server}");
+        }
+        let here = ["rabbitmq-stream://127.0.0.1", "rabbitmq-stream://localhost:5552/%2f"];
+        assert!(alone(here[0]).meets(&alone(here[1])));
+    }
+}
