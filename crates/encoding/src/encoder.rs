@@ -5,9 +5,10 @@
 //! Invariant: with `plain` and `cloudevents-binary` the body is the payload itself, not a copy.
 
 use bytes::Bytes;
-use postrider_core::{Record, TRACEPARENT, TRACESTATE};
+use postrider_core::{Record, Result};
 
 use crate::cloud_events::{SPEC_VERSION, STRUCTURED_CONTENT_TYPE, write_structured};
+use crate::headers::trace_headers;
 use crate::source::EventSource;
 use crate::time::format_rfc3339;
 
@@ -60,6 +61,14 @@ impl Encoder {
         Self { encoding, source }
     }
 
+    /// Returns the encoder for a sink's keys `encoding` and `source`.
+    ///
+    /// # Errors
+    /// `Permanent` if `source` is not a URI reference.
+    pub fn from_settings(encoding: Encoding, source: Option<&str>) -> Result<Self> {
+        Ok(Self::new(encoding, source.map(EventSource::new).transpose()?.unwrap_or_default()))
+    }
+
     /// The way it encodes.
     pub fn encoding(&self) -> Encoding {
         self.encoding
@@ -99,9 +108,6 @@ fn attributes(record: &Record, source: &EventSource) -> Vec<(&'static str, Strin
         ("time", format_rfc3339(record.appended_at)),
         ("partitionkey", key.to_owned()),
     ];
-    if let Some(trace) = event.trace() {
-        attributes.push((TRACEPARENT, trace.traceparent));
-        attributes.extend(trace.tracestate.map(|state| (TRACESTATE, state)));
-    }
+    attributes.extend(trace_headers(event));
     attributes
 }

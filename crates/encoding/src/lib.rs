@@ -6,6 +6,7 @@
 
 mod cloud_events;
 mod encoder;
+mod headers;
 mod http;
 mod payload;
 mod source;
@@ -14,7 +15,8 @@ mod time;
 
 pub use cloud_events::{CloudEvent, Extensions, SPEC_VERSION, STRUCTURED_CONTENT_TYPE};
 pub use encoder::{Encoder, Encoding, Message};
-pub use http::{CLOUD_EVENTS_PREFIX, decode_header_value, encode_header_value};
+pub use headers::{custom_headers, trace_headers};
+pub use http::{CLOUD_EVENTS_PREFIX, decode_header_value, encode_header_value, write_http_headers};
 pub use payload::{as_json, is_json};
 pub use source::EventSource;
 pub use template::{Escape, Template};

@@ -5,8 +5,10 @@
 //! Invariant: texts stand as they were appended, unescaped; nothing of an event can stand for one
 //! of the sink's own headers; a topic is one that a broker could have.
 
-use postrider_core::{Error, Record, Result, TRACEPARENT, TRACESTATE, Timestamp};
-use postrider_encoding::{Escape, Message, Template, format_rfc3339};
+use postrider_core::{Error, Record, Result, Timestamp};
+use postrider_encoding::{
+    Escape, Message, Template, custom_headers, format_rfc3339, trace_headers,
+};
 use rdkafka::message::{Header, OwnedHeaders};
 
 /// Prefix of an event's own headers that have the name of one of the sink's.
@@ -36,16 +38,10 @@ pub(crate) fn headers(record: &Record, message: &Message) -> OwnedHeaders {
     for (attribute, value) in &message.attributes {
         add(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value);
     }
-    if let Some(trace) = event.trace() {
-        add(TRACEPARENT, &trace.traceparent);
-        if let Some(state) = &trace.tracestate {
-            add(TRACESTATE, state);
-        }
+    for (name, value) in trace_headers(event) {
+        add(name, &value);
     }
-    for (name, value) in event.headers().iter() {
-        if name.eq_ignore_ascii_case(TRACEPARENT) || name.eq_ignore_ascii_case(TRACESTATE) {
-            continue;
-        }
+    for (name, value) in custom_headers(event) {
         match is_own(name) {
             true => add(&format!("{RENAMED}{name}"), value),
             false => add(name, value),

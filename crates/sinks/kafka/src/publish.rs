@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use postrider_core::{
     Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable,
 };
-use postrider_encoding::{Encoder, EventSource, Message, Template};
+use postrider_encoding::{Encoder, Message, Template};
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::fail_call;
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -86,10 +86,6 @@ impl Kafka {
         if let Some(why) = topic.constant().and_then(why_no_topic) {
             return Err(refused(why));
         }
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         let login = Arc::new(Login::new(config)?);
         let timeout = config.timeout;
         let transactions = config.transactions.as_deref().map(|name| {
@@ -101,7 +97,7 @@ impl Kafka {
             transactions: transactions.map(Arc::new),
             login,
             topic,
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             record_time: config.record_time,
             unroutable: config.unroutable,
             missing: Missing::default(),

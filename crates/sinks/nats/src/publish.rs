@@ -19,7 +19,7 @@ use postrider_core::{
     Capabilities, Chain, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, Unroutable,
     by_key,
 };
-use postrider_encoding::{Encoder, Escape, EventSource, Template};
+use postrider_encoding::{Encoder, Escape, Template};
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
 use tokio::sync::Semaphore;
@@ -78,16 +78,12 @@ impl Nats {
     /// [`ErrorKind::Permanent`] for impossible settings, naming the key.
     pub fn new(config: &NatsConfig) -> Result<Self> {
         let subject = subject(&config.subject)?;
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         let timeout = config.timeout;
         Ok(Self {
             login: Login::new(config)?,
             subject,
             stream: config.stream.clone(),
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             unroutable: config.unroutable,
             timeout,
             link: SharedConnection::new("NATS", Link::is_up),

@@ -7,8 +7,8 @@
 
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use postrider_core::{Error, Record, Result, TRACEPARENT, TRACESTATE};
-use postrider_encoding::Message;
+use postrider_core::{Error, Record, Result};
+use postrider_encoding::{Message, custom_headers, trace_headers};
 
 /// Prefix of CloudEvents attributes, as in the binding of AMQP 1.0 (CloudEvents 1.0.2, 3.1.3.1):
 /// readers over AMQP 1.0 get headers as application properties.
@@ -34,22 +34,18 @@ pub(crate) fn properties(
 ) -> Result<BasicProperties> {
     let event = &record.event;
     let mut headers = Table { table: FieldTable::default(), bytes: FIXED_BYTES };
-    for (name, value) in event.headers().iter() {
+    for (name, value) in custom_headers(event) {
         if ROUTING_HEADERS.contains(&name) {
             headers.insert(&name.to_ascii_lowercase(), value)?;
-        } else if !name.eq_ignore_ascii_case(TRACEPARENT) && !name.eq_ignore_ascii_case(TRACESTATE)
-        {
+        } else {
             headers.insert(name, value)?;
         }
     }
     for (attribute, value) in &message.attributes {
         headers.insert(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value)?;
     }
-    if let Some(trace) = event.trace() {
-        headers.insert(TRACEPARENT, &trace.traceparent)?;
-        if let Some(state) = &trace.tracestate {
-            headers.insert(TRACESTATE, state)?;
-        }
+    for (name, value) in trace_headers(event) {
+        headers.insert(name, &value)?;
     }
     headers.insert(TOPIC, event.topic().as_str())?;
     headers.insert(KEY, event.key().as_str())?;

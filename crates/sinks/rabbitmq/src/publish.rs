@@ -17,7 +17,7 @@ use lapin::types::ShortString;
 use postrider_core::{
     Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable, by_key,
 };
-use postrider_encoding::{Encoder, Escape, EventSource, Template};
+use postrider_encoding::{Encoder, Escape, Template};
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -88,16 +88,12 @@ impl RabbitMq {
             "" => None,
             text => Some(template("exchange", text)?),
         };
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         Ok(Self {
             login: Login::new(config)?,
             topology: Topology::new(config, exchange.as_ref())?,
             exchange,
             routing_key: template("routing_key", &config.routing_key)?,
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             unroutable: config.unroutable,
             max_message_size: config.max_message_size,
             in_flight: config.in_flight,

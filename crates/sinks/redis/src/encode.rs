@@ -5,8 +5,8 @@
 //! Invariant: texts and bytes stand as they were appended, unescaped: Redis takes them all.
 
 use bytes::Bytes;
-use postrider_core::{Record, TRACEPARENT, TRACESTATE};
-use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message};
+use postrider_core::Record;
+use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message, custom_headers, trace_headers};
 
 /// Prefix of the fields that carry an event's own headers.
 const EVENT_HEADER_PREFIX: &str = "header-";
@@ -26,16 +26,11 @@ pub(crate) fn fields(record: &Record, message: Message) -> Vec<Bytes> {
     field("type", text(event.event_type().as_str()));
     field("content-type", message.content_type.into());
     field("payload", message.body);
-    if let Some(trace) = event.trace() {
-        field(TRACEPARENT, trace.traceparent.into());
-        if let Some(state) = trace.tracestate {
-            field(TRACESTATE, state.into());
-        }
+    for (name, value) in trace_headers(event) {
+        field(name, value.into());
     }
-    for (header, value) in event.headers().iter() {
-        if !header.eq_ignore_ascii_case(TRACEPARENT) && !header.eq_ignore_ascii_case(TRACESTATE) {
-            field(&format!("{EVENT_HEADER_PREFIX}{header}"), text(value));
-        }
+    for (header, value) in custom_headers(event) {
+        field(&format!("{EVENT_HEADER_PREFIX}{header}"), text(value));
     }
     for (attribute, value) in message.attributes {
         field(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value.into());

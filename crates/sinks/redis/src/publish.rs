@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use postrider_core::{
     Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable, by_key,
 };
-use postrider_encoding::{Encoder, Escape, EventSource, Template};
+use postrider_encoding::{Encoder, Escape, Template};
 use postrider_settings::units::to_millis;
 use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, sort_outcomes};
@@ -75,14 +75,10 @@ impl Redis {
     pub fn new(config: &RedisConfig) -> Result<Self> {
         let stream = Template::parse(&config.stream)
             .map_err(|error| Error::permanent(format!("stream: {error}")))?;
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         Ok(Self {
             login: Login::new(config)?,
             stream,
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             append: Append::new(to_millis(config.seen_for), config.create_streams),
             unroutable: config.unroutable,
             creates: config.create_streams,

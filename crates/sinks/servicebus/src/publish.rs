@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use postrider_core::{
     Capabilities, Chain, Clock, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, by_key,
 };
-use postrider_encoding::{Encoder, EventSource};
+use postrider_encoding::Encoder;
 use postrider_transport::check_plain_text;
 use postrider_transport::tls::{self, Verify};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -131,12 +131,8 @@ impl ServiceBus {
         } else {
             Some(Arc::new(tls::load(&config.tls, Verify::Full)?))
         };
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         let encoder = MessageEncoder {
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             long_keys: config.long_keys,
         };
         let connect_timeout = config.connect_timeout;

@@ -8,11 +8,9 @@
 use std::collections::BTreeMap;
 
 use postrider_core::{Error, Record, Result, Secret, TRACEPARENT, TRACESTATE};
-use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message, encode_header_value};
-use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message, write_http_headers};
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 
-/// Prefix of the headers that carry an event's own ones.
-const EVENT_HEADER_PREFIX: &str = "postrider-header-";
 /// Headers that the sink or HTTP itself sets.
 const RESERVED: [&str; 9] = [
     "connection",
@@ -53,47 +51,12 @@ pub(crate) fn fixed_headers(headers: &BTreeMap<String, Secret>) -> Result<Header
 
 /// The headers that describe the event.
 pub(crate) fn event_headers(record: &Record, message: &Message, map: &mut HeaderMap) -> Result<()> {
-    let event = &record.event;
-    map.insert(CONTENT_TYPE, raw(&message.content_type)?);
-    for (name, value) in [
-        ("postrider-topic", event.topic().as_str()),
-        ("postrider-key", event.key().as_str()),
-        ("postrider-type", event.event_type().as_str()),
-    ] {
-        map.insert(HeaderName::from_static(name), encoded(value)?);
-    }
-    for (name, value) in &message.attributes {
-        map.insert(named(CLOUD_EVENTS_PREFIX, name)?, encoded(value)?);
-    }
-    if let Some(trace) = event.trace() {
-        map.insert(HeaderName::from_static(TRACEPARENT), raw(&trace.traceparent)?);
-        if let Some(state) = &trace.tracestate {
-            map.insert(HeaderName::from_static(TRACESTATE), raw(state)?);
-        }
-    }
-    for (name, value) in event.headers().iter() {
-        if !name.eq_ignore_ascii_case(TRACEPARENT) && !name.eq_ignore_ascii_case(TRACESTATE) {
-            map.insert(named(EVENT_HEADER_PREFIX, name)?, encoded(value)?);
-        }
-    }
-    Ok(())
-}
-
-fn named(prefix: &str, name: &str) -> Result<HeaderName> {
-    let bytes = [prefix.as_bytes(), name.as_bytes()].concat();
-    HeaderName::from_bytes(&bytes).map_err(|cause| {
-        Error::permanent(format!("event header {name:?} cannot be sent over HTTP"))
-            .with_source(cause)
-    })
-}
-
-fn encoded(value: &str) -> Result<HeaderValue> {
-    raw(&encode_header_value(value))
-}
-
-fn raw(value: &str) -> Result<HeaderValue> {
-    HeaderValue::from_bytes(value.as_bytes()).map_err(|cause| {
-        Error::permanent("a value of the event cannot stand in a HTTP header").with_source(cause)
+    write_http_headers(&record.event, message, &mut |name, value| {
+        let refusal = || Error::permanent(format!("header {name:?} cannot be sent over HTTP"));
+        let name = HeaderName::try_from(name).map_err(|cause| refusal().with_source(cause))?;
+        let value = HeaderValue::try_from(value).map_err(|cause| refusal().with_source(cause))?;
+        map.insert(name, value);
+        Ok(())
     })
 }
 

@@ -16,7 +16,7 @@ use postrider_core::limits::BUDGET_BYTES;
 use postrider_core::{
     Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Sink,
 };
-use postrider_encoding::{Encoder, EventSource};
+use postrider_encoding::Encoder;
 use postrider_transport::tls::{self, Verify};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
@@ -70,16 +70,12 @@ impl Webhook {
     pub fn new(config: &WebhookConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
         let target = Target::new(config)?;
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         // With a proxy the only name resolved here is the proxy's, which the operator chose.
         let proxied = config.proxy.is_some();
         let resolver = GuardedResolver { allow_private: config.allow_private || proxied };
         let host_and_port = format!("{}:{}", target.host(), target.port());
         Ok(Self {
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             keys: signing_keys(config)?,
             fixed_headers: fixed_headers(&config.headers)?,
             client: client(config, &target, resolver)?,

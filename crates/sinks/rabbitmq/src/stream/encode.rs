@@ -6,8 +6,8 @@
 //! without going wrong on them.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use postrider_core::{Record, TRACEPARENT, TRACESTATE};
-use postrider_encoding::Message;
+use postrider_core::Record;
+use postrider_encoding::{Message, custom_headers, trace_headers};
 use uuid::Uuid;
 
 use super::wire::Input;
@@ -81,19 +81,14 @@ fn properties(record: &Record, message: &Message) -> Vec<(String, String)> {
         Some((_, old)) => value.clone_into(old),
         None => all.push((name.to_owned(), value.to_owned())),
     };
-    for (name, value) in event.headers().iter() {
-        if !name.eq_ignore_ascii_case(TRACEPARENT) && !name.eq_ignore_ascii_case(TRACESTATE) {
-            put(name, value);
-        }
+    for (name, value) in custom_headers(event) {
+        put(name, value);
     }
     for (attribute, value) in &message.attributes {
         put(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value);
     }
-    if let Some(trace) = event.trace() {
-        put(TRACEPARENT, &trace.traceparent);
-        if let Some(state) = &trace.tracestate {
-            put(TRACESTATE, state);
-        }
+    for (name, value) in trace_headers(event) {
+        put(name, &value);
     }
     put(TOPIC, event.topic().as_str());
     put(KEY, event.key().as_str());

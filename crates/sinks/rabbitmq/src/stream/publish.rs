@@ -17,7 +17,7 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, ErrorKind, Outcome, PartitionId, Publish, Record, Result,
     Sink,
 };
-use postrider_encoding::{Encoder, EventSource};
+use postrider_encoding::Encoder;
 use postrider_transport::outcomes::{Settled, fail_call, sort_outcomes};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -106,10 +106,6 @@ impl RabbitMqStream {
     /// naming the key.
     pub fn new(config: &RabbitMqStreamConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
-        let source = match &config.source {
-            Some(text) => EventSource::new(text.as_str())?,
-            None => EventSource::default(),
-        };
         let shared = Shared {
             login: Login::to(&config.access())?,
             next_server: AtomicUsize::new(0),
@@ -122,7 +118,7 @@ impl RabbitMqStream {
         };
         Ok(Self {
             shared,
-            encoder: Encoder::new(config.encoding, source),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             stream: config.stream.clone(),
             is_super: config.super_stream,
             producer: config.producer.clone(),
