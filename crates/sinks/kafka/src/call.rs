@@ -1,7 +1,7 @@
 //! The events of one call on their way.
 //!
 //! What lives here: one loop that hands them to the client, whose turn it is, and whose time is
-//! over. What does not: what a refusal means (`publish.rs`), and transactions (`transact.rs`).
+//! over. What does not: what a refusal means (`sink.rs`), and transactions (`transact.rs`).
 //! Invariant: of one key at most one event is under way, and nothing is sent behind one that
 //! failed. An answer costs no task of its own: those that came together are heard together.
 
@@ -10,52 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use postrider_core::{Outcome, Record, Result, by_key};
+use postrider_core::{Outcome, Result, by_key};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connect::{Answer, Link, Ticket, Told};
-use crate::publish::{GRACE, Kafka, QUEUE_POLL, Wrong};
+use crate::sink::{Call, GRACE, Kafka, QUEUE_POLL, Refused, Waiting};
 
 /// Answers heard at a time.
 const HEARD: usize = 128;
 /// The loop looks about itself at least so often.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
-
-/// What the events of one call have in common.
-pub(crate) struct Call<'a> {
-    pub(crate) link: Arc<Link>,
-    pub(crate) records: &'a [Record],
-    /// The topic of each.
-    pub(crate) topics: Vec<Result<String>>,
-    /// What is wrong with some topics.
-    pub(crate) wrong: Wrong,
-    /// For as long as the call may send.
-    pub(crate) until: Instant,
-}
-
-/// An event that was not confirmed, by which producer, and why.
-pub(crate) struct Refused {
-    pub(crate) place: usize,
-    pub(crate) link: Arc<Link>,
-    pub(crate) code: Code,
-}
-
-/// An event that was handed to the client. Who no longer waits for its answer must not have it
-/// sent later.
-pub(crate) struct Waiting {
-    pub(crate) link: Arc<Link>,
-    pub(crate) answered: bool,
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        if !self.answered {
-            self.link.retire();
-        }
-    }
-}
 
 /// Sends a call's events, each key's one after the other up to the first that fails.
 pub(crate) async fn send(sink: &Kafka, call: &Call<'_>) -> Vec<Outcome> {

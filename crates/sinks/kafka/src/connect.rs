@@ -24,10 +24,10 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use crate::error::create_error;
-use crate::login::RETRY_BACKOFF_MS;
+use crate::overrides::RETRY_BACKOFF_MS;
 
 /// How long a retired producer's requests may wait for their answers. The client sends none of them
-/// again within it: `login::RETRY_BACKOFF_MS`, of which it may take a fifth off.
+/// again within it: `overrides::RETRY_BACKOFF_MS`, of which it may take a fifth off.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(100);
 const _: () = assert!(
     ANSWERED_WITHIN.as_millis() * 5 < RETRY_BACKOFF_MS as u128 * 4,

@@ -9,7 +9,7 @@ use postrider_core::{Error, Result, Sink};
 use postrider_settings::{SinkContext, SinkSettings};
 
 use crate::config::KafkaConfig;
-use crate::publish::Kafka;
+use crate::sink::Kafka;
 
 impl SinkSettings for KafkaConfig {
     fn build(self, _: SinkContext) -> Result<Arc<dyn Sink>> {

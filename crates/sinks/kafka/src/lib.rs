@@ -19,10 +19,11 @@ mod missing;
 mod overrides;
 mod publish;
 mod seen;
+mod sink;
 mod transact;
 mod wait;
 
 pub use config::{KafkaConfig, RecordTime, Sasl};
 pub use postrider_core::Unroutable;
 pub use postrider_transport::TlsConfig;
-pub use publish::Kafka;
+pub use sink::Kafka;

@@ -15,7 +15,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
 use crate::config::{KafkaConfig, Sasl};
-use crate::overrides;
+use crate::overrides::{self, RETRY_BACKOFF_MS};
 
 /// The client's own limit of a record, in bytes: above the largest payload as base64 with the
 /// largest headers, so that the broker's limit is the one that counts.
@@ -26,9 +26,6 @@ const QUEUE_KIB: usize = 64 << 10;
 /// requests are under way goes together anyway: waiting gained nothing at full rate, and made a
 /// single key ten times slower.
 const LINGER_MS: &str = "0";
-/// How soon the client sends a record again whose request failed, in milliseconds, give or take a
-/// fifth; the next times later.
-pub(crate) const RETRY_BACKOFF_MS: u64 = 200;
 /// How much longer than twice the time of a confirmation, for its events' and its end's, brokers
 /// leave a transaction open, in milliseconds: the time in which a call sends, and as much again.
 const TRANSACTION_BEYOND_MS: u64 = 20_000;

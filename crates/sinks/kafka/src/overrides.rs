@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use postrider_core::{Error, Result, Secret};
 use rdkafka::ClientConfig;
 
-use crate::login::RETRY_BACKOFF_MS;
+/// How soon the client sends a record again whose request failed, in milliseconds, give or take a
+/// fifth; the next times later.
+pub(crate) const RETRY_BACKOFF_MS: u64 = 200;
 
 /// The key of the table, for errors.
 const KEY: &str = "librdkafka";

@@ -10,7 +10,7 @@ use postrider_settings::{SinkContext, SinkSettings};
 
 use crate::config::NatsConfig;
 use crate::login::places;
-use crate::publish::Nats;
+use crate::sink::Nats;
 
 impl SinkSettings for NatsConfig {
     fn build(self, context: SinkContext) -> Result<Arc<dyn Sink>> {

@@ -14,8 +14,9 @@ mod login;
 mod look;
 mod publish;
 mod singles;
+mod sink;
 
 pub use config::NatsConfig;
 pub use postrider_core::Unroutable;
 pub use postrider_transport::TlsConfig;
-pub use publish::Nats;
+pub use sink::Nats;

@@ -6,19 +6,16 @@
 //! while it holds some whose answers it could hear.
 
 use std::collections::VecDeque;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 
-use async_nats::jetstream::context::{PublishAckFuture, PublishError};
-use async_nats::jetstream::publish::PublishAck;
-use futures_util::FutureExt;
+use async_nats::jetstream::context::PublishAckFuture;
 use postrider_core::{Outcome, Record, Result};
 use postrider_transport::outcomes::Settled;
 use tokio::sync::SemaphorePermit;
-use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::connect::Link;
-use crate::publish::{Nats, crowded, lost, outcome};
+use crate::sink::{Answer, End, Nats, crowded, lost, outcome};
 
 /// An event that has left, and what is known of it.
 struct Sent<'a> {
@@ -27,36 +24,6 @@ struct Sent<'a> {
     in_time: Instant,
     answer: <PublishAckFuture as IntoFuture>::IntoFuture,
     _permit: SemaphorePermit<'a>,
-}
-
-/// What comes of waiting for an acknowledgement.
-pub(crate) type Answer = Result<Result<PublishAck, PublishError>, Elapsed>;
-
-/// The end of the connection, for many waits.
-pub(crate) struct End<'a, D> {
-    down: Pin<&'a mut D>,
-    came: bool,
-}
-
-impl<'a, D: Future<Output = ()>> End<'a, D> {
-    pub(crate) fn of(down: Pin<&'a mut D>) -> Self {
-        Self { down, came: false }
-    }
-
-    /// What comes of a wait; None if the connection ended before.
-    pub(crate) async fn or<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
-        if self.came {
-            return wait.now_or_never();
-        }
-        tokio::select! {
-            biased;
-            came = wait => Some(came),
-            () = &mut self.down => {
-                self.came = true;
-                None
-            }
-        }
-    }
 }
 
 impl Nats {

@@ -6,7 +6,9 @@
 
 use postrider_core::{Outcome, Record};
 
-use crate::publish::BATCH_BYTES;
+/// Bytes in one call of the relay, and in one of the script unless a single event has more: while a
+/// script runs the server does nothing else.
+pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
 /// Events of several keys in one call of the script: a call costs the server as much as an event or
 /// two, and while it runs the server does nothing else, here for less than a millisecond.

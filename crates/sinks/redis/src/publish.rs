@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::append::{Answer, Append, Call};
-use crate::bundle::{bundles, dealt, piece};
+use crate::bundle::{BATCH_BYTES, bundles, dealt, piece};
 use crate::config::RedisConfig;
 use crate::connect::{Link, UNDER_WAY};
 use crate::encode::fields;
@@ -37,9 +37,6 @@ use crate::look;
 
 /// Events in one call of the relay: enough to hide a round trip at full rate.
 const BATCH_RECORDS: usize = 512;
-/// Bytes in one call of the relay, and in one of the script unless a single event has more: while a
-/// script runs the server does nothing else.
-pub(crate) const BATCH_BYTES: usize = 4 << 20;
 /// Calls of the relay at a time from one partition.
 const IN_FLIGHT: usize = 4;
 

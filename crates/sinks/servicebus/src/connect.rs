@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use crate::batch::Limits;
 use crate::connection_string::ConnectionString;
-use crate::error::{self, Failure};
+use crate::error::{self, Failure, NotTaken};
 use crate::frames::Frames;
 use crate::token::TokenSource;
 
@@ -68,14 +68,6 @@ pub(crate) struct TokenLink {
     client: CbsClient,
     /// When the last one that was accepted expires; none, if it can't be renewed.
     pub(crate) expires_at: Option<Timestamp>,
-}
-
-/// Why a token was not accepted.
-pub(crate) struct NotTaken {
-    pub(crate) failure: Failure,
-    /// No answer is under way that could be taken for the next one's: the links for tokens compare
-    /// no numbers, and hand out answers in the order in which they come.
-    pub(crate) may_ask_again: bool,
 }
 
 impl Dialer {

@@ -44,8 +44,6 @@ use fe2o3_amqp_management::error::{AttachError, Error as ManagementError};
 use postrider_core::{Error, ErrorKind};
 use postrider_transport::describe_network_error;
 
-use crate::connect::NotTaken;
-
 const SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
 /// What the service's own clients wait when it says that it is busy and not for how long.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
@@ -351,6 +349,14 @@ fn of_connection_stop(reason: &ConnectionStopReason) -> Failure {
             Failure::transient("the connection was closed or broke")
         }
     }
+}
+
+/// Why a token was not accepted.
+pub(crate) struct NotTaken {
+    pub(crate) failure: Failure,
+    /// No answer is under way that could be taken for the next one's: the links for tokens compare
+    /// no numbers, and hand out answers in the order in which they come.
+    pub(crate) may_ask_again: bool,
 }
 
 /// A connection that could not be opened.

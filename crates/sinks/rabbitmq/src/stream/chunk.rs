@@ -8,10 +8,8 @@
 
 use uuid::Uuid;
 
-use super::wire::Input;
+use super::wire::{HEAD_BYTES, Input};
 
-/// Bytes of a chunk's head.
-pub(crate) const HEAD_BYTES: usize = 48;
 /// Bytes of an entry's head, of which the first says how many it is.
 const MESSAGE_HEAD_BYTES: usize = 4;
 const PACKED_HEAD_BYTES: usize = 1 + 2 + 4 + 4;

@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use super::chunk::{Chunk, Entry, Head};
 use super::encode::{ID_WITHIN, id_of};
-use super::error::{self, garbled, lost, silent};
+use super::error::{self, Refusal, garbled, lost, silent};
 use super::incoming::Incoming;
 use super::wire::{self, Code, Frame, From, Input, Node, OK, Request};
 use crate::login::{Address, Login};
@@ -477,21 +477,6 @@ impl Link {
         }
         self.heard = Instant::now();
         Ok(())
-    }
-}
-
-/// Why something was not done.
-#[derive(Debug)]
-pub(crate) enum Refusal {
-    /// The server's answer. The connection goes on.
-    Answer(Code),
-    /// The connection is of no use any more.
-    Lost(Error),
-}
-
-impl std::convert::From<Error> for Refusal {
-    fn from(error: Error) -> Self {
-        Self::Lost(error)
     }
 }
 

@@ -19,12 +19,34 @@ use std::time::Duration;
 
 use postrider_core::{Error, Unroutable};
 
-use super::connect::Refusal;
-use super::lane::{FEWER, MAX_CONNECTIONS};
 use super::wire::{
     ACCESS_REFUSED, Code, FRAME_TOO_LARGE, LOGIN_REFUSED, LOGIN_REFUSED_LOOPBACK, NO_MECHANISM,
     NO_PUBLISHER, NO_STREAM, NOT_AVAILABLE, Node, VHOST_REFUSED,
 };
+
+/// Most connections that a sink has at a time: a partition has one for each stream that it
+/// publishes
+/// to. Each is a process and a file at the server, and up to 3 MiB here.
+pub(crate) const MAX_CONNECTIONS: usize = 256;
+
+/// The remedy.
+pub(crate) const FEWER: &str =
+    "let more relays share the partitions, or have fewer partitions or fewer streams";
+
+/// Why something was not done.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    /// The server's answer. The connection goes on.
+    Answer(Code),
+    /// The connection is of no use any more.
+    Lost(Error),
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Self::Lost(error)
+    }
+}
 
 /// The server's own words for a code.
 fn name(code: Code) -> String {

@@ -26,8 +26,8 @@ use postrider_core::{Clock, Result, Unroutable};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use super::connect::{Link, Refusal};
-use super::error::{self, Doing};
+use super::connect::Link;
+use super::error::{self, Doing, Refusal};
 use super::numbers::Numbers;
 use super::seen::Seen;
 use super::wire::{From, MESSAGE_OVERHEAD, Node, PUBLISH_OVERHEAD};
@@ -42,13 +42,6 @@ const MOST_MISSED: u32 = 3;
 /// nodes
 /// it is missed once in 25 times.
 const LEADER_TRIES: usize = 8;
-/// Most connections that a sink has at a time: a partition has one for each stream that it
-/// publishes
-/// to. Each is a process and a file at the server, and up to 3 MiB here.
-pub(crate) const MAX_CONNECTIONS: usize = 256;
-/// The remedy.
-pub(crate) const FEWER: &str =
-    "let more relays share the partitions, or have fewer partitions or fewer streams";
 
 /// What all lanes of a sink have in common.
 pub(crate) struct Shared {

@@ -7,7 +7,8 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::chunk::HEAD_BYTES;
+/// Bytes of a chunk's head.
+pub(crate) const HEAD_BYTES: usize = 48;
 
 /// Version of every command that is sent.
 const VERSION: u16 = 1;

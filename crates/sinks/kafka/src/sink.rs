@@ -1,0 +1,329 @@
+//! The sink itself.
+//!
+//! What lives here: `Kafka`, its producers from call to call, and what a refusal means for an
+//! event. What does not: a call's events on their way (`call.rs`), and the mapping of answers to
+//! kinds (`error.rs`).
+//! Invariant: of one key at most one event is under way, so that none overtakes one that fails,
+//! whatever the client tries again by itself. Different keys don't wait for each other. With
+//! transactions (`transact.rs`) that is so for each partition's transactions instead.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use postrider_core::{Error, Record, Result, Unroutable};
+use postrider_encoding::{Encoder, Message, Template};
+use postrider_transport::SharedConnection;
+use rdkafka::error::RDKafkaErrorCode as Code;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::{KafkaConfig, RecordTime};
+use crate::connect::{Answer, Letter, Link};
+use crate::encode::{headers, why_no_topic};
+use crate::error::{
+    delivery_error, fatal_error, is_missing, is_size, may_be_anothers, too_large, unroutable,
+};
+use crate::login::{Batches, Login};
+use crate::look::{self, Found};
+use crate::missing::Missing;
+use crate::transact::{Parcel, Transactions};
+
+/// Topics looked for at a time.
+const LOOKS: usize = 16;
+/// How soon a full queue is tried again.
+pub(crate) const QUEUE_POLL: Duration = Duration::from_millis(5);
+/// The client looks once a second for events whose time is over; this much later it will not.
+pub(crate) const GRACE: Duration = Duration::from_secs(5);
+
+/// Publishes each event to a Kafka topic and waits until every in-sync replica has it.
+///
+/// # Ordering
+/// It takes any number of a key's events in a call ([`Chain::InTurn`]) and sends them one after the
+/// other, each after the confirmation of the one before; with transactions all together
+/// ([`Chain::Many`]).
+/// # Cancellation
+/// A dropped `publish`, like a time-out, leaves it unknown whether the topic has the event: it is
+/// sent again under the same `postrider-id`. What the client had not sent by then is dropped.
+pub struct Kafka {
+    pub(crate) login: Arc<Login>,
+    pub(crate) topic: Template,
+    pub(crate) encoder: Encoder,
+    record_time: RecordTime,
+    unroutable: Unroutable,
+    missing: Missing,
+    pub(crate) timeout: Duration,
+    pub(crate) full: SharedConnection<Link>,
+    /// For events that were refused together with others.
+    pub(crate) alone: SharedConnection<Link>,
+    /// Held while a limit is asked for.
+    asking: Mutex<()>,
+    pub(crate) transactions: Option<Arc<Transactions>>,
+}
+
+impl Kafka {
+    /// The sink of a configuration. Nothing is connected to yet.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible or unsafe
+    /// settings, naming the key.
+    pub fn new(config: &KafkaConfig) -> Result<Self> {
+        let refused = |error: String| Error::permanent(format!("topic: {error}"));
+        let topic = Template::parse(&config.topic).map_err(|error| refused(error.to_string()))?;
+        if let Some(why) = topic.constant().and_then(why_no_topic) {
+            return Err(refused(why));
+        }
+        let login = Arc::new(Login::new(config)?);
+        let timeout = config.timeout;
+        let transactions = config.transactions.as_deref().map(|name| {
+            let own = (name, config.transactions_topic.as_str());
+            let login = Arc::clone(&login);
+            Transactions::new(login, own, &config.topic, timeout)
+        });
+        Ok(Self {
+            transactions: transactions.map(Arc::new),
+            login,
+            topic,
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            record_time: config.record_time,
+            unroutable: config.unroutable,
+            missing: Missing::default(),
+            timeout,
+            full: SharedConnection::new("Kafka", Link::is_up),
+            alone: SharedConnection::new("Kafka", Link::is_up),
+            asking: Mutex::new(()),
+        })
+    }
+
+    /// The producer, made anew if there is none that is up.
+    pub(crate) async fn link(&self, batches: Batches) -> Result<Arc<Link>> {
+        let place = match batches {
+            Batches::Full => &self.full,
+            Batches::Alone => &self.alone,
+        };
+        let open = || async {
+            let login = Arc::clone(&self.login);
+            let opened = tokio::task::spawn_blocking(move || {
+                login.read_files()?;
+                Link::open(&login.producer(batches))
+            });
+            opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
+        };
+        place.get(open).await
+    }
+
+    /// What is wrong with each of the topics that are not known to take events.
+    ///
+    /// # Errors
+    /// `Transient` if no broker answers.
+    async fn look(&self, link: &Arc<Link>, topics: &[Result<String>]) -> Result<Wrong> {
+        let names: HashSet<&String> = topics.iter().flatten().collect();
+        let names: Vec<&String> = names.into_iter().filter(|name| !link.knows(name)).collect();
+        let mut wrong = HashMap::new();
+        for names in names.chunks(LOOKS) {
+            let looks = names.iter().map(|name| look::look(link, &self.login, Some(name.as_str())));
+            for (name, found) in names.iter().zip(join_all(looks).await) {
+                if let Some(error) = self.refusal(link, name, &found?) {
+                    wrong.insert((*name).clone(), error);
+                }
+            }
+        }
+        Ok(wrong)
+    }
+
+    /// The same, with the topic that transactions need.
+    pub(crate) async fn wrong(&self, link: &Arc<Link>, topics: &[Result<String>]) -> Result<Wrong> {
+        if let Some(transactions) = &self.transactions {
+            let own = [Ok(transactions.topic.clone())];
+            if let Some(error) = self.look(link, &own).await?.remove(&transactions.topic) {
+                return Err(Error::throttled(error.chain()));
+            }
+        }
+        self.look(link, topics).await
+    }
+
+    /// What a look at a topic means for its events.
+    pub(crate) fn refusal(&self, link: &Link, topic: &str, found: &Found) -> Option<Error> {
+        match found {
+            Found::There => {
+                self.missing.is_there(topic);
+                None
+            }
+            Found::Missing => {
+                let is_settled = self.missing.is_settled(topic, Instant::now().into_std());
+                let how = if is_settled { self.unroutable } else { Unroutable::Retry };
+                Some(unroutable(how, topic))
+            }
+            Found::Refused(code) => Some(delivery_error(*code, topic, link.trouble())),
+        }
+    }
+
+    /// The producer for events that may go together with others.
+    pub(crate) async fn link_for_many(&self) -> Result<Arc<Link>> {
+        self.link(Batches::Full).await
+    }
+
+    /// What becomes of an event that was not confirmed: one for which others may be to blame is
+    /// sent once more, alone.
+    pub(crate) async fn refused(&self, call: &Call<'_>, refused: Refused) -> (usize, Result<()>) {
+        (refused.place, self.alone(call, refused).await)
+    }
+
+    async fn alone(&self, call: &Call<'_>, refused: Refused) -> Result<()> {
+        let Refused { place, link, code } = refused;
+        let (Some(record), Some(topic)) = (call.records.get(place), call.topics.get(place)) else {
+            return Err(Error::transient("the call has no such event"));
+        };
+        let topic = topic.as_deref().map_err(Error::clone)?;
+        if !may_be_anothers(code) {
+            return Err(self.failure(&link, topic, code));
+        }
+        let message = self.encoder.encode(record);
+        let link = self.link(Batches::Alone).await?;
+        let answer = self.answer(&link, record, topic, &message, call.until).await;
+        let Err(code) = answer else { return Ok(()) };
+        if !is_size(code) {
+            return Err(self.failure(&link, topic, code));
+        }
+        let _one_at_a_time = self.asking.lock().await;
+        let limit = look::limit(self.login.admin(), topic, self.login.patience()).await;
+        Err(too_large(topic, bytes(record, &message), limit.as_deref()))
+    }
+
+    /// An event as the client takes it.
+    pub(crate) fn letter<'l>(
+        &self,
+        record: &'l Record,
+        topic: &'l str,
+        message: &'l Message,
+    ) -> Letter<'l> {
+        Letter {
+            topic,
+            partition: None,
+            key: record.event.key().as_str(),
+            value: &message.body,
+            headers: headers(record, message),
+            time_ms: self.time_ms(record),
+        }
+    }
+
+    /// Hands an event to the client and waits for what becomes of it.
+    async fn answer(
+        &self,
+        link: &Arc<Link>,
+        record: &Record,
+        topic: &str,
+        message: &Message,
+        until: Instant,
+    ) -> Answer {
+        let answer = loop {
+            match link.send(self.letter(record, topic, message)) {
+                Ok(answer) => break answer,
+                Err(Code::QueueFull) if Instant::now() < until => sleep(QUEUE_POLL).await,
+                Err(code) => return Err(code),
+            }
+        };
+        let mut waiting = Waiting { link: Arc::clone(link), answered: false };
+        let answer = timeout(self.timeout + GRACE, answer).await;
+        waiting.answered = answer.is_ok();
+        match answer {
+            Ok(Ok(answer)) => answer,
+            // The producer has ended.
+            Ok(Err(_)) => Err(Code::PurgeInflight),
+            Err(_) => Err(Code::MessageTimedOut),
+        }
+    }
+
+    /// The time that an event's record is to carry, unless that of sending it.
+    fn time_ms(&self, record: &Record) -> Option<i64> {
+        match self.record_time {
+            RecordTime::Sent => None,
+            RecordTime::Appended => i64::try_from(record.appended_at.as_millis()).ok(),
+        }
+    }
+
+    pub(crate) fn parcel(&self, record: &Record, topic: &Result<String>, call: &Wrong) -> Parcel {
+        let message = self.encoder.encode(record);
+        let topic = match topic {
+            Ok(topic) => call.get(topic).map_or_else(|| Ok(topic.clone()), |no| Err(no.clone())),
+            Err(error) => Err(error.clone()),
+        };
+        Parcel {
+            id: record.event.id(),
+            key: record.event.key().as_str().to_owned(),
+            topic,
+            headers: headers(record, &message),
+            time_ms: self.time_ms(record),
+            bytes: bytes(record, &message),
+            body: message.body,
+        }
+    }
+
+    /// What an event's answer means that is no confirmation.
+    fn failure(&self, link: &Link, topic: &str, code: Code) -> Error {
+        if is_missing(code) || code == Code::MessageTimedOut {
+            // The next call looks what is wrong with it.
+            link.forget(topic);
+        }
+        match link.fatal() {
+            Some(why) => fatal_error(why),
+            None => delivery_error(code, topic, link.trouble()),
+        }
+    }
+}
+
+/// What the events of one call have in common.
+pub(crate) struct Call<'a> {
+    pub(crate) link: Arc<Link>,
+    pub(crate) records: &'a [Record],
+    /// The topic of each.
+    pub(crate) topics: Vec<Result<String>>,
+    /// What is wrong with some topics.
+    pub(crate) wrong: Wrong,
+    /// For as long as the call may send.
+    pub(crate) until: Instant,
+}
+
+/// An event that was not confirmed, by which producer, and why.
+pub(crate) struct Refused {
+    pub(crate) place: usize,
+    pub(crate) link: Arc<Link>,
+    pub(crate) code: Code,
+}
+
+/// An event that was handed to the client. Who no longer waits for its answer must not have it
+/// sent later.
+pub(crate) struct Waiting {
+    pub(crate) link: Arc<Link>,
+    pub(crate) answered: bool,
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        if !self.answered {
+            self.link.retire();
+        }
+    }
+}
+
+/// What is wrong with some topics.
+pub(crate) type Wrong = HashMap<String, Error>;
+
+/// About how many bytes an event's record has.
+fn bytes(record: &Record, message: &Message) -> usize {
+    let own = record.event.headers().iter().map(|(name, value)| name.len() + value.len());
+    let attributes = message.attributes.iter().map(|(name, value)| name.len() + value.len());
+    record.event.key().as_str().len()
+        + message.body.len()
+        + own.chain(attributes).sum::<usize>()
+        + record.event.topic().as_str().len()
+        + record.event.event_type().as_str().len()
+}
+
+impl fmt::Debug for Kafka {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Kafka({:?})", self.topic)
+    }
+}

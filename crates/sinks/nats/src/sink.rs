@@ -1,0 +1,329 @@
+//! The sink itself.
+//!
+//! What lives here: `Nats`, its connection from call to call, and the life of one event. What does
+//! not: the mapping of answers to kinds (`error.rs`).
+//! Invariant: of one key at most one event is under way at a time, so that no later one is stored
+//! before an earlier one that failed. Different keys don't wait for each other.
+
+use std::fmt;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_nats::jetstream::context::{PublishError, PublishErrorKind};
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::publish::PublishAck;
+use futures_util::FutureExt;
+use postrider_core::{Error, Outcome, Record, Result, Unroutable};
+use postrider_encoding::{Encoder, Escape, Template};
+use postrider_transport::SharedConnection;
+use tokio::sync::Semaphore;
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::config::NatsConfig;
+use crate::connect::Link;
+use crate::encode::headers;
+use crate::error::{
+    beyond_the_server, beyond_the_stream, is_answer, is_beyond_the_stream, publish_error,
+};
+use crate::login::Login;
+use crate::look;
+
+/// Events under way over all partitions. Below what the client library queues, so that the time
+/// for an acknowledgement begins when the event leaves.
+const UNDER_WAY: usize = 2_000;
+/// Longest subject that every server takes together with the rest of its line, in bytes: a line
+/// may have 4,096 unless the server says otherwise (`max_control_line`).
+const MAX_SUBJECT_BYTES: usize = 3_500;
+
+/// Publishes each event to a JetStream subject and waits for the stream's acknowledgement.
+///
+/// # Ordering
+/// It takes any number of a key's events in a call ([`Chain::InTurn`]) and sends them one after the
+/// other, each after the acknowledgement of the one before.
+/// # Cancellation
+/// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the event: it is
+/// sent again under the same `Nats-Msg-Id`, which the stream drops within its duplicate window.
+pub struct Nats {
+    login: Login,
+    subject: Template,
+    stream: Option<String>,
+    encoder: Encoder,
+    unroutable: Unroutable,
+    pub(crate) timeout: Duration,
+    pub(crate) link: SharedConnection<Link>,
+    pub(crate) under_way: Semaphore,
+    /// The stream's duplicate window in milliseconds, once it is known; 0 before.
+    pub(crate) duplicate_window_ms: AtomicU64,
+    /// How long an event may be tried.
+    retries_take: Duration,
+}
+
+impl Nats {
+    /// The sink of a configuration. Nothing is connected to yet.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Permanent`] for impossible settings, naming the key.
+    pub fn new(config: &NatsConfig) -> Result<Self> {
+        let subject = subject(&config.subject)?;
+        let timeout = config.timeout;
+        Ok(Self {
+            login: Login::new(config)?,
+            subject,
+            stream: config.stream.clone(),
+            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            unroutable: config.unroutable,
+            timeout,
+            link: SharedConnection::new("NATS", Link::is_up),
+            under_way: Semaphore::new(UNDER_WAY),
+            duplicate_window_ms: AtomicU64::new(0),
+            retries_take: look::retries_take(&config.retry, timeout),
+        })
+    }
+
+    /// Returns the connection, and opens a new one if it is not up.
+    pub(crate) async fn link(&self) -> Result<Arc<Link>> {
+        self.link.get(|| Link::open(&self.login, self.timeout)).await
+    }
+
+    /// Sends one event once there is room for it; `first` is its key's first in the call.
+    pub(crate) async fn send(
+        &self,
+        link: &Link,
+        record: &Record,
+        until: Instant,
+        first: bool,
+    ) -> Outcome {
+        // The deadline ends this wait too: the relay abandons a call that takes too long.
+        match timeout_at(until, self.under_way.acquire()).await {
+            Ok(_permit) => outcome(self.acknowledged(link, record).await),
+            Err(_) if first => Outcome::Failed(crowded()),
+            Err(_) => Outcome::HeldBack,
+        }
+    }
+
+    /// The subject and the message of one event, which may be sent now.
+    pub(crate) fn message(&self, link: &Link, record: &Record) -> Result<(String, PublishMessage)> {
+        let subject = self.subject.render(&record.event, Escape::Subject)?;
+        if subject.len() > MAX_SUBJECT_BYTES {
+            return Err(Error::permanent(format!(
+                "the event's subject has {} bytes; {MAX_SUBJECT_BYTES} are allowed: leave the key \
+                 out of it",
+                subject.len()
+            )));
+        }
+        let message = self.encoder.encode(record);
+        let headers = headers(record, &message, self.stream.as_deref())?;
+        if !link.is_up() {
+            return Err(Error::transient("the connection to NATS was lost before the event left"));
+        }
+        Ok((subject, PublishMessage::build().payload(message.body).headers(headers)))
+    }
+
+    /// Sends one event and waits for its acknowledgement; `true` if the stream had it already.
+    async fn acknowledged(&self, link: &Link, record: &Record) -> Result<bool> {
+        let (subject, publish) = self.message(link, record)?;
+        let acknowledged =
+            async { link.context().send_publish(subject.clone(), publish).await?.await };
+        let down = pin!(link.liveness().wait_until_down());
+        let mut end = End::of(down);
+        match end.or(timeout(self.timeout, acknowledged)).await {
+            Some(answer) => self.judge(link, answer, &subject).await,
+            None => Err(lost(link)),
+        }
+    }
+
+    /// What an answer, or none in time, means; `true` if the stream had the event already.
+    pub(crate) async fn judge(&self, link: &Link, answer: Answer, subject: &str) -> Result<bool> {
+        match answer {
+            Ok(Ok(ack)) => {
+                link.liveness().record_answer();
+                Ok(ack.duplicate)
+            }
+            Ok(Err(error)) => Err(self.failure(link, Some(error), subject).await),
+            Err(_) => Err(self.failure(link, None, subject).await),
+        }
+    }
+
+    /// What an answer that is no acknowledgement means, or none in time.
+    pub(crate) async fn failure(
+        &self,
+        link: &Link,
+        answer: Option<PublishError>,
+        subject: &str,
+    ) -> Error {
+        match answer.filter(|error| error.kind() != PublishErrorKind::TimedOut) {
+            Some(error) => self.refused(link, error, subject).await,
+            None => {
+                link.liveness().retire_if_silent_for(self.timeout);
+                let silent = format!(
+                    "the subject {subject} was not acknowledged within {} ms; whether a stream has \
+                     the event is unknown",
+                    self.timeout.as_millis()
+                );
+                // One stream alone may be silent.
+                link.unknown_fate(Error::throttled(silent))
+            }
+        }
+    }
+
+    /// What a refusal means.
+    async fn refused(&self, link: &Link, error: PublishError, subject: &str) -> Error {
+        match error.kind() {
+            // A stream without a leader does not answer either; it must not park anything.
+            PublishErrorKind::StreamNotFound => {
+                link.liveness().record_answer();
+                let parks = self.unroutable == Unroutable::Park && link.has_no(subject).await;
+                let how = if parks { Unroutable::Park } else { Unroutable::Retry };
+                publish_error(error, subject, how)
+            }
+            PublishErrorKind::MaxPayloadExceeded => self.too_large(link, error).await,
+            _ if is_beyond_the_stream(&error) => {
+                link.liveness().record_answer();
+                let limit = link.max_message_bytes(self.stream.as_deref(), subject).await;
+                beyond_the_stream(error, limit)
+            }
+            _ => {
+                match is_answer(&error) {
+                    true => link.liveness().record_answer(),
+                    // The client has ended; nobody would tell about it.
+                    false => link.liveness().retire(),
+                }
+                publish_error(error, subject, self.unroutable)
+            }
+        }
+    }
+
+    /// What an event beyond the server's limit meets. That may have been raised since it was
+    /// learned, so that the event is given up by a limit of just now alone.
+    async fn too_large(&self, link: &Link, error: PublishError) -> Error {
+        if link.is_fresh() {
+            return beyond_the_server(error);
+        }
+        let before = link.max_payload();
+        match self.link.get_if(Link::is_fresh, || Link::open(&self.login, self.timeout)).await {
+            Ok(fresh) if fresh.max_payload() > before => Error::throttled(format!(
+                "the server's max_payload was {before} and is {} now; the event is sent again",
+                fresh.max_payload()
+            )),
+            Ok(_) => beyond_the_server(error),
+            Err(error) => error,
+        }
+    }
+
+    /// Looks at the stream of the settings, or at the one that takes a constant subject. What it
+    /// may lose or repeat by its settings is logged.
+    pub(crate) async fn look(&self, link: &Link) -> Result<()> {
+        let named = self.stream.as_deref();
+        let found = look::stream(link.context(), named, self.subject.constant()).await?;
+        let Some(info) = found else { return Ok(()) };
+        let window = u64::try_from(info.config.duplicate_window.as_millis()).unwrap_or(u64::MAX);
+        self.duplicate_window_ms.store(window, Ordering::Relaxed);
+        look::acknowledges(&info.config)?;
+        look::warn(&info, self.retries_take);
+        Ok(())
+    }
+}
+
+/// The template of the subject, whose own text has to make one.
+fn subject(text: &str) -> Result<Template> {
+    let template =
+        Template::parse(text).map_err(|error| Error::permanent(format!("subject: {error}")))?;
+    let mut inside = false;
+    // Whatever stands for a placeholder is a part of one level, or whole levels.
+    let shape: String = text
+        .chars()
+        .filter_map(|c| match c {
+            '{' => {
+                inside = true;
+                Some('x')
+            }
+            '}' => {
+                inside = false;
+                None
+            }
+            _ if inside => None,
+            c => Some(c),
+        })
+        .collect();
+    let illegal = |c: char| c.is_whitespace() || c.is_control() || c == '*' || c == '>';
+    if shape.contains(illegal) || shape.split('.').any(str::is_empty) {
+        return Err(Error::permanent(
+            "subject: its own text has a space, a wildcard or an empty level between dots",
+        ));
+    }
+    Ok(template)
+}
+
+pub(crate) fn outcome(judged: Result<bool>) -> Outcome {
+    match judged {
+        Ok(false) => Outcome::Confirmed,
+        Ok(true) => Outcome::Duplicate,
+        Err(error) => Outcome::Failed(error),
+    }
+}
+
+/// The error of an event whose connection ended before its answer came.
+pub(crate) fn lost(link: &Link) -> Error {
+    let lost = "the connection to NATS was lost; whether the stream has the event is unknown";
+    link.unknown_fate(Error::transient(lost))
+}
+
+/// The error of an event that got no place among those under way.
+pub(crate) fn crowded() -> Error {
+    Error::throttled("too many events are under way to NATS; none of them ended in time")
+}
+
+/// What comes of waiting for an acknowledgement.
+pub(crate) type Answer = Result<Result<PublishAck, PublishError>, Elapsed>;
+
+/// The end of the connection, for many waits.
+pub(crate) struct End<'a, D> {
+    down: Pin<&'a mut D>,
+    came: bool,
+}
+
+impl<'a, D: Future<Output = ()>> End<'a, D> {
+    pub(crate) fn of(down: Pin<&'a mut D>) -> Self {
+        Self { down, came: false }
+    }
+
+    /// What comes of a wait; None if the connection ended before.
+    pub(crate) async fn or<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
+        if self.came {
+            return wait.now_or_never();
+        }
+        tokio::select! {
+            biased;
+            came = wait => Some(came),
+            () = &mut self.down => {
+                self.came = true;
+                None
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Nats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Nats({:?}, stream {:?})", self.subject, self.stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subject_that_no_server_takes_is_refused_at_once() {
+        for good in ["events.{topic}", "{topic}.{key}", "a-{type}.b", "x"] {
+            subject(good).expect(good);
+        }
+        for bad in ["a b.{topic}", "a..{key}", ".{key}", "{key}.", "a.*", "a.>", "{nope}", ""] {
+            let error = subject(bad).expect_err(bad).chain();
+            assert!(error.starts_with("subject: "), "{error}");
+        }
+    }
+}
