@@ -14,6 +14,7 @@ use crate::time::format_rfc3339;
 
 /// How an event becomes a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Encoding {
     /// The payload as body; the rest in the medium's own fields and headers.
     #[default]
@@ -32,6 +33,7 @@ postrider_settings::choices!(Encoding {
 
 /// An encoded event.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Message {
     /// Media type of the body.
     pub content_type: String,

@@ -22,6 +22,7 @@ const FILE_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 
 /// How a value is made safe for the place it goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Escape {
     /// As it is: for brokers whose names take any text.
     None,

@@ -24,7 +24,7 @@ use postrider_transport::tls::{self, Verify};
 
 use crate::config::ServiceBusConfig;
 use crate::error::clean;
-use crate::token::{JWT, Token, TokenSource};
+use crate::token::{Token, TokenSource};
 
 /// What a token for Service Bus is for, in every cloud.
 const SCOPE: &str = "https://servicebus.azure.net/.default";
@@ -114,11 +114,10 @@ impl TokenSource for Entra {
         let token =
             self.credential.get_token(&[SCOPE], None).await.map_err(|error| refused(&error))?;
         let expires_at = u64::try_from(token.expires_on.unix_timestamp()).unwrap_or_default();
-        Ok(Token {
-            text: Secret::new(token.token.secret()),
-            kind: JWT,
-            expires_at: Some(Timestamp::from_millis(expires_at.saturating_mul(1_000))),
-        })
+        Ok(Token::from_jwt(
+            Secret::new(token.token.secret()),
+            Some(Timestamp::from_millis(expires_at.saturating_mul(1_000))),
+        ))
     }
 }
 

@@ -25,4 +25,4 @@ pub use encode::{KEY_PROPERTY, TOPIC_PROPERTY};
 pub use postrider_core::EntraCredential;
 pub use postrider_transport::TlsConfig;
 pub use publish::ServiceBus;
-pub use token::{JWT, Token, TokenSource};
+pub use token::{Token, TokenSource};

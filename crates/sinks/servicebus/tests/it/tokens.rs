@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use postrider_core::{Error, ErrorKind, Result, Secret, Sink, Timestamp};
-use postrider_sink_servicebus::{JWT, ServiceBus, Token, TokenSource};
+use postrider_sink_servicebus::{ServiceBus, Token, TokenSource};
 
 use crate::{Bus, QUEUE, Wall, confirm, confirm_in_the_end, fail, record, sink};
 
@@ -69,11 +69,10 @@ impl TokenSource for Elsewhere {
         assert!(audience.starts_with("sb://127.0.0.1:") && audience.ends_with("/orders"));
         match self.asked.fetch_add(1, Ordering::SeqCst) {
             0 => Err(Error::transient("no token today")),
-            _ => Ok(Token {
-                text: Secret::new("eyJhdCI6ImEgdG9rZW4ifQ"),
-                kind: JWT,
-                expires_at: Some(now.plus(Duration::from_millis(600))),
-            }),
+            _ => Ok(Token::from_jwt(
+                Secret::new("eyJhdCI6ImEgdG9rZW4ifQ"),
+                Some(now.plus(Duration::from_millis(600))),
+            )),
         }
     }
 }
@@ -111,7 +110,7 @@ impl TokenSource for Troubled {
         let text = Secret::new("eyJhdCI6ImEgdG9rZW4ifQ");
         match self.failures.get(self.asked.fetch_add(1, Ordering::SeqCst)) {
             Some(kind) => Err(Error::new(*kind, "the secret has expired")),
-            None => Ok(Token { text, kind: JWT, expires_at: Some(now.plus(self.valid)) }),
+            None => Ok(Token::from_jwt(text, Some(now.plus(self.valid)))),
         }
     }
 }
