@@ -50,6 +50,12 @@ impl Emulator {
         let failed = |source| Error::Listen { address: listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
+        Self::spawn_tasks(config, listener, address)
+    }
+
+    // Not async and not inlined, so that the tasks are compiled here and not in each caller.
+    #[inline(never)]
+    fn spawn_tasks(config: Config, listener: TcpListener, address: SocketAddr) -> Result<Self> {
         let shared = Arc::new(Shared::open(config)?);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
