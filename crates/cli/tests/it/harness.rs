@@ -104,27 +104,7 @@ impl Home {
 
     /// Starts the binary and goes on; its lines are collected.
     pub(crate) fn start(&self, args: &[&str]) -> Running {
-        let mut child = self
-            .command(args)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("started");
-        let (sender, lines) = mpsc::channel();
-        let out = child.stdout.take().expect("piped");
-        let err = child.stderr.take().expect("piped");
-        let seen = Arc::new(Mutex::new(String::new()));
-        for stream in [Box::new(out) as Box<dyn Read + Send>, Box::new(err)] {
-            let (sender, seen) = (sender.clone(), Arc::clone(&seen));
-            std::thread::spawn(move || {
-                for line in BufReader::new(stream).lines().map_while(Result::ok) {
-                    let mut seen = seen.lock().expect("not poisoned");
-                    let _ = writeln!(seen, "{line}");
-                    let _ = sender.send(line);
-                }
-            });
-        }
-        Running { child, lines, seen }
+        Running::spawn(self.command(args))
     }
 }
 
@@ -175,6 +155,27 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Starts a command and collects its lines.
+    pub(crate) fn spawn(mut command: Command) -> Self {
+        let mut child =
+            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
+        let (sender, lines) = mpsc::channel();
+        let out = child.stdout.take().expect("piped");
+        let err = child.stderr.take().expect("piped");
+        let seen = Arc::new(Mutex::new(String::new()));
+        for stream in [Box::new(out) as Box<dyn Read + Send>, Box::new(err)] {
+            let (sender, seen) = (sender.clone(), Arc::clone(&seen));
+            std::thread::spawn(move || {
+                for line in BufReader::new(stream).lines().map_while(Result::ok) {
+                    let mut seen = seen.lock().expect("not poisoned");
+                    let _ = writeln!(seen, "{line}");
+                    let _ = sender.send(line);
+                }
+            });
+        }
+        Running { child, lines, seen }
+    }
+
     /// Waits for a line that has `part`.
     #[track_caller]
     pub(crate) fn line_with(&self, part: &str) -> String {

@@ -37,6 +37,10 @@ mod run;
 mod servicebus;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;
+#[cfg(feature = "default")]
+mod tls;
+#[cfg(feature = "default")]
+mod tls_listener;
 mod toy_sink;
 #[cfg(feature = "otlp")]
 mod traces;

@@ -1,0 +1,195 @@
+//! The table of `docs/tls.md`: one test for each row, through the binary and real handshakes.
+//!
+//! `SSL_CERT_FILE` stands in for the system's authorities, and `0.0.0.0` for another host: it is
+//! not loopback, yet a connection to it arrives here.
+//! Invariant: every adapter goes through the same cases with the same keys.
+
+use crate::harness::{Home, Running};
+use crate::tls_listener::Handshake::{Anonymous, Refused, WithCertificate};
+use crate::tls_listener::{Listener, Preamble, make_certificates};
+
+const CA_FILE: &str = "ca_file = 'private-ca.pem'";
+const BOTH: &str = "ca_file = 'private-ca.pem'\nsystem_roots = true";
+const CLIENT: &str = "client_certificate_file = 'private.pem'\nclient_key_file = 'private.key'";
+const CLIENT_V1: &str = "client_certificate_file = 'v1.pem'\nclient_key_file = 'v1.key'";
+/// The first byte of a TLS handshake.
+const TLS_RECORD: u8 = 0x16;
+
+/// A configuration that ends in the adapter's section, and the folder to run it in.
+struct Adapter {
+    home: Home,
+    config: String,
+    preamble: Preamble,
+}
+
+impl Adapter {
+    fn sink(kind: &str, keys: &str, preamble: Preamble) -> Self {
+        let source = "[source]\nkind = 'sqlite'\nurl = 'app.db'";
+        Self::new(format!("{source}\n[[sink]]\nname = 'out'\nkind = '{kind}'\n{keys}"), preamble)
+    }
+
+    fn source(kind: &str, keys: &str, preamble: Preamble) -> Self {
+        let sink = "[[sink]]\nname = 'out'\nkind = 'jsonl'\npath = 'out.jsonl'\nfrom = 'oldest'";
+        Self::new(format!("{sink}\n[source]\nkind = '{kind}'\n{keys}"), preamble)
+    }
+
+    fn new(config: String, preamble: Preamble) -> Self {
+        let home = Home::with_outbox();
+        home.append(&[("a", "Placed")]);
+        make_certificates(&home);
+        Self { home, config, preamble }
+    }
+
+    /// Starts a relay. `address` is the adapter's address key, with `HOST` and `PORT` in it.
+    fn start(&self, address: &str, host: &str, keys: &str) -> (Listener, Running) {
+        let listener = Listener::bind(self.preamble);
+        let port = listener.port().to_string();
+        // A copy for each relay, so that none waits for the leases of the one before.
+        let database = format!("{}.db", uuid::Uuid::new_v4());
+        std::fs::copy(self.home.path("app.db"), self.home.path(&database)).expect("copied");
+        let config = self.config.replace("app.db", &database);
+        let address = address.replace("HOST", host).replace("PORT", &port);
+        let admin = "[admin]\nlisten = '127.0.0.1:0'";
+        self.home.write("postrider.toml", format!("{admin}\n{config}\n{address}\n{keys}\n"));
+        let mut command = self.home.command(&["run"]);
+        command.env("SSL_CERT_FILE", self.home.path("system-ca.pem")).env_remove("SSL_CERT_DIR");
+        command.env("AZURE_COSMOS_EMULATOR_HOST", host);
+        (listener, Running::spawn(command))
+    }
+
+    fn check_trust(&self, address: &str) {
+        for (keys, server, expected) in [
+            ("", "system", Anonymous),
+            ("", "private", Refused),
+            (CA_FILE, "private", Anonymous),
+            (CA_FILE, "system", Refused),
+            (CA_FILE, "misnamed", Refused),
+            (BOTH, "private", Anonymous),
+            (BOTH, "system", Anonymous),
+            ("allow_plain = true", "private", Refused),
+            (CLIENT, "system", WithCertificate),
+        ] {
+            let (listener, _relay) = self.start(address, "127.0.0.1", keys);
+            assert_eq!(listener.shake_hands(&self.home, server), expected, "{server}: {keys}");
+        }
+    }
+
+    fn check_plain_text(&self, address: &str) {
+        let (listener, relay) = self.start(address, "0.0.0.0", "");
+        relay.line_with("or set allow_plain = true");
+        assert_ne!(relay.ended(), Some(0));
+        assert!(!listener.has_caller());
+        for (host, keys) in [("127.0.0.1", ""), ("0.0.0.0", "allow_plain = true")] {
+            let (listener, _relay) = self.start(address, host, keys);
+            assert_ne!(listener.accept().1, TLS_RECORD, "{host}");
+        }
+    }
+
+    fn check_all(&self, encrypted: &str, plain: &str) {
+        self.check_trust(encrypted);
+        self.check_plain_text(plain);
+        let (listener, _relay) = self.start(encrypted, "127.0.0.1", CLIENT_V1);
+        assert_eq!(listener.shake_hands(&self.home, "system"), WithCertificate);
+    }
+}
+
+#[test]
+fn webhook_follows_the_tls_rules() {
+    Adapter::sink("webhook", "unsigned = true\nallow_private = true", Preamble::None)
+        .check_all("url = 'https://HOST:PORT/'", "url = 'http://HOST:PORT/'");
+}
+
+#[test]
+fn servicebus_follows_the_tls_rules() {
+    let text = "Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=b;EntityPath=q";
+    Adapter::sink("servicebus", "", Preamble::None).check_all(
+        &format!("connection_string = '{text}'"),
+        &format!("connection_string = '{text};UseDevelopmentEmulator=true'"),
+    );
+}
+
+#[test]
+fn nats_follows_the_tls_rules() {
+    Adapter::sink("nats", "", Preamble::Nats)
+        .check_all("servers = ['tls://HOST:PORT']", "servers = ['nats://HOST:PORT']");
+}
+
+#[test]
+fn rabbitmq_follows_the_tls_rules() {
+    Adapter::sink("rabbitmq", "exchange = 'e'", Preamble::None)
+        .check_all("servers = ['amqps://HOST:PORT']", "servers = ['amqp://HOST:PORT']");
+}
+
+#[test]
+fn rabbitmq_stream_follows_the_tls_rules() {
+    Adapter::sink("rabbitmq-stream", "stream = 's'\nproducer = 'p'", Preamble::None).check_all(
+        "servers = ['rabbitmq-stream+tls://HOST:PORT']",
+        "servers = ['rabbitmq-stream://HOST:PORT']",
+    );
+}
+
+#[test]
+fn redis_follows_the_tls_rules() {
+    let redis = Adapter::sink("redis", "", Preamble::None);
+    let encrypted = "url = 'rediss://HOST:PORT'";
+    redis.check_trust(encrypted);
+    redis.check_plain_text("url = 'redis://HOST:PORT'");
+    let (_listener, relay) = redis.start(encrypted, "127.0.0.1", CLIENT_V1);
+    relay.line_with("client_certificate_file: the certificate is X.509 version 1");
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn kafka_follows_the_tls_rules() {
+    Adapter::sink("kafka", "", Preamble::None)
+        .check_all("brokers = 'HOST:PORT'\ntls = true", "brokers = 'HOST:PORT'\ntls = false");
+}
+
+fn check_postgres(kind: &str) {
+    Adapter::source(kind, "", Preamble::Postgres).check_all(
+        "url = 'postgres://u@HOST:PORT/d?sslmode=verify-full'",
+        "url = 'postgres://u@HOST:PORT/d?sslmode=disable'",
+    );
+}
+
+#[test]
+fn postgres_feed_follows_the_tls_rules() {
+    check_postgres("postgres-feed");
+}
+
+#[test]
+fn postgres_wal_follows_the_tls_rules() {
+    check_postgres("postgres-wal");
+}
+
+#[cfg(feature = "sqlserver")]
+#[test]
+fn sqlserver_follows_the_tls_rules() {
+    let url = |encrypt| format!("url = 'Server=HOST,PORT;User ID=u;Password=p;Encrypt={encrypt}'");
+    let sqlserver = Adapter::source("sqlserver", "", Preamble::SqlServer);
+    sqlserver.check_all(&url("true"), &url("false"));
+    sqlserver.check_plain_text(&url("DANGER_PLAINTEXT"));
+}
+
+#[cfg(feature = "cosmos")]
+#[test]
+fn cosmos_follows_the_plain_text_rule() {
+    Adapter::source("cosmos", "key = 'a2V5'\ndatabase = 'd'\ncontainer = 'c'", Preamble::None)
+        .check_plain_text("url = 'http://HOST:PORT/'");
+}
+
+#[test]
+fn unusable_files_are_named_by_their_key() {
+    let webhook = Adapter::sink("webhook", "unsigned = true\nallow_private = true", Preamble::None);
+    webhook.home.write("bad.pem", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
+    for (keys, says) in [
+        ("ca_file = 'private.key'", "ca_file: cannot read a certificate"),
+        ("ca_file = 'bad.pem'\nsystem_roots = true", "bad.pem has a malformed certificate"),
+        (&CLIENT.replace("private.key", "v1.key"), "client_key_file: the key does not belong"),
+        (&CLIENT_V1.replace("v1.key", "system.key"), "client_key_file: the key does not belong"),
+        (&CLIENT.replace("private.key", "v1.pem"), "client_key_file: cannot read"),
+    ] {
+        let (_listener, relay) = webhook.start("url = 'https://HOST:PORT/'", "127.0.0.1", keys);
+        relay.line_with(says);
+    }
+}
