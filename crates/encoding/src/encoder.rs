@@ -1,14 +1,14 @@
 //! From a record to a message.
 //!
-//! What lives here: `Encoding`, the encoder and its `Message`. What does not: how attributes are
+//! What lives here: `Encoding` and the encoder. What does not: how attributes are
 //! named on a medium (`ce-` in HTTP, `ce_` in Kafka, `cloudEvents:` in AMQP), which is its sink's.
 //! Invariant: with `plain` and `cloudevents-binary` the body is the payload itself, not a copy.
 
-use bytes::Bytes;
 use postrider_core::{Record, Result};
 
 use crate::cloud_events::{SPEC_VERSION, STRUCTURED_CONTENT_TYPE, write_structured};
 use crate::headers::trace_headers;
+use crate::message::Message;
 use crate::source::EventSource;
 use crate::time::format_rfc3339;
 
@@ -30,25 +30,6 @@ postrider_settings::choices!(Encoding {
     CloudEventsBinary = "cloudevents-binary",
     CloudEventsStructured = "cloudevents-structured",
 });
-
-/// An encoded event.
-#[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Message {
-    /// Media type of the body.
-    pub content_type: String,
-    /// CloudEvents attributes by their names without prefix; empty unless the mode is binary.
-    pub attributes: Vec<(&'static str, String)>,
-    /// The body.
-    pub body: Bytes,
-}
-
-impl std::fmt::Debug for Message {
-    /// Without the body: it never reaches a log.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Message {{ {}, {} bytes }}", self.content_type, self.body.len())
-    }
-}
 
 /// Encodes records one way.
 #[derive(Debug, Clone)]

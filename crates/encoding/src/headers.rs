@@ -1,9 +1,13 @@
 //! The headers that travel beside a message's body.
 //!
-//! What lives here: an event's trace and custom headers. What does not: each broker's names.
+//! What lives here: an event's trace and custom headers, and the full set for HTTP and NATS. What
+//! does not: the names that other brokers use.
 //! Invariant: the trace context is sent once, and only if it is valid.
 
-use postrider_core::{Event, TRACEPARENT, TRACESTATE};
+use postrider_core::{Event, Result, TRACEPARENT, TRACESTATE};
+
+use crate::http::{CLOUD_EVENTS_PREFIX, encode_header_value};
+use crate::message::Message;
 
 /// Returns the event's trace context as headers: none, `traceparent`, or that and `tracestate`.
 pub fn trace_headers(event: &Event) -> impl Iterator<Item = (&'static str, String)> {
@@ -18,4 +22,30 @@ pub fn custom_headers(event: &Event) -> impl Iterator<Item = (&str, &str)> {
     event.headers().iter().filter(|(name, _)| {
         !name.eq_ignore_ascii_case(TRACEPARENT) && !name.eq_ignore_ascii_case(TRACESTATE)
     })
+}
+
+/// Passes the name and value of each header that describes an event over HTTP or NATS to `insert`.
+/// Values are percent-encoded, except the content type and the trace context.
+///
+/// # Errors
+/// The first error of `insert`.
+pub fn write_http_headers(
+    event: &Event,
+    message: &Message,
+    insert: &mut dyn FnMut(&str, &str) -> Result<()>,
+) -> Result<()> {
+    insert("content-type", &message.content_type)?;
+    insert("postrider-topic", &encode_header_value(event.topic().as_str()))?;
+    insert("postrider-key", &encode_header_value(event.key().as_str()))?;
+    insert("postrider-type", &encode_header_value(event.event_type().as_str()))?;
+    for (name, value) in &message.attributes {
+        insert(&format!("{CLOUD_EVENTS_PREFIX}{name}"), &encode_header_value(value))?;
+    }
+    for (name, value) in trace_headers(event) {
+        insert(name, &value)?;
+    }
+    for (name, value) in custom_headers(event) {
+        insert(&format!("postrider-header-{name}"), &encode_header_value(value))?;
+    }
+    Ok(())
 }

@@ -1,15 +1,12 @@
 //! Attribute values in HTTP headers: the percent-encoding of the CloudEvents HTTP binding.
 //!
-//! What lives here: an event's headers, and encoding and decoding a value. What does not: requests.
+//! What lives here: encoding and decoding of one value. What does not: header names and requests.
 //! Invariant: an encoded value is visible ASCII without spaces, and decodes to the same text.
 
 use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
-use postrider_core::{Error, Event, Result};
-
-use crate::encoder::Message;
-use crate::headers::{custom_headers, trace_headers};
+use postrider_core::{Error, Result};
 
 /// What CloudEvents attributes are prefixed with in HTTP headers.
 pub const CLOUD_EVENTS_PREFIX: &str = "ce-";
@@ -17,32 +14,6 @@ pub const CLOUD_EVENTS_PREFIX: &str = "ce-";
 /// Space, double quote, percent, and all outside U+0021–U+007E
 /// (CloudEvents 1.0.2, HTTP protocol binding, 3.1.3.2).
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
-
-/// Passes the name and value of each header that describes an event over HTTP or NATS to `insert`.
-/// Values are percent-encoded, except the content type and the trace context.
-///
-/// # Errors
-/// The first error of `insert`.
-pub fn write_http_headers(
-    event: &Event,
-    message: &Message,
-    insert: &mut dyn FnMut(&str, &str) -> Result<()>,
-) -> Result<()> {
-    insert("content-type", &message.content_type)?;
-    insert("postrider-topic", &encode_header_value(event.topic().as_str()))?;
-    insert("postrider-key", &encode_header_value(event.key().as_str()))?;
-    insert("postrider-type", &encode_header_value(event.event_type().as_str()))?;
-    for (name, value) in &message.attributes {
-        insert(&format!("{CLOUD_EVENTS_PREFIX}{name}"), &encode_header_value(value))?;
-    }
-    for (name, value) in trace_headers(event) {
-        insert(name, &value)?;
-    }
-    for (name, value) in custom_headers(event) {
-        insert(&format!("postrider-header-{name}"), &encode_header_value(value))?;
-    }
-    Ok(())
-}
 
 /// The value as it stands in a header.
 pub fn encode_header_value(value: &str) -> Cow<'_, str> {

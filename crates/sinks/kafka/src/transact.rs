@@ -2,7 +2,7 @@
 //!
 //! What lives here: a partition's transactional producer, and a call's events through it. What does
 //! not: which events were committed before (`seen.rs`), and sending without transactions
-//! (`publish.rs`).
+//! (`sink.rs`).
 //! Invariant: an event and the note of its id are committed together or not at all. Who begins on a
 //! partition first ends its predecessor's transaction and keeps it from beginning another, and then
 //! reads every note before it sends anything. So nothing that was committed is sent again, whoever

@@ -1,7 +1,7 @@
 //! One connection to the broker, and its end.
 //!
 //! What lives here: making it, noticing that it is gone, what the server said meanwhile. What does
-//! not: the login (`login.rs`) and what is sent (`publish.rs`).
+//! not: the login (`login.rs`) and what is sent (`sink.rs`).
 //! Invariant: a link that is no longer up never is again, and no new event is sent on it; another
 //! one is made for the next call.
 

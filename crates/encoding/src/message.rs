@@ -1,0 +1,25 @@
+//! An encoded event, ready for a sink.
+//!
+//! What lives here: the type. What does not: making it (`encoder.rs`).
+//! Invariant: its `Debug` output never shows the body.
+
+use bytes::Bytes;
+
+/// An encoded event.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Message {
+    /// Media type of the body.
+    pub content_type: String,
+    /// CloudEvents attributes by their names without prefix; empty unless the mode is binary.
+    pub attributes: Vec<(&'static str, String)>,
+    /// The body.
+    pub body: Bytes,
+}
+
+impl std::fmt::Debug for Message {
+    /// Without the body: it never reaches a log.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Message {{ {}, {} bytes }}", self.content_type, self.body.len())
+    }
+}
