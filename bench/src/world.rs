@@ -14,7 +14,7 @@ use postrider_core::{
     PollInterval, RelayId, RelayStore, Sink, Source, Topic,
 };
 use postrider_relay::{Relay, RelayOptions, RelayStatus, SinkOptions, SystemClock};
-use postrider_store_sqlite::{SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const PAYLOAD_BYTES: usize = 200;
@@ -55,7 +55,7 @@ impl Maker {
 pub(crate) fn sqlite_with_backlog(path: &Path, events: u64, keys: u64) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let store = SqliteStore::open(SqliteOptions::new(path).partitions(4)).await?;
+        let store = SqliteStore::open(SqliteConfig::new(path).partitions(4)).await?;
         drop(store);
         anyhow::Ok(())
     })?;

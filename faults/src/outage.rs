@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
 use postrider_store_sqlite::rusqlite::{Connection, OpenFlags, TransactionBehavior};
-use postrider_store_sqlite::{Outbox, SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -191,7 +191,7 @@ impl Backlog {
         let path = folder.path().join("app.db");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.context("start a runtime")?;
-        let options = SqliteOptions::new(&path).partitions(PARTITIONS);
+        let options = SqliteConfig::new(&path).partitions(PARTITIONS);
         drop(runtime.block_on(SqliteStore::open(options)).context("open the store")?);
         Ok(Self { path })
     }

@@ -56,7 +56,7 @@ impl Account {
         emulator.create_container(DATABASE, CONTAINER, ranges)?;
         emulator.create_container(DATABASE, "leases", 1)?;
         let config = CosmosConfig::new(emulator.connection_string(), DATABASE, CONTAINER);
-        let store = Arc::new(CosmosStore::open(&config).await?);
+        let store = Arc::new(CosmosStore::open(config.clone()).await?);
         Ok(Self { emulator, store, maker: Maker::new()?, page: config.max_items })
     }
 

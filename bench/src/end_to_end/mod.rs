@@ -15,7 +15,7 @@ mod run;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use postrider_store_postgres::{PayloadType, PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PayloadType, PostgresConfig, PostgresStore};
 
 use crate::postgres::Postgres;
 use crate::postgres::server::Measured;
@@ -52,7 +52,7 @@ struct Setting {
 /// A database whose payloads are JSON, which any reader of the log gets as text.
 async fn outbox(measured: &Measured) -> Result<Backlog> {
     let database = measured.database()?;
-    let options = PostgresOptions::new(database.url()).payload(PayloadType::Json);
+    let options = PostgresConfig::new(database.url()).payload(PayloadType::Json);
     PostgresStore::open(options).await.context("make the outbox")?;
     Backlog::of(database).await
 }

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use postrider_servers::postgres::{Database, Options, Server, Version};
 use postrider_store_postgres::tokio_postgres::{Client, NoTls};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::task::JoinSet;
 
 /// Memory and log as for a server that does something; checkpoints so seldom that none falls into
@@ -61,7 +61,7 @@ impl Measured {
 
 /// The store of a database, with an outbox of eight partitions and ticks of 20 ms: the defaults.
 pub(crate) async fn store(database: &Database) -> Result<PostgresStore> {
-    let options = PostgresOptions::new(database.url());
+    let options = PostgresConfig::new(database.url());
     PostgresStore::open(options).await.context("open the store")
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize, transactions: u32) -> Re
 fn open(path: &Path) -> Result<Connection> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let options = postrider_store_sqlite::SqliteOptions::new(path);
+        let options = postrider_store_sqlite::SqliteConfig::new(path);
         postrider_store_sqlite::SqliteStore::open(options).await.map(drop)
     })?;
     let connection = Connection::open(path)?;

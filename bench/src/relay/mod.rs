@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use postrider_sink_jsonl::{JsonLines, JsonlConfig};
 use postrider_sink_memory::MemorySink;
 use postrider_store_memory::MemoryStore;
-use postrider_store_sqlite::{SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use crate::figure::{Goal, Report, Samples};
 use crate::world::{
@@ -78,7 +78,7 @@ fn sqlite_to_jsonl(events: u64) -> Result<f64> {
     let database = folder.path().join("bench.db");
     sqlite_with_backlog(&database, events, 10_000)?;
     runtime()?.block_on(async {
-        let store = SqliteStore::open(SqliteOptions::new(&database)).await?;
+        let store = SqliteStore::open(SqliteConfig::new(&database)).await?;
         let config = JsonlConfig::new(folder.path().join("events.jsonl"));
         let sink = Arc::new(JsonLines::new(&config, clock())?);
         let took = drain(relay(Arc::new(store), sink)?, events).await?;
@@ -106,7 +106,7 @@ fn peak_memory(events: u64) -> Result<f64> {
 /// Drains and prints the process's peak memory in KiB.
 pub(crate) fn drain_and_tell(database: &Path, file: &Path, events: u64) -> Result<()> {
     runtime()?.block_on(async {
-        let store = SqliteStore::open(SqliteOptions::new(database)).await?;
+        let store = SqliteStore::open(SqliteConfig::new(database)).await?;
         let sink = Arc::new(JsonLines::new(&JsonlConfig::new(file), clock())?);
         drain(relay(Arc::new(store), sink)?, events).await
     })?;

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use postrider_core::{
     Capabilities, Chain, Error, EventId, Outcome, Publish, Result as SeamResult, Sink,
 };
-use postrider_store_sqlite::{SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use tokio_util::sync::CancellationToken;
 
 use crate::figure::{Goal, Report};
@@ -99,7 +99,7 @@ fn p99(poisoned: bool, seconds: u64) -> Result<f64> {
     let path = folder.path().join("bench.db");
     let confirmed = Times::default();
     let committed = runtime()?.block_on(async {
-        let store = Arc::new(SqliteStore::open(SqliteOptions::new(&path).partitions(4)).await?);
+        let store = Arc::new(SqliteStore::open(SqliteConfig::new(&path).partitions(4)).await?);
         let broker = Broker { poisoned, confirmed: Arc::clone(&confirmed) };
         let relay = relay(Arc::clone(&store), Arc::new(broker))?;
         let stop = CancellationToken::new();

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use postrider_relay::{Relay, RelayStatus};
 use postrider_sink_memory::MemorySink;
-use postrider_source_postgres_wal::{PostgresWal, WalOptions};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_source_postgres_wal::{PostgresWal, WalConfig};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -56,8 +56,8 @@ pub(crate) fn relay(wal: &PostgresWal, sink: Arc<dyn postrider_core::Sink>) -> R
 
 /// The outbox of a database, read by a slot.
 pub(crate) async fn wal(url: &str, slot: &str) -> Result<PostgresWal> {
-    let store = PostgresStore::open(PostgresOptions::new(url)).await.context("open the store")?;
-    Ok(PostgresWal::new(store, WalOptions::new().slot(slot))?)
+    let store = PostgresStore::open(PostgresConfig::new(url)).await.context("open the store")?;
+    Ok(PostgresWal::new(store, WalConfig::new().slot(slot))?)
 }
 
 /// Drains and prints what it took, as JSON.

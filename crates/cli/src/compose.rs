@@ -47,10 +47,10 @@ macro_rules! kinds {
 
 /// Every kind of `[source]`.
 pub(crate) static SOURCES: &[Kind<dyn SourceAdapter>] = kinds! {
-    "sqlite" if "sqlite" => postrider_store_sqlite::SqliteOptions,
-    "postgres-feed" if "postgres" => postrider_store_postgres::PostgresOptions,
+    "sqlite" if "sqlite" => postrider_store_sqlite::SqliteConfig,
+    "postgres-feed" if "postgres" => postrider_store_postgres::PostgresConfig,
     "postgres-wal" if "postgres" => postgres_wal::WalSource,
-    "sqlserver" if "sqlserver" => postrider_store_sqlserver::SqlServerOptions,
+    "sqlserver" if "sqlserver" => postrider_store_sqlserver::SqlServerConfig,
     "cosmos" if "cosmos" => postrider_store_cosmos::CosmosConfig,
 };
 

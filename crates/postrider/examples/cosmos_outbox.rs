@@ -26,7 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = std::env::var("DATABASE_URL")?;
     let config = CosmosConfig::new(url, "shop", "orders");
     create_containers(&config).await?;
-    let store = CosmosStore::open(&config).await?;
+    let store = CosmosStore::open(config).await?;
 
     let order =
         serde_json::json!({ "id": "42", "partitionKey": "42", "total": 1999, "lastSeq": 1 });

@@ -9,7 +9,7 @@ use std::io::stdout;
 use postrider::DomainEvent;
 use postrider::relay::embedded;
 use postrider::sinks::jsonl::JsonLines;
-use postrider::sqlite::{SqliteOptions, SqliteStore, rusqlite::Connection};
+use postrider::sqlite::{SqliteConfig, SqliteStore, rusqlite::Connection};
 use tokio::signal::ctrl_c;
 
 #[derive(serde::Serialize, DomainEvent)]
@@ -21,7 +21,7 @@ struct OrderPlaced {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let store = SqliteStore::open(SqliteOptions::new("shop.db")).await?;
+    let store = SqliteStore::open(SqliteConfig::new("shop.db")).await?;
 
     let mut shop = Connection::open("shop.db")?;
     let mut tx = shop.transaction()?;

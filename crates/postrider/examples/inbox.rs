@@ -4,7 +4,7 @@
 //! Invariant: the handler's row, its own event and the note "seen" share one transaction.
 
 use postrider::sqlite::rusqlite;
-use postrider::sqlite::{Outbox, SqliteInbox, SqliteOptions, SqliteStore};
+use postrider::sqlite::{Outbox, SqliteConfig, SqliteInbox, SqliteStore};
 use postrider::{ConsumerName, DomainEvent, Error, EventId, Handled, InboxOptions};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -25,7 +25,7 @@ fn reserve(tx: &rusqlite::Transaction<'_>, order: u64) -> Result<(), Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), AnyError> {
-    let store = SqliteStore::open(SqliteOptions::new("stock.db")).await?;
+    let store = SqliteStore::open(SqliteConfig::new("stock.db")).await?;
     let stock = rusqlite::Connection::open("stock.db")?;
     stock.execute_batch("CREATE TABLE reserved (\"order\" INTEGER)")?;
 

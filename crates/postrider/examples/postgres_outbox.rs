@@ -8,7 +8,7 @@
 use std::io::stdout;
 
 use postrider::DomainEvent;
-use postrider::postgres::{PostgresOptions, PostgresStore, postgres_error};
+use postrider::postgres::{PostgresConfig, PostgresStore, postgres_error};
 use postrider::relay::embedded;
 use postrider::sinks::jsonl::JsonLines;
 use tokio::signal::ctrl_c;
@@ -23,7 +23,7 @@ struct OrderPlaced {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = std::env::var("DATABASE_URL")?;
-    let store = PostgresStore::open(PostgresOptions::new(url)).await?;
+    let store = PostgresStore::open(PostgresConfig::new(url)).await?;
 
     let outbox = store.outbox();
     let place = store.transaction(move |tx| {

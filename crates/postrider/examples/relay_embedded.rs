@@ -10,7 +10,7 @@ use postrider::relay::{
     CancellationToken, Relay, RelayOptions, SinkOptions, SystemClock, feed_of, this_process,
 };
 use postrider::sinks::jsonl::{JsonLines, JsonlConfig};
-use postrider::sqlite::{SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteConfig, SqliteStore};
 use postrider::{ConsumerName, DomainEvent, GroupName, NewEvent};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -28,7 +28,7 @@ const STEPS: u32 = 4;
 
 #[tokio::main]
 async fn main() -> Result<(), AnyError> {
-    let store = SqliteStore::open(SqliteOptions::new("parcels.db")).await?;
+    let store = SqliteStore::open(SqliteConfig::new("parcels.db")).await?;
     let events: Result<Vec<NewEvent>, _> = (1..=STEPS)
         .flat_map(|step| (1..=PARCELS).map(move |parcel| ParcelMoved { parcel, step }))
         .map(|moved| moved.to_event())

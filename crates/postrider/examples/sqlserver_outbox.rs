@@ -8,7 +8,7 @@ use std::io::stdout;
 use postrider::DomainEvent;
 use postrider::relay::embedded;
 use postrider::sinks::jsonl::JsonLines;
-use postrider::sqlserver::{SqlServerOptions, SqlServerStore};
+use postrider::sqlserver::{SqlServerConfig, SqlServerStore};
 use tokio::signal::ctrl_c;
 
 #[derive(serde::Serialize, DomainEvent)]
@@ -21,7 +21,7 @@ struct OrderPlaced {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = std::env::var("DATABASE_URL")?;
-    let store = SqlServerStore::open(SqlServerOptions::new(url)).await?;
+    let store = SqlServerStore::open(SqlServerConfig::new(url)).await?;
 
     let mut tx = store.connect().await?;
     tx.begin_transaction().await?;

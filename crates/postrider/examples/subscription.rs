@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use postrider::relay::{CancellationToken, SubscriptionOptions, feed_of, this_process};
-use postrider::sqlite::{SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteConfig, SqliteStore};
 use postrider::{ConsumerName, DomainEvent, Subscription};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -21,7 +21,7 @@ struct TemperatureRead {
 
 #[tokio::main]
 async fn main() -> Result<(), AnyError> {
-    let store = SqliteStore::open(SqliteOptions::new("readings.db")).await?;
+    let store = SqliteStore::open(SqliteConfig::new("readings.db")).await?;
     let mut events = Vec::new();
     for celsius in 19..=21 {
         events.push(TemperatureRead { room: "kitchen", celsius }.to_event()?);

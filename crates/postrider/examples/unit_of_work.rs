@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use postrider::sqlite::{SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteConfig, SqliteStore};
 use postrider::{
     CommitError, DomainEvent, Entity, EntityRead, PendingEvents, Repository, SystemClock,
     UnitOfWork,
@@ -58,7 +58,7 @@ struct ContactRenamed {
 
 #[tokio::main]
 async fn main() -> Result<(), AnyError> {
-    let store = Arc::new(SqliteStore::open(SqliteOptions::new("contacts.db")).await?);
+    let store = Arc::new(SqliteStore::open(SqliteConfig::new("contacts.db")).await?);
     let mut work = UnitOfWork::new(Arc::clone(&store), Arc::new(SystemClock));
     work.on::<ContactRenamed>(|event, _| {
         Box::pin(async move {

@@ -56,7 +56,7 @@ impl Account {
         let runtime = runtime.context("start a runtime")?;
         let mut config = CosmosConfig::new(emulator.connection_string(), DATABASE, CONTAINER);
         LEASES.clone_into(&mut config.lease_container);
-        let store = runtime.block_on(CosmosStore::open(&config)).context("open the store")?;
+        let store = runtime.block_on(CosmosStore::open(config)).context("open the store")?;
         Ok(Self { emulator, store, runtime })
     }
 

@@ -18,7 +18,7 @@ use postrider_core::{DeadLetterFilter, DeadLetters, EventId};
 use postrider_servers::postgres::Server;
 use postrider_store_postgres::tokio_postgres::types::{ToSql, Type};
 use postrider_store_postgres::tokio_postgres::{Client, NoTls, Row};
-use postrider_store_postgres::{PostgresOptions, PostgresStore, SchemaOnOpen};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, SchemaOnOpen};
 use uuid::Uuid;
 
 use super::history::{Committed, Covered, Past, Place, SINK, Takeover, WRITER_HEADER};
@@ -151,7 +151,7 @@ impl PostgresData {
             .build()
             .context("start the runtime")?;
         let cluster = Cluster::start(schedule, templates)?;
-        let options = PostgresOptions::new(cluster.direct_url()).partitions(schedule.partitions);
+        let options = PostgresConfig::new(cluster.direct_url()).partitions(schedule.partitions);
         // Its connections end with it, before the server is disturbed.
         drop(runtime.block_on(PostgresStore::open(options)).context("open the store")?);
         let data = Self {
@@ -258,7 +258,7 @@ impl PostgresData {
         let mut open = self.store.borrow_mut();
         self.runtime.block_on(async {
             if open.is_none() {
-                let options = PostgresOptions::new(self.cluster().direct_url())
+                let options = PostgresConfig::new(self.cluster().direct_url())
                     .on_open(SchemaOnOpen::Require)
                     .connections(1)
                     .statement_timeout(Duration::from_secs(2));

@@ -11,7 +11,7 @@ use postrider_conformance::sink::Delivered;
 use postrider_core::ulid::Ulid;
 use postrider_core::{DeadLetterFilter, DeadLetters, PartitionId};
 use postrider_store_sqlite::rusqlite::{Connection, OpenFlags};
-use postrider_store_sqlite::{SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use super::history::{Committed, Covered, Place, SINK, Takeover, WRITER_HEADER, event_id};
 
@@ -66,7 +66,7 @@ impl SqliteData {
             .enable_all()
             .build()
             .context("start the runtime")?;
-        let options = SqliteOptions::new(&path).partitions(partitions).readers(1);
+        let options = SqliteConfig::new(&path).partitions(partitions).readers(1);
         let store = runtime.block_on(SqliteStore::open(options)).context("open the store")?;
         let connection = connect(&path)?;
         connection.execute_batch(TABLES).context("make the truth's tables")?;

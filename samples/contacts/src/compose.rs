@@ -10,11 +10,11 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 #[cfg(feature = "cosmos")]
 use postrider::cosmos::{CosmosConfig, CosmosStore, create_containers};
-use postrider::postgres::{PostgresOptions, PostgresStore};
+use postrider::postgres::{PostgresConfig, PostgresStore};
 use postrider::sinks::webhook::verify::Verifier;
-use postrider::sqlite::{SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteConfig, SqliteStore};
 #[cfg(feature = "sqlserver")]
-use postrider::sqlserver::{SqlServerOptions, SqlServerStore};
+use postrider::sqlserver::{SqlServerConfig, SqlServerStore};
 use postrider::{DocumentStore, SystemClock};
 use tokio_util::sync::CancellationToken;
 
@@ -57,21 +57,21 @@ async fn open_store(
 ) -> anyhow::Result<(Arc<dyn DocumentStore>, Arc<dyn Journal>)> {
     match store {
         StoreConfig::Sqlite { path, busy_timeout } => {
-            let options = SqliteOptions::new(&path).busy_timeout(busy_timeout);
+            let options = SqliteConfig::new(&path).busy_timeout(busy_timeout);
             let place = || format!("open the database {}", path.display());
             let store = SqliteStore::open(options).await.with_context(place)?;
             let journal = SqliteJournal::open(store.clone(), path.clone()).await;
             Ok((Arc::new(store), Arc::new(journal.with_context(place)?)))
         }
         StoreConfig::Postgres { url, busy_timeout } => {
-            let options = PostgresOptions::new(url.expose()).statement_timeout(busy_timeout);
+            let options = PostgresConfig::new(url.expose()).statement_timeout(busy_timeout);
             let store = PostgresStore::open(options).await.context("open the database")?;
             let journal = PostgresJournal::open(store.clone()).await;
             Ok((Arc::new(store), Arc::new(journal.context("open the journal")?)))
         }
         #[cfg(feature = "sqlserver")]
         StoreConfig::SqlServer { url, busy_timeout, journal } => {
-            let options = SqlServerOptions::new(url.expose()).statement_timeout(busy_timeout);
+            let options = SqlServerConfig::new(url.expose()).statement_timeout(busy_timeout);
             let store = SqlServerStore::open(options).await.context("open the database")?;
             Ok((Arc::new(store), open_journal(journal).await?))
         }
@@ -81,7 +81,7 @@ async fn open_store(
             // Of every event here: documents need not name it.
             config.topic = TOPIC.to_owned();
             create_containers(&config).await.context("make the container")?;
-            let store = CosmosStore::open(&config).await.context("open the container")?;
+            let store = CosmosStore::open(config).await.context("open the container")?;
             Ok((Arc::new(store), open_journal(journal).await?))
         }
     }
@@ -91,6 +91,6 @@ async fn open_store(
 #[cfg(any(feature = "cosmos", feature = "sqlserver"))]
 async fn open_journal(path: std::path::PathBuf) -> anyhow::Result<Arc<dyn Journal>> {
     let place = || format!("open the journal {}", path.display());
-    let file = SqliteStore::open(SqliteOptions::new(&path)).await.with_context(place)?;
+    let file = SqliteStore::open(SqliteConfig::new(&path)).await.with_context(place)?;
     Ok(Arc::new(SqliteJournal::open(file, path.clone()).await.with_context(place)?))
 }

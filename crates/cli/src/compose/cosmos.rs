@@ -34,7 +34,7 @@ impl SourceAdapter for AdapterOf<CosmosConfig> {
         Box::pin(async move {
             let config = CosmosConfig::read(section);
             let poll = config.to_poll_interval();
-            let store = CosmosStore::open(&config).await?;
+            let store = CosmosStore::open(config).await?;
             Ok(Opened::from_feed(store, poll, self.describe(section), LAYOUT, |store| async move {
                 Ok(Advice { attention: store.advice().await?, weaker: Vec::new() })
             }))

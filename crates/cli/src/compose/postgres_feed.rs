@@ -8,28 +8,28 @@ use std::sync::Arc;
 use postrider_core::{PollInterval, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_postgres::{
-    PayloadType, PostgresOptions, PostgresStore, SCHEMA_VERSION, schema_sql,
+    PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
 use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
 use crate::output::escape;
 
-impl SourceAdapter for AdapterOf<PostgresOptions> {
+impl SourceAdapter for AdapterOf<PostgresConfig> {
     fn describe(&self, section: &Section) -> String {
         describe_outbox("postgres-feed", section)
     }
 
     fn check(&self, section: &Section) -> Result<()> {
-        PostgresOptions::read(section).check()
+        PostgresConfig::read(section).check()
     }
 
     fn schema_sql(&self, section: &Section) -> Result<String> {
-        Ok(schema_sql(&PostgresOptions::read(section)))
+        Ok(schema_sql(&PostgresConfig::read(section)))
     }
 
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {
         Box::pin(async move {
-            let store = PostgresStore::open(PostgresOptions::read(section).on_open(schema)).await?;
+            let store = PostgresStore::open(PostgresConfig::read(section).on_open(schema)).await?;
             let payload = read_given_payload(section);
             let shown = self.describe(section);
             let advise = move |store: Arc<PostgresStore>| async move {
@@ -41,13 +41,13 @@ impl SourceAdapter for AdapterOf<PostgresOptions> {
 }
 
 pub(super) fn describe_outbox(kind: &str, section: &Section) -> String {
-    let config = PostgresOptions::read(section);
+    let config = PostgresConfig::read(section);
     format!("{kind} {}.{}", escape(&config.schema), escape(&config.outbox))
 }
 
 /// Returns `payload` if the file names it.
 pub(super) fn read_given_payload(section: &Section) -> Option<PayloadType> {
-    section.place_of("payload").map(|_| PostgresOptions::read(section).payload)
+    section.place_of("payload").map(|_| PostgresConfig::read(section).payload)
 }
 
 /// Adds the advice that applies to both the feed and the log to `weaker`.

@@ -12,9 +12,9 @@ use futures_util::future::BoxFuture;
 use postrider_core::{ConsumerName, Result, SchemaOnOpen, StartFrom};
 use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_wal::{
-    MirrorReport, PostgresWal, SlotStanding, WalOptions, WalReport, wal_schema_sql,
+    MirrorReport, PostgresWal, SlotStanding, WalConfig, WalReport, wal_schema_sql,
 };
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use super::adapter::{AdapterOf, Opened, Opening, SourceAdapter};
 use super::log::{Log, LogConsumer, LogMirror, LogStanding, MirrorConsumer};
@@ -25,23 +25,23 @@ const WATCHED: Duration = Duration::from_secs(1);
 
 /// The settings of the database and of its log, which share one section.
 pub(super) struct WalSource {
-    database: PostgresOptions,
-    log: WalOptions,
+    database: PostgresConfig,
+    log: WalConfig,
 }
 
 impl Settings for WalSource {
-    const DOC: &str = WalOptions::DOC;
+    const DOC: &str = WalConfig::DOC;
 
     /// The log is one partition and has no ticks.
     fn keys() -> Vec<&'static Key> {
-        let mut keys = [PostgresOptions::keys(), WalOptions::keys()].concat();
+        let mut keys = [PostgresConfig::keys(), WalConfig::keys()].concat();
         keys.retain(|key| !["partitions", "tick_interval"].contains(&key.name));
         keys
     }
 
     fn read(section: &Section) -> Self {
-        let database = PostgresOptions::read(section);
-        let mut log = WalOptions::read(section);
+        let database = PostgresConfig::read(section);
+        let mut log = WalConfig::read(section);
         log.mirror_database = log.mirror_database.map(|mirror| mirror.tls(database.tls.clone()));
         Self { database, log }
     }

@@ -7,14 +7,14 @@ use std::path::PathBuf;
 
 use postrider_core::{Error, PollInterval, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
-use postrider_store_sqlite::{SCHEMA_VERSION, SqliteOptions, SqliteStore, schema_sql};
+use postrider_store_sqlite::{SCHEMA_VERSION, SqliteConfig, SqliteStore, schema_sql};
 
 use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
 use crate::output::escape;
 
 /// Reads the settings, and turns `url` into a path.
-fn read_config(section: &Section) -> Result<SqliteOptions> {
-    let config = SqliteOptions::read(section);
+fn read_config(section: &Section) -> Result<SqliteConfig> {
+    let config = SqliteConfig::read(section);
     let url = config.path.to_string_lossy();
     // Another database's URL may hold a password, so no error repeats it.
     if url.contains("://") && !url.starts_with("sqlite://") {
@@ -37,7 +37,7 @@ fn is_uri(path: &str) -> bool {
     path.starts_with("file:")
 }
 
-impl SourceAdapter for AdapterOf<SqliteOptions> {
+impl SourceAdapter for AdapterOf<SqliteConfig> {
     fn describe(&self, section: &Section) -> String {
         let path = read_config(section).map(|config| config.path).unwrap_or_default();
         format!("sqlite {}", escape(&path.to_string_lossy()))

@@ -5,27 +5,27 @@
 
 use postrider_core::{Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
-use postrider_store_sqlserver::{SCHEMA_VERSION, SqlServerOptions, SqlServerStore, schema_sql};
+use postrider_store_sqlserver::{SCHEMA_VERSION, SqlServerConfig, SqlServerStore, schema_sql};
 
 use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
 use crate::output::escape;
 
-impl SourceAdapter for AdapterOf<SqlServerOptions> {
+impl SourceAdapter for AdapterOf<SqlServerConfig> {
     fn describe(&self, section: &Section) -> String {
-        format!("sqlserver {}.outbox", escape(&SqlServerOptions::read(section).schema))
+        format!("sqlserver {}.outbox", escape(&SqlServerConfig::read(section).schema))
     }
 
     fn check(&self, section: &Section) -> Result<()> {
-        SqlServerOptions::read(section).check()
+        SqlServerConfig::read(section).check()
     }
 
     fn schema_sql(&self, section: &Section) -> Result<String> {
-        Ok(schema_sql(&SqlServerOptions::read(section)))
+        Ok(schema_sql(&SqlServerConfig::read(section)))
     }
 
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {
         Box::pin(async move {
-            let config = SqlServerOptions::read(section).on_open(schema);
+            let config = SqlServerConfig::read(section).on_open(schema);
             let poll = config.to_poll_interval();
             let store = SqlServerStore::open(config).await?;
             let shown = self.describe(section);

@@ -4,7 +4,7 @@
 use std::net::TcpListener;
 
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
-use postrider_store_sqlserver::{SchemaOnOpen, SqlServerOptions, SqlServerStore};
+use postrider_store_sqlserver::{SchemaOnOpen, SqlServerConfig, SqlServerStore};
 use rustix::process::Signal;
 use uuid::Uuid;
 
@@ -96,7 +96,7 @@ fn what_was_appended_arrives_once_and_in_order() {
     assert!(done.out.contains("is ready, with 4 partitions"), "{}", done.out);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let options = SqlServerOptions::new(url).schema(schema).on_open(SchemaOnOpen::Require);
+        let options = SqlServerConfig::new(url).schema(schema).on_open(SchemaOnOpen::Require);
         let store = SqlServerStore::open(options).await.expect("it is there");
         for round in 0..20 {
             let outbox = store.outbox();

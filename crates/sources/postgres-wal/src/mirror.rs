@@ -18,9 +18,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
 
+use crate::config::WalConfig;
 use crate::history::{self, History};
 use crate::ledger::Delivered;
-use crate::options::WalOptions;
 use crate::shared::{Books, Wal};
 use database::MirrorDatabase;
 use facts::{Facts, Owner};
@@ -102,7 +102,7 @@ impl Mirror {
     ///
     /// # Errors
     /// `Permanent` for an address that is none.
-    pub(crate) fn new(options: &WalOptions) -> Result<Option<Self>> {
+    pub(crate) fn new(options: &WalConfig) -> Result<Option<Self>> {
         let target = match (&options.mirror_file, &options.mirror_database) {
             (Some(path), _) => Target::File(Arc::new(MirrorFile::new(path.clone()))),
             (None, Some(database)) => Target::Database(MirrorDatabase::new(database)?),

@@ -7,11 +7,11 @@
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Walsender;
 use postrider_store_postgres::internal::{literal, names_of, only_row};
-use postrider_store_postgres::{PostgresOptions, schema_sql};
+use postrider_store_postgres::{PostgresConfig, schema_sql};
 
 use crate::shared::Wal;
 use crate::slot::{self, Publication, SlotState, publication_sql};
-use crate::{PostgresWal, WalOptions};
+use crate::{PostgresWal, WalConfig};
 
 /// Tables of the outbox whose rows are not in the log.
 pub(crate) const UNLOGGED: &str =
@@ -37,7 +37,7 @@ const NOT_KEPT: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relna
 ///
 /// # Errors
 /// `Permanent` for impossible options.
-pub fn wal_schema_sql(options: &PostgresOptions, wal: &WalOptions) -> Result<String> {
+pub fn wal_schema_sql(options: &PostgresConfig, wal: &WalConfig) -> Result<String> {
     let names = names_of(options);
     let wal = wal.clone().checked(names.outbox())?;
     let schema = schema_sql(options);
@@ -45,7 +45,7 @@ pub fn wal_schema_sql(options: &PostgresOptions, wal: &WalOptions) -> Result<Str
     Ok(format!("{schema}\n{};\n", publication_sql(&wal.publication, table.as_deref())))
 }
 
-impl WalOptions {
+impl WalConfig {
     /// Refuses impossible options of this outbox without connecting.
     ///
     /// # Errors

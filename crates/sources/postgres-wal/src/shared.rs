@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 use crate::hub::Hub;
 use crate::ledger::{Base, Ledger};
 use crate::position::WalPlace;
-use crate::{WalOptions, adopted, counts, slot};
+use crate::{WalConfig, adopted, counts, slot};
 
 /// What readers, the stream and the checkpoints share.
 pub(crate) struct Wal {
     pub(crate) store: Database,
-    pub(crate) options: WalOptions,
+    pub(crate) options: WalConfig,
     pub(crate) hub: Hub,
     pub(crate) books: Mutex<HashMap<ConsumerName, Arc<Books>>>,
     pub(crate) counts: counts::Counters,

@@ -21,7 +21,7 @@ use crate::mirror::{self, Beginning, Mirror};
 use crate::position::{PARTITION, WalPlace};
 use crate::reader::WalReader;
 use crate::shared::{Books, Wal};
-use crate::{WalOptions, checkpoints, counts, session};
+use crate::{WalConfig, checkpoints, counts, session};
 
 /// An outbox as the server's log shows it, and all that a relay keeps for it.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ impl PostgresWal {
     ///
     /// # Errors
     /// `Permanent` for impossible options.
-    pub fn new(store: PostgresStore, options: WalOptions) -> Result<Self> {
+    pub fn new(store: PostgresStore, options: WalConfig) -> Result<Self> {
         let store = Database(store);
         let options = options.checked(store.names().outbox())?;
         let books = Mutex::default();

@@ -101,14 +101,14 @@ impl CosmosStore {
     /// # Errors
     /// `Permanent` for settings that can't be, a key that is refused, or a container that does not
     /// exist; `Transient` if the account can't be reached.
-    pub async fn open(config: &CosmosConfig) -> Result<Self> {
+    pub async fn open(config: CosmosConfig) -> Result<Self> {
         let health = Arc::default();
-        let (containers, properties) = connect::open(config, &health).await?;
+        let (containers, properties) = connect::open(&config, &health).await?;
         let connection = Arc::new(connection::Connection::new(config.clone(), health, containers));
         let kept = format!("{}/{}", config.database, config.container);
         let control = control::Control::new(Arc::clone(&connection), kept);
         let inner = Inner {
-            account: connect::host(config)?,
+            account: connect::host(&config)?,
             database_name: config.database.clone(),
             connection,
             container_name: config.container.clone(),

@@ -34,7 +34,7 @@ choices!(PayloadType { Bytea = "bytea", Json = "json" });
 /// The settings of a [`PostgresStore`](crate::PostgresStore).
 #[derive(Debug, Clone, Settings)]
 #[non_exhaustive]
-pub struct PostgresOptions {
+pub struct PostgresConfig {
     /// The database: `postgres://user:password@host:5432/name`, or libpq's `key=value` words.
     /// Several hosts, separated by commas, are tried in order.
     ///
@@ -82,7 +82,7 @@ pub struct PostgresOptions {
 }
 
 /// As the value of one key, such as `mirror_url`, a database is its URL.
-impl Setting for PostgresOptions {
+impl Setting for PostgresConfig {
     const SHAPE: Shape = Shape::Secret;
 
     fn from_value(value: Value) -> Self {
@@ -90,7 +90,7 @@ impl Setting for PostgresOptions {
     }
 }
 
-impl PostgresOptions {
+impl PostgresConfig {
     /// Refuses what can't work, before anything is connected to.
     ///
     /// # Errors

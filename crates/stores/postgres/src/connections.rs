@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel, Row, Transaction};
 
-use crate::config::PostgresOptions;
+use crate::config::PostgresConfig;
 use crate::error::{breaks_all_connections, breaks_connection, driver_error, failed};
 use crate::server::{Connection, IDENTIFY, Servers, sighting};
 use crate::statement::{Param, query_rows};
@@ -56,7 +56,7 @@ enum Trouble {
 
 impl Connections {
     /// Creates an empty pool; it connects on first use.
-    pub fn new(options: &PostgresOptions) -> Result<Self> {
+    pub fn new(options: &PostgresConfig) -> Result<Self> {
         let world = Arc::new(World::default());
         let servers = Servers::new(options, Arc::clone(&world))?;
         let pool = Pool::builder(servers)

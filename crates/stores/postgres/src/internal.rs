@@ -15,7 +15,7 @@ pub use crate::names::{Names, identifier, literal};
 pub use crate::row::{Columns, Decoder};
 pub use crate::server::Connection;
 pub use crate::statement::{Param, only_row, query_rows};
-use crate::{PostgresOptions, PostgresStore};
+use crate::{PostgresConfig, PostgresStore};
 
 /// A store, with access to its internals.
 pub struct Database(pub PostgresStore);
@@ -64,11 +64,11 @@ impl Database {
 }
 
 /// Parses the address in `options`.
-pub fn address_of(options: &PostgresOptions) -> Result<Address> {
+pub fn address_of(options: &PostgresConfig) -> Result<Address> {
     options.address()
 }
 
 /// Returns the names of the outbox that `options` would create.
-pub fn names_of(options: &PostgresOptions) -> Names {
+pub fn names_of(options: &PostgresConfig) -> Names {
     Names::new(&options.schema, &options.outbox, options.payload)
 }

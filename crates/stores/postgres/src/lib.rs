@@ -41,7 +41,7 @@ use std::sync::Arc;
 
 use postrider_core::Result;
 
-pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresOptions};
+pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresConfig};
 pub use deadpool_postgres;
 pub use driver::OutboxTransaction;
 pub use error::postgres_error;
@@ -65,7 +65,7 @@ impl PostgresStore {
     /// `Corrupt` for tables of a newer version; `Permanent` for impossible options, missing tables,
     /// a refused login, a server older than 14, or a sequence that would lose events; `Transient`
     /// when the server can't be reached.
-    pub async fn open(options: PostgresOptions) -> Result<Self> {
+    pub async fn open(options: PostgresConfig) -> Result<Self> {
         options.check()?;
         let connections = Arc::new(Connections::new(&options)?);
         let names = migrate::open(&connections, &options).await?;

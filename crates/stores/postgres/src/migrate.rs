@@ -10,7 +10,7 @@ use postrider_core::{Error, Result};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
 
-use crate::config::{PayloadType, PostgresOptions};
+use crate::config::{PayloadType, PostgresConfig};
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
@@ -66,7 +66,7 @@ END $do$;
 ";
 
 /// All SQL that opening runs on a database without the tables, for review. It may be run by hand.
-pub fn schema_sql(options: &PostgresOptions) -> String {
+pub fn schema_sql(options: &PostgresConfig) -> String {
     let names = Names::new(&options.schema, &options.outbox, options.payload);
     let mut text = format!("BEGIN;\n{}", names.fill(VERSIONS));
     for (part, list) in [("", OF_SCHEMA), (names.outbox(), OF_OUTBOX)] {
@@ -222,7 +222,7 @@ async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
 #[inline(never)]
 pub(crate) fn open<'a>(
     connections: &'a Connections,
-    options: &'a PostgresOptions,
+    options: &'a PostgresConfig,
 ) -> BoxFuture<'a, Result<Names>> {
     Box::pin(async move {
         let options = options.clone();
@@ -230,7 +230,7 @@ pub(crate) fn open<'a>(
     })
 }
 
-async fn open_in(tx: &Transaction<'_>, options: PostgresOptions) -> Result<Names> {
+async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Names> {
     use postrider_core::SchemaOnOpen::{Migrate, Require};
     let place = "create Postrider's tables";
     let mut names = Names::new(&options.schema, &options.outbox, options.payload);
@@ -265,7 +265,7 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresOptions) -> Result<Names
     Ok(names)
 }
 
-fn names_of(options: &PostgresOptions, found: &Found) -> Names {
+fn names_of(options: &PostgresConfig, found: &Found) -> Names {
     let payload = found.payload.unwrap_or(options.payload);
     Names::new(&options.schema, &options.outbox, payload)
 }

@@ -10,7 +10,7 @@ use crate::PostgresStore;
 use crate::append::append_in;
 #[cfg(feature = "sqlx")]
 use crate::append_sqlx::append_sqlx;
-use crate::config::{PayloadType, PostgresOptions};
+use crate::config::{PayloadType, PostgresConfig};
 use crate::driver::{Driver, OutboxTransaction};
 use crate::names::Names;
 
@@ -48,7 +48,7 @@ impl Outbox {
     /// # Errors
     /// `Permanent` for a name that no outbox can have.
     pub fn new(schema: &str, outbox: &str) -> Result<Self> {
-        PostgresOptions::new("").schema(schema).outbox(outbox).check_names()?;
+        PostgresConfig::new("").schema(schema).outbox(outbox).check_names()?;
         Ok(Self { names: Names::new(schema, outbox, PayloadType::default()) })
     }
 

@@ -22,7 +22,7 @@ use tokio_postgres::{Client, Config, Row, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use uuid::Uuid;
 
-use crate::config::PostgresOptions;
+use crate::config::PostgresConfig;
 use crate::error::{connect_error, failed};
 use crate::statement::{Param, only_row, query_rows};
 use crate::world::{Sighting, World, WorldNumber};
@@ -113,7 +113,7 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    pub(crate) fn new(options: &PostgresOptions, world: Arc<World>) -> Result<Self> {
+    pub(crate) fn new(options: &PostgresConfig, world: Arc<World>) -> Result<Self> {
         let milliseconds = options.statement_timeout.as_millis();
         // The server ends what a client that vanished has left: an idle transaction by its
         // time-out, a waiting statement within a second, a dead connection by TCP's own means.

@@ -10,7 +10,7 @@ use postrider_core::{
     BatchLimit, ContentType, EventType, Feed, Key, NewEvent, PartitionId, Position, Topic,
 };
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
-use postrider_store_sqlite::{Outbox, SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
 
 const PAIRS: usize = 11;
 const TRANSACTIONS: usize = 150;
@@ -142,7 +142,7 @@ async fn main() -> Anything {
     let parent = std::env::args().nth(1).unwrap_or_else(|| ".".into());
     let folder = tempfile::tempdir_in(parent)?;
     let path = folder.path().join("measure.db");
-    let store = SqliteStore::open(SqliteOptions::new(&path)).await?;
+    let store = SqliteStore::open(SqliteConfig::new(&path)).await?;
     append_cost(&path)?;
     read_cost(&store).await?;
     waiting_cost(&store).await;

@@ -30,7 +30,7 @@ choices!(Synchronous { Full = "full", Normal = "normal" });
 /// The settings of a [`SqliteStore`](crate::SqliteStore).
 #[derive(Debug, Clone, Settings)]
 #[non_exhaustive]
-pub struct SqliteOptions {
+pub struct SqliteConfig {
     /// The path of the database file. In `postrider.toml` it may start with `sqlite:`.
     ///
     /// A missing file is created. A path that starts with `file:` is read as SQLite's URI.
@@ -60,7 +60,7 @@ pub struct SqliteOptions {
     pub clock_offset: ClockOffset,
 }
 
-impl SqliteOptions {
+impl SqliteConfig {
     /// Checks the settings without touching any file.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::{JoinError, JoinHandle};
 
-use crate::config::{SqliteOptions, Synchronous};
+use crate::config::{SqliteConfig, Synchronous};
 use crate::error::failed;
 
 /// Prepared statements kept per connection: all of this crate's, with room to spare.
@@ -26,13 +26,13 @@ const STATEMENTS: usize = 128;
 const CACHE_SIZE: i64 = -512;
 
 /// Opens a connection with the store's settings.
-pub(crate) fn connect(options: &SqliteOptions) -> Result<Connection> {
+pub(crate) fn connect(options: &SqliteConfig) -> Result<Connection> {
     let connection = Connection::open(&options.path).map_err(failed("open the database"))?;
     configure(&connection, options)?;
     Ok(connection)
 }
 
-fn configure(connection: &Connection, options: &SqliteOptions) -> Result<()> {
+fn configure(connection: &Connection, options: &SqliteConfig) -> Result<()> {
     let place = "set up the connection";
     connection.set_prepared_statement_cache_capacity(STATEMENTS);
     connection.busy_timeout(options.busy_timeout).map_err(failed(place))?;
@@ -80,11 +80,11 @@ pub(crate) struct Connections {
     writer: Arc<Mutex<Connection>>,
     free_readers: Arc<StdMutex<Vec<Connection>>>,
     permits: Arc<Semaphore>,
-    options: SqliteOptions,
+    options: SqliteConfig,
 }
 
 impl Connections {
-    pub(crate) fn new(writer: Connection, options: &SqliteOptions) -> Self {
+    pub(crate) fn new(writer: Connection, options: &SqliteConfig) -> Self {
         Self {
             writer: Arc::new(Mutex::new(writer)),
             free_readers: Arc::default(),

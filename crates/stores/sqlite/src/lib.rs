@@ -32,7 +32,7 @@ use postrider_core::{Error, Result};
 use rusqlite::Transaction;
 
 pub use clock::ClockOffset;
-pub use config::{SqliteOptions, Synchronous};
+pub use config::{SqliteConfig, Synchronous};
 pub use error::sqlite_error;
 pub use inbox::SqliteInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
@@ -73,7 +73,7 @@ impl SqliteStore {
     /// `Corrupt` for tables of a newer version, a damaged file or another kind of file;
     /// `Permanent` for impossible options or a file that cannot be opened or written;
     /// `Transient` when the database stays locked or the disk is full.
-    pub async fn open(options: SqliteOptions) -> Result<Self> {
+    pub async fn open(options: SqliteConfig) -> Result<Self> {
         options.check()?;
         let opening = options.clone();
         let opened = connections::run_blocking(move || -> Result<_> {

@@ -12,7 +12,7 @@ use rusqlite::Connection;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
-use crate::config::SqliteOptions;
+use crate::config::SqliteConfig;
 use crate::connections::connect;
 use crate::place::head;
 
@@ -27,7 +27,7 @@ pub(crate) struct Wakeup {
     bell: Notify,
     rung_at: StdMutex<Option<Instant>>,
     look_out: Mutex<Option<LookOut>>,
-    options: SqliteOptions,
+    options: SqliteConfig,
 }
 
 /// A connection of its own, because `PRAGMA data_version` compares only with itself.
@@ -38,7 +38,7 @@ struct LookOut {
 }
 
 impl LookOut {
-    fn open(options: &SqliteOptions) -> Result<Self> {
+    fn open(options: &SqliteConfig) -> Result<Self> {
         let options = options.clone().busy_timeout(Duration::ZERO);
         let connection = connect(&options)?;
         let mut look_out = Self { connection, data_version: -1, head_seq: -1 };
@@ -70,7 +70,7 @@ impl LookOut {
 }
 
 impl Wakeup {
-    pub(crate) fn new(options: &SqliteOptions) -> Arc<Self> {
+    pub(crate) fn new(options: &SqliteConfig) -> Arc<Self> {
         Arc::new(Self {
             bell: Notify::new(),
             rung_at: StdMutex::default(),

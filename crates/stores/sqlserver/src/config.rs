@@ -35,7 +35,7 @@ choices!(Auth { Sql = "sql", Entra = "entra" });
 /// The settings of a [`SqlServerStore`](crate::SqlServerStore).
 #[derive(Debug, Clone, Settings)]
 #[non_exhaustive]
-pub struct SqlServerOptions {
+pub struct SqlServerConfig {
     /// A connection string in ADO.NET's form: `Server=host,1433;Database=name;User
     /// ID=…;Password=…`. Put a value that contains `;` in single quotes.
     ///
@@ -81,7 +81,7 @@ pub struct SqlServerOptions {
     pub access_tokens: Option<Arc<dyn AccessTokens>>,
 }
 
-impl SqlServerOptions {
+impl SqlServerConfig {
     /// Returns the waits for a `FeedSource`: 5 ms after an event, doubling up to `poll_interval`.
     pub fn to_poll_interval(&self) -> PollInterval {
         PollInterval { busy: Duration::from_millis(5), idle: self.poll_interval }
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn impossible_options_are_refused_before_any_connection() {
-        let good = || SqlServerOptions::new("Server=db;User ID=a;Password=b");
+        let good = || SqlServerConfig::new("Server=db;User ID=a;Password=b");
         good().check().expect("well formed");
         for (options, says) in [
             (good().schema(""), "schema"),
@@ -169,8 +169,8 @@ mod tests {
             (good().connections(0), "connections"),
             (good().statement_timeout(Duration::from_millis(1)), "statement_timeout"),
             (good().connect_timeout(Duration::ZERO), "connect_timeout"),
-            (SqlServerOptions::new("Server=db"), "name the login"),
-            (SqlServerOptions::new("Database=db"), "name the server"),
+            (SqlServerConfig::new("Server=db"), "name the login"),
+            (SqlServerConfig::new("Database=db"), "name the server"),
         ] {
             let error = options.check().expect_err("impossible");
             assert!(error.to_string().contains(says), "{error}");

@@ -26,7 +26,7 @@ use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
 use crate::address::{Address, Encryption, place_name};
-use crate::config::SqlServerOptions;
+use crate::config::SqlServerConfig;
 use crate::error::{breaks_connection, failed, is_deadlock, is_duplicate, sqlserver_error};
 use crate::tokens::AccessTokens;
 
@@ -68,7 +68,7 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    fn new(options: &SqlServerOptions) -> Result<Self> {
+    fn new(options: &SqlServerConfig) -> Result<Self> {
         let address = options.address()?;
         Ok(Self {
             connect_timeout: address.connect_timeout.unwrap_or(options.connect_timeout),
@@ -217,7 +217,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new(options: &SqlServerOptions) -> Result<Self> {
+    pub(crate) fn new(options: &SqlServerConfig) -> Result<Self> {
         let servers = Servers::new(options)?;
         let timeout = servers.statement_timeout;
         let pool = Pool::builder(servers)

@@ -36,7 +36,7 @@ use postrider_core::{Error, Result};
 use tokio::sync::Notify;
 
 pub use append::Outbox;
-pub use config::{Auth, MAX_SCHEMA_NAME_CHARS, SqlServerOptions};
+pub use config::{Auth, MAX_SCHEMA_NAME_CHARS, SqlServerConfig};
 #[cfg(feature = "entra")]
 pub use entra::entra_tokens;
 pub use error::sqlserver_error;
@@ -79,7 +79,7 @@ impl SqlServerStore {
     /// # Errors
     /// `Corrupt` for tables of a newer version; `Permanent` for impossible options, missing tables
     /// or a refused login; `Transient` when the server can't be reached.
-    pub async fn open(options: SqlServerOptions) -> Result<Self> {
+    pub async fn open(options: SqlServerConfig) -> Result<Self> {
         options.check()?;
         let connections = Connections::new(&options)?;
         let names = Names::new(&options.schema);

@@ -8,7 +8,7 @@
 use postrider_core::{Error, Result, SchemaOnOpen};
 use uuid::Uuid;
 
-use crate::config::SqlServerOptions;
+use crate::config::SqlServerConfig;
 use crate::connections::{Connections, Param, Sets};
 use crate::error::short_answer;
 use crate::names::Names;
@@ -26,7 +26,7 @@ pub const SCHEMA_VERSION: i64 = 2;
 
 /// All SQL that [`SqlServerStore::open`](crate::SqlServerStore::open) runs on a new database, for
 /// review: for `sqlcmd`, or any tool that ends a batch at a line `go`.
-pub fn schema_sql(options: &SqlServerOptions) -> String {
+pub fn schema_sql(options: &SqlServerConfig) -> String {
     let names = Names::new(&options.schema);
     let scripts = SCRIPTS.map(|script| names.fill(script).into_owned()).join("\n");
     let first = sql::PARTITION_FIRST.replace("@P1", &options.partitions.to_string());
@@ -108,7 +108,7 @@ async fn identity(connections: &Connections, names: &Names) -> Result<Option<Uui
 /// which store this is.
 pub(crate) async fn open(
     connections: &Connections,
-    options: &SqlServerOptions,
+    options: &SqlServerConfig,
     names: &Names,
 ) -> Result<Uuid> {
     let asked = options.on_open == SchemaOnOpen::Migrate;
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn the_schemas_name_is_the_users() {
-        let options = SqlServerOptions::new("").schema("mail");
+        let options = SqlServerConfig::new("").schema("mail");
         let text = schema_sql(&options);
         assert!(text.contains("[mail].[feed]") && !text.contains("[changefeed]"));
         assert!(text.ends_with("exec [mail].[create_partitions] 8;\ngo\n"), "the last batch");

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use postrider::relay::embedded;
 use postrider::sinks::webhook::{Webhook, WebhookConfig};
-use postrider::sqlite::{SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteConfig, SqliteStore};
 use postrider::{Secret, SystemClock};
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -22,7 +22,7 @@ struct Delivering {
 
 impl Delivering {
     async fn start(service: &Running) -> Self {
-        let store = SqliteStore::open(SqliteOptions::new(service.database())).await;
+        let store = SqliteStore::open(SqliteConfig::new(service.database())).await;
         let url = Secret::new(format!("{}/webhooks/contacts", service.base));
         let mut config = WebhookConfig::new(url).signing_keys(vec![secret(KEY)]);
         config.allow_private = true;

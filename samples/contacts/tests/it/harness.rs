@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider::adapter::{BatchLimit, Entry, Feed};
-use postrider::postgres::{PostgresOptions, PostgresStore};
+use postrider::postgres::{PostgresConfig, PostgresStore};
 use postrider::sqlite::rusqlite::Connection;
-use postrider::sqlite::{SqliteOptions, SqliteStore};
+use postrider::sqlite::{SqliteConfig, SqliteStore};
 use postrider::{ConsumerName, Position, Record};
 use postrider_sample_contacts::{Config, StoreConfig, serve};
 use postrider_servers::postgres;
@@ -58,7 +58,7 @@ impl Kept for SqliteFile {
     }
 
     async fn outbox(&self) -> Vec<Record> {
-        let store = SqliteStore::open(SqliteOptions::new(self.path())).await;
+        let store = SqliteStore::open(SqliteConfig::new(self.path())).await;
         sorted(&store.expect("open the store")).await
     }
 }
@@ -87,7 +87,7 @@ impl Kept for PostgresDatabase {
     }
 
     async fn outbox(&self) -> Vec<Record> {
-        let store = PostgresStore::open(PostgresOptions::new(self.0.url())).await;
+        let store = PostgresStore::open(PostgresConfig::new(self.0.url())).await;
         sorted(&store.expect("open the store")).await
     }
 }
@@ -107,7 +107,7 @@ impl CosmosContainer {
         let url = self.account.connection_string();
         let mut config = CosmosConfig::new(url, "contacts", "contacts");
         config.topic = "contacts".to_owned();
-        CosmosStore::open(&config).await.expect("open the container")
+        CosmosStore::open(config).await.expect("open the container")
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use postrider::postgres::{PostgresOptions, PostgresStore};
+use postrider::postgres::{PostgresConfig, PostgresStore};
 use postrider::relay::embedded;
 use postrider::sinks::webhook::{Webhook, WebhookConfig};
 use postrider::{Secret, SystemClock};
@@ -31,7 +31,7 @@ use receiver::{KEY, follow, receiving, secret};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contacts_events_travel_through_a_relay_to_the_receiver() {
     let service = Running::with(receiving).await;
-    let store = PostgresStore::open(PostgresOptions::new(service.kept.url())).await;
+    let store = PostgresStore::open(PostgresConfig::new(service.kept.url())).await;
     let url = Secret::new(format!("{}/webhooks/contacts", service.base));
     let mut config = WebhookConfig::new(url).signing_keys(vec![secret(KEY)]);
     config.allow_private = true;

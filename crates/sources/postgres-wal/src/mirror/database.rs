@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::{code_of, failed};
-use postrider_store_postgres::PostgresOptions;
+use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::internal::{Connections, Param, address_of};
 use tokio_postgres::types::Type;
 
@@ -74,7 +74,7 @@ pub(crate) struct MirrorDatabase {
 impl MirrorDatabase {
     /// # Errors
     /// `Permanent` for an address that is none.
-    pub(crate) fn new(options: &PostgresOptions) -> Result<Self> {
+    pub(crate) fn new(options: &PostgresConfig) -> Result<Self> {
         let options = options.clone().connections(2).statement_timeout(WITHIN);
         let options = options.connect_timeout(WITHIN);
         let names = address_of(&options)?.places.into_iter().map(|place| place.name);

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_source_postgres_wal::{PostgresWal, WalOptions};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_source_postgres_wal::{PostgresWal, WalConfig};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::Client;
 
 use crate::support::*;
@@ -63,12 +63,12 @@ async fn adopted(version: Version, adopt: &str) -> (Cluster, Client) {
 }
 
 async fn store(cluster: &Cluster, outbox: &str) -> PostgresStore {
-    let options = PostgresOptions::new(cluster.database.url()).outbox(outbox);
+    let options = PostgresConfig::new(cluster.database.url()).outbox(outbox);
     PostgresStore::open(options.tick_interval(Duration::ZERO)).await.expect("open")
 }
 
 async fn wal(cluster: &Cluster, outbox: &str) -> PostgresWal {
-    PostgresWal::new(store(cluster, outbox).await, WalOptions::new()).expect("options")
+    PostgresWal::new(store(cluster, outbox).await, WalConfig::new()).expect("options")
 }
 
 /// A consumer in a process of its own.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_source_postgres_wal::WalOptions;
+use postrider_source_postgres_wal::WalConfig;
 
 use crate::support::*;
 use crate::wal_support::*;
@@ -18,7 +18,7 @@ on_both_versions! {
 }
 
 async fn rider(cluster: &Cluster) -> Rider {
-    Rider::new(cluster.wal(WalOptions::new().messages("mine")).await, "sink").await
+    Rider::new(cluster.wal(WalConfig::new().messages("mine")).await, "sink").await
 }
 
 fn emit(payload: &str, rest: &str) -> String {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Server, Version};
-use postrider_source_postgres_wal::{MirrorReport, PostgresWal, WalOptions};
-use postrider_store_postgres::PostgresOptions;
+use postrider_source_postgres_wal::{MirrorReport, PostgresWal, WalConfig};
+use postrider_store_postgres::PostgresConfig;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
@@ -52,11 +52,11 @@ impl Place {
         }
     }
 
-    fn options(&self) -> WalOptions {
+    fn options(&self) -> WalConfig {
         match self {
-            Self::File(_) => WalOptions::new().mirror_file(self.path()),
+            Self::File(_) => WalConfig::new().mirror_file(self.path()),
             Self::Database(database) => {
-                WalOptions::new().mirror_database(PostgresOptions::new(database.url()))
+                WalConfig::new().mirror_database(PostgresConfig::new(database.url()))
             }
         }
     }
@@ -460,7 +460,7 @@ async fn a_copy_that_can_not_be_written_holds_up_nothing(version: Version) {
     let Place::File(folder) = &place else { panic!("a file") };
     let home = folder.path().join("home");
     std::fs::create_dir(&home).expect("made");
-    let options = WalOptions::new().mirror_file(home.join("copy.json"));
+    let options = WalConfig::new().mirror_file(home.join("copy.json"));
     let wal = cluster.wal(options).await;
     wal.prepare().await.expect("ready");
     let mut rider = Rider::from(wal, "sink", StartFrom::Oldest).await;
@@ -508,33 +508,33 @@ async fn a_removed_consumer_is_forgotten_in_the_copy(version: Version) {
 
 async fn a_copy_that_can_not_be_used_is_refused_before_anything_is_read(version: Version) {
     let (cluster, place) = (Cluster::new(version).await, Place::file());
-    let refused = async |options: WalOptions, says: &[&str]| {
+    let refused = async |options: WalConfig, says: &[&str]| {
         let error = cluster.wal(options).await.ready().await.expect_err("refused");
         let text = error.chain();
         for part in says {
             assert!(text.contains(part), "{part}: {text}");
         }
     };
-    cluster.wal(WalOptions::new()).await.prepare().await.expect("a publication");
+    cluster.wal(WalConfig::new()).await.prepare().await.expect("a publication");
     std::fs::write(place.path(), "{\"format\": \"a diary\", \"version\": 1}").expect("written");
     refused(place.options(), &["copy.json", "\"a diary\"", "move it away"]).await;
-    let nowhere = WalOptions::new().mirror_file("/nowhere/at/all/copy.json");
+    let nowhere = WalConfig::new().mirror_file("/nowhere/at/all/copy.json");
     refused(nowhere, &["/nowhere/at/all/copy.json", "take the mirror out"]).await;
-    let own = PostgresOptions::new(cluster.database.url());
-    refused(WalOptions::new().mirror_database(own), &["the source's own database"]).await;
-    let silent = PostgresOptions::new("postgres://someone:hidden@127.0.0.1:1/shop");
-    let options = WalOptions::new().mirror_database(silent);
+    let own = PostgresConfig::new(cluster.database.url());
+    refused(WalConfig::new().mirror_database(own), &["the source's own database"]).await;
+    let silent = PostgresConfig::new("postgres://someone:hidden@127.0.0.1:1/shop");
+    let options = WalConfig::new().mirror_database(silent);
     refused(options, &["the database at 127.0.0.1:1", "can't be used"]).await;
     // A role that may not make the table, and may not use it once it is there.
     let Place::Database(second) = Place::database(version).await else { panic!("a database") };
     let role = format!("plain_{}", second.name());
     second.psql(&format!("create role {role} login")).expect("psql");
     let plain = || {
-        let options = PostgresOptions::new(second.url_as(&role, None));
-        WalOptions::new().mirror_database(options)
+        let options = PostgresConfig::new(second.url_as(&role, None));
+        WalConfig::new().mirror_database(options)
     };
     refused(plain(), &["permission denied"]).await;
-    let made = WalOptions::new().mirror_database(PostgresOptions::new(second.url()));
+    let made = WalConfig::new().mirror_database(PostgresConfig::new(second.url()));
     cluster.wal(made).await.ready().await.expect("made");
     refused(plain(), &["GRANT SELECT, INSERT, UPDATE, DELETE"]).await;
     let granted = format!(

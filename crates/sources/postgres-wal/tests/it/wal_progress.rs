@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_source_postgres_wal::{PostgresWal, WalOptions};
+use postrider_source_postgres_wal::{PostgresWal, WalConfig};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio_postgres::Client;
@@ -91,7 +91,7 @@ impl World {
     }
 
     async fn compare(&self, step: usize) {
-        let wal = self.cluster.wal(WalOptions::new()).await;
+        let wal = self.cluster.wal(WalConfig::new()).await;
         let standings = wal.progress().await.expect("readable");
         let feed = Checkpoints::progress(&self.cluster.store).await.expect("readable");
         assert_eq!(feed, [], "no consumer of the feed");
@@ -191,7 +191,7 @@ async fn pending_with(session: &Client, wal: &PostgresWal, snapshot: &str, numbe
 async fn late_rows_are_pending(version: Version) {
     let world = support::World::new(version, 1).await;
     let store = open_store(&world.database.url()).await;
-    let wal = PostgresWal::new(store, WalOptions::new()).expect("options");
+    let wal = PostgresWal::new(store, WalConfig::new()).expect("options");
     let (session, late) = (world.session().await, world.session().await);
     let append = "SELECT postrider.append('k' || pg_backend_pid(), 'orders', 'T', '1'::bytea)";
     late.batch_execute("BEGIN").await.expect("begun");
@@ -216,7 +216,7 @@ async fn late_rows_are_pending(version: Version) {
 async fn counting_at_the_head_of_the_log_reads_no_old_rows(version: Version) {
     let world = support::World::new(version, 1).await;
     let store = open_store(&world.database.url()).await;
-    let wal = PostgresWal::new(store, WalOptions::new()).expect("options");
+    let wal = PostgresWal::new(store, WalConfig::new()).expect("options");
     let session = world.session().await;
     session.batch_execute(FILL).await.expect("filled");
     let open = open_two(&world).await;

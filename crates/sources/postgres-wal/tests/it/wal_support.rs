@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Server, Version};
-use postrider_source_postgres_wal::{PostgresWal, WalOptions};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_source_postgres_wal::{PostgresWal, WalConfig};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::support::*;
 
@@ -40,13 +40,13 @@ impl Cluster {
     }
 
     /// Another process's view of the same outbox.
-    pub(crate) async fn wal(&self, options: WalOptions) -> PostgresWal {
+    pub(crate) async fn wal(&self, options: WalConfig) -> PostgresWal {
         PostgresWal::new(open_store(&self.database.url()).await, options).expect("options")
     }
 
     /// A consumer in a process of its own.
     pub(crate) async fn rider(&self, name: &str) -> Rider {
-        Rider::new(self.wal(WalOptions::new()).await, name).await
+        Rider::new(self.wal(WalConfig::new()).await, name).await
     }
 
     pub(crate) async fn append(&self, keys_and_payloads: &[(&str, &str)]) {
@@ -64,7 +64,7 @@ impl Cluster {
 }
 
 pub(crate) async fn open_store(url: &str) -> PostgresStore {
-    let options = PostgresOptions::new(url).tick_interval(Duration::ZERO);
+    let options = PostgresConfig::new(url).tick_interval(Duration::ZERO);
     PostgresStore::open(options).await.expect("open")
 }
 

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_source_postgres_wal::{PostgresWal, WalOptions};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_source_postgres_wal::{PostgresWal, WalConfig};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Client;
 
@@ -26,7 +26,7 @@ pub(crate) struct Taker {
     url: String,
     name: String,
     from: StartFrom,
-    options: WalOptions,
+    options: WalConfig,
     rider: Option<Rider>,
     /// How many processes there were.
     lives: usize,
@@ -47,7 +47,7 @@ impl Taker {
             url: url.into(),
             name: "sink".to_owned(),
             from: StartFrom::Oldest,
-            options: WalOptions::new(),
+            options: WalConfig::new(),
             rider: None,
             lives: 0,
             had: Vec::new(),
@@ -82,7 +82,7 @@ impl Taker {
     /// The process, which begins now if there is none.
     pub(crate) async fn rider(&mut self) -> &mut Rider {
         if self.rider.is_none() {
-            let options = PostgresOptions::new(&self.url)
+            let options = PostgresConfig::new(&self.url)
                 .tick_interval(Duration::ZERO)
                 .statement_timeout(STATEMENT_TIMEOUT);
             let store = PostgresStore::open(options).await.expect("open");

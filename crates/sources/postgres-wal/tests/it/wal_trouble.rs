@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_source_postgres_wal::{Recover, WalOptions};
+use postrider_source_postgres_wal::{Recover, WalConfig};
 use tokio::time::{Instant, sleep};
 
 use crate::support::*;
@@ -68,7 +68,7 @@ async fn a_slot_that_was_advanced_is_told_or_made_up_for(version: Version) {
     one::<i64>(&session, advance).await;
     append(&cluster, 4..6).await;
     // Who asks to be stopped is stopped, and told where.
-    let halting = WalOptions::new().recover(Recover::Halt);
+    let halting = WalConfig::new().recover(Recover::Halt);
     let mut rider = Rider::new(cluster.wal(halting).await, "sink").await;
     let limit = BatchLimit { records: 512, bytes: 1 << 20 };
     let told = tokio::time::timeout(SOON, rider.reader.next(limit)).await.expect("in time");

@@ -39,7 +39,7 @@ fn parked(entry: Entry) -> NewDeadLetter {
 async fn kept(world: &World, kind: &str) -> usize {
     let mut other = config(&world.account);
     (other.container, other.lease_container) = (LEASES.to_owned(), CONTAINER.to_owned());
-    let store = CosmosStore::open(&other).await.expect("the store opens");
+    let store = CosmosStore::open(other).await.expect("the store opens");
     let text = format!("SELECT * FROM c WHERE c.kind = '{kind}'");
     let scope = FeedScope::full_container();
     let found = store.container().query_items::<Value>(text, scope, None).await;
@@ -213,11 +213,11 @@ async fn accounts_that_would_break_the_fence_are_refused() {
                 "userConsistencyPolicy": {{ "defaultConsistencyLevel": "{level}" }} }} }} }}"#
         );
         world.account.fault(&account).expect("a fault");
-        let refused = CosmosStore::open(&config(&world.account)).await.expect_err("refused");
+        let refused = CosmosStore::open(config(&world.account)).await.expect_err("refused");
         assert_eq!(refused.kind(), ErrorKind::Permanent);
         assert!(refused.to_string().contains(says), "{refused}");
     }
     // One that tells nothing is not refused for it.
     world.account.fault(r#"{"operation": "account", "answer": {"status": 403}}"#).expect("a fault");
-    CosmosStore::open(&config(&world.account)).await.expect("opened");
+    CosmosStore::open(config(&world.account)).await.expect("opened");
 }

@@ -145,7 +145,7 @@ async fn a_batch_that_a_page_cuts_comes_by_its_numbers() {
         // Another process, that knows nothing of the numbers before.
         let mut config = config(&world.account);
         config.max_items = items;
-        let store = CosmosStore::open(&config).await.expect("the store opens");
+        let store = CosmosStore::open(config).await.expect("the store opens");
         let limit = BatchLimit { records, ..WHOLE };
         let (all, _, _) = read_from(&store, &whole(), &Position::START, limit).await;
         assert_eq!(numbers(&all), (0..60).collect::<Vec<_>>(), "by {items}, {records}");

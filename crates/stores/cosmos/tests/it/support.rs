@@ -48,13 +48,13 @@ impl World {
         account.create_container(DATABASE, LEASES, 1).expect("a container");
         let mut config = config(&account);
         set(&mut config);
-        let store = CosmosStore::open(&config).await.expect("the store opens");
+        let store = CosmosStore::open(config).await.expect("the store opens");
         Self { account, store, numbers: Mutex::default() }
     }
 
     /// Another store on the same account, as another process has it.
     pub(crate) async fn another(&self) -> CosmosStore {
-        CosmosStore::open(&config(&self.account)).await.expect("the store opens")
+        CosmosStore::open(config(&self.account)).await.expect("the store opens")
     }
 
     /// Writes documents of one key in one batch.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Shutdown, Version};
-use postrider_store_postgres::{PostgresOptions, PostgresStore, schema_sql};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
 use rand::RngExt as _;
 use tokio_postgres::{Client, NoTls};
 
@@ -59,7 +59,7 @@ async fn store(database: &Database) -> PostgresStore {
 }
 
 async fn store_of(url: String) -> PostgresStore {
-    let options = PostgresOptions::new(url).outbox("outboxevent").tick_interval(Duration::ZERO);
+    let options = PostgresConfig::new(url).outbox("outboxevent").tick_interval(Duration::ZERO);
     PostgresStore::open(options).await.expect("open")
 }
 
@@ -183,7 +183,7 @@ async fn a_cut_waits_for_a_transaction_that_is_prepared_meanwhile() {
     for version in Version::ALL {
         let server = Options::new(version).launch().expect("a server");
         let database = server.create_database().expect("a database");
-        let sql = schema_sql(&PostgresOptions::new(database.url()));
+        let sql = schema_sql(&PostgresConfig::new(database.url()));
         database.psql(&sql).expect("the SQL is valid");
         let (elder, other) = (session(&database.url()).await, session(&database.url()).await);
         other.batch_execute(TABLE).await.expect("a table");
@@ -391,7 +391,7 @@ async fn readers_miss_nothing_of_a_table_as_it_is_on_18() {
 async fn under_faults(version: Version, mode: Mode) {
     let server = Options::new(version).launch().expect("a server");
     let database = server.create_database().expect("a database");
-    database.psql(&schema_sql(&PostgresOptions::new(database.url()))).expect("the SQL is valid");
+    database.psql(&schema_sql(&PostgresConfig::new(database.url()))).expect("the SQL is valid");
     session(&database.url())
         .await
         .batch_execute(&format!("{TABLE}; {}", mode.adopt()))
@@ -677,7 +677,7 @@ async fn a_mapping_can_be_changed_and_what_breaks_the_feed_is_named() {
         .expect("break");
     let warnings = store.adopted_warnings().await.expect("ask");
     assert!(warnings[1].contains("events may be lost"), "{warnings:?}");
-    let options = || PostgresOptions::new(database.url()).outbox("outboxevent");
+    let options = || PostgresConfig::new(database.url()).outbox("outboxevent");
     session
         .batch_execute("ALTER SEQUENCE app.outboxevent_postrider_seq_seq CACHE 9")
         .await

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use postrider_servers::postgres::{Options, Version, shared};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::NoTls;
 
 /// Prepared transactions belong to a whole server.
 async fn what_was_left_open_is_told_with_its_remedy(version: Version) {
     let server = Options::new(version).launch().expect("a server");
     let database = server.create_database().expect("a database");
-    let options = PostgresOptions::new(database.url());
+    let options = PostgresConfig::new(database.url());
     let store = PostgresStore::open(options.clone()).await.expect("open");
     let other = PostgresStore::open(options.outbox("other")).await.expect("open");
     let (mut client, connection) =
@@ -69,7 +69,7 @@ async fn what_was_left_open_is_told_on_18() {
 /// The server's settings are seen although the store's own connections ask for others.
 async fn missing_bounds_are_told_until_they_are_set(version: Version) {
     let database = shared(version).expect("a server");
-    let options = PostgresOptions::new(database.url());
+    let options = PostgresConfig::new(database.url());
     let store = PostgresStore::open(options).await.expect("open");
     let told = store.missing_bounds().await.expect("look");
     assert_eq!(told.len(), 1, "the owner appends: {told:?}");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::support::*;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::time::Instant;
 
 /// Three chunks of 4,096 and a rest.
@@ -23,7 +23,7 @@ async fn backlog(version: Version) -> World {
     let world = World::new(version, 1).await;
     let count = format!("ALTER DATABASE {} SET track_functions = 'all'", world.database.name());
     world.database.psql(&count).expect("counting");
-    let options = PostgresOptions::new(world.database.url()).tick_interval(Duration::ZERO);
+    let options = PostgresConfig::new(world.database.url()).tick_interval(Duration::ZERO);
     let store = PostgresStore::open(options.partitions(1)).await.expect("open");
     let world = World { store, ..world };
     let append = format!(

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rand::RngExt as _;
 use tokio_postgres::Client;
 
@@ -262,7 +262,7 @@ async fn triggers_that_no_longer_see_all_changes_are_told_with_the_remedy() {
     for version in Version::ALL {
         let database = database(version);
         let session = session(&database.url()).await;
-        let options = PostgresOptions::new(database.url()).tick_interval(Duration::ZERO);
+        let options = PostgresConfig::new(database.url()).tick_interval(Duration::ZERO);
         let store = PostgresStore::open(options.clone()).await.expect("open");
         run(
             &session,
@@ -505,7 +505,7 @@ async fn under_faults(version: Version) {
         INSERT INTO item (version) SELECT 0 FROM generate_series(1, 12)",
     )
     .await;
-    let options = PostgresOptions::new(database.url()).tick_interval(Duration::ZERO);
+    let options = PostgresConfig::new(database.url()).tick_interval(Duration::ZERO);
     let store = PostgresStore::open(options).await.expect("open");
     let (stop, read_on) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let writers: Vec<_> =

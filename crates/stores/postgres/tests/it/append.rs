@@ -6,7 +6,7 @@ use postrider_core::OnDuplicate;
 use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{Outbox, PostgresOptions, PostgresStore};
+use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore};
 use tokio::task::JoinSet;
 use tokio_postgres::Client;
 use uuid::Uuid;
@@ -316,7 +316,7 @@ async fn sql_overloads_and_defaults(version: Version) {
     }
     assert_eq!(records[6].event.headers().get("a"), Some("b"));
     // Another outbox has its functions under its own name only.
-    let options = PostgresOptions::new(world.database.url()).outbox("orders").partitions(1);
+    let options = PostgresConfig::new(world.database.url()).outbox("orders").partitions(1);
     let orders = PostgresStore::open(options).await.expect("open");
     let sql = "SELECT postrider.orders_append('k', 'orders', 'OrderPlaced', 'x')";
     client.query_one(sql, &[]).await.expect("append");
@@ -391,7 +391,7 @@ async fn a_refused_value_reads_as_a_sentence(version: Version) {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_lock_many_keys_never_wait_in_a_circle() {
     let database = database(Version::V15).await;
-    let options = PostgresOptions::new(database.url());
+    let options = PostgresConfig::new(database.url());
     PostgresStore::open(options).await.expect("open");
     let mut writers = JoinSet::new();
     for writer in 0..4_usize {

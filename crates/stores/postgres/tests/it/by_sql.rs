@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use postrider_servers::postgres::{Database, Options, Version, shared};
-use postrider_store_postgres::{PostgresOptions, schema_sql};
+use postrider_store_postgres::{PostgresConfig, schema_sql};
 use tokio_postgres::{Client, NoTls};
 
 const GUIDE: &str = include_str!("../../../../../docs/stores/postgres-sql.md");
@@ -18,7 +18,7 @@ const GUIDE: &str = include_str!("../../../../../docs/stores/postgres-sql.md");
 /// A database with an outbox of eight partitions.
 pub(crate) fn database(version: Version) -> Database {
     let database = shared(version).expect("a server");
-    database.psql(&schema_sql(&PostgresOptions::new(database.url()))).expect("the SQL is valid");
+    database.psql(&schema_sql(&PostgresConfig::new(database.url()))).expect("the SQL is valid");
     database
 }
 
@@ -282,7 +282,7 @@ async fn a_reader_follows_the_feed_on_a_standby() {
     for version in Version::ALL {
         let server = Options::new(version).launch().expect("a server");
         let database = server.create_database().expect("a database");
-        let sql = schema_sql(&PostgresOptions::new(database.url()));
+        let sql = schema_sql(&PostgresConfig::new(database.url()));
         database.psql(&sql).expect("the SQL is valid");
         let primary = session(&database.url()).await;
         let role = "CREATE ROLE following LOGIN; SELECT postrider.grant_reader('following');

@@ -13,7 +13,7 @@ use postrider_servers::postgres::{Database, Options, Server, Shutdown, Version, 
 use postrider_servers::proxy::Proxy;
 use postrider_store_postgres::tokio_postgres::types::Type;
 use postrider_store_postgres::tokio_postgres::{NoTls, Transaction};
-use postrider_store_postgres::{PostgresOptions, PostgresStore, postgres_error};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, postgres_error};
 
 /// For what comes at once but for a busy machine.
 const SOON: Duration = Duration::from_secs(20);
@@ -22,12 +22,12 @@ pub(crate) async fn open(url: &str) -> PostgresStore {
     PostgresStore::open(options(url)).await.expect("open")
 }
 
-fn options(url: &str) -> PostgresOptions {
-    PostgresOptions::new(url).partitions(2)
+fn options(url: &str) -> PostgresConfig {
+    PostgresConfig::new(url).partitions(2)
 }
 
 /// Why a store does not open.
-pub(crate) async fn refusal(options: PostgresOptions) -> postrider_core::Error {
+pub(crate) async fn refusal(options: PostgresConfig) -> postrider_core::Error {
     PostgresStore::open(options).await.map(drop).expect_err("refused")
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Server, Version, shared};
-use postrider_store_postgres::{PostgresOptions, PostgresStore, SchemaOnOpen, schema_sql};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, SchemaOnOpen, schema_sql};
 use tokio_postgres::{Client, NoTls};
 
 /// A fresh outbox of one partition whose SQL was changed.
@@ -43,7 +43,7 @@ impl World {
         server: Option<Server>,
         change: impl Fn(String) -> String,
     ) -> Self {
-        let options = PostgresOptions::new(database.url()).partitions(1);
+        let options = PostgresConfig::new(database.url()).partitions(1);
         let (client, connection) =
             tokio_postgres::connect(&database.url(), NoTls).await.expect("connect");
         tokio::spawn(connection);
@@ -323,7 +323,7 @@ async fn o5_a_sequence_with_a_cache_loses_events_and_is_refused() {
         insert(&b, "next").await;
         seen.extend(world.read(&mut after).await);
         assert_eq!(seen, expected);
-        let again = PostgresOptions::new(world.database.url());
+        let again = PostgresConfig::new(world.database.url());
         let opened = PostgresStore::open(again).await;
         if cache > 1 {
             let error = opened.expect_err("refused").to_string();

@@ -15,7 +15,7 @@ use postrider_core::{
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Options, Server, Version};
 use postrider_servers::proxy::Proxy;
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::connections::{ask, open};
 use crate::pooler::append;
@@ -110,7 +110,7 @@ const TTL: Duration = Duration::from_secs(60);
 
 impl Work {
     async fn begin(url: &str) -> Self {
-        let store = PostgresStore::open(PostgresOptions::new(url).partitions(1)).await;
+        let store = PostgresStore::open(PostgresConfig::new(url).partitions(1)).await;
         let store = store.expect("open");
         let (partition, lease) = (PartitionId::numbered(0, 1), acquire(&store).await);
         Self { store, partition, consumer: ConsumerName::new("sink").expect("a name"), lease }

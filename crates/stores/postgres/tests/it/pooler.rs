@@ -14,7 +14,7 @@ use postrider_core::{
 };
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_postgres::{PostgresOptions, PostgresStore, tokio_postgres};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, tokio_postgres};
 
 use crate::connections::ask;
 
@@ -61,7 +61,7 @@ async fn works_through_a_pooler(version: Version) {
     let database = shared(version).expect("a server");
     let bouncer = behind(&database);
     let url = bouncer.url(database.name());
-    let options = || PostgresOptions::new(&url).partitions(4).connections(12);
+    let options = || PostgresConfig::new(&url).partitions(4).connections(12);
     // Two at once: the second finds the tables of the first.
     let (one, two) = tokio::join!(PostgresStore::open(options()), PostgresStore::open(options()));
     let (store, _two) = (one.expect("open"), two.expect("open"));
@@ -115,7 +115,7 @@ async fn a_pooler_that_drops_the_settings_unheard_is_noticed() {
     let database = shared(Version::V15).expect("a server");
     let ignores = ["ignore_startup_parameters = extra_float_digits,options"];
     let bouncer = PgBouncer::start(&database.url(), &ignores).expect("a pooler");
-    let options = PostgresOptions::new(bouncer.url(database.name()));
+    let options = PostgresConfig::new(bouncer.url(database.name()));
     bounds_time(options).await;
     leaves_nothing_behind(&bouncer, &database).await;
 }
@@ -131,7 +131,7 @@ async fn a_pooler_in_front_of_a_server_with_the_same_time_outs_is_noticed() {
     direct.batch_execute(&same).await.expect("set");
     let ignores = ["ignore_startup_parameters = extra_float_digits,options"];
     let bouncer = PgBouncer::start(&database.url(), &ignores).expect("a pooler");
-    let options = PostgresOptions::new(bouncer.url(database.name())).partitions(4);
+    let options = PostgresConfig::new(bouncer.url(database.name())).partitions(4);
     let one = PostgresStore::open(options.clone()).await.expect("open");
     let two = PostgresStore::open(options.outbox("two")).await.expect("open");
     for number in 0..40 {
@@ -153,11 +153,11 @@ async fn a_pooler_in_front_of_a_server_with_the_same_time_outs_is_noticed() {
 async fn time_is_bounded_behind_a_pooler() {
     let database = shared(Version::V15).expect("a server");
     let bouncer = behind(&database);
-    bounds_time(PostgresOptions::new(bouncer.url(database.name()))).await;
+    bounds_time(PostgresConfig::new(bouncer.url(database.name()))).await;
     leaves_nothing_behind(&bouncer, &database).await;
 }
 
-async fn bounds_time(options: PostgresOptions) {
+async fn bounds_time(options: PostgresConfig) {
     let limit = Duration::from_millis(1_500);
     let store = PostgresStore::open(options.statement_timeout(limit)).await.expect("open");
     let begun = Instant::now();

@@ -6,7 +6,7 @@ use postrider_servers::postgres::{Version, shared};
 /// The sequence of a fresh outbox was never drawn from; that is no news.
 async fn a_fresh_outbox_makes_no_ticks_while_nothing_happens(version: Version) {
     let database = shared(version).expect("a server");
-    let options = postrider_store_postgres::PostgresOptions::new(database.url());
+    let options = postrider_store_postgres::PostgresConfig::new(database.url());
     drop(postrider_store_postgres::PostgresStore::open(options).await.expect("open"));
     let tick = "select outcome from postrider.tick('outbox', min_interval_ms => 0)";
     for _ in 0..3 {

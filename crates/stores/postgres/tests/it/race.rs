@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_postgres::{Outbox, PostgresOptions, PostgresStore};
+use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::Instant;
@@ -146,7 +146,7 @@ async fn judge(database: &Database, all_seen: &[Seen]) -> usize {
 
 async fn race(version: Version) {
     let database = shared(version).expect("a server");
-    let options = PostgresOptions::new(database.url()).partitions(PARTITIONS).connections(2);
+    let options = PostgresConfig::new(database.url()).partitions(PARTITIONS).connections(2);
     let store = PostgresStore::open(options.clone()).await.expect("open");
     database.psql(JOURNAL).expect("the journal");
     let ended = Arc::new(AtomicBool::new(false));

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_postgres::{PostgresOptions, schema_sql};
+use postrider_store_postgres::{PostgresConfig, schema_sql};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinHandle;
@@ -76,7 +76,7 @@ impl World {
     }
 
     pub(super) async fn on(database: Database, change: impl Fn(String) -> String) -> Self {
-        let options = PostgresOptions::new(database.url()).partitions(2);
+        let options = PostgresConfig::new(database.url()).partitions(2);
         let session = connect(&database).await;
         session.batch_execute(&change(schema_sql(&options))).await.expect("the SQL is valid");
         session.batch_execute(GATE).await.expect("the function is valid");

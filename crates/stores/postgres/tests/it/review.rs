@@ -3,7 +3,7 @@
 
 use postrider_core::{ErrorKind, Feed, NewEvent, Position};
 use postrider_servers::postgres::{Options, Version};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::support::{World, event, on_both_versions, one, p, payloads, session};
 
@@ -186,7 +186,7 @@ async fn too_many_keys_are_told_with_what_to_do(version: Version) {
         tokio::task::spawn_blocking(move || server.setting("max_connections = 10").launch());
     let server = server.await.expect("it does not panic").expect("a server");
     let database = server.create_database().expect("a database");
-    let store = PostgresStore::open(PostgresOptions::new(database.url()).partitions(1)).await;
+    let store = PostgresStore::open(PostgresConfig::new(database.url()).partitions(1)).await;
     let outbox = store.expect("open").outbox();
     let mut client = session(&database.url()).await;
     let tx = client.transaction().await.expect("begin");

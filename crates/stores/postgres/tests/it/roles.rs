@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Version};
-use postrider_store_postgres::{Outbox, PostgresOptions, PostgresStore, SchemaOnOpen, schema_sql};
+use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore, SchemaOnOpen, schema_sql};
 use tokio_postgres::Client;
 
 use crate::support::{World, database, event, on_both_versions, p, session};
@@ -163,7 +163,7 @@ async fn a_reader_follows_and_writes_nothing(version: Version) {
     ] {
         client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
     }
-    let options = PostgresOptions::new(role.url()).on_open(SchemaOnOpen::Require);
+    let options = PostgresConfig::new(role.url()).on_open(SchemaOnOpen::Require);
     let store = PostgresStore::open(options).await.expect("open");
     let page = Feed::read(&store, &p(0, 1), &Position::START, crate::support::LIMIT).await;
     assert_eq!(page.expect("read").entries.len(), 1);
@@ -191,7 +191,7 @@ async fn a_relay_does_its_work_and_alters_nothing(version: Version) {
     let role = Role::new(&world.database, "_relay");
     grant(&world.database, "grant_relay", &role.name);
     world.append(vec![event("k", "1"), event("k", "2")]).await;
-    let options = PostgresOptions::new(role.url())
+    let options = PostgresConfig::new(role.url())
         .on_open(SchemaOnOpen::Require)
         .tick_interval(Duration::ZERO);
     let store = PostgresStore::open(options).await.expect("open");
@@ -234,7 +234,7 @@ async fn a_grant_covers_what_comes_later_and_can_be_taken_back(version: Version)
     let role = Role::new(&world.database, "_later");
     grant(&world.database, "grant_writer", &role.name);
     grant(&world.database, "grant_reader", &role.name);
-    let options = PostgresOptions::new(world.database.url()).outbox("Orders; new");
+    let options = PostgresConfig::new(world.database.url()).outbox("Orders; new");
     PostgresStore::open(options).await.expect("open");
     let client = role.session().await;
     let append = "SELECT postrider.\"Orders; new_append\"('k', 't', 'T', 'x')";
@@ -297,7 +297,7 @@ async fn others_routines_in_the_schema_keep_their_grants(version: Version) {
     let foreign = routines(&database);
     assert_eq!(foreign.len(), 7);
     let options = |outbox: &str| {
-        PostgresOptions::new(database.url()).schema("public").outbox(outbox).partitions(1)
+        PostgresConfig::new(database.url()).schema("public").outbox(outbox).partitions(1)
     };
     let name = app.name.replace('\'', "''");
     let all = |call: &str| {
@@ -375,7 +375,7 @@ async fn any_name_will_do(version: Version) {
     .enumerate()
     {
         let role = Role::new(&database, suffix);
-        let options = |url: String| PostgresOptions::new(url).schema(schema).outbox(outbox);
+        let options = |url: String| PostgresConfig::new(url).schema(schema).outbox(outbox);
         let own = options(database.url()).partitions(1);
         match n % 2 {
             0 => drop(PostgresStore::open(own.clone()).await.expect("open")),

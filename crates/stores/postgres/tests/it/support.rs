@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_postgres::{PostgresOptions, PostgresStore};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::{Client, NoTls};
 
 /// Lists each of the tests, functions of a version, for both versions of the server.
@@ -48,10 +48,10 @@ impl World {
 
     pub(crate) async fn with(
         version: Version,
-        set: impl FnOnce(PostgresOptions) -> PostgresOptions,
+        set: impl FnOnce(PostgresConfig) -> PostgresConfig,
     ) -> Self {
         let database = database(version).await;
-        let options = PostgresOptions::new(database.url()).tick_interval(Duration::ZERO);
+        let options = PostgresConfig::new(database.url()).tick_interval(Duration::ZERO);
         let store = PostgresStore::open(set(options)).await.expect("open");
         Self { database, store }
     }

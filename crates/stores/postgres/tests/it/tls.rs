@@ -9,7 +9,7 @@ use std::process::Command;
 
 use postrider_core::ErrorKind;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
-use postrider_store_postgres::{PostgresOptions, PostgresStore, TlsConfig};
+use postrider_store_postgres::{PostgresConfig, PostgresStore, TlsConfig};
 use tempfile::TempDir;
 
 use crate::connections::{ask, open, refusal};
@@ -64,16 +64,15 @@ async fn each_mode_takes_what_it_says_and_nothing_else() {
         (format!("{near}?sslrootcert=/no/such.pem"), "/no/such.pem"),
         (format!("{near}?sslrootcert=/dev/null"), "/dev/null"),
     ] {
-        let error = refusal(PostgresOptions::new(&url)).await;
+        let error = refusal(PostgresConfig::new(&url)).await;
         assert_eq!(error.kind(), ErrorKind::Permanent, "{url}: {error:?}");
         assert!(error.to_string().contains(says), "{url}: {error:?}");
         assert!(!error.chain().contains("s3cret"), "{error:?}");
     }
     let file = authority(&server);
-    let store =
-        PostgresStore::open(PostgresOptions::new(&near).tls(TlsConfig::new().ca_file(file)))
-            .await
-            .expect("open");
+    let store = PostgresStore::open(PostgresConfig::new(&near).tls(TlsConfig::new().ca_file(file)))
+        .await
+        .expect("open");
     assert_eq!(ask(&store, ENCRYPTED).await.expect("connected"), "true");
 }
 
@@ -81,7 +80,7 @@ async fn each_mode_takes_what_it_says_and_nothing_else() {
 async fn a_server_without_tls_is_not_talked_to_in_plain_text() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let url = format!("{}?sslmode=require", server.url("postgres", "postgres"));
-    let error = refusal(PostgresOptions::new(&url)).await;
+    let error = refusal(PostgresConfig::new(&url)).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("offers no TLS"), "{error:?}");
 }
@@ -138,7 +137,7 @@ async fn an_expired_certificate_is_refused() {
     replace(&server, &[(&certificate, "server.crt"), (&key, "server.key")]);
     let url = server.url("postgres", "postgres");
     let options =
-        PostgresOptions::new(url).tls(TlsConfig::new().ca_file(folder.path().join("ca.crt")));
+        PostgresConfig::new(url).tls(TlsConfig::new().ca_file(folder.path().join("ca.crt")));
     let error = refusal(options).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("has expired"), "{error:?}");
@@ -159,7 +158,7 @@ async fn a_client_certificate_is_the_login() {
     let known = authority(&server);
     let place = folder.path().display();
     let with = format!("{url}?sslcert={place}/postgres.crt&sslkey={place}/postgres.key");
-    let options = |url: &str| PostgresOptions::new(url).tls(TlsConfig::new().ca_file(&known));
+    let options = |url: &str| PostgresConfig::new(url).tls(TlsConfig::new().ca_file(&known));
     let store = PostgresStore::open(options(&with)).await.expect("open");
     assert_eq!(ask(&store, ENCRYPTED).await.expect("connected"), "true");
     let error = refusal(options(&url)).await;

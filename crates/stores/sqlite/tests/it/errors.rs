@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_store_sqlite::{
-    Outbox, SchemaOnOpen, SqliteOptions, SqliteStore, schema_sql, sqlite_error,
+    Outbox, SchemaOnOpen, SqliteConfig, SqliteStore, schema_sql, sqlite_error,
 };
 
 use crate::support::*;
 
-async fn refused(options: SqliteOptions) -> Error {
+async fn refused(options: SqliteConfig) -> Error {
     SqliteStore::open(options).await.expect_err("must be refused")
 }
 
@@ -23,7 +23,7 @@ async fn a_file_of_another_kind_is_named() {
     let path = folder.path().join("garbage.db");
     let garbage = "this is not a database, ".repeat(200);
     std::fs::write(&path, &garbage).expect("write");
-    let error = refused(SqliteOptions::new(&path)).await;
+    let error = refused(SqliteConfig::new(&path)).await;
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("not a SQLite database"), "{error}");
     assert_eq!(std::fs::read_to_string(&path).expect("read"), garbage, "it was not touched");
@@ -38,7 +38,7 @@ async fn a_damaged_file_is_named() {
     let mut bytes = std::fs::read(world.path()).expect("read");
     bytes[4_096..].iter_mut().for_each(|byte| *byte ^= 0x5a);
     std::fs::write(&path, bytes).expect("write");
-    let error = refused(SqliteOptions::new(&path)).await;
+    let error = refused(SqliteConfig::new(&path)).await;
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("damaged"), "{error}");
 }
@@ -49,7 +49,7 @@ async fn a_read_only_file_can_be_read_and_not_written() {
     world.append(vec![event("k", "1")]).await;
     for parameters in ["mode=ro", "immutable=1"] {
         world.connection().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").expect("checkpoint");
-        let store = SqliteStore::open(SqliteOptions::new(uri(&world, parameters))).await;
+        let store = SqliteStore::open(SqliteConfig::new(uri(&world, parameters))).await;
         let store = store.expect("reading is possible");
         let page = Feed::read(&store, &p(0, 1), &Position::START, LIMIT).await.expect("read");
         assert_eq!(payloads(&page), ["1"]);
@@ -62,7 +62,7 @@ async fn a_read_only_file_can_be_read_and_not_written() {
 
 #[tokio::test]
 async fn a_missing_folder_is_named() {
-    let error = refused(SqliteOptions::new("/nowhere/at/all/data.db")).await;
+    let error = refused(SqliteConfig::new("/nowhere/at/all/data.db")).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("cannot be opened"), "{error}");
 }
@@ -70,7 +70,7 @@ async fn a_missing_folder_is_named() {
 #[tokio::test]
 async fn a_held_lock_is_transient_and_names_the_remedy() {
     let world = World::new(1).await;
-    let patient = SqliteOptions::new(world.path()).busy_timeout(Duration::from_millis(30));
+    let patient = SqliteConfig::new(world.path()).busy_timeout(Duration::from_millis(30));
     let store = SqliteStore::open(patient).await.expect("open");
     let mut holder = world.connection();
     let held = holder.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate);
@@ -92,7 +92,7 @@ async fn a_held_lock_is_transient_and_names_the_remedy() {
 #[tokio::test]
 async fn a_full_disk_is_transient_and_saves_nothing() {
     let world = World::new(1).await;
-    let full = SqliteOptions::new(world.path()).max_file_size(300 * 1024);
+    let full = SqliteConfig::new(world.path()).max_file_size(300 * 1024);
     let store = SqliteStore::open(full).await.expect("open");
     let big: Vec<NewEvent> = (0..2).map(|_| event("k", &"x".repeat(200_000))).collect();
     store
@@ -122,7 +122,7 @@ async fn tables_of_a_newer_version_are_never_touched() {
         .execute("INSERT INTO postrider_migration VALUES (99, 0)", [])
         .expect("a future version");
     for schema in [SchemaOnOpen::Migrate, SchemaOnOpen::Require] {
-        let error = refused(SqliteOptions::new(world.path()).on_open(schema)).await;
+        let error = refused(SqliteConfig::new(world.path()).on_open(schema)).await;
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         let text = error.to_string();
         assert!(text.contains("version 99") && text.contains(&format!("knows {known}")), "{text}");
@@ -134,7 +134,7 @@ async fn tables_of_a_newer_version_are_never_touched() {
 async fn missing_tables_are_told_with_the_remedy() {
     let folder = tempfile::tempdir().expect("folder");
     let path = folder.path().join("empty.db");
-    let options = SqliteOptions::new(&path).on_open(SchemaOnOpen::Require);
+    let options = SqliteConfig::new(&path).on_open(SchemaOnOpen::Require);
     let error = refused(options).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(error.to_string().contains("postrider init"), "{error}");
@@ -150,9 +150,9 @@ async fn impossible_options_are_refused_before_a_file_is_made() {
     let folder = tempfile::tempdir().expect("folder");
     let path = folder.path().join("never.db");
     for options in [
-        SqliteOptions::new(&path).partitions(0),
-        SqliteOptions::new(&path).partitions(1_025),
-        SqliteOptions::new(&path).readers(0),
+        SqliteConfig::new(&path).partitions(0),
+        SqliteConfig::new(&path).partitions(1_025),
+        SqliteConfig::new(&path).readers(0),
     ] {
         assert_eq!(refused(options).await.kind(), ErrorKind::Permanent);
     }
@@ -201,7 +201,7 @@ async fn many_openers_of_a_new_file_agree() {
     let path = folder.path().join("data.db");
     let opened: Vec<_> = (1..=8)
         .map(|partitions| {
-            let options = SqliteOptions::new(&path).partitions(partitions);
+            let options = SqliteConfig::new(&path).partitions(partitions);
             std::thread::spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().build();
                 let runtime = runtime.expect("runtime");

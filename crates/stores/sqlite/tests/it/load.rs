@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{Outbox, SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
 
 use crate::support::*;
 
@@ -84,7 +84,7 @@ async fn o51_two_stores_on_one_file_never_fail_each_other() {
     let world = World::new(8).await;
     let mut relays = tokio::task::JoinSet::new();
     for number in 0..2 {
-        let options = SqliteOptions::new(world.path()).busy_timeout(Duration::from_secs(30));
+        let options = SqliteConfig::new(world.path()).busy_timeout(Duration::from_secs(30));
         let store = SqliteStore::open(options).await.expect("open");
         relays.spawn(async move {
             for round in 0..60 {

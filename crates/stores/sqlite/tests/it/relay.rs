@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 
 use crate::support::*;
 
@@ -315,7 +315,7 @@ async fn everything_is_there_after_the_store_is_opened_again() {
     let head = world.store.head(&p(0, 3)).await.expect("head");
     let me = consumer("sink");
     world.store.advance(&lease, &me, &head, published(1)).await.expect("advance");
-    let again = SqliteStore::open(SqliteOptions::new(world.path()).partitions(7)).await;
+    let again = SqliteStore::open(SqliteConfig::new(world.path()).partitions(7)).await;
     let again = again.expect("open");
     assert_eq!(again.identity(), identity);
     assert_eq!(again.partitions(&me).await.expect("partitions").len(), 3, "its number is kept");

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlite::{ClockOffset, Outbox, SqliteOptions, SqliteStore};
+use postrider_store_sqlite::{ClockOffset, Outbox, SqliteConfig, SqliteStore};
 use tempfile::TempDir;
 
 pub(crate) struct World {
@@ -20,7 +20,7 @@ impl World {
     pub(crate) async fn new(partitions: u32) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let clock = ClockOffset::default();
-        let options = SqliteOptions::new(folder.path().join("data.db"))
+        let options = SqliteConfig::new(folder.path().join("data.db"))
             .partitions(partitions)
             .clock_offset(clock.clone());
         let store = SqliteStore::open(options).await.expect("open");

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use postrider_core::{ErrorKind, Result, Secret};
 use postrider_store_sqlserver::{
-    AccessTokens, SchemaOnOpen, SqlServerOptions, SqlServerStore, TlsConfig,
+    AccessTokens, SchemaOnOpen, SqlServerConfig, SqlServerStore, TlsConfig,
 };
 use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -64,7 +64,7 @@ async fn sealed(folder: &Path) -> Mock {
 async fn open(mock: &Mock, host: &str, more: &str) -> Result<SqlServerStore> {
     let port = mock.address().port();
     let text = format!("Server={host},{port};User ID=relay;Password='s3;cret';{more}");
-    SqlServerStore::open(SqlServerOptions::new(text).on_open(SchemaOnOpen::Require)).await
+    SqlServerStore::open(SqlServerConfig::new(text).on_open(SchemaOnOpen::Require)).await
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn a_certificate_is_verified_unless_the_string_says_otherwise() {
     let port = mock.address().port();
     let text = format!("Server=localhost,{port};User ID=relay;Password=p");
     let options =
-        SqlServerOptions::new(text).tls(TlsConfig::new().ca_file(folder.path().join("ca.pem")));
+        SqlServerConfig::new(text).tls(TlsConfig::new().ca_file(folder.path().join("ca.pem")));
     SqlServerStore::open(options).await.expect("by the option");
 }
 
@@ -126,7 +126,7 @@ async fn a_token_is_sent_instead_of_a_password() {
     let port = mock.address().port();
     let text = format!("Server=127.0.0.1,{port};Database=shop;Encrypt=DANGER_PLAINTEXT");
     let by = |tokens| {
-        SqlServerOptions::new(text.clone())
+        SqlServerConfig::new(text.clone())
             .on_open(SchemaOnOpen::Require)
             .access_tokens(Arc::new(Tokens(tokens)))
     };
@@ -148,7 +148,7 @@ async fn a_refused_token_is_permanent_and_not_shown() {
     let port = mock.address().port();
     let text = format!("Server=127.0.0.1,{port};Encrypt=DANGER_PLAINTEXT");
     let tokens = Arc::new(Tokens(Ok("ey.a.token")));
-    let refused = SqlServerStore::open(SqlServerOptions::new(text).access_tokens(tokens)).await;
+    let refused = SqlServerStore::open(SqlServerConfig::new(text).access_tokens(tokens)).await;
     let error = refused.expect_err("refused");
     assert_eq!(error.kind(), ErrorKind::Permanent);
     assert!(!format!("{error:?}").contains("ey.a.token"), "{error:?}");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlserver::{SqlServerOptions, SqlServerStore};
+use postrider_store_sqlserver::{SqlServerConfig, SqlServerStore};
 
 use crate::support::{asked, consumer, event, int, lease, opening, options, p, scripted};
 use crate::tds::wire::Type;
@@ -154,7 +154,7 @@ async fn nobody_who_listens_is_transient_and_named() {
         listener.local_addr().expect("it is bound").port()
     };
     let text = format!("Server=127.0.0.1,{port};User ID=relay;Password='s3;cret'");
-    let error = SqlServerStore::open(SqlServerOptions::new(text)).await.expect_err("nobody");
+    let error = SqlServerStore::open(SqlServerConfig::new(text)).await.expect_err("nobody");
     let says = format!("connect to 127.0.0.1:{port}: nobody listens there");
     assert_tells(&error, ErrorKind::Transient, &says);
 }

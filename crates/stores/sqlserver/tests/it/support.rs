@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlserver::{SchemaOnOpen, SqlServerOptions, SqlServerStore};
+use postrider_store_sqlserver::{SchemaOnOpen, SqlServerConfig, SqlServerStore};
 use uuid::Uuid;
 
 use crate::tds::wire::{Type, Value};
@@ -26,8 +26,8 @@ pub(crate) fn opening(request: &Request) -> Option<Answer> {
     None
 }
 
-pub(crate) fn options(mock: &Mock) -> SqlServerOptions {
-    SqlServerOptions::new(mock.connection_string())
+pub(crate) fn options(mock: &Mock) -> SqlServerConfig {
+    SqlServerConfig::new(mock.connection_string())
         .on_open(SchemaOnOpen::Require)
         .connections(2)
         .connect_timeout(Duration::from_secs(20))

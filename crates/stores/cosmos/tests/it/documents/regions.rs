@@ -33,7 +33,7 @@ async fn commits_go_on_in_the_region_that_takes_writes_now() {
     }
     let mut config = config(&account);
     config.preferred_regions = vec!["East US".to_owned(), "West US".to_owned()];
-    let store = CosmosStore::open(&config).await.expect("the store opens");
+    let store = CosmosStore::open(config).await.expect("the store opens");
     let world = World { account, store };
     world.save(create("0"), vec![event("Created")]).await;
     world.account.write_region("West US").expect("it takes writes");
@@ -64,7 +64,7 @@ async fn commits_go_on_when_the_region_that_took_writes_is_gone() {
     for container in [CONTAINER, "leases"] {
         account.create_container(DATABASE, container, 2).expect("it is new");
     }
-    let store = CosmosStore::open(&config(&account)).await.expect("the store opens");
+    let store = CosmosStore::open(config(&account)).await.expect("the store opens");
     let world = World { account, store };
     world.save(create("0"), vec![event("Created")]).await;
     world.account.region_offline("East US").expect("it goes");

@@ -37,13 +37,13 @@ impl World {
         for container in [CONTAINER, "leases"] {
             account.create_container(DATABASE, container, 4).expect("it is new");
         }
-        let store = CosmosStore::open(&config(&account)).await.expect("the store opens");
+        let store = CosmosStore::open(config(&account)).await.expect("the store opens");
         Self { account, store }
     }
 
     /// Another process's view: a store that has seen nothing.
     pub(crate) async fn another_store(&self) -> CosmosStore {
-        CosmosStore::open(&config(&self.account)).await.expect("the store opens")
+        CosmosStore::open(config(&self.account)).await.expect("the store opens")
     }
 
     /// Saves in the logical partition `c1`.

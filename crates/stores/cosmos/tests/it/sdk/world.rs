@@ -27,7 +27,7 @@ impl World {
             account.create_container("shop", container, 4).expect("it is new");
         }
         let config = CosmosConfig::new(account.connection_string(), "shop", "contacts");
-        let store = CosmosStore::open(&config).await.expect("the store opens");
+        let store = CosmosStore::open(config).await.expect("the store opens");
         Self { account, store }
     }
 

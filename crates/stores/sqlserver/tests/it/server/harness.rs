@@ -7,13 +7,13 @@ use async_trait::async_trait;
 use postrider_conformance::store::{Prunes, StoreFeatures, StoreHarness, Supports, Times, Writers};
 use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
 use postrider_store_sqlserver::{
-    SqlServerClient, SqlServerOptions, SqlServerStore, sqlserver_error,
+    SqlServerClient, SqlServerConfig, SqlServerStore, sqlserver_error,
 };
 use uuid::Uuid;
 
 pub(crate) struct SqlServerHarness {
     store: SqlServerStore,
-    options: SqlServerOptions,
+    options: SqlServerConfig,
     schema: String,
 }
 
@@ -85,7 +85,7 @@ impl StoreHarness for SqlServerHarness {
         let unique = Uuid::now_v7().simple().to_string();
         let schema = format!("pt_{}", &unique[unique.len() - 16..]);
         let options =
-            SqlServerOptions::new(connection).schema(&schema).partitions(partitions).connections(6);
+            SqlServerConfig::new(connection).schema(&schema).partitions(partitions).connections(6);
         let store = SqlServerStore::open(options.clone()).await.expect("the store opens");
         let harness = Self { store, options, schema };
         let mut client = harness.store.connect().await.expect("a connection");

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use postrider_core::{Error, Result};
 use postrider_settings::{Settings, choices};
-use postrider_store_postgres::PostgresOptions;
+use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::internal::address_of;
 
 /// Longest name of a slot or a publication, in bytes: the server's own limit.
@@ -32,7 +32,7 @@ choices!(Recover { Auto = "auto", Halt = "halt" });
 /// The settings of a [`PostgresWal`](crate::PostgresWal).
 #[derive(Debug, Clone, Settings)]
 #[non_exhaustive]
-pub struct WalOptions {
+pub struct WalConfig {
     /// The replication slot, which the first run creates: lower-case letters, digits and `_`. Each
     /// outbox needs its own; by default `postrider_` and the outbox's name.
     pub slot: String,
@@ -56,10 +56,10 @@ pub struct WalOptions {
     ///
     /// The table is created if it is missing. Only the URL and the TLS settings are used.
     #[setting(key = "mirror_url")]
-    pub mirror_database: Option<PostgresOptions>,
+    pub mirror_database: Option<PostgresConfig>,
 }
 
-impl WalOptions {
+impl WalConfig {
     /// With names for what has none.
     pub(crate) fn checked(mut self, outbox: &str) -> Result<Self> {
         if self.slot.is_empty() {
