@@ -56,6 +56,7 @@ pub struct Seam {
 
 /// How long a slot lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SlotKind {
     /// Until it is dropped.
     Permanent {

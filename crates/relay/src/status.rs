@@ -15,6 +15,7 @@ pub(crate) const STALL_AFTER: Duration = Duration::from_secs(30);
 
 /// What one sink is doing in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SinkState {
     /// Events flow, or there are none.
     Flowing,

@@ -214,7 +214,7 @@ impl Watch {
         let (reader, detail) = match report.slot {
             SlotStanding::Active(pid) => (Some(pid), None),
             SlotStanding::Lost(text) | SlotStanding::Foreign(text) => (None, Some(text)),
-            SlotStanding::Idle | SlotStanding::Missing | SlotStanding::Forming => (None, None),
+            _ => (None, None),
         };
         let consumers = report.consumers.into_iter().map(|one| LogConsumer {
             name: one.consumer.as_str().to_owned(),

@@ -23,6 +23,7 @@ const LOOK: &str = "SELECT pg_current_wal_lsn()::text, s.system_identifier, r.re
 
 /// What the slot is.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SlotStanding {
     /// A process reads it: the server's, by its id.
     Active(i32),
