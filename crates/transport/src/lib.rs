@@ -7,6 +7,8 @@
 
 mod config;
 mod connection;
+#[cfg(feature = "entra")]
+mod entra;
 mod liveness;
 pub mod outcomes;
 mod plain_text;
@@ -17,6 +19,8 @@ mod verifier;
 
 pub use config::TlsConfig;
 pub use connection::SharedConnection;
+#[cfg(feature = "entra")]
+pub use entra::build_entra_credential;
 pub use liveness::Liveness;
 pub use plain_text::{check_plain_text, is_loopback, normalize_host};
 pub use socket::{AsyncStream, CutOnDrop, Cutter, Socket, Stream};

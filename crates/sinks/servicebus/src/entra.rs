@@ -11,15 +11,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use azure_core::cloud::{CloudConfiguration, CustomConfiguration};
-use azure_core::credentials::{Secret as AzureSecret, TokenCredential};
+use azure_core::credentials::TokenCredential;
 use azure_core::http::{ClientOptions, RetryOptions, StatusCode, Transport};
-use azure_identity::{
-    AzureCliCredential, AzureCliCredentialOptions, ClientAssertionCredentialOptions,
-    ClientSecretCredential, ClientSecretCredentialOptions, ManagedIdentityCredential,
-    ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
-    WorkloadIdentityCredentialOptions,
-};
-use postrider_core::{EntraCredential, Error, ErrorKind, Result, Secret, Timestamp};
+use postrider_core::{Error, ErrorKind, Result, Secret, Timestamp};
+use postrider_transport::build_entra_credential;
 use postrider_transport::tls::{self, Verify};
 
 use crate::config::ServiceBusConfig;
@@ -42,47 +37,9 @@ struct Entra {
 /// [`ErrorKind::Permanent`] for settings, or variables of the environment, that can't be.
 pub(crate) fn tokens(config: &ServiceBusConfig) -> Result<Arc<dyn TokenSource>> {
     let options = options(config)?;
-    let made = match config.entra.to_credential()? {
-        EntraCredential::ManagedIdentity { .. } => managed_identity(config, options),
-        EntraCredential::WorkloadIdentity { .. } => workload_identity(config, options),
-        EntraCredential::ClientSecret { .. } => client_secret(config, options),
-        EntraCredential::AzureCli { .. } => azure_cli(config),
-    };
-    let credential = made
-        .map_err(|error| Error::permanent(format!("credential: {}", clean(&error.to_string()))))?;
+    let credential = build_entra_credential(config.entra.to_credential()?, options)
+        .map_err(|error| Error::permanent(clean(&error.to_string())))?;
     Ok(Arc::new(Entra { credential }))
-}
-
-type Made = azure_core::Result<Arc<dyn TokenCredential>>;
-
-fn managed_identity(config: &ServiceBusConfig, client_options: ClientOptions) -> Made {
-    let user_assigned_id = config.entra.client_id.clone().map(UserAssignedId::ClientId);
-    let options = ManagedIdentityCredentialOptions { user_assigned_id, client_options };
-    Ok(ManagedIdentityCredential::new(Some(options))?)
-}
-
-fn workload_identity(config: &ServiceBusConfig, client_options: ClientOptions) -> Made {
-    let options = WorkloadIdentityCredentialOptions {
-        credential_options: ClientAssertionCredentialOptions { client_options },
-        client_id: config.entra.client_id.clone(),
-        tenant_id: config.entra.tenant_id.clone(),
-        ..WorkloadIdentityCredentialOptions::default()
-    };
-    Ok(WorkloadIdentityCredential::new(Some(options))?)
-}
-
-fn client_secret(config: &ServiceBusConfig, client_options: ClientOptions) -> Made {
-    let text = |given: &Option<String>| given.clone().unwrap_or_default();
-    let secret = config.entra.client_secret.as_ref().map_or("", Secret::expose).to_owned();
-    let options = ClientSecretCredentialOptions { client_options };
-    let (tenant, client) = (text(&config.entra.tenant_id), text(&config.entra.client_id));
-    Ok(ClientSecretCredential::new(&tenant, client, AzureSecret::new(secret), Some(options))?)
-}
-
-fn azure_cli(config: &ServiceBusConfig) -> Made {
-    let tenant_id = config.entra.tenant_id.clone();
-    let options = AzureCliCredentialOptions { tenant_id, ..AzureCliCredentialOptions::default() };
-    Ok(AzureCliCredential::new(Some(options))?)
 }
 
 /// An HTTP client that trusts whom the sink trusts, and is led nowhere else.

@@ -9,13 +9,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use azure_core::credentials::{Secret as AzureSecret, TokenCredential};
-use azure_identity::{
-    AzureCliCredential, AzureCliCredentialOptions, ClientSecretCredential,
-    ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId,
-    WorkloadIdentityCredential, WorkloadIdentityCredentialOptions,
-};
+use azure_core::credentials::TokenCredential;
 use postrider_core::{EntraCredential, Error, Result, Secret};
+use postrider_transport::build_entra_credential;
 
 use crate::tokens::AccessTokens;
 
@@ -52,39 +48,5 @@ impl AccessTokens for Tokens {
 /// # Errors
 /// `Permanent` for settings, or variables of the environment, that can't be.
 pub fn entra_tokens(credential: &EntraCredential) -> Result<Arc<dyn AccessTokens>> {
-    // The library's errors may hold whole answers: their own sentence is taken alone.
-    let made = make(credential).map_err(|error| Error::permanent(format!("credential: {error}")));
-    Ok(Arc::new(Tokens(made?)))
-}
-
-fn make(credential: &EntraCredential) -> azure_core::Result<Arc<dyn TokenCredential>> {
-    Ok(match credential {
-        EntraCredential::ManagedIdentity { client_id } => {
-            let user_assigned_id = client_id.clone().map(UserAssignedId::ClientId);
-            let options = ManagedIdentityCredentialOptions {
-                user_assigned_id,
-                ..ManagedIdentityCredentialOptions::default()
-            };
-            ManagedIdentityCredential::new(Some(options))?
-        }
-        EntraCredential::WorkloadIdentity { tenant_id, client_id } => {
-            let options = WorkloadIdentityCredentialOptions {
-                tenant_id: tenant_id.clone(),
-                client_id: client_id.clone(),
-                ..WorkloadIdentityCredentialOptions::default()
-            };
-            WorkloadIdentityCredential::new(Some(options))?
-        }
-        EntraCredential::ClientSecret { tenant_id, client_id, client_secret } => {
-            let secret = AzureSecret::new(client_secret.expose().to_owned());
-            ClientSecretCredential::new(tenant_id, client_id.clone(), secret, None)?
-        }
-        EntraCredential::AzureCli { tenant_id } => {
-            let options = AzureCliCredentialOptions {
-                tenant_id: tenant_id.clone(),
-                ..AzureCliCredentialOptions::default()
-            };
-            AzureCliCredential::new(Some(options))?
-        }
-    })
+    Ok(Arc::new(Tokens(build_entra_credential(credential.clone(), Default::default())?)))
 }
