@@ -47,6 +47,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use azure_data_cosmos::clients::ContainerClient;
+use futures_util::future::BoxFuture;
 use postrider_core::{Result, Timestamp, Topic};
 
 pub use append::{CosmosTransaction, Numbering, Outbox};
@@ -101,31 +102,36 @@ impl CosmosStore {
     /// # Errors
     /// `Permanent` for settings that can't be, a key that is refused, or a container that does not
     /// exist; `Transient` if the account can't be reached.
-    pub async fn open(config: CosmosConfig) -> Result<Self> {
-        let health = Arc::default();
-        let (containers, properties) = connect::open(&config, &health).await?;
-        let connection = Arc::new(connection::Connection::new(config.clone(), health, containers));
-        let kept = format!("{}/{}", config.database, config.container);
-        let control = control::Control::new(Arc::clone(&connection), kept);
-        let inner = Inner {
-            account: connect::host(&config)?,
-            database_name: config.database.clone(),
-            connection,
-            container_name: config.container.clone(),
-            container_rid: properties.system_properties.resource_id.unwrap_or_default(),
-            default_topic: config.parse_topic()?,
-            event_ttl_seconds: config.event_ttl_seconds(),
-            max_items: config.max_items,
-            control,
-            numbers: numbers::Numbers::default(),
-            seen: cache::Seen::default(),
-            known: cache::LastWritten::new(),
-            own: cache::LastWritten::new(),
-            clock: Mutex::default(),
-            ahead: cache::Ahead::default(),
-            expired: expired::Expired::default(),
-        };
-        Ok(Self { inner: Arc::new(inner) })
+    #[inline(never)]
+    pub fn open(config: CosmosConfig) -> BoxFuture<'static, Result<Self>> {
+        // Boxed, so that it is compiled here and not in each caller.
+        Box::pin(async move {
+            let health = Arc::default();
+            let (containers, properties) = connect::open(&config, &health).await?;
+            let connection =
+                Arc::new(connection::Connection::new(config.clone(), health, containers));
+            let kept = format!("{}/{}", config.database, config.container);
+            let control = control::Control::new(Arc::clone(&connection), kept);
+            let inner = Inner {
+                account: connect::host(&config)?,
+                database_name: config.database.clone(),
+                connection,
+                container_name: config.container.clone(),
+                container_rid: properties.system_properties.resource_id.unwrap_or_default(),
+                default_topic: config.parse_topic()?,
+                event_ttl_seconds: config.event_ttl_seconds(),
+                max_items: config.max_items,
+                control,
+                numbers: numbers::Numbers::default(),
+                seen: cache::Seen::default(),
+                known: cache::LastWritten::new(),
+                own: cache::LastWritten::new(),
+                clock: Mutex::default(),
+                ahead: cache::Ahead::default(),
+                expired: expired::Expired::default(),
+            };
+            Ok(Self { inner: Arc::new(inner) })
+        })
     }
 
     /// The SDK's client of the container, for batches of the caller's own. Ask for it anew now and

@@ -39,6 +39,7 @@ mod world;
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use postrider_core::Result;
 
 pub use config::{MAX_OUTBOX_NAME_BYTES, MAX_SCHEMA_NAME_BYTES, PayloadType, PostgresConfig};
@@ -65,20 +66,24 @@ impl PostgresStore {
     /// `Corrupt` for tables of a newer version; `Permanent` for impossible options, missing tables,
     /// a refused login, a server older than 14, or a sequence that would lose events; `Transient`
     /// when the server can't be reached.
-    pub async fn open(options: PostgresConfig) -> Result<Self> {
-        options.check()?;
-        let connections = Arc::new(Connections::new(&options)?);
-        let names = migrate::open(&connections, &options).await?;
-        let identity = feed::identity(&connections, &names).await?;
-        let inner = Inner {
-            chunks: chunks::Chunks::new(Arc::clone(&connections), &names),
-            connections,
-            names,
-            identity,
-            head: head::Head::new(options.tick_interval),
-            partitions: partitions::Partitions::new(),
-        };
-        Ok(Self { inner: Arc::new(inner) })
+    #[inline(never)]
+    pub fn open(options: PostgresConfig) -> BoxFuture<'static, Result<Self>> {
+        // Boxed, so that it is compiled here and not in each caller.
+        Box::pin(async move {
+            options.check()?;
+            let connections = Arc::new(Connections::new(&options)?);
+            let names = migrate::open(&connections, &options).await?;
+            let identity = feed::identity(&connections, &names).await?;
+            let inner = Inner {
+                chunks: chunks::Chunks::new(Arc::clone(&connections), &names),
+                connections,
+                names,
+                identity,
+                head: head::Head::new(options.tick_interval),
+                partitions: partitions::Partitions::new(),
+            };
+            Ok(Self { inner: Arc::new(inner) })
+        })
     }
 
     /// How this outbox stores payloads, whatever the options asked for.

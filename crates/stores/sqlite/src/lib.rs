@@ -26,6 +26,7 @@ mod row;
 mod transaction;
 mod wakeup;
 
+use std::pin::Pin;
 use std::sync::Arc;
 
 use postrider_core::{Error, Result};
@@ -73,28 +74,32 @@ impl SqliteStore {
     /// `Corrupt` for tables of a newer version, a damaged file or another kind of file;
     /// `Permanent` for impossible options or a file that cannot be opened or written;
     /// `Transient` when the database stays locked or the disk is full.
-    pub async fn open(options: SqliteConfig) -> Result<Self> {
-        options.check()?;
-        let opening = options.clone();
-        let opened = connections::run_blocking(move || -> Result<_> {
-            let mut writer = connections::connect(&opening)?;
-            match opening.on_open {
-                SchemaOnOpen::Migrate => migrate::migrate(&mut writer, opening.partitions)?,
-                SchemaOnOpen::Require => migrate::require(&writer)?,
-            }
-            let identity: String = writer
-                .query_row("SELECT identity FROM postrider_state", [], |row| row.get(0))
-                .map_err(error::failed("read the outbox's identity"))?;
-            Ok((writer, identity))
-        });
-        let (writer, identity) = opened.await?;
-        Ok(Self {
-            inner: Arc::new(Inner {
-                connections: Connections::new(writer, &options),
-                clock: clock::StoreClock::new(options.clock_offset.clone()),
-                wakeup: Wakeup::new(&options),
-                identity,
-            }),
+    #[inline(never)]
+    pub fn open(options: SqliteConfig) -> Pin<Box<dyn Future<Output = Result<Self>> + Send>> {
+        // Boxed, so that it is compiled here and not in each caller.
+        Box::pin(async move {
+            options.check()?;
+            let opening = options.clone();
+            let opened = connections::run_blocking(move || -> Result<_> {
+                let mut writer = connections::connect(&opening)?;
+                match opening.on_open {
+                    SchemaOnOpen::Migrate => migrate::migrate(&mut writer, opening.partitions)?,
+                    SchemaOnOpen::Require => migrate::require(&writer)?,
+                }
+                let identity: String = writer
+                    .query_row("SELECT identity FROM postrider_state", [], |row| row.get(0))
+                    .map_err(error::failed("read the outbox's identity"))?;
+                Ok((writer, identity))
+            });
+            let (writer, identity) = opened.await?;
+            Ok(Self {
+                inner: Arc::new(Inner {
+                    connections: Connections::new(writer, &options),
+                    clock: clock::StoreClock::new(options.clock_offset.clone()),
+                    wakeup: Wakeup::new(&options),
+                    identity,
+                }),
+            })
         })
     }
 

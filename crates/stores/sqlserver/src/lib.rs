@@ -79,20 +79,24 @@ impl SqlServerStore {
     /// # Errors
     /// `Corrupt` for tables of a newer version; `Permanent` for impossible options, missing tables
     /// or a refused login; `Transient` when the server can't be reached.
-    pub async fn open(options: SqlServerConfig) -> Result<Self> {
-        options.check()?;
-        let connections = Connections::new(&options)?;
-        let names = Names::new(&options.schema);
-        let id = migrate::open(&connections, &options, &names).await?;
-        let identity = format!("sqlserver:{id}");
-        let inner = Inner {
-            connections,
-            names,
-            identity,
-            page_size: page_size::PageSize::new(),
-            bell: Notify::default(),
-        };
-        Ok(Self { inner: Arc::new(inner) })
+    #[inline(never)]
+    pub fn open(options: SqlServerConfig) -> BoxFuture<'static, Result<Self>> {
+        // Boxed, so that it is compiled here and not in each caller.
+        Box::pin(async move {
+            options.check()?;
+            let connections = Connections::new(&options)?;
+            let names = Names::new(&options.schema);
+            let id = migrate::open(&connections, &options, &names).await?;
+            let identity = format!("sqlserver:{id}");
+            let inner = Inner {
+                connections,
+                names,
+                identity,
+                page_size: page_size::PageSize::new(),
+                bell: Notify::default(),
+            };
+            Ok(Self { inner: Arc::new(inner) })
+        })
     }
 
     /// Lets this process's readers look at once: call it after the commit of an append. Without it
