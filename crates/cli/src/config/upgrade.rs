@@ -16,10 +16,11 @@ use super::parse::find_kind;
 use crate::compose::{Adapter, Kind, SINKS, SOURCES};
 
 /// The kinds whose `ca_file` used to add to the system's certificates.
-const ADDED_TO_SYSTEM_ROOTS: [&str; 6] =
-    ["nats", "rabbitmq", "rabbitmq-stream", "servicebus", "sqlserver", "webhook"];
-/// The parts of a `url` that used to be enough to turn TLS off, in lower case.
-const TLS_OFF: [&str; 4] = ["sslmode=disable", "encrypt=false", "encrypt=no", "encrypt=optional"];
+const ADDED_TO_SYSTEM_ROOTS: [&str; 5] =
+    ["rabbitmq", "rabbitmq-stream", "servicebus", "sqlserver", "webhook"];
+/// The parts of an address that used to be enough to turn TLS off, in lower case.
+const TLS_OFF: [&str; 5] =
+    ["sslmode=disable", "encrypt=false", "encrypt=no", "encrypt=optional", "emulator=true"];
 
 /// The result of an upgrade. Changes and notes hold no secrets.
 #[derive(Default)]
@@ -105,7 +106,7 @@ impl Upgrade<'_> {
                  true to trust the system's as well, as earlier versions did"
             ));
         }
-        for key in ["url", "mirror_url", "tls"] {
+        for key in ["url", "mirror_url", "connection_string", "tls"] {
             let is_off = table.get(key).is_some_and(|value| is_tls_off(value.get_ref()));
             if is_off && !has("allow_plain") {
                 self.plan.notes.push(format!(

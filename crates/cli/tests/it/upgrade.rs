@@ -116,17 +116,20 @@ fn a_file_that_cannot_be_upgraded_as_a_whole_stays_unchanged() {
     }
 }
 
-#[cfg(all(feature = "postgres", feature = "nats"))]
+#[cfg(all(feature = "postgres", feature = "nats", feature = "servicebus"))]
 #[test]
 fn an_upgrade_explains_the_new_rules_of_trust_and_never_widens_them() {
     let text = "[source]\nkind = 'postgres-feed'\nca_file = 'a'\n\
                 url = 'postgres://u:hunter2@db/app?sslmode=disable'\n\
+                [[sink]]\nkind = 'servicebus'\nca_file = 'a'\n\
+                connection_string = 'SharedAccessKey=hunter2;UseDevelopmentEmulator=true'\n\
                 [[sink]]\nkind = 'nats'\nca_file = 'a'\n\
-                [[sink]]\nkind = 'nats'\nca_file = 'a'\nsystem_roots = false\n";
+                [[sink]]\nkind = 'servicebus'\nca_file = 'a'\nsystem_roots = false\n";
     let home = Home::new();
     home.write(FILE, text);
     let out = home.postrider(&["config", "upgrade"]).expect(0).out;
-    assert_eq!(out.matches("note: ").count(), 2, "{out}");
+    assert_eq!(out.matches("note: ").count(), 3, "{out}");
+    assert!(out.contains("sink[0].connection_string turns TLS off"), "{out}");
     for part in ["source.url", "allow_plain = true", "sink[0].ca_file", "system_roots = true"] {
         assert!(out.contains(part), "{part}: {out}");
     }
