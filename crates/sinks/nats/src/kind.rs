@@ -37,7 +37,7 @@ impl NatsConfig {
     /// A stream takes an event's id once, whatever the subject: of two sinks with one stream, the
     /// events of the second would be on no subject of its own, and count as repetitions. Logins
     /// make no difference, since they don't tell whose streams they see.
-    pub fn may_share_a_stream(&self, other: &Self) -> bool {
+    fn may_share_a_stream(&self, other: &Self) -> bool {
         let streams_differ = match (&self.stream, &other.stream) {
             (Some(own), Some(others)) => own != others,
             (None, _) | (_, None) => false,

@@ -35,8 +35,7 @@ impl RedisConfig {
     /// and append one of two: they have the server, its database and `stream` in common, and a
     /// duplicate window each. A server that is named in two ways, and templates that differ and
     /// give the same stream, are not seen.
-    #[must_use]
-    pub fn meets(&self, other: &Self) -> bool {
+    fn meets(&self, other: &Self) -> bool {
         let remembers = !self.seen_for.is_zero() && !other.seen_for.is_zero();
         let (own, others) = (place(self.url.expose()), place(other.url.expose()));
         remembers && self.stream == other.stream && own.is_some() && own == others

@@ -49,8 +49,7 @@ impl RabbitMqStreamConfig {
     /// `stream`; or one has a super stream and the other, by its name (`NAME-…`, as RabbitMQ's own
     /// tools give it), one of its streams. A stream that is bound under another name, and a server
     /// that is named in two ways, are not seen.
-    #[must_use]
-    pub fn meets(&self, other: &Self) -> bool {
+    fn meets(&self, other: &Self) -> bool {
         let is_part = |part: &Self, whole: &Self| {
             whole.super_stream
                 && !part.super_stream
