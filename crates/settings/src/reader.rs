@@ -103,7 +103,10 @@ impl<'a> Reader<'a> {
                     section.unresolved.push(key.name);
                     section.values.push((key.name, key.parse_default(), place));
                 }
-                Err(text) => self.report(place, &full_name, &text),
+                Err(text) => {
+                    section.unresolved.push(key.name);
+                    self.report(place, &full_name, &text);
+                }
             }
         }
         for key in keys.iter().filter(|key| key.required && !table.contains_key(key.name)) {

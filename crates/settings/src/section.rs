@@ -19,7 +19,7 @@ pub struct Section {
     pub place: Option<Place>,
     /// The folder at which relative paths start.
     pub folder: PathBuf,
-    /// The keys whose `env:` or `file:` value was not looked up. They read as their defaults.
+    /// The keys whose value was refused or not looked up. They read as their defaults.
     pub unresolved: Vec<&'static str>,
     pub(crate) keys: Vec<&'static Key>,
     pub(crate) values: Vec<(&'static str, Value, Place)>,

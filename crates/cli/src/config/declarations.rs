@@ -189,7 +189,8 @@ fn every_declared_setting_is_read_by_its_adapter() {
     let crates = Path::new(CRATES);
     let adapters =
         ["sinks", "sources", "stores"].iter().flat_map(|one| list_entries(&crates.join(one)));
-    for folder in adapters.chain([crates.join("transport")]) {
+    let mut all_code = read_code(&crates.join("transport/src"));
+    for folder in adapters {
         let code = read_code(&folder.join("src"));
         let fields = list_fields(&code);
         let has_settings = folder.join("src/config.rs").exists();
@@ -197,5 +198,10 @@ fn every_declared_setting_is_read_by_its_adapter() {
         for (field, is_read) in fields {
             assert!(is_read, "{}: the setting {field} is never read", folder.display());
         }
+        all_code += &code;
+    }
+    // The shared TLS settings are read by `transport` or by the adapters.
+    for (field, is_read) in list_fields(&all_code) {
+        assert!(is_read, "the shared setting {field} is never read");
     }
 }

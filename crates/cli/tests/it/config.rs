@@ -95,6 +95,12 @@ fn a_time_out_that_outlasts_its_call_is_refused_with_both_keys() {
 }
 
 #[test]
+fn a_refused_value_is_not_compared_with_another_key() {
+    let text = format!("{GOOD}base_delay = \"1m\"\nmax_delay = 120\n");
+    refused(&text, &["(1 problem)", "sink[0].max_delay: found a whole number"]);
+}
+
+#[test]
 fn impossible_values_are_refused_with_what_is_possible() {
     refused(
         &format!("{GOOD}[relay]\nlease_ttl = \"0s\"\n"),
