@@ -20,6 +20,7 @@ struct Adapter {
     home: Home,
     config: String,
     preamble: Preamble,
+    other_host: &'static str,
 }
 
 impl Adapter {
@@ -37,7 +38,7 @@ impl Adapter {
         let home = Home::with_outbox();
         home.append(&[("a", "Placed")]);
         make_certificates(&home);
-        Self { home, config, preamble }
+        Self { home, config, preamble, other_host: "0.0.0.0" }
     }
 
     /// Starts a relay. `address` is the adapter's address key, with `HOST` and `PORT` in it.
@@ -75,11 +76,11 @@ impl Adapter {
     }
 
     fn check_plain_text(&self, address: &str) {
-        let (listener, relay) = self.start(address, "0.0.0.0", "");
+        let (listener, relay) = self.start(address, self.other_host, "");
         relay.line_with("or set allow_plain = true");
         assert_ne!(relay.ended(), Some(0));
         assert!(!listener.has_caller());
-        for (host, keys) in [("127.0.0.1", ""), ("0.0.0.0", "allow_plain = true")] {
+        for (host, keys) in [("127.0.0.1", ""), (self.other_host, "allow_plain = true")] {
             let (listener, _relay) = self.start(address, host, keys);
             assert_ne!(listener.accept().1, TLS_RECORD, "{host}");
         }
@@ -130,7 +131,8 @@ fn rabbitmq_stream_follows_the_tls_rules() {
 
 #[test]
 fn redis_follows_the_tls_rules() {
-    let redis = Adapter::sink("redis", "", Preamble::None);
+    // The client library refuses `0.0.0.0`. This is its short form.
+    let redis = Adapter { other_host: "0", ..Adapter::sink("redis", "", Preamble::None) };
     let encrypted = "url = 'rediss://HOST:PORT'";
     redis.check_trust(encrypted);
     redis.check_plain_text("url = 'redis://HOST:PORT'");
