@@ -748,7 +748,7 @@ async fn a_dump_goes_on_in_another_cluster() {
         old.batch_execute(&insert(1, "three")).await.expect("insert");
 
         let dump = tempfile::NamedTempFile::new().expect("a file");
-        let mut pg_dump = Command::new(Version::V18.program("pg_dump").expect("pg_dump"));
+        let mut pg_dump = Command::new(Version::V15.program("pg_dump").expect("pg_dump"));
         pg_dump.arg("-f").arg(dump.path()).arg("-d").arg(database.url());
         assert!(pg_dump.status().expect("pg_dump runs").success());
         let server = Options::new(Version::V18).launch().expect("a server");

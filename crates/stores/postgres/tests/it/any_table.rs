@@ -353,7 +353,7 @@ async fn a_dump_keeps_the_feeds_of_tables() {
     )
     .await;
     let dump = tempfile::NamedTempFile::new().expect("a file");
-    let mut pg_dump = Command::new(Version::V18.program("pg_dump").expect("pg_dump"));
+    let mut pg_dump = Command::new(Version::V15.program("pg_dump").expect("pg_dump"));
     pg_dump.arg("-f").arg(dump.path()).arg("-d").arg(database.url());
     assert!(pg_dump.status().expect("pg_dump runs").success());
     let target = postrider_servers::postgres::shared(Version::V18).expect("a server");
