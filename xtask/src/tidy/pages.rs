@@ -17,6 +17,10 @@ pub(super) fn pointers_lead_somewhere(files: &[TextFile]) -> Vec<Finding> {
                 let remedy = format!("{link} is no file of this repository");
                 findings.push(Finding::new(&page.path, at + 1, "link", remedy));
             }
+            // The changelog also says where files used to be.
+            if page.path == "CHANGELOG.md" {
+                continue;
+            }
             for code in code_paths(line).filter(|code| !short.iter().any(|p| same(code, p))) {
                 let remedy = format!("{code} is no file; name the one that holds it now");
                 findings.push(Finding::new(&page.path, at + 1, "path", remedy));
