@@ -33,8 +33,8 @@ pub(crate) fn build(workspace: &Workspace) -> Result<()> {
 /// Licences and sources, by the same rules.
 pub(super) fn deny(workspace: &Workspace) -> Command {
     let mut command = workspace.cargo();
-    command.args(["deny", "--manifest-path", MANIFEST, "--config"]);
-    command.arg(workspace.root.join("deny.toml")).args(["check", "licenses", "sources"]);
+    // It finds the root's deny.toml by itself. The place of `--config` differs between versions.
+    command.args(["deny", "--manifest-path", MANIFEST, "check", "licenses", "sources"]);
     command
 }
 
