@@ -41,7 +41,7 @@ const MAX_SUBJECT_BYTES: usize = 3_500;
 /// Publishes each event to a JetStream subject and waits for the stream's acknowledgement.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call ([`Chain::InTurn`]) and sends them one after the
+/// It takes any number of a key's events in a call (`Chain::InTurn`) and sends them one after the
 /// other, each after the acknowledgement of the one before.
 /// # Cancellation
 /// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the event: it is
@@ -65,7 +65,7 @@ impl Nats {
     /// The sink of a configuration. Nothing is connected to yet.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`] for impossible settings, naming the key.
+    /// A permanent error for impossible settings, naming the key.
     pub fn new(config: &NatsConfig) -> Result<Self> {
         let subject = subject(&config.subject)?;
         let timeout = config.timeout;
