@@ -52,7 +52,12 @@ fn started(setting: Setting, bare: bool) -> Result<Box<dyn Broker>> {
 impl Streams {
     async fn connection(&self) -> Result<MultiplexedConnection> {
         let client = Client::open(self.server.url())?;
-        Ok(client.get_multiplexed_async_connection().await?)
+        Ok(client
+            .get_multiplexed_async_connection_with_config(
+                &redis::AsyncConnectionConfig::new()
+                    .set_response_timeout(Some(std::time::Duration::from_secs(60))),
+            )
+            .await?)
     }
 }
 

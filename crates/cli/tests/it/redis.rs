@@ -30,7 +30,13 @@ impl Reader {
     }
 
     async fn connection(&self) -> MultiplexedConnection {
-        self.client.get_multiplexed_async_connection().await.expect("the server answers")
+        self.client
+            .get_multiplexed_async_connection_with_config(
+                &redis::AsyncConnectionConfig::new()
+                    .set_response_timeout(Some(std::time::Duration::from_secs(60))),
+            )
+            .await
+            .expect("the server answers")
     }
 
     fn count(&self) -> usize {

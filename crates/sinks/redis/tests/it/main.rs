@@ -35,7 +35,13 @@ async fn server(settings: &str) -> Server {
 
 async fn admin(url: &str) -> MultiplexedConnection {
     let client = redis::Client::open(url).expect("an address");
-    client.get_multiplexed_async_connection().await.expect("the server answers")
+    client
+        .get_multiplexed_async_connection_with_config(
+            &redis::AsyncConnectionConfig::new()
+                .set_response_timeout(Some(std::time::Duration::from_secs(60))),
+        )
+        .await
+        .expect("the server answers")
 }
 
 /// Runs a command whose answer does not matter.
