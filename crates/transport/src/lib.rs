@@ -1,17 +1,19 @@
 //! How stores and sinks reach a server: TLS, sockets and shared connections.
 //!
 //! What lives here: the TLS settings and their meaning, the rule for plain text, a socket that can
-//! be cut, a connection that many calls share, and the outcomes of such a call. What does not: any
-//! broker's or database's protocol.
+//! be cut, a filter for incoming bytes, a connection that many calls share, and the outcomes of
+//! such a call. What does not: any broker's or database's protocol.
 //! Invariant: a TLS setting means the same in every adapter, because only this crate interprets it.
 
 mod config;
 mod connection;
 #[cfg(feature = "entra")]
 mod entra;
+mod filter;
 mod liveness;
 pub mod outcomes;
 mod plain_text;
+mod scanner;
 mod socket;
 mod tcp;
 pub mod tls;
@@ -21,7 +23,9 @@ pub use config::TlsConfig;
 pub use connection::SharedConnection;
 #[cfg(feature = "entra")]
 pub use entra::build_entra_credential;
+pub use filter::{Filter, FilterHandle, MAX_LOGIN_BYTES};
 pub use liveness::Liveness;
 pub use plain_text::{check_plain_text, is_loopback, normalize_host};
+pub use scanner::{FrameBody, FrameRules, FrameScanner, Scanner, Violation};
 pub use socket::{AsyncStream, CutOnDrop, Cutter, Socket, Stream};
 pub use tcp::{connect_tcp, describe_network_error};
