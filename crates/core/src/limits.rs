@@ -17,6 +17,11 @@ pub const MAX_HEADERS: usize = 64;
 pub const MAX_HEADER_NAME_BYTES: usize = 128;
 /// Longest header value, in bytes of UTF-8.
 pub const MAX_HEADER_VALUE_BYTES: usize = 8 * 1024;
+/// Longest JSON text of an event's headers that a store reads, in bytes (4 MiB). It fits the most
+/// and longest headers with every character escaped.
+pub const MAX_HEADERS_JSON_BYTES: usize = 4 * 1024 * 1024;
+/// How much of its payload a row or message over the limit leaves in its dead letter, in bytes.
+pub const OVERSIZE_HEAD_BYTES: usize = 4 * 1024;
 /// Longest position, in bytes; SQL stores use 16, change feeds carry continuation tokens.
 pub const MAX_POSITION_BYTES: usize = 4 * 1024;
 /// Most events in one `append`.

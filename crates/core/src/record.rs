@@ -29,7 +29,8 @@ pub struct Malformed {
     pub key: Option<Key>,
     /// What is wrong with it, for a person. Without payload.
     pub reason: String,
-    /// The bytes as found.
+    /// The bytes as found. Of a row over the limit, only the first
+    /// [`OVERSIZE_HEAD_BYTES`](crate::limits::OVERSIZE_HEAD_BYTES); `reason` then has its length.
     pub raw: Bytes,
 }
 

@@ -2,6 +2,7 @@
 //!
 //! What lives here: the order of the columns and their decoder. What does not: any driver's types.
 //! Invariant: an invalid event becomes `Malformed` with its bytes as found; it never stops a feed.
+//! A row over the limit becomes `Malformed` with its head, so no sink gets it cut short.
 
 use std::str::FromStr;
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::headers::{HeaderValues, decode_headers};
+use crate::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES, OVERSIZE_HEAD_BYTES};
 use crate::{
     ContentType, DeadLetter, DeadLetterId, Entry, Error, Event, EventId, EventType, Key, Malformed,
     NewEvent, Position, Record, Result, Timestamp, Topic,
@@ -60,6 +62,23 @@ impl<'a> EventColumns<'a> {
         })
     }
 
+    /// Returns the malformed entry for a row or message of `length` bytes that is over a limit.
+    ///
+    /// Only `id`, `key` and the first [`OVERSIZE_HEAD_BYTES`] of `payload` are used, and each may
+    /// be missing. The relay parks the entry and never delivers it, not even after a requeue.
+    pub fn to_oversize(&self, length: u64, position: Position, appended_at: Timestamp) -> Entry {
+        let payload = self.payload.unwrap_or_default();
+        let head = payload.get(..OVERSIZE_HEAD_BYTES).unwrap_or(payload);
+        let event = self.id.map_or_else(|| "the event".to_owned(), |id| format!("event {id}"));
+        let reason = format!(
+            "{event} has {length} bytes and is over the limit ({MAX_PAYLOAD_BYTES} for the \
+             payload, {MAX_HEADERS_JSON_BYTES} for the headers); only its first {} bytes are \
+             kept: store the content elsewhere and send a reference",
+            head.len()
+        );
+        Self { payload: Some(head), ..*self }.to_malformed(position, appended_at, reason)
+    }
+
     fn to_malformed(&self, position: Position, appended_at: Timestamp, reason: String) -> Entry {
         let key = self.key.and_then(|key| Key::new(key).ok());
         let raw = Bytes::copy_from_slice(self.payload.unwrap_or_default());
@@ -89,7 +108,33 @@ impl RowDecoder {
         position: Position,
         appended_at: Timestamp,
     ) -> Entry {
-        match self.build_event(columns) {
+        self.decode_with(columns, Bytes::copy_from_slice, position, appended_at)
+    }
+
+    /// Decodes like [`decode`](Self::decode), with `payload` in place of `columns.payload`. The
+    /// event shares the payload's memory instead of copying it.
+    pub fn decode_shared(
+        &mut self,
+        columns: &EventColumns<'_>,
+        payload: &Bytes,
+        position: Position,
+        appended_at: Timestamp,
+    ) -> Entry {
+        let columns = EventColumns { payload: Some(payload), ..*columns };
+        self.decode_with(&columns, |_| payload.clone(), position, appended_at)
+    }
+
+    fn decode_with(
+        &mut self,
+        columns: &EventColumns<'_>,
+        own_payload: impl FnOnce(&[u8]) -> Bytes,
+        position: Position,
+        appended_at: Timestamp,
+    ) -> Entry {
+        if let Some(payload) = columns.payload.filter(|bytes| bytes.len() > MAX_PAYLOAD_BYTES) {
+            return columns.to_oversize(payload.len() as u64, position, appended_at);
+        }
+        match self.build_event(columns, columns.payload.map(own_payload)) {
             Ok(event) => Entry::Record(Record { position, appended_at, event }),
             Err(error) => columns.to_malformed(position, appended_at, error.chain()),
         }
@@ -115,6 +160,32 @@ impl RowDecoder {
                 rest.to_malformed(position, appended_at, error.chain())
             }
         })
+    }
+
+    /// Decodes the [`EventColumns`] that start at index `first`, followed by a column `oversize`.
+    ///
+    /// `oversize` is NULL for a complete row. For a row over the limit it is the length in bytes,
+    /// and the query selects only the payload's head: see [`EventColumns::to_oversize`].
+    ///
+    /// # Errors
+    /// Only if the payload or `oversize` can't be read.
+    pub fn read_bounded_entry(
+        &mut self,
+        row: &impl Cells,
+        first: usize,
+        position: Position,
+        appended_at: Timestamp,
+    ) -> Result<Entry> {
+        let Some(length) = row.number(first + 7, "oversize")? else {
+            return self.read_entry(row, first, position, appended_at);
+        };
+        let columns = EventColumns {
+            id: row.uuid(first, "id").ok().flatten(),
+            key: row.text(first + 1, "key").ok().flatten(),
+            payload: row.bytes(first + 6, "payload")?,
+            ..EventColumns::default()
+        };
+        Ok(columns.to_oversize(length.unsigned_abs(), position, appended_at))
     }
 
     /// Reads a dead letter from `number, consumer, partition, position, state, reason, attempts,
@@ -153,9 +224,9 @@ impl RowDecoder {
         })
     }
 
-    fn build_event(&mut self, columns: &EventColumns<'_>) -> Result<Event> {
+    fn build_event(&mut self, columns: &EventColumns<'_>, payload: Option<Bytes>) -> Result<Event> {
         let key = Key::new(require("key", columns.key)?)?;
-        let payload = Bytes::copy_from_slice(require("payload", columns.payload)?);
+        let payload = require("payload", payload)?;
         let id = EventId::from_uuid(require("id", columns.id)?);
         let topic = intern(&mut self.topics, require("topic", columns.topic)?)?;
         let event_type = intern(&mut self.types, require("type", columns.event_type)?)?;
@@ -192,4 +263,20 @@ fn intern<T: Clone + AsRef<str> + FromStr<Err = Error>>(
     }
     recent.push(name.clone());
     Ok(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_payload_over_the_limit_leaves_its_key_head_and_length() {
+        let payload = vec![0; MAX_PAYLOAD_BYTES + 1];
+        let columns =
+            EventColumns { key: Some("k"), payload: Some(&payload), ..EventColumns::default() };
+        let entry = RowDecoder::default().decode(&columns, Position::START, Timestamp::default());
+        assert_eq!(entry.key().map(Key::as_str), Some("k"));
+        assert_eq!(entry.payload().len(), OVERSIZE_HEAD_BYTES);
+        assert!(entry.malformed_reason().is_some_and(|text| text.contains("16777217 bytes")));
+    }
 }
