@@ -1,7 +1,7 @@
 //! Events that were written to the log alone, by the SQL function `emit`.
 //!
 //! What lives here: reading the content of such a message. What does not: where it stands in the
-//! log (`assembly.rs`), and writing it (`migrations/0002_emit.sql`).
+//! log (`assembly.rs`), and writing it (`routines/emit.sql`).
 //! Invariant: a message that can't be read as an event is handed out as what it is.
 
 use postrider_core::{Entry, Position, Timestamp};

@@ -3,7 +3,7 @@
 //! What lives here: a mapping as `adopt_table` was given it, and how it fits the columns that the
 //! log shows. What does not: reading a row (`mapped.rs`), where mappings come from (`adopted.rs`).
 //! Invariant: as the view of the table has it (`mapped_field` and `mapped_columns` in
-//! `migrations/0002_adopted_table.sql`): a row read from the log and from the table is one event.
+//! `routines/adopted_table.sql`): a row read from the log and from the table is one event.
 
 use std::collections::{HashMap, HashSet};
 

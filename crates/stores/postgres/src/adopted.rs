@@ -1,7 +1,7 @@
 //! Tables of the application that are read as outboxes.
 //!
 //! What lives here: what such a table does not give. What does not: adopting it, which is SQL
-//! (`migrations/0002_adopted_table.sql`), and reading it, which is as for any other outbox.
+//! (`routines/adopted_table.sql`), and reading it, which is as for any other outbox.
 //! Invariant: an ordinary outbox has nothing to be warned of here.
 
 use postrider_core::Result;

@@ -2,7 +2,7 @@
 //!
 //! What lives here: the looks, and a sentence with the remedy for each finding. What does not: lag
 //! and dead consumers, which are the same on every store; tables as feeds, whose look is SQL
-//! (`migrations/0002_any_table.sql`). Invariant: reads only, in one statement each; needs no
+//! (`routines/any_table.sql`). Invariant: reads only, in one statement each; needs no
 //! privilege beyond a relay's, so where the server hides another role's sessions, the age of a
 //! transaction is taken from the ticks.
 

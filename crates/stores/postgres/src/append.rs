@@ -1,7 +1,7 @@
 //! Appending events inside the caller's own transaction.
 //!
 //! What lives here: the statements, and sending them by `tokio-postgres`. What does not: `sqlx`
-//! (`append_sqlx.rs`), the order of locks, transaction id and seq (`migrations/0002_append.sql`).
+//! (`append_sqlx.rs`), the order of locks, transaction id and seq (`routines/append.sql`).
 //! Invariant: a call takes all its key locks before it draws the first seq; what needs no server to
 //! be refused is refused before any I/O.
 

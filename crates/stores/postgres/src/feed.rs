@@ -2,7 +2,7 @@
 //!
 //! What lives here: `Feed` for the store, a partition's own view of the chunks. What does not:
 //! reading chunks (`chunks.rs`), making ticks (`head.rs`), and the cut itself, which is SQL
-//! (`migrations/0001_outbox.sql`; why it is right: docs/design/postgres-feed.md).
+//! (`routines/feed.sql`; why it is right: docs/design/postgres-feed.md).
 //! Invariant: a page ends at a place up to which every record of the partition was handed out.
 
 use async_trait::async_trait;

@@ -1,9 +1,9 @@
 //! Creating and upgrading the tables, and refusing a database on which the feed would not hold.
 //!
-//! What lives here: the embedded migrations and their versions. What does not: the SQL itself,
-//! which stands in `migrations/`.
-//! Invariant: migrations only ever grow, run in one transaction under an advisory lock, and tables
-//! of a newer version are never touched.
+//! What lives here: which versions a database has, and the transaction that upgrades them. What
+//! does not: the SQL and its order (`scripts.rs`).
+//! Invariant: one transaction upgrades a schema with all its outboxes, and tables of a newer
+//! version are never touched.
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
@@ -14,90 +14,11 @@ use crate::config::{PayloadType, PostgresConfig};
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
+use crate::scripts::{self, VERSION};
 use crate::statement::query_rows;
-
-/// What all outboxes of a schema share. In order; a version is the place in this list, from 1.
-const OF_SCHEMA: &[&str] = &[
-    include_str!("../migrations/0001_schema.sql"),
-    include_str!("../migrations/0002_read_by_sql.sql"),
-    include_str!("../migrations/0002_serialised_writers.sql"),
-    include_str!("../migrations/0002_adopted_table.sql"),
-    include_str!("../migrations/0002_any_table.sql"),
-    include_str!("../migrations/0002_emit.sql"),
-    include_str!("../migrations/0002_roles.sql"),
-    include_str!("../migrations/0004_wal.sql"),
-    include_str!("../migrations/0005_wal_seal.sql"),
-];
-
-/// What each outbox has. In order; a version is the place in this list, from 1.
-const OF_OUTBOX: &[&str] = &[
-    include_str!("../migrations/0001_outbox.sql"),
-    include_str!("../migrations/0002_append.sql"),
-    include_str!("../migrations/0003_retention.sql"),
-];
-
-/// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = (OF_SCHEMA.len() + OF_OUTBOX.len()) as i64;
 
 /// The oldest server that has what the migrations use: SQL-standard function bodies.
 const OLDEST_SERVER: i32 = 140_000;
-
-const VERSIONS: &str = "CREATE SCHEMA IF NOT EXISTS {schema};
-CREATE TABLE IF NOT EXISTS {schema}.migration (
-    -- An outbox's name, or empty for what all outboxes share.
-    part       text    NOT NULL COLLATE \"C\",
-    version    integer NOT NULL,
-    applied_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    PRIMARY KEY (part, version)
-);
--- Routines that others keep in this schema are not touched.
-DO $do$ BEGIN
-    PERFORM set_config('postrider.routines_before', ARRAY(SELECT p.oid FROM pg_proc AS p
-        WHERE p.pronamespace = to_regnamespace({schema_ident_text}))::text, true);
-END $do$;
-";
-
-/// Ends every migration: the routines that it made are known as Postrider's own, and roles have
-/// what they were granted, of the new tables and functions too.
-const GRANTS: &str = "DO $do$ BEGIN
-    PERFORM {schema}.note_routines(current_setting('postrider.routines_before')::oid[]);
-    PERFORM {schema}.apply_grants();
-END $do$;
-";
-
-/// All SQL that opening runs on a database without the tables, for review. It may be run by hand.
-pub fn schema_sql(options: &PostgresConfig) -> String {
-    let names = Names::new(&options.schema, &options.outbox, options.payload);
-    let mut text = format!("BEGIN;\n{}", names.fill(VERSIONS));
-    for (part, list) in [("", OF_SCHEMA), (names.outbox(), OF_OUTBOX)] {
-        for (version, sql) in (1..).zip(list) {
-            text.push('\n');
-            text.push_str(&step(&names, part, version, sql, options.partitions));
-        }
-    }
-    text.push_str(&names.fill(GRANTS));
-    text.push_str("COMMIT;\n");
-    text
-}
-
-/// One migration with its mark; the first one of an outbox registers it.
-fn step(names: &Names, part: &str, version: i32, sql: &str, partitions: u32) -> String {
-    let mut text = String::new();
-    if version == 1 && !part.is_empty() {
-        text.push_str(&names.fill(&format!(
-            "INSERT INTO {{schema}}.feed (outbox, payload) VALUES ({{outbox_text}}, \
-             {{payload_type_text}});\nINSERT INTO {{schema}}.generation (outbox, number, \
-             partitions, after_stamp) VALUES ({{outbox_text}}, 0, {partitions}, 0);\n"
-        )));
-    }
-    text.push_str(&names.fill(sql));
-    // Not the name itself: it may hold what looks like a placeholder.
-    let part = if part.is_empty() { "''" } else { "{outbox_text}" };
-    text.push_str(&names.fill(&format!(
-        "INSERT INTO {{schema}}.migration (part, version) VALUES ({part}, {version});\n"
-    )));
-    text
-}
 
 /// What an outbox's tables are found to be.
 struct Found {
@@ -137,18 +58,19 @@ async fn found(tx: &Transaction<'_>, names: &Names) -> Result<Found> {
     }
     if found.adopted.is_some() {
         // adopt_table made what it has, and makes it anew.
-        found.of_outbox = i32::try_from(OF_OUTBOX.len()).unwrap_or(i32::MAX);
+        found.of_outbox = VERSION;
     }
     if found.of_outbox > 0 {
         let sql = "SELECT payload FROM {schema}.feed WHERE outbox = $1";
         let rows =
             query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
-        found.payload = rows.map_err(failed(place))?.first().map(|row| match row.get(0) {
-            "json" => PayloadType::Json,
-            _ => PayloadType::Bytea,
-        });
+        found.payload = rows.map_err(failed(place))?.first().map(|row| parse_payload(row.get(0)));
     }
     Ok(found)
+}
+
+fn parse_payload(name: &str) -> PayloadType {
+    if name == "json" { PayloadType::Json } else { PayloadType::Bytea }
 }
 
 /// The sequence of the table that was adopted as this outbox.
@@ -160,21 +82,18 @@ async fn adopted(tx: &Transaction<'_>, names: &Names) -> Result<Option<String>> 
 }
 
 fn check_versions(found: &Found) -> Result<()> {
-    for (version, list) in [(found.of_schema, OF_SCHEMA), (found.of_outbox, OF_OUTBOX)] {
-        if usize::try_from(version).unwrap_or(usize::MAX) > list.len() {
-            return Err(Error::corrupt(format!(
-                "Postrider's tables have version {version}, this program knows {}; install the \
-                 newer program, never the older one over newer tables",
-                list.len()
-            )));
-        }
+    let version = found.of_schema.max(found.of_outbox);
+    if version > VERSION {
+        return Err(Error::corrupt(format!(
+            "Postrider's tables have version {version}, this program knows {VERSION}; install the \
+             newer program, never the older one over newer tables"
+        )));
     }
     Ok(())
 }
 
 fn is_current(found: &Found) -> bool {
-    let same = |version: i32, list: &[&str]| usize::try_from(version) == Ok(list.len());
-    same(found.of_schema, OF_SCHEMA) && same(found.of_outbox, OF_OUTBOX)
+    found.of_schema == VERSION && found.of_outbox == VERSION
 }
 
 /// Refuses a server on which the feed would lose events or could not be made.
@@ -247,11 +166,7 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Names>
                 )));
             }
             Migrate => {
-                // Two at once would both find nothing; the lock ends with the transaction.
-                let lock = i64::from(Names::new("", "", options.payload).lock_class());
-                query_rows(tx.client(), "SELECT pg_advisory_xact_lock($1)", &[(&lock, Type::INT8)])
-                    .await
-                    .map_err(failed(place))?;
+                tx.batch_execute(&names.fill(scripts::BEGIN)).await.map_err(failed(place))?;
                 present = found(tx, &names).await?;
                 check_versions(&present)?;
                 names = names_of(&options, &present);
@@ -270,15 +185,28 @@ fn names_of(options: &PostgresConfig, found: &Found) -> Names {
     Names::new(&options.schema, &options.outbox, payload)
 }
 
+/// Every outbox below version `$1`, except adopted tables.
+const OUTDATED_OUTBOXES: &str = "SELECT f.outbox, f.payload, max(m.version)
+    FROM {schema}.feed AS f JOIN {schema}.migration AS m ON m.part = f.outbox
+    GROUP BY f.outbox HAVING max(m.version) < $1 ORDER BY f.outbox";
+
 async fn apply(tx: &Transaction<'_>, names: &Names, found: &Found, partitions: u32) -> Result<()> {
     let place = "create Postrider's tables";
-    tx.batch_execute(&names.fill(VERSIONS)).await.map_err(failed(place))?;
-    let parts = [("", found.of_schema, OF_SCHEMA), (names.outbox(), found.of_outbox, OF_OUTBOX)];
-    for (part, have, list) in parts {
-        for (version, sql) in (1..).zip(list).filter(|(version, _)| *version > have) {
-            let sql = step(names, part, version, sql, partitions);
-            tx.batch_execute(&sql).await.map_err(failed(place))?;
-        }
+    if found.of_schema < VERSION {
+        let sql = scripts::upgrade_schema(names, found.of_schema);
+        tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
-    tx.batch_execute(&names.fill(GRANTS)).await.map_err(failed(place))
+    // Grants are shared, so no outbox of the schema may stay behind.
+    let sql = names.fill(OUTDATED_OUTBOXES);
+    let outdated = query_rows(tx.client(), &sql, &[(&VERSION, Type::INT4)]).await;
+    for row in outdated.map_err(failed(place))? {
+        let outbox = Names::new(names.schema(), row.get(0), parse_payload(row.get(1)));
+        let sql = scripts::upgrade_outbox(&outbox, row.get(2));
+        tx.batch_execute(&sql).await.map_err(failed(place))?;
+    }
+    if found.of_outbox == 0 {
+        let sql = scripts::create_outbox(names, partitions);
+        tx.batch_execute(&sql).await.map_err(failed(place))?;
+    }
+    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(failed(place))
 }

@@ -30,18 +30,14 @@ const RECORD_BYTES: usize = 256;
 /// both are the same, and what differs. Their placeholders are filled by SQL.
 fn template(name: &str) -> Option<&'static str> {
     let outbox = include_str!("../migrations/0001_outbox.sql");
-    let between = |from: &str, to: &str| {
-        let begin = outbox.find(from).expect("the migration has the part");
-        let end = outbox.find(to).expect("the migration has the part");
-        &outbox[begin..end]
-    };
-    let retention = include_str!("../migrations/0003_retention.sql");
+    let retention = include_str!("../routines/retention.sql");
     Some(match name {
-        "ticks_template_text" => between("-- One cut of the feed each.", "-- Cuts the feed"),
-        "functions_template_text" => &outbox[outbox.find("-- Cuts the feed")?..],
+        "ticks_template_text" => &outbox[outbox.find("-- One cut of the feed each.")?..],
+        "locks_template_text" => include_str!("../migrations/0013_outbox_locks.sql"),
+        "functions_template_text" => include_str!("../routines/feed.sql"),
         "passed_template_text" => retention.split("-- The table that holds a segment").next()?,
-        "ripe_template_text" => include_str!("../migrations/ripe_ticks.sql"),
-        "adopted_retention_template_text" => include_str!("../migrations/adopted_retention.sql"),
+        "ripe_template_text" => include_str!("../routines/ripe_ticks.sql"),
+        "adopted_retention_template_text" => include_str!("../routines/adopted_retention.sql"),
         _ => return None,
     })
 }
@@ -81,11 +77,6 @@ impl Names {
             .bytes()
             .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
         i32::from_be_bytes(hash.to_be_bytes())
-    }
-
-    /// One of the outbox's own locks, apart from those of its keys.
-    fn lock(&self, number: i64) -> i64 {
-        i64::from(self.lock_class()) << 32 | number
     }
 
     /// Fills the placeholders of a SQL text: see the heads of the migrations.
@@ -130,8 +121,6 @@ impl Names {
             "content_type_text" => literal("application/octet-stream"),
             "record_bytes" => RECORD_BYTES.to_string(),
             "lock_class" => self.lock_class().to_string(),
-            "tick_lock" => self.lock(2).to_string(),
-            "retention_lock" => self.lock(3).to_string(),
             _ if name.ends_with("_template_text") => literal(template(name)?),
             _ => {
                 let rest = name.strip_prefix("outbox")?;

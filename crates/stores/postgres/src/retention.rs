@@ -1,7 +1,7 @@
 //! Retention: forgetting whole segments of events that every consumer has passed.
 //!
 //! What lives here: the seam, as a few calls of the database's own functions, each in a transaction
-//! of its own. What does not: the rules, which are SQL (`migrations/0003_retention.sql`), and when
+//! of its own. What does not: the rules, which are SQL (`routines/retention.sql`), and when
 //! to prune. Invariant: nothing is decided here; a call that is cut short has done a smaller step.
 
 use std::time::Duration;

@@ -5,25 +5,11 @@
 -- transaction, so a ULID never commits after a larger one of its partition. Different partitions
 -- don't wait for each other.
 
--- One row for each partition of such a feed: from where its next ULIDs are drawn.
-CREATE TABLE {schema}.serialised (
-    feed       text    NOT NULL COLLATE "C",
-    partition  integer NOT NULL CHECK (partition >= 0),
-    -- Time and 16 bits after it of the last ULID, in one number; 0 before the first.
-    high       bigint  NOT NULL DEFAULT 0,
-    -- The low half that comes next, as a signed number. A fresh one has bit 62 cleared, so that no
-    -- count in reach crosses the sign.
-    next_low   bigint  NOT NULL DEFAULT 0,
-    -- The transaction that locked it last, and when: its ULIDs have that time.
-    locked_by  xid8,
-    locked_ms  bigint,
-    PRIMARY KEY (feed, partition)
-) WITH (fillfactor = 20);
-
 -- Makes a feed, or raises the number of its partitions; a second call changes nothing. The writer
 -- chooses a key's partition, for example by partition_of(key, partitions).
-CREATE FUNCTION {schema}.setup_serialised_feed(feed text, partitions integer) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.setup_serialised_feed(feed text, partitions integer)
+RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     has integer := (SELECT count(*) FROM {schema}.serialised s
         WHERE s.feed = setup_serialised_feed.feed);
@@ -47,19 +33,20 @@ END
 $body$;
 
 -- All such feeds.
-CREATE FUNCTION {schema}.serialised_feeds() RETURNS TABLE (feed text, partitions integer)
-LANGUAGE sql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.serialised_feeds() RETURNS TABLE (feed text, partitions integer)
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT s.feed, count(*)::integer FROM {schema}.serialised s GROUP BY 1 ORDER BY 1
 $body$;
 
 -- Forgets a feed. Set up again, it would draw ULIDs of the present time.
-CREATE FUNCTION {schema}.teardown_serialised_feed(feed text) RETURNS void
-LANGUAGE sql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.teardown_serialised_feed(feed text) RETURNS void
+LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
     DELETE FROM {schema}.serialised s WHERE s.feed = $1
 $body$;
 
-CREATE FUNCTION {schema}.no_serialised_partition(feed text, partition integer) RETURNS void
-LANGUAGE plpgsql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.no_serialised_partition(feed text, partition integer)
+RETURNS void
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RAISE EXCEPTION 'feed "%" has no partition % for serialised writers', left(feed, 64), partition
         USING ERRCODE = 'undefined_object',
@@ -69,7 +56,7 @@ $body$;
 
 -- Lets no other writer into a partition until this transaction ends: call it before anything that
 -- next_ulid is to number. Waits for the writer that is in it, for lock_timeout at most.
-CREATE FUNCTION {schema}.lock_feed(feed text, partition integer) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.lock_feed(feed text, partition integer) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM pg_advisory_xact_lock(
@@ -88,10 +75,10 @@ $body$;
 -- Where a range of ULIDs begins and what is left for the next one. A newer time begins at ten
 -- random bytes; an equal or earlier one freezes the time and goes on counting. Bytewise order is
 -- the order of allocation, whatever the clock does.
-CREATE FUNCTION {schema}.ulid_range(
+CREATE OR REPLACE FUNCTION {schema}.ulid_range(
     INOUT high bigint, INOUT next_low bigint, time_ms bigint, count bigint, random bytea,
     OUT first uuid
-) LANGUAGE plpgsql IMMUTABLE AS $body$
+) LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     low bigint := next_low;
 BEGIN
@@ -116,7 +103,7 @@ $body$;
 -- Draws count ULIDs of a partition that this transaction has locked and returns the first; the
 -- others are ulid_plus(first, 1) and so on. As a uuid: 16 bytes, compared bytewise by PostgreSQL.
 -- Those of one transaction have one time. A rollback gives them back together with all else.
-CREATE FUNCTION {schema}.next_ulid(feed text, partition integer, count integer DEFAULT 1)
+CREATE OR REPLACE FUNCTION {schema}.next_ulid(feed text, partition integer, count integer DEFAULT 1)
 RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 AS $body$
 DECLARE
@@ -150,31 +137,31 @@ END
 $body$;
 
 -- The ULID n places after one, within a range that next_ulid gave.
-CREATE FUNCTION {schema}.ulid_plus(ulid uuid, n bigint) RETURNS uuid
+CREATE OR REPLACE FUNCTION {schema}.ulid_plus(ulid uuid, n bigint) RETURNS uuid
 LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
 RETURN encode(substring(uuid_send(ulid) FROM 1 FOR 8)
     || int8send(('x' || encode(substring(uuid_send(ulid) FROM 9), 'hex'))::bit(64)::bigint + n),
     'hex')::uuid;
 
 -- A ULID's 26 characters, and back, and its time.
-CREATE FUNCTION {schema}.ulid_text(ulid uuid) RETURNS text
+CREATE OR REPLACE FUNCTION {schema}.ulid_text(ulid uuid) RETURNS text
 LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
 RETURN {schema}.position_text(
     ('x' || encode(substring(uuid_send(ulid) FROM 1 FOR 8), 'hex'))::bit(64)::bigint,
     ('x' || encode(substring(uuid_send(ulid) FROM 9), 'hex'))::bit(64)::bigint);
 
-CREATE FUNCTION {schema}.ulid_of_text(ulid text) RETURNS uuid
+CREATE OR REPLACE FUNCTION {schema}.ulid_of_text(ulid text) RETURNS uuid
 LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
 RETURN encode(int8send(substring({schema}.position_bits(ulid) FROM 1 FOR 64)::bit(64)::bigint)
     || int8send(substring({schema}.position_bits(ulid) FROM 65)::bit(64)::bigint), 'hex')::uuid;
 
-CREATE FUNCTION {schema}.ulid_time(ulid uuid) RETURNS timestamptz
+CREATE OR REPLACE FUNCTION {schema}.ulid_time(ulid uuid) RETURNS timestamptz
 LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
 RETURN to_timestamp(
     ('x' || encode(substring(uuid_send(ulid) FROM 1 FOR 6), 'hex'))::bit(48)::bigint / 1000.0);
 
 -- A setting's text as milliseconds; 0 where it is off.
-CREATE FUNCTION {schema}.setting_ms(value text, unit text) RETURNS numeric
+CREATE OR REPLACE FUNCTION {schema}.setting_ms(value text, unit text) RETURNS numeric
 LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
 RETURN substring(value FROM '^\s*([0-9.]+)')::numeric
     * CASE coalesce(substring(value FROM '[a-z]+'), unit)
@@ -185,8 +172,9 @@ RETURN substring(value FROM '^\s*([0-9.]+)')::numeric
 -- and its partition of a feed with serialised writers. No row: all are set. `role` is the role that
 -- writes. Judged are the settings of role and database, then the server's; where this connection
 -- has one of its own, the server's can't be seen, and that is said.
-CREATE FUNCTION {schema}.check_settings(role name DEFAULT current_user)
-RETURNS TABLE (setting text, value text, advice text) LANGUAGE sql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.check_settings(role name DEFAULT current_user)
+RETURNS TABLE (setting text, value text, advice text) LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp AS $body$
     WITH wanted (name, most_ms, advice) AS (VALUES
         ('idle_in_transaction_session_timeout', 60000,
             'a client that vanishes within a transaction keeps its locks until the server notices;'

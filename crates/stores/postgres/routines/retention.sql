@@ -18,7 +18,7 @@
 -- snapshot sees was committed before it, and the tick's own snapshot is older still: all up to that
 -- tick was delivered. Without a base it pins all that is kept. So does a base from the future, as
 -- one from a dump is after the cluster was set back: its ids are drawn a second time.
-CREATE FUNCTION {schema}.{outbox_passed}() RETURNS bigint
+CREATE OR REPLACE FUNCTION {schema}.{outbox_passed}() RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     at_stamp bigint;
@@ -70,7 +70,8 @@ $body$;
 
 -- Where the horizon may move to: a tick that every consumer has passed and that is as old as asked.
 -- Records come before their tick, so all up to it are that old, too.
-CREATE FUNCTION {schema}.{outbox_forgettable}(keep_ms bigint) RETURNS {schema}.{outbox_tick}
+CREATE OR REPLACE FUNCTION {schema}.{outbox_forgettable}(keep_ms bigint)
+RETURNS {schema}.{outbox_tick}
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     passed bigint := {schema}.{outbox_passed}();
@@ -88,12 +89,12 @@ END
 $body$;
 
 -- The table that holds a segment, quoted.
-CREATE FUNCTION {schema}.{outbox_leaf}(segment integer) RETURNS text
+CREATE OR REPLACE FUNCTION {schema}.{outbox_leaf}(segment integer) RETURNS text
 LANGUAGE sql IMMUTABLE
 RETURN format('%s.%I', {schema_ident_text}::text, {outbox_text}::text || '_s' || segment);
 
 -- Whether a segment has a row.
-CREATE FUNCTION {schema}.{outbox_occupied}(segment integer) RETURNS boolean
+CREATE OR REPLACE FUNCTION {schema}.{outbox_occupied}(segment integer) RETURNS boolean
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     occupied boolean;
@@ -107,7 +108,7 @@ $body$;
 -- Whether every committed row of a segment was visible in tick t, so that it is a record of that
 -- tick or of an older one. Exact under a lock that no writer of the segment holds: then none of its
 -- rows belongs to an open transaction, and no row is missing from what this sees. Reads by index.
-CREATE FUNCTION {schema}.{outbox_settled}(segment integer, t {schema}.{outbox_tick})
+CREATE OR REPLACE FUNCTION {schema}.{outbox_settled}(segment integer, t {schema}.{outbox_tick})
 RETURNS boolean LANGUAGE plpgsql VOLATILE
 SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $body$
 DECLARE
@@ -150,7 +151,7 @@ $body$;
 
 -- How many events a segment holds: counted up to 100,000, beyond that estimated by the planner's
 -- statistics, or by the numbers drawn where there are none.
-CREATE FUNCTION {schema}.{outbox_count}(segment integer) RETURNS bigint
+CREATE OR REPLACE FUNCTION {schema}.{outbox_count}(segment integer) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     leaf   text := {schema}.{outbox_leaf}(segment);
@@ -175,7 +176,7 @@ $body$;
 -- The segment to take into use next: the first empty one in the ring after the present one, once
 -- that has rows and the oldest of them is old enough, or came with a dump. NULL while the present
 -- one stays, also for want of an empty one: appends go on in it.
-CREATE FUNCTION {schema}.{outbox_next_segment}(keep_ms bigint) RETURNS integer
+CREATE OR REPLACE FUNCTION {schema}.{outbox_next_segment}(keep_ms bigint) RETURNS integer
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     present integer := pg_sequence_last_value({outbox_segment_text}::regclass);
@@ -200,13 +201,13 @@ $body$;
 
 -- Takes the next segment into use if it is time. Waits for nobody: writers under way go on in the
 -- one that they chose.
-CREATE FUNCTION {schema}.{outbox_rotate}(keep_ms bigint) RETURNS boolean
+CREATE OR REPLACE FUNCTION {schema}.{outbox_rotate}(keep_ms bigint) RETURNS boolean
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     next  integer;
     drawn bigint;
 BEGIN
-    IF NOT pg_try_advisory_xact_lock({retention_lock}) THEN
+    IF NOT {schema}.try_lock({outbox_text} || '_prune_lock') THEN
         RETURN false;
     END IF;
     next := {schema}.{outbox_next_segment}(keep_ms);
@@ -228,7 +229,7 @@ $body$;
 -- Returns the horizon, whether there is more to do, and the segments that can be emptied, the one
 -- taken into use longest ago first: a caller that empties one at a time would else empty those that
 -- have just been filled again, and never come to the others.
-CREATE FUNCTION {schema}.{outbox_prune}(
+CREATE OR REPLACE FUNCTION {schema}.{outbox_prune}(
     keep_ms bigint, most integer,
     OUT stamp bigint, OUT seq bigint, OUT more boolean, OUT segments integer[]
 ) LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
@@ -240,7 +241,7 @@ DECLARE
 BEGIN
     more := false;
     segments := '{}';
-    IF pg_try_advisory_xact_lock({retention_lock}) THEN
+    IF {schema}.try_lock({outbox_text} || '_prune_lock') THEN
         PERFORM {schema}.{outbox_rotate}(keep_ms);
         target := {schema}.{outbox_forgettable}(keep_ms);
         -- The oldest first: what is left is a whole chain, whenever somebody looks.
@@ -278,7 +279,7 @@ $body$;
 -- longer. It means that no transaction which has written to the leaf, prepared ones among them, is
 -- still open: the look at its rows under the lock is complete. The parent and the other leaves are
 -- not locked, and writers do not choose this one.
-CREATE FUNCTION {schema}.{outbox_empty}(segment integer) RETURNS bigint
+CREATE OR REPLACE FUNCTION {schema}.{outbox_empty}(segment integer) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp SET lock_timeout = '25ms' AS $body$
 DECLARE
@@ -286,7 +287,7 @@ DECLARE
     horizon {schema}.{outbox_tick}%ROWTYPE;
     events  bigint;
 BEGIN
-    IF NOT pg_try_advisory_xact_lock({retention_lock}) THEN
+    IF NOT {schema}.try_lock({outbox_text} || '_prune_lock') THEN
         RETURN NULL;
     END IF;
     -- Writers would wait for the lock.
@@ -313,7 +314,7 @@ END
 $body$;
 
 -- How many events the next calls would forget, and the present horizon.
-CREATE FUNCTION {schema}.{outbox_prunable}(
+CREATE OR REPLACE FUNCTION {schema}.{outbox_prunable}(
     keep_ms bigint, OUT events bigint, OUT stamp bigint, OUT seq bigint
 ) LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -330,22 +331,5 @@ BEGIN
     END LOOP;
     SELECT t.stamp, t.seq_hi INTO STRICT stamp, seq
         FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
-END
-$body$;
-
--- What a relay may call is granted to it by name.
-DO $body$
-DECLARE
-    name text;
-BEGIN
-    FOREACH name IN ARRAY ARRAY['passed()', 'forgettable(bigint)', 'leaf(integer)',
-        'occupied(integer)', 'settled(integer, ' || {outbox_tick_text} || ')', 'count(integer)',
-        'next_segment(bigint)', 'rotate(bigint)', 'prune(bigint, integer)', 'empty(integer)',
-        'prunable(bigint)']
-    LOOP
-        EXECUTE format('REVOKE ALL ON FUNCTION %s.%I%s FROM PUBLIC', {schema_ident_text},
-            {outbox_text} || '_' || split_part(name, '(', 1),
-            substring(name FROM position('(' IN name)));
-    END LOOP;
 END
 $body$;

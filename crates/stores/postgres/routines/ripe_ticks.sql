@@ -54,7 +54,7 @@ BEGIN
             USING ERRCODE = 'invalid_transaction_state', HINT = 'Call tick on its own.';
     END IF;
     wait_ms := 0;
-    IF NOT pg_try_advisory_xact_lock({tick_lock}) THEN
+    IF NOT {schema}.try_lock({outbox_text} || '_tick_lock') THEN
         SELECT t.stamp INTO STRICT newest FROM {schema}.{outbox_tick} AS t
             ORDER BY t.stamp DESC LIMIT 1;
         outcome := 'busy';
@@ -107,9 +107,9 @@ BEGIN
     END IF;
     newest := greatest(p.stamp + 1, now_ms << 16);
     INSERT INTO {schema}.{outbox_tick} AS t
-        (stamp, seq_lo, seq_hi, floor, system, timeline, generation, anchor, snap)
+        (stamp, seq_lo, seq_hi, floor, system, timeline, generation, anchor, snap, own)
     SELECT newest, c.seq, c.seq, c.seq, s.system_identifier, p.timeline, gen, false,
-        pg_current_snapshot()
+        pg_current_snapshot(), pg_current_xact_id()
     FROM pg_control_system() AS s;
     outcome := 'made';
 END
@@ -120,7 +120,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_read}(
     after_stamp bigint, after_seq bigint, max_rows integer, max_bytes bigint
 ) RETURNS SETOF {schema}.feed_row LANGUAGE plpgsql VOLATILE SET jit = off
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
-AS $body$
+SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     r     {schema}.feed_row;
     p     {schema}.{outbox_tick}%ROWTYPE;
@@ -163,7 +163,8 @@ BEGIN
         LOOP
             RETURN NEXT r;
             rows := rows + 1;
-            bytes := bytes + {record_bytes} + coalesce(octet_length(r.payload), 0);
+            bytes := bytes + {record_bytes} + coalesce(octet_length(r.payload), 0)
+                + coalesce(octet_length(r.headers), 0);
             EXIT WHEN bytes >= max_bytes;
         END LOOP;
         IF FOUND THEN seq := r.seq; END IF;

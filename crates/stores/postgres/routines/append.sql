@@ -16,7 +16,7 @@
 -- Waits for 30 s until no other transaction has written to the outbox, 25 ms at a time: whoever
 -- comes to write meanwhile queues behind such a wait. Then fails, also where the one that is waited
 -- for waits for this one, which the server can't see.
-CREATE FUNCTION {schema}.{outbox_lock_all}() RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_all}() RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '25ms' AS $body$
 DECLARE
@@ -42,7 +42,7 @@ $body$;
 -- lock several keys don't wait for each other in a circle. Above 1,000 of them one lock on the
 -- whole outbox replaces them, because the server's lock table has room for a few thousand
 -- altogether. Call it with all keys at once, first, where a transaction appends in several calls.
-CREATE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 DECLARE
     locks  integer[] := ARRAY(SELECT DISTINCT hashtext(k COLLATE "C") FROM unnest(keys) AS k
@@ -62,7 +62,7 @@ $body$;
 
 -- Remembers ids that the caller gave, and returns those that are new. Waits for an open transaction
 -- that has claimed one of them; in ascending order, so that two calls don't wait in a circle.
-CREATE FUNCTION {schema}.{outbox_claim}(ids uuid[]) RETURNS uuid[]
+CREATE OR REPLACE FUNCTION {schema}.{outbox_claim}(ids uuid[]) RETURNS uuid[]
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     fresh uuid[];
@@ -79,7 +79,7 @@ END
 $body$;
 
 -- Whether an id that the caller gave is new, and the event is to be inserted.
-CREATE FUNCTION {schema}.{outbox_claim_one}(id uuid, on_duplicate text) RETURNS boolean
+CREATE OR REPLACE FUNCTION {schema}.{outbox_claim_one}(id uuid, on_duplicate text) RETURNS boolean
 LANGUAGE plpgsql VOLATILE AS $body$
 BEGIN
     IF on_duplicate IS NULL OR on_duplicate NOT IN ('fail', 'ignore') THEN
@@ -99,7 +99,7 @@ $body$;
 
 -- One event. `given`: whether the id is the caller's own and must not have been appended before;
 -- an id made for this call can't repeat and costs no look-up.
-CREATE FUNCTION {schema}.{outbox_append_one}(
+CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(
     id uuid, given boolean, key text, topic text, type text, content_type text, headers json,
     payload {payload}, on_duplicate text
 ) RETURNS uuid LANGUAGE plpgsql VOLATILE AS $body$
@@ -120,7 +120,7 @@ $body$;
 -- place, asks for a new one. given: which ids are the caller's own; NULL means all that are not
 -- NULL. on_duplicate: what happens to an event whose id was appended before or comes twice: 'fail',
 -- or 'ignore', which keeps the first one.
-CREATE FUNCTION {schema}.{outbox_append_all}(
+CREATE OR REPLACE FUNCTION {schema}.{outbox_append_all}(
     ids uuid[], given boolean[], keys text[], topics text[], types text[], content_types text[],
     headers text[], payloads bytea[], on_duplicate text DEFAULT 'fail'
 ) RETURNS uuid[] LANGUAGE plpgsql VOLATILE AS $body$
@@ -198,7 +198,7 @@ BEGIN
             ) AS v (type, to_bytea, to_json, content_type)
         LOOP
             -- Joined, not formatted: the outbox's own name may hold a percent sign.
-            EXECUTE 'CREATE FUNCTION ' || {schema_ident_text} || '.' || quote_ident(name)
+            EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.' || quote_ident(name)
                 || '(key text, topic text, type text, payload ' || variant.type
                 || ', content_type text DEFAULT ' || quote_literal(variant.content_type) || $text$,
                     headers json DEFAULT NULL, id uuid DEFAULT NULL,
@@ -227,7 +227,7 @@ BEGIN
     IF {payload_type_text} = 'json' THEN
         -- The library hands over bytes, whatever the outbox stores.
         EXECUTE $text$
-            CREATE FUNCTION {schema}.{outbox_append_one}(id uuid, given boolean, key text,
+            CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(id uuid, given boolean, key text,
                 topic text, type text, content_type text, headers json, payload bytea,
                 on_duplicate text
             ) RETURNS uuid LANGUAGE sql VOLATILE

@@ -3,15 +3,9 @@
 -- They find the outbox by its name and call the functions of its own. A position is a ULID of 26
 -- characters here; NULL is the start.
 
--- A row of what an outbox's own read function returns; see its comment.
-CREATE TYPE {schema}.feed_row AS (
-    stamp bigint, seq bigint, generation integer, at_ms bigint, id uuid, key text, topic text,
-    type text, content_type text, headers text, payload bytea
-);
-
 -- What an outbox of that name is, or an error that says how to make one.
-CREATE FUNCTION {schema}.known_outbox(outbox text) RETURNS void
-LANGUAGE plpgsql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.known_outbox(outbox text) RETURNS void
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     IF NOT EXISTS (SELECT FROM {schema}.feed f WHERE f.outbox = known_outbox.outbox) THEN
         RAISE EXCEPTION 'there is no outbox "%"', left(outbox, 64)
@@ -22,8 +16,8 @@ END
 $body$;
 
 -- The two halves of a position; NULL is the start.
-CREATE FUNCTION {schema}.position_halves(ulid text, OUT stamp bigint, OUT seq bigint)
-LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.position_halves(ulid text, OUT stamp bigint, OUT seq bigint)
+LANGUAGE plpgsql IMMUTABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     bits bit varying := {schema}.position_bits(coalesce(ulid, repeat('0', 26)));
 BEGIN
@@ -38,10 +32,10 @@ $body$;
 
 -- Cuts the feed, so that read_feed shows what was committed up to now. Call it on its own, on the
 -- primary. outcome and wait_ms: as the outbox's own tick says.
-CREATE FUNCTION {schema}.tick(
+CREATE OR REPLACE FUNCTION {schema}.tick(
     outbox text DEFAULT 'outbox', min_interval_ms integer DEFAULT 20,
     OUT head text, OUT outcome text, OUT wait_ms integer
-) LANGUAGE plpgsql VOLATILE AS $body$
+) LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     EXECUTE format('SELECT t.outcome, t.wait_ms FROM %s.%I($1) AS t',
@@ -51,8 +45,8 @@ END
 $body$;
 
 -- The newest position: a reader that begins here sees only what is cut from now on.
-CREATE FUNCTION {schema}.head(outbox text DEFAULT 'outbox') RETURNS text
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.head(outbox text DEFAULT 'outbox') RETURNS text
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     head text;
 BEGIN
@@ -65,8 +59,8 @@ $body$;
 
 -- The position from which all records appended at or after a time follow. A time after the head is
 -- the head; one below the retention horizon is refused (PR003).
-CREATE FUNCTION {schema}.position_at(outbox text, at timestamptz) RETURNS text
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.position_at(outbox text, at timestamptz) RETURNS text
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     head  text := {schema}.head(outbox);
     place text := {schema}.position_text(CASE WHEN at > 'epoch'
@@ -83,8 +77,8 @@ END
 $body$;
 
 -- The text of a payload, or NULL where it is not UTF-8.
-CREATE FUNCTION {schema}.payload_text(payload bytea) RETURNS text
-LANGUAGE plpgsql IMMUTABLE STRICT PARALLEL SAFE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.payload_text(payload bytea) RETURNS text
+LANGUAGE plpgsql IMMUTABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RETURN convert_from(payload, 'UTF8');
 EXCEPTION WHEN character_not_in_repertoire OR untranslatable_character THEN
@@ -93,8 +87,10 @@ END
 $body$;
 
 -- Which generation a reader of partitions many reads: the only one, unless their number was raised.
-CREATE FUNCTION {schema}.generation_of(outbox text, INOUT partitions integer, OUT number integer)
-LANGUAGE plpgsql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.generation_of(
+    outbox text, INOUT partitions integer, OUT number integer
+)
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     asked  integer := partitions;
     counts text;
@@ -119,8 +115,9 @@ END
 $body$;
 
 -- The partitions that take over from one: all that its keys can be in after the next raise.
-CREATE FUNCTION {schema}.successors(outbox text, partition integer, partitions integer)
-RETURNS TABLE (successor integer, successors integer) LANGUAGE sql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.successors(outbox text, partition integer, partitions integer)
+RETURNS TABLE (successor integer, successors integer) LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp AS $body$
     SELECT s, later.partitions
     FROM {schema}.generation AS own
     JOIN {schema}.generation AS later
@@ -137,13 +134,13 @@ $body$;
 -- other partitions have. Store it like any other. No row at all: at the head now; call tick. A page
 -- may be short. When the partition has ended because their number was raised, the call that has
 -- nothing more to give fails with PR005 and names the partitions that follow.
-CREATE FUNCTION {schema}.read_feed(
+CREATE OR REPLACE FUNCTION {schema}.read_feed(
     outbox text, partition integer, after text, max integer DEFAULT 100,
     partitions integer DEFAULT NULL
 ) RETURNS TABLE (
     "position" text, id uuid, key text, topic text, type text, content_type text, headers json,
     payload bytea, appended_at timestamptz
-) LANGUAGE plpgsql VOLATILE AS $body$
+) LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 #variable_conflict use_column
 DECLARE
     -- One call reads at most so many records of all partitions, and about so many bytes.
@@ -248,9 +245,9 @@ $body$;
 -- Every partition that an outbox has or had, and the positions between which its records lie:
 -- NULL where it begins at the oldest, or has not ended. One that was raised again before a tick
 -- ends where it begins. Those that no tick belongs to yet are left out.
-CREATE FUNCTION {schema}.partitions(outbox text DEFAULT 'outbox')
+CREATE OR REPLACE FUNCTION {schema}.partitions(outbox text DEFAULT 'outbox')
 RETURNS TABLE (partition integer, partitions integer, begins text, ends text)
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     RETURN QUERY EXECUTE format(
@@ -274,9 +271,9 @@ END
 $body$;
 
 -- All outboxes, with the number of partitions in force and the newest position.
-CREATE FUNCTION {schema}.outboxes()
+CREATE OR REPLACE FUNCTION {schema}.outboxes()
 RETURNS TABLE (outbox text, payload text, partitions integer, head text, created_at timestamptz)
-LANGUAGE sql VOLATILE AS $body$
+LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT f.outbox, f.payload,
         (SELECT g.partitions FROM {schema}.generation g
             WHERE g.outbox = f.outbox ORDER BY g.number DESC LIMIT 1),
@@ -285,8 +282,8 @@ LANGUAGE sql VOLATILE AS $body$
 $body$;
 
 -- Raises the number of partitions to a multiple of the present one, from the next tick on.
-CREATE FUNCTION {schema}.raise_partitions(outbox text, partitions integer) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.raise_partitions(outbox text, partitions integer) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     EXECUTE format('SELECT %s.%I($1)', {schema_ident_text}, outbox || '_raise') USING partitions;

@@ -5,7 +5,7 @@
 -- One event, within this transaction: it goes out with the commit, and not at all without it.
 -- transactional => false sends it at once, whatever becomes of the transaction. The content is the
 -- length of its description (four bytes), the description (a JSON object), then the payload.
-CREATE FUNCTION {schema}.emit(
+CREATE OR REPLACE FUNCTION {schema}.emit(
     key text, topic text, type text, payload bytea,
     content_type text DEFAULT 'application/octet-stream', headers json DEFAULT NULL,
     id uuid DEFAULT NULL, prefix text DEFAULT 'postrider', transactional boolean DEFAULT true
@@ -27,7 +27,7 @@ END
 $body$;
 
 -- The same with a payload of text, or of JSON.
-CREATE FUNCTION {schema}.emit(
+CREATE OR REPLACE FUNCTION {schema}.emit(
     key text, topic text, type text, payload text,
     content_type text DEFAULT 'text/plain; charset=utf-8', headers json DEFAULT NULL,
     id uuid DEFAULT NULL, prefix text DEFAULT 'postrider', transactional boolean DEFAULT true
@@ -35,7 +35,7 @@ CREATE FUNCTION {schema}.emit(
 RETURN {schema}.emit(key, topic, type, convert_to(payload, 'UTF8'), content_type, headers, id,
     prefix, transactional);
 
-CREATE FUNCTION {schema}.emit(
+CREATE OR REPLACE FUNCTION {schema}.emit(
     key text, topic text, type text, payload json,
     content_type text DEFAULT 'application/json', headers json DEFAULT NULL,
     id uuid DEFAULT NULL, prefix text DEFAULT 'postrider', transactional boolean DEFAULT true

@@ -13,7 +13,7 @@ DECLARE
 BEGIN
     more := false;
     segments := '{}';
-    IF pg_try_advisory_xact_lock({retention_lock}) THEN
+    IF {schema}.try_lock({outbox_text} || '_prune_lock') THEN
         target := {schema}.{outbox_forgettable}(keep_ms);
         -- The oldest first: what is left is a whole chain, whenever somebody looks.
         DELETE FROM {schema}.{outbox_tick} AS t WHERE t.stamp IN (

@@ -6,21 +6,7 @@
 -- application that keeps documents here, or an inbox. What is named nowhere below is the owner's.
 -- Nothing here makes a role or logs it in.
 
-CREATE TABLE {schema}.role_grant (
-    role text NOT NULL,
-    part text NOT NULL CHECK (part IN ('writer', 'reader', 'relay', 'documents', 'inbox')),
-    -- Whether others had let the role into the schema before: then it stays in.
-    let_in boolean NOT NULL,
-    PRIMARY KEY (role, part)
-);
-
--- Our own routines, each as regprocedure shows it with its schema. Others may keep routines in the
--- same schema, of the same names even: those are none of our business.
-CREATE TABLE {schema}.routine (
-    signature text NOT NULL PRIMARY KEY COLLATE "C"
-);
-
-CREATE FUNCTION {schema}.own_routines() RETURNS TABLE (oid oid, name text)
+CREATE OR REPLACE FUNCTION {schema}.own_routines() RETURNS TABLE (oid oid, name text)
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT p.oid, p.proname::text FROM pg_proc AS p
     JOIN {schema}.routine AS r ON r.signature = p.oid::regprocedure::text
@@ -28,28 +14,29 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 $body$;
 
 -- Forgets what was dropped: something else may come under the same signature.
-CREATE FUNCTION {schema}.forget_routines() RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.forget_routines() RETURNS void
 LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
     DELETE FROM {schema}.routine AS r WHERE NOT EXISTS (SELECT FROM pg_proc AS p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text})
             AND p.oid::regprocedure::text = r.signature)
 $body$;
 
--- Remembers as ours what this role has made here since, in this transaction.
-CREATE FUNCTION {schema}.note_routines(before oid[]) RETURNS void
+-- Remembers as ours what this role or this transaction has created here since.
+CREATE OR REPLACE FUNCTION {schema}.note_routines(before oid[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM {schema}.forget_routines();
     INSERT INTO {schema}.routine SELECT p.oid::regprocedure::text FROM pg_proc AS p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}) AND p.oid <> ALL (before)
-            AND p.proowner = (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = current_user)
+            AND (pg_get_userbyid(p.proowner) = current_user
+                OR p.xmin = pg_current_xact_id()::xid)
         ON CONFLICT DO NOTHING;
 END
 $body$;
 
 -- The functions of a part by their names; those of an outbox by what follows its name.
-CREATE FUNCTION {schema}.functions_of(part text, OUT shared text[], OUT of_outbox text[])
-LANGUAGE sql IMMUTABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.functions_of(part text, OUT shared text[], OUT of_outbox text[])
+LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT CASE part
         WHEN 'writer' THEN ARRAY['append', 'emit', 'uuid7', 'headers_allowed', 'append_change',
             'lock_feed', 'next_ulid', 'ulid_plus', 'ulid_text', 'ulid_of_text', 'ulid_time',
@@ -72,8 +59,8 @@ LANGUAGE sql IMMUTABLE AS $body$
 $body$;
 
 -- What a part may do, each as GRANT and REVOKE take it. A relay is a reader, too.
-CREATE FUNCTION {schema}.privileges_of(part text) RETURNS SETOF text
-LANGUAGE sql STABLE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.privileges_of(part text) RETURNS SETOF text
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT 'USAGE ON SCHEMA ' || {schema_ident_text}
     UNION ALL
     SELECT 'EXECUTE ON FUNCTION ' || p.oid::regprocedure
@@ -134,8 +121,8 @@ $body$;
 -- Gives all roles what they were granted, also of what has come since, and takes from PUBLIC what
 -- PostgreSQL gives it with every new function of ours. Runs at the end of each migration and
 -- adoption.
-CREATE FUNCTION {schema}.apply_grants() RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.apply_grants() RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     g         {schema}.role_grant%ROWTYPE;
     privilege text;
@@ -156,8 +143,8 @@ BEGIN
 END
 $body$;
 
-CREATE FUNCTION {schema}.grant_part(role text, part text) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.grant_part(role text, part text) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname = role) THEN
         RAISE EXCEPTION 'there is no role "%"', role USING ERRCODE = 'undefined_object',
@@ -175,8 +162,8 @@ END
 $body$;
 
 -- Takes a part back; what other parts of the role need stays.
-CREATE FUNCTION {schema}.revoke_part(role text, part text) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+CREATE OR REPLACE FUNCTION {schema}.revoke_part(role text, part text) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     privilege text;
     let_in    boolean;
@@ -199,10 +186,10 @@ DECLARE
     part text;
 BEGIN
     FOREACH part IN ARRAY ARRAY['writer', 'reader', 'relay', 'documents', 'inbox'] LOOP
-        EXECUTE 'CREATE FUNCTION ' || {schema_ident_text} || '.grant_' || part
+        EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.grant_' || part
             || '(role text) RETURNS void LANGUAGE sql VOLATILE AS $body$ SELECT '
             || {schema_ident_text} || '.grant_part(role, ' || quote_literal(part) || ') $body$';
-        EXECUTE 'CREATE FUNCTION ' || {schema_ident_text} || '.revoke_' || part
+        EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.revoke_' || part
             || '(role text) RETURNS void LANGUAGE sql VOLATILE AS $body$ SELECT '
             || {schema_ident_text} || '.revoke_part(role, ' || quote_literal(part) || ') $body$';
     END LOOP;

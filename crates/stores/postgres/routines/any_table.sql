@@ -5,20 +5,9 @@
 -- primary key as a JSON object or, if asked, the row as it was then. With keys only, a replay gives
 -- each key's present row; with rows, what was at the time.
 
-CREATE TABLE {schema}.table_feed (
-    -- The table itself, whatever it is called by now. A dump writes its name and finds it again.
-    source      regclass NOT NULL PRIMARY KEY,
-    outbox      text   NOT NULL COLLATE "C" REFERENCES {schema}.feed,
-    topic       text   NOT NULL COLLATE "C",
-    -- The columns whose values are the event's key.
-    key_columns text[] NOT NULL,
-    primary_key text[] NOT NULL,
-    events      text[] NOT NULL,
-    payload     text   NOT NULL CHECK (payload IN ('key', 'row'))
-);
-
 -- Appends an event for each of these rows, in their order, with the locks of their keys.
-CREATE FUNCTION {schema}.append_rows(f {schema}.table_feed, type text, rows jsonb[]) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.append_rows(f {schema}.table_feed, type text, rows jsonb[])
+RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 DECLARE
     keys     text[];
@@ -45,7 +34,7 @@ $body$;
 
 -- Refuses a table with a type that somebody else's function makes JSON: the trigger would run it as
 -- its owner. Looks at the types that the columns are made of only where there is such a function.
-CREATE FUNCTION {schema}.check_casts(source regclass) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.check_casts(source regclass) RETURNS void
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     casts oid[] := ARRAY(SELECT c.castsource FROM pg_cast AS c
@@ -77,7 +66,7 @@ $body$;
 
 -- The feed that a table's trigger appends to: its own, or that of the table that it is a partition
 -- of.
-CREATE FUNCTION {schema}.feed_of_trigger(fired regclass) RETURNS {schema}.table_feed
+CREATE OR REPLACE FUNCTION {schema}.feed_of_trigger(fired regclass) RETURNS {schema}.table_feed
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     f {schema}.table_feed%ROWTYPE;
@@ -101,7 +90,7 @@ $body$;
 -- table writes rows of this one, which fires no trigger for statements here: in a partitioned
 -- table, a partition, and a table that inherits. Runs as its owner: whoever may write the table
 -- needs no right on the outbox.
-CREATE FUNCTION {schema}.append_changes() RETURNS trigger
+CREATE OR REPLACE FUNCTION {schema}.append_changes() RETURNS trigger
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f    {schema}.table_feed%ROWTYPE := {schema}.feed_of_trigger(TG_RELID::regclass);
@@ -128,14 +117,15 @@ $body$;
 
 -- For a table whose feed has no trigger: says what happened to a row (as to_jsonb(row) has it, or
 -- only its primary key and key columns), in the same transaction.
-CREATE FUNCTION {schema}.append_change(source regclass, type text, changed jsonb) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.append_change(source regclass, type text, changed jsonb)
+RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM {schema}.append_rows({schema}.known_table_feed(source), type, ARRAY[changed]);
 END
 $body$;
 
-CREATE FUNCTION {schema}.known_table_feed(source regclass) RETURNS {schema}.table_feed
+CREATE OR REPLACE FUNCTION {schema}.known_table_feed(source regclass) RETURNS {schema}.table_feed
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     f {schema}.table_feed%ROWTYPE;
@@ -149,7 +139,7 @@ BEGIN
 END
 $body$;
 
-CREATE FUNCTION {schema}.drop_feed_triggers(source regclass) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.drop_feed_triggers(source regclass) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 DECLARE
     name text;
@@ -161,14 +151,14 @@ END
 $body$;
 
 -- Forgets the feeds of tables that were dropped: nobody can name them any more.
-CREATE FUNCTION {schema}.forget_dropped_feeds() RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.forget_dropped_feeds() RETURNS void
 LANGUAGE sql VOLATILE AS $body$
     DELETE FROM {schema}.table_feed t
         WHERE NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = t.source)
 $body$;
 
 -- The tables that inherit from this one, at any remove, and have no feed. Partitions don't count.
-CREATE FUNCTION {schema}.heirs_without_feed(source regclass) RETURNS SETOF regclass
+CREATE OR REPLACE FUNCTION {schema}.heirs_without_feed(source regclass) RETURNS SETOF regclass
 LANGUAGE sql STABLE AS $body$
     WITH RECURSIVE heir (oid) AS (
         SELECT i.inhrelid FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhparent
@@ -180,7 +170,7 @@ LANGUAGE sql STABLE AS $body$
 $body$;
 
 -- Refuses a table whose changes would be in two feeds, or in part in none.
-CREATE FUNCTION {schema}.check_relatives(source regclass) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.check_relatives(source regclass) RETURNS void
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     other regclass;
@@ -216,7 +206,7 @@ $body$;
 -- key_columns: whose values, in order, are the event's key; by default the primary key. events: any
 -- of inserted, updated, deleted; none means that the application calls append_change itself.
 -- payload: 'key' or 'row'. Takes the lock of CREATE TRIGGER, which writers of the table wait for.
-CREATE FUNCTION {schema}.setup_feed(
+CREATE OR REPLACE FUNCTION {schema}.setup_feed(
     source regclass, key_columns text[] DEFAULT NULL, outbox text DEFAULT 'outbox',
     events text[] DEFAULT '{inserted}', payload text DEFAULT 'key', topic text DEFAULT NULL
 ) RETURNS void LANGUAGE plpgsql VOLATILE AS $body$
@@ -285,7 +275,7 @@ END
 $body$;
 
 -- Ends a table's feed. What was appended stays in the outbox.
-CREATE FUNCTION {schema}.teardown_feed(source regclass) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.teardown_feed(source regclass) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 BEGIN
     PERFORM {schema}.known_table_feed(source);
@@ -298,7 +288,7 @@ $body$;
 -- Which changes of this outbox's tables are lost as things are, in words, with the remedy: of a
 -- table that has become a partition or inherits since, or has got heirs, or lost a trigger. Reads
 -- the catalogue.
-CREATE FUNCTION {schema}.table_feed_warnings(outbox text) RETURNS SETOF text
+CREATE OR REPLACE FUNCTION {schema}.table_feed_warnings(outbox text) RETURNS SETOF text
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     WITH fed AS (
         SELECT t.source, t.events, format('SELECT %s.setup_feed(%L, %L, %L, %L, %L, %L)',
@@ -332,7 +322,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 $body$;
 
 -- The primary key that an event holds, as an object of its columns; NULL for what is no such event.
-CREATE FUNCTION {schema}.primary_key_of(payload bytea, primary_key text[]) RETURNS jsonb
+CREATE OR REPLACE FUNCTION {schema}.primary_key_of(payload bytea, primary_key text[]) RETURNS jsonb
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     held jsonb;
@@ -346,7 +336,8 @@ END
 $body$;
 
 -- The same as values of the table's columns; NULL where they do not fit, so that no row is like it.
-CREATE FUNCTION {schema}.row_with_key(of anyelement, primary_key jsonb) RETURNS anyelement
+CREATE OR REPLACE FUNCTION {schema}.row_with_key(of anyelement, primary_key jsonb)
+RETURNS anyelement
 LANGUAGE plpgsql STABLE AS $body$
 BEGIN
     RETURN jsonb_populate_record(of, primary_key);
@@ -358,7 +349,7 @@ $body$;
 -- As read_feed, with each event joined back to its row as it is now: NULL where it is gone. Events
 -- of other tables in the same outbox, and what else is appended to it, only move the position: they
 -- are not looked into, and under the table's own topic nothing that is found may fail.
-CREATE FUNCTION {schema}.read_table_feed(
+CREATE OR REPLACE FUNCTION {schema}.read_table_feed(
     source regclass, partition integer, after text, max integer DEFAULT 100,
     partitions integer DEFAULT NULL
 ) RETURNS TABLE (

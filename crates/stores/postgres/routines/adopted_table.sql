@@ -4,52 +4,22 @@
 -- A view named after the outbox shows the table's rows as an outbox's, and the functions of an
 -- ordinary outbox are made for it from the same texts. Nothing is added to the table unasked.
 
-CREATE TABLE {schema}.adopted (
-    outbox   text  NOT NULL PRIMARY KEY COLLATE "C" REFERENCES {schema}.feed ON DELETE CASCADE,
-    -- The table and the sequence of its numbers, quoted and with their schemas.
-    source   text  NOT NULL,
-    sequence text  NOT NULL,
-    -- The number's column, quoted.
-    number   text  NOT NULL,
-    -- Whether it has columns for transaction ids and numbers that adopt_table added.
-    columns  boolean NOT NULL,
-    mapping  jsonb NOT NULL,
-    -- The mappings of before, newest first: the log still has rows from when they fitted.
-    earlier  jsonb NOT NULL
-);
-
 -- What an ordinary outbox is made from, with its placeholders.
-CREATE FUNCTION {schema}.outbox_template(part text) RETURNS text
+CREATE OR REPLACE FUNCTION {schema}.outbox_template(part text) RETURNS text
 LANGUAGE sql IMMUTABLE
 RETURN CASE part WHEN 'ticks' THEN {ticks_template_text}
     WHEN 'functions' THEN {functions_template_text}
+    WHEN 'locks' THEN {locks_template_text}
     WHEN 'ripe' THEN {ripe_template_text}
     WHEN 'passed' THEN {passed_template_text}
     WHEN 'retention' THEN {adopted_retention_template_text} END;
 
--- The number under which an outbox takes advisory locks: FNV-1a of its name, as the library does.
-CREATE FUNCTION {schema}.lock_class(outbox text) RETURNS bigint
-LANGUAGE plpgsql IMMUTABLE STRICT AS $body$
-DECLARE
-    name bytea := convert_to('postrider', 'UTF8') || '\x00' || convert_to({schema_text}, 'UTF8')
-        || '\x00' || convert_to(outbox, 'UTF8');
-    hash bigint := 2166136261;
-BEGIN
-    FOR i IN 0..length(name) - 1 LOOP
-        hash := ((hash # get_byte(name, i)) * 16777619) & 4294967295;
-    END LOOP;
-    RETURN CASE WHEN hash > 2147483647 THEN hash - 4294967296 ELSE hash END;
-END
-$body$;
-
 -- Fills a template's placeholders for an adopted table.
-CREATE FUNCTION {schema}.fill_template(template text, a {schema}.adopted) RETURNS text
+CREATE OR REPLACE FUNCTION {schema}.fill_template(template text, a {schema}.adopted) RETURNS text
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
-    base bigint := {schema}.lock_class(a.outbox) << 32;
     name text;
 BEGIN
-    template := replace(template, 'CREATE FUNCTION', 'CREATE OR REPLACE FUNCTION');
     -- The table may have no column for the time, or NULL in it: then its tick's time stands in.
     template := replace(template, 'l.created_at',
         'coalesce(l.created_at, to_timestamp((t.stamp >> 16) / 1000.0))');
@@ -60,8 +30,6 @@ BEGIN
             WHEN name = 'outbox_seq_text' THEN quote_literal(a.sequence)
             WHEN name = 'payload_out' THEN 'l.payload'
             WHEN name = 'record_bytes' THEN '{record_bytes}'
-            WHEN name = 'tick_lock' THEN (base | 2)::text
-            WHEN name = 'retention_lock' THEN (base | 3)::text
             WHEN name = 'source' THEN a.source
             WHEN name = 'number' THEN a.number
             WHEN name = 'deletes' THEN coalesce((a.mapping->'delete')::boolean, false)::text
@@ -75,7 +43,7 @@ $body$;
 
 -- The SQL of one field of an event, and its type, from the mapping: a column's name, or an object
 -- {"value": "a constant"}. Without an entry, the first of `usual` that is a column; else NULL.
-CREATE FUNCTION {schema}.mapped_field(
+CREATE OR REPLACE FUNCTION {schema}.mapped_field(
     source regclass, mapping jsonb, field text, usual text[], OUT expression text, OUT type oid
 ) LANGUAGE plpgsql STABLE AS $body$
 DECLARE
@@ -108,7 +76,7 @@ $body$;
 
 -- The view's columns. What can't be read must not fail here: it becomes NULL or stays as it is, and
 -- the reader parks it.
-CREATE FUNCTION {schema}.mapped_columns(a {schema}.adopted) RETURNS text
+CREATE OR REPLACE FUNCTION {schema}.mapped_columns(a {schema}.adopted) RETURNS text
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     source   regclass := a.source::regclass;
@@ -194,7 +162,7 @@ $body$;
 
 -- The sequence from which a column's numbers are drawn; NULL where there is none, or no such
 -- column.
-CREATE FUNCTION {schema}.sequence_of(source regclass, number name) RETURNS regclass
+CREATE OR REPLACE FUNCTION {schema}.sequence_of(source regclass, number name) RETURNS regclass
 LANGUAGE sql STABLE AS $body$
     SELECT coalesce((SELECT pg_get_serial_sequence(source::text, number)::regclass
         FROM pg_attribute a WHERE a.attrelid = source AND a.attname = number), (
@@ -209,7 +177,7 @@ $body$;
 -- Adds the two columns, in this order, because defaults are evaluated in the order of columns: a
 -- row's transaction id is drawn before its number. Rows that are there are numbered by their time,
 -- else as they lie. Locks the table to the end of the transaction.
-CREATE FUNCTION {schema}.add_feed_columns(source regclass, created_at text) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.add_feed_columns(source regclass, created_at text) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 DECLARE
     fired record;
@@ -248,7 +216,7 @@ END
 $body$;
 
 -- Why a table can't be adopted.
-CREATE FUNCTION {schema}.check_adoptable(source regclass, columns boolean) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.check_adoptable(source regclass, columns boolean) RETURNS void
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     kind "char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = source);
@@ -263,7 +231,8 @@ END
 $body$;
 
 -- Why the numbers of a sequence can't carry a feed.
-CREATE FUNCTION {schema}.check_sequence(source text, number text, sequence regclass) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.check_sequence(source text, number text, sequence regclass)
+RETURNS void
 LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     s pg_sequence%ROWTYPE;
@@ -286,7 +255,7 @@ $body$;
 
 -- The first ticks: nothing, and then all that was there, so that it is read once. Every row there
 -- is settled, because the table is locked; those to come have larger numbers.
-CREATE FUNCTION {schema}.first_ticks(a {schema}.adopted) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.first_ticks(a {schema}.adopted) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 BEGIN
     EXECUTE {schema}.fill_template({schema}.outbox_template('ticks'), a);
@@ -299,8 +268,30 @@ BEGIN
 END
 $body$;
 
+-- Creates or replaces the functions of an adopted table, and creates its locks if they are missing.
+CREATE OR REPLACE FUNCTION {schema}.create_adopted_routines(a {schema}.adopted) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    IF to_regclass(format('%I.%I', {schema_text}, a.outbox || '_tick_lock')) IS NULL THEN
+        EXECUTE {schema}.fill_template({schema}.outbox_template('locks'), a);
+    END IF;
+    EXECUTE {schema}.fill_template({schema}.outbox_template('functions'), a);
+    EXECUTE {schema}.fill_template({schema}.outbox_template('passed'), a);
+    EXECUTE {schema}.fill_template({schema}.outbox_template('retention'), a);
+    IF NOT a.columns THEN
+        EXECUTE {schema}.fill_template({schema}.outbox_template('ripe'), a);
+    END IF;
+END
+$body$;
+
+-- Brings every adopted table to this version. Each upgrade of the schema calls it.
+CREATE OR REPLACE FUNCTION {schema}.renew_adopted() RETURNS void
+LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT {schema}.create_adopted_routines(a) FROM {schema}.adopted AS a
+$body$;
+
 -- Refuses what would be passed over: a field that is written wrongly, most of all.
-CREATE FUNCTION {schema}.check_mapping(mapping jsonb) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.check_mapping(mapping jsonb) RETURNS void
 LANGUAGE plpgsql IMMUTABLE AS $body$
 DECLARE
     fields  text[] := ARRAY['id', 'key', 'topic', 'type', 'payload', 'created_at', 'content_type',
@@ -329,7 +320,7 @@ $body$;
 -- add_columns: adds postrider_xid and postrider_seq with an index each, after which all of an
 -- outbox's guarantees hold but the order per key, which needs writers that lock the key. Without it
 -- the mapping's "number" must be drawn from a sequence, and less holds: see adopted_warnings.
-CREATE FUNCTION {schema}.adopt_table(
+CREATE OR REPLACE FUNCTION {schema}.adopt_table(
     source regclass, mapping jsonb DEFAULT '{}', add_columns boolean DEFAULT false,
     outbox text DEFAULT NULL, partitions integer DEFAULT 8
 ) RETURNS text LANGUAGE plpgsql VOLATILE AS $body$
@@ -405,12 +396,7 @@ BEGIN
     IF known.source IS NULL THEN
         PERFORM {schema}.first_ticks(a);
     END IF;
-    EXECUTE {schema}.fill_template({schema}.outbox_template('functions'), a);
-    EXECUTE {schema}.fill_template({schema}.outbox_template('passed'), a);
-    EXECUTE {schema}.fill_template({schema}.outbox_template('retention'), a);
-    IF NOT a.columns THEN
-        EXECUTE {schema}.fill_template({schema}.outbox_template('ripe'), a);
-    END IF;
+    PERFORM {schema}.create_adopted_routines(a);
     PERFORM {schema}.note_routines(there);
     PERFORM {schema}.apply_grants();
     RETURN a.outbox;
@@ -419,7 +405,7 @@ $body$;
 
 -- Ends the adoption: the feed, its ticks and its consumers' checkpoints. The table stays as it is,
 -- with the columns that were added. Refused while there are dead letters.
-CREATE FUNCTION {schema}.release_table(outbox text) RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.release_table(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE AS $body$
 DECLARE
     name text;
@@ -443,6 +429,8 @@ BEGIN
     -- With the functions that take or return a tick.
     EXECUTE format('DROP TABLE %1$s.%2$I CASCADE; DROP TABLE IF EXISTS %1$s.%3$I',
         {schema_ident_text}, outbox || '_tick', outbox || '_candidate');
+    EXECUTE format('DROP TABLE IF EXISTS %1$s.%2$I, %1$s.%3$I',
+        {schema_ident_text}, outbox || '_tick_lock', outbox || '_prune_lock');
     DELETE FROM {schema}.lease l WHERE l.outbox = release_table.outbox;
     DELETE FROM {schema}.relay r WHERE r.outbox = release_table.outbox;
     DELETE FROM {schema}.checkpoint c WHERE c.outbox = release_table.outbox;
@@ -457,7 +445,7 @@ $body$;
 
 -- What an adopted table does not give, in words, for status and for the start of a relay; by_log:
 -- where it is read from the write-ahead log.
-CREATE FUNCTION {schema}.adopted_warnings(outbox text, by_log boolean DEFAULT false)
+CREATE OR REPLACE FUNCTION {schema}.adopted_warnings(outbox text, by_log boolean DEFAULT false)
 RETURNS SETOF text LANGUAGE plpgsql STABLE AS $body$
 DECLARE
     a {schema}.adopted%ROWTYPE;

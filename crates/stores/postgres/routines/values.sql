@@ -1,0 +1,75 @@
+-- Functions of values alone. They come before the tables, whose checks and defaults use them.
+
+-- The partition of a key: the first four bytes of its SHA-256 as a number, modulo the count.
+CREATE OR REPLACE FUNCTION {schema}.partition_of(key text, partitions integer) RETURNS integer
+LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
+RETURN (('x' || encode(substring(sha256(convert_to(key, 'UTF8')) FROM 1 FOR 4), 'hex'))
+    ::bit(32)::bigint % partitions)::integer;
+
+-- A UUID of version 7 (RFC 9562). Servers before 18 have none: 48 bits of milliseconds and the
+-- version replace the front of a random UUID's text, whose last 76 bits stay.
+DO $do$
+BEGIN
+    EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text}
+        || '.uuid7() RETURNS uuid LANGUAGE sql VOLATILE PARALLEL SAFE RETURN '
+        || CASE WHEN current_setting('server_version_num')::integer >= 180000 THEN 'uuidv7()'
+            ELSE $sql$overlay(gen_random_uuid()::text PLACING lpad(to_hex(
+                (date_part('epoch', clock_timestamp()) * 1000)::bigint * 16 + 7), 13, '0')
+                FROM 1 FOR 15)::uuid$sql$ END;
+END
+$do$;
+
+-- Whether a JSON value is an object of at most 64 texts under distinct, legal names; refuses it in
+-- words if not.
+CREATE OR REPLACE FUNCTION {schema}.headers_allowed(headers json) RETURNS boolean
+LANGUAGE plpgsql IMMUTABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    allowed boolean := false;
+BEGIN
+    BEGIN
+        allowed := json_typeof(headers) = 'object' AND (
+            SELECT count(*) <= 64 AND count(*) = count(DISTINCT lower(h.key))
+                AND coalesce(bool_and(json_typeof(h.value) = 'string'
+                    AND h.key ~ '^[-!#$%&''*+.^_`|~0-9A-Za-z]{1,128}$'
+                    AND octet_length(h.value #>> '{}') <= 8192
+                    AND (h.value #>> '{}') !~ '[\x01-\x08\x0a-\x1f\x7f-\x9f]'), true)
+            FROM json_each(headers) AS h);
+    EXCEPTION WHEN data_exception OR character_not_in_repertoire THEN
+        -- An escape that stands for no character.
+        NULL;
+    END;
+    IF NOT allowed THEN
+        RAISE EXCEPTION 'headers must be a JSON object of at most 64 texts; names have up to 128 '
+            'letters, digits and !#$%%&''*+-.^_`|~ and differ in more than case, texts have up to '
+            '8192 bytes and no control character' USING ERRCODE = 'check_violation';
+    END IF;
+    RETURN true;
+END
+$body$;
+
+-- A position as its 26 characters (Crockford's base 32 over 128 bits), and back.
+CREATE OR REPLACE FUNCTION {schema}.position_text(stamp bigint, seq bigint) RETURNS text
+LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
+RETURN (SELECT string_agg(substr('0123456789ABCDEFGHJKMNPQRSTVWXYZ',
+        (substring('00'::bit(2) || stamp::bit(64) || seq::bit(64) FROM 5 * i + 1 FOR 5)
+            ::bit(5)::integer) + 1, 1), '' ORDER BY i)
+    FROM generate_series(0, 25) AS i);
+
+CREATE OR REPLACE FUNCTION {schema}.position_bits(ulid text) RETURNS bit varying
+LANGUAGE plpgsql IMMUTABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    bits bit varying := B'';
+    place integer;
+BEGIN
+    IF ulid !~* '^[0-7][0-9A-HJKMNP-TV-Z]{25}$' THEN
+        RAISE EXCEPTION 'position "%" is no ULID of 26 characters', left(ulid, 64)
+            USING ERRCODE = 'invalid_parameter_value',
+                HINT = 'Give one that read_feed returned, or NULL for the oldest.';
+    END IF;
+    FOR i IN 1..26 LOOP
+        place := strpos('0123456789ABCDEFGHJKMNPQRSTVWXYZ', upper(substr(ulid, i, 1))) - 1;
+        bits := bits || place::bit(5);
+    END LOOP;
+    RETURN substring(bits FROM 3);
+END
+$body$;

@@ -1,0 +1,119 @@
+//! The SQL that creates and upgrades a schema and its outboxes, in the order in which it runs.
+//!
+//! A file in `migrations/` changes tables and runs once. A file in `routines/` holds the current
+//! definition of its functions and runs again in every upgrade. `migrate.rs` executes both.
+//! Invariant: a change to any of these files raises [`VERSION`].
+
+use crate::config::PostgresConfig;
+use crate::names::Names;
+
+/// The version that an upgrade gives to the schema and to each of its outboxes.
+pub(crate) const VERSION: i32 = 13;
+
+/// The version of the tables that this program writes and reads, for `status`.
+pub const SCHEMA_VERSION: i64 = VERSION as i64;
+
+/// What all outboxes of a schema share, each with the version that introduced it.
+const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
+    (1, include_str!("../migrations/0001_schema.sql")),
+    (2, include_str!("../migrations/0002_feed_row.sql")),
+    (3, include_str!("../migrations/0003_serialised.sql")),
+    (4, include_str!("../migrations/0004_adopted.sql")),
+    (5, include_str!("../migrations/0005_table_feed.sql")),
+    (7, include_str!("../migrations/0007_grants.sql")),
+    (8, include_str!("../migrations/0008_wal.sql")),
+    (9, include_str!("../migrations/0009_wal_seal.sql")),
+    (13, include_str!("../migrations/0013_privileges.sql")),
+];
+
+const SCHEMA_ROUTINES: &[&str] = &[
+    include_str!("../routines/locks.sql"),
+    include_str!("../routines/read_by_sql.sql"),
+    include_str!("../routines/serialised_writers.sql"),
+    include_str!("../routines/adopted_table.sql"),
+    include_str!("../routines/any_table.sql"),
+    include_str!("../routines/roles.sql"),
+    include_str!("../routines/emit.sql"),
+    include_str!("../routines/wal.sql"),
+];
+
+/// What each outbox has, each with the version that introduced it.
+const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
+    (1, include_str!("../migrations/0001_outbox.sql")),
+    (13, include_str!("../migrations/0013_outbox_locks.sql")),
+];
+
+const OUTBOX_ROUTINES: &[&str] = &[
+    include_str!("../routines/feed.sql"),
+    include_str!("../routines/append.sql"),
+    include_str!("../routines/retention.sql"),
+];
+
+/// Begins every upgrade, and waits for another one of the same schema.
+pub(crate) const BEGIN: &str = include_str!("../migrations/begin.sql");
+
+/// Ends every upgrade.
+pub(crate) const FINISH: &str = include_str!("../migrations/finish.sql");
+
+/// All SQL that opening runs on a database without the tables, for review. It may be run by hand.
+pub fn schema_sql(options: &PostgresConfig) -> String {
+    let names = Names::new(&options.schema, &options.outbox, options.payload);
+    format!(
+        "BEGIN;\n{}\n{}\n{}\n{}COMMIT;\n",
+        names.fill(BEGIN),
+        upgrade_schema(&names, 0),
+        create_outbox(&names, options.partitions),
+        names.fill(FINISH)
+    )
+}
+
+/// Returns the SQL that upgrades the shared objects and the adopted tables from a version.
+pub(crate) fn upgrade_schema(names: &Names, from: i32) -> String {
+    let mut steps = vec![include_str!("../routines/values.sql")];
+    steps.extend(select_newer(SCHEMA_MIGRATIONS, from));
+    steps.extend(SCHEMA_ROUTINES);
+    let shared = run_as_owner("'migration'", &steps);
+    names.fill(&format!(
+        "{shared}INSERT INTO {{schema}}.migration (part, version) VALUES ('', {VERSION});
+DO $do$ BEGIN PERFORM {{schema}}.renew_adopted(); END $do$;\n"
+    ))
+}
+
+/// Returns the SQL that registers and creates an outbox.
+pub(crate) fn create_outbox(names: &Names, partitions: u32) -> String {
+    let register = names.fill(&format!(
+        "INSERT INTO {{schema}}.feed (outbox, payload) VALUES ({{outbox_text}}, \
+         {{payload_type_text}});\nINSERT INTO {{schema}}.generation (outbox, number, \
+         partitions, after_stamp) VALUES ({{outbox_text}}, 0, {partitions}, 0);\n"
+    ));
+    register + &upgrade_outbox(names, 0)
+}
+
+/// Returns the SQL that upgrades an outbox from a version.
+pub(crate) fn upgrade_outbox(names: &Names, from: i32) -> String {
+    let mut steps = select_newer(OUTBOX_MIGRATIONS, from);
+    steps.extend(OUTBOX_ROUTINES);
+    let own = run_as_owner(if from == 0 { "'migration'" } else { "{outbox_text}" }, &steps);
+    names.fill(&format!(
+        "{own}INSERT INTO {{schema}}.migration (part, version) \
+         VALUES ({{outbox_text}}, {VERSION});\n"
+    ))
+}
+
+fn select_newer(migrations: &[(i32, &'static str)], than: i32) -> Vec<&'static str> {
+    migrations.iter().filter(|(version, _)| *version > than).map(|(_, sql)| *sql).collect()
+}
+
+/// Wraps steps so that they run as the owner of `table`, a literal. Otherwise an upgrade by a
+/// superuser would create objects that the owner's functions cannot use.
+fn run_as_owner(table: &str, steps: &[&str]) -> String {
+    let steps = steps.join("\n");
+    format!(
+        "DO $do$ BEGIN
+    PERFORM set_config('role', pg_get_userbyid(c.relowner), true) FROM pg_class AS c
+    WHERE c.relnamespace = to_regnamespace({{schema_ident_text}}) AND c.relname = {table};
+END $do$;
+{steps}
+DO $do$ BEGIN PERFORM set_config('role', current_setting('postrider.role'), true); END $do$;\n"
+    )
+}
