@@ -1,5 +1,5 @@
 //! Real servers for tests: PostgreSQL, PgBouncer, NATS, RabbitMQ, Redis, a broker that speaks
-//! Kafka's protocol, and a TCP proxy that misbehaves on demand.
+//! Kafka's protocol, a TCP proxy that misbehaves on demand, and hostile peers.
 //!
 //! What lives here: finding a server's programs, starting it on a free port in a folder of its own,
 //! ending it. What does not: installing anything (`cargo xtask services install`), and the tests.
@@ -15,6 +15,7 @@ pub mod cosmos;
 pub mod cosmos_sdk;
 mod error;
 mod folder;
+pub mod hostile;
 pub mod kafka;
 pub mod nats;
 pub mod pgbouncer;

@@ -1,0 +1,19 @@
+//! Loopback peers that misbehave in each protocol that Postrider speaks as a client.
+//!
+//! What lives here: the attacks, and a server that plays them. What does not: judging the client,
+//! which the adapters' tests and `cargo xtask hostile` do.
+//! Invariant: a peer only listens on 127.0.0.1 and answers whoever connects to it.
+
+mod attack;
+mod brokers;
+mod databases;
+mod peer;
+mod protocol;
+mod script;
+mod text;
+mod tls;
+
+pub use attack::Attack;
+pub use peer::Peer;
+pub use protocol::Protocol;
+pub use script::Script;
