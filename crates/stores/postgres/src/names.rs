@@ -4,6 +4,7 @@
 //! any statement. Invariant: a name from outside reaches SQL only through `identifier` or
 //! `literal`.
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use crate::config::PayloadType;
@@ -82,7 +83,8 @@ impl Names {
     /// Fills the placeholders of a SQL text: see the heads of the migrations.
     pub fn fill(&self, sql: &str) -> String {
         let mut text = String::with_capacity(sql.len() + sql.len() / 4);
-        let mut rest = sql;
+        let sql = self.protect_quoting(sql);
+        let mut rest = &*sql;
         while let Some(open) = rest.find('{') {
             let Some(length) = rest[open..].find('}') else { break };
             let name = &rest[open + 1..open + length];
@@ -97,6 +99,24 @@ impl Names {
         }
         text.push_str(rest);
         text
+    }
+
+    /// Rewrites a SQL text so that these names cannot end one of its comments or quoted bodies.
+    /// Comment lines go, and each dollar tag becomes longer than the names.
+    fn protect_quoting<'a>(&self, sql: &'a str) -> Cow<'a, str> {
+        if ![&self.schema, &self.outbox].iter().any(|name| name.contains(['$', '\n', '\r'])) {
+            return Cow::Borrowed(sql);
+        }
+        let lines = sql.split_inclusive('\n');
+        let code: String = lines.filter(|line| !line.trim_start().starts_with("--")).collect();
+        let padding = "_".repeat(self.schema.len() + self.outbox.len());
+        let pieces = code.split_inclusive('$').map(|piece| match piece.strip_suffix('$') {
+            Some(tag) if !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_lowercase()) => {
+                format!("{tag}{padding}$")
+            }
+            _ => piece.to_owned(),
+        });
+        Cow::Owned(pieces.collect())
     }
 
     fn value(&self, name: &str) -> Option<String> {
