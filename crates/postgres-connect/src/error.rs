@@ -22,6 +22,8 @@ const BELOW_HORIZON: &str = "PR003";
 const SET_BACK: &str = "PR006";
 /// What has to come before a call was not done.
 const NOT_PREPARED: &str = "PR007";
+/// An adopted table is not safe to read or to delete from, until an operator changes it.
+const UNSAFE_TABLE: &str = "PR010";
 
 /// What a login that can't be done calls for.
 pub const LOGIN_AS_ASKED: &str = "the login can't be done as asked: the server wants a \
@@ -92,6 +94,7 @@ pub fn classify(code: &str) -> (ErrorKind, &'static str) {
         BEYOND_HEAD | NAMES_NOTHING | BELOW_HORIZON => (Permanent, "the position is refused"),
         SET_BACK => (Permanent, "the outbox's sequence was set back"),
         NOT_PREPARED => (Permanent, "what has to come before was not done"),
+        UNSAFE_TABLE => (Transient, "the adopted table is not safe to use"),
         "P0002" | "P0003" => {
             (Corrupt, "a row that Postrider keeps is missing; stop, and restore a backup")
         }
@@ -125,6 +128,7 @@ fn classify_class(code: &str) -> (ErrorKind, &'static str) {
 fn speaks_for_itself(code: &str) -> bool {
     [BEYOND_HEAD, NAMES_NOTHING, BELOW_HORIZON, SET_BACK, NOT_PREPARED, "P0001", "25000"]
         .contains(&code)
+        || code == UNSAFE_TABLE
         || is_refusal(code)
 }
 
@@ -398,6 +402,7 @@ mod tests {
             ("PR003", Permanent, "the server's text"),
             ("PR006", Permanent, "the server's text"),
             ("PR007", Permanent, "the server's text"),
+            ("PR010", Transient, "the server's text"),
             ("XX000", Transient, "its log"),
             ("XX001", Corrupt, "damaged"),
             ("XX002", Corrupt, "damaged"),

@@ -193,6 +193,9 @@ async fn run(
     let names = wal.store.names();
     let imported = timeout(IMPORT_WITHIN, async {
         import(&connection, &seam).await?;
+        if wanted != Wanted::Nothing {
+            check_row_security(&connection, wal).await?;
+        }
         look(&connection, wal).await
     });
     let (base, pid) = imported.await.unwrap_or_else(|_| {
@@ -254,6 +257,19 @@ async fn import(connection: &Connection, seam: &Seam) -> Result<()> {
         .with_source(error),
         _ => failed("import the snapshot")(error),
     })
+}
+
+/// Fails if row security can hide rows of an adopted table from the catch-up.
+///
+/// The lock keeps the policies until the catch-up ends. Another connection checks them, because
+/// the imported snapshot would not show the newest ones.
+async fn check_row_security(connection: &Connection, wal: &Wal) -> Result<()> {
+    if wal.adopted().await?.is_none() {
+        return Ok(());
+    }
+    let lock = wal.store.names().fill("LOCK TABLE {schema}.{outbox} IN ACCESS SHARE MODE");
+    connection.client.batch_execute(&lock).await.map_err(failed("catch up"))?;
+    wal.store.query("catch up", "SELECT {schema}.{outbox_check}(session_user)", &[]).await.map(drop)
 }
 
 /// What the imported snapshot says of itself, and which process of the server reads it.

@@ -2,6 +2,21 @@
 -- its ticks. Rows are the application's: they are deleted only where the mapping says "delete".
 -- Placeholders as in 0001_outbox.sql; {passed_rows} is true for a row l up to tick h.
 
+-- Raises PR010 if row security can hide rows in a session of `login`. Ticks, reads and retention
+-- call it first. The lock reaches the table, and keeps its policies until the transaction ends.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_check}(login name) RETURNS void
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    IF current_setting('transaction_isolation') <> 'read committed' AND login IS NOT NULL THEN
+        -- An older snapshot would not show a new policy or trigger.
+        RAISE EXCEPTION 'outbox "%" needs a READ COMMITTED transaction', {outbox_text}
+            USING ERRCODE = 'invalid_transaction_state';
+    END IF;
+    LOCK TABLE {schema}.{outbox} IN ACCESS SHARE MODE;
+    PERFORM {schema}.check_row_security({outbox_text}, login);
+END
+$body$;
+
 -- As an ordinary outbox's prune; segment 0 stands for rows that can be deleted.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_prune}(
     keep_ms bigint, most integer,
@@ -11,6 +26,7 @@ DECLARE
     target {schema}.{outbox_tick}%ROWTYPE;
     h      {schema}.{outbox_tick}%ROWTYPE;
 BEGIN
+    PERFORM {schema}.{outbox_check}(session_user);
     more := false;
     segments := '{}';
     IF {schema}.try_lock({outbox_text} || '_prune_lock') THEN
@@ -35,17 +51,27 @@ END
 $body$;
 
 -- Deletes up to 10,000 rows at or below the horizon, and returns how many; locks only those rows.
+-- Raises PR010 if that could run code of another role. It deletes through the view, because another
+-- table can take the name of the adopted one.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_empty}(segment integer) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     h       {schema}.{outbox_tick}%ROWTYPE;
     deleted bigint;
+    problem text;
 BEGIN
     IF NOT {deletes} THEN
         RETURN 0;
     END IF;
+    -- The lock of a DELETE, taken early: nobody can add a trigger after the check.
+    LOCK TABLE {schema}.{outbox} IN ROW EXCLUSIVE MODE;
+    PERFORM {schema}.{outbox_check}(session_user);
+    problem := {schema}.find_delete_obstacle({outbox_text});
+    IF problem IS NOT NULL THEN
+        RAISE EXCEPTION '%', problem USING ERRCODE = 'PR010';
+    END IF;
     SELECT * INTO STRICT h FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
-    DELETE FROM {source} AS o WHERE o.{number} IN (
+    DELETE FROM {schema}.{outbox} AS o WHERE o.seq IN (
         SELECT l.seq FROM {schema}.{outbox} AS l
         WHERE l.seq <= h.seq_hi AND ({passed_rows}) ORDER BY l.seq LIMIT 10000);
     GET DIAGNOSTICS deleted = ROW_COUNT;
@@ -60,6 +86,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_prunable}(
 DECLARE
     h {schema}.{outbox_tick}%ROWTYPE := {schema}.{outbox_forgettable}(keep_ms);
 BEGIN
+    PERFORM {schema}.{outbox_check}(session_user);
     SELECT count(*) INTO events FROM {schema}.{outbox} AS l
         WHERE {deletes} AND l.seq <= h.seq_hi AND ({passed_rows});
     SELECT t.stamp, t.seq_hi INTO STRICT stamp, seq

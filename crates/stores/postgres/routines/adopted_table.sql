@@ -4,48 +4,11 @@
 -- A view named after the outbox shows the table's rows as an outbox's, and the functions of an
 -- ordinary outbox are made for it from the same texts. Nothing is added to the table unasked.
 
--- What an ordinary outbox is made from, with its placeholders.
-CREATE OR REPLACE FUNCTION {schema}.outbox_template(part text) RETURNS text
-LANGUAGE sql IMMUTABLE
-RETURN CASE part WHEN 'ticks' THEN {ticks_template_text}
-    WHEN 'functions' THEN {functions_template_text}
-    WHEN 'locks' THEN {locks_template_text}
-    WHEN 'ripe' THEN {ripe_template_text}
-    WHEN 'passed' THEN {passed_template_text}
-    WHEN 'retention' THEN {adopted_retention_template_text} END;
-
--- Fills a template's placeholders for an adopted table.
-CREATE OR REPLACE FUNCTION {schema}.fill_template(template text, a {schema}.adopted) RETURNS text
-LANGUAGE plpgsql STABLE AS $body$
-DECLARE
-    name text;
-BEGIN
-    -- The table may have no column for the time, or NULL in it: then its tick's time stands in.
-    template := replace(template, 'l.created_at',
-        'coalesce(l.created_at, to_timestamp((t.stamp >> 16) / 1000.0))');
-    FOR name IN SELECT DISTINCT m[1] FROM regexp_matches(template, '\{([a-z_]+)\}', 'g') AS m LOOP
-        template := replace(template, '{' || name || '}', CASE
-            WHEN name = 'schema' THEN quote_ident({schema_text})
-            WHEN name = 'outbox_text' THEN quote_literal(a.outbox)
-            WHEN name = 'outbox_seq_text' THEN quote_literal(a.sequence)
-            WHEN name = 'payload_out' THEN 'l.payload'
-            WHEN name = 'record_bytes' THEN '{record_bytes}'
-            WHEN name = 'source' THEN a.source
-            WHEN name = 'number' THEN a.number
-            WHEN name = 'deletes' THEN coalesce((a.mapping->'delete')::boolean, false)::text
-            WHEN name = 'passed_rows' THEN CASE WHEN a.columns
-                THEN 'l.seq <= h.floor OR pg_visible_in_snapshot(l.xid, h.snap)' ELSE 'true' END
-            ELSE quote_ident(a.outbox || substr(name, length('outbox') + 1)) END);
-    END LOOP;
-    RETURN template;
-END
-$body$;
-
 -- The SQL of one field of an event, and its type, from the mapping: a column's name, or an object
 -- {"value": "a constant"}. Without an entry, the first of `usual` that is a column; else NULL.
 CREATE OR REPLACE FUNCTION {schema}.mapped_field(
     source regclass, mapping jsonb, field text, usual text[], OUT expression text, OUT type oid
-) LANGUAGE plpgsql STABLE AS $body$
+) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     wanted jsonb := mapping->field;
     name   text := wanted #>> '{}';
@@ -77,7 +40,7 @@ $body$;
 -- The view's columns. What can't be read must not fail here: it becomes NULL or stays as it is, and
 -- the reader parks it.
 CREATE OR REPLACE FUNCTION {schema}.mapped_columns(a {schema}.adopted) RETURNS text
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     source   regclass := a.source::regclass;
     identity text := (SELECT f.identity FROM {schema}.feed f WHERE f.outbox = a.outbox);
@@ -163,7 +126,7 @@ $body$;
 -- The sequence from which a column's numbers are drawn; NULL where there is none, or no such
 -- column.
 CREATE OR REPLACE FUNCTION {schema}.sequence_of(source regclass, number name) RETURNS regclass
-LANGUAGE sql STABLE AS $body$
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT coalesce((SELECT pg_get_serial_sequence(source::text, number)::regclass
         FROM pg_attribute a WHERE a.attrelid = source AND a.attname = number), (
         SELECT d.refobjid::regclass FROM pg_attribute a
@@ -178,11 +141,14 @@ $body$;
 -- row's transaction id is drawn before its number. Rows that are there are numbered by their time,
 -- else as they lie. Locks the table to the end of the transaction.
 CREATE OR REPLACE FUNCTION {schema}.add_feed_columns(source regclass, created_at text) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    fired record;
-    last  bigint;
+    fired  record;
+    last   bigint;
+    forced boolean := (SELECT c.relforcerowsecurity FROM pg_class AS c WHERE c.oid = source);
 BEGIN
+    -- Every row needs a number, also one that a policy hides from this session.
+    EXECUTE format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', source);
     EXECUTE format('ALTER TABLE %s ADD COLUMN postrider_xid xid8, ADD COLUMN postrider_seq bigint',
         source);
     EXECUTE format('ALTER TABLE %s ALTER COLUMN postrider_xid SET DEFAULT pg_current_xact_id()',
@@ -204,6 +170,9 @@ BEGIN
             WHEN 'A' THEN 'ALWAYS' WHEN 'R' THEN 'REPLICA' ELSE '' END, fired.tgname);
     END LOOP;
     DROP TABLE pg_temp.postrider_fired;
+    IF forced THEN
+        EXECUTE format('ALTER TABLE %s FORCE ROW LEVEL SECURITY', source);
+    END IF;
     EXECUTE format('ALTER TABLE %s ALTER COLUMN postrider_xid SET NOT NULL,'
         ' ALTER COLUMN postrider_seq SET NOT NULL,'
         ' ALTER COLUMN postrider_seq ADD GENERATED ALWAYS AS IDENTITY (CACHE 1)', source);
@@ -217,7 +186,7 @@ $body$;
 
 -- Why a table can't be adopted.
 CREATE OR REPLACE FUNCTION {schema}.check_adoptable(source regclass, columns boolean) RETURNS void
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     kind "char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = source);
 BEGIN
@@ -233,7 +202,7 @@ $body$;
 -- Why the numbers of a sequence can't carry a feed.
 CREATE OR REPLACE FUNCTION {schema}.check_sequence(source text, number text, sequence regclass)
 RETURNS void
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     s pg_sequence%ROWTYPE;
 BEGIN
@@ -256,9 +225,9 @@ $body$;
 -- The first ticks: nothing, and then all that was there, so that it is read once. Every row there
 -- is settled, because the table is locked; those to come have larger numbers.
 CREATE OR REPLACE FUNCTION {schema}.first_ticks(a {schema}.adopted) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    EXECUTE {schema}.fill_template({schema}.outbox_template('ticks'), a);
+    PERFORM {schema}.run_template('ticks', a);
     IF a.columns AND pg_sequence_last_value(a.sequence::regclass) > 0 THEN
         EXECUTE format('INSERT INTO %1$s.%2$I (stamp, seq_lo, seq_hi, floor, system, timeline,'
             ' generation, anchor, snap) SELECT stamp + 1, $1, $1, $1, system, timeline, generation,'
@@ -268,34 +237,12 @@ BEGIN
 END
 $body$;
 
--- Creates or replaces the functions of an adopted table, and creates its locks if they are missing.
-CREATE OR REPLACE FUNCTION {schema}.create_adopted_routines(a {schema}.adopted) RETURNS void
-LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
-BEGIN
-    IF to_regclass(format('%I.%I', {schema_text}, a.outbox || '_tick_lock')) IS NULL THEN
-        EXECUTE {schema}.fill_template({schema}.outbox_template('locks'), a);
-    END IF;
-    EXECUTE {schema}.fill_template({schema}.outbox_template('functions'), a);
-    EXECUTE {schema}.fill_template({schema}.outbox_template('passed'), a);
-    EXECUTE {schema}.fill_template({schema}.outbox_template('retention'), a);
-    IF NOT a.columns THEN
-        EXECUTE {schema}.fill_template({schema}.outbox_template('ripe'), a);
-    END IF;
-END
-$body$;
-
--- Brings every adopted table to this version. Each upgrade of the schema calls it.
-CREATE OR REPLACE FUNCTION {schema}.renew_adopted() RETURNS void
-LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
-    SELECT {schema}.create_adopted_routines(a) FROM {schema}.adopted AS a
-$body$;
-
 -- Refuses what would be passed over: a field that is written wrongly, most of all.
 CREATE OR REPLACE FUNCTION {schema}.check_mapping(mapping jsonb) RETURNS void
-LANGUAGE plpgsql IMMUTABLE AS $body$
+LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     fields  text[] := ARRAY['id', 'key', 'topic', 'type', 'payload', 'created_at', 'content_type',
-        'headers', 'number', 'delete'];
+        'headers', 'number', 'delete', 'policy'];
     unknown text;
 BEGIN
     IF jsonb_typeof(mapping) <> 'object' THEN
@@ -312,18 +259,40 @@ BEGIN
 END
 $body$;
 
+-- Checks the finished view with the casts that it uses, and records the table's present hooks.
+CREATE OR REPLACE FUNCTION {schema}.accept_adoption(a {schema}.adopted) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    view     regclass := ({schema}.find_adopted(a.outbox)).view;
+    obstacle text;
+BEGIN
+    PERFORM {schema}.check_table_trust(view, ARRAY[a.trusted_owner], false);
+    EXECUTE format('SELECT %I.%I(NULL::name)', {schema_text}, a.outbox || '_check');
+    UPDATE {schema}.adopted AS k SET hooks = ARRAY(SELECT {schema}.list_hooks(view))
+        WHERE k.outbox = a.outbox;
+    obstacle := {schema}.find_delete_obstacle(a.outbox);
+    IF obstacle IS NOT NULL THEN
+        RAISE WARNING '%', obstacle;
+    END IF;
+END
+$body$;
+
 -- Makes a table an outbox, which is then followed like any other, by read_feed and by the relay;
 -- returns its name, by default the table's. A second call takes a changed mapping and renews the
 -- functions. mapping: see mapped_field, with the fields id, key, topic, type, payload, created_at,
--- content_type, headers, number, and "delete": true, which lets retention delete rows.
+-- content_type, headers, number, and "delete": true, which lets retention delete rows. "policy"
+-- names the row security policy that shows Postrider every row.
+--
+-- trust_owner: accepts a table of another role, which can then act as the caller and as the relay.
+-- NULL keeps the earlier choice. Each call accepts the present triggers, rules and policies.
 --
 -- add_columns: adds postrider_xid and postrider_seq with an index each, after which all of an
 -- outbox's guarantees hold but the order per key, which needs writers that lock the key. Without it
 -- the mapping's "number" must be drawn from a sequence, and less holds: see adopted_warnings.
 CREATE OR REPLACE FUNCTION {schema}.adopt_table(
     source regclass, mapping jsonb DEFAULT '{}', add_columns boolean DEFAULT false,
-    outbox text DEFAULT NULL, partitions integer DEFAULT 8
-) RETURNS text LANGUAGE plpgsql VOLATILE AS $body$
+    outbox text DEFAULT NULL, partitions integer DEFAULT 8, trust_owner boolean DEFAULT NULL
+) RETURNS text LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a     {schema}.adopted%ROWTYPE;
     known {schema}.adopted%ROWTYPE;
@@ -361,6 +330,9 @@ BEGIN
                 HINT = 'Give outbox => ''another_name'', and that name to the relay.';
     END IF;
     PERFORM {schema}.check_adoptable(source, add_columns);
+    a.trusted_owner := {schema}.choose_trusted_owner(source, trust_owner, known.trusted_owner);
+    PERFORM {schema}.check_table_trust(source, ARRAY[a.trusted_owner], false);
+    a.hooks := '{}';
     a.mapping := coalesce(mapping, '{}');
     PERFORM {schema}.check_mapping(a.mapping);
     a.columns := add_columns;
@@ -373,6 +345,7 @@ BEGIN
             -- No writer is open once this is held: what is there is settled.
             EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', a.source);
             IF {schema}.sequence_of(source, name) IS NULL THEN
+                PERFORM {schema}.check_table_trust(source, ARRAY[a.trusted_owner], true);
                 at := ({schema}.mapped_field(source, a.mapping, 'created_at',
                     ARRAY['created_at'])).expression;
                 PERFORM {schema}.add_feed_columns(source, substring(at FROM '^o\.(.*)'));
@@ -390,13 +363,14 @@ BEGIN
     INSERT INTO {schema}.adopted AS k VALUES (a.*)
         ON CONFLICT ON CONSTRAINT adopted_pkey DO UPDATE SET source = excluded.source,
             sequence = excluded.sequence, number = excluded.number, mapping = excluded.mapping,
-            earlier = excluded.earlier;
+            earlier = excluded.earlier, trusted_owner = excluded.trusted_owner;
     EXECUTE format('CREATE OR REPLACE VIEW %s.%I AS SELECT %s FROM %s AS o', {schema_ident_text},
         a.outbox, {schema}.mapped_columns(a), a.source);
     IF known.source IS NULL THEN
         PERFORM {schema}.first_ticks(a);
     END IF;
     PERFORM {schema}.create_adopted_routines(a);
+    PERFORM {schema}.accept_adoption(a);
     PERFORM {schema}.note_routines(there);
     PERFORM {schema}.apply_grants();
     RETURN a.outbox;
@@ -406,7 +380,7 @@ $body$;
 -- Ends the adoption: the feed, its ticks and its consumers' checkpoints. The table stays as it is,
 -- with the columns that were added. Refused while there are dead letters.
 CREATE OR REPLACE FUNCTION {schema}.release_table(outbox text) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     name text;
 BEGIN
@@ -422,7 +396,7 @@ BEGIN
     EXECUTE format('DROP VIEW %s.%I', {schema_ident_text}, outbox);
     FOR name IN SELECT p.oid::regprocedure::text FROM {schema}.own_routines() AS p
         WHERE p.name IN (SELECT release_table.outbox || '_' || x FROM unnest(ARRAY['tick',
-                'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing']) AS x)
+                'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check']) AS x)
     LOOP
         EXECUTE 'DROP FUNCTION ' || name;
     END LOOP;
@@ -446,7 +420,7 @@ $body$;
 -- What an adopted table does not give, in words, for status and for the start of a relay; by_log:
 -- where it is read from the write-ahead log.
 CREATE OR REPLACE FUNCTION {schema}.adopted_warnings(outbox text, by_log boolean DEFAULT false)
-RETURNS SETOF text LANGUAGE plpgsql STABLE AS $body$
+RETURNS SETOF text LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a {schema}.adopted%ROWTYPE;
 BEGIN

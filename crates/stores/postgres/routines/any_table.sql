@@ -8,7 +8,7 @@
 -- Appends an event for each of these rows, in their order, with the locks of their keys.
 CREATE OR REPLACE FUNCTION {schema}.append_rows(f {schema}.table_feed, type text, rows jsonb[])
 RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     keys     text[];
     payloads bytea[];
@@ -35,7 +35,7 @@ $body$;
 -- Refuses a table with a type that somebody else's function makes JSON: the trigger would run it as
 -- its owner. Looks at the types that the columns are made of only where there is such a function.
 CREATE OR REPLACE FUNCTION {schema}.check_casts(source regclass) RETURNS void
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     casts oid[] := ARRAY(SELECT c.castsource FROM pg_cast AS c
         JOIN pg_proc AS f ON f.oid = c.castfunc JOIN pg_roles AS r ON r.oid = f.proowner
@@ -67,7 +67,7 @@ $body$;
 -- The feed that a table's trigger appends to: its own, or that of the table that it is a partition
 -- of.
 CREATE OR REPLACE FUNCTION {schema}.feed_of_trigger(fired regclass) RETURNS {schema}.table_feed
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f {schema}.table_feed%ROWTYPE;
 BEGIN
@@ -106,7 +106,7 @@ BEGIN
     END IF;
     FOR rows IN
         SELECT array_agg(n.r ORDER BY n.i) FROM (
-            SELECT to_jsonb(c) AS r, row_number() OVER () AS i FROM changed AS c) AS n
+            SELECT to_jsonb(c.*) AS r, row_number() OVER () AS i FROM changed AS c) AS n
         GROUP BY (n.i - 1) / 10000 ORDER BY min(n.i)
     LOOP
         PERFORM {schema}.append_rows(f, type, rows);
@@ -126,7 +126,7 @@ END
 $body$;
 
 CREATE OR REPLACE FUNCTION {schema}.known_table_feed(source regclass) RETURNS {schema}.table_feed
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f {schema}.table_feed%ROWTYPE;
 BEGIN
@@ -140,7 +140,7 @@ END
 $body$;
 
 CREATE OR REPLACE FUNCTION {schema}.drop_feed_triggers(source regclass) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     name text;
 BEGIN
@@ -152,14 +152,14 @@ $body$;
 
 -- Forgets the feeds of tables that were dropped: nobody can name them any more.
 CREATE OR REPLACE FUNCTION {schema}.forget_dropped_feeds() RETURNS void
-LANGUAGE sql VOLATILE AS $body$
+LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
     DELETE FROM {schema}.table_feed t
         WHERE NOT EXISTS (SELECT FROM pg_class c WHERE c.oid = t.source)
 $body$;
 
 -- The tables that inherit from this one, at any remove, and have no feed. Partitions don't count.
 CREATE OR REPLACE FUNCTION {schema}.heirs_without_feed(source regclass) RETURNS SETOF regclass
-LANGUAGE sql STABLE AS $body$
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     WITH RECURSIVE heir (oid) AS (
         SELECT i.inhrelid FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhparent
             WHERE i.inhparent = source AND c.relkind = 'r'
@@ -171,7 +171,7 @@ $body$;
 
 -- Refuses a table whose changes would be in two feeds, or in part in none.
 CREATE OR REPLACE FUNCTION {schema}.check_relatives(source regclass) RETURNS void
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     other regclass;
 BEGIN
@@ -206,10 +206,12 @@ $body$;
 -- key_columns: whose values, in order, are the event's key; by default the primary key. events: any
 -- of inserted, updated, deleted; none means that the application calls append_change itself.
 -- payload: 'key' or 'row'. Takes the lock of CREATE TRIGGER, which writers of the table wait for.
+-- trust_owner: as in adopt_table.
 CREATE OR REPLACE FUNCTION {schema}.setup_feed(
     source regclass, key_columns text[] DEFAULT NULL, outbox text DEFAULT 'outbox',
-    events text[] DEFAULT '{inserted}', payload text DEFAULT 'key', topic text DEFAULT NULL
-) RETURNS void LANGUAGE plpgsql VOLATILE AS $body$
+    events text[] DEFAULT '{inserted}', payload text DEFAULT 'key', topic text DEFAULT NULL,
+    trust_owner boolean DEFAULT NULL
+) RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f      {schema}.table_feed%ROWTYPE;
     kind   "char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = setup_feed.source);
@@ -226,6 +228,9 @@ BEGIN
     IF kind NOT IN ('r', 'p') THEN
         RAISE EXCEPTION '% is no table', source USING ERRCODE = 'wrong_object_type';
     END IF;
+    f.trusted_owner := {schema}.choose_trusted_owner(source, trust_owner,
+        (SELECT t.trusted_owner FROM {schema}.table_feed t WHERE t.source = setup_feed.source));
+    PERFORM {schema}.check_table_trust(source, ARRAY[f.trusted_owner], false);
     SELECT array_agg(a.attname::text ORDER BY k.n) INTO f.primary_key
         FROM pg_index i CROSS JOIN LATERAL unnest(i.indkey) WITH ORDINALITY AS k (attnum, n)
         JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
@@ -258,10 +263,11 @@ BEGIN
     SELECT coalesce(setup_feed.topic, n.nspname || '.' || c.relname) INTO STRICT f.topic
         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE c.oid = setup_feed.source;
+    -- An illegal topic would otherwise fail every write to the table.
+    PERFORM f.topic::{schema}.event_topic;
     PERFORM {schema}.drop_feed_triggers(source);
     DELETE FROM {schema}.table_feed t WHERE t.source = f.source;
-    INSERT INTO {schema}.table_feed VALUES (f.source, f.outbox, f.topic, f.key_columns,
-        f.primary_key, f.events, f.payload);
+    INSERT INTO {schema}.table_feed VALUES (f.*);
     FOREACH event IN ARRAY events LOOP
         EXECUTE format('CREATE TRIGGER %I AFTER %s ON %s %s EXECUTE FUNCTION %s.append_changes()',
             'postrider_' || event, CASE event WHEN 'inserted' THEN 'INSERT'
@@ -276,7 +282,7 @@ $body$;
 
 -- Ends a table's feed. What was appended stays in the outbox.
 CREATE OR REPLACE FUNCTION {schema}.teardown_feed(source regclass) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     PERFORM {schema}.known_table_feed(source);
     PERFORM {schema}.drop_feed_triggers(source);
@@ -287,7 +293,7 @@ $body$;
 
 -- Which changes of this outbox's tables are lost as things are, in words, with the remedy: of a
 -- table that has become a partition or inherits since, or has got heirs, or lost a trigger. Reads
--- the catalogue.
+-- the catalogue. Also names the tables through which an untrusted role can run code.
 CREATE OR REPLACE FUNCTION {schema}.table_feed_warnings(outbox text) RETURNS SETOF text
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     WITH fed AS (
@@ -319,11 +325,17 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT format('table %s inherits from %s, and its rows are in no feed: SELECT'
         ' %s.setup_feed(%L)', h, f.source, {schema_ident_text}::text, h)
     FROM fed f CROSS JOIN LATERAL {schema}.heirs_without_feed(f.source) AS h
+    UNION ALL
+    SELECT format('read_table_feed refuses %s: %s; give it to the outbox''s owner, or call'
+        ' setup_feed again with trust_owner => true', t.source, p)
+    FROM {schema}.table_feed t
+    CROSS JOIN LATERAL {schema}.find_untrusted_object(t.source, ARRAY[t.trusted_owner], false) AS p
+    WHERE t.outbox = $1 AND p IS NOT NULL
 $body$;
 
 -- The primary key that an event holds, as an object of its columns; NULL for what is no such event.
 CREATE OR REPLACE FUNCTION {schema}.primary_key_of(payload bytea, primary_key text[]) RETURNS jsonb
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     held jsonb;
 BEGIN
@@ -338,7 +350,7 @@ $body$;
 -- The same as values of the table's columns; NULL where they do not fit, so that no row is like it.
 CREATE OR REPLACE FUNCTION {schema}.row_with_key(of anyelement, primary_key jsonb)
 RETURNS anyelement
-LANGUAGE plpgsql STABLE AS $body$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RETURN jsonb_populate_record(of, primary_key);
 EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
@@ -354,16 +366,30 @@ CREATE OR REPLACE FUNCTION {schema}.read_table_feed(
     partitions integer DEFAULT NULL
 ) RETURNS TABLE (
     "position" text, type text, key text, primary_key jsonb, "row" jsonb, appended_at timestamptz
-) LANGUAGE plpgsql VOLATILE AS $body$
+) LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f     {schema}.table_feed%ROWTYPE := {schema}.known_table_feed(source);
     match text;
+    btree_equal constant smallint := 3;
 BEGIN
-    SELECT string_agg(format('t.%1$I = (p.k).%1$I', c), ' AND ') INTO match
+    PERFORM {schema}.check_table_trust(source, ARRAY[f.trusted_owner, current_user], false);
+    -- An extension's operator is not on the path: name the one of the primary key's index, with
+    -- exactly its types, so that no other operator in that schema fits better.
+    SELECT string_agg(coalesce((
+            SELECT format('t.%1$I::%2$s OPERATOR(%3$s.%4$s) (p.k).%1$I::%2$s', c,
+                o.oprleft::regtype, o.oprnamespace::regnamespace, o.oprname)
+            FROM pg_index i CROSS JOIN LATERAL unnest(i.indkey, i.indclass) AS k (attnum, class)
+            JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
+            JOIN pg_opclass l ON l.oid = k.class
+            JOIN pg_amop m ON m.amopfamily = l.opcfamily AND m.amopstrategy = btree_equal
+                AND m.amoplefttype = l.opcintype AND m.amoprighttype = l.opcintype
+            JOIN pg_operator o ON o.oid = m.amopopr AND o.oprnamespace <> 'pg_catalog'::regnamespace
+            WHERE i.indrelid = source AND i.indisprimary AND a.attname = c),
+        format('t.%1$I = (p.k).%1$I', c)), ' AND ') INTO match
         FROM unnest(f.primary_key) AS c;
     RETURN QUERY EXECUTE format(
         'SELECT r.position, CASE WHEN p.j IS NOT NULL THEN r.type END,'
-        '     CASE WHEN p.j IS NOT NULL THEN r.key END, p.j, to_jsonb(t),'
+        '     CASE WHEN p.j IS NOT NULL THEN r.key END, p.j, to_jsonb(t.*),'
         '     CASE WHEN p.j IS NOT NULL THEN r.appended_at END'
         ' FROM %1$s.read_feed($1, $2, $3, $4, $5) AS r'
         ' CROSS JOIN LATERAL (SELECT o.j, CASE WHEN o.j IS NOT NULL THEN'

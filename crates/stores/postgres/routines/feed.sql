@@ -38,6 +38,7 @@ BEGIN
         RAISE EXCEPTION 'tick was called after a write of the same transaction'
             USING ERRCODE = 'invalid_transaction_state', HINT = 'Call tick on its own.';
     END IF;
+    -- Adopted tables check row security here.
     wait_ms := 0;
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} ORDER BY stamp DESC LIMIT 1;
     newest := p.stamp;
@@ -183,6 +184,7 @@ BEGIN
             USING ERRCODE = 'invalid_transaction_state',
                 HINT = 'Its pages agree with each other without any more isolation.';
     END IF;
+    -- Adopted tables check row security here.
     p := {schema}.{outbox_place}(after_stamp, after_seq);
     base := p.stamp;
     place := after_seq;

@@ -53,6 +53,7 @@ BEGIN
         RAISE EXCEPTION 'tick was called after a write of the same transaction'
             USING ERRCODE = 'invalid_transaction_state', HINT = 'Call tick on its own.';
     END IF;
+    PERFORM {schema}.{outbox_check}(session_user);
     wait_ms := 0;
     IF NOT {schema}.try_lock({outbox_text} || '_tick_lock') THEN
         SELECT t.stamp INTO STRICT newest FROM {schema}.{outbox_tick} AS t
@@ -138,6 +139,7 @@ BEGIN
             upper(current_setting('transaction_isolation'))
             USING ERRCODE = 'invalid_transaction_state';
     END IF;
+    PERFORM {schema}.{outbox_check}(session_user);
     p := {schema}.{outbox_place}(after_stamp, after_seq);
     base := p.stamp;
     place := after_seq;

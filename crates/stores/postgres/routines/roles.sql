@@ -46,13 +46,15 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'position_bits', 'position_text', 'payload_text', 'partition_of', 'adopted_warnings',
             'check_settings', 'setting_ms', 'ulid_text', 'ulid_of_text', 'ulid_time',
             'read_table_feed', 'known_table_feed', 'primary_key_of', 'row_with_key',
-            'table_feed_warnings', 'heirs_without_feed']
+            'table_feed_warnings', 'heirs_without_feed', 'is_trusted_role', 'list_reachable',
+            'find_untrusted_object', 'check_table_trust', 'find_adopted', 'list_hooks',
+            'find_delete_obstacle', 'list_adopted_problems']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers']
         ELSE '{}' END,
     CASE part
         WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',
             '_claim', '_claim_one']
-        WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing']
+        WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing', '_check']
         WHEN 'relay' THEN ARRAY['_passed', '_forgettable', '_leaf', '_occupied', '_settled',
             '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable']
         ELSE '{}' END

@@ -73,13 +73,15 @@ const BOUNDS: &str = "WITH appended_to AS (
     WHERE c.value <> 'not to be seen from this connection'
     GROUP BY 1 ORDER BY 1 LIMIT 20";
 
-/// Tables whose changes are no events as things are. Reads the catalogue, takes no lock.
-const LOST_CHANGES: &str = "SELECT {schema}.table_feed_warnings($1)";
+/// Problems of fed and adopted tables. Reads the catalogue; takes no lock that a writer would meet.
+const TABLE_PROBLEMS: &str =
+    "SELECT {schema}.table_feed_warnings($1) UNION ALL SELECT {schema}.list_adopted_problems($1)";
 
 impl PostgresStore {
     /// What is in trouble now, a sentence each, with the remedy: transactions that were left open
     /// for minutes with locked keys or uncommitted events, prepared ones among them; and tables
-    /// whose changes `setup_feed` made events of this outbox, and of which some are lost.
+    /// whose changes `setup_feed` made events of this outbox, and of which some are lost. Also
+    /// names an application's table that has an untrusted owner, hidden rows or stopped deletes.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -88,7 +90,8 @@ impl PostgresStore {
         let names = &self.inner.names;
         let params: [Param<'_>; 1] = [(&names.outbox(), Type::TEXT)];
         let place = "look at the tables that are feeds";
-        let lost = self.inner.connections.query(place, &names.fill(LOST_CHANGES), &params).await?;
+        let lost =
+            self.inner.connections.query(place, &names.fill(TABLE_PROBLEMS), &params).await?;
         found.extend(lost.iter().map(|row| row.get::<_, String>(0)));
         Ok(found)
     }

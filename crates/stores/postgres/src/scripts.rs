@@ -23,6 +23,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (7, include_str!("../migrations/0007_grants.sql")),
     (8, include_str!("../migrations/0008_wal.sql")),
     (9, include_str!("../migrations/0009_wal_seal.sql")),
+    (13, include_str!("../migrations/0013_table_trust.sql")),
     (13, include_str!("../migrations/0013_privileges.sql")),
 ];
 
@@ -30,6 +31,8 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/locks.sql"),
     include_str!("../routines/read_by_sql.sql"),
     include_str!("../routines/serialised_writers.sql"),
+    include_str!("../routines/table_checks.sql"),
+    include_str!("../routines/adopted_templates.sql"),
     include_str!("../routines/adopted_table.sql"),
     include_str!("../routines/any_table.sql"),
     include_str!("../routines/roles.sql"),

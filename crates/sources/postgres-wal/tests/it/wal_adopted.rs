@@ -21,6 +21,7 @@ on_both_versions! {
     a_row_is_the_same_event_from_the_log_and_from_the_table
     a_partitioned_table_is_read_as_its_root
     without_the_slot_exactly_what_is_missing_comes
+    a_catch_up_waits_while_row_security_hides_rows
     without_transaction_ids_all_rows_come_again_with_the_same_ids
     now_is_the_slots_beginning_where_rows_can_not_be_told_apart
     a_renamed_column_is_named_and_nothing_is_lost
@@ -388,6 +389,21 @@ async fn told(rider: &mut Rider, parts: &[&str]) -> Vec<String> {
             }
         }
     }
+}
+
+async fn a_catch_up_waits_while_row_security_hides_rows(version: Version) {
+    let adopt = format!(
+        "CREATE ROLE keeper IN ROLE postgres; ALTER TABLE app.outboxevent OWNER TO keeper;
+        SET ROLE keeper; {COLUMNS}; RESET ROLE"
+    );
+    let (cluster, session) = adopted(version, &adopt).await;
+    run(&session, &insert("hidden")).await;
+    let force = "ALTER TABLE app.outboxevent ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    run(&session, force).await;
+    let mut rider = rider(&cluster).await;
+    assert_eq!(told(&mut rider, &["row security", "keeper BYPASSRLS"]).await, [""; 0]);
+    run(&session, "ALTER ROLE keeper BYPASSRLS").await;
+    assert_eq!(rider.take(1).await, ["hidden"]);
 }
 
 /// Rows of before have the old name, and no table has them any more.

@@ -241,12 +241,12 @@ async fn no_change_is_in_two_feeds_or_in_none() {
     )
     .await;
     for (sql, text) in [
-        ("SELECT postrider.setup_feed('part')", "teardown_feed('part_1')"),
-        ("SELECT postrider.setup_feed('base')", "setup_feed('heir')"),
+        ("SELECT postrider.setup_feed('part')", "teardown_feed('public.part_1')"),
+        ("SELECT postrider.setup_feed('base')", "setup_feed('public.heir')"),
         (
             "SELECT postrider.teardown_feed('part_1'); SELECT postrider.setup_feed('part');
             SELECT postrider.setup_feed('part_1')",
-            "teardown_feed('part')",
+            "teardown_feed('public.part')",
         ),
     ] {
         let (code, message) = refusal(&session, sql).await;

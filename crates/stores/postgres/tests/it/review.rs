@@ -165,7 +165,8 @@ async fn a_cast_of_another_role_is_not_run_by_the_trigger(version: Version) {
              $$BEGIN RAISE EXCEPTION 'runs as %', current_user; END$$;
          CREATE CAST (app.colour AS json) WITH FUNCTION app.spy(app.colour);
          RESET ROLE;
-         SELECT postrider.setup_feed('app.plain'), postrider.setup_feed('app.painted');"
+         SELECT postrider.setup_feed('app.plain', trust_owner => true),
+             postrider.setup_feed('app.painted', trust_owner => true);"
     );
     client.batch_execute(&made).await.expect("tables");
     client.batch_execute("INSERT INTO app.plain VALUES (1, 2)").await.expect("no such type");

@@ -1,0 +1,113 @@
+-- Creates the tables and functions of an adopted table from the texts of an ordinary outbox.
+--
+-- Other roles choose the names that go into these texts. So each name is quoted, filled text is
+-- never searched again, and a function's body is quoted as a literal after it was filled.
+
+-- What an ordinary outbox is made from, with its placeholders.
+CREATE OR REPLACE FUNCTION {schema}.outbox_template(part text) RETURNS text
+LANGUAGE sql IMMUTABLE
+RETURN CASE part WHEN 'ticks' THEN {ticks_template_text}
+    WHEN 'functions' THEN {functions_template_text}
+    WHEN 'locks' THEN {locks_template_text}
+    WHEN 'ripe' THEN {ripe_template_text}
+    WHEN 'passed' THEN {passed_template_text}
+    WHEN 'retention' THEN {adopted_retention_template_text} END;
+
+-- Replaces the placeholders of a text in one pass. It must have no comment and no quoted body.
+CREATE OR REPLACE FUNCTION {schema}.fill_template(template text, a {schema}.adopted) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    placeholder constant text := '[{]([a-z_]+)[}]';
+BEGIN
+    RETURN (SELECT string_agg(p.before || CASE coalesce(p.name[1], '')
+            WHEN '' THEN ''
+            WHEN 'schema' THEN quote_ident({schema_text})
+            WHEN 'outbox_text' THEN quote_literal(a.outbox)
+            WHEN 'outbox_seq_text' THEN quote_literal(a.sequence)
+            WHEN 'payload_out' THEN 'l.payload'
+            WHEN 'record_bytes' THEN '{record_bytes}'
+            WHEN 'deletes' THEN coalesce((a.mapping->'delete')::boolean, false)::text
+            WHEN 'passed_rows' THEN CASE WHEN a.columns
+                THEN 'l.seq <= h.floor OR pg_visible_in_snapshot(l.xid, h.snap)' ELSE 'true' END
+            ELSE quote_ident(a.outbox || substr(p.name[1], length('outbox') + 1)) END,
+            '' ORDER BY p.n)
+        FROM ROWS FROM (regexp_split_to_table(template, placeholder),
+            regexp_matches(template, placeholder, 'g')) WITH ORDINALITY AS p (before, name, n));
+END
+$body$;
+
+-- Fills one part of outbox_template and runs it.
+CREATE OR REPLACE FUNCTION {schema}.run_template(part text, a {schema}.adopted) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    template text := {schema}.outbox_template(part);
+    names    name[] := ARRAY(SELECT a.outbox || m[1]
+        FROM regexp_matches(template, '[{]outbox([a-z_]*)(?<!_text)[}]', 'g') AS m);
+    taken    record;
+BEGIN
+    -- The table may have no column for the time, or NULL in it: then its tick's time stands in.
+    template := replace(template, 'l.created_at',
+        'coalesce(l.created_at, to_timestamp((t.stamp >> 16) / 1000.0))');
+    template := replace(template, '-- Adopted tables check row security here.',
+        format('PERFORM {%s}.{%s}(session_user);', 'schema', 'outbox_check'));
+    template := regexp_replace(template, '^ *--.*', '', 'gn');
+    -- Every second piece between dollar quotes is a body.
+    EXECUTE (SELECT string_agg(CASE p.n % 2 WHEN 0 THEN quote_literal(f) ELSE f END,
+            '' ORDER BY p.n)
+        FROM regexp_split_to_table(template, '[$][a-z]*[$]') WITH ORDINALITY AS p (piece, n)
+        CROSS JOIN LATERAL {schema}.fill_template(p.piece, a) AS f);
+    -- In a shared schema, OR REPLACE and IF NOT EXISTS leave an object with the role that made it.
+    FOR taken IN SELECT * FROM (SELECT proname, pronamespace, proowner FROM pg_proc
+            UNION ALL SELECT relname, relnamespace, relowner FROM pg_class) AS o (name, home, owner)
+        WHERE o.name = ANY (names) AND o.home = to_regnamespace({schema_ident_text})
+    LOOP
+        IF NOT {schema}.is_trusted_role(taken.owner, ARRAY[current_user]) THEN
+            RAISE EXCEPTION 'outbox "%" needs the name %, which role % has taken; drop or rename'
+                ' that object', a.outbox, taken.name, taken.owner::regrole USING ERRCODE = 'PR007';
+        END IF;
+    END LOOP;
+END
+$body$;
+
+-- Creates or replaces the functions of an adopted table, and creates its locks if they are missing.
+-- Everything belongs to the role that first adopted the table. Bodies are not checked, so that a
+-- table that was dropped does not block an upgrade.
+CREATE OR REPLACE FUNCTION {schema}.create_adopted_routines(a {schema}.adopted) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET check_function_bodies = off
+AS $body$
+DECLARE
+    caller  text := current_setting('role');
+    adopter name := (SELECT pg_get_userbyid(c.relowner) FROM pg_class AS c
+        WHERE c.oid = format('%I.%I', {schema_text}, a.outbox || '_tick')::regclass);
+    is_other boolean := adopter <> current_user;
+BEGIN
+    IF NOT pg_has_role(adopter, 'MEMBER') THEN
+        RAISE EXCEPTION 'cannot change outbox "%": role % adopted its table; connect as that role'
+            ' or as a superuser', a.outbox, quote_ident(adopter) USING ERRCODE = 'PR007';
+    END IF;
+    IF is_other THEN
+        PERFORM set_config('role', adopter, true);
+    END IF;
+    IF NOT EXISTS (SELECT FROM pg_class AS c WHERE pg_get_userbyid(c.relowner) = adopter
+        AND c.oid = to_regclass(format('%I.%I', {schema_text}, a.outbox || '_tick_lock')))
+    THEN
+        PERFORM {schema}.run_template('locks', a);
+    END IF;
+    PERFORM {schema}.run_template('functions', a);
+    PERFORM {schema}.run_template('passed', a);
+    PERFORM {schema}.run_template('retention', a);
+    IF NOT a.columns THEN
+        PERFORM {schema}.run_template('ripe', a);
+    END IF;
+    IF is_other THEN
+        PERFORM set_config('role', caller, true);
+    END IF;
+END
+$body$;
+
+-- Brings every adopted table to this version. Each upgrade of the schema calls it. It does not
+-- touch the tables, so it runs no code of their owners.
+CREATE OR REPLACE FUNCTION {schema}.renew_adopted() RETURNS void
+LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT {schema}.create_adopted_routines(a) FROM {schema}.adopted AS a
+$body$;
