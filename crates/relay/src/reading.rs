@@ -9,16 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    Backoff, BatchLimit, Clock, ConsumerName, PartitionId, Position, ReadOutcome, Result, Retry,
-    Source, StartFrom,
+    Backoff, BatchLimit, Clock, ConsumerName, Error, PartitionId, Position, ReadOutcome, Result,
+    Retry, Source, StartFrom,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::status::PipelineStatus;
+
 /// One page: large enough that its fixed cost disappears, small enough to share a budget.
 pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1024 };
 /// The waits after failed reads.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), LONGEST_WAIT);
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 /// The pipeline's end of the reading.
 pub(crate) struct Reading {
@@ -41,6 +44,7 @@ pub(crate) struct ReadFrom {
     pub(crate) consumer: ConsumerName,
     pub(crate) partition: PartitionId,
     pub(crate) from: StartFrom,
+    pub(crate) status: Arc<PipelineStatus>,
 }
 
 /// Starts reading on a task, which ends when `Reading` is dropped.
@@ -62,10 +66,15 @@ async fn read(
     batches: &mpsc::Sender<Result<ReadOutcome>>,
     mut confirmed: watch::Receiver<Position>,
 ) -> Result<()> {
-    let ReadFrom { source, clock, consumer, partition, from } = what;
+    let ReadFrom { source, clock, consumer, partition, from, status } = what;
     let mut retry = Retry::new("reading the source", BACKOFF).for_sink(&partition, &consumer);
     let open = || source.open(&consumer, &partition, from.clone());
-    let mut reader = retry.run(&*clock, open, |_| Ok(())).await?;
+    let record = |error: &Error| {
+        status.record_failed_read(clock.elapsed(), LONGEST_WAIT, error.chain());
+        Ok(())
+    };
+    let mut reader = retry.run(&*clock, open, record).await?;
+    status.clear_failed_reads();
     loop {
         let outcome = tokio::select! {
             biased;
@@ -82,13 +91,16 @@ async fn read(
         match outcome {
             Ok(outcome) => {
                 retry.record_success();
+                status.clear_failed_reads();
                 let ended = matches!(outcome, ReadOutcome::Ended(_));
                 if batches.send(Ok(outcome)).await.is_err() || ended {
                     return Ok(());
                 }
             }
             Err(error) if error.is_retryable() => {
-                clock.sleep(retry.record_failure(&error, clock.elapsed())).await;
+                let wait = retry.record_failure(&error, clock.elapsed());
+                status.record_failed_read(clock.elapsed(), wait, error.chain());
+                clock.sleep(wait).await;
             }
             Err(error) => return Err(error),
         }

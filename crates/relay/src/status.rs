@@ -1,7 +1,8 @@
 //! What a relay is doing, for `/readyz`, `/metrics` and people.
 //!
 //! What lives here: counters that pipelines write and anyone reads. What does not: exporting them.
-//! Invariant: ready means that events can flow: nothing is outstanding without progress for 30 s.
+//! Invariant: ready means that events can flow: nothing is outstanding without progress for 30 s,
+//! and reads of the source do not keep failing.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,6 +13,28 @@ use postrider_core::{Clock, ConsumerName, PartitionId};
 
 /// Outstanding work without any progress for this long is a stall.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(30);
+
+/// Reads that keep failing for this long are a stall. PostgreSQL's feed starts to fail after 10 s
+/// without a tick, so missing ticks show after 20 s.
+const UNREADABLE_AFTER: Duration = Duration::from_secs(10);
+
+/// A read that has not failed after this long counts as working: a quiet source does not answer.
+const READ_WORKS_AFTER: Duration = Duration::from_secs(5);
+
+/// A series of failed reads. Times are the clock's `elapsed`.
+#[derive(Debug)]
+struct FailedReads {
+    since: Duration,
+    /// When the last failed read is retried.
+    retry_at: Duration,
+    reason: String,
+}
+
+impl FailedReads {
+    fn is_current(&self, now: Duration) -> bool {
+        now < self.retry_at + READ_WORKS_AFTER
+    }
+}
 
 /// What one sink is doing in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +75,7 @@ pub(crate) struct PipelineStatus {
     /// Since when a checkpoint or a letter can't be written to the source's database, as
     /// `progress_ms`, and why.
     unwritten: Mutex<Option<(u64, String)>>,
+    failed_reads: Mutex<Option<FailedReads>>,
 }
 
 impl PipelineStatus {
@@ -70,6 +94,7 @@ impl PipelineStatus {
             state: Mutex::new(SinkState::Flowing),
             failure: Mutex::new(None),
             unwritten: Mutex::new(None),
+            failed_reads: Mutex::new(None),
         }
     }
 
@@ -105,6 +130,24 @@ impl PipelineStatus {
         Some((now.saturating_sub(Duration::from_millis(*since)), reason.clone()))
     }
 
+    /// Records a failed read of the source, which is retried after `wait`.
+    pub(crate) fn record_failed_read(&self, now: Duration, wait: Duration, reason: String) {
+        let mut reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = reads.take().filter(|old| old.is_current(now)).map_or(now, |old| old.since);
+        *reads = Some(FailedReads { since, retry_at: now + wait, reason });
+    }
+
+    pub(crate) fn clear_failed_reads(&self) {
+        *self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Returns the last error if reads have been failing for [`UNREADABLE_AFTER`].
+    fn find_read_stall(&self, now: Duration) -> Option<String> {
+        let reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let reads = reads.as_ref().filter(|reads| reads.is_current(now))?;
+        (now.min(reads.retry_at) >= reads.since + UNREADABLE_AFTER).then(|| reads.reason.clone())
+    }
+
     pub(crate) fn set_state(&self, state: SinkState) {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
@@ -117,6 +160,7 @@ impl PipelineStatus {
         self.running.store(running, Ordering::Relaxed);
         if !running {
             self.written();
+            self.clear_failed_reads();
             self.outstanding.store(0, Ordering::Relaxed);
             self.in_flight_bytes.store(0, Ordering::Relaxed);
         }
@@ -264,6 +308,9 @@ fn trouble_of(
             return Some(format!("sink {sink} is halted in partition {partition}: {reason}"));
         }
         SinkState::Flowing | SinkState::Outage { .. } => {}
+    }
+    if let Some(reason) = status.find_read_stall(now) {
+        return Some(format!("sink {sink} can't read partition {partition}: {reason}"));
     }
     let moved_ms = status.progress_ms.load(Ordering::Relaxed);
     let since = Duration::from_millis(moved_ms);

@@ -195,7 +195,7 @@ impl SubscriptionWork {
     async fn follow(
         &self,
         held: &Held,
-        status: &PipelineStatus,
+        status: &Arc<PipelineStatus>,
         stop: &CancellationToken,
     ) -> Result<()> {
         let (consumer, partition) = (&self.options.name, held.lease.partition());
@@ -209,6 +209,7 @@ impl SubscriptionWork {
             consumer: consumer.clone(),
             partition: partition.clone(),
             from: resume.unwrap_or_else(|| self.options.from.clone()),
+            status: Arc::clone(status),
         });
         loop {
             let Some(left) = held.trust.remaining(self.clock.elapsed()) else {

@@ -170,6 +170,7 @@ impl Pipeline {
             consumer,
             partition,
             from,
+            status: Arc::clone(&set.status),
         });
         let now = set.desk.clock.elapsed();
         Ok(Self {

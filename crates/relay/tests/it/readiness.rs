@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use postrider_conformance::samples::event;
 use postrider_core::limits::WINDOW_RECORDS;
-use postrider_core::{Error, ErrorKind};
+use postrider_core::{
+    BatchLimit, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource, PartitionId,
+    PollInterval, Position, Result, Timestamp,
+};
 use postrider_relay::Relay;
 use postrider_sink_memory::Fault;
 
@@ -118,5 +121,65 @@ async fn a_checkpoint_that_can_not_be_written_is_told_and_what_may_come_again_is
     let snapshot = relay.status.snapshot();
     assert!(snapshot.ready && snapshot.sinks[0].unwritten.is_zero(), "{snapshot:?}");
     assert_eq!((world.pending().await, world.repetitions()), (0, 0));
+    relay.stop().await;
+}
+
+/// An empty feed whose reads fail while the flag is set.
+struct BlockedFeed(AtomicBool);
+
+#[async_trait::async_trait]
+impl Feed for BlockedFeed {
+    fn identity(&self) -> String {
+        "blocked".to_owned()
+    }
+
+    async fn partitions(&self, _: &ConsumerName) -> Result<Vec<PartitionId>> {
+        Ok(vec![PartitionId::numbered(0, 1)])
+    }
+
+    async fn read(&self, _: &PartitionId, after: &Position, _: BatchLimit) -> Result<FeedPage> {
+        if self.0.load(Ordering::Relaxed) {
+            return Err(Error::transient("the tick lock is held"));
+        }
+        Ok(FeedPage { entries: Vec::new(), position: after.clone(), ended: None })
+    }
+
+    async fn head(&self, _: &PartitionId) -> Result<Position> {
+        Ok(Position::START)
+    }
+
+    async fn position_at(&self, _: &PartitionId, _: Timestamp) -> Result<Position> {
+        Ok(Position::START)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relay_is_not_ready_while_reads_keep_failing() {
+    let world = World::new(1);
+    let feed = Arc::new(BlockedFeed(AtomicBool::new(false)));
+    let source =
+        FeedSource::new(Arc::clone(&feed), Arc::clone(&world.clock), PollInterval::default());
+    let relay =
+        Relay::builder(Arc::new(source), Arc::new(world.store.clone()), World::options("a"))
+            .clock(Arc::clone(&world.clock))
+            .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
+            .build()
+            .expect("valid options");
+    let relay = start(relay);
+    let steps = [
+        (false, 30, true),
+        (true, 9, true),
+        (true, 3, false),
+        (true, 60, false),
+        (false, 11, true),
+        (true, 3, true),
+    ];
+    for (is_blocked, seconds, is_ready) in steps {
+        feed.0.store(is_blocked, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        let snapshot = relay.status.snapshot();
+        assert_eq!(snapshot.ready, is_ready, "after {seconds} s: {snapshot:?}");
+        assert!(snapshot.reasons.iter().all(|reason| reason.contains("the tick lock is held")));
+    }
     relay.stop().await;
 }
