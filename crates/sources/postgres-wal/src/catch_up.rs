@@ -14,7 +14,9 @@ use futures_util::{FutureExt, TryStreamExt};
 use postrider_core::{Entry, Error, Result, Timestamp};
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
-use postrider_store_postgres::internal::{Connection, Decoder, Param, literal, query_rows};
+use postrider_store_postgres::internal::{
+    Connection, Decoder, PIN_LOCALLY, Param, literal, query_rows,
+};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -245,7 +247,8 @@ async fn import(connection: &Connection, seam: &Seam) -> Result<()> {
          SET bytea_output = 'hex'; \
          SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_sort = off; \
          SET jit = off; SET max_parallel_workers_per_gather = 0; \
-         BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}",
+         BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; \
+         {PIN_LOCALLY}",
         literal(&seam.snapshot)
     );
     let imported = connection.client.batch_execute(&sql).await;

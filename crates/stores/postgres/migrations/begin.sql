@@ -26,5 +26,7 @@ BEGIN
     -- Others may keep routines in this schema, too.
     PERFORM set_config('postrider.routines_before', ARRAY(SELECT p.oid FROM pg_proc AS p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}))::text, true);
+    PERFORM set_config('postrider.rows_before', ARRAY(SELECT p.ctid FROM pg_proc AS p
+        WHERE p.pronamespace = to_regnamespace({schema_ident_text}))::text, true);
 END
 $do$;

@@ -2,12 +2,13 @@
 --
 -- Every way of appending locks the keys until the transaction ends, in a statement of its own, and
 -- then inserts, which draws the transaction id and, after it, a seq. So a key's order by seq is the
--- order in which its transactions commit, and a row's transaction id is older than its seq. A bare
--- INSERT skips the key locks: where two transactions write the same key at the same time, the feed
--- may then show the later commit first.
+-- order in which its transactions commit, and a row's transaction id is older than its seq.
+-- A bare INSERT would skip the key locks and the check of given ids. So writers have no right on
+-- the table, and these functions run as its owner.
 --
 -- One event costs little more than its INSERT only while a function evaluates few expressions: each
--- is made ready again in each transaction.
+-- is made ready again in each transaction. For the same reason the functions for one event pin no
+-- search path. They MUST qualify every name and use no operator; a test parses them.
 
 -- Keeps all other writers out until this transaction ends. Takes the one lock on the table that an
 -- INSERT's own lock waits for and that readers don't meet; not on its segments, where the server's
@@ -16,6 +17,8 @@
 -- Waits for 30 s until no other transaction has written to the outbox, 25 ms at a time: whoever
 -- comes to write meanwhile queues behind such a wait. Then fails, also where the one that is waited
 -- for waits for this one, which the server can't see.
+--
+-- The server ends a transaction that holds this lock and stays idle for 20 s.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_all}() RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '25ms' AS $body$
@@ -25,7 +28,7 @@ BEGIN
     LOOP
         BEGIN
             LOCK TABLE ONLY {schema}.{outbox} IN SHARE ROW EXCLUSIVE MODE;
-            RETURN;
+            EXIT;
         EXCEPTION WHEN lock_not_available THEN
             IF clock_timestamp() > until THEN
                 RAISE EXCEPTION 'outbox "%" was not free of other writers for 30 s', {outbox_text}
@@ -35,6 +38,9 @@ BEGIN
         END;
         PERFORM pg_sleep(0.025 + random() * 0.05);
     END LOOP;
+    PERFORM {schema}.limit_idle_time(interval '20 seconds');
+    -- Status finds the age of another role's transaction by its id.
+    PERFORM pg_current_xact_id();
 END
 $body$;
 
@@ -43,48 +49,67 @@ $body$;
 -- whole outbox replaces them, because the server's lock table has room for a few thousand
 -- altogether. Call it with all keys at once, first, where a transaction appends in several calls.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     locks  integer[] := ARRAY(SELECT DISTINCT hashtext(k COLLATE "C") FROM unnest(keys) AS k
         WHERE k IS NOT NULL ORDER BY 1);
     lock   integer;
-    locked boolean;
 BEGIN
     IF cardinality(locks) > 1000 THEN
         PERFORM {schema}.{outbox_lock_all}();
         RETURN;
     END IF;
     FOREACH lock IN ARRAY locks LOOP
-        locked := pg_advisory_xact_lock({lock_class}, lock) IS NOT NULL;
+        IF NOT pg_try_advisory_xact_lock({lock_class}, lock) THEN
+            PERFORM {schema}.wait_for_key({lock_class}, lock);
+        END IF;
     END LOOP;
 END
 $body$;
 
 -- Remembers ids that the caller gave, and returns those that are new. Waits for an open transaction
 -- that has claimed one of them; in ascending order, so that two calls don't wait in a circle.
+-- Refuses an id that another role gave: ignoring it would let that role suppress this event.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_claim}(ids uuid[]) RETURNS uuid[]
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    fresh uuid[];
+    caller text := {schema}.calling_role();
+    fresh  uuid[];
+    taken  uuid;
 BEGIN
     WITH claimed AS (
-        INSERT INTO {schema}.{outbox_given} AS g (id)
-        SELECT DISTINCT i FROM unnest(ids) AS i ORDER BY i
+        INSERT INTO {schema}.{outbox_given} AS g (id, writer)
+        SELECT DISTINCT i, caller FROM unnest(ids) AS i ORDER BY i
         ON CONFLICT DO NOTHING
         RETURNING g.id
     )
     SELECT array_agg(c.id) INTO fresh FROM claimed AS c;
+    IF cardinality(fresh) = cardinality(ids) THEN
+        RETURN fresh;
+    END IF;
+    SELECT g.id INTO taken FROM {schema}.{outbox_given} AS g
+        WHERE g.id = ANY (ids) AND g.writer <> caller;
+    IF FOUND THEN
+        RAISE EXCEPTION 'event % was appended before by another role; give each event an id of its'
+            ' own', taken USING ERRCODE = 'unique_violation';
+    END IF;
     RETURN coalesce(fresh, '{}');
 END
 $body$;
 
 -- Whether an id that the caller gave is new, and the event is to be inserted.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_claim_one}(id uuid, on_duplicate text) RETURNS boolean
-LANGUAGE plpgsql VOLATILE AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     IF on_duplicate IS NULL OR on_duplicate NOT IN ('fail', 'ignore') THEN
         RAISE EXCEPTION 'on_duplicate is "%"; give "fail" or "ignore"', on_duplicate
             USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    -- Nearly every id is new, and one plain row costs much less than the general case.
+    INSERT INTO {schema}.{outbox_given} (id, writer) VALUES (id, {schema}.calling_role())
+        ON CONFLICT DO NOTHING;
+    IF FOUND THEN
+        RETURN true;
     END IF;
     IF {schema}.{outbox_claim}(ARRAY[id]) <> '{}' THEN
         RETURN true;
@@ -98,17 +123,23 @@ END
 $body$;
 
 -- One event. `given`: whether the id is the caller's own and must not have been appended before;
--- an id made for this call can't repeat and costs no look-up.
+-- an id made for this call can't repeat and costs no look-up. Such an id has version 7. Any other
+-- counts as given, because it may be one that another writer derives from its data.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(
     id uuid, given boolean, key text, topic text, type text, content_type text, headers json,
     payload {payload}, on_duplicate text
-) RETURNS uuid LANGUAGE plpgsql VOLATILE AS $body$
+) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER AS $body$
 BEGIN
-    -- Evaluated in this order, and in place; PERFORM would run the executor.
-    IF (CASE WHEN pg_advisory_xact_lock({lock_class}, hashtext(key COLLATE "C")) IS NOT NULL
-        THEN given AND NOT {schema}.{outbox_claim_one}(id, on_duplicate) END)
+    IF NOT pg_catalog.pg_try_advisory_xact_lock({lock_class},
+        pg_catalog.hashtext(key COLLATE pg_catalog."C"))
     THEN
-        RETURN id;
+        PERFORM {schema}.wait_for_key({lock_class},
+            pg_catalog.hashtext(key COLLATE pg_catalog."C"));
+    END IF;
+    IF given OR NOT {schema}.is_uuid7(id) THEN
+        IF NOT {schema}.{outbox_claim_one}(id, on_duplicate) THEN
+            RETURN id;
+        END IF;
     END IF;
     INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
     VALUES (id, key, topic, type, content_type, headers, payload);
@@ -123,7 +154,8 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_append_all}(
     ids uuid[], given boolean[], keys text[], topics text[], types text[], content_types text[],
     headers text[], payloads bytea[], on_duplicate text DEFAULT 'fail'
-) RETURNS uuid[] LANGUAGE plpgsql VOLATILE AS $body$
+) RETURNS uuid[] LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     keep  boolean[];
     twice uuid;
@@ -138,7 +170,7 @@ BEGIN
     END IF;
     PERFORM pg_current_xact_id();
     PERFORM {schema}.{outbox_lock_keys}(keys);
-    given := ARRAY(SELECT e.id IS NOT NULL AND coalesce(e.given, true)
+    given := ARRAY(SELECT e.id IS NOT NULL AND (e.given IS NOT false OR NOT {schema}.is_uuid7(e.id))
         FROM unnest(ids, given, keys) AS e (id, given, key));
     ids := ARRAY(SELECT coalesce(e.id, {schema}.uuid7()) FROM unnest(ids, keys) AS e (id, key));
     IF true = ANY (given) THEN
@@ -187,14 +219,15 @@ BEGIN
                 CASE {payload_type_text} WHEN 'json' THEN v.to_json ELSE v.to_bytea END
                     AS expression
             FROM (VALUES
-                ('bytea', 'payload', 'convert_from(payload, ''UTF8'')::json',
+                ('bytea', 'payload', 'pg_catalog.convert_from(payload, ''UTF8'')::pg_catalog.json',
                     {content_type_text}),
-                ('text', 'convert_to(payload, ''UTF8'')', 'payload::json',
+                ('text', 'pg_catalog.convert_to(payload, ''UTF8'')', 'payload::pg_catalog.json',
                     CASE {payload_type_text} WHEN 'json' THEN 'application/json'
                         ELSE 'text/plain; charset=utf-8' END),
-                ('json', 'convert_to(payload::text, ''UTF8'')', 'payload', 'application/json'),
-                ('jsonb', 'convert_to(payload::text, ''UTF8'')', 'payload::json',
-                    'application/json')
+                ('json', 'pg_catalog.convert_to(payload::pg_catalog.text, ''UTF8'')', 'payload',
+                    'application/json'),
+                ('jsonb', 'pg_catalog.convert_to(payload::pg_catalog.text, ''UTF8'')',
+                    'payload::pg_catalog.json', 'application/json')
             ) AS v (type, to_bytea, to_json, content_type)
         LOOP
             -- Joined, not formatted: the outbox's own name may hold a percent sign.
@@ -203,15 +236,17 @@ BEGIN
                 || ', content_type text DEFAULT ' || quote_literal(variant.content_type) || $text$,
                     headers json DEFAULT NULL, id uuid DEFAULT NULL,
                     on_duplicate text DEFAULT 'fail'
-                ) RETURNS uuid LANGUAGE plpgsql VOLATILE AS $body$
+                ) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER AS $body$
                 BEGIN
-                    IF id IS NULL THEN
-                        id := CASE WHEN pg_advisory_xact_lock({lock_class},
-                            hashtext(key COLLATE "C")) IS NOT NULL THEN {schema}.uuid7() END;
-                    ELSIF (CASE WHEN pg_advisory_xact_lock({lock_class},
-                            hashtext(key COLLATE "C")) IS NOT NULL
-                        THEN NOT {schema}.{outbox_claim_one}(id, on_duplicate) END)
+                    IF NOT pg_catalog.pg_try_advisory_xact_lock({lock_class},
+                        pg_catalog.hashtext(key COLLATE pg_catalog."C"))
                     THEN
+                        PERFORM {schema}.wait_for_key({lock_class},
+                            pg_catalog.hashtext(key COLLATE pg_catalog."C"));
+                    END IF;
+                    IF id IS NULL THEN
+                        id := {schema}.uuid7();
+                    ELSIF NOT {schema}.{outbox_claim_one}(id, on_duplicate) THEN
                         RETURN id;
                     END IF;
                     INSERT INTO {schema}.{outbox}
@@ -227,8 +262,8 @@ BEGIN
     IF {payload_type_text} = 'json' THEN
         -- The library hands over bytes, whatever the outbox stores.
         EXECUTE $text$
-            CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(id uuid, given boolean, key text,
-                topic text, type text, content_type text, headers json, payload bytea,
+            CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(id uuid, given boolean,
+                key text, topic text, type text, content_type text, headers json, payload bytea,
                 on_duplicate text
             ) RETURNS uuid LANGUAGE sql VOLATILE
             RETURN {schema}.{outbox_append_one}(id, given, key, topic, type, content_type, headers,

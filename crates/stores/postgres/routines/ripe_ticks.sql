@@ -100,6 +100,8 @@ BEGIN
     IF c.waits <> '{}' THEN
         INSERT INTO {schema}.{outbox_candidate} VALUES (c.*) ON CONFLICT (only_row) DO UPDATE
             SET seq = excluded.seq, waits = excluded.waits, prepared = excluded.prepared;
+        -- Tells the caller that a cut is waiting.
+        wait_ms := greatest(min_interval_ms, 1);
         outcome := 'quiet';
         RETURN;
     END IF;

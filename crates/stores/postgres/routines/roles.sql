@@ -40,20 +40,20 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT CASE part
         WHEN 'writer' THEN ARRAY['append', 'emit', 'uuid7', 'headers_allowed', 'append_change',
             'lock_feed', 'next_ulid', 'ulid_plus', 'ulid_text', 'ulid_of_text', 'ulid_time',
-            'partition_of', 'check_settings', 'setting_ms']
+            'position_text', 'position_bits', 'partition_of', 'check_settings', 'setting_ms']
         WHEN 'reader' THEN ARRAY['tick', 'head', 'position_at', 'read_feed', 'partitions',
             'outboxes', 'successors', 'generation_of', 'known_outbox', 'position_halves',
             'position_bits', 'position_text', 'payload_text', 'partition_of', 'adopted_warnings',
             'check_settings', 'setting_ms', 'ulid_text', 'ulid_of_text', 'ulid_time',
+            'describe_holder',
             'read_table_feed', 'known_table_feed', 'primary_key_of', 'row_with_key',
             'table_feed_warnings', 'heirs_without_feed', 'is_trusted_role', 'list_reachable',
             'find_untrusted_object', 'check_table_trust', 'find_adopted', 'list_hooks',
             'find_delete_obstacle', 'list_adopted_problems']
-        WHEN 'relay' THEN ARRAY['log_table', 'log_numbers']
+        WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'remove_expired_documents']
         ELSE '{}' END,
     CASE part
-        WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',
-            '_claim', '_claim_one']
+        WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all']
         WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing', '_check']
         WHEN 'relay' THEN ARRAY['_passed', '_forgettable', '_leaf', '_occupied', '_settled',
             '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable']
@@ -78,22 +78,13 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     FROM (
         SELECT g.parts, g.privilege, o.outbox || g.suffix AS name
         FROM {schema}.feed AS o, (VALUES
-            -- No xid, segment or seq: a row's transaction id must be older than its seq. No
-            -- created_at: it tells when, whoever wrote.
-            ('{writer}'::text[], '',
-                'INSERT (id, key, topic, type, content_type, headers, payload)'),
-            -- Only to look at: whoever could move it would choose a segment that is being emptied.
-            ('{writer}', '_segment', 'SELECT'),
-            ('{reader,relay}', '', 'SELECT'),
+            ('{reader,relay}'::text[], '', 'SELECT'),
             ('{reader,relay}', '_tick', 'SELECT'),
             ('{reader,relay}', '_seq', 'SELECT'),
             ('{relay}', '_ring', 'SELECT'),
             ('{relay}', '_segment', 'SELECT'),
             ('{documents}', '_given', 'SELECT')
         ) AS g (parts, suffix, privilege)
-        WHERE NOT (g.privilege LIKE 'INSERT%' AND EXISTS (SELECT FROM pg_class AS v
-            WHERE v.relnamespace = to_regnamespace({schema_ident_text}) AND v.relkind = 'v'
-                AND v.relname = o.outbox))
         UNION ALL VALUES
             ('{reader,relay}'::text[], 'SELECT', 'feed'),
             ('{reader,relay}', 'SELECT', 'generation'),
@@ -108,9 +99,6 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_after'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_recovery'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_seal'),
-            -- To remove expired ones, unseen. Locking a row asks for the right to update a column;
-            -- this one is the server's own, and can't be given a value.
-            ('{relay}', 'SELECT (number, ttl, written_at), UPDATE (number), DELETE', 'document'),
             ('{documents}', 'SELECT, INSERT, UPDATE, DELETE', 'document'),
             ('{documents}', 'USAGE, SELECT', 'document_version'),
             ('{inbox}', 'SELECT, INSERT, DELETE', 'inbox')
@@ -189,11 +177,15 @@ DECLARE
 BEGIN
     FOREACH part IN ARRAY ARRAY['writer', 'reader', 'relay', 'documents', 'inbox'] LOOP
         EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.grant_' || part
-            || '(role text) RETURNS void LANGUAGE sql VOLATILE AS $body$ SELECT '
-            || {schema_ident_text} || '.grant_part(role, ' || quote_literal(part) || ') $body$';
+            || '(role text) RETURNS void LANGUAGE sql VOLATILE RETURN '
+            || {schema_ident_text} || '.grant_part(role, ' || quote_literal(part) || ')';
         EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.revoke_' || part
-            || '(role text) RETURNS void LANGUAGE sql VOLATILE AS $body$ SELECT '
-            || {schema_ident_text} || '.revoke_part(role, ' || quote_literal(part) || ') $body$';
+            || '(role text) RETURNS void LANGUAGE sql VOLATILE RETURN '
+            || {schema_ident_text} || '.revoke_part(role, ' || quote_literal(part) || ')';
     END LOOP;
 END
 $do$;
+
+-- The role that called a SECURITY DEFINER function: the one set by SET ROLE, or the login role.
+CREATE OR REPLACE FUNCTION {schema}.calling_role() RETURNS text LANGUAGE sql STABLE
+RETURN coalesce(nullif(current_setting('role'), 'none'), session_user::text);

@@ -59,9 +59,8 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.lock_feed(feed text, partition integer) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    PERFORM pg_advisory_xact_lock(
-        hashtextextended({schema_text} || E'\x01' || feed COLLATE "C", partition));
-    -- The time is read behind the lock, so that it is not older than that of the writer before.
+    -- The row is the lock. After a writer that committed, the server reads the time again, so it is
+    -- not older than that writer's.
     UPDATE {schema}.serialised AS s
     SET locked_by = pg_current_xact_id(),
         locked_ms = floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint

@@ -19,6 +19,11 @@ BEGIN
 END
 $do$;
 
+-- Whether a UUID has version 7.
+CREATE OR REPLACE FUNCTION {schema}.is_uuid7(id uuid) RETURNS boolean
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN get_byte(uuid_send(id), 6) >> 4 = 7;
+
 -- Whether a JSON value is an object of at most 64 texts under distinct, legal names; refuses it in
 -- words if not.
 CREATE OR REPLACE FUNCTION {schema}.headers_allowed(headers json) RETURNS boolean

@@ -36,6 +36,7 @@ const LEFT_OPEN: &str = "WITH since AS (
                         = format('%I.%I', {schema_text}::text, {outbox_text}::text)::regclass
                         UNION ALL SELECT a.source::regclass FROM {schema}.adopted AS a
                         WHERE a.outbox = {outbox_text})
+                OR l.relation = {outbox_table_text}::regclass AND l.mode = 'ShareRowExclusiveLock'
                 OR l.locktype = 'advisory'
                     AND l.classid::bigint = {lock_class}::bigint & 4294967295)
     )
@@ -63,7 +64,8 @@ const BOUNDS: &str = "WITH appended_to AS (
     ), writer AS (
         SELECT r.rolname FROM pg_roles AS r, appended_to AS t
         WHERE r.rolcanlogin AND NOT r.rolsuper
-            AND has_any_column_privilege(r.oid, t.oid, 'INSERT')
+            AND (has_any_column_privilege(r.oid, t.oid, 'INSERT') OR has_function_privilege(r.oid,
+                to_regprocedure({outbox_lock_all_text} || '()'), 'EXECUTE'))
     )
     SELECT w.rolname::text, string_agg(c.setting || ' is ' || c.value, ', ' ORDER BY c.setting)
     FROM (SELECT rolname FROM writer UNION ALL
@@ -72,6 +74,35 @@ const BOUNDS: &str = "WITH appended_to AS (
     CROSS JOIN LATERAL {schema}.check_settings(w.rolname) AS c
     WHERE c.value <> 'not to be seen from this connection'
     GROUP BY 1 ORDER BY 1 LIMIT 20";
+
+/// Sessions that hold locks of keys although their role can't append, neither itself nor by a
+/// table's trigger, and that have not appended through somebody's function. Takes no lock.
+const STRANGERS: &str = "WITH held AS MATERIALIZED (
+        SELECT l.* FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+        WHERE d.datname = current_database() AND l.granted)
+    SELECT 'a role that is no writer blocks appends: it holds locks of keys in '
+        || {schema}.describe_holder(a.pid)
+    FROM pg_stat_activity AS a
+    WHERE a.pid IN (SELECT pid FROM held WHERE locktype = 'advisory' AND objsubid = 2
+                AND classid::bigint = {lock_class}::bigint & 4294967295
+            EXCEPT SELECT pid FROM held WHERE relation = to_regclass({outbox_seq_text}))
+        AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE pg_has_role(a.usesysid, r.oid, 'MEMBER')
+            AND (has_function_privilege(r.oid, to_regprocedure({outbox_lock_all_text} || '()'),
+                    'EXECUTE')
+                OR EXISTS (SELECT FROM {schema}.table_feed AS f WHERE f.outbox = {outbox_text}
+                    AND has_table_privilege(r.oid, f.source, 'INSERT, UPDATE, DELETE'))))
+    ORDER BY a.pid LIMIT 20";
+
+/// Roles that may create objects in the schema without being its owner. Takes no lock.
+const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I, and so can run '
+        || 'code as the owner of the outbox; run REVOKE CREATE ON SCHEMA %2$I FROM %1$s',
+        coalesce(quote_ident(r.rolname), 'PUBLIC'), n.nspname)
+    FROM pg_namespace AS n CROSS JOIN aclexplode(n.nspacl) AS a
+    JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = 'migration'
+    LEFT JOIN pg_roles AS r ON r.oid = a.grantee
+    WHERE n.nspname = {schema_text} AND a.privilege_type = 'CREATE' AND a.grantee <> n.nspowner
+        AND pg_has_role(r.oid, c.relowner, 'MEMBER') IS NOT true
+    ORDER BY 1 LIMIT 20";
 
 /// Problems of fed and adopted tables. Reads the catalogue; takes no lock that a writer would meet.
 const TABLE_PROBLEMS: &str =
@@ -82,11 +113,14 @@ impl PostgresStore {
     /// for minutes with locked keys or uncommitted events, prepared ones among them; and tables
     /// whose changes `setup_feed` made events of this outbox, and of which some are lost. Also
     /// names an application's table that has an untrusted owner, hidden rows or stopped deletes.
+    /// Sessions that hold locks of keys without being writers are named, too.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
     pub async fn warnings(&self) -> Result<Vec<String>> {
         let mut found = self.transactions_left_open(LEFT_BEHIND).await?;
+        let strangers = self.query("look at the locks of keys", STRANGERS, &[]).await?;
+        found.extend(strangers.iter().map(|row| row.get::<_, String>(0)));
         let names = &self.inner.names;
         let params: [Param<'_>; 1] = [(&names.outbox(), Type::TEXT)];
         let place = "look at the tables that are feeds";
@@ -112,7 +146,8 @@ impl PostgresStore {
     }
 
     /// Bounds that the server should set to the roles that append, a sentence for each role:
-    /// without them a client that vanished keeps its keys locked.
+    /// without them a client that vanished keeps its keys locked. Also names other roles that may
+    /// create objects in the outbox's schema.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -130,7 +165,8 @@ impl PostgresStore {
                 literal(role)
             )
         };
-        Ok(rows.iter().map(sentence).collect())
+        let creators = self.query("check the rights on the schema", CREATORS, &[]).await?;
+        Ok(rows.iter().map(sentence).chain(creators.iter().map(|row| row.get(0))).collect())
     }
 }
 

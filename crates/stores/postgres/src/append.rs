@@ -27,7 +27,7 @@ pub(crate) fn to_sql(on_duplicate: OnDuplicate) -> &'static str {
 
 /// One event: locks its key until the transaction ends, then inserts.
 pub(crate) const APPEND_ONE: &str =
-    "SELECT {schema}.{outbox_append_one}($1, $2, $3, $4, $5, $6, $7::json, $8, $9)";
+    "SELECT {schema}.{outbox_append_one}($1, $2, $3, $4, $5, $6, $7::pg_catalog.json, $8, $9)";
 
 /// Several events: locks their keys in one order for all writers until the transaction ends, then
 /// inserts in the order given.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use deadpool::Runtime;
 use deadpool::managed::{Object, Pool, PoolError, TimeoutType};
 use futures_util::TryFutureExt;
-use futures_util::future::{BoxFuture, join3};
+use futures_util::future::{BoxFuture, join, join3};
 use postrider_core::{Error, HeldLease, Result};
 use postrider_postgres_connect::Hosts;
 use tokio::time::{Instant, timeout};
@@ -22,7 +22,7 @@ use tokio_postgres::{Client, IsolationLevel, Row, Transaction};
 use crate::config::PostgresConfig;
 use crate::error::{breaks_all_connections, breaks_connection, driver_error, failed};
 use crate::server::{Connection, IDENTIFY, Servers, sighting};
-use crate::statement::{Param, query_rows};
+use crate::statement::{PIN_LOCALLY, Param, SearchPath, query_rows};
 use crate::world::{Sighting, World};
 
 /// The server ends a statement itself; this much later nothing is expected of it any more.
@@ -102,6 +102,7 @@ impl Connections {
     }
 
     /// A connection of its own, outside the pool and its time-outs' care: for what lasts long.
+    /// The caller pins its search path.
     pub fn alone(&self) -> BoxFuture<'_, Result<Connection>> {
         self.pool.manager().connect_first()
     }
@@ -201,10 +202,11 @@ impl Connections {
         Box::pin(async move {
             let mut moved = false;
             loop {
-                let connection = self.take(place, lease).await?;
+                let mut connection = self.take(place, lease).await?;
                 let within = self.timeout + GRACE;
                 let answer =
-                    timeout(within, self.statement(place, &connection, sql, params, repeat)).await;
+                    timeout(within, self.statement(place, &mut connection, sql, params, repeat))
+                        .await;
                 match self.finished(place, connection, answer) {
                     Ok(rows) => return Ok(rows),
                     Err(Trouble::Moved) if !moved => moved = true,
@@ -222,7 +224,7 @@ impl Connections {
     async fn statement(
         &self,
         place: &'static str,
-        connection: &Connection,
+        connection: &mut Connection,
         sql: &str,
         params: &[Param<'_>],
         repeat: Repeat,
@@ -230,7 +232,11 @@ impl Connections {
         let client = &connection.client;
         let rows = if connection.pooled {
             let statement = query_rows(client, sql, params);
-            let begin = self.bounds("BEGIN ISOLATION LEVEL READ COMMITTED;", connection);
+            let begin = self.bounds(
+                "BEGIN ISOLATION LEVEL READ COMMITTED;",
+                SearchPath::Pinned,
+                connection,
+            );
             // All are sent at once, in this order; after a failed one the others do nothing.
             let (begun, rows, committed) =
                 join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT"))
@@ -240,10 +246,17 @@ impl Connections {
                 (Ok(rows), Ok(())) => Ok(rows),
                 (Err(error), _) | (Ok(_), Err(error)) => Err(error),
             }
-        } else if repeat == Repeat::Often {
-            connection.prepared(sql, params).await
         } else {
-            query_rows(client, sql, params).await
+            let pin = switch_path(client, connection.path.take(), SearchPath::Pinned);
+            let statement = async {
+                match repeat {
+                    Repeat::Often => connection.prepared(sql, params).await,
+                    Repeat::Seldom => query_rows(client, sql, params).await,
+                }
+            };
+            let (pinned, rows) = join(pin, statement).await;
+            connection.path = pinned.is_ok().then_some(SearchPath::Pinned);
+            pinned.and(rows)
         };
         let rows = rows.map_err(|error| Trouble::Failed(failed(place)(error)))?;
         self.observe(client).await;
@@ -269,16 +282,19 @@ impl Connections {
 
     /// What a transaction through a pooler begins with: its bounds, which end with it, and a cast
     /// that fails when the server is not the one that the connection was made to.
-    fn bounds(&self, begin: &str, connection: &Connection) -> String {
+    fn bounds(&self, begin: &str, path: SearchPath, connection: &Connection) -> String {
+        let pin = if path == SearchPath::Pinned { PIN_LOCALLY } else { "" };
         let ms = self.timeout.as_millis();
         let Sighting { system, timeline, .. } = connection.sighting;
         format!(
-            "{begin} SET LOCAL statement_timeout = {ms}; SET LOCAL lock_timeout = {ms}; \
+            "{begin} {pin} SET LOCAL statement_timeout = {ms}; SET LOCAL lock_timeout = {ms}; \
              SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL jit = off; \
-             SELECT CASE WHEN w.system = {system} AND w.timeline = {timeline} THEN 0 \
-             ELSE ('another server, timeline ' || w.timeline)::integer END FROM (SELECT \
-             s.system_identifier AS system, ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))\
-             ::bit(32)::integer AS timeline FROM pg_control_system() AS s) AS w"
+             SELECT CASE WHEN w.system OPERATOR(pg_catalog.=) {system} \
+             AND w.timeline OPERATOR(pg_catalog.=) {timeline} THEN 0 \
+             ELSE pg_catalog.concat('another server, timeline ', w.timeline)::integer END \
+             FROM (SELECT s.system_identifier AS system, pg_catalog.concat('x', \
+             pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()))::bit(32)::integer \
+             AS timeline FROM pg_catalog.pg_control_system() AS s) AS w"
         )
     }
 
@@ -291,8 +307,18 @@ impl Connections {
         place: &'static str,
         work: impl for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,
     ) -> Result<T> {
+        self.transaction_with(place, SearchPath::Pinned, work).await
+    }
+
+    /// Runs [`Self::transaction`] with a choice of the search path.
+    pub(crate) async fn transaction_with<T: Send>(
+        &self,
+        place: &'static str,
+        path: SearchPath,
+        work: impl for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,
+    ) -> Result<T> {
         let mut work = Typed { work: Some(work), value: None };
-        self.run_transaction(place, &mut work).await?;
+        self.run_transaction(place, path, &mut work).await?;
         Ok(work.value.expect("committed work has left its value"))
     }
 
@@ -300,13 +326,15 @@ impl Connections {
     fn run_transaction<'a>(
         &'a self,
         place: &'static str,
+        path: SearchPath,
         work: &'a mut dyn Work,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut moved = false;
             loop {
                 let mut connection = self.take(place, None).await?;
-                let bounds = connection.pooled.then(|| self.bounds("", &connection));
+                let bounds = connection.pooled.then(|| self.bounds("", path, &connection));
+                let before = if connection.pooled { Some(path) } else { connection.path.take() };
                 let whole = async {
                     let level = IsolationLevel::ReadCommitted;
                     let begin = connection.client.build_transaction().isolation_level(level);
@@ -314,8 +342,13 @@ impl Connections {
                     if let Some(bounds) = bounds {
                         tx.batch_execute(&bounds).await.map_err(|error| trouble(place, error))?;
                     }
-                    work.run(&tx).await.map_err(Trouble::Failed)?;
-                    tx.commit().await.map_err(|error| Trouble::Failed(failed(place)(error)))
+                    let switch = switch_path(tx.client(), before, path);
+                    let (switched, done) = join(switch, work.run(&tx)).await;
+                    switched.map_err(|error| trouble(place, error))?;
+                    done.map_err(Trouble::Failed)?;
+                    tx.commit().await.map_err(|error| Trouble::Failed(failed(place)(error)))?;
+                    connection.path = Some(path);
+                    Ok(())
                 };
                 let answer = timeout(self.timeout + GRACE, whole).await;
                 match self.finished(place, connection, answer) {
@@ -327,6 +360,16 @@ impl Connections {
             }
         })
     }
+}
+
+/// Changes a session's search path if it differs. Polled first in a `join`, it is sent ahead of the
+/// other statement and costs no round trip.
+async fn switch_path(
+    client: &Client,
+    from: Option<SearchPath>,
+    to: SearchPath,
+) -> Result<(), tokio_postgres::Error> {
+    if from == Some(to) { Ok(()) } else { client.batch_execute(to.to_session_sql()).await }
 }
 
 /// The work of a transaction without its types, so that the code around it is compiled only once.

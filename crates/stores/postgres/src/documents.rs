@@ -26,7 +26,7 @@ use crate::checkpoints::timestamp;
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
-use crate::statement::{Param, query_rows};
+use crate::statement::{Param, SearchPath, query_rows};
 
 /// A document `d`, in the order in which [`from_row`] takes it.
 macro_rules! columns {
@@ -91,15 +91,7 @@ const REPLACE: &str = "UPDATE {schema}.document AS d
     WHERE d.partition_key = $1 AND d.id = n.id";
 
 /// One that a batch has locked is left for the next time.
-const REMOVE_EXPIRED: &str = concat!(
-    "WITH gone AS (
-        DELETE FROM {schema}.document WHERE number IN (
-            SELECT d.number FROM {schema}.document AS d WHERE ",
-    expired!(),
-    " LIMIT $1 FOR UPDATE SKIP LOCKED)
-        RETURNING 1)
-    SELECT count(*) FROM gone"
-);
+const REMOVE_EXPIRED: &str = "SELECT {schema}.remove_expired_documents($1)";
 
 const GIVEN: &str = "SELECT id FROM {schema}.{outbox_given} WHERE id = ANY ($1) LIMIT 1";
 
@@ -348,7 +340,7 @@ impl DocumentStore for PostgresStore {
         }
         let batch = Arc::new(batch);
         let (names, own) = (self.inner.names.clone(), Arc::clone(&batch));
-        let saved = self.transaction(move |tx| {
+        let saved = self.transaction_with(SearchPath::Pinned, move |tx| {
             Box::pin(async move {
                 let saved = save(tx, &names, &own).await?;
                 if !own.events.is_empty() {

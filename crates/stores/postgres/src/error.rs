@@ -88,6 +88,10 @@ fn append_refusal(
              too many keys; append all events of a transaction in one call, which takes one lock \
              for more than 1000 keys, or raise max_locks_per_transaction"
         ))),
+        // Raised by `wait_for_key` or `lock_all`, whose messages name the cause.
+        "55P03" if routine == Some("exec_stmt_raise") => {
+            Some(Error::transient(format!("{place}: {message}")))
+        }
         "54001" => Some(Error::permanent(format!(
             "{place}: the payload is nested deeper than the server can follow; use an outbox \
              with payloads of bytes"

@@ -16,7 +16,8 @@ use tokio_postgres::types::Type;
 
 use crate::connections::{Connections, Repeat};
 use crate::names::Names;
-use crate::statement::Param;
+use crate::stall::{Obstacle, Stall};
+use crate::statement::{Param, only_row};
 use crate::world::WorldNumber;
 
 /// The watch's first and longest pause; each look without news doubles it.
@@ -24,8 +25,8 @@ const LOOK_BUSY: Duration = Duration::from_millis(5);
 const LOOK_IDLE: Duration = Duration::from_secs(1);
 /// Another session makes the tick at this moment: it commits within about this time.
 const TICK_UNDER_WAY: Duration = Duration::from_millis(3);
-/// Looks that find another session's tick under way, before that is an error of its own: 10 s.
-const MAX_BUSY_LOOKS: u32 = 3_000;
+/// The most attempts at one tick: 15 s or more, so a stall is reported first.
+const MAX_LOOKS: u32 = 5_000;
 
 const TICK: &str = "SELECT newest, outcome, wait_ms FROM {schema}.{outbox_tick}($1)";
 
@@ -47,6 +48,7 @@ pub(crate) struct Head {
     watching: Mutex<Duration>,
     /// Rung by this process's own commits.
     bell: Notify,
+    stall: Stall,
 }
 
 impl Head {
@@ -62,6 +64,7 @@ impl Head {
             looking: Mutex::new(()),
             watching: Mutex::new(LOOK_BUSY),
             bell: Notify::new(),
+            stall: Stall::default(),
         }
     }
 
@@ -107,7 +110,13 @@ impl Head {
             biased;
             Ok(known) = newest.wait_for(here) => Ok(known.1),
             // Dropped only while another look is under way: this one would be what it waits for.
-            found = self.look(connections, names) => found,
+            found = self.look(connections, names) => {
+                let found = found?;
+                if found <= stamp {
+                    self.stall.check()?;
+                }
+                Ok(found)
+            }
         }
     }
 
@@ -118,11 +127,17 @@ impl Head {
         if let Some(due) = made.and_then(|made| made.checked_add(self.interval)) {
             tokio::time::sleep_until(due).await;
         }
-        for _ in 0..MAX_BUSY_LOOKS {
+        for _ in 0..MAX_LOOKS {
             let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
             let rows = connections.ask("make a tick", None, &sql, &params, Repeat::Often).await?;
-            let Some(row) = rows.first() else { break };
+            let row = only_row(&rows)?;
             let (newest, outcome, wait_ms): (i64, &str, i32) = (row.get(0), row.get(1), row.get(2));
+            let obstacle = match outcome {
+                "busy" => Some(Obstacle::TickLock),
+                "quiet" if wait_ms > 0 => Some(Obstacle::OpenWriter),
+                _ => None,
+            };
+            self.stall.record(newest, obstacle, connections, names).await?;
             match outcome {
                 "made" => {
                     *self.made.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -134,13 +149,13 @@ impl Head {
                     let wait_ms = u64::try_from(wait_ms).unwrap_or(1);
                     tokio::time::sleep(Duration::from_millis(wait_ms)).await;
                 }
-                _ => tokio::time::sleep(TICK_UNDER_WAY).await,
+                _ => {
+                    self.stall.check()?;
+                    tokio::time::sleep(TICK_UNDER_WAY).await;
+                }
             }
         }
-        Err(Error::transient(
-            "make a tick: another session holds the lock of the outbox's ticks; look for it in \
-             pg_locks",
-        ))
+        Err(Error::transient("make a tick: other sessions were always first; trying again"))
     }
 
     /// Waits until there is a tick after `stamp`. One of all waiting readers looks for it, more and
@@ -166,7 +181,7 @@ impl Head {
                 break;
             }
             *pause = (*pause * 2).min(LOOK_IDLE);
-            if found.is_err() {
+            if found.is_err() || self.stall.check().is_err() {
                 return;
             }
         }

@@ -33,6 +33,7 @@ mod retention;
 mod row;
 mod scripts;
 mod server;
+mod stall;
 mod statement;
 mod store;
 mod transactions;

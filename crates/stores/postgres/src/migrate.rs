@@ -2,7 +2,7 @@
 //!
 //! What lives here: which versions a database has, and the transaction that upgrades them. What
 //! does not: the SQL and its order (`scripts.rs`).
-//! Invariant: one transaction upgrades a schema with all its outboxes, and tables of a newer
+//! Invariant: each transaction upgrades a schema with all its outboxes, and tables of a newer
 //! version are never touched.
 
 use futures_util::future::BoxFuture;
@@ -14,7 +14,7 @@ use crate::config::{PayloadType, PostgresConfig};
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
-use crate::scripts::{self, VERSION};
+use crate::scripts::{self, BEFORE_REVOKE, VERSION};
 use crate::statement::query_rows;
 
 /// The oldest server that has what the migrations use: SQL-standard function bodies.
@@ -144,12 +144,19 @@ pub(crate) fn open<'a>(
     options: &'a PostgresConfig,
 ) -> BoxFuture<'a, Result<Names>> {
     Box::pin(async move {
-        let options = options.clone();
-        connections.transaction("open the outbox", |tx| Box::pin(open_in(tx, options))).await
+        loop {
+            let options = options.clone();
+            let step =
+                connections.transaction("open the outbox", |tx| Box::pin(open_in(tx, options)));
+            if let Some(names) = step.await? {
+                return Ok(names);
+            }
+        }
     })
 }
 
-async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Names> {
+/// Returns `None` if the upgrade continues in another transaction.
+async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option<Names>> {
     use postrider_core::SchemaOnOpen::{Migrate, Require};
     let place = "create Postrider's tables";
     let mut names = Names::new(&options.schema, &options.outbox, options.payload);
@@ -170,14 +177,16 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Names>
                 present = found(tx, &names).await?;
                 check_versions(&present)?;
                 names = names_of(&options, &present);
-                apply(tx, &names, &present, options.partitions).await?;
+                if apply(tx, &names, &present, options.partitions).await? < VERSION {
+                    return Ok(None);
+                }
             }
         }
     }
     names = names_of(&options, &present);
     let own = || names.fill("{schema}.{outbox_seq}");
     check_sequence(tx, &present.adopted.unwrap_or_else(own)).await?;
-    Ok(names)
+    Ok(Some(names))
 }
 
 fn names_of(options: &PostgresConfig, found: &Found) -> Names {
@@ -190,23 +199,41 @@ const OUTDATED_OUTBOXES: &str = "SELECT f.outbox, f.payload, max(m.version)
     FROM {schema}.feed AS f JOIN {schema}.migration AS m ON m.part = f.outbox
     GROUP BY f.outbox HAVING max(m.version) < $1 ORDER BY f.outbox";
 
-async fn apply(tx: &Transaction<'_>, names: &Names, found: &Found, partitions: u32) -> Result<()> {
+/// Waits up to 5 s until the transactions that are open in this database have ended.
+const AWAIT_OPEN_TRANSACTIONS: &str = "DO $do$
+DECLARE
+    older text[] := ARRAY(SELECT l.virtualxid FROM pg_locks AS l JOIN pg_stat_activity USING (pid)
+        WHERE datname = current_database() AND pid <> pg_backend_pid());
+BEGIN
+    FOR attempt IN 1..100 LOOP
+        EXIT WHEN NOT EXISTS (SELECT FROM pg_locks AS l WHERE l.virtualxid = ANY (older));
+        PERFORM pg_sleep(0.05);
+    END LOOP;
+END $do$";
+
+/// Upgrades as far as one transaction may, and returns the version that it reached.
+async fn apply(tx: &Transaction<'_>, names: &Names, found: &Found, partitions: u32) -> Result<i32> {
     let place = "create Postrider's tables";
-    if found.of_schema < VERSION {
-        let sql = scripts::upgrade_schema(names, found.of_schema);
+    let to = if (1..BEFORE_REVOKE).contains(&found.of_schema) { BEFORE_REVOKE } else { VERSION };
+    if found.of_schema == BEFORE_REVOKE {
+        tx.batch_execute(AWAIT_OPEN_TRANSACTIONS).await.map_err(failed(place))?;
+    }
+    if found.of_schema < to {
+        let sql = scripts::upgrade_schema(names, found.of_schema, to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
     // Grants are shared, so no outbox of the schema may stay behind.
     let sql = names.fill(OUTDATED_OUTBOXES);
-    let outdated = query_rows(tx.client(), &sql, &[(&VERSION, Type::INT4)]).await;
+    let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
     for row in outdated.map_err(failed(place))? {
         let outbox = Names::new(names.schema(), row.get(0), parse_payload(row.get(1)));
-        let sql = scripts::upgrade_outbox(&outbox, row.get(2));
+        let sql = scripts::upgrade_outbox(&outbox, row.get(2), to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
-    if found.of_outbox == 0 {
+    if found.of_outbox == 0 && to == VERSION {
         let sql = scripts::create_outbox(names, partitions);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
-    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(failed(place))
+    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(failed(place))?;
+    Ok(to)
 }

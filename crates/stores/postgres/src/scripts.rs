@@ -8,7 +8,11 @@ use crate::config::PostgresConfig;
 use crate::names::Names;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
-pub(crate) const VERSION: i32 = 13;
+pub(crate) const VERSION: i32 = 14;
+
+/// An upgrade from an older version commits this one first. The next version revokes rights that
+/// the replaced functions needed, so their running calls must get the time to finish.
+pub(crate) const BEFORE_REVOKE: i32 = 13;
 
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = VERSION as i64;
@@ -24,11 +28,12 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (8, include_str!("../migrations/0008_wal.sql")),
     (9, include_str!("../migrations/0009_wal_seal.sql")),
     (13, include_str!("../migrations/0013_table_trust.sql")),
-    (13, include_str!("../migrations/0013_privileges.sql")),
+    (14, include_str!("../migrations/0014_revoke.sql")),
 ];
 
 const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/locks.sql"),
+    include_str!("../routines/documents.sql"),
     include_str!("../routines/read_by_sql.sql"),
     include_str!("../routines/serialised_writers.sql"),
     include_str!("../routines/table_checks.sql"),
@@ -44,6 +49,8 @@ const SCHEMA_ROUTINES: &[&str] = &[
 const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
     (1, include_str!("../migrations/0001_outbox.sql")),
     (13, include_str!("../migrations/0013_outbox_locks.sql")),
+    (13, include_str!("../migrations/0013_outbox_claims.sql")),
+    (14, include_str!("../migrations/0014_outbox_revoke.sql")),
 ];
 
 const OUTBOX_ROUTINES: &[&str] = &[
@@ -64,20 +71,20 @@ pub fn schema_sql(options: &PostgresConfig) -> String {
     format!(
         "BEGIN;\n{}\n{}\n{}\n{}COMMIT;\n",
         names.fill(BEGIN),
-        upgrade_schema(&names, 0),
+        upgrade_schema(&names, 0, VERSION),
         create_outbox(&names, options.partitions),
         names.fill(FINISH)
     )
 }
 
-/// Returns the SQL that upgrades the shared objects and the adopted tables from a version.
-pub(crate) fn upgrade_schema(names: &Names, from: i32) -> String {
+/// Returns the SQL that upgrades the shared objects and the adopted tables between two versions.
+pub(crate) fn upgrade_schema(names: &Names, from: i32, to: i32) -> String {
     let mut steps = vec![include_str!("../routines/values.sql")];
-    steps.extend(select_newer(SCHEMA_MIGRATIONS, from));
+    steps.extend(select_between(SCHEMA_MIGRATIONS, from, to));
     steps.extend(SCHEMA_ROUTINES);
     let shared = run_as_owner("'migration'", &steps);
     names.fill(&format!(
-        "{shared}INSERT INTO {{schema}}.migration (part, version) VALUES ('', {VERSION});
+        "{shared}INSERT INTO {{schema}}.migration (part, version) VALUES ('', {to});
 DO $do$ BEGIN PERFORM {{schema}}.renew_adopted(); END $do$;\n"
     ))
 }
@@ -89,22 +96,26 @@ pub(crate) fn create_outbox(names: &Names, partitions: u32) -> String {
          {{payload_type_text}});\nINSERT INTO {{schema}}.generation (outbox, number, \
          partitions, after_stamp) VALUES ({{outbox_text}}, 0, {partitions}, 0);\n"
     ));
-    register + &upgrade_outbox(names, 0)
+    register + &upgrade_outbox(names, 0, VERSION)
 }
 
-/// Returns the SQL that upgrades an outbox from a version.
-pub(crate) fn upgrade_outbox(names: &Names, from: i32) -> String {
-    let mut steps = select_newer(OUTBOX_MIGRATIONS, from);
+/// Returns the SQL that upgrades an outbox between two versions.
+pub(crate) fn upgrade_outbox(names: &Names, from: i32, to: i32) -> String {
+    let mut steps = select_between(OUTBOX_MIGRATIONS, from, to);
     steps.extend(OUTBOX_ROUTINES);
     let own = run_as_owner(if from == 0 { "'migration'" } else { "{outbox_text}" }, &steps);
     names.fill(&format!(
         "{own}INSERT INTO {{schema}}.migration (part, version) \
-         VALUES ({{outbox_text}}, {VERSION});\n"
+         VALUES ({{outbox_text}}, {to});\n"
     ))
 }
 
-fn select_newer(migrations: &[(i32, &'static str)], than: i32) -> Vec<&'static str> {
-    migrations.iter().filter(|(version, _)| *version > than).map(|(_, sql)| *sql).collect()
+fn select_between(migrations: &[(i32, &'static str)], from: i32, to: i32) -> Vec<&'static str> {
+    migrations
+        .iter()
+        .filter(|(version, _)| (from + 1..=to).contains(version))
+        .map(|(_, sql)| *sql)
+        .collect()
 }
 
 /// Wraps steps so that they run as the owner of `table`, a literal. Otherwise an upgrade by a

@@ -24,23 +24,29 @@ use uuid::Uuid;
 
 use crate::config::PostgresConfig;
 use crate::error::{connect_error, failed};
-use crate::statement::{Param, only_row, query_rows};
+use crate::statement::{Param, SearchPath, only_row, query_pinned, query_rows};
 use crate::world::{Sighting, World, WorldNumber};
 
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and
 /// which connection the session's settings are of: behind a pooler none, or another one. Reads the
 /// control file; takes no locks.
+/// It runs under any search path, so every name is qualified.
 pub(crate) const IDENTIFY: &str = "SELECT s.system_identifier,
-    CASE WHEN pg_is_in_recovery() THEN (SELECT timeline_id FROM pg_control_checkpoint())
-        ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer END,
-    (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END
-        - '0/0'::pg_lsn)::bigint,
-    NOT pg_is_in_recovery() AND NOT current_setting('transaction_read_only')::boolean,
-    current_setting('postrider.session', true)
-FROM pg_control_system() AS s";
+    CASE WHEN pg_catalog.pg_is_in_recovery()
+        THEN (SELECT timeline_id FROM pg_catalog.pg_control_checkpoint())
+        ELSE pg_catalog.concat('x', pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()))
+            ::bit(32)::integer END,
+    pg_catalog.pg_wal_lsn_diff(CASE WHEN pg_catalog.pg_is_in_recovery()
+        THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_lsn() END,
+        '0/0')::bigint,
+    NOT pg_catalog.pg_is_in_recovery()
+        AND NOT pg_catalog.current_setting('transaction_read_only')::boolean,
+    pg_catalog.current_setting('postrider.session', true)
+FROM pg_catalog.pg_control_system() AS s";
 
 /// Asked of a connection whose last call failed or was given up. Takes no locks.
-const TAKES_WRITES: &str = "SELECT NOT current_setting('transaction_read_only')::boolean";
+const TAKES_WRITES: &str =
+    "SELECT NOT pg_catalog.current_setting('transaction_read_only')::boolean";
 
 /// How long an answer to a statement that was given up is waited for, before the connection is
 /// given up, too. Most come within a round trip.
@@ -58,6 +64,8 @@ pub struct Connection {
     pub(crate) era: u64,
     /// The session may be another's before and after each transaction.
     pub(crate) pooled: bool,
+    /// The session's search path; `None` if a call that changed it may not have finished.
+    pub(crate) path: Option<SearchPath>,
     /// A call was given up before its answer came.
     pub(crate) unfinished: bool,
     /// What the session keeps prepared, by its text: a handful of statements.
@@ -192,7 +200,17 @@ impl Servers {
         let pooled = refused || settings_of != Some(session.as_str());
         let world = self.world.met(before, sighting);
         let (unfinished, kept) = (false, Mutex::default());
-        Ok(Connection { client, _wire: wire, world, sighting, era, pooled, unfinished, kept })
+        Ok(Connection {
+            client,
+            _wire: wire,
+            world,
+            sighting,
+            era,
+            pooled,
+            path: None,
+            unfinished,
+            kept,
+        })
     }
 
     /// The rows of one statement on a connection of its own that asks for no settings, so that the
@@ -207,7 +225,7 @@ impl Servers {
                 let connected = open_client(host, &host.place.config).await;
                 let (client, _wire) =
                     connected.map_err(|error| connect_error(&host.place.name, error))?;
-                query_rows(&client, sql, &[]).await.map_err(failed(what))
+                query_pinned(&client, sql, &[]).await.map_err(failed(what))
             };
             self.hosts.connect_first(|host| ask(host).boxed()).await
         })

@@ -12,7 +12,7 @@ use tokio_postgres::{Row, Transaction};
 
 use crate::PostgresStore;
 use crate::connections::Repeat;
-use crate::statement::Param;
+use crate::statement::{Param, SearchPath};
 
 impl PostgresStore {
     /// One statement in a transaction of its own.
@@ -44,7 +44,7 @@ impl PostgresStore {
 
     /// Runs `work` in one transaction on a connection of the store's own, commits it when `work`
     /// succeeds and wakes this process's readers: the place for a business row and its event. The
-    /// store's `statement_timeout` bounds it as a whole.
+    /// store's `statement_timeout` bounds it as a whole. `work` has the role's usual `search_path`.
     ///
     /// ```no_run
     /// # use postrider_core::{NewEvent, Result};
@@ -76,10 +76,20 @@ impl PostgresStore {
         E: From<Error> + Send + 'static,
         F: for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T, E>> + Send + 'static,
     {
+        self.transaction_with(SearchPath::Application, work).await
+    }
+
+    /// Runs [`Self::transaction`] with a choice of the search path.
+    pub(crate) async fn transaction_with<T, E, F>(&self, path: SearchPath, work: F) -> Result<T, E>
+    where
+        T: Send,
+        E: From<Error> + Send + 'static,
+        F: for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T, E>> + Send + 'static,
+    {
         // The pool's errors are core's; the work's own goes around it.
         let failure: Arc<Mutex<Option<E>>> = Arc::default();
         let failure_here = Arc::clone(&failure);
-        let done = self.inner.connections.transaction("run a transaction", move |tx| {
+        let done = self.inner.connections.transaction_with("run a transaction", path, move |tx| {
             Box::pin(async move {
                 work(tx).await.map_err(|error| {
                     *failure_here.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::failed;
-use postrider_store_postgres::internal::{Connection, only_row, query_rows};
+use postrider_store_postgres::internal::{Connection, only_row, query_pinned};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -38,7 +38,7 @@ impl Seen {
 pub(super) async fn seen(wal: &Wal, control: &Connection) -> Result<Seen> {
     let sql = wal.base_sql();
     let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
-    let rows = query_rows(&control.client, &sql, &params).await.map_err(failed("take a base"))?;
+    let rows = query_pinned(&control.client, &sql, &params).await.map_err(failed("take a base"))?;
     Seen::of(&rows)
 }
 

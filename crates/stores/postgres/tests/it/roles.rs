@@ -12,6 +12,7 @@ use crate::support::{World, database, event, on_both_versions, p, session};
 
 on_both_versions! {
     a_writer_appends_and_does_nothing_else
+    a_writer_cannot_suppress_the_event_of_another
     a_reader_follows_and_writes_nothing
     a_relay_does_its_work_and_alters_nothing
     a_grant_covers_what_comes_later_and_can_be_taken_back
@@ -20,23 +21,23 @@ on_both_versions! {
 }
 
 /// A role of its own for one database; dropped with this value, before the database.
-struct Role<'a> {
+pub(crate) struct Role<'a> {
     database: &'a Database,
-    name: String,
+    pub(crate) name: String,
 }
 
 impl<'a> Role<'a> {
-    fn new(database: &'a Database, suffix: &str) -> Self {
+    pub(crate) fn new(database: &'a Database, suffix: &str) -> Self {
         let name = format!("{}{suffix}", database.name());
         database.psql(&format!("CREATE ROLE {} LOGIN", quoted(&name))).expect("a role");
         Self { database, name }
     }
 
-    async fn session(&self) -> Client {
+    pub(crate) async fn session(&self) -> Client {
         session(&self.url()).await
     }
 
-    fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         let name: String = self.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
         self.database.url_as(&name, None)
     }
@@ -53,13 +54,13 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-fn grant(database: &Database, call: &str, role: &str) {
+pub(crate) fn grant(database: &Database, call: &str, role: &str) {
     let role = role.replace('\'', "''");
     database.psql(&format!("SELECT postrider.{call}('{role}')")).expect("granted");
 }
 
 /// Every statement is refused for want of a privilege, and for nothing else.
-async fn refused(client: &Client, statements: &[&str]) {
+pub(crate) async fn refused(client: &Client, statements: &[&str]) {
     for sql in statements {
         let error = client.batch_execute(sql).await.map_or_else(|e| e, |()| panic!("done: {sql}"));
         let code = error.code().map(|code| code.code().to_owned());
@@ -101,7 +102,7 @@ async fn a_writer_appends_and_does_nothing_else(version: Version) {
     client.batch_execute("SELECT postrider.append('k', 't', 'T', '0')").await.expect("append");
     let bare =
         "INSERT INTO postrider.outbox (key, topic, type, payload) VALUES ('k', 't', 'T', '1')";
-    client.batch_execute(bare).await.expect("a bare INSERT");
+    refused(&client, &[bare]).await;
     let tx = client.transaction().await.expect("begin");
     let outbox = Outbox::default();
     let id = EventId::from_uuid(uuid::Uuid::from_u128(1));
@@ -111,7 +112,7 @@ async fn a_writer_appends_and_does_nothing_else(version: Version) {
     let many: Vec<_> = (0..1_200).map(|n| event(&format!("k{n}"), "x")).collect();
     outbox.append(&tx, &many).await.expect("append many");
     tx.commit().await.expect("commit");
-    assert_eq!(world.records(&p(0, 1)).await.len(), 1_205);
+    assert_eq!(world.records(&p(0, 1)).await.len(), 1_204);
     let values = "VALUES ('k', 't', 'T', ''";
     let columns = "INSERT INTO postrider.outbox (key, topic, type, payload";
     let own = [
@@ -144,6 +145,30 @@ async fn a_writer_appends_and_does_nothing_else(version: Version) {
         ],
     )
     .await;
+}
+
+async fn a_writer_cannot_suppress_the_event_of_another(version: Version) {
+    let world = World::new(version, 1).await;
+    let roles = ["_first", "_second"].map(|suffix| Role::new(&world.database, suffix));
+    for role in &roles {
+        grant(&world.database, "grant_writer", &role.name);
+    }
+    let (first, second) = (roles[0].session().await, roles[1].session().await);
+    // The last two pass a chosen id off as a fresh one.
+    for call in [
+        "append('k', 't', 'T', '', id => 'ID', on_duplicate => 'ignore')",
+        "outbox_append_one('ID', false, 'k', 't', 'T', 'c', NULL, '', 'ignore')",
+        "outbox_append_all('{ID}', '{f}', '{k}', '{t}', '{T}', NULL, NULL, '{x}', 'ignore')",
+    ] {
+        let id = uuid::Uuid::new_v4().to_string();
+        refused(&first, &[&format!("SELECT postrider.outbox_claim('{{{id}}}')")]).await;
+        let sql = format!("SELECT postrider.{}", call.replace("ID", &id));
+        first.batch_execute(&sql).await.expect("append");
+        first.batch_execute(&sql).await.expect("its own repetition is ignored");
+        let error = second.batch_execute(&sql).await.expect_err("not ignored");
+        assert!(format!("{error:?}").contains("by another role"), "{error:?}");
+    }
+    assert_eq!(world.records(&p(0, 1)).await.len(), 3);
 }
 
 async fn a_reader_follows_and_writes_nothing(version: Version) {
@@ -210,9 +235,16 @@ async fn a_relay_does_its_work_and_alters_nothing(version: Version) {
     };
     store.park(&lease, &sink, &[letter]).await.expect("park");
     store.advance(&lease, &sink, &last, Tally::default()).await.expect("advance");
+    let documents = "INSERT INTO postrider.document
+            (partition_key, id, type, data, ttl, deleted, version, written_at)
+        SELECT 'p', ttl, 't', '', ttl, false, 1, now() - interval '1 minute'
+        FROM unnest('{-1, 1, 3600}'::bigint[]) AS ttl";
+    world.database.psql(documents).expect("insert");
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 100, dry_run: false };
     store.prune(Some(&lease), &policy).await.expect("prune");
     store.prune(None, &policy).await.expect("prune");
+    let kept = world.database.psql("SELECT array_agg(ttl ORDER BY ttl) FROM postrider.document");
+    assert_eq!(kept.expect("a query").trim(), "{-1,3600}");
     store.release(&lease).await.expect("release");
     let client = role.session().await;
     refused(&client, ALTERS).await;
@@ -223,6 +255,7 @@ async fn a_relay_does_its_work_and_alters_nothing(version: Version) {
             "INSERT INTO postrider.outbox (key, topic, type, payload) VALUES ('k', 't', 'T', '')",
             "INSERT INTO postrider.outbox_tick SELECT * FROM postrider.outbox_tick",
             "DELETE FROM postrider.outbox_given",
+            "DELETE FROM postrider.document",
             "SELECT * FROM postrider.document",
         ],
     )
@@ -252,9 +285,10 @@ async fn a_grant_covers_what_comes_later_and_can_be_taken_back(version: Version)
          AND has_function_privilege('public', p.oid, 'EXECUTE')",
     );
     assert_eq!(open.expect("a query"), "", "PUBLIC may call nothing");
+    // The functions that append one event qualify every name instead: `shadows.rs`.
     let loose = world.database.psql(
         "SELECT p.oid::regprocedure FROM pg_proc p WHERE p.pronamespace = 'postrider'::regnamespace
-         AND p.prosecdef AND NOT coalesce(
+         AND p.prosecdef AND p.proname !~ 'append(_one)?$' AND NOT coalesce(
             p.proconfig::text LIKE '%search_path=pg_catalog, pg_temp%', false)",
     );
     assert_eq!(loose.expect("a query"), "", "whoever acts as the owner has a fixed search_path");

@@ -1,0 +1,13 @@
+-- What a relay may do to documents. It has no right on their table.
+
+-- Removes up to `most` expired documents and returns how many. Skips those that a batch has locked.
+CREATE OR REPLACE FUNCTION {schema}.remove_expired_documents(most bigint) RETURNS bigint
+LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+    WITH gone AS (
+        DELETE FROM {schema}.document WHERE number = ANY (ARRAY(
+            SELECT d.number FROM {schema}.document AS d
+            WHERE d.ttl > 0 AND d.written_at + d.ttl * interval '1 second' <= clock_timestamp()
+            LIMIT most FOR UPDATE SKIP LOCKED))
+        RETURNING 1)
+    SELECT count(*) FROM gone
+$body$;

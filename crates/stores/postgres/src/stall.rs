@@ -1,0 +1,95 @@
+//! Notices that ticks do not come, and finds the session that prevents them.
+//!
+//! What lives here: the timer that all readers of a process share. What does not: making ticks
+//! (`head.rs`), and readiness, which the relay derives from failed reads.
+//! Invariant: a stall is reported only while the same tick stays the newest one.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use postrider_core::{Error, Result};
+use tokio::time::Instant;
+
+use crate::connections::Connections;
+use crate::names::Names;
+
+/// How long ticks may be prevented before reads fail. The server ends an idle holder after 5 s.
+const REPORT_AFTER: Duration = Duration::from_secs(10);
+
+/// Takes no lock.
+const TICK_LOCK_HOLDER: &str = "SELECT 'the tick lock is held by '
+        || {schema}.describe_holder(l.pid)
+    FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+    WHERE d.datname = current_database() AND l.relation = {outbox_tick_lock_text}::regclass
+        AND l.granted AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')
+    LIMIT 1";
+
+/// The oldest open writer, if committed rows wait for it. Takes no lock that a writer would meet.
+const OPEN_WRITER: &str = "SELECT 'events wait for the open transaction of '
+        || {schema}.describe_holder(l.pid)
+    FROM unnest({schema}.{outbox_drawing}()) AS d (id)
+    JOIN pg_locks AS l ON l.virtualtransaction = d.id
+    LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
+    WHERE EXISTS (SELECT FROM {schema}.{outbox} AS o WHERE o.seq >
+        (SELECT t.seq_hi FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1))
+    ORDER BY age(a.backend_xid) DESC NULLS FIRST LIMIT 1";
+
+/// Why a tick was not made.
+#[derive(Clone, Copy)]
+pub(crate) enum Obstacle {
+    /// Another session holds the tick lock.
+    TickLock,
+    /// An adopted table without transaction ids has an open writer.
+    OpenWriter,
+}
+
+#[derive(Default)]
+struct State {
+    /// The newest tick, and when the next one was first prevented.
+    since: Option<(i64, Instant)>,
+    reason: Option<String>,
+}
+
+/// Tracks for how long ticks have been prevented.
+#[derive(Default)]
+pub(crate) struct Stall(Mutex<State>);
+
+impl Stall {
+    /// Records an attempt to make the tick after `newest`. Asks the server for the cause once ticks
+    /// have been prevented for [`REPORT_AFTER`].
+    pub(crate) async fn record(
+        &self,
+        newest: i64,
+        obstacle: Option<Obstacle>,
+        connections: &Connections,
+        names: &Names,
+    ) -> Result<()> {
+        let since = self.lock().since.filter(|(stamp, _)| *stamp == newest);
+        let (Some(obstacle), Some((_, since))) = (obstacle, since) else {
+            *self.lock() =
+                State { since: obstacle.map(|_| (newest, Instant::now())), reason: None };
+            return Ok(());
+        };
+        if since.elapsed() >= REPORT_AFTER {
+            let sql = names.fill(match obstacle {
+                Obstacle::TickLock => TICK_LOCK_HOLDER,
+                Obstacle::OpenWriter => OPEN_WRITER,
+            });
+            let rows = connections.query("find what prevents ticks", &sql, &[]).await?;
+            self.lock().reason = rows.first().and_then(|row| row.try_get(0).ok());
+        }
+        Ok(())
+    }
+
+    /// Returns a `Transient` error with the cause while ticks are stalled.
+    pub(crate) fn check(&self) -> Result<()> {
+        match &self.lock().reason {
+            Some(reason) => Err(Error::transient(format!("make a tick: {reason}"))),
+            None => Ok(()),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,150 @@
+//! Functions, operators and types that another role puts on the search path never run.
+
+use std::time::Duration;
+
+use postrider_core::*;
+use postrider_servers::pgbouncer::PgBouncer;
+use postrider_servers::postgres::Version;
+use postrider_store_postgres::{PayloadType, PostgresConfig, PostgresStore, schema_sql};
+
+use crate::connections::ask;
+use crate::rights::ATTEMPTS;
+use crate::support::{
+    World, builder, consumer, database, event, on_both_versions, one, p, session,
+};
+
+on_both_versions! {
+    no_shadow_runs_in_any_routine_or_session
+}
+
+/// Returns all SQL of the schema, and the store's source code with its statements.
+fn collect_sources() -> String {
+    let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).expect("list src");
+    let texts = files.flatten().filter_map(|file| std::fs::read_to_string(file.path()).ok());
+    texts.chain([schema_sql(&PostgresConfig::new(""))]).collect()
+}
+
+/// Alternates the application's transactions and the store's own statements on one connection.
+async fn use_store(world: &World) {
+    let store = &world.store;
+    let id = EventId::from_uuid(uuid::Uuid::new_v4());
+    let json = ContentType::new("application/json").expect("valid");
+    world.append(vec![builder("k").id(id).payload(json, "1").build().expect("valid")]).await;
+    world.append(vec![event("k", "2"), event("l", "3")]).await;
+    let records = world.records(&p(0, 1)).await;
+    assert_eq!(records.len(), 3);
+    let path = ask(store, "SHOW search_path").await.expect("show");
+    assert_eq!(path, "public, pg_catalog", "the application keeps its own path");
+    ask(store, "SELECT pg_catalog.set_config('search_path', 'public, pg_catalog', false)")
+        .await
+        .expect("set");
+    let lease = world.held(&p(0, 1), "relay").await;
+    ask(store, "SELECT no_such_column").await.expect_err("rolled back");
+    let last = &records[2].position;
+    store.advance(&lease, &consumer("sink"), last, Tally::default()).await.expect("advance");
+    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 100, dry_run: false };
+    store.prune(Some(&lease), &policy).await.expect("prune");
+    store.warnings().await.expect("warnings");
+    store.missing_bounds().await.expect("bounds");
+    let batch = DocumentBatch {
+        partition_key: "k".into(),
+        operations: Vec::new(),
+        events: vec![event("k", "4")],
+    };
+    store.commit(batch).await.expect("commit");
+}
+
+async fn no_shadow_runs_in_any_routine_or_session(version: Version) {
+    let mut database = database(version).await;
+    let attacker = session(&database.url()).await;
+    let words = "CREATE TEMP TABLE word AS SELECT DISTINCT regexp_split_to_table($1, '\\W+')";
+    attacker.execute(words, &[&collect_sources()]).await.expect("list the words");
+    attacker.batch_execute(include_str!("sql/shadows.sql")).await.expect("create the shadows");
+    let bouncer = PgBouncer::start(&database.url(), &[]).expect("a pooler");
+    let direct = PostgresConfig::new(database.url());
+    let pooled = PostgresConfig::new(bouncer.url(database.name()));
+    for config in [pooled.outbox("pooled").payload(PayloadType::Json), direct] {
+        let store = PostgresStore::open(config.partitions(1).connections(1)).await.expect("init");
+        let world = World { database, store };
+        use_store(&world).await;
+        database = world.database;
+    }
+    let client = session(&database.url()).await;
+    // The temporary schema comes first for types, whatever the path says.
+    for name in ["text", "json", "uuid", "bytea", "regclass", "xid8"] {
+        let sql = format!("CREATE DOMAIN pg_temp.{name} AS public.{name}");
+        client.batch_execute(&sql).await.expect("a temporary shadow");
+    }
+    for call in ["tick()", "read_feed('outbox', 0, NULL)"] {
+        client.batch_execute(&format!("SELECT postrider.{call}")).await.expect(call);
+    }
+    client.batch_execute(ATTEMPTS).await.expect("prepare the attempts");
+    client.batch_execute("INSERT INTO player VALUES ('owner', 'none')").await.expect("insert");
+    let calls = "SELECT count(*) FILTER (WHERE state = 'DONE0') FROM attempt WHERE verb = 'call'";
+    assert!(one::<i64>(&client, calls).await > 150);
+    let alarm = "SELECT is_called FROM public.alarm";
+    assert!(!one::<bool>(&attacker, alarm).await, "a shadow ran");
+    client.batch_execute("ROLLBACK; SELECT 1 + 1").await.expect_err("the shadows are armed");
+    assert!(one::<bool>(&attacker, alarm).await);
+}
+
+/// What an unpinned body may hold beside qualified names and its parameters. None of these words
+/// is looked up in the search path; `IN`, `LIKE` or `CASE x WHEN` would be, as operators.
+const KEYWORDS: &str = "BEGIN END IF THEN ELSIF NOT OR IS NULL PERFORM RETURN INSERT INTO VALUES \
+    COLLATE";
+
+/// Returns the first token of a body that the search path could resolve.
+fn find_unqualified(body: &str, parameters: &[String]) -> Option<String> {
+    let body = body.replace(":=", " ").replace("::", " ::").replace('(', "( ");
+    let mut tokens = body.split(|c: char| c.is_whitespace() || "),;".contains(c));
+    let is_safe = |token: &str| {
+        let name = token.trim_start_matches("::").trim_end_matches('(').replace('"', "");
+        let rest = name.strip_prefix("pg_catalog.").or_else(|| name.strip_prefix("postrider."));
+        rest.is_some_and(|rest| rest.chars().all(|c| c.is_alphanumeric() || c == '_'))
+            || ["", "(", "'UTF8'"].contains(&token)
+            || token.parse::<i32>().is_ok()
+            || KEYWORDS.split(' ').any(|word| word == token)
+            || parameters.iter().any(|parameter| parameter == token)
+    };
+    tokens.find(|token| !is_safe(token)).map(str::to_owned)
+}
+
+#[tokio::test]
+async fn every_routine_pins_its_path_or_qualifies_every_name() {
+    for body in ["hashtext(id)", "id::text", "id = id", "id IN (1)", "pg_catalog.a||id", "id(1)"] {
+        assert!(find_unqualified(body, &["id".to_owned()]).is_some(), "{body}");
+    }
+    let world = World::new(Version::V15, 1).await;
+    let json = PostgresConfig::new(world.database.url()).outbox("j").payload(PayloadType::Json);
+    PostgresStore::open(json).await.expect("open");
+    let client = world.session().await;
+    let adopt = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
+        SELECT postrider.adopt_table('t')";
+    client.batch_execute(adopt).await.expect("adopt");
+    // An SQL-standard body was resolved when it was created.
+    let unpinned = "SELECT proname::text, prosrc, coalesce(proargnames, '{}') FROM pg_proc
+        WHERE pronamespace = 'postrider'::regnamespace AND prosqlbody IS NULL
+            AND 'search_path=pg_catalog, pg_temp' <> ALL (coalesce(proconfig, '{}'))";
+    let rows = client.query(unpinned, &[]).await.expect("list the routines");
+    assert!(!rows.is_empty());
+    for row in rows {
+        let found = find_unqualified(row.get(1), &row.get::<_, Vec<String>>(2));
+        assert_eq!(found, None, "in {}", row.get::<_, &str>(0));
+    }
+}
+
+#[tokio::test]
+async fn a_shared_schema_keeps_foreign_functions_and_names_who_may_create() {
+    let database = database(Version::V15).await;
+    let squat = "GRANT CREATE ON SCHEMA public TO PUBLIC;
+        CREATE FUNCTION uuid7() RETURNS uuid LANGUAGE sql RETURN NULL::uuid";
+    database.psql(squat).expect("create");
+    let config = PostgresConfig::new(database.url()).schema("public");
+    let error = PostgresStore::open(config.clone()).await.expect_err("not replaced");
+    assert!(error.chain().contains("public.uuid7() already exists"), "{error:?}");
+    database.psql("DROP FUNCTION uuid7").expect("drop");
+    let store = PostgresStore::open(config).await.expect("open");
+    let told = store.missing_bounds().await.expect("look").concat();
+    database.psql(&told[told.find("REVOKE CREATE").expect("a remedy")..]).expect("revoke");
+    assert!(!store.missing_bounds().await.expect("look").concat().contains("REVOKE"));
+}
