@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::{fmt, io};
 
+use postrider_core::Error;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::scanner::{Scanner, Violation};
@@ -45,9 +46,18 @@ impl FilterHandle {
     pub fn error(&self) -> Option<io::Error> {
         self.0.violation.get().copied().map(describe_violation)
     }
+
+    /// Makes the filter's reason the source of `error`, if the filter refused a read.
+    pub fn explain(&self, error: Error) -> Error {
+        match self.error() {
+            Some(cause) => error.with_source(cause),
+            None => error,
+        }
+    }
 }
 
-fn describe_violation(violation: Violation) -> io::Error {
+/// Returns the error for a server that broke a rule, with the remedy.
+pub fn describe_violation(violation: Violation) -> io::Error {
     io::Error::other(format!("the server sent {violation}; check the address and the server"))
 }
 

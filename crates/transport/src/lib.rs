@@ -5,10 +5,12 @@
 //! such a call. What does not: any broker's or database's protocol.
 //! Invariant: a TLS setting means the same in every adapter, because only this crate interprets it.
 
+mod allowance;
 mod config;
 mod connection;
 #[cfg(feature = "entra")]
 mod entra;
+pub mod fields;
 mod filter;
 mod liveness;
 pub mod outcomes;
@@ -19,11 +21,12 @@ mod tcp;
 pub mod tls;
 mod verifier;
 
+pub use allowance::Allowance;
 pub use config::TlsConfig;
 pub use connection::SharedConnection;
 #[cfg(feature = "entra")]
 pub use entra::build_entra_credential;
-pub use filter::{Filter, FilterHandle, MAX_LOGIN_BYTES};
+pub use filter::{Filter, FilterHandle, MAX_LOGIN_BYTES, describe_violation};
 pub use liveness::Liveness;
 pub use plain_text::{check_plain_text, is_loopback, normalize_host};
 pub use scanner::{FrameBody, FrameRules, FrameScanner, Scanner, Violation};

@@ -1,7 +1,7 @@
-//! What is known about a connection whose socket belongs to a client library.
+//! What is known about a connection that a background task drives.
 //!
 //! What lives here: whether it is up, retired or down, and when the server last answered. What
-//! does not: how a library reports that.
+//! does not: how that task learns that.
 //! Invariant: the state only gets worse; a connection that is not up never is again.
 
 use std::sync::{Mutex, PoisonError};
