@@ -17,7 +17,6 @@ use rustls::crypto::aws_lc_rs::default_provider;
 pub use rustls::pki_types::ServerName;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::config::TlsConfig;
@@ -73,27 +72,6 @@ pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
 /// `Permanent` if `ca_file` cannot be used, or if no authority is trusted.
 pub fn load_roots_pem(config: &TlsConfig) -> Result<String> {
     Ok(encode_certificates(&load_roots(config)?))
-}
-
-/// Returns the client's certificates and key as PEM, for a library that sets up rustls itself.
-///
-/// # Errors
-/// `Permanent` if a file cannot be used. Such a library also refuses X.509 v1 certificates.
-pub fn load_identity_pem(config: &TlsConfig) -> Result<Option<(String, String)>> {
-    let Some((chain, key)) = read_identity(config)? else { return Ok(None) };
-    if chain.first().is_some_and(|leaf| ParsedCertificate::try_from(leaf).is_err()) {
-        return Err(Error::permanent(
-            "client_certificate_file: the certificate is X.509 version 1 or malformed, and this \
-             client needs version 3; issue it with an extension such as \
-             extendedKeyUsage=clientAuth",
-        ));
-    }
-    let label = match key {
-        PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
-        PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
-        _ => "PRIVATE KEY",
-    };
-    Ok(Some((encode_certificates(&chain), encode_pem(label, key.secret_der()))))
 }
 
 fn load_root_store(config: &TlsConfig) -> Result<RootCertStore> {

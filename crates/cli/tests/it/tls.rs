@@ -133,11 +133,7 @@ fn rabbitmq_stream_follows_the_tls_rules() {
 fn redis_follows_the_tls_rules() {
     // The client library refuses `0.0.0.0`. This is its short form.
     let redis = Adapter { other_host: "0", ..Adapter::sink("redis", "", Preamble::None) };
-    let encrypted = "url = 'rediss://HOST:PORT'";
-    redis.check_trust(encrypted);
-    redis.check_plain_text("url = 'redis://HOST:PORT'");
-    let (_listener, relay) = redis.start(encrypted, "127.0.0.1", CLIENT_V1);
-    relay.line_with("client_certificate_file: the certificate is X.509 version 1");
+    redis.check_all("url = 'rediss://HOST:PORT'", "url = 'redis://HOST:PORT'");
 }
 
 #[cfg(feature = "kafka")]

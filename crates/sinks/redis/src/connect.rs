@@ -10,15 +10,17 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
-use postrider_transport::Liveness;
+use postrider_transport::{CutOnDrop, Filter, FilterHandle, Liveness};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, PushInfo, PushKind};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::append::Append;
 use crate::error::{connect_error, redis_error};
 use crate::login::Login;
 use crate::look;
+use crate::replies::ReplyScanner;
 
 /// Calls under way at a time. The client library queues as many, so that a call waits nowhere
 /// that its time is not reckoned for.
@@ -28,6 +30,10 @@ const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 
 /// A connection.
 pub(crate) struct Link {
+    _cutter: CutOnDrop,
+    /// The task that writes calls and reads replies.
+    _driver: JoinSet<()>,
+    filter: FilterHandle,
     connection: MultiplexedConnection,
     liveness: Arc<Liveness>,
     /// Bytes of the calls that were not answered yet.
@@ -42,19 +48,17 @@ impl Link {
     /// # Errors
     /// Of every kind in `error.rs`; nothing was sent.
     pub(crate) async fn open(login: &Login, append: &Append) -> Result<Self> {
-        let client = login.client()?;
-        let opened = timeout(login.patience(), Self::opened(client, append)).await;
+        let opened = timeout(login.patience(), Self::opened(login, append)).await;
         opened.unwrap_or_else(|_| {
             Err(Error::transient("connect to Redis: there was no answer in time"))
         })
     }
 
-    async fn opened(client: redis::Client, append: &Append) -> Result<Self> {
+    async fn opened(login: &Login, append: &Append) -> Result<Self> {
         let liveness = Arc::new(Liveness::default());
         let heard = Arc::clone(&liveness);
         let config = AsyncConnectionConfig::new()
-            // Both times are kept by those who wait.
-            .set_connection_timeout(None)
+            // The callers have their own timeouts.
             .set_response_timeout(None)
             .set_pipeline_buffer_size(UNDER_WAY)
             .set_push_sender(move |push: PushInfo| {
@@ -63,22 +67,38 @@ impl Link {
                 }
                 Ok::<(), redis::aio::SendError>(())
             });
-        let connection = client.get_multiplexed_async_connection_with_config(&config).await;
-        let mut connection = connection.map_err(connect_error)?;
+        let (stream, cutter) = login.open_stream().await?;
+        let (stream, filter) = Filter::new(stream, ReplyScanner::default());
+        let (mut connection, drive) =
+            MultiplexedConnection::new_with_config(login.settings(), stream, config)
+                .await
+                .map_err(|error| filter.explain(connect_error(error)))?;
+        filter.finish_login();
+        let mut driver = JoinSet::new();
+        driver.spawn(drive);
         // One that can be written to would confirm what its primary never gets.
         if look::is_replica(&mut connection).await {
             return Err(look::replica());
         }
         append.load(&mut connection).await.map_err(|error| {
-            redis_error("connect to Redis: the script that appends can't be loaded", &error)
+            let what = "connect to Redis: the script that appends can't be loaded";
+            filter.explain(redis_error(what, &error))
         })?;
         let max_text_bytes = look::max_text_bytes(&mut connection).await.unwrap_or(0);
         Ok(Self {
+            _cutter: cutter,
+            _driver: driver,
+            filter,
             connection,
             liveness,
             bytes_under_way: AtomicU64::new(0),
             max_text_bytes: AtomicUsize::new(max_text_bytes),
         })
+    }
+
+    /// Adds to an error which limit the server broke, if it broke one.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        self.filter.explain(error)
     }
 
     pub(crate) fn connection(&self) -> MultiplexedConnection {

@@ -15,6 +15,7 @@ mod kind;
 mod login;
 mod look;
 mod publish;
+mod replies;
 
 pub use config::RedisConfig;
 pub use postrider_core::Unroutable;

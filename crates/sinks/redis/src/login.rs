@@ -5,14 +5,17 @@
 //! Invariant: no connection without TLS leaves this machine unless the settings say so, and a
 //! certificate is always verified.
 
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
-use postrider_transport::{check_plain_text, normalize_host, tls};
-use redis::io::tcp::TcpSettings;
+use postrider_transport::tls::{self, Verify};
+use postrider_transport::{
+    CutOnDrop, Socket, Stream, check_plain_text, connect_tcp, normalize_host,
+};
 use redis::{
-    Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
-    TlsCertificates,
+    ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
 };
 
 use crate::config::RedisConfig;
@@ -28,11 +31,6 @@ impl Login {
     pub(crate) fn new(config: &RedisConfig) -> Result<Self> {
         config.check()?;
         let server = server(config)?;
-        if let ConnectionAddr::TcpTls { .. } = server.addr() {
-            // The client library takes the process's; without one it would panic where a program
-            // is built with two. It fails only if there is one.
-            let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        }
         Ok(Self { server, config: config.clone() })
     }
 
@@ -41,20 +39,31 @@ impl Login {
         self.config.connect_timeout
     }
 
-    /// What makes a connection. The files of certificates are read for each, so that a new
-    /// certificate is taken without a restart.
-    pub(crate) fn client(&self) -> Result<Client> {
-        let ConnectionAddr::TcpTls { .. } = self.server.addr() else {
-            return Client::open(self.server.clone()).map_err(unusable);
+    /// Returns the user, the password and the database.
+    pub(crate) fn settings(&self) -> &RedisConnectionInfo {
+        self.server.redis_settings()
+    }
+
+    /// Connects. It reads the certificate files each time, so a new certificate needs no restart.
+    pub(crate) async fn open_stream(&self) -> Result<(Stream, CutOnDrop)> {
+        let (host, port, tls) = match self.server.addr() {
+            ConnectionAddr::Tcp(host, port) => (host, *port, None),
+            ConnectionAddr::TcpTls { host, port, .. } => {
+                let tls = tls::load(&self.config.tls, Verify::Full).map_err(unusable)?;
+                (host, *port, Some(Arc::new(tls)))
+            }
+            _ => return Err(Error::permanent("url: give redis://host or rediss://host")),
         };
-        let identity = tls::load_identity_pem(&self.config.tls).map_err(unusable)?;
-        let client_tls = identity.map(|(chain, key)| ClientTlsConfig {
-            client_cert: chain.into(),
-            client_key: key.into(),
-        });
-        let root_cert = Some(tls::load_roots_pem(&self.config.tls).map_err(unusable)?.into());
-        let certificates = TlsCertificates { client_tls, root_cert };
-        Client::build_with_tls(self.server.clone(), certificates).map_err(unusable)
+        let failed = |cause: io::Error| Error::transient("connect to Redis").with_source(cause);
+        let stream = connect_tcp(host, port).await.map_err(failed)?;
+        // What was given up with a connection must not be sent later by the operating system.
+        stream.set_zero_linger().map_err(failed)?;
+        #[cfg(target_os = "linux")]
+        redis::io::tcp::socket2::SockRef::from(&stream)
+            .set_tcp_user_timeout(Some(self.config.timeout.saturating_mul(3)))
+            .map_err(failed)?;
+        let (socket, cutter) = Socket::new(stream);
+        Ok((socket.into_stream(tls, host).await.map_err(failed)?, cutter))
     }
 }
 
@@ -96,7 +105,7 @@ fn server(config: &RedisConfig) -> Result<ConnectionInfo> {
     if login.username().is_some() && login.password().is_none() {
         return Err(refused("names a user without a password; give it, there or as `password`"));
     }
-    Ok(server.set_redis_settings(login).set_tcp_settings(tcp(config)))
+    Ok(server.set_redis_settings(login))
 }
 
 /// The server and database that a URL names, without who logs in; none if it is no server's.
@@ -108,17 +117,6 @@ pub(crate) fn place(url: &str) -> Option<(String, u16, i64)> {
         return None;
     };
     Some((normalize_host(host), *port, server.redis_settings().db()))
-}
-
-/// What was given up with a connection must not be sent later by the operating system.
-fn tcp(config: &RedisConfig) -> TcpSettings {
-    let settings = TcpSettings::default().set_nodelay(true).set_linger_time(Duration::ZERO);
-    let patience = config.timeout.saturating_mul(3);
-    #[cfg(target_os = "linux")]
-    let settings = settings.set_user_timeout(patience);
-    #[cfg(not(target_os = "linux"))]
-    let _ = patience;
-    settings
 }
 
 #[cfg(test)]

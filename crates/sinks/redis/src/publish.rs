@@ -262,7 +262,9 @@ impl Redis {
         let answer = tokio::select! {
             biased;
             answer = timeout(patience, call.send(&mut connection)) => answer,
-            () = link.liveness().wait_until_down() => return Err(Step::failed(lost())),
+            () = link.liveness().wait_until_down() => {
+                return Err(Step::failed(link.explain(lost())));
+            }
         };
         match answer {
             Ok(Ok(answers)) => {
