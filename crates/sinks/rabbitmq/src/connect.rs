@@ -18,14 +18,15 @@ use futures_util::{FutureExt, Stream as FuturesStream, StreamExt};
 use lapin::options::ConfirmSelectOptions;
 use lapin::uri::{AMQPQueryString, AMQPUri};
 use lapin::{AsyncTcpStream, Channel, Connection, ConnectionProperties, Event};
-use postrider_core::Result;
-use postrider_transport::CutOnDrop;
+use postrider_core::{Error, Result};
+use postrider_transport::{CutOnDrop, Filter, FilterHandle, FrameScanner, Stream};
 use tokio::time::timeout;
 use tokio_util::compat::TokioAsyncReadCompatExt;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
 use crate::error::connect_error;
+use crate::frames::{FRAME_MAX, Rules};
 use crate::login::{Address, Login};
 use crate::reach;
 use crate::runtime::{Kit, silence_this_thread};
@@ -33,9 +34,6 @@ use crate::under_way::{UnderWay, lock};
 
 /// In seconds. A connection that is silent while events are under way is left far earlier.
 const HEARTBEAT_S: u16 = 10;
-/// Largest frame, in bytes: RabbitMQ's default. The client library makes buffers for many of them,
-/// and would believe a server that names more, or no limit at all.
-const FRAME_MAX: u32 = 131_072;
 /// Where the broker blocked the connection and gave no reason.
 const NO_REASON: &str = "connection.blocked";
 
@@ -43,6 +41,7 @@ const NO_REASON: &str = "connection.blocked";
 pub(crate) struct Link {
     connection: Connection,
     cutter: CutOnDrop,
+    filter: FilterHandle,
     /// Takes no new events; who sent what is under way may wait for its answer.
     retired: AtomicBool,
     /// Somebody did not wait for the answer of what is under way.
@@ -80,6 +79,10 @@ impl Link {
 
     async fn to(address: &Address, login: &Login, in_flight: usize) -> Result<Self> {
         let (stream, cutter) = reach::open_stream(address, login).await?;
+        let rules = Rules::default();
+        let returns = rules.returns.clone();
+        let (stream, filter) = Filter::new(stream, FrameScanner::new(rules));
+        let stream: Stream = Box::new(stream);
         let query = AMQPQueryString {
             heartbeat: Some(HEARTBEAT_S),
             frame_max: Some(FRAME_MAX),
@@ -99,15 +102,17 @@ impl Link {
         };
         let runtime = Runtime::new(Kit::current());
         let connection = Connection::connector(uri, runtime, connect, properties).await;
-        let connection = connection.map_err(|failure| connect_error(&failure))?;
+        let connection = connection.map_err(|failure| filter.explain(connect_error(&failure)))?;
+        filter.finish_login();
         let notices = Box::pin(connection.events_listener());
         let most = usize::from(connection.configuration().channel_max()).max(1);
         // One number for each, and twice as many for channels that the broker closes.
         let events = in_flight.min(most / 3).max(1);
-        let under_way = UnderWay::new(events, cutter.end_token().clone());
+        let under_way = UnderWay::new(events, returns, cutter.end_token().clone());
         Ok(Self {
             connection,
             cutter,
+            filter,
             retired: AtomicBool::new(false),
             given_up: AtomicBool::new(false),
             opened: AtomicUsize::new(0),
@@ -117,6 +122,11 @@ impl Link {
             under_way,
             notices: Mutex::new(Notices { events: notices, reason: NO_REASON.to_owned() }),
         })
+    }
+
+    /// Adds to an error which limit the broker broke, if it broke one.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        self.filter.explain(error)
     }
 
     /// What is under way.

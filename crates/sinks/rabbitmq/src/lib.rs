@@ -9,6 +9,7 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod frames;
 mod kind;
 mod login;
 mod publish;

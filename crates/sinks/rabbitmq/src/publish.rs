@@ -128,7 +128,7 @@ impl RabbitMq {
     /// What becomes of one event; `first` is its key's first in the call.
     async fn one(&self, link: &Link, record: &Record, until: Instant, first: bool) -> Outcome {
         if let Err(error) = usable(link) {
-            return Outcome::Failed(error);
+            return Outcome::Failed(link.explain(error));
         }
         // The time ends this wait as well: the caller forgets a call that lasts.
         let bytes = record.event.payload().len();
@@ -141,7 +141,7 @@ impl RabbitMq {
         };
         match sent {
             Ok(()) => Outcome::Confirmed,
-            Err(error) => Outcome::Failed(error),
+            Err(error) => Outcome::Failed(link.explain(error)),
         }
     }
 

@@ -21,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
+use crate::frames::Returns;
+
 /// Payload under way at a time. A line of 2 MB/s carries so much in the time that one confirmation
 /// may take; beyond it, events would only wait in the client library until that time is over.
 const KIB_UNDER_WAY: u32 = 8 << 10;
@@ -49,6 +51,7 @@ pub(crate) struct UnderWay {
 }
 
 struct Shared {
+    returns: Returns,
     idle: Mutex<Vec<Channel>>,
     /// When an event was answered last.
     answered: Mutex<Instant>,
@@ -60,8 +63,9 @@ pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl UnderWay {
     /// For so many events at a time, on a connection that `ended` tells the end of.
-    pub(crate) fn new(events: usize, ended: CancellationToken) -> Self {
-        let shared = Shared { idle: Mutex::default(), answered: Mutex::new(Instant::now()) };
+    pub(crate) fn new(events: usize, returns: Returns, ended: CancellationToken) -> Self {
+        let shared =
+            Shared { returns, idle: Mutex::default(), answered: Mutex::new(Instant::now()) };
         Self {
             slots: Arc::new(Semaphore::new(events)),
             kib: Arc::new(Semaphore::new(KIB_UNDER_WAY as usize)),
@@ -106,6 +110,9 @@ impl UnderWay {
                 answer = publish(&channel, message) => answer,
                 () = ended.cancelled() => return,
             };
+            if let Ok(Confirmation::Ack(Some(_)) | Confirmation::Nack(Some(_))) = &answer {
+                shared.returns.release(channel.id());
+            }
             if answer.is_ok() {
                 shared.answered_now();
                 lock(&shared.idle).push(channel);

@@ -9,14 +9,14 @@
 use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use lapin::auth::AuthProvider;
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_transport::{CutOnDrop, Stream};
+use postrider_transport::{CutOnDrop, Filter, FrameScanner, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -24,9 +24,10 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::chunk::{Chunk, Entry, Head};
-use super::encode::{ID_WITHIN, id_of};
 use super::error::{self, Refusal, garbled, lost, silent};
+use super::flood::Rules;
 use super::incoming::Incoming;
+use super::message_id::{ID_WITHIN, id_of};
 use super::wire::{self, Code, Frame, From, Input, Node, OK, Request};
 use crate::login::{Address, Login};
 use crate::reach;
@@ -61,6 +62,7 @@ pub(crate) struct Link {
     outgoing: BytesMut,
     number: u32,
     subscriptions: u8,
+    has_subscribed: Arc<AtomicBool>,
     frame_max: usize,
     patience: Duration,
     /// What is waited for has to come by then.
@@ -106,8 +108,12 @@ impl Link {
         let permit = Arc::clone(connections).try_acquire_owned();
         let permit = permit.map_err(|_| error::no_connection_left())?;
         let (stream, cutter) = reach::open_stream(address, login).await?;
-        let mut link = Self::over(stream, cutter, patience, permit);
-        match link.log_in(address).await {
+        let rules = Rules::default();
+        let has_subscribed = Arc::clone(&rules.has_subscribed);
+        let (stream, filter) = Filter::new(stream, FrameScanner::new(rules));
+        let mut link = Self::over(Box::new(stream), cutter, patience, permit);
+        link.has_subscribed = has_subscribed;
+        match link.log_in(address).await.map(|()| filter.finish_login()) {
             Ok(()) => Ok(link),
             Err(error) if error.kind() == ErrorKind::Transient => Err(error),
             // Whatever it means elsewhere, here it is said of the way to the server.
@@ -132,6 +138,7 @@ impl Link {
             outgoing: BytesMut::new(),
             number: 0,
             subscriptions: 0,
+            has_subscribed: Arc::default(),
             frame_max: FRAME_MAX as usize,
             patience,
             until: Instant::now() + patience,
@@ -252,6 +259,7 @@ impl Link {
 
     /// Begins to read a stream; the chunks come by [`chunk`](Self::chunk).
     pub(crate) async fn subscribe(&mut self, stream: &str, from: From) -> Result<(), Refusal> {
+        self.has_subscribed.store(true, Ordering::Relaxed);
         // Under a number that no other has: what still comes of an earlier one is passed.
         self.subscriptions = self.subscriptions.wrapping_add(1);
         let subscription = self.subscriptions;
@@ -297,7 +305,7 @@ impl Link {
             }
             Entry::Packed(bytes) => (None, bytes),
         };
-        while !self.incoming.pass(&mut rest) {
+        while !self.incoming.pass(&mut rest)? {
             self.more_of_a_chunk().await?;
         }
         Ok(id)
@@ -350,10 +358,14 @@ impl Link {
         while !open.is_empty() {
             match self.frame().await? {
                 Frame::Confirmed(ids) => {
+                    let before = open.len();
                     for id in ids {
                         open.remove(&id);
                     }
-                    self.wait_anew();
+                    // A repeated confirmation must not extend the wait.
+                    if open.len() < before {
+                        self.wait_anew();
+                    }
                 }
                 Frame::Refused(ids) => {
                     let first = ids.first().ok_or_else(garbled)?;
@@ -508,6 +520,17 @@ mod tests {
     /// The head of an entry, and of a message with an id.
     fn message(id: &Uuid, bytes: u32) -> Vec<u8> {
         [&bytes.to_be_bytes()[..], b"\0\x53\x73\xc0\x12\x01\x98", id.as_bytes()].concat()
+    }
+
+    /// The sink would wait for the message's end, and keep everything that arrives meanwhile.
+    #[tokio::test]
+    async fn a_message_that_is_longer_than_its_chunk_is_refused() {
+        let (mut link, mut theirs) = pair(Duration::from_secs(20)).await;
+        let mut entry = message(&Uuid::nil(), 1 << 30);
+        entry.resize(2 * ID_WITHIN, 0);
+        theirs.write_all(&[delivery(1, entry.len()), entry].concat()).await.unwrap();
+        link.frame().await.unwrap();
+        assert_eq!(link.entry().await.unwrap_err().chain(), garbled().chain());
     }
 
     /// Whatever the size of a chunk and of the messages in it, no more is held than the bound.

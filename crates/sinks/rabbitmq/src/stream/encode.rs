@@ -1,42 +1,29 @@
 //! From an event to a message of a stream: AMQP 1.0, as every client of streams writes it.
 //!
-//! What lives here: which field of the message carries what of the event, and finding a message's
-//! id again. What does not: the body (`postrider-encoding`), frames (`wire.rs`).
+//! What lives here: which field of the message carries what of the event. What does not: the body
+//! (`postrider-encoding`), frames (`wire.rs`), finding the id again (`message_id.rs`).
 //! Invariant: `id_of` finds in every message of ours the event's id, and reads others' messages
 //! without going wrong on them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postrider_core::Record;
 use postrider_encoding::{Message, custom_headers, trace_headers};
-use uuid::Uuid;
 
-use super::wire::Input;
+use super::message_id::{DESCRIBED, LIST, PROPERTIES, SMALL_ULONG, STRING};
 use crate::encode::{CLOUD_EVENTS_PREFIX, KEY, TOPIC};
 
 /// Application property with the event's type, which is the message's subject as well: readers over
 /// AMQP 0-9-1 don't get a subject.
 const TYPE: &str = "postrider-type";
 
-/// The id stands within so many bytes of a message, in bytes: what may stand before it is a header
-/// and annotations, of which RabbitMQ's own are names of 255 bytes at most.
-pub(crate) const ID_WITHIN: usize = 4 << 10;
-
 /// Sections of a message.
-const PROPERTIES: u8 = 0x73;
 const APPLICATION_PROPERTIES: u8 = 0x74;
 const DATA: u8 = 0x75;
 /// Codes of types.
-const DESCRIBED: u8 = 0x00;
 const NULL: u8 = 0x40;
-const SMALL_ULONG: u8 = 0x53;
 const TIMESTAMP: u8 = 0x83;
-const UUID: u8 = 0x98;
 const BINARY: u8 = 0xb0;
-const STRING_8: u8 = 0xa1;
-const STRING: u8 = 0xb1;
 const SYMBOL: u8 = 0xb3;
-const LIST_8: u8 = 0xc0;
-const LIST: u8 = 0xd0;
 const MAP: u8 = 0xd1;
 
 /// The whole message of an event.
@@ -122,73 +109,13 @@ fn length(of: usize) -> u32 {
     u32::try_from(of).expect("a message is smaller than 4 GiB")
 }
 
-/// The id of a message, if it is one that an event can have. Its first bytes are enough.
-pub(crate) fn id_of(message: &[u8]) -> Option<Uuid> {
-    let mut input = Input(message);
-    loop {
-        if input.u8()? != DESCRIBED {
-            return None;
-        }
-        let code = match input.u8()? {
-            SMALL_ULONG => input.u8()?,
-            // The long form of a code, or a symbol: no client of streams writes them.
-            _ => return None,
-        };
-        match code {
-            PROPERTIES => return first_of_list(&mut input),
-            // What stands before the properties is passed; a body stands behind them.
-            0x70..=0x72 => skip(&mut input)?,
-            _ => return None,
-        }
-    }
-}
-
-fn first_of_list(input: &mut Input<'_>) -> Option<Uuid> {
-    match input.u8()? {
-        LIST_8 => drop(input.take(2)?),
-        LIST => drop(input.take(8)?),
-        _ => return None,
-    }
-    let text = match input.u8()? {
-        UUID => {
-            let bytes = input.take(16)?.try_into().ok()?;
-            return Some(Uuid::from_bytes(bytes));
-        }
-        STRING_8 => {
-            let length = input.u8()?;
-            input.take(usize::from(length))?
-        }
-        STRING => {
-            let length = input.u32()?;
-            input.take(usize::try_from(length).ok()?)?
-        }
-        _ => return None,
-    };
-    Uuid::try_parse_ascii(text).ok()
-}
-
-/// Passes one value. By the type's code its high half tells how long it is.
-fn skip(input: &mut Input<'_>) -> Option<()> {
-    let code = input.u8()?;
-    let length = match code >> 4 {
-        0x4 => 0,
-        0x5 => 1,
-        0x6 => 2,
-        0x7 => 4,
-        0x8 => 8,
-        0x9 => 16,
-        0xa | 0xc | 0xe => usize::from(input.u8()?),
-        0xb | 0xd | 0xf => usize::try_from(input.u32()?).ok()?,
-        _ => return None,
-    };
-    input.take(length).map(drop)
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::message_id::*;
     use super::*;
     use postrider_conformance::samples::{event_with_id, fresh_id, record};
     use postrider_encoding::{Encoder, Encoding, EventSource};
+    use uuid::Uuid;
 
     #[test]
     fn the_id_is_found_again_and_nothing_else_is_taken_for_one() {

@@ -53,7 +53,7 @@ impl Incoming {
     /// If the frame is larger than any that is read.
     pub(crate) fn next(&mut self) -> Result<bool> {
         self.begin = self.end;
-        if !self.pass(&mut { self.rest }) {
+        if !self.pass(&mut { self.rest })? {
             return Ok(false);
         }
         let mut input = Input(&self.bytes[self.begin..]);
@@ -113,13 +113,19 @@ impl Incoming {
 
     /// Passes so many bytes of the delivery, or what is there of them; what is still to be passed
     /// is left in `bytes`. Whether that is nothing.
-    pub(crate) fn pass(&mut self, bytes: &mut usize) -> bool {
-        let now = (*bytes).min(self.rest).min(self.bytes.len() - self.end);
+    ///
+    /// # Errors
+    /// If the frame ends before.
+    pub(crate) fn pass(&mut self, bytes: &mut usize) -> Result<bool> {
+        if self.rest < *bytes {
+            return Err(garbled());
+        }
+        let now = (*bytes).min(self.bytes.len() - self.end);
         self.end += now;
         self.begin = self.end;
         self.rest -= now;
         *bytes -= now;
-        *bytes == 0
+        Ok(*bytes == 0)
     }
 
     /// What it takes in memory, in bytes.

@@ -5,6 +5,7 @@
 //! Invariant: every test has an exchange and a queue of its own, and reads what arrived from the
 //! queue. Only a test that disturbs the server has a server of its own.
 
+mod bounds;
 mod failures;
 mod guide;
 mod middle;

@@ -4,6 +4,7 @@
 //! Invariant: every test has a stream of its own and reads it over AMQP 0-9-1, by another client
 //! than the one that is tested.
 
+mod bounds;
 mod failures;
 mod guide;
 mod idle;

@@ -1,0 +1,196 @@
+//! Limits on the broker's AMQP 0-9-1 frames, checked before the client library decodes them.
+//!
+//! What lives here: which frames a publisher accepts, their size, the depth of their tables, and
+//! the memory of returned messages. What does not: what a frame means.
+//! Invariant: the library gets no unchecked table. It decodes them by recursion, and a stack
+//! overflow would end the process.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use postrider_transport::fields::{take, take_number, take_sized};
+use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
+
+/// Largest frame, in bytes: RabbitMQ's default. The client library makes buffers for many of them,
+/// and would believe a server that names more, or no limit at all.
+pub(crate) const FRAME_MAX: u32 = 131_072;
+/// The protocol's lowest `frame_max`, in bytes. Less would split an event into millions of frames.
+const MIN_FRAME_MAX: usize = 4_096;
+/// Deepest nesting of tables and arrays. RabbitMQ uses two levels.
+const MAX_DEPTH: usize = 8;
+/// Most values in one frame's tables. An event has at most 64 headers of its own.
+const MAX_VALUES: usize = 1_024;
+/// The most that a decoded value takes beside its text, in bytes.
+const VALUE_BYTES: usize = 768;
+/// Most memory for returned messages, in bytes. The largest event as base64 has 22 MiB.
+const MAX_RETURNED_BYTES: usize = 32 << 20;
+/// What a notice counts as, in bytes. The library queues it, or replies and so allows more.
+const NOTICE_BYTES: usize = 512;
+
+/// Types of frames.
+const METHOD: u8 = 1;
+const HEADER: u8 = 2;
+const BODY: u8 = 3;
+const HEARTBEAT: u8 = 8;
+/// Classes of methods.
+const CONNECTION: usize = 10;
+const CHANNEL: usize = 20;
+const EXCHANGE: usize = 40;
+const QUEUE: usize = 50;
+const BASIC: usize = 60;
+const CONFIRM: usize = 85;
+/// Flags of a message's first properties, in their order.
+const CONTENT_TYPE: usize = 1 << 15;
+const CONTENT_ENCODING: usize = 1 << 14;
+const HEADERS: usize = 1 << 13;
+
+const MALFORMED: Violation = "something that is not an AMQP 0-9-1 frame";
+
+/// The returned messages that the library holds until their events are confirmed.
+#[derive(Clone, Default)]
+pub(crate) struct Returns(Arc<Mutex<ReturnedBytes>>);
+
+#[derive(Default)]
+struct ReturnedBytes {
+    by_channel: HashMap<u16, usize>,
+    total: usize,
+}
+
+impl Returns {
+    fn lock(&self) -> MutexGuard<'_, ReturnedBytes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A channel has one event in flight, so it has at most one returned message.
+    fn begin(&self, channel: u16) -> Result<(), Violation> {
+        let earlier = self.lock().by_channel.insert(channel, 0);
+        earlier.map_or(Ok(()), |_| Err("two returned messages for one event"))
+    }
+
+    fn add(&self, channel: u16, bytes: usize) -> Result<(), Violation> {
+        let mut held = self.lock();
+        *held.by_channel.get_mut(&channel).ok_or("a message that nobody asked for")? += bytes;
+        held.total += bytes;
+        if held.total > MAX_RETURNED_BYTES {
+            return Err("more than 32 MiB of returned messages");
+        }
+        Ok(())
+    }
+
+    /// Records that the library has handed over the channel's returned message.
+    pub(crate) fn release(&self, channel: u16) {
+        let mut held = self.lock();
+        held.total -= held.by_channel.remove(&channel).unwrap_or(0);
+    }
+}
+
+/// The rules for one connection.
+#[derive(Default)]
+pub(crate) struct Rules {
+    pub(crate) returns: Returns,
+    allowance: Allowance,
+}
+
+impl FrameRules for Rules {
+    /// Type, channel and size.
+    const HEAD_BYTES: usize = 1 + 2 + 4;
+
+    fn check_head(&mut self, head: &[u8]) -> Result<FrameBody, Violation> {
+        let size = take_number(&mut &head[3..], 4)?;
+        let body = match head[0] {
+            METHOD | HEADER => FrameBody::Inspect,
+            BODY | HEARTBEAT => FrameBody::Skip,
+            _ => return Err(MALFORMED),
+        };
+        if size > FRAME_MAX as usize {
+            return Err("a frame of more than 128 KiB");
+        }
+        self.allowance.spend(Self::HEAD_BYTES)?;
+        match head[0] {
+            HEADER | BODY => self.returns.add(read_channel(head), size)?,
+            _ => self.allowance.spend(size)?,
+        }
+        // One more byte marks the frame's end.
+        Ok(body(size + 1))
+    }
+
+    fn check_body(&mut self, head: &[u8], mut body: &[u8]) -> Result<(), Violation> {
+        let input = &mut body;
+        if head[0] == HEADER {
+            return self.returns.add(read_channel(head), count_headers(input)? * VALUE_BYTES);
+        }
+        match (take_number(input, 2)?, take_number(input, 2)?) {
+            // start: the version, then the server's properties
+            (CONNECTION, 10) => {
+                take(input, 2)?;
+                count_values(input, b'F', 0).map(drop)
+            }
+            // tune: channel_max, then frame_max
+            (CONNECTION, 30) => match (take(input, 2)?, take_number(input, 4)?) {
+                (_, 1..MIN_FRAME_MAX) => Err("a frame_max of less than 4096 bytes"),
+                _ => Ok(()),
+            },
+            // return
+            (BASIC, 50) => self.returns.begin(read_channel(head)),
+            // secure, close, blocked, unblocked; flow, close
+            (CONNECTION, 20 | 50 | 60 | 61) | (CHANNEL, 20 | 40) => {
+                self.allowance.spend(NOTICE_BYTES)
+            }
+            // ack, nack, and the answers to open, close, declare, bind and select
+            (BASIC, 80 | 120)
+            | (CONNECTION, 41 | 51)
+            | (CHANNEL, 11 | 41)
+            | (EXCHANGE | CONFIRM, 11)
+            | (QUEUE, 11 | 21) => Ok(()),
+            _ => Err("a method that is not meant for a publisher"),
+        }
+    }
+
+    fn record_sent(&mut self, bytes: usize) {
+        self.allowance.record_sent(bytes);
+    }
+}
+
+fn read_channel(head: &[u8]) -> u16 {
+    u16::from_be_bytes([head[1], head[2]])
+}
+
+/// Checks the table in a message's header frame, and returns the number of its values.
+fn count_headers(input: &mut &[u8]) -> Result<usize, Violation> {
+    // Class, weight and the body's size.
+    take(input, 2 + 2 + 8)?;
+    let flags = take_number(input, 2)?;
+    for flag in [CONTENT_TYPE, CONTENT_ENCODING] {
+        if flags & flag != 0 {
+            take_sized(input, 1)?;
+        }
+    }
+    if flags & HEADERS == 0 { Ok(0) } else { count_values(input, b'F', 0) }
+}
+
+/// Passes one value of a type, and counts it with those inside it. The types are RabbitMQ's.
+fn count_values(input: &mut &[u8], kind: u8, depth: usize) -> Result<usize, Violation> {
+    let mut content = match kind {
+        b'V' => take(input, 0),
+        b't' | b'b' | b'B' => take(input, 1),
+        b's' | b'U' | b'u' => take(input, 2),
+        b'I' | b'i' | b'f' => take(input, 4),
+        b'D' => take(input, 5),
+        b'L' | b'l' | b'd' | b'T' => take(input, 8),
+        b'F' | b'A' if depth == MAX_DEPTH => Err("a table nested more than 8 levels deep"),
+        b'S' | b'x' | b'F' | b'A' => take_sized(input, 4),
+        _ => Err(MALFORMED),
+    }?;
+    let mut count = 1;
+    while matches!(kind, b'F' | b'A') && !content.is_empty() {
+        if kind == b'F' {
+            take_sized(&mut content, 1)?;
+        }
+        let inner = take(&mut content, 1)?[0];
+        count += count_values(&mut content, inner, depth + 1)?;
+        if count > MAX_VALUES {
+            return Err("a table of more than 1024 values");
+        }
+    }
+    Ok(count)
+}

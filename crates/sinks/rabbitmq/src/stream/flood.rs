@@ -1,0 +1,41 @@
+//! Ends a stream connection on which the server sends what nobody asked for.
+//!
+//! What lives here: counting frames against requests. What does not: their memory (`incoming.rs`).
+//! Invariant: only a connection that has subscribed accepts chunks, which may have 4 GiB each.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
+
+use super::wire::{Input, delivery_head};
+
+/// The rules for one connection.
+#[derive(Default)]
+pub(crate) struct Rules {
+    pub(crate) has_subscribed: Arc<AtomicBool>,
+    allowance: Allowance,
+}
+
+impl FrameRules for Rules {
+    /// Size, key and version. The size includes the other two.
+    const HEAD_BYTES: usize = 4 + 2 + 2;
+
+    fn check_head(&mut self, head: &[u8]) -> Result<FrameBody, Violation> {
+        let mut input = Input(head);
+        let (Some(size @ 4..), Some(key), Some(version)) = (input.u32(), input.u16(), input.u16())
+        else {
+            return Err("a frame that is shorter than its head");
+        };
+        let chunk_head = delivery_head(key, version);
+        if chunk_head.is_some() && !self.has_subscribed.load(Ordering::Relaxed) {
+            return Err("messages without a subscription");
+        }
+        self.allowance.spend(chunk_head.unwrap_or(size as usize))?;
+        Ok(FrameBody::Skip(size as usize - 4))
+    }
+
+    fn record_sent(&mut self, bytes: usize) {
+        self.allowance.record_sent(bytes);
+    }
+}

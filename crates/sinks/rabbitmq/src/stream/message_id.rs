@@ -1,0 +1,85 @@
+//! Finds the id in a stream's message, which any producer may have written.
+//!
+//! What lives here: reading AMQP 1.0 up to the id. What does not: writing it (`encode.rs`).
+//! Invariant: it neither allocates nor recurses, whatever the message declares.
+
+use uuid::Uuid;
+
+use super::wire::Input;
+
+/// The id stands within so many bytes of a message, in bytes: what may stand before it is a header
+/// and annotations, of which RabbitMQ's own are names of 255 bytes at most.
+pub(crate) const ID_WITHIN: usize = 4 << 10;
+
+/// The section that starts with the id.
+pub(crate) const PROPERTIES: u8 = 0x73;
+/// Codes of types.
+pub(crate) const DESCRIBED: u8 = 0x00;
+pub(crate) const SMALL_ULONG: u8 = 0x53;
+const UUID: u8 = 0x98;
+const STRING_8: u8 = 0xa1;
+pub(crate) const STRING: u8 = 0xb1;
+const LIST_8: u8 = 0xc0;
+pub(crate) const LIST: u8 = 0xd0;
+
+/// The id of a message, if it is one that an event can have. Its first bytes are enough.
+pub(crate) fn id_of(message: &[u8]) -> Option<Uuid> {
+    let mut input = Input(message);
+    loop {
+        if input.u8()? != DESCRIBED {
+            return None;
+        }
+        let code = match input.u8()? {
+            SMALL_ULONG => input.u8()?,
+            // The long form of a code, or a symbol: no client of streams writes them.
+            _ => return None,
+        };
+        match code {
+            PROPERTIES => return first_of_list(&mut input),
+            // What stands before the properties is passed; a body stands behind them.
+            0x70..=0x72 => skip(&mut input)?,
+            _ => return None,
+        }
+    }
+}
+
+fn first_of_list(input: &mut Input<'_>) -> Option<Uuid> {
+    match input.u8()? {
+        LIST_8 => drop(input.take(2)?),
+        LIST => drop(input.take(8)?),
+        _ => return None,
+    }
+    let text = match input.u8()? {
+        UUID => {
+            let bytes = input.take(16)?.try_into().ok()?;
+            return Some(Uuid::from_bytes(bytes));
+        }
+        STRING_8 => {
+            let length = input.u8()?;
+            input.take(usize::from(length))?
+        }
+        STRING => {
+            let length = input.u32()?;
+            input.take(usize::try_from(length).ok()?)?
+        }
+        _ => return None,
+    };
+    Uuid::try_parse_ascii(text).ok()
+}
+
+/// Passes one value. By the type's code its high half tells how long it is.
+fn skip(input: &mut Input<'_>) -> Option<()> {
+    let code = input.u8()?;
+    let length = match code >> 4 {
+        0x4 => 0,
+        0x5 => 1,
+        0x6 => 2,
+        0x7 => 4,
+        0x8 => 8,
+        0x9 => 16,
+        0xa | 0xc | 0xe => usize::from(input.u8()?),
+        0xb | 0xd | 0xf => usize::try_from(input.u32()?).ok()?,
+        _ => return None,
+    };
+    input.take(length).map(drop)
+}
