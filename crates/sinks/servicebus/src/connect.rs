@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use fe2o3_amqp::connection::ConnectionHandle;
@@ -19,14 +20,14 @@ use fe2o3_amqp_cbs::client::CbsClient;
 use fe2o3_amqp_cbs::token::CbsToken;
 use postrider_core::{Clock, Timestamp};
 use postrider_transport::tls::ClientConfig;
-use postrider_transport::{CutOnDrop, Socket, connect_tcp};
+use postrider_transport::{CutOnDrop, Filter, FrameScanner, Socket, Stream, connect_tcp};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use crate::batch::Limits;
 use crate::connection_string::ConnectionString;
 use crate::error::{self, Failure, NotTaken};
-use crate::frames::Frames;
+use crate::frames::Rules;
 use crate::token::TokenSource;
 
 /// Silence after which the other side counts as gone; it has to say something in half of it.
@@ -66,6 +67,8 @@ pub(crate) struct Link {
 /// The pair of links that takes tokens.
 pub(crate) struct TokenLink {
     client: CbsClient,
+    /// Tells the filter how many answers to expect.
+    tokens_sent: Arc<AtomicUsize>,
     /// When the last one that was accepted expires; none, if it can't be renewed.
     pub(crate) expires_at: Option<Timestamp>,
 }
@@ -78,16 +81,44 @@ impl Dialer {
     }
 
     async fn connect_inner(&self) -> Result<Link, Failure> {
+        let host = self.address.host.as_str();
+        let failed = |cause| error::of_io(&cause, "connect");
+        let (socket, cut) =
+            Socket::new(connect_tcp(host, self.address.port).await.map_err(failed)?);
+        let stream = socket.into_stream(self.tls.clone(), host).await.map_err(failed)?;
+        let rules = Rules::default();
+        let tokens_sent = Arc::clone(&rules.tokens_sent);
+        let (stream, filter) = Filter::new(stream, FrameScanner::new(rules));
+        let link = self.attach(stream, cut, tokens_sent).await.map_err(|failure| {
+            filter.error().map_or(failure, |cause| Failure::transient(format!("connect: {cause}")))
+        })?;
+        filter.finish_login();
+        Ok(link)
+    }
+
+    async fn attach(
+        &self,
+        stream: Filter<Stream>,
+        cut: CutOnDrop,
+        tokens_sent: Arc<AtomicUsize>,
+    ) -> Result<Link, Failure> {
         // A peer ends the older of two links that have one name in containers of one name, and
         // another relay, or this one's last connection, may be there still.
         let name = format!("postrider-{}-{}", self.entity, Uuid::new_v4().simple());
-        let (mut connection, cut) = self.open(&name).await?;
+        let mut connection = Connection::builder()
+            .container_id(name.as_str())
+            .hostname(self.address.host.as_str())
+            .sasl_profile(SaslProfile::Anonymous)
+            .idle_time_out(IDLE_TIMEOUT_MS)
+            .open_with_stream(stream)
+            .await
+            .map_err(|error| error::of_open(&error))?;
         let mut session =
             Session::begin(&mut connection).await.map_err(|error| error::of_begin(&error))?;
         let client = CbsClient::builder().client_node_addr(format!("{name}-tokens"));
         let client = client.attach(&mut session).await;
         let client = client.map_err(|error| error::of_token_link(&error))?;
-        let mut tokens = TokenLink { client, expires_at: None };
+        let mut tokens = TokenLink { client, tokens_sent, expires_at: None };
         self.put_token(&mut tokens).await.map_err(|not_taken| not_taken.failure)?;
         let sender = Sender::builder()
             .name(name)
@@ -99,23 +130,6 @@ impl Dialer {
         let batch = sender.properties(|properties| number(properties, BATCH_SIZE_PROPERTY));
         let limits = Limits::new(sender.max_message_size(), batch);
         Ok(Link { cut, sender, tokens, limits, _session: session, connection })
-    }
-
-    async fn open(&self, name: &str) -> Result<(ConnectionHandle<()>, CutOnDrop), Failure> {
-        let host = self.address.host.as_str();
-        let failed = |cause| error::of_io(&cause, "connect");
-        let (socket, cut) =
-            Socket::new(connect_tcp(host, self.address.port).await.map_err(failed)?);
-        let stream = socket.into_stream(self.tls.clone(), host).await.map_err(failed)?;
-        let connection = Connection::builder()
-            .container_id(name)
-            .hostname(host)
-            .sasl_profile(SaslProfile::Anonymous)
-            .idle_time_out(IDLE_TIMEOUT_MS)
-            .open_with_stream(Frames::new(stream))
-            .await
-            .map_err(|error| error::of_open(&error))?;
-        Ok((connection, cut))
     }
 
     /// Hands over a fresh token and waits until it is accepted, all within the time that connecting
@@ -132,6 +146,7 @@ impl Dialer {
             AmqpTimestamp::from_milliseconds(i64::try_from(at.as_millis()).unwrap_or(i64::MAX))
         });
         let offered = CbsToken::new(token.text.expose(), token.kind, expires);
+        link.tokens_sent.fetch_add(1, Ordering::Relaxed);
         let answer = timeout_at(until, link.client.put_token(audience.as_str(), offered)).await;
         let Ok(answer) = answer else {
             let failure = Failure::transient("the service did not answer to the token in time");

@@ -1,114 +1,200 @@
-//! A look at what a service sends, before the AMQP library takes it apart.
+//! Limits on the service's AMQP 1.0 frames, checked before the client library decodes them.
 //!
-//! What lives here: following the lengths of frames, and refusing a frame that can't be one. What
-//! does not: what is in a frame.
-//! Invariant: no frame that is shorter than its own head is read: the library would panic over it,
-//! and the task of its connection would end without a reason.
+//! What lives here: the size and number of frames, and the lengths and depth of their values. What
+//! does not: what a frame means.
+//! Invariant: the library gets only values that lie wholly inside their frame. It allocates each
+//! declared length, recurses without a limit, and panics on a frame shorter than its head.
 
-use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use postrider_transport::fields::{take, take_number, take_sized};
+use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
 
-/// A protocol header is as long as the head of a frame: size, offset, kind, channel.
-const HEAD_BYTES: u32 = 8;
-const SIZE_BYTES: usize = 4;
-/// What a protocol header begins with, where a frame has its size.
-const HEADER: [u8; SIZE_BYTES] = *b"AMQP";
+/// Largest frame, in bytes. A sender gets nothing longer than an error's text.
+const MAX_FRAME_BYTES: usize = 64 << 10;
+/// Deepest nesting. The details of a rejection are at level 7: a descriptor counts as a level.
+const MAX_DEPTH: usize = 16;
+/// Most values in a frame. An `attach` has about 50.
+const MAX_VALUES: usize = 1_024;
+/// What a decoded value counts as beside its text, in bytes: about half of its memory.
+const VALUE_BYTES: usize = 32;
+/// Most frames that open or close something on one connection. The sink needs about 15.
+const MAX_SETUP_FRAMES: usize = 64;
 
-/// Reads from another stream, and ends with an error where the frames do.
-#[derive(Debug)]
-pub(crate) struct Frames<Io> {
-    stream: Io,
-    /// Of the frame that comes: its size, as far as it is there.
-    size: [u8; SIZE_BYTES],
-    filled: usize,
-    /// Bytes of the present frame that are still to come.
-    left: u32,
+/// Descriptors of frames.
+const FLOW: u8 = 0x13;
+const DISPOSITION: u8 = 0x15;
+/// Codes of types.
+const DESCRIBED: u8 = 0x00;
+const NULL: u8 = 0x40;
+const SMALL_ULONG: u8 = 0x53;
+const ULONG: u8 = 0x80;
+const LIST_8: u8 = 0xc0;
+const LIST_32: u8 = 0xd0;
+
+const MALFORMED: Violation = "something that is not an AMQP 1.0 frame";
+
+/// The rules for one connection.
+#[derive(Default)]
+pub(crate) struct Rules {
+    /// Each token that the sink sends allows one message in return.
+    pub(crate) tokens_sent: Arc<AtomicUsize>,
+    /// Frames so far that the library may queue until somebody reads them.
+    queued_frames: usize,
+    allowance: Allowance,
 }
 
-impl<Io> Frames<Io> {
-    pub(crate) fn new(stream: Io) -> Self {
-        Self { stream, size: [0; SIZE_BYTES], filled: 0, left: 0 }
-    }
+impl FrameRules for Rules {
+    /// Size, offset, type and channel. A protocol header has the same length.
+    const HEAD_BYTES: usize = 8;
 
-    /// Follows what came; whether it can be frames.
-    fn follow(&mut self, mut bytes: &[u8]) -> bool {
-        while let Some((first, rest)) = bytes.split_first() {
-            if self.left > 0 {
-                let passed = bytes.len().min(self.left as usize);
-                self.left -= u32::try_from(passed).unwrap_or(self.left);
-                bytes = &bytes[passed..];
-                continue;
-            }
-            self.size[self.filled] = *first;
-            self.filled += 1;
-            bytes = rest;
-            if self.filled < SIZE_BYTES {
-                continue;
-            }
-            self.filled = 0;
-            let size = match self.size {
-                HEADER => HEAD_BYTES,
-                size => u32::from_be_bytes(size),
-            };
-            if size < HEAD_BYTES {
-                return false;
-            }
-            self.left = size - SIZE_BYTES as u32;
+    fn check_head(&mut self, mut head: &[u8]) -> Result<FrameBody, Violation> {
+        self.allowance.spend(Self::HEAD_BYTES)?;
+        if head.starts_with(b"AMQP") {
+            return Ok(FrameBody::Skip(0));
         }
-        true
-    }
-}
-
-impl<Io: AsyncRead + Unpin> AsyncRead for Frames<Io> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, into);
-        if matches!(read, Poll::Ready(Ok(()))) && !self.follow(&into.filled()[before..]) {
-            into.set_filled(before);
-            let text = "the service sent a frame that is shorter than a frame can be";
-            return Poll::Ready(Err(io::Error::other(text)));
+        match (take_number(&mut head, 4)?, take_number(&mut head, 1)?) {
+            (Self::HEAD_BYTES, 2) => Ok(FrameBody::Skip(0)),
+            (size, 2) if size > MAX_FRAME_BYTES => Err("a frame of more than 64 KiB"),
+            (size @ Self::HEAD_BYTES.., 2) => Ok(FrameBody::Inspect(size - Self::HEAD_BYTES)),
+            _ => Err(MALFORMED),
         }
-        read
+    }
+
+    fn check_body(&mut self, _: &[u8], body: &[u8]) -> Result<(), Violation> {
+        let mut walk = Walk { values: 0, frame_end: body.as_ptr_range().end };
+        let mut rest = body;
+        // The sections of a message follow the frame's own value.
+        while !rest.is_empty() {
+            walk.check_value(&mut rest, 0)?;
+        }
+        let ([DESCRIBED, SMALL_ULONG, descriptor, fields @ ..]
+        | [DESCRIBED, ULONG, 0, 0, 0, 0, 0, 0, 0, descriptor, fields @ ..]) = body
+        else {
+            return Err(MALFORMED);
+        };
+        let mut bytes = body.len() + walk.values * VALUE_BYTES;
+        match *descriptor {
+            FLOW => {}
+            // The library visits each number of the range, and copies the outcome for it.
+            DISPOSITION => bytes = bytes.saturating_mul(count_deliveries(fields)?),
+            _ => self.queued_frames += 1,
+        }
+        if self.queued_frames > MAX_SETUP_FRAMES + self.tokens_sent.load(Ordering::Relaxed) {
+            return Err("too many frames that nobody asked for");
+        }
+        self.allowance.spend(bytes)
+    }
+
+    fn record_sent(&mut self, bytes: usize) {
+        self.allowance.record_sent(bytes);
     }
 }
 
-impl<Io: AsyncWrite + Unpin> AsyncWrite for Frames<Io> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+/// Returns how many deliveries a disposition settles. Its fields start with role, first and last.
+fn count_deliveries(list: &[u8]) -> Result<usize, Violation> {
+    let ([LIST_8, _, _, fields @ ..] | [LIST_32, _, _, _, _, _, _, _, _, fields @ ..]) = list
+    else {
+        return Err(MALFORMED);
+    };
+    let mut fields = fields;
+    let mut take_field = || {
+        let code = *fields.split_off_first().unwrap_or(&NULL);
+        let mut content = take_content(&mut fields, code)?;
+        let width = content.len();
+        take_number(&mut content, width)
+    };
+    let (_role, first, last) = (take_field()?, take_field()?, take_field()?);
+    Ok(last.saturating_sub(first).saturating_add(1))
+}
+
+/// Visits the values of one frame.
+struct Walk {
+    values: usize,
+    frame_end: *const u8,
+}
+
+impl Walk {
+    fn count_values(&mut self, values: usize) -> Result<(), Violation> {
+        self.values = self.values.saturating_add(values);
+        if self.values > MAX_VALUES { Err("a frame of more than 1024 values") } else { Ok(()) }
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+    fn check_value(&mut self, input: &mut &[u8], depth: usize) -> Result<(), Violation> {
+        if depth > MAX_DEPTH {
+            return Err("a value nested more than 16 levels deep");
+        }
+        self.count_values(1)?;
+        let code = take(input, 1)?[0];
+        if code == DESCRIBED {
+            let descriptor = take_simple_code(input)?;
+            take_content(input, descriptor)?;
+            return self.check_value(input, depth + 1);
+        }
+        let mut content = take_content(input, code)?;
+        if code < LIST_8 {
+            return Ok(());
+        }
+        let count = take_number(&mut content, get_length_width(code))?;
+        match code {
+            // A map has pairs.
+            0xc1 | 0xd1 if count % 2 == 1 => return Err(MALFORMED),
+            ..0xe0 => (0..count).try_for_each(|_| self.check_value(&mut content, depth + 1))?,
+            _ => self.check_array(&mut content, count)?,
+        }
+        // The library goes by the count, so it would decode surplus bytes as further values.
+        if content.is_empty() { Ok(()) } else { Err(MALFORMED) }
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+    fn check_array(&mut self, content: &mut &[u8], count: usize) -> Result<(), Violation> {
+        // The library leaves the type of an empty array unread. That is safe only at the very end.
+        let is_last = content.len() == 1 && content.as_ptr_range().end == self.frame_end;
+        if count == 0 && !is_last {
+            return Ok(());
+        }
+        self.count_values(count)?;
+        let code = take_simple_code(content)?;
+        (0..count).try_for_each(|_| take_content(content, code).map(drop))
     }
+}
+
+/// Takes the code of a type that has no values inside.
+fn take_simple_code(input: &mut &[u8]) -> Result<u8, Violation> {
+    Some(take(input, 1)?[0]).filter(|code| *code < LIST_8).ok_or(MALFORMED)
+}
+
+/// Takes the bytes of a value. The high half of the type's code says how many they are.
+fn take_content<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8], Violation> {
+    match code >> 4 {
+        ..0x4 => Err(MALFORMED),
+        0x4 => take(input, 0),
+        fixed @ 0x5..=0x9 => take(input, 1 << (fixed - 0x5)),
+        _ => take_sized(input, get_length_width(code)),
+    }
+}
+
+fn get_length_width(code: u8) -> usize {
+    if code & 0x10 == 0 { 1 } else { 4 }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
+    use std::io;
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use postrider_transport::{Filter, FrameScanner};
+    use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
     use super::*;
 
-    /// A header, a frame of nothing, one of five bytes.
-    const GOOD: &[u8] = b"AMQP\0\x01\0\0\0\0\0\x08\x02\0\0\0\0\0\0\x0d\x02\0\0\0\0S\x18\xc0\x01";
+    /// A header, a frame of nothing, one of six bytes.
+    const GOOD: &[u8] = b"AMQP\0\x01\0\0\0\0\0\x08\x02\0\0\0\0\0\0\x0e\x02\0\0\0\0S\x18\xc0\x01\0";
 
     async fn read(pieces: &[&[u8]]) -> io::Result<Vec<u8>> {
         let pieces = Pieces(pieces.iter().map(|piece| piece.to_vec()).collect());
-        let mut stream = Frames::new(pieces);
+        let (mut stream, _) = Filter::new(pieces, FrameScanner::new(Rules::default()));
         let mut all = Vec::new();
         stream.read_to_end(&mut all).await.map(|_| all)
     }
@@ -139,6 +225,15 @@ mod tests {
         assert_eq!(read(&bytes).await.expect("frames"), GOOD);
         let threes: Vec<&[u8]> = GOOD.chunks(3).collect();
         assert_eq!(read(&threes).await.expect("frames"), GOOD);
+    }
+
+    #[test]
+    fn each_token_allows_one_more_message() {
+        let transfer = b"\0\x53\x14\xc0\x02\x01\x43\0\x53\x77\x40";
+        let mut rules = Rules::default();
+        rules.tokens_sent.store(3, Ordering::Relaxed);
+        let accepted = (0..1_000).take_while(|_| rules.check_body(&[], transfer).is_ok()).count();
+        assert_eq!(accepted, MAX_SETUP_FRAMES + 3);
     }
 
     /// The library's decoder takes four bytes of a frame that need not be there.

@@ -5,6 +5,7 @@
 //! file, which are tested beside it.
 //! Invariant: every server listens on a port of its own that the system chose.
 
+mod bounds;
 mod delivery;
 #[cfg(feature = "entra")]
 mod entra;
