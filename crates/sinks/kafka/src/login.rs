@@ -20,6 +20,9 @@ use crate::overrides::{self, RETRY_BACKOFF_MS};
 /// The client's own limit of a record, in bytes: above the largest payload as base64 with the
 /// largest headers, so that the broker's limit is the one that counts.
 const MAX_RECORD_BYTES: usize = 32 << 20;
+/// Largest response, in bytes: the metadata of about 150,000 partitions. The client library
+/// allocates the declared size, and by default accepts 100 MB on each connection.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// Most that waits in the client, in KiB: twice what a relay has under way by default.
 const QUEUE_KIB: usize = 64 << 10;
 /// How long the client waits for more events to send with one, in milliseconds. What comes while
@@ -133,6 +136,7 @@ impl Login {
             ("socket.keepalive.enable", "true"),
             ("reconnect.backoff.ms", RECONNECT_MS.0),
             ("reconnect.backoff.max.ms", RECONNECT_MS.1),
+            ("receive.message.max.bytes", &MAX_RESPONSE_BYTES.to_string()),
             ("log.connection.close", "false"),
             ("enable.metrics.push", "false"),
         ] {

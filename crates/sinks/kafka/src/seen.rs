@@ -339,6 +339,9 @@ fn consumer(client: &ClientConfig, topic: &str, patience: Duration) -> Result<Ba
         ("auto.offset.reset", "earliest"),
         ("fetch.wait.max.ms", "50"),
         ("queued.max.messages.kbytes", "8192"),
+        // The library demands: message.max.bytes <= fetch.max.bytes < the largest response.
+        ("message.max.bytes", "1048576"),
+        ("fetch.max.bytes", "4194304"),
     ] {
         client.set(name, value);
     }
