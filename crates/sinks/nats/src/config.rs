@@ -92,13 +92,17 @@ impl NatsConfig {
     }
 }
 
-/// Characters that no stream's name has (NATS: ADR-6).
-fn stream_name(stream: Option<&str>) -> Result<()> {
+/// Returns whether a stream can have this name (NATS: ADR-6).
+pub(crate) fn is_stream_name(name: &str) -> bool {
     let illegal = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
+    (1..=255).contains(&name.len()) && !name.contains(illegal)
+}
+
+fn stream_name(stream: Option<&str>) -> Result<()> {
     match stream {
-        Some(name) if name.is_empty() || name.len() > 255 || name.contains(illegal) => Err(
-            Error::permanent("stream is no stream's name; it has no spaces and none of . * > / \\"),
-        ),
+        Some(name) if !is_stream_name(name) => Err(Error::permanent(
+            "stream is no stream's name; it has no spaces and none of . * > / \\",
+        )),
         _ => Ok(()),
     }
 }

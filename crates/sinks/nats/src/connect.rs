@@ -1,62 +1,82 @@
-//! One connection to the broker, and its end.
+//! One connection to JetStream: publishing, and questions about streams.
 //!
-//! What lives here: making it, noticing that it is gone, what the server said meanwhile. What does
-//! not: the login (`login.rs`) and what is sent (`sink.rs`).
+//! What lives here: JetStream's requests and decoding its answers. What does not: the protocol
+//! below it (`session.rs`) and what is sent (`sink.rs`).
 //! Invariant: a link that is no longer up never is again, and no new event is sent on it; another
 //! one is made for the next call.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use async_nats::jetstream::context::GetStreamByNameErrorKind;
-use async_nats::jetstream::{self, ContextBuilder};
-use async_nats::{Client, Event, connection};
+use async_nats::jetstream::{self, stream};
+use bytes::Bytes;
 use postrider_core::{Error, Result};
 use postrider_transport::Liveness;
-use tokio::time::Instant;
-use tracing::Dispatch;
-use tracing::instrument::WithSubscriber;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
 
-use crate::error::connect_error;
+use crate::config::is_stream_name;
+use crate::error::RequestError;
+use crate::handshake::connect;
 use crate::login::Login;
-use crate::look;
+use crate::session::{Pending, Request, Session};
+use crate::wire::MAX_MESSAGE_BYTES;
 
 /// How long what a server said when it was connected to is taken for what it says now.
 const LIMIT_HOLDS: Duration = Duration::from_secs(5);
+/// Largest acknowledgement, in bytes. It has a stream's name, a number and perhaps an error's text.
+const MAX_ACK_BYTES: usize = 4 << 10;
+/// Questions in flight. Their answers take at most 16 MiB together.
+const MAX_QUESTIONS: usize = 32;
 
 /// A connection.
 pub(crate) struct Link {
-    client: Client,
-    context: jetstream::Context,
-    state: Arc<State>,
+    session: Session,
+    max_payload: usize,
+    timeout: Duration,
+    questions: Semaphore,
     opened: Instant,
     /// Whether a question for a stream had an answer so far: a login may not be permitted to ask.
     tells: AtomicBool,
 }
 
-/// What its events tell.
-#[derive(Default)]
-struct State {
-    liveness: Liveness,
-    /// The server's last complaint; it is told apart from the request that it answers.
-    complaint: Mutex<Option<String>>,
+/// An event, encoded for NATS.
+pub(crate) struct Outgoing {
+    pub(crate) headers: String,
+    pub(crate) payload: Bytes,
 }
 
-impl State {
-    fn hear(&self, event: &Event) {
-        match event {
-            Event::Disconnected | Event::Closed | Event::ClientError(_) => {
-                self.liveness.mark_down();
-            }
-            // A server that is about to stop.
-            Event::LameDuckMode => self.liveness.retire(),
-            Event::ServerError(error) => {
-                let mut complaint = self.complaint.lock().unwrap_or_else(PoisonError::into_inner);
-                *complaint = Some(error.to_string());
-            }
-            Event::Connected | Event::Draining | Event::SlowConsumer(_) => {}
-        }
+/// The fields of an acknowledgement. Every other answer may have `error` too.
+#[derive(Deserialize)]
+struct Answer {
+    error: Option<jetstream::Error>,
+    stream: Option<IgnoredAny>,
+    seq: Option<u64>,
+    #[serde(default)]
+    duplicate: bool,
+}
+
+#[derive(Deserialize)]
+struct StreamNames {
+    total: u64,
+    streams: Option<Vec<String>>,
+}
+
+fn parse_answer(payload: &[u8]) -> Result<Answer, RequestError> {
+    match serde_json::from_slice(payload).map_err(|_| RequestError::Malformed)? {
+        Answer { error: Some(error), .. } => Err(RequestError::Refused(error)),
+        answer => Ok(answer),
+    }
+}
+
+/// Waits for an event's acknowledgement, and returns whether the stream had the event already.
+pub(crate) async fn receive_ack(pending: &mut Pending<'_>) -> Result<bool, RequestError> {
+    match parse_answer(&pending.receive().await?)? {
+        Answer { stream: Some(_), seq: Some(_), duplicate, .. } => Ok(duplicate),
+        _ => Err(RequestError::Malformed),
     }
 }
 
@@ -64,33 +84,70 @@ impl Link {
     /// Connects and logs in.
     ///
     /// # Errors
-    /// Of every kind in `error.rs`; nothing was sent.
-    pub(crate) async fn open(login: &Login, ack_timeout: Duration) -> Result<Self> {
-        let connected = Arc::new(AtomicBool::new(false));
-        let state = Arc::new(State::default());
-        let heard = Arc::clone(&state);
-        let options =
-            login.options(Arc::clone(&connected), ack_timeout)?.event_callback(move |event| {
-                heard.hear(&event);
-                std::future::ready(())
-            });
-        // What the library has to say is in its error, which whoever asks for the link may log.
-        let connecting = options.connect(login.addresses()).with_subscriber(Dispatch::none());
-        let client = connecting.await.map_err(connect_error)?;
-        connected.store(true, Ordering::Release);
-        let context = ContextBuilder::new().timeout(ack_timeout).build(client.clone());
-        let (opened, tells) = (Instant::now(), AtomicBool::new(true));
-        Ok(Self { client, context, state, opened, tells })
+    /// `Transient`; nothing was sent.
+    pub(crate) async fn open(login: &Login, timeout: Duration) -> Result<Self> {
+        let connection = connect(login).await?;
+        Ok(Self {
+            max_payload: connection.max_payload,
+            session: Session::start(connection, timeout),
+            timeout,
+            questions: Semaphore::new(MAX_QUESTIONS),
+            opened: Instant::now(),
+            tells: AtomicBool::new(true),
+        })
     }
 
-    pub(crate) fn context(&self) -> &jetstream::Context {
-        &self.context
+    /// Queues an event, unless it is larger than the server accepts.
+    pub(crate) async fn publish(
+        &self,
+        subject: &str,
+        Outgoing { headers, payload }: Outgoing,
+    ) -> Result<Pending<'_>, RequestError> {
+        let bytes = headers.len() + payload.len();
+        if bytes > self.max_payload {
+            return Err(RequestError::TooLarge { bytes, limit: self.max_payload });
+        }
+        let max_answer_bytes = MAX_ACK_BYTES;
+        self.session.send(Request { subject, headers: &headers, payload, max_answer_bytes }).await
+    }
+
+    /// Calls JetStream's API.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        operation: &str,
+        payload: Bytes,
+    ) -> Result<T, RequestError> {
+        let subject = &format!("$JS.API.{operation}");
+        let max_answer_bytes = MAX_MESSAGE_BYTES;
+        let answer = timeout(self.timeout, async {
+            let _permit = self.questions.acquire().await;
+            let request = Request { subject, headers: "", payload, max_answer_bytes };
+            self.session.send(request).await?.receive().await
+        });
+        let answer = answer.await.map_err(|_| RequestError::TimedOut)??;
+        parse_answer(&answer)?;
+        serde_json::from_slice(&answer).map_err(|_| RequestError::Malformed)
+    }
+
+    /// Returns the name of the stream that takes a subject, or `None` if JetStream knows none.
+    pub(crate) async fn find_stream(&self, subject: &str) -> Result<Option<String>, RequestError> {
+        let filter = json!({ "subject": subject }).to_string();
+        let names: StreamNames = self.ask("STREAM.NAMES", filter.into()).await?;
+        match names.streams.into_iter().flatten().next() {
+            // The name becomes part of the next request's subject.
+            Some(name) if is_stream_name(&name) => Ok(Some(name)),
+            None if names.total == 0 => Ok(None),
+            _ => Err(RequestError::Malformed),
+        }
+    }
+
+    pub(crate) async fn describe_stream(&self, name: &str) -> Result<stream::Info, RequestError> {
+        self.ask(&format!("STREAM.INFO.{name}"), Bytes::new()).await
     }
 
     /// The server's own limit of a message with its headers, in bytes, when it was connected to.
-    /// The client library takes no notice of a later one.
     pub(crate) fn max_payload(&self) -> usize {
-        self.client.max_payload()
+        self.max_payload
     }
 
     /// Whether the server's limit was learned only just now.
@@ -103,31 +160,35 @@ impl Link {
         if !self.tells.load(Ordering::Relaxed) {
             return None;
         }
-        let told = look::max_message_bytes(&self.context, stream, to).await;
-        self.tells.store(told.is_some(), Ordering::Relaxed);
-        told
+        let limit = async {
+            let name = match stream {
+                Some(name) => name.to_owned(),
+                None => self.find_stream(to).await.ok()??,
+            };
+            Some(self.describe_stream(&name).await.ok()?.config.max_message_size)
+        };
+        let limit = limit.await.filter(|bytes| *bytes > 0);
+        self.tells.store(limit.is_some(), Ordering::Relaxed);
+        limit
     }
 
     pub(crate) fn liveness(&self) -> &Liveness {
-        &self.state.liveness
+        self.session.liveness()
     }
 
     pub(crate) fn is_up(&self) -> bool {
-        // Its events may be lost on their way; its state is not.
-        self.liveness().is_up() && self.client.connection_state() == connection::State::Connected
+        self.liveness().is_up()
     }
 
     /// Whether JetStream itself says that no stream has the subject.
     pub(crate) async fn has_no(&self, subject: &str) -> bool {
-        let found = self.context.stream_by_subject(subject).await;
-        found.is_err_and(|error| error.kind() == GetStreamByNameErrorKind::NotFound)
+        matches!(self.find_stream(subject).await, Ok(None))
     }
 
     /// The error of an event whose fate is unknown, with what the server complained about since
     /// the last one.
     pub(crate) fn unknown_fate(&self, error: Error) -> Error {
-        let mut complaint = self.state.complaint.lock().unwrap_or_else(PoisonError::into_inner);
-        match complaint.take() {
+        match self.session.take_complaint() {
             Some(text) => error.with_source(text),
             None => error,
         }

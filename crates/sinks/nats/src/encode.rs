@@ -5,10 +5,11 @@
 //! Invariant: every text from an event is percent-encoded, so that it arrives as it was appended,
 //! can neither end a header nor start another, and adds no wildcard or level to a subject.
 
-use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use postrider_core::{Error, Record, Result};
 use postrider_encoding::{Message, write_http_headers};
 
+/// Room for the headers of a usual event, in bytes.
+const USUAL_HEADER_BYTES: usize = 256;
 /// By which the stream tells repetitions.
 const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The stream that has to take it.
@@ -18,18 +19,15 @@ const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 ///
 /// # Errors
 /// `Permanent` if a text cannot stand in a header, which no event's can after its encoding.
-pub(crate) fn headers(
-    record: &Record,
-    message: &Message,
-    stream: Option<&str>,
-) -> Result<HeaderMap> {
-    let mut map = HeaderMap::new();
+pub(crate) fn headers(record: &Record, message: &Message, stream: Option<&str>) -> Result<String> {
+    let mut text = String::with_capacity(USUAL_HEADER_BYTES);
+    text.push_str("NATS/1.0\r\n");
     let mut insert = |name: &str, value: &str| {
-        let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
-        else {
+        let is_name = name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
+        if !is_name || value.bytes().any(|byte| matches!(byte, b'\r' | b'\n')) {
             return Err(Error::permanent(format!("header {name:?} cannot be sent to NATS")));
-        };
-        map.insert(name, value);
+        }
+        text.extend([name, ": ", value, "\r\n"]);
         Ok(())
     };
     insert(MESSAGE_ID, &record.event.id().to_string())?;
@@ -37,5 +35,5 @@ pub(crate) fn headers(
         insert(EXPECTED_STREAM, stream)?;
     }
     write_http_headers(&record.event, message, &mut insert)?;
-    Ok(map)
+    Ok(text + "\r\n")
 }

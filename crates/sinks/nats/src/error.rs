@@ -15,11 +15,9 @@
 //! | anything else: another answer, connection lost | transient |
 
 use std::borrow::Cow;
-use std::error::Error as _;
+use std::fmt;
 
-use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::{self, ErrorCode};
-use async_nats::{ConnectError, ConnectErrorKind};
 use postrider_core::{Error, ErrorKind, Unroutable};
 
 /// From this status on an answer of JetStream is about the broker, and below about the request, as
@@ -34,19 +32,43 @@ pub(crate) fn unroutable(how: Unroutable, text: String) -> Error {
     }
 }
 
-/// Whether a stream answered, and the connection therefore works.
-pub(crate) fn is_answer(error: &PublishError) -> bool {
-    error.source().is_some_and(|source| source.is::<jetstream::Error>())
+/// Why a request to JetStream failed.
+#[derive(Debug)]
+pub(crate) enum RequestError {
+    /// Not sent: the message with its headers exceeds the server's `max_payload`.
+    TooLarge {
+        bytes: usize,
+        limit: usize,
+    },
+    NoResponders,
+    Refused(jetstream::Error),
+    Malformed,
+    TimedOut,
+    Lost,
 }
 
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooLarge { bytes, limit } => write!(f, "{bytes} bytes, and {limit} are allowed"),
+            Self::NoResponders => f.write_str("no responders"),
+            Self::Refused(answer) => answer.fmt(f),
+            Self::Malformed => f.write_str("the answer is malformed or too large"),
+            Self::TimedOut => f.write_str("there was no answer in time"),
+            Self::Lost => f.write_str("the connection was lost"),
+        }
+    }
+}
+
+impl std::error::Error for RequestError {}
+
 /// Whether a stream refused an event as larger than it takes.
-pub(crate) fn is_beyond_the_stream(error: &PublishError) -> bool {
-    let answer = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
-    answer.is_some_and(|a| a.error_code() == ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM)
+pub(crate) fn is_beyond_the_stream(answer: &jetstream::Error) -> bool {
+    answer.error_code() == ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM
 }
 
 /// The error of an event that is larger than its stream takes: the limit in bytes, if it is known.
-pub(crate) fn beyond_the_stream(error: PublishError, limit: Option<i32>) -> Error {
+pub(crate) fn beyond_the_stream(error: RequestError, limit: Option<i32>) -> Error {
     let text = "the event is larger than the stream's max_msg_size";
     let text: Cow<'static, str> = match limit {
         Some(bytes) => format!("{text} of {bytes} bytes").into(),
@@ -56,41 +78,22 @@ pub(crate) fn beyond_the_stream(error: PublishError, limit: Option<i32>) -> Erro
 }
 
 /// The error of an event that is larger than the server takes; the cause has the limit.
-pub(crate) fn beyond_the_server(error: PublishError) -> Error {
+pub(crate) fn beyond_the_server(error: RequestError) -> Error {
     Error::permanent("the event is larger than the server's max_payload").with_source(error)
 }
 
-/// The error of one event.
-pub(crate) fn publish_error(error: PublishError, subject: &str, how: Unroutable) -> Error {
-    match error.kind() {
-        PublishErrorKind::StreamNotFound => unroutable(
-            how,
-            format!(
-                "no stream takes the subject {subject}, or it has no leader now; make one whose \
-                 subjects cover it"
-            ),
-        ),
-        PublishErrorKind::MaxPayloadExceeded => beyond_the_server(error),
-        PublishErrorKind::TimedOut => Error::throttled("no acknowledgement came in time"),
-        PublishErrorKind::BrokenPipe => Error::transient("the connection to NATS was lost"),
-        PublishErrorKind::Other => {
-            let answer = error.source().and_then(|source| source.downcast_ref());
-            match answer {
-                Some(answer) => answer_error(answer, how),
-                None => Error::transient("send an event to NATS").with_source(error),
-            }
-        }
-        PublishErrorKind::WrongLastMessageId
-        | PublishErrorKind::WrongLastSequence
-        | PublishErrorKind::MaxAckPending => {
-            Error::transient("send an event to NATS").with_source(error)
-        }
-    }
+/// The error of an event for which no stream answers.
+pub(crate) fn no_stream_error(subject: &str, how: Unroutable) -> Error {
+    let text = format!(
+        "no stream takes the subject {subject}, or it has no leader now; make one whose subjects \
+         cover it"
+    );
+    unroutable(how, text)
 }
 
 /// The error of an answer in which a stream refuses an event. The broker's own text follows: it
 /// holds names and limits, and nothing of the event.
-fn answer_error(answer: &jetstream::Error, how: Unroutable) -> Error {
+pub(crate) fn answer_error(answer: &jetstream::Error, how: Unroutable) -> Error {
     let throttled = ErrorKind::Throttled { retry_after: None };
     let (kind, meaning) = match answer.error_code() {
         ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM => {
@@ -124,24 +127,6 @@ fn answer_error(answer: &jetstream::Error, how: Unroutable) -> Error {
         _ => (ErrorKind::Transient, "the stream did not take the event"),
     };
     Error::new(kind, meaning).with_source(answer.to_string())
-}
-
-/// The error of a connection that could not be made.
-pub(crate) fn connect_error(error: ConnectError) -> Error {
-    let meaning = match error.kind() {
-        ConnectErrorKind::ServerParse => "connect to NATS: a server's address is none",
-        ConnectErrorKind::Dns => "connect to NATS: its host cannot be resolved",
-        ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
-            "connect to NATS: the login is refused"
-        }
-        ConnectErrorKind::TimedOut => "connect to NATS: there was no answer in time",
-        ConnectErrorKind::Tls => "connect to NATS: no TLS connection could be made",
-        ConnectErrorKind::Io => "connect to NATS",
-        ConnectErrorKind::MaxReconnects => {
-            "connect to NATS: no server of the list could be reached"
-        }
-    };
-    Error::transient(meaning).with_source(error)
 }
 
 #[cfg(test)]

@@ -9,12 +9,15 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod handshake;
 mod kind;
 mod login;
 mod look;
 mod publish;
+mod session;
 mod singles;
 mod sink;
+mod wire;
 
 pub use config::NatsConfig;
 pub use postrider_core::Unroutable;

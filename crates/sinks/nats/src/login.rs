@@ -1,27 +1,24 @@
 //! Who the sink is: servers' addresses, the login, certificates.
 //!
-//! What lives here: turning settings into what the client library takes. What does not: the
-//! connection (`connect.rs`).
-//! Invariant: once a client was connected, it is refused its login for another connection. A
-//! client that has lost its connection can therefore never make one and send what it still holds,
-//! long after its events were given up.
+//! What lives here: checking these settings, and the options of `CONNECT`. What does not: the
+//! connection (`handshake.rs`).
+//! Invariant: no address or error contains a password, a token or a seed.
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_nats::{Auth, AuthError, ConnectOptions, ServerAddr};
+use async_nats::ServerAddr;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
 use percent_encoding::percent_decode_str;
 use postrider_core::{Error, Result, Secret};
 use postrider_transport::check_plain_text;
-use postrider_transport::tls::{self, Verify};
+use postrider_transport::tls::{self, ClientConfig, Verify};
+use serde_json::{Value, json};
 
 use crate::config::NatsConfig;
-
-/// A server may lag so long behind its pings.
-const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where the sink connects to and as whom, checked.
 pub(crate) struct Login {
@@ -62,65 +59,51 @@ impl Login {
         Ok(Self { addresses, way, config: config.clone() })
     }
 
-    pub(crate) fn addresses(&self) -> Vec<ServerAddr> {
-        self.addresses.clone()
+    pub(crate) fn addresses(&self) -> &[ServerAddr] {
+        &self.addresses
     }
 
-    /// Options for one connection; `connected` is set when it is made, before anything is sent.
-    /// A connection on which nothing comes back ends after three times `patience`: what it still
-    /// holds is gone long before the stream forgets ids.
-    pub(crate) fn options(
-        &self,
-        connected: Arc<AtomicBool>,
-        patience: Duration,
-    ) -> Result<ConnectOptions> {
-        let way = self.way.clone();
-        let timeout = self.config.connect_timeout;
-        let mut options = ConnectOptions::with_auth_callback(move |nonce| {
-            std::future::ready(match connected.load(Ordering::Acquire) {
-                false => way.auth(&nonce),
-                true => Err(AuthError::new("a connection is not made again by its client")),
-            })
-        })
-        .name("postrider")
-        .max_reconnects(Some(self.addresses.len()))
-        .connection_timeout(timeout)
-        .ping_interval(patience.max(MIN_PING_INTERVAL))
-        .request_timeout(Some(timeout));
-        if tls::has_files(&self.config.tls) {
-            // Transient: a file may be in the middle of being replaced.
-            let unusable = |cause| Error::transient("connect to NATS").with_source(cause);
-            let tls = tls::load(&self.config.tls, Verify::Full).map_err(unusable)?;
-            options = options.tls_client_config(tls);
-        }
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.config.connect_timeout
+    }
+
+    /// Reads the certificates. An error is transient: somebody may be replacing a file.
+    pub(crate) fn load_tls(&self) -> Result<Arc<ClientConfig>> {
+        let tls = tls::load(&self.config.tls, Verify::Full);
+        tls.map(Arc::new).map_err(|cause| Error::transient("connect to NATS").with_source(cause))
+    }
+
+    /// Returns the options of `CONNECT`. They contain the credentials: never log them.
+    pub(crate) fn build_options(&self, nonce: &str) -> Result<Value> {
+        let mut options = self.way.build_credentials(nonce)?;
+        options["name"] = "postrider".into();
+        options["lang"] = "rust".into();
+        options["version"] = env!("CARGO_PKG_VERSION").into();
+        // Version 1 makes the server announce that it is about to stop.
+        options["protocol"] = 1.into();
+        options["verbose"] = false.into();
+        options["pedantic"] = false.into();
+        options["headers"] = true.into();
+        options["no_responders"] = true.into();
         Ok(options)
     }
 }
 
 impl Way {
-    fn auth(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
-        let mut auth = Auth::new();
+    fn build_credentials(&self, nonce: &str) -> Result<Value> {
         let sign = |seed: &str| {
-            let pair = KeyPair::from_seed(seed).map_err(AuthError::new)?;
-            pair.sign(nonce).map_err(AuthError::new)
+            let signature = KeyPair::from_seed(seed).and_then(|pair| pair.sign(nonce.as_bytes()));
+            signature
+                .map(|bytes| URL_SAFE_NO_PAD.encode(bytes))
+                .map_err(|_| Error::transient("connect to NATS: cannot sign with the NKEY's seed"))
         };
-        match self {
-            Self::Nobody => {}
-            Self::User { name, password } => {
-                auth.username = Some(name.clone());
-                auth.password = Some(password.clone());
-            }
-            Self::Token(token) => auth.token = Some(token.clone()),
-            Self::Nkey { public, seed } => {
-                auth.nkey = Some(public.clone());
-                auth.signature = Some(sign(seed)?);
-            }
-            Self::Jwt { jwt, seed } => {
-                auth.jwt = Some(jwt.clone());
-                auth.signature = Some(sign(seed)?);
-            }
-        }
-        Ok(auth)
+        Ok(match self {
+            Self::Nobody => json!({}),
+            Self::User { name, password } => json!({ "user": name, "pass": password }),
+            Self::Token(token) => json!({ "auth_token": token }),
+            Self::Nkey { public, seed } => json!({ "nkey": public, "sig": sign(seed)? }),
+            Self::Jwt { jwt, seed } => json!({ "jwt": jwt, "sig": sign(seed)? }),
+        })
     }
 }
 
@@ -155,7 +138,6 @@ fn address(text: &str, number: usize, config: &NatsConfig) -> Result<(ServerAddr
         (Some(token), None) => Some(Way::Token(decoded(token)?)),
         _ => None,
     };
-    // The library writes addresses to its log.
     let address = without_login(text).parse().map_err(|_| refused("is no address"))?;
     Ok((address, way))
 }
@@ -266,8 +248,10 @@ mod tests {
         );
         let way = credentials(&text).expect("whole");
         assert!(matches!(&way, Way::Jwt { jwt, .. } if jwt == "eyJ0.a.b"));
-        let auth = way.auth(b"nonce").expect("signed");
-        pair.verify(b"nonce", &auth.signature.expect("signed")).expect("its own");
+        let auth = way.build_credentials("nonce").expect("signed");
+        assert_eq!(auth["jwt"], "eyJ0.a.b");
+        let signature = URL_SAFE_NO_PAD.decode(auth["sig"].as_str().expect("signed"));
+        pair.verify(b"nonce", &signature.expect("base64")).expect("its own");
         for broken in [text.replace("JWT", "ID"), text.replace(&seed, "SUAB")] {
             let error = credentials(&broken).err().expect("refused").chain();
             assert!(error.starts_with("credentials") && !error.contains(&seed), "{error}");

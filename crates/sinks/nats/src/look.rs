@@ -1,6 +1,6 @@
 //! What a stream says of itself, and what follows for events.
 //!
-//! What lives here: finding the stream, its limit, advice about its settings. What does not:
+//! What lives here: finding the stream, and advice about its settings. What does not:
 //! making or changing streams.
 //! Invariant: a stream that can't be looked at is taken as it is: nothing here keeps events back.
 
@@ -9,8 +9,12 @@ use std::time::Duration;
 use async_nats::jetstream::stream::{
     Config, DiscardPolicy, Info, PersistenceMode, RetentionPolicy, StorageType,
 };
-use async_nats::jetstream::{self, Context};
+use bytes::Bytes;
 use postrider_core::{Error, Result, RetryPolicy};
+use serde::de::IgnoredAny;
+
+use crate::connect::Link;
+use crate::error::RequestError;
 
 /// The stream of the settings, or the one that takes a constant subject; none if the subject is
 /// another one for each event, and JetStream answers.
@@ -18,45 +22,38 @@ use postrider_core::{Error, Result, RetryPolicy};
 /// # Errors
 /// Transient, with the remedy.
 pub(crate) async fn stream(
-    context: &Context,
+    link: &Link,
     name: Option<&str>,
     subject: Option<&str>,
 ) -> Result<Option<Info>> {
     let name = match (name, subject) {
         (Some(name), _) => name.to_owned(),
-        (None, Some(subject)) => context.stream_by_subject(subject).await.map_err(|cause| {
-            Error::transient(format!("subject: no stream takes {subject}")).with_source(cause)
-        })?,
-        (None, None) => return answers(context).await.map(|()| None),
+        (None, Some(subject)) => {
+            let missing = || Error::transient(format!("subject: no stream takes {subject}"));
+            let found = link.find_stream(subject).await;
+            found.map_err(|cause| missing().with_source(cause))?.ok_or_else(missing)?
+        }
+        (None, None) => return answers(link).await.map(|()| None),
     };
-    let stream = context.get_stream(&name).await.map_err(|cause| {
+    let info = link.describe_stream(&name).await.map_err(|cause| {
         Error::transient(format!("stream: {name} cannot be looked at; does it exist?"))
             .with_source(cause)
     })?;
-    Ok(Some(stream.cached_info().clone()))
+    Ok(Some(info))
 }
 
 /// Whether JetStream answers at all.
-async fn answers(context: &Context) -> Result<()> {
+async fn answers(link: &Link) -> Result<()> {
     // Servers of different versions tell different things; that one answers is enough.
-    let answer: serde_json::Value = context.request("INFO", &()).await.map_err(|cause| {
-        Error::transient("JetStream does not answer; is it turned on?").with_source(cause)
-    })?;
-    match answer.get("error") {
-        Some(error) => Err(Error::transient(format!("JetStream refuses: {error}"))),
-        None => Ok(()),
+    match link.ask("INFO", Bytes::new()).await {
+        Ok(IgnoredAny) => Ok(()),
+        Err(RequestError::Refused(error)) => {
+            Err(Error::transient(format!("JetStream refuses: {error}")))
+        }
+        Err(cause) => {
+            Err(Error::transient("JetStream does not answer; is it turned on?").with_source(cause))
+        }
     }
-}
-
-/// The largest message of the stream that took a subject's event, in bytes, if it has a limit and
-/// tells.
-pub(crate) async fn max_message_bytes(
-    context: &Context,
-    name: Option<&str>,
-    subject: &str,
-) -> Option<i32> {
-    let info = stream(context, name, Some(subject)).await.ok()??;
-    Some(info.config.max_message_size).filter(|bytes| *bytes > 0)
 }
 
 /// Refuses a stream that confirms nothing.
@@ -142,7 +139,7 @@ pub(crate) fn retries_take(retry: &RetryPolicy, attempt: Duration) -> Duration {
 }
 
 /// Warns of what is in [`advice`].
-pub(crate) fn warn(info: &jetstream::stream::Info, retries_take: Duration) {
+pub(crate) fn warn(info: &Info, retries_take: Duration) {
     for text in advice(&info.config, info.state.consumer_count, retries_take) {
         tracing::warn!("NATS: stream {}: {text}", info.config.name);
     }

@@ -19,7 +19,7 @@ use crate::sink::Nats;
 
 /// Events in one call: enough to hide a round trip at full rate.
 const BATCH_RECORDS: usize = 512;
-/// Bytes in one call. The client library holds a call's messages once more.
+/// Bytes in one call. The connection holds a call's messages once more.
 const BATCH_BYTES: usize = 4 << 20;
 /// Calls at a time from one partition.
 const IN_FLIGHT: usize = 4;

@@ -6,23 +6,23 @@
 //! while it holds some whose answers it could hear.
 
 use std::collections::VecDeque;
-use std::pin::pin;
 
-use async_nats::jetstream::context::PublishAckFuture;
 use postrider_core::{Outcome, Record, Result};
 use postrider_transport::outcomes::Settled;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::connect::Link;
-use crate::sink::{Answer, End, Nats, crowded, lost, outcome};
+use crate::connect::{Link, receive_ack};
+use crate::error::RequestError;
+use crate::session::Pending;
+use crate::sink::{Answer, Nats, crowded, outcome};
 
 /// An event that has left, and what is known of it.
 struct Sent<'a> {
     place: usize,
     subject: String,
     in_time: Instant,
-    answer: <PublishAckFuture as IntoFuture>::IntoFuture,
+    answer: Pending<'a>,
     _permit: SemaphorePermit<'a>,
 }
 
@@ -38,8 +38,6 @@ impl Nats {
     ) -> Vec<Settled> {
         let mut settled = Vec::with_capacity(places.len());
         let mut sent: VecDeque<Sent<'_>> = VecDeque::with_capacity(places.len());
-        let down = pin!(link.liveness().wait_until_down());
-        let mut end = End::of(down);
         for place in places {
             let Some(record) = records.get(place) else { continue };
             let permit = loop {
@@ -52,12 +50,12 @@ impl Nats {
                     let permit = timeout_at(until, self.under_way.acquire()).await;
                     break permit.ok().and_then(Result::ok);
                 };
-                let answer = timeout_at(first.in_time, &mut first.answer);
+                let answer = timeout_at(first.in_time, receive_ack(&mut first.answer));
                 tokio::select! {
                     biased;
                     () = sleep_until(until) => break None,
                     permit = self.under_way.acquire() => break permit.ok(),
-                    answer = end.or(answer) => {
+                    answer = answer => {
                         if let Some(first) = sent.pop_front() {
                             settled.push(self.heard(link, first, answer).await);
                         }
@@ -65,7 +63,7 @@ impl Nats {
                 }
             };
             let leaves = match permit {
-                Some(permit) => self.leave(link, record, place, permit, &mut end).await,
+                Some(permit) => self.leave(link, record, place, permit).await,
                 None => Err(crowded()),
             };
             match leaves {
@@ -74,40 +72,32 @@ impl Nats {
             }
         }
         for mut one in sent {
-            let answer = end.or(timeout_at(one.in_time, &mut one.answer)).await;
+            let answer = timeout_at(one.in_time, receive_ack(&mut one.answer)).await;
             settled.push(self.heard(link, one, answer).await);
         }
         settled
     }
 
-    /// Hands one event to the client library.
+    /// Hands one event to the connection.
     async fn leave<'a>(
         &self,
-        link: &Link,
+        link: &'a Link,
         record: &Record,
         place: usize,
         permit: SemaphorePermit<'a>,
-        end: &mut End<'_, impl Future<Output = ()>>,
     ) -> Result<Sent<'a>> {
         let (subject, publish) = self.message(link, record)?;
         let in_time = Instant::now() + self.timeout;
-        let left = link.context().send_publish(subject.clone(), publish);
-        match end.or(timeout_at(in_time, left)).await {
-            None => Err(lost(link)),
-            Some(Ok(Ok(answer))) => {
-                Ok(Sent { place, subject, in_time, answer: answer.into_future(), _permit: permit })
-            }
-            Some(Ok(Err(error))) => Err(self.failure(link, Some(error), &subject).await),
-            Some(Err(_)) => Err(self.failure(link, None, &subject).await),
+        let queued = timeout_at(in_time, link.publish(&subject, publish)).await;
+        match queued.unwrap_or(Err(RequestError::TimedOut)) {
+            Ok(answer) => Ok(Sent { place, subject, in_time, answer, _permit: permit }),
+            Err(error) => Err(self.failure(link, error, &subject).await),
         }
     }
 
     /// What came of waiting for the answer of one event.
-    async fn heard(&self, link: &Link, sent: Sent<'_>, answer: Option<Answer>) -> Settled {
-        let judged = match answer {
-            Some(answer) => self.judge(link, answer, &sent.subject).await,
-            None => Err(lost(link)),
-        };
+    async fn heard(&self, link: &Link, sent: Sent<'_>, answer: Answer) -> Settled {
+        let judged = self.judge(link, answer, &sent.subject).await;
         (sent.place, outcome(judged))
     }
 }

@@ -6,15 +6,10 @@
 //! before an earlier one that failed. Different keys don't wait for each other.
 
 use std::fmt;
-use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_nats::jetstream::context::{PublishError, PublishErrorKind};
-use async_nats::jetstream::message::PublishMessage;
-use async_nats::jetstream::publish::PublishAck;
-use futures_util::FutureExt;
 use postrider_core::{Error, Outcome, Record, Result, Unroutable};
 use postrider_encoding::{Encoder, Escape, Template};
 use postrider_transport::SharedConnection;
@@ -23,15 +18,16 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::NatsConfig;
-use crate::connect::Link;
+use crate::connect::{Link, Outgoing, receive_ack};
 use crate::encode::headers;
 use crate::error::{
-    beyond_the_server, beyond_the_stream, is_answer, is_beyond_the_stream, publish_error,
+    RequestError, answer_error, beyond_the_server, beyond_the_stream, is_beyond_the_stream,
+    no_stream_error,
 };
 use crate::login::Login;
 use crate::look;
 
-/// Events under way over all partitions. Below what the client library queues, so that the time
+/// Events under way over all partitions. Below what the connection queues, so that the time
 /// for an acknowledgement begins when the event leaves.
 const UNDER_WAY: usize = 2_000;
 /// Longest subject that every server takes together with the rest of its line, in bytes: a line
@@ -105,7 +101,7 @@ impl Nats {
     }
 
     /// The subject and the message of one event, which may be sent now.
-    pub(crate) fn message(&self, link: &Link, record: &Record) -> Result<(String, PublishMessage)> {
+    pub(crate) fn message(&self, link: &Link, record: &Record) -> Result<(String, Outgoing)> {
         let subject = self.subject.render(&record.event, Escape::Subject)?;
         if subject.len() > MAX_SUBJECT_BYTES {
             return Err(Error::permanent(format!(
@@ -114,49 +110,44 @@ impl Nats {
                 subject.len()
             )));
         }
+        // White space is escaped, but a header's value may be empty.
+        if subject.is_empty() {
+            return Err(Error::permanent(
+                "the event's subject is empty; add fixed text to subject",
+            ));
+        }
         let message = self.encoder.encode(record);
         let headers = headers(record, &message, self.stream.as_deref())?;
         if !link.is_up() {
-            return Err(Error::transient("the connection to NATS was lost before the event left"));
+            let error = Error::transient("the connection to NATS was lost before the event left");
+            return Err(link.unknown_fate(error));
         }
-        Ok((subject, PublishMessage::build().payload(message.body).headers(headers)))
+        Ok((subject, Outgoing { headers, payload: message.body }))
     }
 
     /// Sends one event and waits for its acknowledgement; `true` if the stream had it already.
     async fn acknowledged(&self, link: &Link, record: &Record) -> Result<bool> {
         let (subject, publish) = self.message(link, record)?;
-        let acknowledged =
-            async { link.context().send_publish(subject.clone(), publish).await?.await };
-        let down = pin!(link.liveness().wait_until_down());
-        let mut end = End::of(down);
-        match end.or(timeout(self.timeout, acknowledged)).await {
-            Some(answer) => self.judge(link, answer, &subject).await,
-            None => Err(lost(link)),
-        }
+        let ack = async { receive_ack(&mut link.publish(&subject, publish).await?).await };
+        self.judge(link, timeout(self.timeout, ack).await, &subject).await
     }
 
     /// What an answer, or none in time, means; `true` if the stream had the event already.
     pub(crate) async fn judge(&self, link: &Link, answer: Answer, subject: &str) -> Result<bool> {
-        match answer {
-            Ok(Ok(ack)) => {
+        match answer.unwrap_or(Err(RequestError::TimedOut)) {
+            Ok(is_duplicate) => {
                 link.liveness().record_answer();
-                Ok(ack.duplicate)
+                Ok(is_duplicate)
             }
-            Ok(Err(error)) => Err(self.failure(link, Some(error), subject).await),
-            Err(_) => Err(self.failure(link, None, subject).await),
+            Err(error) => Err(self.failure(link, error, subject).await),
         }
     }
 
-    /// What an answer that is no acknowledgement means, or none in time.
-    pub(crate) async fn failure(
-        &self,
-        link: &Link,
-        answer: Option<PublishError>,
-        subject: &str,
-    ) -> Error {
-        match answer.filter(|error| error.kind() != PublishErrorKind::TimedOut) {
-            Some(error) => self.refused(link, error, subject).await,
-            None => {
+    /// Returns the error of an event that was not acknowledged.
+    pub(crate) async fn failure(&self, link: &Link, error: RequestError, subject: &str) -> Error {
+        match &error {
+            RequestError::Lost => lost(link),
+            RequestError::TimedOut => {
                 link.liveness().retire_if_silent_for(self.timeout);
                 let silent = format!(
                     "the subject {subject} was not acknowledged within {} ms; whether a stream has \
@@ -166,39 +157,33 @@ impl Nats {
                 // One stream alone may be silent.
                 link.unknown_fate(Error::throttled(silent))
             }
-        }
-    }
-
-    /// What a refusal means.
-    async fn refused(&self, link: &Link, error: PublishError, subject: &str) -> Error {
-        match error.kind() {
             // A stream without a leader does not answer either; it must not park anything.
-            PublishErrorKind::StreamNotFound => {
+            RequestError::NoResponders => {
                 link.liveness().record_answer();
                 let parks = self.unroutable == Unroutable::Park && link.has_no(subject).await;
                 let how = if parks { Unroutable::Park } else { Unroutable::Retry };
-                publish_error(error, subject, how)
+                no_stream_error(subject, how)
             }
-            PublishErrorKind::MaxPayloadExceeded => self.too_large(link, error).await,
-            _ if is_beyond_the_stream(&error) => {
+            RequestError::TooLarge { .. } => self.too_large(link, error).await,
+            RequestError::Refused(answer) if is_beyond_the_stream(answer) => {
                 link.liveness().record_answer();
                 let limit = link.max_message_bytes(self.stream.as_deref(), subject).await;
                 beyond_the_stream(error, limit)
             }
-            _ => {
-                match is_answer(&error) {
-                    true => link.liveness().record_answer(),
-                    // The client has ended; nobody would tell about it.
-                    false => link.liveness().retire(),
-                }
-                publish_error(error, subject, self.unroutable)
+            RequestError::Refused(answer) => {
+                link.liveness().record_answer();
+                answer_error(answer, self.unroutable)
+            }
+            RequestError::Malformed => {
+                link.liveness().retire();
+                Error::transient("send an event to NATS").with_source(error)
             }
         }
     }
 
     /// What an event beyond the server's limit meets. That may have been raised since it was
     /// learned, so that the event is given up by a limit of just now alone.
-    async fn too_large(&self, link: &Link, error: PublishError) -> Error {
+    async fn too_large(&self, link: &Link, error: RequestError) -> Error {
         if link.is_fresh() {
             return beyond_the_server(error);
         }
@@ -217,7 +202,7 @@ impl Nats {
     /// may lose or repeat by its settings is logged.
     pub(crate) async fn look(&self, link: &Link) -> Result<()> {
         let named = self.stream.as_deref();
-        let found = look::stream(link.context(), named, self.subject.constant()).await?;
+        let found = look::stream(link, named, self.subject.constant()).await?;
         let Some(info) = found else { return Ok(()) };
         let window = u64::try_from(info.config.duplicate_window.as_millis()).unwrap_or(u64::MAX);
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
@@ -266,7 +251,7 @@ pub(crate) fn outcome(judged: Result<bool>) -> Outcome {
 }
 
 /// The error of an event whose connection ended before its answer came.
-pub(crate) fn lost(link: &Link) -> Error {
+fn lost(link: &Link) -> Error {
     let lost = "the connection to NATS was lost; whether the stream has the event is unknown";
     link.unknown_fate(Error::transient(lost))
 }
@@ -277,34 +262,7 @@ pub(crate) fn crowded() -> Error {
 }
 
 /// What comes of waiting for an acknowledgement.
-pub(crate) type Answer = Result<Result<PublishAck, PublishError>, Elapsed>;
-
-/// The end of the connection, for many waits.
-pub(crate) struct End<'a, D> {
-    down: Pin<&'a mut D>,
-    came: bool,
-}
-
-impl<'a, D: Future<Output = ()>> End<'a, D> {
-    pub(crate) fn of(down: Pin<&'a mut D>) -> Self {
-        Self { down, came: false }
-    }
-
-    /// What comes of a wait; None if the connection ended before.
-    pub(crate) async fn or<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
-        if self.came {
-            return wait.now_or_never();
-        }
-        tokio::select! {
-            biased;
-            came = wait => Some(came),
-            () = &mut self.down => {
-                self.came = true;
-                None
-            }
-        }
-    }
-}
+pub(crate) type Answer = Result<Result<bool, RequestError>, Elapsed>;
 
 impl fmt::Debug for Nats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

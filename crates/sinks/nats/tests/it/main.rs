@@ -4,6 +4,7 @@
 //! tested beside it.
 //! Invariant: every test has a server of its own, and reads what arrived from its stream.
 
+mod bounds;
 mod failures;
 mod guide;
 mod middle;

@@ -1,0 +1,142 @@
+//! From an address to a connection that is logged in.
+//!
+//! What lives here: the server's greeting, TLS, and the login. What does not: the settings
+//! (`login.rs`), and everything after the login (`session.rs`).
+//! Invariant: no byte that arrived before TLS is read as if TLS had protected it.
+
+use std::io;
+
+use async_nats::{ServerAddr, ServerInfo};
+use postrider_core::{Error, Result};
+use postrider_transport::{
+    CutOnDrop, MAX_LOGIN_BYTES, Socket, Stream, connect_tcp, describe_violation,
+};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::login::Login;
+use crate::wire::{Frame, MALFORMED, parse_frame};
+
+/// Room for one read, in bytes.
+const READ_BYTES: usize = 32 << 10;
+/// NATS's default `max_payload`, in bytes, for a server that names none.
+const DEFAULT_MAX_PAYLOAD_BYTES: usize = 1 << 20;
+
+/// A connection that is logged in.
+pub(crate) struct Connection {
+    pub(crate) cutter: CutOnDrop,
+    pub(crate) stream: Stream,
+    /// What arrived after the answer to the login.
+    pub(crate) unread: Vec<u8>,
+    /// The server's limit for a message with its headers, in bytes.
+    pub(crate) max_payload: usize,
+}
+
+/// Tries each server once. It starts at a random one, so that relays spread over a cluster.
+///
+/// # Errors
+/// `Transient`: that of the first server that refuses the login, or else that of the last.
+pub(crate) async fn connect(login: &Login) -> Result<Connection> {
+    let addresses = login.addresses();
+    let start = usize::from(Uuid::new_v4().as_bytes()[0]);
+    let mut last = Error::transient("connect to NATS: there is no server in the list");
+    for address in addresses.iter().cycle().skip(start).take(addresses.len()) {
+        last = match timeout(login.connect_timeout(), connect_to(address, login)).await {
+            Ok(Ok(connection)) => return Ok(connection),
+            Ok(Err(Failure::Login(error))) => return Err(error),
+            Ok(Err(Failure::Server(error))) => error,
+            Err(_) => Error::transient("connect to NATS: there was no answer in time"),
+        };
+    }
+    Err(last)
+}
+
+enum Failure {
+    /// The other servers would refuse the login too.
+    Login(Error),
+    Server(Error),
+}
+
+impl From<io::Error> for Failure {
+    fn from(cause: io::Error) -> Self {
+        Self::Server(Error::transient("connect to NATS").with_source(cause))
+    }
+}
+
+async fn connect_to(address: &ServerAddr, login: &Login) -> Result<Connection, Failure> {
+    let (mut socket, cutter) = Socket::new(connect_tcp(address.host(), address.port()).await?);
+    let mut unread = Vec::new();
+    let info = read_info(&mut socket, &mut unread).await?;
+    let needs_tls = address.tls_required() || info.tls_required;
+    let tls = needs_tls.then(|| login.load_tls()).transpose().map_err(Failure::Server)?;
+    if needs_tls {
+        unread.clear();
+    }
+    let mut stream = socket.into_stream(tls, address.host()).await.map_err(|cause| {
+        let error = Error::transient("connect to NATS: no TLS connection could be made");
+        Failure::Server(error.with_source(cause))
+    })?;
+    let mut options = login.build_options(&info.nonce).map_err(Failure::Server)?;
+    options["tls_required"] = needs_tls.into();
+    stream.write_all(format!("CONNECT {options}\r\nPING\r\n").as_bytes()).await?;
+    stream.flush().await?;
+    read_pong(&mut stream, &mut unread).await?;
+    let max_payload =
+        if info.max_payload == 0 { DEFAULT_MAX_PAYLOAD_BYTES } else { info.max_payload };
+    Ok(Connection { cutter, stream, unread, max_payload })
+}
+
+async fn read_info(socket: &mut Socket, unread: &mut Vec<u8>) -> io::Result<ServerInfo> {
+    loop {
+        match parse_frame(unread).map_err(describe_violation)? {
+            Some((Frame::Info(json), length)) => {
+                let info = parse_info(json);
+                unread.drain(..length);
+                return info;
+            }
+            Some((Frame::Error(text), _)) => return Err(io::Error::other(text)),
+            Some(_) => return Err(describe_violation(MALFORMED)),
+            None => read_more(socket, unread).await?,
+        }
+    }
+}
+
+/// Waits for the answer to the `PING` behind the login: the server sends no other confirmation.
+async fn read_pong(stream: &mut Stream, unread: &mut Vec<u8>) -> Result<(), Failure> {
+    let mut start = 0;
+    while unread.len() <= MAX_LOGIN_BYTES {
+        match parse_frame(&unread[start..]).map_err(describe_violation)? {
+            Some((Frame::Pong, length)) => {
+                unread.drain(..start + length);
+                return Ok(());
+            }
+            Some((Frame::Error(text), _)) => {
+                if !text.eq_ignore_ascii_case("authorization violation") {
+                    return Err(io::Error::other(text).into());
+                }
+                let error = Error::transient("connect to NATS: the login is refused");
+                return Err(Failure::Login(error.with_source(text.to_owned())));
+            }
+            Some((_, length)) => start += length,
+            None => read_more(stream, unread).await?,
+        }
+    }
+    Err(describe_violation("more than 256 KiB before the login was complete").into())
+}
+
+pub(crate) fn parse_info(json: &str) -> io::Result<ServerInfo> {
+    serde_json::from_str(json).map_err(|_| describe_violation("a malformed INFO"))
+}
+
+/// Appends at least one byte to `unread`. Nothing is lost if it is cancelled.
+pub(crate) async fn read_more(
+    stream: &mut (impl AsyncRead + Unpin),
+    unread: &mut Vec<u8>,
+) -> io::Result<()> {
+    unread.reserve(READ_BYTES);
+    if stream.read_buf(unread).await? == 0 {
+        return Err(io::Error::other("the server closed the connection"));
+    }
+    Ok(())
+}

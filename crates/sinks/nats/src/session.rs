@@ -1,0 +1,248 @@
+//! Requests and their answers on one connection.
+//!
+//! What lives here: the task that writes requests, reads answers and exchanges pings. What does
+//! not: the login (`handshake.rs`), and what an answer means (`connect.rs`).
+//! Invariant: only an answer that somebody waits for is kept, and only up to that request's limit.
+//! A session never reconnects, so it cannot send an event after the relay has given it up.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use postrider_transport::{Allowance, CutOnDrop, Cutter, Liveness, Stream, describe_violation};
+use tokio::io::{AsyncWriteExt, BufWriter, ReadHalf, WriteHalf, split};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use uuid::Uuid;
+
+use crate::error::RequestError;
+use crate::handshake::{Connection, parse_info, read_more};
+use crate::wire::{Frame, LINE_END, parse_frame};
+
+/// Requests that may wait to be written: more than the events in flight.
+const QUEUED_REQUESTS: usize = 2_048;
+/// Small requests are written together up to this many bytes.
+const WRITE_BYTES: usize = 64 << 10;
+/// The connection ends after this many unanswered pings.
+const MAX_PINGS: u32 = 2;
+/// The least time that a server gets to answer a ping.
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The least that an unrequested frame counts as, in bytes.
+const MIN_NOTICE_BYTES: usize = 64;
+
+/// One connection. Dropping it cuts the connection.
+pub(crate) struct Session {
+    /// First, so that it cuts before the task closes the socket in the usual way.
+    _cutter: CutOnDrop,
+    _task: JoinSet<()>,
+    queue: mpsc::Sender<(String, Bytes)>,
+    next_id: AtomicU64,
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// How the subjects of answers start. It is random, so no other connection's answer fits.
+    inbox: String,
+    liveness: Liveness,
+    state: Mutex<State>,
+    send_ping: Notify,
+    send_pong: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: HashMap<u64, Waiter>,
+    /// For frames that nobody waits for.
+    allowance: Allowance,
+    /// The server's last error, which names no request, or why the connection ended.
+    complaint: Option<String>,
+}
+
+struct Waiter {
+    max_bytes: usize,
+    sender: oneshot::Sender<Result<Vec<u8>, RequestError>>,
+}
+
+/// A message that asks for an answer.
+pub(crate) struct Request<'a> {
+    /// Must not contain white space.
+    pub(crate) subject: &'a str,
+    /// The encoded headers, or an empty text.
+    pub(crate) headers: &'a str,
+    pub(crate) payload: Bytes,
+    pub(crate) max_answer_bytes: usize,
+}
+
+/// A request in flight. Dropping it discards the answer.
+pub(crate) struct Pending<'a> {
+    id: u64,
+    receiver: oneshot::Receiver<Result<Vec<u8>, RequestError>>,
+    shared: &'a Shared,
+}
+
+impl Pending<'_> {
+    /// Waits for the answer's payload. It may be cancelled and called again until it returns.
+    pub(crate) async fn receive(&mut self) -> Result<Vec<u8>, RequestError> {
+        (&mut self.receiver).await.unwrap_or(Err(RequestError::Lost))
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if !self.receiver.is_terminated() {
+            self.shared.lock().waiting.remove(&self.id);
+        }
+    }
+}
+
+impl Session {
+    /// Starts the task. It ends the connection after three times `ping_interval` of silence.
+    pub(crate) fn start(connection: Connection, ping_interval: Duration) -> Self {
+        let Connection { cutter, stream, unread, .. } = connection;
+        let inbox = format!("_INBOX.{}.", Uuid::new_v4().simple());
+        let shared = Arc::new(Shared { inbox, ..Shared::default() });
+        let (queue, mut requests) = mpsc::channel(QUEUED_REQUESTS);
+        let session = Arc::clone(&shared);
+        let socket = Cutter::clone(&cutter);
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let (mut reader, mut writer) = split(stream);
+            let Err(cause) = tokio::select! {
+                end = session.read_frames(&mut reader, unread, ping_interval) => end,
+                end = session.write_requests(&mut writer, &mut requests) => end,
+            };
+            socket.cut();
+            // Before the waiters go, so that a later request fails instead of waiting.
+            drop(requests);
+            let mut state = session.lock();
+            let earlier = state.complaint.take().map(|text| text + "; ").unwrap_or_default();
+            state.complaint = Some(format!("{earlier}{cause}"));
+            session.liveness.mark_down();
+            state.waiting.clear();
+        });
+        Self { _cutter: cutter, _task: task, queue, next_id: AtomicU64::new(0), shared }
+    }
+
+    /// Queues a request. Requests leave in the order of these calls.
+    pub(crate) async fn send(&self, request: Request<'_>) -> Result<Pending<'_>, RequestError> {
+        let Request { subject, headers, payload, max_answer_bytes } = request;
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let inbox = &self.shared.inbox;
+        let total = headers.len() + payload.len();
+        let head = match headers.len() {
+            0 => format!("PUB {subject} {inbox}{id:016x} {total}\r\n"),
+            length => format!("HPUB {subject} {inbox}{id:016x} {length} {total}\r\n{headers}"),
+        };
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut state = self.shared.lock();
+            state.allowance.record_sent(head.len());
+            state.waiting.insert(id, Waiter { max_bytes: max_answer_bytes, sender });
+        }
+        let pending = Pending { id, receiver, shared: &self.shared };
+        self.queue.send((head, payload)).await.map_err(|_| RequestError::Lost)?;
+        Ok(pending)
+    }
+
+    pub(crate) fn liveness(&self) -> &Liveness {
+        &self.shared.liveness
+    }
+
+    /// Returns the server's last error or why the connection ended, once.
+    pub(crate) fn take_complaint(&self) -> Option<String> {
+        self.shared.lock().complaint.take()
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn write_requests(
+        &self,
+        writer: &mut WriteHalf<Stream>,
+        requests: &mut mpsc::Receiver<(String, Bytes)>,
+    ) -> io::Result<Infallible> {
+        let mut writer = BufWriter::with_capacity(WRITE_BYTES, writer);
+        writer.write_all(format!("SUB {}* 1\r\n", self.inbox).as_bytes()).await?;
+        let mut batch = Vec::new();
+        loop {
+            tokio::select! {
+                () = self.send_pong.notified() => writer.write_all(b"PONG\r\n").await?,
+                () = self.send_ping.notified() => writer.write_all(b"PING\r\n").await?,
+                1.. = requests.recv_many(&mut batch, QUEUED_REQUESTS) => {}
+            }
+            for (head, payload) in batch.drain(..) {
+                for part in [head.as_bytes(), &payload, LINE_END] {
+                    writer.write_all(part).await?;
+                }
+            }
+            writer.flush().await?;
+        }
+    }
+
+    async fn read_frames(
+        &self,
+        reader: &mut ReadHalf<Stream>,
+        mut unread: Vec<u8>,
+        ping_interval: Duration,
+    ) -> io::Result<Infallible> {
+        let ping_interval = ping_interval.max(MIN_PING_INTERVAL);
+        loop {
+            let mut rest = unread.as_slice();
+            while let Some((frame, length)) = parse_frame(rest).map_err(describe_violation)? {
+                self.handle_frame(&frame, length)?;
+                rest = &rest[length..];
+            }
+            unread.drain(..unread.len() - rest.len());
+            let since = Instant::now();
+            for pings in 0.. {
+                match timeout(ping_interval, read_more(reader, &mut unread)).await {
+                    Ok(read) => {
+                        read?;
+                        break;
+                    }
+                    Err(_) if pings < MAX_PINGS => self.send_ping.notify_one(),
+                    Err(_) => return Err(io::Error::other("the server does not answer pings")),
+                }
+            }
+            // An idle connection gets pings and news of the cluster: allow 8 kB for each second.
+            let waited_ms = usize::try_from(since.elapsed().as_millis()).unwrap_or(usize::MAX);
+            self.lock().allowance.record_sent(waited_ms);
+        }
+    }
+
+    fn handle_frame(&self, frame: &Frame<'_>, length: usize) -> io::Result<()> {
+        match *frame {
+            Frame::Message { subject, payload } => {
+                if let Some(waiter) = self.take_waiter(subject) {
+                    // The caller may have stopped waiting just now.
+                    let _ = waiter.sender.send(match payload {
+                        Some(payload) if payload.len() <= waiter.max_bytes => Ok(payload.to_vec()),
+                        Some(_) => Err(RequestError::Malformed),
+                        None => Err(RequestError::NoResponders),
+                    });
+                    return Ok(());
+                }
+            }
+            // The server is about to stop.
+            Frame::Info(json) if parse_info(json)?.lame_duck_mode => self.liveness.retire(),
+            Frame::Error(text) => self.lock().complaint = Some(text.to_owned()),
+            Frame::Ping => self.send_pong.notify_one(),
+            Frame::Info(_) | Frame::Pong | Frame::Ok => {}
+        }
+        self.lock().allowance.spend(length.max(MIN_NOTICE_BYTES)).map_err(describe_violation)
+    }
+
+    fn take_waiter(&self, subject: &str) -> Option<Waiter> {
+        let id = u64::from_str_radix(subject.strip_prefix(&self.inbox)?, 16).ok()?;
+        self.lock().waiting.remove(&id)
+    }
+}

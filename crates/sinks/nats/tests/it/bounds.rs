@@ -1,0 +1,86 @@
+//! A hostile server meets the limits of the NATS sink.
+//!
+//! What lives here: a case for each limit. What does not: the attacks that all adapters share.
+//! Invariant: the error names the limit, so a timeout cannot pass for a refusal.
+
+use std::time::Duration;
+
+use postrider_core::{ErrorKind, Secret, Sink};
+use postrider_servers::hostile::{Attack, Peer, Protocol, Script};
+
+use crate::{config, confirm, fail, one, sink};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const ACK: &str = r#"{"stream":"a","seq":1}"#;
+
+fn log_in() -> Script {
+    Script::new().send("INFO {}\r\n").receive_until("PING\r\n").send("PONG\r\n")
+}
+
+fn await_event() -> Script {
+    log_in().receive_until("HPUB events.orders ")
+}
+
+/// Answers a request, which starts at its reply subject.
+fn reply(request: &[u8], body: &str) -> Vec<u8> {
+    let request = String::from_utf8_lossy(request);
+    let inbox = request.split(' ').next().unwrap();
+    format!("MSG {inbox} 1 {}\r\n{body}\r\n", body.len()).into_bytes()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_breaks_a_limit_is_refused_with_the_reason() {
+    let play = |attack, variant| Protocol::Nats.scripts(attack).remove(variant);
+
+    for (script, reason) in [
+        (play(Attack::EndlessFrame, 0), "a line of more than 64 KiB"),
+        (play(Attack::PreLoginFlood, 0), "before the login"),
+        (play(Attack::EndlessFrameAfterLogin, 0), "a message of more than 512 KiB"),
+        (play(Attack::EndlessFrameAfterLogin, 1), "a line of more than 64 KiB"),
+        (play(Attack::FloodAfterLogin, 0), "far more data"),
+        (play(Attack::FloodAfterLogin, 1), "far more data"),
+        (await_event().send("HMSG a 1 9 1\r\nx\r\n"), "not the NATS protocol"),
+        (await_event().send("-ERR\r\n").close(), "closed the connection"),
+        (await_event().answer(|to| reply(to, "{}")), "malformed"),
+        (await_event().answer(|to| reply(to, &format!("{ACK:5000}"))), "too large"),
+    ] {
+        let peer = Peer::play(script).unwrap();
+        let config = config(format!("nats://127.0.0.1:{}", peer.port()));
+        let sink = sink(&config.timeout(TIMEOUT).connect_timeout(TIMEOUT));
+        let error = fail(&sink, &one("a", 1)).await;
+        assert!(error.chain().contains(reason), "{reason}: {}", error.chain());
+        assert_eq!(error.kind(), ErrorKind::Transient);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_name_from_the_server_cannot_add_a_command() {
+    let names = |to: &[u8]| reply(to, r#"{"total":1,"streams":["a b 0\r\n\r\nPUB c"]}"#);
+    let peer = Peer::play(log_in().receive_until("STREAM.NAMES ").answer(names)).unwrap();
+    let config = config(format!("nats://127.0.0.1:{}", peer.port())).subject("a");
+    let error = sink(&config.timeout(TIMEOUT)).check().await.unwrap_err().chain();
+    assert!(error.contains("malformed"), "{error}");
+}
+
+/// The good server wants a token, and an answer to its ping. It then announces its shutdown.
+#[tokio::test]
+async fn the_sink_passes_a_hostile_server_and_leaves_one_that_stops() {
+    let greeted = Script::new().send("INFO {}\r\n").receive_until(r#""auth_token":"t""#);
+    let script = greeted.send("PONG\r\n").receive_until("HPUB events.orders ");
+    let script = script.send("INFO {\"ldm\":true}\r\n").answer(|to| reply(to, ACK));
+    let good = Peer::play(script.send("PING\r\n").receive_until("PONG\r\n").close()).unwrap();
+    let bad = Peer::start(Protocol::Nats, Attack::EndlessFrame).unwrap();
+    let mut config = config(format!("nats://t@127.0.0.1:{}", good.port()));
+    config.servers.push(Secret::new(format!("nats://127.0.0.1:{}", bad.port())));
+    let sink = sink(&config.timeout(TIMEOUT).connect_timeout(TIMEOUT));
+    for number in 1..=8 {
+        confirm(&sink, &one("a", number)).await;
+        assert_eq!(good.connections(), number);
+    }
+    let pong = async {
+        while good.attacks() == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, pong).await.unwrap();
+}
