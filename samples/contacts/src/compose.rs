@@ -45,6 +45,7 @@ async fn build_service(config: Config) -> anyhow::Result<Service> {
         documents,
         clock: Arc::new(SystemClock),
         preconditions: config.preconditions,
+        hosts: config.hosts,
         receiver: Receiver::new(verifier, journal),
         draining: CancellationToken::new(),
     }))

@@ -82,11 +82,18 @@ pub struct Config {
     /// The secrets that the sender of webhooks signs with; several while they are rotated. Without
     /// any, the receiver's path answers 404.
     pub webhook_secrets: Vec<Secret>,
+    /// The host names under which clients reach the service, besides `localhost` and IP addresses.
+    pub hosts: Vec<String>,
 }
 
 impl Config {
     /// A store, and the defaults.
     pub fn new(store: StoreConfig) -> Self {
-        Self { store, preconditions: Preconditions::default(), webhook_secrets: Vec::new() }
+        Self {
+            store,
+            preconditions: Preconditions::default(),
+            webhook_secrets: Vec::new(),
+            hosts: Vec::new(),
+        }
     }
 }

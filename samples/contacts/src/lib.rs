@@ -2,7 +2,8 @@
 //!
 //! What lives here: the service as a library, so that a demonstration can run it in its own
 //! process. What does not: the relay that delivers its events, which runs beside it.
-//! Invariant: of Postrider this crate names the façade `postrider` only.
+//! Invariant: for its outbox this crate names only the facade `postrider`. `postrider-http` is
+//! just its web server; any other would do.
 
 mod api;
 mod compose;
@@ -12,7 +13,6 @@ mod page;
 mod problem;
 mod receiver;
 mod router;
-mod server;
 mod service;
 mod trace;
 mod values;

@@ -6,6 +6,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -50,6 +51,9 @@ struct Args {
     /// Address and port to listen on.
     #[arg(long, default_value = "127.0.0.1:8080", env = "CONTACTS_LISTEN")]
     listen: SocketAddr,
+    /// A host name under which clients reach the service, besides localhost and IP addresses.
+    #[arg(long, value_name = "NAME", env = "CONTACTS_HOSTS", value_delimiter = ',')]
+    host: Vec<String>,
     /// A secret (whsec_…) that deliveries to /webhooks/contacts are signed with; several while
     /// they are rotated.
     #[arg(long, env = "CONTACTS_WEBHOOK_SECRET", value_delimiter = ',', hide_env_values = true)]
@@ -100,13 +104,19 @@ impl From<Args> for Config {
             if args.require_if_match { Preconditions::Required } else { Preconditions::Optional };
         let secrets = args.webhook_secret.into_iter().filter(|secret| !secret.is_empty());
         let webhook_secrets = secrets.map(Secret::new).collect();
-        Self { store, preconditions, webhook_secrets }
+        Self { store, preconditions, webhook_secrets, hosts: args.host }
     }
 }
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+async fn main() -> ExitCode {
+    let Err(error) = run(Args::parse()).await else { return ExitCode::SUCCESS };
+    // The text may come from a database server.
+    eprintln!("error: {}", format!("{error:#}").replace(char::is_control, " "));
+    ExitCode::FAILURE
+}
+
+async fn run(args: Args) -> anyhow::Result<()> {
     let level = tracing_subscriber::EnvFilter::try_from_default_env();
     tracing_subscriber::fmt()
         .with_env_filter(level.unwrap_or_else(|_| "info".into()))

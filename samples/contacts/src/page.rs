@@ -1,20 +1,15 @@
 //! The web pages: files built into the binary.
 //!
-//! What lives here: which path answers with which file, and the headers that keep a page from
-//! loading anything else. What does not: what the pages show, which they ask the API for.
+//! What lives here: which path answers with which file. What does not: what the pages show, which
+//! they ask the API for, and the security headers, which the server adds.
 //! Invariant: no page loads anything from another host, and no script stands inside a page.
 
 use axum::Router;
-use axum::http::{HeaderName, HeaderValue, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 
 use crate::service::Service;
-
-/// Allows this host's own files and requests, and nothing inline.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
-     frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -39,13 +34,5 @@ pub(crate) fn routes() -> Router<Service> {
 }
 
 fn file(media_type: &'static str, text: &'static str) -> Response {
-    let headers: [(HeaderName, HeaderValue); 5] = [
-        (header::CONTENT_TYPE, HeaderValue::from_static(media_type)),
-        // The files change with the binary only, which has no version in their addresses.
-        (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
-        (header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY)),
-        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
-        (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
-    ];
-    (headers, text).into_response()
+    ([(header::CONTENT_TYPE, media_type)], text).into_response()
 }

@@ -6,18 +6,24 @@
 use axum::Router;
 use axum::extract::FromRef;
 use axum::middleware::from_fn;
-use futures_util::future::BoxFuture;
+use postrider_http::ServerOptions;
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 
 use crate::config::Preconditions;
 use crate::problem::{Problem, answer_with_problems};
 use crate::service::Service;
 use crate::trace::continue_trace;
-use crate::{api, page, server};
+use crate::{api, page};
+
+/// The most open connections: half of the usual limit of file descriptors.
+const MAX_CONNECTIONS: usize = 512;
+/// Above the limit of every route, so that a route can name its own limit in its refusal.
+const MAX_BODY_BYTES: usize = 320 * 1024;
 
 impl Service {
     /// Everything the service answers: the API, the receiver and the pages.
+    ///
+    /// Only [`serve`](Self::serve) adds the checks of `Host` and `Origin` and the security headers.
     pub fn router(&self) -> Router {
         api::routes()
             .merge(page::routes())
@@ -31,19 +37,20 @@ impl Service {
     /// Serves until `stop` completes; then drains: requests under way are answered, and event
     /// streams end.
     pub async fn serve(&self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        let stopped = CancellationToken::new();
+        if listener.local_addr().is_ok_and(|address| !address.ip().is_loopback()) {
+            tracing::warn!("the service has no login and no TLS, and other hosts can reach it");
+        }
+        let mut options = ServerOptions::default();
+        options.hosts = self.hosts().to_vec();
+        options.max_connections = MAX_CONNECTIONS;
+        options.max_body_bytes = MAX_BODY_BYTES;
+        let draining = self.draining();
         let wait = async {
             stop.await;
-            stopped.cancel();
+            draining.cancel();
         };
-        tokio::join!(wait, self.serve_boxed(listener, stopped.clone()));
-    }
-
-    /// Not generic and boxed, so that the server is compiled here and not in each caller.
-    #[inline(never)]
-    fn serve_boxed(&self, listener: TcpListener, stop: CancellationToken) -> BoxFuture<'_, ()> {
-        let draining = self.draining().clone();
-        Box::pin(server::serve(listener, self.router(), draining, stop.cancelled_owned()))
+        let serving = postrider_http::serve(listener, self.router(), options, draining.clone());
+        tokio::join!(wait, serving);
     }
 }
 

@@ -34,6 +34,7 @@ pub(crate) struct Parts {
     pub(crate) documents: Arc<dyn DocumentStore>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) preconditions: Preconditions,
+    pub(crate) hosts: Vec<String>,
     pub(crate) receiver: Receiver,
     /// Cancelled when the server drains.
     pub(crate) draining: CancellationToken,
@@ -51,6 +52,10 @@ impl Service {
 
     pub(crate) fn preconditions(&self) -> Preconditions {
         self.0.preconditions
+    }
+
+    pub(crate) fn hosts(&self) -> &[String] {
+        &self.0.hosts
     }
 
     pub(crate) fn receiver(&self) -> &Receiver {
@@ -259,6 +264,7 @@ mod tests {
     fn service(failure: fn() -> DocumentError) -> (Service, Arc<Failing>) {
         let documents = Arc::new(Failing { commits: AtomicU32::new(0), failure });
         let service = Service::new(Parts {
+            hosts: Vec::new(),
             documents: documents.clone(),
             clock: Arc::new(SystemClock),
             preconditions: Preconditions::default(),

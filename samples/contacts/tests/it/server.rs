@@ -90,7 +90,7 @@ async fn a_stop_answers_requests_under_way_and_does_not_wait_for_idle_clients() 
     let body = john("John").to_string();
     let (first, rest) = body.split_at(10);
     let head = format!(
-        "POST /api/contacts HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\n\
+        "POST /api/contacts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
          content-length: {}\r\n\r\n{first}",
         body.len()
     );
@@ -143,5 +143,21 @@ async fn bytes_that_are_no_http_end_their_connection_only() {
     let answer = Answer::of(service.request(Method::GET, &longest)).await;
     assert!(answer.status.is_client_error(), "{answer:?}");
     service.create("John").await;
+    service.stop().await;
+}
+
+#[tokio::test]
+async fn other_sites_can_neither_read_nor_delete_contacts() {
+    let kept = Running::start().await.stop().await;
+    let service = Running::on(kept, |config| config.hosts = vec!["crm.example".into()]).await;
+    let (path, _) = service.create("John").await;
+    for (method, name, value, status) in [
+        (Method::GET, "host", "evil.example", 421),
+        (Method::DELETE, "origin", "http://evil.example", 403),
+        (Method::GET, "host", "crm.example", 200),
+    ] {
+        let answer = Answer::of(service.request(method, &path).header(name, value)).await;
+        assert_eq!(answer.status.as_u16(), status, "{name}: {value}");
+    }
     service.stop().await;
 }

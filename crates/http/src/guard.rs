@@ -1,0 +1,108 @@
+//! What happens to every request before its handler, and to every answer after it.
+//!
+//! What lives here: the checks of `Host` and `Origin`, reading the body, and security headers. What
+//! does not: connections (`server.rs`).
+//! Invariant: a refusal repeats nothing that the client has sent.
+
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt;
+use tokio::time::timeout;
+
+use crate::options::ServerOptions;
+
+/// Pages load only this server's files and nothing inline. No other site may embed an answer.
+const SECURITY_HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-resource-policy", "same-origin"),
+    // With `no-referrer`, a browser may send `Origin: null` for our own pages.
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Why a request does not reach its handler. The text needs no escapes in JSON.
+pub(crate) struct Refusal(StatusCode, &'static str);
+
+const UNKNOWN_HOST: Refusal = Refusal(
+    StatusCode::MISDIRECTED_REQUEST,
+    "this server does not know the name in Host; use its IP address, or add the name to its hosts",
+);
+const FOREIGN_ORIGIN: Refusal = Refusal(
+    StatusCode::FORBIDDEN,
+    "Origin differs from Host; other sites may not call this server, and a proxy must keep Host",
+);
+const SLOW_BODY: Refusal = Refusal(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
+const LARGE_BODY: Refusal = Refusal(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large");
+const BROKEN_BODY: Refusal = Refusal(StatusCode::BAD_REQUEST, "the body is cut off or malformed");
+
+impl IntoResponse for Refusal {
+    /// Builds a problem document (RFC 9457).
+    fn into_response(self) -> Response {
+        let Self(status, detail) = self;
+        let headers =
+            [(header::CONTENT_TYPE, "application/problem+json"), (header::CONNECTION, "close")];
+        let body = format!("{{\"status\":{},\"detail\":\"{detail}\"}}\n", status.as_u16());
+        (status, headers, body).into_response()
+    }
+}
+
+/// Checks the request and returns it with its whole body in memory.
+pub(crate) async fn admit(request: Request, options: &ServerOptions) -> Result<Request, Refusal> {
+    let (head, body) = request.into_parts();
+    check_site(&head.headers, &options.hosts)?;
+    let body = timeout(options.body_timeout, read_body(body, options.max_body_bytes)).await;
+    Ok(Request::from_parts(head, body.map_err(|_| SLOW_BODY)??))
+}
+
+/// Refuses what a browser sends for another site. A request without `Host` is not from a browser.
+fn check_site(headers: &HeaderMap, names: &[String]) -> Result<(), Refusal> {
+    if !headers.get_all(header::HOST).iter().all(|host| is_own_host(host, names)) {
+        return Err(UNKNOWN_HOST);
+    }
+    let is_own_origin = |origin: &HeaderValue| {
+        let origin = origin.as_bytes();
+        let site = origin.strip_prefix(b"http://").or(origin.strip_prefix(b"https://"));
+        site.zip(headers.get(header::HOST))
+            .is_some_and(|(site, host)| site.eq_ignore_ascii_case(host.as_bytes()))
+    };
+    headers.get_all(header::ORIGIN).iter().all(is_own_origin).then_some(()).ok_or(FOREIGN_ORIGIN)
+}
+
+/// An attacker can point a name at this server (DNS rebinding), but not an IP address.
+fn is_own_host(value: &HeaderValue, names: &[String]) -> bool {
+    let Ok(authority) = Authority::try_from(value.as_bytes()) else { return false };
+    let host = authority.host();
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || host.eq_ignore_ascii_case("localhost")
+        || names.iter().any(|name| name.eq_ignore_ascii_case(host))
+}
+
+async fn read_body(body: Body, max_bytes: usize) -> Result<Body, Refusal> {
+    let mut chunks = body.into_data_stream();
+    let mut whole = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|_| BROKEN_BODY)?;
+        if whole.len() + chunk.len() > max_bytes {
+            return Err(LARGE_BODY);
+        }
+        whole.extend_from_slice(&chunk);
+    }
+    Ok(whole.into())
+}
+
+/// Adds each security header that the handler has not set itself.
+pub(crate) fn add_security_headers(response: &mut Response) {
+    for (name, value) in SECURITY_HEADERS {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+}

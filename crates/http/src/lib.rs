@@ -1,0 +1,12 @@
+//! An HTTP/1.1 server for ports that strangers and browsers can reach.
+//!
+//! What lives here: time-outs, limits, the checks of `Host` and `Origin`, and security headers.
+//! What does not: routes, logins and TLS.
+//! Invariant: a handler only sees a complete request that no other web site has sent.
+
+mod guard;
+mod options;
+mod server;
+
+pub use options::ServerOptions;
+pub use server::serve;

@@ -1,0 +1,175 @@
+//! Accepts connections within limits, and drains them at the end.
+//!
+//! What lives here: the life of a connection. What does not: the checks of a request (`guard.rs`).
+//! Invariant: slow clients cannot lock others out, because a full server closes the connection that
+//! has waited longest. It never closes one while its handler runs.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderValue, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::guard;
+use crate::options::ServerOptions;
+
+/// The largest head of a request, and the size of a connection's buffers.
+const MAX_HEAD_BYTES: usize = 64 * 1024;
+/// Even a full server gives each client this long to send a request or to take an answer.
+const MIN_WAIT: Duration = Duration::from_millis(100);
+/// How often a full server looks for a connection to close.
+const EVICT_EVERY: Duration = Duration::from_millis(10);
+/// The longest wait for running requests after a stop.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a failed accept, which usually means that file descriptors have run out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Serves `router` until `stop` is cancelled, then waits up to 10 s for running requests.
+///
+/// Handlers must bound their own time. A full server may cut an answer that is a stream.
+#[inline(never)]
+pub fn serve(
+    listener: TcpListener,
+    router: Router,
+    options: ServerOptions,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    let router = TowerToHyperService::new(router);
+    let server = Server { router, options, stop, is_full: AtomicBool::new(false) };
+    // Boxed, so that the server is compiled here and not in each caller.
+    Box::pin(accept_until_stop(listener, Arc::new(server)))
+}
+
+struct Server {
+    router: TowerToHyperService<Router>,
+    options: ServerOptions,
+    stop: CancellationToken,
+    is_full: AtomicBool,
+}
+
+/// What the accepting task knows of one connection.
+struct Slot {
+    /// Since when the connection waits for its client; `None` while a handler runs.
+    waiting_since: Mutex<Option<Instant>>,
+    evict: Notify,
+}
+
+impl Slot {
+    fn lock_waiting_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn can_evict(&self) -> bool {
+        self.lock_waiting_since().is_some_and(|since| since.elapsed() >= MIN_WAIT)
+    }
+}
+
+async fn accept_until_stop(listener: TcpListener, server: Arc<Server>) {
+    let mut tasks = JoinSet::new();
+    let mut slots: Vec<Weak<Slot>> = Vec::new();
+    loop {
+        slots.retain(|slot| slot.strong_count() > 0);
+        let is_full = slots.len() >= server.options.max_connections.max(2);
+        server.is_full.store(is_full, Ordering::Relaxed);
+        if is_full {
+            evict_longest_waiting(&slots);
+        }
+        tokio::select! {
+            biased;
+            () = server.stop.cancelled() => break,
+            Some(_) = tasks.join_next() => {}
+            () = sleep(EVICT_EVERY), if is_full => {}
+            accepted = listener.accept(), if !is_full => match accepted {
+                Ok((socket, _)) => {
+                    let waiting_since = Mutex::new(Some(Instant::now()));
+                    let slot = Arc::new(Slot { waiting_since, evict: Notify::new() });
+                    slots.push(Arc::downgrade(&slot));
+                    tasks.spawn(serve_connection(socket, Arc::clone(&server), slot));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "accept failed");
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+    drop(listener);
+    let drained = timeout(DRAIN_TIMEOUT, async { while tasks.join_next().await.is_some() {} });
+    if drained.await.is_err() {
+        tracing::warn!(open = tasks.len(), "connections cut after the drain timeout");
+    }
+}
+
+fn evict_longest_waiting(slots: &[Weak<Slot>]) {
+    let waiting = slots.iter().filter_map(Weak::upgrade).filter(|slot| slot.can_evict());
+    if let Some(slot) = waiting.min_by_key(|slot| *slot.lock_waiting_since()) {
+        slot.evict.notify_one();
+    }
+}
+
+async fn serve_connection(socket: TcpStream, server: Arc<Server>, slot: Arc<Slot>) {
+    let service = service_fn(|request| answer(request, &server, &slot));
+    let serving = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(server.options.head_timeout)
+        .max_header_size(MAX_HEAD_BYTES)
+        .max_buf_size(MAX_HEAD_BYTES)
+        .serve_connection(TokioIo::new(socket), service);
+    let mut serving = pin!(serving);
+    let ended = loop {
+        tokio::select! {
+            biased;
+            ended = serving.as_mut() => break ended,
+            () = server.stop.cancelled() => {
+                serving.as_mut().graceful_shutdown();
+                break serving.await;
+            }
+            // A request may have arrived since this connection was chosen.
+            () = slot.evict.notified() => if slot.can_evict() {
+                return;
+            }
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "connection ended early");
+    }
+}
+
+async fn answer(
+    request: Request<Incoming>,
+    server: &Server,
+    slot: &Slot,
+) -> Result<Response, Infallible> {
+    let mut response = match guard::admit(request.map(Body::new), &server.options).await {
+        Ok(request) => {
+            *slot.lock_waiting_since() = None;
+            let response = server.router.call(request).await?;
+            *slot.lock_waiting_since() = Some(Instant::now());
+            response
+        }
+        Err(refusal) => refusal.into_response(),
+    };
+    // Otherwise clients that keep sending requests would never give up their connections.
+    if server.is_full.load(Ordering::Relaxed) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    guard::add_security_headers(&mut response);
+    Ok(response)
+}
