@@ -53,6 +53,10 @@ impl Service {
         };
         let content = content.to_bytes();
         if let Some(path) = parts.uri.path().strip_prefix("/_emu/") {
+            // These paths need no key. Browsers name the site in every request that changes state.
+            if parts.headers.contains_key(hyper::header::ORIGIN) {
+                return Outcome::Answer(error(403, None, "web pages may not control the emulator"));
+            }
             return Outcome::Answer(admin::answer(self, &parts.method, path, &content).await);
         }
         let Some(request) = converted(base, &parts, &content) else {

@@ -50,6 +50,9 @@ impl Emulator {
         let failed = |source| Error::Listen { address: listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
+        if !address.ip().is_loopback() {
+            tracing::warn!(%address, "the emulator has no TLS, and other hosts can reach it");
+        }
         Self::spawn_tasks(config, listener, address)
     }
 

@@ -5,6 +5,8 @@
 //! Invariant: a change is written whole or not at all, and one emulator at a time has the file.
 
 use std::collections::HashMap;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,6 +78,8 @@ impl Store {
             problem: "open it",
             source: Some(source),
         };
+        // SQLite would create it with mode 0644. If this fails, SQLite reports the reason.
+        let _ = File::options().write(true).create_new(true).mode(0o600).open(path);
         let mut connection = Connection::open(path).map_err(failed)?;
         connection.busy_timeout(BUSY).map_err(failed)?;
         connection.pragma_update(None, "locking_mode", "exclusive").map_err(failed)?;

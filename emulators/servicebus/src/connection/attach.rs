@@ -103,7 +103,7 @@ impl Session {
         refusal: &Refusal,
         hands: &mut Hands,
     ) -> Result<(), Refusal> {
-        tracing::debug!(condition = %refusal.condition, why = %refusal.description, "refusing");
+        tracing::debug!(condition = %refusal.condition, why = ?refusal.description, "refusing");
         let mut answer = match attach.role {
             Role::Sender => mirror(attach, Role::Receiver),
             Role::Receiver => mirror(attach, Role::Sender),

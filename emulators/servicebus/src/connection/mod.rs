@@ -315,7 +315,7 @@ impl Connection {
     }
 
     fn close_with(&mut self, refusal: &Refusal) {
-        tracing::debug!(condition = %refusal.condition, why = %refusal.description, "closing");
+        tracing::debug!(condition = %refusal.condition, why = ?refusal.description, "closing");
         self.close(Some(refusal));
     }
 

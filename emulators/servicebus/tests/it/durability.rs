@@ -5,6 +5,7 @@
 //! Invariant: what a client was told counts, and nothing that it was not told is counted on.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,6 +59,7 @@ async fn an_orderly_restart_changes_nothing_but_locks() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("bus.db");
     let before = emulator(&data).await;
+    assert_eq!(data.metadata().expect("created").mode() & 0o777, 0o600);
     let mut client = client(&before).await;
     let posts = ["gone", "held", "deferred", "buried", "abandoned", "waits"].map(post);
     client.send("plain", posts).await.expect("they are taken");
