@@ -237,6 +237,10 @@ impl Words {
             config.hostaddr(address);
         }
         let socket = host.starts_with('/');
+        // The driver would connect to the address by TCP, and a socket never has TLS.
+        if socket && address.is_some() {
+            return Err(wrong("hostaddr", "it with a host name, not with the folder of a socket"));
+        }
         let target = address.map_or_else(|| host.clone(), |address| address.to_string());
         let tls = match self.tls {
             _ if socket => TlsMode::Disable,

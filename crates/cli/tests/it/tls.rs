@@ -102,8 +102,8 @@ fn webhook_follows_the_tls_rules() {
 
 #[test]
 fn servicebus_follows_the_tls_rules() {
-    let text = "Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=b;EntityPath=q";
-    Adapter::sink("servicebus", "", Preamble::None).check_all(
+    let text = "Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=SAS_KEY_VALUE";
+    Adapter::sink("servicebus", "entity = 'q'", Preamble::None).check_all(
         &format!("connection_string = '{text}'"),
         &format!("connection_string = '{text};UseDevelopmentEmulator=true'"),
     );

@@ -7,10 +7,13 @@
 use std::fmt;
 
 use postrider_core::{Error, Result, Secret};
+use postrider_transport::{check_plain_text, is_loopback};
 
 /// AMQP over TLS; plain AMQP (IANA).
 const TLS_PORT: u16 = 5_671;
 const PLAIN_PORT: u16 = 5_672;
+/// The key that Microsoft publishes for its emulator. It opens no real namespace.
+const EMULATOR_KEY: &str = "SAS_KEY_VALUE";
 
 /// Where to connect to, and as whom.
 #[derive(Clone)]
@@ -36,6 +39,23 @@ pub(crate) enum Credential {
 }
 
 impl ConnectionString {
+    /// Checks that an emulator on another host is allowed, and that it gets no real credential.
+    pub(crate) fn check_emulator(&self, allow_plain: bool) -> Result<()> {
+        if !self.emulator || is_loopback(&self.host) {
+            return Ok(());
+        }
+        let remedy = "remove UseDevelopmentEmulator";
+        match &self.credential {
+            Some(Credential::Key { key, .. }) if key.expose() == EMULATOR_KEY => {
+                check_plain_text("connection_string", &self.host, allow_plain, remedy)
+            }
+            _ => Err(Error::permanent(format!(
+                "connection_string: this would send real tokens to another host without TLS; \
+                 {remedy}, or use the emulator's SharedAccessKey={EMULATOR_KEY}"
+            ))),
+        }
+    }
+
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) that names the part.
     pub(crate) fn parse(text: &Secret) -> Result<Self> {

@@ -17,7 +17,6 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, by_key,
 };
 use postrider_encoding::Encoder;
-use postrider_transport::check_plain_text;
 use postrider_transport::tls::{self, Verify};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -107,6 +106,7 @@ impl ServiceBus {
     ) -> Result<Self> {
         let mut address = ConnectionString::parse(&config.address())?;
         let entity = config.resolve_entity(address.entity.as_deref())?;
+        address.check_emulator(config.tls.allow_plain)?;
         let ttl = config.token_ttl;
         let tokens = match (tokens, address.credential.take()) {
             (Some(tokens), None) => tokens,
@@ -125,8 +125,6 @@ impl ServiceBus {
             }
         };
         let tls = if address.emulator {
-            let remedy = "remove UseDevelopmentEmulator";
-            check_plain_text("connection_string", &address.host, config.tls.allow_plain, remedy)?;
             None
         } else {
             Some(Arc::new(tls::load(&config.tls, Verify::Full)?))

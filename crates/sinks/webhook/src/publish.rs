@@ -20,7 +20,7 @@ use postrider_encoding::Encoder;
 use postrider_transport::tls::{self, Verify};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Proxy, Response};
+use reqwest::{Client, Response};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -31,7 +31,7 @@ use crate::encode::{event_headers, fixed_headers};
 use crate::error::{resolve_error, status_error, transport_error};
 use crate::resolve::GuardedResolver;
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
-use crate::target::Target;
+use crate::target::{Target, parse_proxy};
 
 /// An answer's body is read only so that its connection can be used again.
 const MAX_ANSWER_BYTES: usize = 64 * 1024;
@@ -142,10 +142,7 @@ fn client(config: &WebhookConfig, target: &Target, resolver: GuardedResolver) ->
         .connect_timeout(config.connect_timeout)
         .pool_max_idle_per_host(config.concurrency);
     if let Some(proxy) = &config.proxy {
-        let proxy = Proxy::all(proxy.expose()).map_err(|cause| {
-            Error::permanent("proxy is no URL").with_source(cause.without_url())
-        })?;
-        builder = builder.proxy(proxy);
+        builder = builder.proxy(parse_proxy(proxy.expose(), config.tls.allow_plain)?);
     } else if target.is_plain_http() {
         // No authority is needed, and machines without any can still send to loopback.
         builder = builder.tls_certs_only([]);

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use postrider_core::{Error, Event, Result};
 use postrider_encoding::{Escape, Template};
 use postrider_transport::check_plain_text;
-use reqwest::Url;
+use reqwest::{Proxy, Url};
 
 use crate::address::is_public;
 use crate::config::WebhookConfig;
@@ -40,20 +40,12 @@ impl Target {
                 .with_source(cause)
         })?;
         let target = Self { template, base };
-        target.check_scheme(config.tls.allow_plain)?;
+        check_scheme("url", &target.base, config.tls.allow_plain)?;
         // A proxy does the connecting, and has rules of its own.
         if !config.allow_private && config.proxy.is_none() {
             target.check_address()?;
         }
         Ok(target)
-    }
-
-    fn check_scheme(&self, allow_plain: bool) -> Result<()> {
-        match self.base.scheme() {
-            "https" => Ok(()),
-            "http" => check_plain_text("url", self.host(), allow_plain, "use https://"),
-            scheme => Err(Error::permanent(format!("url has the scheme {scheme}; use https"))),
-        }
     }
 
     /// Names are checked when they are resolved, each time.
@@ -114,6 +106,25 @@ impl fmt::Debug for Target {
     /// Scheme, host and port only: path, query and user may hold secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}:{}", self.base.scheme(), self.host(), self.port())
+    }
+}
+
+/// Checks the address of a proxy. Without a scheme it means `http://`.
+pub(crate) fn parse_proxy(text: &str, allow_plain: bool) -> Result<Proxy> {
+    let refuse = || Error::permanent("proxy is no URL; give one such as https://proxy:3128");
+    let scheme = if text.contains("://") { "" } else { "http://" };
+    let url = Url::parse(&format!("{scheme}{text}")).map_err(|_| refuse())?;
+    // The client ignores a proxy with an unknown scheme, and connects without the address check.
+    check_scheme("proxy", &url, allow_plain)?;
+    Proxy::all(url).map_err(|_| refuse())
+}
+
+fn check_scheme(key: &str, url: &Url, allow_plain: bool) -> Result<()> {
+    let host = url.host_str().unwrap_or_default();
+    match url.scheme() {
+        "https" => Ok(()),
+        "http" => check_plain_text(key, host, allow_plain, "use https://"),
+        scheme => Err(Error::permanent(format!("{key} has the scheme {scheme}; use https"))),
     }
 }
 
