@@ -12,7 +12,7 @@
 
 use std::fs::{self, File, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Seek, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
@@ -23,6 +23,8 @@ use postrider_core::{Clock, Timestamp};
 use crate::config::JsonlConfig;
 use crate::rotation::{folder, rotated_name, surplus};
 
+/// The mode of a new file. It holds payloads, so other users may not read it.
+const FILE_MODE: u32 = 0o640;
 /// How long to wait for a writer that is cutting or renaming the file; both take microseconds.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 const LOCK_POLL: Duration = Duration::from_millis(1);
@@ -113,7 +115,8 @@ impl LogFile {
     fn open(&self) -> io::Result<File> {
         let path = &self.config.path;
         let known = path.try_exists()?;
-        let file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
+        let file =
+            OpenOptions::new().read(true).append(true).create(true).mode(FILE_MODE).open(path)?;
         if !file.metadata()?.is_file() {
             let text = "the path leads to no regular file; use \"-\" for standard output";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));

@@ -27,9 +27,29 @@ const CACHE_SIZE: i64 = -512;
 
 /// Opens a connection with the store's settings.
 pub(crate) fn connect(options: &SqliteConfig) -> Result<Connection> {
+    let is_new = !options.path.exists();
     let connection = Connection::open(&options.path).map_err(failed("open the database"))?;
+    if is_new {
+        hide_from_other_users(&connection);
+    }
     configure(&connection, options)?;
     Ok(connection)
+}
+
+/// Takes an empty database from mode 0644 to 0640. Its `-wal` and `-shm` files inherit that.
+///
+/// Creating the file ourselves is not safe: closing it would drop SQLite's locks in this process.
+fn hide_from_other_users(connection: &Connection) {
+    #[cfg(unix)]
+    if let Some(path) = connection.path()
+        && let Ok(facts) = std::fs::metadata(path)
+        && facts.len() == 0
+    {
+        use std::os::unix::fs::PermissionsExt;
+        let mode = facts.permissions().mode() & !0o007;
+        // Some file systems have no modes; the database works there too.
+        let _ = std::fs::set_permissions(path, PermissionsExt::from_mode(mode));
+    }
 }
 
 fn configure(connection: &Connection, options: &SqliteConfig) -> Result<()> {
