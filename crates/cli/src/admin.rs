@@ -4,6 +4,8 @@
 //! the relay's status.
 //! Invariant: read only, and never waits for the relay: a stalled one still answers.
 
+mod access;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +13,21 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use postrider_core::{Clock, RelayStore};
+use postrider_http::ServerOptions;
 use postrider_relay::{RelayStatus, SystemClock};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::access::{Role, find_role};
 use crate::compose::{Log, STATES};
-use crate::config::AdminConfig;
+use crate::config::{AdminConfig, Listen};
+use crate::output::escape;
 
 /// Where the listener is when nothing is said.
 const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9180);
@@ -39,13 +44,13 @@ const SECONDS: &[f64] =
 ///
 /// # Errors
 /// When the address can't be bound.
-pub(crate) async fn bind(config: AdminConfig) -> Result<Option<TcpListener>> {
-    let listener = match config {
-        AdminConfig::Off => return Ok(None),
-        AdminConfig::At(address) => TcpListener::bind(address).await.with_context(|| {
+pub(crate) async fn bind(config: &AdminConfig) -> Result<Option<TcpListener>> {
+    let listener = match config.listen {
+        Listen::Off => return Ok(None),
+        Listen::At(address) => TcpListener::bind(address).await.with_context(|| {
             format!("listen on {address}: choose another address with [admin] listen or --admin")
         })?,
-        AdminConfig::Usual => match TcpListener::bind(USUAL).await {
+        Listen::Usual => match TcpListener::bind(USUAL).await {
             Ok(listener) => listener,
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
                 let any_port = SocketAddr::new(USUAL.ip(), 0);
@@ -55,8 +60,11 @@ pub(crate) async fn bind(config: AdminConfig) -> Result<Option<TcpListener>> {
         },
     };
     let address = listener.local_addr().context("read the listener's address")?;
-    if !address.ip().is_loopback() {
-        tracing::warn!(%address, "the admin listener is open to the network, without a password");
+    if config.is_exposed() && !config.has_tokens() && !config.keys.public_metrics {
+        tracing::warn!(
+            "other hosts can reach the admin listener, so it answers only probes; for metrics, \
+             set [admin] viewer_token or public_metrics"
+        );
     }
     tracing::info!("metrics and health at http://{address}/metrics, /healthz, /readyz");
     Ok(Some(listener))
@@ -73,8 +81,8 @@ pub(crate) fn record_metrics() -> Result<PrometheusHandle> {
     builder.install_recorder().context("record metrics")
 }
 
-#[derive(Clone)]
 struct Admin {
+    config: AdminConfig,
     metrics: PrometheusHandle,
     status: RelayStatus,
 }
@@ -83,49 +91,40 @@ struct Admin {
 pub(crate) fn spawn(
     tasks: &mut JoinSet<()>,
     listener: TcpListener,
+    config: &AdminConfig,
     metrics: PrometheusHandle,
     status: RelayStatus,
     stop: CancellationToken,
 ) {
-    tasks.spawn(async move {
-        if let Err(error) = serve(listener, metrics, status, stop).await {
-            tracing::error!(error = format!("{error:#}"), "the admin listener ended");
-        }
-    });
-}
-
-async fn serve(
-    listener: TcpListener,
-    metrics: PrometheusHandle,
-    status: RelayStatus,
-    stop: CancellationToken,
-) -> Result<()> {
     let router = Router::new()
         .route("/metrics", get(render))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready))
-        .with_state(Admin { metrics, status });
-    axum::serve(listener, router)
-        .with_graceful_shutdown(stop.cancelled_owned())
-        .await
-        .context("serve the admin listener")
+        .with_state(Arc::new(Admin { config: config.clone(), metrics, status }));
+    let mut options = ServerOptions::default();
+    options.hosts.clone_from(&config.keys.hosts);
+    tasks.spawn(postrider_http::serve(listener, router, options, stop));
 }
 
-async fn render(State(admin): State<Admin>) -> Response {
+async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
+    if !admin.config.keys.public_metrics && find_role(&admin.config, &headers) < Role::Viewer {
+        let text = "send [admin] viewer_token as a bearer token, or set public_metrics = true\n";
+        let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
+        return (StatusCode::UNAUTHORIZED, challenge, text).into_response();
+    }
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (kind, admin.metrics.render()).into_response()
 }
 
-/// 200 when events can flow; else 503 with the reasons, a line each.
-async fn ready(State(admin): State<Admin>) -> Response {
+/// 200 when events can flow; else 503. A viewer also gets the reasons, a line each.
+async fn ready(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
     let snapshot = admin.status.snapshot();
     if snapshot.ready {
         return (StatusCode::OK, "ready\n").into_response();
     }
     let mut text = String::from("not ready\n");
-    for reason in &snapshot.reasons {
-        text.push_str(reason);
-        text.push('\n');
+    if find_role(&admin.config, &headers) >= Role::Viewer {
+        text.extend(snapshot.reasons.iter().map(|reason| format!("{}\n", escape(reason))));
     }
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }

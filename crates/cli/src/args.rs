@@ -146,6 +146,9 @@ pub(crate) struct DemoArgs {
     /// Where the contacts service listens; without it 127.0.0.1:8080 or a free port
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<SocketAddr>,
+    /// A host name under which browsers reach the page, besides localhost and IP addresses
+    #[arg(long, value_name = "NAME")]
+    pub(crate) host: Vec<String>,
 }
 
 /// `init`.

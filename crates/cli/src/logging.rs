@@ -1,13 +1,16 @@
 //! Log lines on standard error, and traces to a collector.
 //!
 //! What lives here: the subscriber, made once. What does not: what is logged.
-//! Invariant: logs never go to standard output, which belongs to the command's answer.
+//! Invariant: logs never go to standard output, which belongs to the command's answer. One event
+//! is one line, without control characters from its fields.
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use postrider_core::Sink;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
@@ -16,7 +19,7 @@ use crate::config::{LogConfig, LogFormat, TraceConfig, check_level};
 use crate::exit::Usage;
 #[cfg(feature = "otlp")]
 use crate::otlp;
-use crate::output::colors_wanted;
+use crate::output::{colors_wanted, escape, escape_json};
 
 /// Overrides the level that the configuration or the command chose.
 const LEVEL_VARIABLE: &str = "POSTRIDER_LOG";
@@ -74,6 +77,31 @@ fn with_others(directives: &str) -> String {
     whole
 }
 
+/// Formats the message and the fields of events and spans as usual, then escapes them.
+struct EscapedFields;
+
+impl<'a> FormatFields<'a> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        out.write_str(&escape(&text))
+    }
+}
+
+/// Standard error for lines of JSON. The subscriber writes each line in one call.
+struct EscapedJson;
+
+impl Write for EscapedJson {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(escape_json(&String::from_utf8_lossy(line)).as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
 /// Sets the process up to log and trace. Call once.
 ///
 /// # Errors
@@ -86,11 +114,13 @@ pub(crate) fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Trac
     check_level(&directives).map_err(|text| Usage(format!("{LEVEL_VARIABLE}: {text}")))?;
     let directives = with_others(&directives);
     let filter = EnvFilter::builder().parse(&directives).context("read the log level")?;
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let lines = tracing_subscriber::fmt::layer();
     let lines: Box<dyn Layer<Registry> + Send + Sync> = if log.format == LogFormat::Json {
+        let lines = lines.with_writer(|| EscapedJson);
         lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
     } else {
         let color = colors_wanted() && std::io::stderr().is_terminal();
+        let lines = lines.with_writer(io::stderr).fmt_fields(EscapedFields);
         lines.with_ansi(color).with_target(false).boxed()
     };
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));

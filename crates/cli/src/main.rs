@@ -10,6 +10,7 @@ mod compose;
 mod config;
 mod exit;
 mod failpoints;
+mod file_modes;
 mod logging;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -20,11 +21,13 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
+use postrider_settings::Problems;
 
 use crate::output::{Output, escape};
 
 fn main() -> ExitCode {
     let cli = args::Cli::parse();
+    file_modes::restrict_new_files();
     // Two providers may be linked in some builds; then rustls must be told which to take. An
     // error means that one is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
@@ -50,8 +53,9 @@ fn report(error: &anyhow::Error) {
     }
     for (depth, text) in layers.iter().enumerate() {
         let label = if depth == 0 { "error" } else { "  because" };
-        // Line breaks are our own (a list of problems); everything else may be anybody's text.
-        let lines: Vec<_> = text.lines().map(escape).collect();
+        // Only a list of problems has line breaks of our own. A server's could forge a line.
+        let is_list = error.is::<Problems>();
+        let lines: Vec<_> = text.split(|c| is_list && c == '\n').map(escape).collect();
         // Nobody may be there to read it: that changes nothing about the exit code.
         let _ = writeln!(std::io::stderr(), "{label}: {}", lines.join("\n"));
     }

@@ -15,10 +15,15 @@ use opentelemetry::trace::{
     TraceState, Tracer as _, TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig as _};
+use opentelemetry_otlp::{
+    OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol, SpanExporter, WithExportConfig as _,
+    WithHttpConfig as _,
+};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use postrider_core::{Capabilities, Outcome, Publish, Record, Sink, TraceContext};
+use reqwest::blocking::Client;
+use reqwest::redirect::Policy;
 
 use crate::config::TraceConfig;
 
@@ -29,6 +34,7 @@ use crate::config::TraceConfig;
 pub(crate) fn provider(trace: &TraceConfig, url: &str) -> Result<SdkTracerProvider> {
     let exporter = SpanExporter::builder()
         .with_http()
+        .with_http_client(build_client(url)?)
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(url)
         .build()
@@ -40,6 +46,18 @@ pub(crate) fn provider(trace: &TraceConfig, url: &str) -> Result<SdkTracerProvid
         .with_resource(resource)
         .with_sampler(sampler)
         .build())
+}
+
+/// The exporter's own client would take plain text to other hosts, by a redirect or `HTTP_PROXY`.
+fn build_client(url: &str) -> Result<Client> {
+    let mut builder =
+        Client::builder().timeout(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT).redirect(Policy::none());
+    if !url.starts_with("https://") {
+        builder = builder.no_proxy();
+    }
+    // A blocking client cannot be built on a thread of the runtime.
+    let built = std::thread::spawn(|| builder.build()).join();
+    built.expect("building a client does not panic").context("make the OTLP client")
 }
 
 /// A sink whose deliveries are spans.

@@ -86,7 +86,7 @@ impl Output {
     /// # Errors
     /// As [`line`](Self::line).
     pub(crate) fn json_line(&self, document: &Json) -> io::Result<()> {
-        self.line(document.to_string())
+        self.line(escape_json(&document.to_string()))
     }
 
     /// One JSON document, laid out.
@@ -94,7 +94,7 @@ impl Output {
     /// # Errors
     /// As [`line`](Self::line).
     pub(crate) fn json_document(&self, document: &Json) -> io::Result<()> {
-        self.line(format!("{document:#}"))
+        self.line(escape_json(&format!("{document:#}")))
     }
 
     /// A table: a heading and rows; the last column is not padded.
@@ -185,18 +185,36 @@ pub(crate) fn is_interactive() -> bool {
 /// Text without control characters and without marks that reverse its direction: each is written
 /// as `\u{…}` (or `\n`, `\t`, `\r`), so that it can neither command a terminal nor fool an eye.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
-    let unsafe_on_screen = |c: char| {
-        let marks = ['\u{200e}', '\u{200f}'].contains(&c);
-        let directions = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        c.is_control() || marks || directions
-    };
-    if !text.contains(unsafe_on_screen) {
+    replace_chars(text, is_unsafe_on_screen, |c| c.escape_default().to_string())
+}
+
+/// Does the same for serialised JSON, and keeps its value.
+///
+/// The serialiser has escaped everything below a space, so what remains of that is layout.
+pub(crate) fn escape_json(json: &str) -> Cow<'_, str> {
+    let is_unsafe = |c| c > ' ' && is_unsafe_on_screen(c);
+    replace_chars(json, is_unsafe, |c| format!("\\u{:04x}", u32::from(c)))
+}
+
+fn is_unsafe_on_screen(c: char) -> bool {
+    let is_separator = matches!(c, '\u{2028}' | '\u{2029}');
+    let is_mark = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}');
+    let is_direction = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    c.is_control() || is_separator || is_mark || is_direction
+}
+
+fn replace_chars(
+    text: &str,
+    is_unsafe: fn(char) -> bool,
+    spell: fn(char) -> String,
+) -> Cow<'_, str> {
+    if !text.contains(is_unsafe) {
         return Cow::Borrowed(text);
     }
     let mut safe = String::with_capacity(text.len() + 8);
     for c in text.chars() {
-        if unsafe_on_screen(c) {
-            safe.extend(c.escape_default());
+        if is_unsafe(c) {
+            safe.push_str(&spell(c));
         } else {
             safe.push(c);
         }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use postrider_settings::{Lookup, Problem, Problems};
 use serde_json::json;
 
+use super::status::print_advice;
 use crate::args::{ConfigCommand, Global};
 use crate::config::{self as configuration, Demand, schema, upgrade};
 use crate::exit::USAGE;
@@ -34,11 +35,12 @@ pub(super) fn run(global: &Global, command: ConfigCommand, output: Output) -> Re
             let file = file.as_deref().unwrap_or(&global.config);
             let lookup = if skip_references { Lookup::Leave } else { Lookup::Resolve };
             match check(file, lookup) {
-                Ok(found) => {
+                Ok((found, weak)) => {
                     if output.json {
-                        output.json_line(&json!({ "ok": true, "problems": [] }))?;
+                        output.json_line(&json!({ "ok": true, "problems": [], "advice": weak }))?;
                     } else {
                         output.line(output.paint(Tone::Good, found))?;
+                        print_advice(&[], &weak, output)?;
                     }
                     Ok(ExitCode::SUCCESS)
                 }
@@ -52,18 +54,20 @@ pub(super) fn run(global: &Global, command: ConfigCommand, output: Output) -> Re
     }
 }
 
-fn check(file: &Path, lookup: Lookup) -> Result<String, Problems> {
+/// Returns a summary and the weak settings.
+fn check(file: &Path, lookup: Lookup) -> Result<(String, Vec<String>), Problems> {
     let config = configuration::load(file, Demand::SourceAndSinks, lookup)?;
     if lookup == Lookup::Resolve {
         config.build_sinks()?;
     }
     let sinks: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
-    Ok(format!(
+    let summary = format!(
         "{}: usable; source {}, sinks {}",
         file.display(),
         config.source.kind,
         sinks.join(", ")
-    ))
+    );
+    Ok((summary, config.list_weak_settings()))
 }
 
 fn upgrade_file(file: &Path, dry_run: bool, output: Output) -> Result<()> {

@@ -200,7 +200,7 @@ async fn show(
         let value = match value {
             Json::String(text) => escape(text).into_owned(),
             Json::Null => continue,
-            other => other.to_string(),
+            other => escape(&other.to_string()).into_owned(),
         };
         let name = output.paint(Tone::Strong, format!("{name:<13}"));
         output.line(format!("{name} {value}"))?;

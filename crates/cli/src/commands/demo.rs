@@ -31,7 +31,7 @@ use super::prepare::open_with;
 use super::run::build;
 use crate::admin;
 use crate::args::DemoArgs;
-use crate::config::{self as configuration, AdminConfig, Config};
+use crate::config::{self as configuration, Config};
 use crate::logging;
 use crate::output::{Output, Tone, escape};
 use crate::signals;
@@ -107,7 +107,7 @@ fn relay_config(
     let mut text = format!(
         "[source]\nkind = \"sqlite\"\nurl = {path}\n\n[[sink]]\nkind = \"webhook\"\n\
          url = \"http://{receiver}/webhooks/contacts\"\nallow_private = true\n\
-         signing_keys = [\"{key}\"]\n"
+         allow_plain = true\nsigning_keys = [\"{key}\"]\n"
     );
     if let Some(bus) = bus {
         let (string, queue) = (bus.connection_string(), servicebus::QUEUE);
@@ -133,6 +133,7 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let key = signing_key()?;
     let database = folder.join("contacts.db");
     let mut service = contacts::Config::new(contacts::StoreConfig::sqlite(&database));
+    service.hosts.clone_from(&args.host);
     service.webhook_secrets = vec![key.clone()];
     let service = contacts::open(service).await.context("open the contacts service")?;
 
@@ -147,10 +148,11 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let sinks = config.build_sinks()?;
     let metrics = admin::record_metrics()?;
     let relay = build(&config, &opened, &sinks)?;
-    let admin_listener = admin::bind(AdminConfig::Usual).await?;
+    let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().and_then(|bound| bound.local_addr().ok());
     if let Some(listener) = admin_listener {
-        admin::spawn(&mut tasks, listener, metrics.clone(), relay.status(), over.clone());
+        let status = relay.status();
+        admin::spawn(&mut tasks, listener, &config.admin, metrics.clone(), status, over.clone());
     }
     let watched = admin::Watched { store: opened.store.clone(), log: None };
     tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));

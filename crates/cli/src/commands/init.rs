@@ -10,9 +10,10 @@ use postrider_core::{ConsumerName, SchemaOnOpen};
 use serde_json::json;
 
 use super::prepare::{block_on, open_with, source_config};
+use super::status::print_advice;
 use crate::args::{Global, InitArgs};
 use crate::exit::SourceContext;
-use crate::output::{Output, Tone, escape};
+use crate::output::{Output, Tone};
 
 /// Creates or upgrades the schema, or prints its SQL.
 ///
@@ -34,11 +35,15 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
         let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
         let partitions = opened.source.partitions(&ConsumerName::new("init")?).await;
         let partitions = partitions.source_context("list partitions")?.len();
+        let mut advice = opened.advice().await;
+        advice.weaker.extend(config.list_weak_settings());
         if output.json {
             output.json_line(&json!({
                 "source": opened.shown,
                 "identity": opened.source.identity(),
                 "partitions": partitions,
+                "warnings": advice.attention,
+                "advice": advice.weaker,
             }))?;
         } else {
             let text = match &opened.log {
@@ -54,10 +59,7 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
                 );
                 output.line(output.paint(Tone::Warn, text))?;
             }
-            for text in opened.advice().await.weaker {
-                let word = output.paint(Tone::Faint, "advice:");
-                output.line(format!("{word} {}", escape(&text)))?;
-            }
+            print_advice(&advice.attention, &advice.weaker, output)?;
         }
         Ok(ExitCode::SUCCESS)
     })

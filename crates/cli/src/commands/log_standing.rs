@@ -105,12 +105,12 @@ pub(super) fn print(
 
 fn mirror_line(mirror: &LogMirror) -> String {
     let consumer = |one: &MirrorConsumer| {
-        format!("{} at {}, written {} ago", escape(&one.name), one.place, roughly(one.age))
+        format!("{} at {}, written {} ago", one.name, one.place, roughly(one.age))
     };
     let list = match (&mirror.trouble, mirror.consumers.as_slice()) {
         (Some(_), _) => "can't be read".to_owned(),
         (None, []) => "nothing yet".to_owned(),
         (None, all) => all.iter().map(consumer).collect::<Vec<_>>().join("; "),
     };
-    format!("{}: {list}", escape(&mirror.place))
+    escape(&format!("{}: {list}", mirror.place)).into_owned()
 }

@@ -20,8 +20,8 @@ use super::status;
 use crate::admin;
 use crate::args::{Global, RunArgs};
 use crate::compose::Opened;
-use crate::config::{AdminConfig, Config, OpenSink};
-use crate::exit::NotReady;
+use crate::config::{Config, OpenSink};
+use crate::exit::{NotReady, Usage};
 use crate::failpoints;
 use crate::logging;
 use crate::signals;
@@ -37,7 +37,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
     let mut config = full_config(global)?;
     if let Some(address) = args.admin {
-        config.admin = AdminConfig::At(address);
+        config.admin.set_address(address).map_err(|error| Usage(format!("--admin: {error}")))?;
     }
     let sinks = config.build_sinks()?;
     failpoints::arm()?;
@@ -65,12 +65,13 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
 async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) -> Result<()> {
     let mut tasks = JoinSet::new();
     let stop = signals::stop_token(&mut tasks)?;
+    config.list_weak_settings().iter().for_each(|text| tracing::warn!("{text}"));
     let opened = open_with(config, schema).await?;
     if let Some(log) = &opened.log {
         log.ready().await.with_context(|| NotReady(format!("read {}", opened.shown)))?;
     }
     let metrics = admin::record_metrics()?;
-    let listener = admin::bind(config.admin).await?;
+    let listener = admin::bind(&config.admin).await?;
     let relay = build(config, &opened, &sinks)?;
     check_sinks(&sinks, &mut tasks);
     match opened.store.checkpoints.progress().await {
@@ -87,7 +88,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) ->
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();
     if let Some(listener) = listener {
-        admin::spawn(&mut tasks, listener, metrics, relay.status(), over.clone());
+        admin::spawn(&mut tasks, listener, &config.admin, metrics, relay.status(), over.clone());
     }
     let names: Vec<_> = sinks.iter().map(|(sink, _)| sink.name.as_str()).collect();
     tracing::info!(

@@ -43,7 +43,8 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
         let opened = open(&config).await?;
         let picture = Picture::take(&opened, group).await?;
         let mut warnings = picture.warnings(&config);
-        let advice = opened.advice().await;
+        let mut advice = opened.advice().await;
+        advice.weaker.extend(config.list_weak_settings());
         warnings.extend(advice.attention);
         if output.json {
             output.json_document(&picture.json(&opened, &warnings, &advice.weaker))?;
@@ -337,7 +338,7 @@ impl Picture {
 }
 
 /// What needs attention, and what could be better.
-fn print_advice(warnings: &[String], weaker: &[String], output: Output) -> Result<()> {
+pub(super) fn print_advice(warnings: &[String], weaker: &[String], output: Output) -> Result<()> {
     if !(warnings.is_empty() && weaker.is_empty()) {
         output.line("")?;
     }

@@ -193,7 +193,7 @@ fn print(
             let text = format!("unreadable: {}", escape(&malformed.reason));
             let text = output.paint(Tone::Bad, text);
             let position = feed.describe(&malformed.position);
-            output.line(format!("{position}  {partition}  {text}"))?;
+            output.line(format!("{}  {text}", escape(&format!("{position}  {partition}"))))?;
         }
     }
     Ok(())
@@ -206,11 +206,12 @@ fn print_record(
     payload: bool,
     output: Output,
 ) -> Result<()> {
+    let partition = escape(partition.as_str());
     let event = &record.event;
     output.line(format!(
         "{}  {}  {partition}  {}  key={}  topic={}  id={}  {} bytes",
         time(record.appended_at),
-        output.paint(Tone::Faint, feed.describe(&record.position)),
+        output.paint(Tone::Faint, escape(&feed.describe(&record.position))),
         output.paint(Tone::Strong, escape(event.event_type().as_str())),
         escape(event.key().as_str()),
         escape(event.topic().as_str()),
@@ -219,7 +220,7 @@ fn print_record(
     ))?;
     if payload {
         for (name, value) in event.headers().iter() {
-            output.line(format!("    {name}: {}", escape(value)))?;
+            output.line(escape(&format!("    {name}: {value}")))?;
         }
         let shown = match std::str::from_utf8(event.payload()) {
             Ok(text) => escape(text).into_owned(),

@@ -68,6 +68,11 @@ pub(crate) trait SourceAdapter: Adapter {
     /// Applies the source's own rules. An error names the key.
     fn check(&self, section: &Section) -> Result<()>;
 
+    /// Returns the weak settings that only this kind can recognise. Each text starts with its key.
+    fn list_weak_settings(&self, _section: &Section) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Checks a sink's `from`, which is `None` if the file leaves it out.
     fn check_start(&self, _from: Option<&StartFrom>) -> Result<(), &'static str> {
         Ok(())

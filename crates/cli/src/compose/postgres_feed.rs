@@ -23,6 +23,10 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
         PostgresConfig::read(section).check()
     }
 
+    fn list_weak_settings(&self, section: &Section) -> Vec<String> {
+        PostgresConfig::read(section).list_weak_settings()
+    }
+
     fn schema_sql(&self, section: &Section) -> Result<String> {
         Ok(schema_sql(&PostgresConfig::read(section)))
     }

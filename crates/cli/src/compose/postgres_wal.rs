@@ -80,6 +80,15 @@ impl SourceAdapter for AdapterOf<WalSource> {
         })
     }
 
+    fn list_weak_settings(&self, section: &Section) -> Vec<String> {
+        let config = WalSource::read(section);
+        let mut found = config.database.list_weak_settings();
+        let of_mirror =
+            config.log.mirror_database.iter().flat_map(PostgresConfig::list_weak_settings);
+        found.extend(of_mirror.map(|text| text.replacen("url:", "mirror_url:", 1)));
+        found
+    }
+
     fn schema_sql(&self, section: &Section) -> Result<String> {
         let config = WalSource::read(section);
         wal_schema_sql(&config.database, &config.log)

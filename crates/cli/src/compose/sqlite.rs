@@ -10,6 +10,7 @@ use postrider_settings::{Section, Settings};
 use postrider_store_sqlite::{SCHEMA_VERSION, SqliteConfig, SqliteStore, schema_sql};
 
 use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use crate::file_modes::describe_if_public;
 use crate::output::escape;
 
 /// Reads the settings, and turns `url` into a path.
@@ -45,6 +46,16 @@ impl SourceAdapter for AdapterOf<SqliteConfig> {
 
     fn check(&self, section: &Section) -> Result<()> {
         read_config(section)?.check()
+    }
+
+    fn list_weak_settings(&self, section: &Section) -> Vec<String> {
+        let Ok(config) = read_config(section) else { return Vec::new() };
+        // The newest events are in the write-ahead log, which keeps its mode while it is open.
+        let mut log = config.path.clone().into_os_string();
+        log.push("-wal");
+        let files = [config.path, log.into()];
+        let found = files.iter().filter_map(|path| describe_if_public(path));
+        found.map(|text| format!("url: {text}")).collect()
     }
 
     fn schema_sql(&self, _section: &Section) -> Result<String> {

@@ -19,6 +19,10 @@ impl SourceAdapter for AdapterOf<SqlServerConfig> {
         SqlServerConfig::read(section).check()
     }
 
+    fn list_weak_settings(&self, section: &Section) -> Vec<String> {
+        SqlServerConfig::read(section).list_weak_settings()
+    }
+
     fn schema_sql(&self, section: &Section) -> Result<String> {
         Ok(schema_sql(&SqlServerConfig::read(section)))
     }

@@ -4,6 +4,7 @@
 //! sink (its own `config.rs`).
 //! Invariant: a `Config` exists only if every value in it is possible; nothing was connected to.
 
+mod admin;
 #[cfg(test)]
 mod declarations;
 mod model;
@@ -11,13 +12,15 @@ mod parse;
 pub(crate) mod schema;
 mod sections;
 pub(crate) mod upgrade;
+mod weak;
 
 use std::io::Read;
 use std::path::Path;
 
 use postrider_settings::{Lookup, Place, Problem, Problems};
 
-pub(crate) use model::{AdminConfig, Config, OpenSink};
+pub(crate) use admin::{AdminConfig, Listen};
+pub(crate) use model::{Config, OpenSink};
 pub(crate) use parse::Demand;
 pub(crate) use sections::{LogConfig, LogFormat, TraceConfig, check_level, parse_start};
 

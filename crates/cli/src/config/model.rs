@@ -4,16 +4,18 @@
 //! (`parse.rs`), and the rules of one store or sink, which its own crate has.
 //! Invariant: only `build` makes a `Config`, and it reports every rule that is broken.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{ConsumerName, GroupName, Sink};
+use axum::http::Uri;
+use postrider_core::{ConsumerName, Error, GroupName, Sink};
 use postrider_relay::{SinkOptions, SystemClock};
 use postrider_settings::units::{format_duration, to_millis};
 use postrider_settings::{Problem, Problems, Section, Settings, SinkContext};
+use postrider_transport::check_plain_text;
 
+use super::admin::AdminConfig;
 use super::sections::{
     DeliveryConfig, ListenConfig, LogConfig, RelayConfig, TraceConfig, check_level, parse_start,
 };
@@ -30,6 +32,8 @@ pub(crate) struct Config {
     pub(crate) admin: AdminConfig,
     pub(crate) log: LogConfig,
     pub(crate) trace: TraceConfig,
+    /// The findings of `weak.rs`.
+    weak: Vec<String>,
 }
 
 /// A section, and the adapter that its `kind` selects.
@@ -49,18 +53,14 @@ pub(crate) struct SinkConfig {
 /// A sink that was built, with the relay's options for it.
 pub(crate) type OpenSink = (SinkOptions, Arc<dyn Sink>);
 
-/// `[admin]`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AdminConfig {
-    /// Nothing was said: the usual port, or a free one.
-    Usual,
-    /// This address, or an error.
-    At(SocketAddr),
-    /// No listener.
-    Off,
-}
-
 impl Config {
+    /// Returns one sentence for each setting that is allowed but weak, with the remedy.
+    pub(crate) fn list_weak_settings(&self) -> Vec<String> {
+        let Chosen { adapter, section, .. } = &self.source;
+        let of_source = adapter.list_weak_settings(section).into_iter();
+        of_source.map(|text| format!("source.{text}")).chain(self.weak.clone()).collect()
+    }
+
     /// Builds every sink without connecting.
     ///
     /// # Errors
@@ -116,6 +116,7 @@ pub(super) struct Parts {
     pub(super) sinks: Vec<Chosen<dyn SinkAdapter>>,
     /// In the order of `list_fixed_sections`.
     pub(super) fixed: [Section; 4],
+    pub(super) weak: Vec<String>,
 }
 
 /// Builds a configuration, and adds the broken rules to `problems`. `None` comes with a problem.
@@ -124,7 +125,9 @@ pub(super) fn build(parts: Parts, file: &Path, problems: &mut Vec<Problem>) -> O
     let [relay_section, admin, log_section, trace] = &parts.fixed;
     let relay = rules.read_relay(relay_section);
     let group = rules.accept(relay_section, "group", GroupName::new(relay.group.as_str()));
-    let admin = rules.accept(admin, "listen", parse_listen(&ListenConfig::read(admin)));
+    let admin = AdminConfig::new(ListenConfig::read(admin))
+        .map_err(|error| rules.problems.push(admin.locate(&ListenConfig::keys(), &error)))
+        .ok();
     let log = LogConfig::read(log_section);
     rules.accept(log_section, "level", check_level(&log.level));
     let trace = rules.read_trace(trace);
@@ -136,16 +139,20 @@ pub(super) fn build(parts: Parts, file: &Path, problems: &mut Vec<Problem>) -> O
     }
     let file = file.to_owned();
     let source = parts.source?;
-    Some(Config { file, source, sinks, group: group?, relay, admin: admin?, log, trace })
+    let weak = parts.weak;
+    Some(Config { file, source, sinks, group: group?, relay, admin: admin?, log, trace, weak })
 }
 
-fn parse_listen(config: &ListenConfig) -> Result<AdminConfig, String> {
-    match config.listen.as_deref() {
-        None => Ok(AdminConfig::Usual),
-        Some("off") => Ok(AdminConfig::Off),
-        Some(text) => text.parse().map(AdminConfig::At).map_err(|_| {
-            format!("{text:?} is not an address; write one such as \"127.0.0.1:9180\", or \"off\"")
-        }),
+fn check_collector(url: &str, allow_plain: bool) -> Result<(), Error> {
+    if cfg!(not(feature = "otlp")) {
+        let text = "otlp: OTLP is not in this build; build with --features otlp";
+        return Err(Error::permanent(text));
+    }
+    let url: Uri = url.parse().unwrap_or_default();
+    match url.scheme_str().zip(url.host()) {
+        Some(("https", _)) => Ok(()),
+        Some(("http", host)) => check_plain_text("otlp", host, allow_plain, "use https://"),
+        _ => Err(Error::permanent("otlp: is no web address; write https://HOST:4318/v1/traces")),
     }
 }
 
@@ -188,16 +195,11 @@ impl Rules<'_> {
 
     fn read_trace(&mut self, section: &Section) -> TraceConfig {
         let trace = TraceConfig::read(section);
-        let checked = match &trace.otlp {
-            Some(_) if cfg!(not(feature = "otlp")) => {
-                Err("OTLP is not in this build; build with --features otlp")
-            }
-            Some(url) if !url.starts_with("http://") && !url.starts_with("https://") => {
-                Err("is no web address; write http://HOST:4318/v1/traces")
-            }
-            _ => Ok(()),
-        };
-        self.accept(section, "otlp", checked);
+        if let Some(url) = &trace.otlp
+            && let Err(error) = check_collector(url, trace.allow_plain)
+        {
+            self.problems.push(section.locate(&TraceConfig::keys(), &error));
+        }
         trace
     }
 

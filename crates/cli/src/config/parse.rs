@@ -13,12 +13,13 @@ use toml::de::{DeTable, DeValue};
 
 use super::model::{self, Chosen, Config, Parts};
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
+use super::weak;
 use crate::compose::{Adapter, Kind, SINKS, SOURCES, SinkAdapter, SourceAdapter};
 
 /// What a command needs of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Demand {
-    /// The source alone: `env:` and `file:` of sinks are not looked up.
+    /// The source alone: `env:` and `file:` of sinks and of `[admin]` are not looked up.
     Source,
     /// The source and at least one sink.
     SourceAndSinks,
@@ -36,16 +37,18 @@ pub(super) fn parse(
 ) -> Result<Config, Problems> {
     let mut reader = Reader::new(text, file, lookup);
     let rest = reader.parse()?;
-    let mut document = Document { reader, rest };
+    let mut document = Document { reader, rest, weak: Vec::new() };
     let source = document.read_source();
-    let fixed = list_fixed_sections().map(|(name, _, keys)| document.read_fixed(name, keys));
-    if demand == Demand::Source {
-        document.reader.lookup = Lookup::Leave;
-    }
+    let for_relay = if demand == Demand::Source { Lookup::Leave } else { lookup };
+    let fixed = list_fixed_sections().map(|(name, _, keys)| {
+        document.reader.lookup = if name == "admin" { for_relay } else { lookup };
+        document.read_fixed(name, keys)
+    });
+    document.reader.lookup = for_relay;
     let sinks = document.read_sinks();
     document.report_unknown_sections();
-    let mut reader = document.reader;
-    let config = model::build(Parts { source, sinks, fixed }, file, &mut reader.problems);
+    let Document { mut reader, weak, .. } = document;
+    let config = model::build(Parts { source, sinks, fixed, weak }, file, &mut reader.problems);
     reader.check()?;
     // An adapter would take a refused value for a missing one, so its rules come last.
     let config = config.expect("a part is only missing after a problem was reported");
@@ -94,6 +97,8 @@ struct Document<'a> {
     reader: Reader<'a>,
     /// The sections that were not read yet.
     rest: DeTable<'a>,
+    /// The weak settings of the sections that were read.
+    weak: Vec<String>,
 }
 
 impl<'a> Document<'a> {
@@ -120,10 +125,22 @@ impl<'a> Document<'a> {
         None
     }
 
+    fn read_section(
+        &mut self,
+        name: &str,
+        place: Place,
+        table: &DeTable<'_>,
+        keys: Vec<&'static Key>,
+    ) -> Section {
+        let section = self.reader.read_section(name, place, table, keys.clone());
+        self.weak.extend(weak::find_in_section(&section, table, &keys));
+        section
+    }
+
     fn read_fixed(&mut self, name: &str, keys: Vec<&'static Key>) -> Section {
         let Some((place, value)) = self.take(name) else { return Section::default() };
         let table = self.expect_table(name, place, value, &format!("[{name}]"));
-        self.reader.read_section(name, place, &table.unwrap_or_default(), keys)
+        self.read_section(name, place, &table.unwrap_or_default(), keys)
     }
 
     fn read_source(&mut self) -> Option<Chosen<dyn SourceAdapter>> {
@@ -166,7 +183,7 @@ impl<'a> Document<'a> {
         let (kind, adapter) = find_kind(&mut self.reader, name, place, &table, kinds)?;
         table.remove(KIND);
         keys.extend(adapter.keys());
-        Some(Chosen { kind, adapter, section: self.reader.read_section(name, place, &table, keys) })
+        Some(Chosen { kind, adapter, section: self.read_section(name, place, &table, keys) })
     }
 
     fn report_unknown_sections(&mut self) {

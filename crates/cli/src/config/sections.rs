@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{OnFailure, Position, StartFrom, Timestamp};
+use postrider_core::{OnFailure, Position, Secret, StartFrom, Timestamp};
 use postrider_settings::units::{DAY, DECADE, GIB, HOUR, MIB, MINUTE, MS};
 use postrider_settings::{Key, Settings, choices, suggest};
 use tracing_subscriber::EnvFilter;
@@ -84,10 +84,22 @@ pub(crate) struct RelayConfig {
 }
 
 /// The listener for `/metrics`, `/healthz` and `/readyz`.
-#[derive(Settings)]
-pub(super) struct ListenConfig {
+#[derive(Clone, Settings)]
+pub(crate) struct ListenConfig {
     /// The address, or `"off"`. By default `127.0.0.1:9180`, or a free port if that one is taken.
     pub(super) listen: Option<String>,
+    /// The host names under which clients reach the listener, separated by commas. `localhost` and
+    /// IP addresses always work.
+    pub(crate) hosts: Vec<String>,
+    /// The bearer token for reading metrics and the reasons of `/readyz`; 32 or more characters.
+    pub(crate) viewer_token: Option<Secret>,
+    /// The bearer token for everything. The listener is read-only, so it allows what
+    /// `viewer_token` does.
+    pub(crate) operator_token: Option<Secret>,
+    /// Serves `/metrics` without a token.
+    pub(crate) public_metrics: bool,
+    /// Allows tokens on an address other than loopback, although the listener has no TLS.
+    pub(super) allow_plain: bool,
 }
 
 /// How a log line is written.
@@ -115,6 +127,8 @@ pub(crate) struct LogConfig {
 pub(crate) struct TraceConfig {
     /// The collector's address for traces, such as `http://127.0.0.1:4318/v1/traces`.
     pub(crate) otlp: Option<String>,
+    /// Allows `http://` to a collector on a host other than loopback.
+    pub(super) allow_plain: bool,
     /// The service's name in the traces.
     #[setting(default = "postrider")]
     pub(crate) service_name: String,

@@ -1,10 +1,14 @@
 //! The admin listener.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use rustix::process::Signal;
 
-use crate::harness::{Home, Receiver, address_in, eventually, http};
+use crate::harness::{Home, Receiver, address_in, eventually, http, http_with};
+
+const JSONL: &str = "kind = 'jsonl'\npath = 'events.jsonl'";
+const VIEWER: &str = "viewer-0123456789abcdef0123456789";
+const OPERATOR: &str = "operator-0123456789abcdef0123456789";
 
 fn config(sink: &str, listen: &str) -> String {
     format!(
@@ -80,4 +84,82 @@ fn an_address_that_is_taken_is_an_error_when_it_was_asked_for() {
         "[admin] listen",
         "--admin",
     ]);
+}
+
+#[test]
+fn idle_connections_stop_neither_probes_nor_delivery() {
+    let home = Home::with_outbox();
+    let receiver = Receiver::start();
+    let url = format!("http://{}/", receiver.address);
+    let sink = format!("kind = 'webhook'\nurl = '{url}'\nallow_private = true\nunsigned = true");
+    home.write("postrider.toml", config(&sink, "127.0.0.1:0"));
+    let relay = home.start_after("ulimit -n 256", &["run"]);
+    let address = address_in(&relay.line_with("/metrics"));
+    let _idle: Vec<_> = (0..320).map(|_| TcpStream::connect(address).expect("connected")).collect();
+    eventually("it is ready", || (http(address, "GET /readyz", "").0 == 200).then_some(()));
+    home.append(&[("a", "First")]);
+    eventually("the sink gets a new connection", || receiver.accepted().pop());
+    assert!(!relay.seen().contains("Too many open files"));
+}
+
+#[test]
+fn reasons_and_metrics_need_a_token_unless_the_listener_is_private() {
+    let receiver = Receiver::start();
+    receiver.refuse_bodies_with(Some("First"));
+    let sink = format!(
+        "kind = 'webhook'\nurl = 'http://{}/'\nallow_private = true\nunsigned = true\n\
+         on_failure = 'halt'",
+        receiver.address
+    );
+    let tokens = format!("viewer_token = '{VIEWER}'\noperator_token = '{OPERATOR}'");
+    for (listen, keys, has_tokens, is_public) in [
+        ("0.0.0.0:0", "", false, false),
+        ("0.0.0.0:0", "public_metrics = true", false, true),
+        ("0.0.0.0:0", &format!("{tokens}\nallow_plain = true"), true, false),
+        ("127.0.0.1:0", &tokens, true, false),
+        ("127.0.0.1:0", "hosts = 'other, relay.example'", false, false),
+    ] {
+        let home = Home::with_outbox();
+        home.append(&[("a", "First")]);
+        home.write("postrider.toml", config(&sink, listen) + keys);
+        let relay = home.start(&["run"]);
+        let port = address_in(&relay.line_with("/metrics")).port();
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        let get = |path: &str, header: &str| http_with(address, &format!("GET {path}"), header, "");
+        for token in ["", &VIEWER[..32], &format!("{VIEWER}0"), VIEWER, OPERATOR] {
+            let is_valid = has_tokens && [VIEWER, OPERATOR].contains(&token);
+            let header = format!("authorization: Bearer {token}");
+            let (_, text) = eventually("it is not ready", || {
+                Some(get("/readyz", &header)).filter(|(status, _)| *status == 503)
+            });
+            assert_eq!(text != "not ready\n", is_valid, "{keys}, {token}: {text}");
+            let expected = if is_valid || is_public { 200 } else { 401 };
+            assert_eq!(get("/metrics", &header).0, expected, "{keys}, {token}");
+        }
+        assert_eq!(get("/healthz", "host: 10.1.2.3:9180").0, 200, "a kubelet's probe");
+        let expected = if keys.starts_with("hosts") { 200 } else { 421 };
+        assert_eq!(get("/healthz", "host: relay.example").0, expected, "{keys}");
+        assert!(!relay.seen().contains("0123456789abcdef"));
+    }
+}
+
+#[test]
+fn weak_tokens_and_tokens_in_plain_text_are_refused() {
+    let home = Home::with_outbox();
+    let viewer = format!("viewer_token = '{VIEWER}'");
+    for (listen, keys, says) in [
+        ("off", "viewer_token = 'short'", "admin.viewer_token: needs 32"),
+        ("off", &format!("{viewer}\noperator_token = '{VIEWER}'"), "admin.operator_token: is the"),
+        ("off", "hosts = 'relay:9180'", "admin.hosts"),
+        ("0.0.0.0:0", &viewer, "admin.listen: plain text"),
+        ("off", &viewer, "--admin: listen: plain text"),
+    ] {
+        home.write("postrider.toml", config(JSONL, listen) + keys);
+        let relay = home.start(&["run", "--admin", "0.0.0.0:0"]);
+        relay.line_with(says);
+        assert_eq!(relay.ended(), Some(2));
+    }
+    // Only the relay needs to know the tokens.
+    home.write("postrider.toml", config(JSONL, "off") + "viewer_token = 'file:absent'");
+    home.postrider(&["status"]).expect(0);
 }

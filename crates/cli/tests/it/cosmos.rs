@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::harness::{Home, eventually};
+use crate::harness::{Home, address_in, eventually, http_with};
 
 const KEYS: usize = 12;
 /// Batches of each key.
@@ -237,4 +237,14 @@ fn settings_are_told_at_the_key_that_they_name() {
     refused(&format!("{https}lease_container = \"b\""), "source.lease_container");
     refused(&format!("{https}max_items = 101"), "source.max_items");
     refused(&format!("{https}event_ttl = \"10ms\""), "source.event_ttl");
+}
+
+#[test]
+fn a_web_page_cannot_control_the_emulator() {
+    let account = Cosmos::start().expect("started");
+    let address = address_in(account.endpoint());
+    let body = r#"{"database": "a", "container": "b"}"#;
+    for (header, status) in [("origin: http://evil.example", 403), ("host: localhost", 200)] {
+        assert_eq!(http_with(address, "POST /_emu/containers", header, body).0, status);
+    }
 }

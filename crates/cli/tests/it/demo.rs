@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::harness::{Home, address_in, http};
+use crate::harness::{Home, address_in, http, http_with};
 
 #[test]
 fn a_contact_is_created_and_its_event_arrives() {
@@ -56,6 +56,7 @@ fn two_demos_side_by_side_find_a_port_each() {
     assert_ne!(addresses[0], addresses[1]);
     for (demo, address) in [first, second].into_iter().zip(addresses) {
         assert_eq!(http(address, "GET /healthz", "").0, 200);
+        assert_eq!(http_with(address, "GET /healthz", "host: evil.example", "").0, 421);
         demo.signal(Signal::INT);
         assert_eq!(demo.ended(), Some(0));
     }

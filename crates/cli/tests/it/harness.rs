@@ -73,7 +73,18 @@ impl Home {
 
     /// The binary with nothing of this test run's environment that it would read.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_postrider"));
+        self.prepare(Command::new(env!("CARGO_BIN_EXE_postrider")), args)
+    }
+
+    /// Starts the binary after a command of the shell, such as `ulimit` or `umask`.
+    pub(crate) fn start_after(&self, setup: &str, args: &[&str]) -> Running {
+        let mut shell = Command::new("sh");
+        let script = format!("{setup} && exec \"$0\" \"$@\"");
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_postrider")]);
+        Running::spawn(self.prepare(shell, args))
+    }
+
+    fn prepare(&self, mut command: Command, args: &[&str]) -> Command {
         command.args(args).current_dir(self.folder.path()).stdin(Stdio::null());
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("POSTRIDER_") {
@@ -238,12 +249,22 @@ pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) 
 
 /// A plain HTTP request; the answer's status and body.
 pub(crate) fn http(address: SocketAddr, request: &str, body: &str) -> (u16, String) {
+    http_with(address, request, &format!("host: {address}"), body)
+}
+
+/// The same with these lines of headers in place of `host`.
+pub(crate) fn http_with(
+    address: SocketAddr,
+    request: &str,
+    headers: &str,
+    body: &str,
+) -> (u16, String) {
     let answer = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
         write!(
             stream,
-            "{request} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\
+            "{request} HTTP/1.1\r\n{headers}\r\nconnection: close\r\n\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         )?;

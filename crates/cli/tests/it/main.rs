@@ -14,6 +14,7 @@ mod cosmos;
 mod demo;
 #[cfg(feature = "demo")]
 mod demo_browser;
+mod escapes;
 mod feed;
 mod harness;
 #[cfg(feature = "webhook")]
@@ -47,3 +48,5 @@ mod traces;
 mod trouble;
 mod upgrade;
 mod usage;
+#[cfg(feature = "default")]
+mod weak;

@@ -63,7 +63,9 @@ fn a_delivery_continues_the_trace_of_its_event() {
     let trace_id = "4bf92f3577b34da6a3ce929d0e0e4736";
     let trace = TraceContext::new(format!("00-{trace_id}-00f067aa0ba902b7-01"), None);
     append_traced(&home.path("app.db"), &[("a", "First")], Some(&trace.expect("valid")));
-    let relay = home.start(&["run"]);
+    // Plain text must not follow the environment to a proxy.
+    let proxy = "unset no_proxy NO_PROXY && export HTTP_PROXY=http://0.0.0.0:1";
+    let relay = home.start_after(proxy, &["run"]);
     wait_for_delivery(&home);
     // What is left is sent at the end.
     relay.signal(Signal::TERM);

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use postrider_core::{Error, Result, SchemaOnOpen, Secret};
-use postrider_postgres_connect::Address;
+use postrider_postgres_connect::{Address, TlsMode};
 use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
 use postrider_settings::{Setting, Settings, Shape, Value, choices};
 use postrider_transport::TlsConfig;
@@ -100,6 +100,19 @@ impl PostgresConfig {
         self.check_ranges()?;
         self.check_names()?;
         self.address().map(drop)
+    }
+
+    /// Returns one sentence for each way in which `url` skips the check of the server's
+    /// certificate. Each starts with the key and ends with the remedy.
+    pub fn list_weak_settings(&self) -> Vec<String> {
+        let places = self.address().map(|address| address.places).unwrap_or_default();
+        let weakness = places.iter().find_map(|place| match place.tls {
+            TlsMode::Require => Some("sslmode=require accepts any certificate"),
+            TlsMode::VerifyCa => Some("this sslmode accepts a certificate for any host name"),
+            _ => None,
+        });
+        let rest = "so another server can get the password; write sslmode=verify-full";
+        weakness.map(|weakness| format!("url: {weakness}, {rest}")).into_iter().collect()
     }
 
     pub(crate) fn check_names(&self) -> Result<()> {

@@ -112,7 +112,7 @@ impl Bus {
                     "received  {}  contact={}  number {number}  id={}",
                     output.paint(Tone::Good, escape(&event.event_type)),
                     escape(&event.contact),
-                    event.id
+                    escape(&event.id)
                 ))?;
             }
         }

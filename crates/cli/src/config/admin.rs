@@ -1,0 +1,99 @@
+//! `[admin]`: where the listener is, and the rules for its tokens.
+//!
+//! What lives here: the address and the checks. What does not: the keys (`sections.rs`), and what a
+//! token permits (`admin/access.rs`).
+//! Invariant: tokens cross the network in plain text only with `allow_plain = true`.
+
+use std::net::SocketAddr;
+
+use postrider_core::{Error, Result};
+use postrider_transport::check_plain_text;
+
+use super::sections::ListenConfig;
+
+/// 128 bits in hexadecimal digits. The listener does not limit the number of guesses.
+const MIN_TOKEN_BYTES: usize = 32;
+
+/// Where the listener is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listen {
+    /// The usual port on loopback, or a free one.
+    Usual,
+    /// This address, or an error.
+    At(SocketAddr),
+    /// No listener.
+    Off,
+}
+
+/// `[admin]`, checked.
+#[derive(Clone)]
+pub(crate) struct AdminConfig {
+    pub(crate) listen: Listen,
+    pub(crate) keys: ListenConfig,
+}
+
+impl AdminConfig {
+    /// Checks the keys. An error starts with the wrong key.
+    pub(super) fn new(keys: ListenConfig) -> Result<Self> {
+        check_tokens(&keys)?;
+        let is_in_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        if let Some(host) = keys.hosts.iter().find(|host| !host.chars().all(is_in_name)) {
+            let text = format!("hosts: {host:?} is not a host name; leave out scheme and port");
+            return Err(Error::permanent(text));
+        }
+        let mut config = Self { listen: Listen::Usual, keys };
+        match config.keys.listen.clone().as_deref() {
+            None => {}
+            Some("off") => config.listen = Listen::Off,
+            Some(text) => config.set_address(text.parse().map_err(|_| {
+                Error::permanent(format!(
+                    "listen: {text:?} is not an address; write one such as \"127.0.0.1:9180\", or \
+                     \"off\""
+                ))
+            })?)?,
+        }
+        Ok(config)
+    }
+
+    /// Sets the listener's address, unless that breaks the rule for plain text.
+    pub(crate) fn set_address(&mut self, address: SocketAddr) -> Result<()> {
+        if self.has_tokens() {
+            let remedy = "the tokens have no TLS here: use loopback behind a proxy with TLS";
+            check_plain_text("listen", &address.ip().to_string(), self.keys.allow_plain, remedy)?;
+        }
+        self.listen = Listen::At(address);
+        Ok(())
+    }
+
+    pub(crate) fn has_tokens(&self) -> bool {
+        self.keys.viewer_token.is_some() || self.keys.operator_token.is_some()
+    }
+
+    /// Returns whether other hosts can reach the listener, directly or through a named proxy.
+    pub(crate) fn is_exposed(&self) -> bool {
+        match self.listen {
+            Listen::Off => false,
+            Listen::At(address) if !address.ip().to_canonical().is_loopback() => true,
+            Listen::At(_) | Listen::Usual => !self.keys.hosts.is_empty(),
+        }
+    }
+}
+
+fn check_tokens(keys: &ListenConfig) -> Result<()> {
+    let ListenConfig { viewer_token, operator_token, .. } = keys;
+    for (key, token) in [("viewer_token", viewer_token), ("operator_token", operator_token)] {
+        let Some(token) = token else { continue };
+        let token = token.expose().as_bytes();
+        if token.len() < MIN_TOKEN_BYTES || !token.iter().all(u8::is_ascii_graphic) {
+            return Err(Error::permanent(format!(
+                "{key}: needs {MIN_TOKEN_BYTES} or more ASCII characters and no spaces; make one \
+                 with openssl rand -hex 32"
+            )));
+        }
+    }
+    if operator_token.is_some() && operator_token == viewer_token {
+        let text = "operator_token: is the same as viewer_token; give each role its own";
+        return Err(Error::permanent(text));
+    }
+    Ok(())
+}

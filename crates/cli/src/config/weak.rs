@@ -1,0 +1,101 @@
+//! Finds settings that are allowed but weak.
+//!
+//! What lives here: the rules for keys that mean the same in every section. What does not: what
+//! only a source can tell (`SourceAdapter::list_weak_settings`).
+//! Invariant: a finding never repeats a secret, and no rule needs the value behind `env:`.
+
+use std::path::PathBuf;
+
+use postrider_settings::{Key, Section, Shape};
+use toml::de::{DeTable, DeValue};
+
+use crate::file_modes::describe_if_public;
+
+/// Keys that are weak when they are `true`, each with the risk and the remedy.
+const SWITCHES: [(&str, &str); 3] = [
+    (
+        "allow_plain",
+        "without TLS, anybody on the network can read and change data, passwords and tokens; use \
+         TLS and remove this key",
+    ),
+    ("unsigned", "the receiver cannot tell these requests from forged ones; set signing_keys"),
+    (
+        "public_metrics",
+        "anybody who reaches the listener can read the metrics; scrape with viewer_token instead",
+    ),
+];
+/// Keys that name a file which other users should not read.
+const PRIVATE_FILES: [&str; 3] = ["path", "client_key_file", "mirror_file"];
+/// Secret keys that hold an address, with or without a password.
+const ADDRESSES: [&str; 5] = ["url", "mirror_url", "servers", "proxy", "connection_string"];
+/// The endings of names of parameters and headers that hold a secret, in lower case.
+const SECRET_NAMES: [&str; 8] =
+    ["password", "pwd", "secret", "token", "key", "key.pem", "signature", "authorization"];
+
+/// Returns one sentence for each weak setting of a section. `table` is the section as written.
+pub(super) fn find_in_section(
+    section: &Section,
+    table: &DeTable<'_>,
+    keys: &[&Key],
+) -> Vec<String> {
+    let mut found = Vec::new();
+    for key in keys {
+        let Some(value) = table.get(key.name).map(|value| value.get_ref()) else { continue };
+        let mut texts = Vec::new();
+        match key.shape {
+            Shape::Switch if value.as_bool() == Some(true) => {
+                let switch = SWITCHES.iter().find(|(name, _)| *name == key.name);
+                texts.extend(switch.map(|(_, text)| (*text).to_owned()));
+            }
+            Shape::Path if PRIVATE_FILES.contains(&key.name) => {
+                texts.extend(describe_if_public(&section.get::<PathBuf>(key)));
+            }
+            Shape::Secret | Shape::Secrets | Shape::SecretTable => {
+                texts = inspect_secret(section, key.name, value);
+                texts.dedup();
+            }
+            _ => {}
+        }
+        found.extend(texts.iter().map(|text| format!("{}.{}: {text}", section.name, key.name)));
+    }
+    found
+}
+
+/// Finds secrets that stand in the configuration itself or in a file that everybody can read.
+fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<String> {
+    let items: Vec<_> = match value {
+        DeValue::Array(list) => list.iter().map(|item| item.get_ref()).collect(),
+        DeValue::Table(table) => {
+            let secrets = table.iter().filter(|(name, _)| is_secret_name(name.get_ref()));
+            secrets.map(|(_, item)| item.get_ref()).collect()
+        }
+        single => vec![single],
+    };
+    let inspect = |text: &str| match text.split_once(':') {
+        Some(("env", _)) => None,
+        Some(("file", path)) => describe_if_public(&section.folder.join(path)),
+        _ if ADDRESSES.contains(&key) && !has_password(text) => None,
+        _ => Some(
+            "the configuration file holds this secret in plain text; write \"env:NAME\" or \
+             \"file:PATH\" instead"
+                .to_owned(),
+        ),
+    };
+    items.into_iter().filter_map(DeValue::as_str).filter_map(inspect).collect()
+}
+
+fn is_secret_name(name: &str) -> bool {
+    let name = name.trim_end().to_ascii_lowercase();
+    // PostgreSQL's `sslkey` is a path.
+    !name.ends_with("sslkey") && SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
+}
+
+/// Returns whether a URL or a connection string appears to hold a password.
+fn has_password(address: &str) -> bool {
+    let authority = address.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+    let login = authority.and_then(|authority| authority.rsplit_once('@'));
+    // A value in braces is a placeholder of a template.
+    let is_secret_at = |at| is_secret_name(&address[..at]) && !address[at..].starts_with("={");
+    login.is_some_and(|(login, _)| login.contains(':'))
+        || address.match_indices('=').any(|(at, _)| is_secret_at(at))
+}
