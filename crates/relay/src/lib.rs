@@ -19,6 +19,7 @@ mod lanes;
 mod log_limit;
 mod metrics;
 mod options;
+mod overdraft;
 mod pipeline;
 mod reading;
 mod relay;

@@ -111,7 +111,8 @@ pub struct SinkOptions {
     /// Longest wait for the confirmation of one call (30 s).
     pub publish_timeout: Duration,
     /// Bytes read and not yet confirmed, over all partitions (32 MiB). A partition gets an equal
-    /// share, at least 1 MiB.
+    /// share, at least 1 MiB. Events over 1 MiB may exceed the shares by half of the budget in
+    /// total, or by one such event.
     pub budget_bytes: usize,
 }
 

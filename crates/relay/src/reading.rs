@@ -3,7 +3,8 @@
 //! What lives here: the reader's task, its retries, and the channel to the pipeline. What does not:
 //! what becomes of a batch.
 //! Invariant: at most one batch waits in the channel and one in hand, so that reading ahead is
-//! bounded by two pages.
+//! bounded by two pages. An event larger than a page needs a loan, and nothing is read behind it
+//! until the loan is repaid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,10 @@ use postrider_core::{
     Backoff, BatchLimit, Clock, ConsumerName, Error, PartitionId, Position, ReadOutcome, Result,
     Retry, Source, StartFrom,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::overdraft::{Loan, Overdraft};
 use crate::status::PipelineStatus;
 
 /// One page: large enough that its fixed cost disappears, small enough to share a budget.
@@ -22,15 +24,46 @@ pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1
 /// The waits after failed reads.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), LONGEST_WAIT);
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// Longest time that room stays reserved for a second read. The row may have been deleted.
+const RESERVE_FOR: Duration = Duration::from_secs(10);
+
+/// What one read returned.
+pub(crate) struct Page {
+    pub(crate) outcome: ReadOutcome,
+    /// Set if the batch is one large event.
+    pub(crate) large: Option<LargeHold>,
+}
+
+/// Holds the loan of a large event, and pauses its reader, until it is dropped.
+pub(crate) struct LargeHold {
+    // Dropped first: the reader must find its room free again.
+    pub(crate) loan: Option<Loan>,
+    _slot: OwnedMutexGuard<()>,
+}
+
+impl LargeHold {
+    fn new(loan: Loan, slot: &Arc<Mutex<()>>) -> Self {
+        let slot = Arc::clone(slot).try_lock_owned().expect("a paused reader reads nothing");
+        Self { loan: Some(loan), _slot: slot }
+    }
+}
 
 /// The pipeline's end of the reading.
 pub(crate) struct Reading {
-    pub(crate) batches: mpsc::Receiver<Result<ReadOutcome>>,
+    pub(crate) batches: mpsc::Receiver<Result<Page>>,
+    /// Locked by a [`LargeHold`].
+    large_slot: Arc<Mutex<()>>,
     confirmed: watch::Sender<Position>,
     _task: JoinSet<()>,
 }
 
 impl Reading {
+    /// Returns whether a [`LargeHold`] of this reader exists.
+    pub(crate) fn has_loan(&self) -> bool {
+        // This end and the task have one reference each.
+        Arc::strong_count(&self.large_slot) > 2
+    }
+
     /// Tells the source that everything up to `position` is durable.
     pub(crate) fn confirm(&self, position: Position) {
         self.confirmed.send_replace(position);
@@ -45,37 +78,48 @@ pub(crate) struct ReadFrom {
     pub(crate) partition: PartitionId,
     pub(crate) from: StartFrom,
     pub(crate) status: Arc<PipelineStatus>,
+    pub(crate) overdraft: Overdraft,
 }
 
 /// Starts reading on a task, which ends when `Reading` is dropped.
 pub(crate) fn start(what: ReadFrom) -> Reading {
     let (sender, batches) = mpsc::channel(1);
     let (confirmed, confirmed_here) = watch::channel(Position::START);
+    let large_slot = Arc::new(Mutex::new(()));
+    let slot = Arc::clone(&large_slot);
     let mut task = JoinSet::new();
     task.spawn(async move {
-        if let Err(error) = read(what, &sender, confirmed_here).await {
+        if let Err(error) = read(what, &sender, confirmed_here, slot).await {
             // A closed channel means that nobody wants to hear it any more.
             let _ = sender.send(Err(error)).await;
         }
     });
-    Reading { batches, confirmed, _task: task }
+    Reading { batches, large_slot, confirmed, _task: task }
 }
 
 async fn read(
     what: ReadFrom,
-    batches: &mpsc::Sender<Result<ReadOutcome>>,
+    batches: &mpsc::Sender<Result<Page>>,
     mut confirmed: watch::Receiver<Position>,
+    large_slot: Arc<Mutex<()>>,
 ) -> Result<()> {
-    let ReadFrom { source, clock, consumer, partition, from, status } = what;
+    let ReadFrom { source, clock, consumer, partition, mut from, status, overdraft } = what;
     let mut retry = Retry::new("reading the source", BACKOFF).for_sink(&partition, &consumer);
-    let open = || source.open(&consumer, &partition, from.clone());
+    let open = |from: &StartFrom| source.open(&consumer, &partition, from.clone());
     let record = |error: &Error| {
         status.record_failed_read(clock.elapsed(), LONGEST_WAIT, error.chain());
         Ok(())
     };
-    let mut reader = retry.run(&*clock, open, record).await?;
+    let mut reader = retry.run(&*clock, || open(&from), record).await?;
     status.clear_failed_reads();
+    // The room for a large event that was dropped and is now read again.
+    let mut reserved: Option<Loan> = None;
+    let mut is_second_read = false;
     loop {
+        let next = async {
+            drop(large_slot.lock().await);
+            reader.next(PAGE).await
+        };
         let outcome = tokio::select! {
             biased;
             () = batches.closed() => return Ok(()),
@@ -86,23 +130,54 @@ async fn read(
                 reader.confirmed(&confirmed.borrow_and_update());
                 continue;
             }
-            outcome = reader.next(PAGE) => outcome,
-        };
-        match outcome {
-            Ok(outcome) => {
-                retry.record_success();
-                status.clear_failed_reads();
-                let ended = matches!(outcome, ReadOutcome::Ended(_));
-                if batches.send(Ok(outcome)).await.is_err() || ended {
-                    return Ok(());
-                }
+            outcome = next => outcome,
+            () = async { clock.sleep(RESERVE_FOR).await }, if reserved.is_some() => {
+                reserved = None;
+                continue;
             }
+        };
+        let loan = reserved.take();
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
             Err(error) if error.is_retryable() => {
+                drop(loan);
                 let wait = retry.record_failure(&error, clock.elapsed());
                 status.record_failed_read(clock.elapsed(), wait, error.chain());
                 clock.sleep(wait).await;
+                continue;
             }
             Err(error) => return Err(error),
+        };
+        retry.record_success();
+        status.clear_failed_reads();
+        let bytes = large_bytes(&outcome);
+        let loan = bytes.and_then(|bytes| loan.or_else(|| overdraft.try_borrow(bytes)));
+        let loan = match (bytes, loan) {
+            (Some(bytes), None) if is_second_read => Some(overdraft.borrow(bytes).await),
+            (Some(bytes), None) => {
+                // Waiting with the event in hand would hold one in every partition.
+                drop(outcome);
+                reader = retry.run(&*clock, || open(&from), record).await?;
+                reserved = Some(overdraft.borrow(bytes).await);
+                is_second_read = true;
+                continue;
+            }
+            (_, loan) => loan,
+        };
+        is_second_read = false;
+        let ended = matches!(outcome, ReadOutcome::Ended(_));
+        if let ReadOutcome::Batch(batch) = &outcome {
+            from = StartFrom::After(batch.position.clone());
+        }
+        let large = loan.map(|loan| LargeHold::new(loan, &large_slot));
+        if batches.send(Ok(Page { outcome, large })).await.is_err() || ended {
+            return Ok(());
         }
     }
+}
+
+/// Returns the cost of an entry that is larger than a page. Such an entry always comes alone.
+fn large_bytes(outcome: &ReadOutcome) -> Option<usize> {
+    let ReadOutcome::Batch(batch) = outcome else { return None };
+    Some(batch.entries.first()?.cost_bytes()).filter(|bytes| *bytes > PAGE.bytes)
 }

@@ -20,6 +20,7 @@ use crate::clock::SystemClock;
 use crate::coordinator::{Coordinator, Work, WorkExit};
 use crate::keeper::{self, Held};
 use crate::options::{RelayOptions, SinkOptions};
+use crate::overdraft::Overdraft;
 use crate::pipeline::{self, Exit, Setting};
 use crate::retaining;
 use crate::status::RelayStatus;
@@ -129,6 +130,11 @@ impl Relay {
             clock: Arc::clone(&self.clock),
             options: self.options.clone(),
             sinks: self.sinks.clone(),
+            overdrafts: self
+                .sinks
+                .iter()
+                .map(|(sink, _)| Overdraft::new(sink.budget_bytes))
+                .collect(),
             status: self.status.clone(),
             seeds: AtomicU64::new(seed),
         };
@@ -193,18 +199,22 @@ struct RelayWork {
     clock: Arc<dyn Clock>,
     options: RelayOptions,
     sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
+    /// One for each of `sinks`.
+    overdrafts: Vec<Overdraft>,
     status: RelayStatus,
     seeds: AtomicU64,
 }
 
 impl RelayWork {
-    fn setting(
-        &self,
-        held: &Held,
-        partitions: usize,
-        options: &SinkOptions,
-        sink: &Arc<dyn Sink>,
-    ) -> Setting {
+    fn setting(&self, held: &Held, partitions: usize, sink_index: usize) -> Setting {
+        let (options, sink) = &self.sinks[sink_index];
+        // A sole partition never waits for a loan, so its reader is never reopened. That matters
+        // for a log, which can only be opened at its checkpoint.
+        let overdraft = if partitions > 1 {
+            self.overdrafts[sink_index].clone()
+        } else {
+            Overdraft::new(options.budget_bytes)
+        };
         let share = options.budget_bytes / partitions.max(1);
         let status = self.status.pipeline(&options.name, held.lease.partition());
         Setting {
@@ -221,6 +231,7 @@ impl RelayWork {
             news: Arc::clone(&held.news),
             options: options.clone(),
             budget_bytes: share.max(MIN_SHARE_BYTES.min(options.budget_bytes)),
+            overdraft,
             drain_timeout: self.options.drain_timeout,
             checkpoint_every: self.options.checkpoint_every,
             status,
@@ -238,10 +249,10 @@ impl RelayWork {
     ) {
         let partition = worker.held.lease.partition();
         for at in std::mem::take(absent) {
-            let (options, sink) = &self.sinks[at];
+            let (options, _) = &self.sinks[at];
             match self.source.partitions(&options.name).await {
                 Ok(partitions) if partitions.contains(partition) => {
-                    let setting = self.setting(worker.held, worker.partitions, options, sink);
+                    let setting = self.setting(worker.held, worker.partitions, at);
                     running.spawn(pipeline::run(setting, worker.stop.clone()));
                 }
                 Ok(_) => absent.push(at),

@@ -21,7 +21,8 @@ use crate::clock::SystemClock;
 use crate::coordinator::{Work, WorkExit};
 use crate::keeper::Held;
 use crate::options::{Keeper, RelayOptions};
-use crate::reading::{self, ReadFrom, Reading};
+use crate::overdraft::Overdraft;
+use crate::reading::{self, Page, ReadFrom, Reading};
 use crate::relay::run_group;
 use crate::status::{PipelineStatus, RelayStatus, SinkState};
 use crate::store_ops::STORE_BACKOFF;
@@ -210,6 +211,8 @@ impl SubscriptionWork {
             partition: partition.clone(),
             from: resume.unwrap_or_else(|| self.options.from.clone()),
             status: Arc::clone(status),
+            // Not shared: a handler that fails must not stop other partitions.
+            overdraft: Overdraft::new(0),
         });
         loop {
             let Some(left) = held.trust.remaining(self.clock.elapsed()) else {
@@ -221,7 +224,7 @@ impl SubscriptionWork {
                 read = reading.batches.recv() => read,
                 () = self.clock.sleep(left) => continue,
             };
-            let outcome =
+            let Page { outcome, large: _held } =
                 read.unwrap_or_else(|| Err(Error::corrupt("the source's reader ended")))?;
             match outcome {
                 ReadOutcome::Batch(batch) => {

@@ -35,7 +35,8 @@ use crate::keeper::LatestNews;
 use crate::lanes::{Chains, LaneId, Lanes, Turn};
 use crate::log_limit::LogLimit;
 use crate::options::SinkOptions;
-use crate::reading::{self, ReadFrom, Reading};
+use crate::overdraft::Overdraft;
+use crate::reading::{self, LargeHold, Page, ReadFrom, Reading};
 use crate::status::{PipelineStatus, SinkState};
 use crate::store_ops::{Desk, STORE_BACKOFF, StoreOp, StoreOps};
 use crate::trust::Trust;
@@ -59,6 +60,7 @@ pub(crate) struct Setting {
     pub(crate) options: SinkOptions,
     /// This partition's share of the sink's budget.
     pub(crate) budget_bytes: usize,
+    pub(crate) overdraft: Overdraft,
     pub(crate) drain_timeout: Duration,
     pub(crate) checkpoint_every: Duration,
     pub(crate) status: Arc<PipelineStatus>,
@@ -89,7 +91,7 @@ enum Signal {
     SinkPanicked,
     LookedUp(Result<HashSet<Key>>),
     Released(Result<(Vec<DeadLetter>, u64)>),
-    Read(Option<Result<ReadOutcome>>),
+    Read(Option<Result<Page>>),
     Timer,
 }
 
@@ -99,6 +101,7 @@ struct Pipeline {
 
     // From the source to the lanes.
     reading: Option<Reading>,
+    large: Option<LargeHold>,
     lookup: Option<Lookup>,
     lanes: Lanes,
 
@@ -171,6 +174,7 @@ impl Pipeline {
             partition,
             from,
             status: Arc::clone(&set.status),
+            overdraft: set.overdraft.clone(),
         });
         let now = set.desk.clock.elapsed();
         Ok(Self {
@@ -183,6 +187,7 @@ impl Pipeline {
             publishes: JoinSet::new(),
             calls: Calls::default(),
             retries: BinaryHeap::new(),
+            large: None,
             lookup: None,
             release: None,
             parking: HashMap::new(),
@@ -214,6 +219,7 @@ impl Pipeline {
                 return exit;
             }
             self.dispatch(now);
+            self.repay_loan();
             self.report();
             let wait = self.next_deadline(now).saturating_sub(now);
             let signal = self.signal(stop, wait).await;
@@ -256,8 +262,11 @@ impl Pipeline {
             }
             Signal::LookedUp(blocked) => self.looked_up(blocked),
             Signal::Released(letters) => self.released(letters),
-            Signal::Read(Some(Ok(ReadOutcome::Batch(batch)))) => self.receive(batch),
-            Signal::Read(Some(Ok(ReadOutcome::Ended(successors)))) => {
+            Signal::Read(Some(Ok(Page { outcome: ReadOutcome::Batch(batch), large }))) => {
+                self.large = large;
+                self.receive(batch);
+            }
+            Signal::Read(Some(Ok(Page { outcome: ReadOutcome::Ended(successors), .. }))) => {
                 self.reading = None;
                 self.phase = Phase::Ended(successors);
             }
@@ -322,10 +331,26 @@ impl Pipeline {
     }
 
     fn may_read(&self) -> bool {
-        self.reading.is_some()
-            && self.lookup.is_none()
-            && self.uncovered() < WINDOW_RECORDS
-            && self.lanes.bytes() + self.ops.bytes() < self.set.budget_bytes
+        let Some(reading) = &self.reading else { return false };
+        let has_room = self.uncovered() < WINDOW_RECORDS
+            && self.lanes.bytes() + self.ops.bytes() < self.set.budget_bytes;
+        // A large event is in memory already, and other partitions may wait for its loan.
+        self.lookup.is_none() && (has_room || reading.has_loan())
+    }
+
+    /// Repays the loan once the records fill less than three quarters of this partition's share.
+    /// Above that, lanes that keep failing are set aside, so they cannot keep the loan. Released
+    /// letters are never set aside and therefore do not count.
+    fn repay_loan(&mut self) {
+        let Some(large) = self.large.as_mut().filter(|_| self.lookup.is_none()) else { return };
+        let bytes = self.lanes.bytes() - self.lanes.letters().1 + self.ops.bytes();
+        if bytes < self.set.budget_bytes / 4 * 3 {
+            self.large = None;
+        } else if self.health.is_open() {
+            // An outage sets nothing aside, and may concern only this partition's destinations.
+            // The reader stays paused.
+            large.loan = None;
+        }
     }
 
     /// Records that no durable checkpoint covers: what may come again after a crash.

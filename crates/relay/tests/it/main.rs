@@ -8,6 +8,7 @@ mod failures;
 mod groups;
 mod hooked;
 mod idle;
+mod large;
 mod letters;
 mod readiness;
 mod replaying;
