@@ -2,7 +2,7 @@
 //!
 //! What lives here: the server's settings that matter, and a sentence with the remedy for each
 //! finding. What does not: the numbers (`report.rs`); what every outbox has (in the store).
-//! Invariant: reads only, in one statement; what can't be seen from this role is left out.
+//! Invariant: reads only; what can't be seen from this role is left out.
 
 use std::time::Duration;
 
@@ -33,6 +33,19 @@ const LOOK: &str = ", current_setting('max_slot_wal_keep_size'),
                     WHERE r.active_pid IS NOT NULL AND r.slot_type = 'logical')),
         (SELECT t.spill_txns FROM pg_stat_replication_slots AS t
             WHERE t.slot_name = $1 AND t.spill_txns > 0)";
+
+/// The signatures of `pg_logical_emit_message`, which depend on the server's version; the owner of
+/// `emit`; whether PUBLIC may call any of them; whether that owner may call the one for bytes.
+const EMIT_RIGHTS: &str = "SELECT
+        string_agg('pg_catalog.' || p.oid::regprocedure::text, ', ' ORDER BY p.oid),
+        e.proowner::regrole::text, bool_or(has_function_privilege('public', p.oid, 'EXECUTE')),
+        bool_or(p.proargtypes[2] = 'bytea'::regtype
+            AND has_function_privilege(e.proowner, p.oid, 'EXECUTE'))
+    FROM pg_proc AS p, pg_proc AS e
+    WHERE p.proname = 'pg_logical_emit_message' AND p.pronamespace = 'pg_catalog'::regnamespace
+        AND e.oid = to_regprocedure({schema_ident_text}
+            || '.emit(text, text, text, bytea, text, json, uuid, text, boolean)')
+    GROUP BY e.proowner";
 
 /// What was found, as the server says it.
 #[derive(Debug, Clone, Default)]
@@ -99,7 +112,33 @@ impl PostgresWal {
         let judged = Judged { slot: self.slot(), report, lost_in, found: &found, halts };
         let mut weaker = store.adopted_warnings().await?;
         weaker.extend(judged.weaker());
-        Ok(WalAdvice { attention: judged.attention(), weaker })
+        let mut advice = WalAdvice { attention: judged.attention(), weaker };
+        if self.wal.options.messages.is_some() {
+            self.check_emit_rights(&mut advice).await?;
+        }
+        Ok(advice)
+    }
+
+    /// Adds a finding if every role can forge messages, or if `emit` cannot write any.
+    async fn check_emit_rights(&self, advice: &mut WalAdvice) -> Result<()> {
+        let rows = self.wal.store.query("check who may emit messages", EMIT_RIGHTS, &[]).await?;
+        let Some(row) = rows.first() else { return Ok(()) };
+        let functions: &str = row.get(0);
+        let grant = format!("GRANT EXECUTE ON FUNCTION {functions} TO {}", row.get::<_, &str>(1));
+        if row.get(2) {
+            advice.weaker.push(format!(
+                "PUBLIC may emit messages, so every role that can connect can forge events; as a \
+                 superuser in this database run: {grant}; REVOKE EXECUTE ON FUNCTION {functions} \
+                 FROM PUBLIC"
+            ));
+        }
+        if !row.get::<_, bool>(3) {
+            advice.attention.push(format!(
+                "emit fails, because its owner may not write messages; as a superuser in this \
+                 database run: {grant}"
+            ));
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 -- Least privilege: which role may do what in this schema, remembered, so that outboxes and
 -- functions that come later are covered, too.
 --
--- There are five parts to play. A writer appends and reads nothing. A reader follows feeds. A relay
+-- There are six parts to play. A writer appends and reads nothing. A reader follows feeds. A relay
 -- reads, keeps its own books and empties segments through functions of the owner. Two are for an
 -- application that keeps documents here, or an inbox. What is named nowhere below is the owner's.
 -- Nothing here makes a role or logs it in.
@@ -38,7 +38,8 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.functions_of(part text, OUT shared text[], OUT of_outbox text[])
 LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
     SELECT CASE part
-        WHEN 'writer' THEN ARRAY['append', 'emit', 'uuid7', 'headers_allowed', 'append_change',
+        WHEN 'emitter' THEN ARRAY['emit']
+        WHEN 'writer' THEN ARRAY['append', 'uuid7', 'headers_allowed', 'append_change',
             'lock_feed', 'next_ulid', 'ulid_plus', 'ulid_text', 'ulid_of_text', 'ulid_time',
             'position_text', 'position_bits', 'partition_of', 'check_settings', 'setting_ms']
         WHEN 'reader' THEN ARRAY['tick', 'head', 'position_at', 'read_feed', 'partitions',
@@ -175,7 +176,7 @@ DO $do$
 DECLARE
     part text;
 BEGIN
-    FOREACH part IN ARRAY ARRAY['writer', 'reader', 'relay', 'documents', 'inbox'] LOOP
+    FOREACH part IN ARRAY ARRAY['writer', 'emitter', 'reader', 'relay', 'documents', 'inbox'] LOOP
         EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.grant_' || part
             || '(role text) RETURNS void LANGUAGE sql VOLATILE RETURN '
             || {schema_ident_text} || '.grant_part(role, ' || quote_literal(part) || ')';

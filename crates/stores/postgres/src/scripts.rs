@@ -28,6 +28,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (8, include_str!("../migrations/0008_wal.sql")),
     (9, include_str!("../migrations/0009_wal_seal.sql")),
     (13, include_str!("../migrations/0013_table_trust.sql")),
+    (13, include_str!("../migrations/0013_emitter.sql")),
     (14, include_str!("../migrations/0014_revoke.sql")),
 ];
 
