@@ -2,7 +2,7 @@
 //!
 //! What lives here: a message's tag, length and bytes, what a log's stream carries inside them, and
 //! what waits to be sent. What does not: which message is expected when (`wire.rs`, `login.rs`).
-//! Invariant: memory follows the bytes that really came, never an announced length; a call that is
+//! Invariant: memory is bounded, whatever the server announces or sends; a call that is
 //! dropped loses nothing of either direction; and a peer that does not read holds up nobody.
 
 use std::future::poll_fn;
@@ -16,6 +16,7 @@ use postrider_postgres_connect::error::ServerError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::lsn::Lsn;
+use crate::trim::{TrimRules, Trimmer};
 
 /// Room that is made for a read: one call of the system brings many rows.
 const READ_BYTES: usize = 256 << 10;
@@ -23,6 +24,13 @@ const READ_BYTES: usize = 256 << 10;
 const READ_BYTES_MIN: usize = 64 << 10;
 /// The server's own bound for anything that it holds in one piece: 1 GiB.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 30;
+/// A message is trimmed once this many of its bytes wait in the buffer. Only copied data may be
+/// that long.
+const LONG_MESSAGE_BYTES: usize = 1 << 20;
+/// Most bytes from the server until the login is complete. A real login takes about 1 KiB.
+pub(crate) const MAX_LOGIN_BYTES: u64 = 256 << 10;
+/// Most bytes in the answer to one command.
+pub(crate) const MAX_ANSWER_BYTES: u64 = 4 << 20;
 /// A tag, and a length that counts itself.
 const HEAD_BYTES: usize = 5;
 
@@ -105,11 +113,35 @@ pub(crate) struct Frames<S> {
     stream: S,
     input: BytesMut,
     output: BytesMut,
+    /// The long message that is arriving.
+    long: Option<Trimmer>,
+    pub(crate) trim_rules: TrimRules,
+    received_bytes: u64,
+    /// Reading fails once `received_bytes` is above this.
+    max_received_bytes: u64,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
     pub(crate) fn new(stream: S) -> Self {
-        Self { stream, input: BytesMut::new(), output: BytesMut::new() }
+        Self {
+            stream,
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            long: None,
+            trim_rules: TrimRules::default(),
+            received_bytes: 0,
+            max_received_bytes: u64::MAX,
+        }
+    }
+
+    /// Lets the server send this many more bytes from now on.
+    pub(crate) fn allow_bytes(&mut self, bytes: u64) {
+        self.max_received_bytes = self.received_bytes.saturating_add(bytes);
+    }
+
+    /// Returns how many bytes the server has sent.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
     /// What is sent next; [`Self::flush`] or any wait for a message sends it.
@@ -129,13 +161,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
             if let Some(message) = self.buffered()? {
                 return Ok(message);
             }
+            if self.received_bytes > self.max_received_bytes {
+                return Err(too_long().into());
+            }
             poll_fn(|context| self.poll_exchange(context)).await?;
         }
     }
 
     /// The next message if it is here already.
     pub(crate) fn buffered(&mut self) -> Result<Option<Message>> {
-        split(&mut self.input)
+        let long = match &mut self.long {
+            Some(long) => long,
+            None => {
+                let message = split(&mut self.input)?;
+                if message.is_some() || self.input.len() < LONG_MESSAGE_BYTES {
+                    return Ok(message);
+                }
+                if self.input[0] != COPY_DATA {
+                    return Err(too_long());
+                }
+                self.input.advance(1);
+                // `split` has checked the length, which counts its own four bytes.
+                let long = self.long.insert(Trimmer::new(self.input.get_u32() as usize - 4));
+                long.reserve();
+                long
+            }
+        };
+        let Some(body) = long.read(&mut self.input, &self.trim_rules)? else { return Ok(None) };
+        self.long = None;
+        Ok(Some((COPY_DATA, body)))
     }
 
     /// Sends all that is to be sent.
@@ -186,9 +240,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Frames<S> {
         let read = pin!(self.stream.read_buf(&mut self.input));
         match ready!(read.poll(context))? {
             0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-            _ => Poll::Ready(Ok(())),
+            bytes => {
+                self.received_bytes += bytes as u64;
+                Poll::Ready(Ok(()))
+            }
         }
     }
+}
+
+fn too_long() -> Error {
+    Error::corrupt("read the log: the server's answer is too long; check host and port")
 }
 
 /// Cuts off the first message if it is whole.

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::frames::{frame, server_error, split, text};
 use crate::pgoutput::{Message, decode};
+use crate::trim::{DATA_HEAD_BYTES, TrimRules, Trimmer};
 use crate::tuple::Value;
 use crate::wire::row;
 
@@ -17,7 +18,11 @@ use crate::wire::row;
 /// If a part of the message is not inside it: that is what a fuzzer looks for.
 pub fn pgoutput(bytes: &[u8]) {
     let Some((first, rest)) = bytes.split_first() else { return };
+    let trimmed = trim(rest, *first);
     let Ok(message) = decode(Bytes::copy_from_slice(rest), first & 1 == 1) else { return };
+    if let Some(trimmed) = trimmed.filter(|_| rest.len() <= crate::VALUE_HEAD_BYTES) {
+        assert_eq!(trimmed, message, "trimming leaves a short message as it is");
+    }
     match message {
         Message::Insert { new, .. } | Message::Update { new, .. } => {
             let mut held = 0;
@@ -43,6 +48,20 @@ pub fn pgoutput(bytes: &[u8]) {
         }
         _ => {}
     }
+}
+
+/// Passes a message through the trimmer, in pieces whose size comes from `choice`.
+fn trim(message: &[u8], choice: u8) -> Option<Message> {
+    let rules = TrimRules { is_streamed: choice & 1 == 1, columns: Some((0, vec![0; 4])) };
+    let mut input = BytesMut::from(&[b'w'; DATA_HEAD_BYTES][..]);
+    let mut trimmer = Trimmer::new(input.len() + message.len());
+    for piece in message.chunks(usize::from(choice >> 1) + 1) {
+        input.extend_from_slice(piece);
+        if let Some(body) = trimmer.read(&mut input, &rules).ok()? {
+            return decode(body.slice(DATA_HEAD_BYTES..), rules.is_streamed).ok();
+        }
+    }
+    None
 }
 
 /// Cuts a stream of the server's messages, and those that are made of parts.

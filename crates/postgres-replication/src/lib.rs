@@ -2,7 +2,7 @@
 //!
 //! What lives here: login, slots, the stream, and decoding its messages and rows, for PostgreSQL 14
 //! and newer. What does not: outboxes, checkpoints and reconnecting.
-//! Invariant: no bytes from a server cause a panic, or an allocation of an announced size.
+//! Invariant: no bytes from a server cause a panic, and no message takes more than 50 MiB.
 //!
 //! ```no_run
 //! use postrider_postgres_replication::pgoutput::{Message, decode};
@@ -36,6 +36,7 @@ pub mod fuzzing;
 mod login;
 mod lsn;
 pub mod pgoutput;
+mod trim;
 mod tuple;
 mod wire;
 
@@ -44,5 +45,6 @@ pub use lsn::Lsn;
 pub use postrider_core::{Error, ErrorKind, Result};
 pub use postrider_postgres_connect::error::code_of;
 pub use postrider_postgres_connect::{Address, Hosts, TlsConfig};
+pub use trim::VALUE_HEAD_BYTES;
 pub use tuple::{Tuple, Value, Values};
 pub use wire::{Seam, SlotKind, System, Walsender};

@@ -42,7 +42,8 @@ use crate::frames::{self, Broken, Frames, Message};
 const SETTINGS: &str = "-c idle_in_transaction_session_timeout=0 -c statement_timeout=0 \
     -c lock_timeout=0 -c client_connection_check_interval=1000 -c tcp_keepalives_idle=10 \
     -c tcp_keepalives_interval=5 -c tcp_keepalives_count=4 -c datestyle=ISO \
-    -c intervalstyle=postgres -c extra_float_digits=1 -c bytea_output=hex";
+    -c intervalstyle=postgres -c extra_float_digits=1 -c bytea_output=hex \
+    -c search_path=pg_catalog,pg_temp";
 
 /// More messages than this before the first prompt are no greeting.
 const GREETING_MESSAGES_MAX: u32 = 1_000;
@@ -103,6 +104,7 @@ pub(crate) async fn login(host: &Host) -> Result<Login> {
         tls,
         frames: Frames::new(stream),
     };
+    session.frames.allow_bytes(frames::MAX_LOGIN_BYTES);
     session.send(|output| frontend::startup_message(words, output)).await?;
     session.authenticate().await?;
     session.greeting().await

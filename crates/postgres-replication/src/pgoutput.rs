@@ -12,6 +12,11 @@ use postrider_core::{Error, Result};
 use crate::lsn::Lsn;
 use crate::tuple::Tuple;
 
+/// Most columns of a row: PostgreSQL's own limit.
+pub(crate) const MAX_COLUMNS: u16 = 1_664;
+/// Marks a logical message whose content `trim.rs` has replaced. PostgreSQL uses only bit 0.
+pub(crate) const TRIMMED_FLAG: u8 = 0x80;
+
 /// One message. Times are the server's, in microseconds since 2000.
 ///
 /// `xid` of a change is there inside a streamed block alone, and may be a subtransaction's.
@@ -86,10 +91,13 @@ pub enum Message {
         transactional: bool,
         /// Where the message is in the log.
         lsn: Lsn,
-        /// The prefix that the sender gave.
+        /// The prefix that the sender gave. One longer than
+        /// [`VALUE_HEAD_BYTES`](crate::VALUE_HEAD_BYTES) may arrive empty.
         prefix: String,
-        /// The bytes that the sender gave.
+        /// The bytes that the sender gave; only the first ones if `oversize` is set.
         content: Bytes,
+        /// The content's length in bytes, if it is over the limit of about 20 MiB.
+        oversize: Option<u32>,
     },
     /// A block of changes of an open transaction begins.
     StreamStart {
@@ -213,11 +221,13 @@ fn change(parts: &mut Parts, streamed: bool) -> Result<Message> {
             Message::Truncate
         }
         b'M' => {
-            let transactional = parts.u8()? & 1 == 1;
+            let flags = parts.u8()?;
             let (lsn, prefix) = (parts.lsn()?, parts.text()?);
             let length = parts.u32()?;
-            let content = parts.bytes(length)?;
-            Message::Logical { xid, transactional, lsn, prefix, content }
+            let mut content = parts.bytes(length)?;
+            let oversize = (flags & TRIMMED_FLAG != 0).then(|| content.try_get_u32());
+            let oversize = oversize.transpose().map_err(|_| parts.short())?;
+            Message::Logical { xid, transactional: flags & 1 == 1, lsn, prefix, content, oversize }
         }
         tag => {
             let relation = parts.u32()?;
@@ -243,7 +253,11 @@ fn relation(parts: &mut Parts) -> Result<Relation> {
     let (id, namespace, name) = (parts.u32()?, parts.text()?, parts.text()?);
     let replica_identity = parts.u8()?;
     let mut columns = Vec::new();
-    for _ in 0..parts.u16()? {
+    let count = parts.u16()?;
+    if count > MAX_COLUMNS {
+        return Err(parts.corrupt("has too many columns"));
+    }
+    for _ in 0..count {
         columns.push(Column {
             key: parts.u8()? & 1 == 1,
             name: parts.text()?,

@@ -25,10 +25,19 @@ pub enum Value<'a> {
     Text(&'a [u8]),
     /// As the type's send function writes it.
     Binary(&'a [u8]),
+    /// A value over its limit: see [`Walsender::limit_columns`](crate::Walsender::limit_columns).
+    Oversize {
+        /// The length of the whole value as the server sent it, in bytes.
+        length: u32,
+        /// Its first [`VALUE_HEAD_BYTES`](crate::VALUE_HEAD_BYTES).
+        head: &'a [u8],
+    },
 }
 
+/// Marks a value that `trim.rs` has replaced. PostgreSQL uses only letters.
+pub(crate) const TRIMMED_KIND: u8 = 0x80;
 /// A tag and a length.
-const VALUE_HEAD_BYTES: usize = 5;
+const TAG_BYTES: usize = 5;
 
 impl Tuple {
     /// How many columns the row at the beginning of `bytes` has, and how many bytes with their
@@ -91,15 +100,22 @@ impl<'a> Iterator for Values<'a> {
 #[inline]
 fn cut(bytes: &[u8]) -> Option<(Value<'_>, &[u8])> {
     let (kind, rest) = bytes.split_first()?;
-    match kind {
+    match *kind {
         b'n' => return Some((Value::Null, rest)),
         b'u' => return Some((Value::Unchanged, rest)),
-        b't' | b'b' => {}
+        b't' | b'b' | TRIMMED_KIND => {}
         _ => return None,
     }
-    let (head, rest) = bytes.split_first_chunk::<VALUE_HEAD_BYTES>()?;
+    let (head, rest) = bytes.split_first_chunk::<TAG_BYTES>()?;
     let [_, length @ ..] = *head;
     let (value, rest) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(length)).ok()?)?;
-    let value = if *kind == b't' { Value::Text(value) } else { Value::Binary(value) };
+    let value = match *kind {
+        b't' => Value::Text(value),
+        b'b' => Value::Binary(value),
+        _ => {
+            let (length, head) = value.split_first_chunk()?;
+            Value::Oversize { length: u32::from_be_bytes(*length), head }
+        }
+    };
     Some((value, rest))
 }

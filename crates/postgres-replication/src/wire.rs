@@ -91,7 +91,7 @@ impl Walsender {
             }
             identified => identified?,
         };
-        let answer = made.query("SELECT pg_is_in_recovery()").await?;
+        let answer = made.query("SELECT pg_catalog.pg_is_in_recovery()").await?;
         hosts.check_writable(host, cell(&answer, 0)? == "f")?;
         Ok(made)
     }
@@ -111,7 +111,7 @@ impl Walsender {
     }
 
     /// The rows of a statement, or of a command of replication, by the simple protocol: all values
-    /// are text.
+    /// are text. The search path is `pg_catalog`, and the answer may have up to 4 MiB.
     ///
     /// # Errors
     /// The server's by its code (`code_of`); `Permanent` for more than 1,000 rows; `Transient` when
@@ -195,6 +195,19 @@ impl Walsender {
         self.wire.finish(flushed).await
     }
 
+    /// Sets the longest value of each column of one table, in bytes, in place of earlier limits.
+    ///
+    /// In a message over about 1 MiB, a longer value arrives as [`crate::Value::Oversize`]. In any
+    /// table, so does a value that would take its row over about 36 MiB.
+    pub fn limit_columns(&mut self, relation: u32, max_bytes: Vec<usize>) {
+        self.wire.frames.trim_rules.columns = Some((relation, max_bytes));
+    }
+
+    /// Returns how many bytes the server has sent. It grows while a long message arrives.
+    pub fn received_bytes(&self) -> u64 {
+        self.wire.frames.received_bytes()
+    }
+
     /// As `server_version_num` has it: 150018.
     pub fn version(&self) -> u32 {
         self.version
@@ -237,6 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             ));
         }
         self.state = State::Asked;
+        self.frames.allow_bytes(frames::MAX_ANSWER_BYTES);
         if frontend::query(sql, self.frames.output()).is_err() {
             self.state = State::Ready;
             return Err(Error::permanent("read the log: a name has a zero byte"));
@@ -291,6 +305,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             match tag {
                 frames::COPY_BOTH => {
                     self.state = State::Streaming;
+                    self.frames.allow_bytes(u64::MAX);
                     return Ok(());
                 }
                 frames::ERROR => refused = Some(refusal(&body)),
@@ -336,7 +351,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     /// What a message means in a stream; nothing for those that say nothing of it.
     fn taken(&mut self, (tag, body): Message) -> Result<Option<Frame>> {
         match tag {
-            frames::COPY_DATA => frames::frame(body).map(Some),
+            frames::COPY_DATA => {
+                let frame = frames::frame(body)?;
+                if let Frame::Data { payload, .. } = &frame
+                    && let Some(tag @ (b'S' | b'E')) = payload.first()
+                {
+                    self.frames.trim_rules.is_streamed = *tag == b'S';
+                }
+                Ok(Some(frame))
+            }
             // A server that stops sends no end of the copy, but the end of the command.
             frames::COPY_DONE | frames::COMMAND_COMPLETE => {
                 self.state = State::Ended;

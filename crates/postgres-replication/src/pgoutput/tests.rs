@@ -80,6 +80,7 @@ fn changes(streamed: bool) -> Vec<Sample> {
         lsn: Lsn(77),
         prefix: "pre".to_owned(),
         content: Bytes::from_static(b"con\0tent"),
+        oversize: None,
     };
     vec![
         sample(b'I', Message::Insert { xid, relation, new }, &change(b"N")),

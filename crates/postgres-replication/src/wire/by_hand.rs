@@ -206,3 +206,39 @@ fn commands_quote_names_and_know_versions() {
          \"publication_names\" '\"it''s\"')"
     );
 }
+
+/// Sends `first`, then repeats `more` for 32 MiB or until the client hangs up.
+async fn flood(mut far: impl AsyncWrite + Unpin, first: &[u8], more: &[u8]) {
+    let mut sent = far.write_all(first).await;
+    for _ in 0..(32 << 20) / more.len() {
+        sent = sent.and(far.write_all(more).await);
+    }
+    assert!(sent.is_err(), "the client read the whole flood");
+}
+
+#[tokio::test]
+async fn a_flood_is_refused_at_login_in_an_answer_and_in_the_stream() {
+    let notice = message(frames::NOTICE, &vec![0; 60_000]);
+    for first in [&b""[..], b"N\x3f\0\0\0", b"d\x3f\0\0\0"] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = format!("postgres://u@{}/d", listener.local_addr().expect("bound"));
+        let hosts = Hosts::from_url(&format!("{url}?sslmode=disable")).expect("valid");
+        let serve =
+            async { flood(listener.accept().await.expect("a client").0, first, &notice).await };
+        let (login, ()) = tokio::join!(Walsender::connect(&hosts), serve);
+        assert!(login.is_err_and(|error| error.chain().contains("too long")));
+
+        let (near, far) = duplex(1 << 16);
+        let ask = async { Wire::new(Frames::new(near)).query("SELECT 1").await };
+        let (answer, ()) = tokio::join!(ask, flood(far, first, &notice));
+        assert_eq!(answer.expect_err("refused").kind(), ErrorKind::Corrupt);
+
+        // A stream may carry any number of notices; none is kept.
+        if !first.is_empty() {
+            let (mut wire, far) = streaming(1 << 16).await;
+            let (next, ()) =
+                tokio::join!(async move { wire.next().await }, flood(far, first, &notice));
+            assert_eq!(next.expect_err("refused").kind(), ErrorKind::Corrupt);
+        }
+    }
+}

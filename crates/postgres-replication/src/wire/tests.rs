@@ -416,3 +416,14 @@ async fn a_pooler_in_between_is_named() {
         assert!(error.to_string().contains("does not pass through"), "{error:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_search_path_of_a_database_does_not_reach_the_connection() {
+    let database = database(Version::V15).await;
+    let attack = "CREATE FUNCTION public.pg_backend_pid() RETURNS integer RETURN 0;
+        DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = public, pg_catalog',
+            current_database()); END $$";
+    walsender(&database.url()).await.query(attack).await.expect("a shadow");
+    let rows = walsender(&database.url()).await.query("SELECT pg_backend_pid()").await;
+    assert_ne!(cell(&rows.expect("a row"), 0).expect("a value"), "0");
+}

@@ -89,9 +89,9 @@ pub(crate) struct Assembly {
     end: (Lsn, u32),
     /// Messages of a kind that this program does not know.
     pub(crate) unknown: u64,
-    /// Whether the outbox was described, as it is before its first row and after each change of
-    /// the publication.
-    pub(crate) described: bool,
+    /// The outbox's id and the limits of its columns, if it was just described. That happens
+    /// before its first row and after each change of the publication.
+    pub(crate) described: Option<(u32, Vec<usize>)>,
 }
 
 /// Most tables whose layout is remembered; all are described again when there are more.
@@ -111,7 +111,7 @@ impl Assembly {
             bytes: 0,
             end: (start, 0),
             unknown: 0,
-            described: false,
+            described: None,
         }
     }
 
@@ -135,8 +135,8 @@ impl Assembly {
             }
             Message::Relation { relation, .. } => self.describe(&relation)?,
             Message::Insert { relation, new, .. } => self.insert(relation, &new)?,
-            Message::Logical { lsn, prefix, content, .. } if self.wanted.has(&prefix) => {
-                self.emitted(lsn, &content)?;
+            Message::Logical { lsn, prefix, content, oversize, .. } if self.wanted.has(&prefix) => {
+                self.emitted(lsn, &content, oversize)?;
             }
             Message::Unknown(tag) => {
                 self.unknown += 1;
@@ -155,9 +155,15 @@ impl Assembly {
 
     fn describe(&mut self, relation: &Relation) -> Result<()> {
         let layout = self.wanted.layout(relation)?;
-        self.described |= layout.is_some();
+        if let Some(layout) = &layout {
+            let limits = (0..relation.columns.len()).map(|index| layout.column_limit(index));
+            self.described = Some((relation.id, limits.collect()));
+        }
         if self.layouts.len() >= MAX_LAYOUTS {
             self.layouts.retain(|_, layout| layout.is_some());
+        }
+        if self.layouts.len() >= MAX_LAYOUTS {
+            return Err(Error::corrupt("the log describes too many tables as the outbox"));
         }
         self.layouts.insert(relation.id, layout);
         Ok(())
@@ -180,17 +186,19 @@ impl Assembly {
     }
 
     /// A message of a transaction counts as its rows would; one of none stands for itself.
-    fn emitted(&mut self, own: Lsn, content: &[u8]) -> Result<()> {
+    fn emitted(&mut self, own: Lsn, content: &Bytes, oversize: Option<u32>) -> Result<()> {
         let (lsn, ordinal) = match &mut self.open {
             Some((lsn, ordinal)) => {
                 *ordinal = next(*ordinal)?;
                 (*lsn, *ordinal)
             }
-            None => (own, 1),
+            // `own` is the end of its record. A commit can begin there, and that transaction's
+            // first event must have a later position.
+            None => (Lsn(own.0.saturating_sub(1)), 1),
         };
         let (system, timeline) = (self.system, self.timeline);
         let position = WalPlace { system, timeline, lsn, ordinal }.position()?;
-        let entry = emitted::read(&mut self.decoder, content, position);
+        let entry = emitted::read(&mut self.decoder, content, oversize, position);
         self.add(StreamEvent { lsn, ordinal, xid: None, seq: 0, entry });
         Ok(())
     }

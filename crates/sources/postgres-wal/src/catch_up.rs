@@ -15,7 +15,8 @@ use postrider_core::{Entry, Error, Result, Timestamp};
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
 use postrider_store_postgres::internal::{
-    Connection, Decoder, PIN_LOCALLY, Param, literal, query_rows,
+    Connection, Decoder, LargeEvent, PIN_LOCALLY, Param, RowEvent, literal, query_rows,
+    select_bounded_event, select_pieces,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -99,7 +100,7 @@ enum Exporter<'a> {
     Main(Borrowed<'a>),
     /// Its slot goes with the connection.
     Temporary {
-        _walsender: Walsender,
+        _walsender: Box<Walsender>,
         seam: Seam,
     },
 }
@@ -127,7 +128,7 @@ async fn exporter<'a>(wal: &'a Wal, delivered: &Delivered) -> Result<Exporter<'a
         uuid::Uuid::new_v4().as_fields().0
     });
     let seam = temporary(wal, &mut walsender, &name).await?;
-    Ok(Exporter::Temporary { _walsender: walsender, seam })
+    Ok(Exporter::Temporary { _walsender: Box::new(walsender), seam })
 }
 
 /// Makes a slot for its snapshot alone, which waits for every transaction that writes.
@@ -168,9 +169,19 @@ impl<'a> FromSql<'a> for Xid {
 }
 
 /// An adopted table may have neither id nor number, and no time: then it has that of the reading.
-const COLUMNS: &str = "SELECT l.xid, coalesce(l.seq, 0), coalesce(l.created_at, now()), l.id,
-        l.key, l.topic, l.type, l.content_type, l.headers::text, {payload_out}
-    FROM {schema}.{outbox} AS l";
+/// A large event takes one row for each piece of its payload; the join keeps the order of `rows`.
+fn select_events(rows: &str) -> String {
+    format!(
+        "SELECT e.xid, coalesce(e.seq, 0), coalesce(e.created_at, now()), {}, p.start, p.bytes
+        FROM (SELECT l.xid, l.seq, l.created_at, l.id, l.key, l.topic, l.type, l.content_type,
+                l.headers::text AS headers, {{payload_out}}::bytea AS payload
+            FROM {{schema}}.{{outbox}} AS l{rows} OFFSET 0) AS e
+        LEFT JOIN {} ON true",
+        select_bounded_event(),
+        select_pieces()
+    )
+}
+
 /// Rows of transactions that the base did not see, written before it was taken.
 const LATE: &str = " WHERE l.seq <= $1 AND (l.xid >= $2::text::xid8
         OR l.xid = ANY ($3::text[]::xid8[])) ORDER BY l.seq";
@@ -218,7 +229,7 @@ async fn run(
     match wanted {
         Wanted::Missing => reading.missing(client, system).await?,
         Wanted::Everything => {
-            let sql = names.fill(&format!("{COLUMNS}{EVERYTHING}"));
+            let sql = names.fill(&select_events(EVERYTHING));
             let all = client.query_typed_raw::<&str, _>(&sql, []).await;
             reading.read(all.map_err(failed("catch up"))?).await?;
         }
@@ -246,7 +257,7 @@ async fn import(connection: &Connection, seam: &Seam) -> Result<()> {
          SET datestyle = 'ISO'; SET intervalstyle = 'postgres'; SET extra_float_digits = 1; \
          SET bytea_output = 'hex'; \
          SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_sort = off; \
-         SET jit = off; SET max_parallel_workers_per_gather = 0; \
+         SET jit = off; SET enable_memoize = off; SET max_parallel_workers_per_gather = 0; \
          BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; \
          {PIN_LOCALLY}",
         literal(&seam.snapshot)
@@ -311,12 +322,12 @@ impl Reading<'_> {
                 if base.system == system { (end, open) } else { ("0".into(), vec![]) };
             let params: [(&(dyn ToSql + Sync), Type); 3] =
                 [(&floor, Type::INT8), (&end, Type::TEXT), (&open, Type::TEXT_ARRAY)];
-            let sql = names.fill(&format!("{COLUMNS}{LATE}"));
+            let sql = names.fill(&select_events(LATE));
             let late = client.query_typed_raw(&sql, params).await;
             self.read(late.map_err(failed("catch up"))?).await?;
         }
         let params: [(&(dyn ToSql + Sync), Type); 1] = [(&floor, Type::INT8)];
-        let sql = names.fill(&format!("{COLUMNS}{SINCE}"));
+        let sql = names.fill(&select_events(SINCE));
         let since = client.query_typed_raw(&sql, params).await;
         self.read(since.map_err(failed("catch up"))?).await
     }
@@ -324,6 +335,7 @@ impl Reading<'_> {
     async fn read(&mut self, rows: RowStream) -> Result<()> {
         let mut rows = pin!(rows);
         let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut large = None;
         loop {
             let row = match rows.try_next().now_or_never() {
                 Some(row) => row.map_err(failed("catch up"))?,
@@ -337,15 +349,23 @@ impl Reading<'_> {
             if self.delivered.has(self.place.system, xid, seq) {
                 continue;
             }
-            let row = self.row(&row, xid, seq)?;
-            bytes += row.entry.cost_bytes();
-            page.push(row);
+            let Some(entry) = self.read_entry(&row, &mut large)? else { continue };
+            let cost = entry.cost_bytes();
+            bytes += cost;
+            page.push(Missed { place: self.place, xid, seq, entry });
             if page.len() >= PAGE_ROWS || bytes >= PAGE_BYTES {
                 bytes = 0;
                 if self.pages.send(Ok(Page::Rows(std::mem::take(&mut page)))).await.is_err() {
                     return Ok(());
                 }
             }
+            if cost > PAGE_BYTES {
+                // Waits until the channel is empty, so that only one large event is read ahead.
+                drop(self.pages.reserve_many(self.pages.max_capacity()).await);
+            }
+        }
+        if large.is_some() {
+            return Err(Error::corrupt("catch up: the end of a large payload is missing"));
         }
         if !page.is_empty() {
             // Nobody listens any more: the next call finds the same.
@@ -354,7 +374,25 @@ impl Reading<'_> {
         Ok(())
     }
 
-    fn row(&mut self, row: &Row, xid: Option<u64>, seq: i64) -> Result<Missed> {
+    /// Returns the entry that this row completes. `large` holds an event between its pieces.
+    fn read_entry(
+        &mut self,
+        row: &Row,
+        large: &mut Option<Box<LargeEvent>>,
+    ) -> Result<Option<Entry>> {
+        let mut event = match large.take() {
+            Some(event) => event,
+            None => match self.begin_event(row)? {
+                RowEvent::Complete(entry) => return Ok(Some(entry)),
+                RowEvent::Large(event) => event,
+            },
+        };
+        let entry = event.add_piece(row)?;
+        *large = entry.is_none().then_some(event);
+        Ok(entry)
+    }
+
+    fn begin_event(&mut self, row: &Row) -> Result<RowEvent> {
         self.place.ordinal = self.place.ordinal.checked_add(1).ok_or_else(|| {
             Error::permanent("more rows than one catch-up can number; prune the outbox")
         })?;
@@ -362,7 +400,6 @@ impl Reading<'_> {
         let millis = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = Timestamp::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
         let position = self.place.position()?;
-        let entry = self.decoder.entry(row, 3, position, at).map_err(failed("catch up"))?;
-        Ok(Missed { place: self.place, xid, seq, entry })
+        self.decoder.read(row, 3, position, at).map_err(failed("catch up"))
     }
 }

@@ -14,6 +14,10 @@ use postrider_store_postgres::internal::address_of;
 /// Longest name of a slot or a publication, in bytes: the server's own limit.
 pub const MAX_SLOT_NAME_BYTES: usize = 63;
 
+/// Longest prefix of messages, in bytes; the SQL function `emit` has the same limit.
+const MAX_PREFIX_BYTES: usize = 8_192;
+const _: () = assert!(MAX_PREFIX_BYTES <= postrider_postgres_replication::VALUE_HEAD_BYTES);
+
 /// What to do when the slot can't give what comes next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -72,6 +76,11 @@ impl WalConfig {
         }
         if self.messages.as_deref().is_some_and(str::is_empty) {
             return Err(Error::permanent("messages: the prefix is empty; give it a name"));
+        }
+        if self.messages.as_ref().is_some_and(|prefix| prefix.len() > MAX_PREFIX_BYTES) {
+            return Err(Error::permanent(format!(
+                "messages: the prefix is too long; use up to {MAX_PREFIX_BYTES} bytes"
+            )));
         }
         if self.mirror_file.as_ref().is_some_and(|path| path.file_name().is_none()) {
             return Err(Error::permanent("mirror_file: the path has no name of a file"));

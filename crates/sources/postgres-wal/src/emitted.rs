@@ -4,6 +4,7 @@
 //! log (`assembly.rs`), and writing it (`routines/emit.sql`).
 //! Invariant: a message that can't be read as an event is handed out as what it is.
 
+use bytes::Bytes;
 use postrider_core::{Entry, Position, Timestamp};
 use postrider_store_postgres::internal::{Columns, Decoder};
 use serde::Deserialize;
@@ -31,8 +32,13 @@ fn split(content: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
-/// Reads one message.
-pub(crate) fn read(decoder: &mut Decoder, content: &[u8], position: Position) -> Entry {
+/// Reads one message. With `oversize`, its length in bytes, `content` is only its beginning.
+pub(crate) fn read(
+    decoder: &mut Decoder,
+    content: &Bytes,
+    oversize: Option<u32>,
+    position: Position,
+) -> Entry {
     let (head, payload) = split(content).unwrap_or((&[], content));
     let head: Head<'_> = serde_json::from_slice(head).unwrap_or_default();
     let headers = head.headers.map(RawValue::get).filter(|text| *text != "null");
@@ -46,7 +52,10 @@ pub(crate) fn read(decoder: &mut Decoder, content: &[u8], position: Position) ->
         payload: Some(payload),
     };
     let at = head.at.map(Timestamp::from_millis).unwrap_or_default();
-    decoder.entry_of(&columns, position, at)
+    match oversize {
+        Some(length) => columns.to_oversize(length.into(), position, at),
+        None => decoder.entry_of(&columns, |payload| content.slice_ref(payload), position, at),
+    }
 }
 
 #[cfg(test)]
@@ -63,7 +72,9 @@ mod tests {
         let head = r#"{"id" : "018f0000-0000-7000-8000-000000000001", "key" : "k", "topic" : "t",
             "type" : "T", "content_type" : "a/b", "headers" : {"x":"1"}, "at" : 5}"#;
         let bytes = content(head, &[0, 255]);
-        let Entry::Record(record) = read(&mut Decoder::default(), &bytes, Position::START) else {
+        let Entry::Record(record) =
+            read(&mut Decoder::default(), &bytes.into(), None, Position::START)
+        else {
             panic!("it is readable");
         };
         assert_eq!(&record.event.payload()[..], [0, 255]);
@@ -77,7 +88,8 @@ mod tests {
         let long = u32::MAX.to_be_bytes();
         let odd = [&b""[..], b"abc", &long, b"\0\0\0\x02{}rest", b"\0\0\0\x01{", b"\0\0\0\x04null"];
         for bytes in odd {
-            let entry = read(&mut Decoder::default(), bytes, Position::START);
+            let entry =
+                read(&mut Decoder::default(), &bytes.to_vec().into(), None, Position::START);
             assert!(matches!(entry, Entry::Malformed(_)), "{bytes:?}");
         }
     }

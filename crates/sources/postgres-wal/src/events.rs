@@ -5,6 +5,7 @@
 //! tables of the application (`mapped.rs`).
 //! Invariant: a row that can't be read as an event is handed out as what it is; it stops nothing.
 
+use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::{Error, Position, Result, Timestamp};
 use postrider_postgres_replication::pgoutput::Relation;
 use postrider_postgres_replication::{Tuple, Value};
@@ -69,6 +70,18 @@ impl Layout {
         }
         Ok(Self::Own(roles))
     }
+
+    /// Returns the most bytes that an event can need of a column; 0 if a value's head is enough.
+    pub(crate) fn column_limit(&self, index: usize) -> usize {
+        match self {
+            Self::Own(roles) => match roles.get(index) {
+                Some(Some(Role::Payload)) => MAX_PAYLOAD_BYTES,
+                Some(Some(Role::Headers)) => MAX_HEADERS_JSON_BYTES,
+                _ => 0,
+            },
+            Self::Adopted(mapped) => mapped.column_limit(index).unwrap_or(0),
+        }
+    }
 }
 
 /// The values as they arrived.
@@ -120,14 +133,23 @@ pub(crate) fn read(
         Layout::Adopted(mapped) => return Ok(mapped.read(decoder, tuple, position, committed_at)),
     };
     let mut values = Values::default();
+    let mut oversize = None;
     for (role, value) in roles.iter().zip(tuple.values()) {
         // An inserted row has no unchanged column; a text only comes where binary was not asked.
-        if let (Some(role), Value::Binary(value)) = (role, value) {
-            values.take(*role, value);
+        match (role, value) {
+            (Some(role), Value::Binary(value)) => values.take(*role, value),
+            (Some(role), Value::Oversize { length, head }) => {
+                values.take(*role, head);
+                *oversize.get_or_insert(0) += u64::from(length);
+            }
+            _ => {}
         }
     }
     let seq = values.seq.ok_or_else(|| Error::corrupt("a row of the outbox has no seq"))?;
     let at = values.at.unwrap_or_default();
-    let entry = decoder.entry_of(&values.columns, position, at);
+    let entry = match oversize {
+        Some(length) => values.columns.to_oversize(length, position, at),
+        None => decoder.entry_of(&values.columns, |payload| tuple.share(payload), position, at),
+    };
     Ok(Found { xid: values.xid, seq, entry })
 }

@@ -7,7 +7,9 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use md5::{Digest as _, Md5};
+use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::{Entry, Position, Timestamp};
 use postrider_postgres_replication::{Tuple, Value};
 use postrider_store_postgres::internal::{Columns, Decoder};
@@ -48,10 +50,11 @@ impl<'a> Texts<'a> {
     }
 }
 
-/// An inserted row has no unchanged column, and binary was not asked for.
+/// An inserted row has no unchanged column, and binary was not asked for. The head of an oversize
+/// value only reaches a dead letter: see [`Mapped::oversize_bytes`].
 fn text(value: Value<'_>) -> Option<&[u8]> {
     match value {
-        Value::Text(text) => Some(text),
+        Value::Text(text) | Value::Oversize { head: text, .. } => Some(text),
         Value::Null | Value::Unchanged | Value::Binary(_) => None,
     }
 }
@@ -75,7 +78,11 @@ fn bytes(hex: &[u8]) -> Option<Vec<u8>> {
     let (pairs, rest) = digits.as_chunks::<2>();
     let nibble = |digit: u8| char::from(digit).to_digit(16);
     let byte = |[high, low]: &[u8; 2]| u8::try_from(nibble(*high)? << 4 | nibble(*low)?).ok();
-    if rest.is_empty() { pairs.iter().map(byte).collect() } else { None }
+    let mut decoded = Vec::with_capacity(pairs.len());
+    for pair in pairs {
+        decoded.push(byte(pair)?);
+    }
+    rest.is_empty().then_some(decoded)
 }
 
 fn millis(text: &str, zoned: bool) -> Option<u64> {
@@ -133,6 +140,40 @@ impl Mapped {
         }
     }
 
+    /// Returns the most bytes that an event can need of a column: 0 if a value's head is enough,
+    /// `None` if no text of the event comes from it.
+    pub(crate) fn column_limit(&self, column: usize) -> Option<usize> {
+        let Fitted { id, key, topic, event_type, content_type, .. } = &self.fitted;
+        let is_column =
+            |part: &Part| matches!(part, Part::Column { index, .. } if *index == column);
+        let payload = match &self.fitted.payload {
+            // `\x`, and two digits for each byte.
+            Payload::Bytes(index) => (*index == column).then_some(2 + 2 * MAX_PAYLOAD_BYTES),
+            Payload::Text(part) => is_column(part).then_some(MAX_PAYLOAD_BYTES),
+        };
+        let headers = match &self.fitted.headers {
+            HeadersOf::Nothing => None,
+            HeadersOf::Json(part) | HeadersOf::Text(part) => {
+                is_column(part).then_some(MAX_HEADERS_JSON_BYTES)
+            }
+            HeadersOf::Columns(parts) => parts.iter().any(|(_, part)| is_column(part)).then_some(0),
+        };
+        let is_name = [id, key, topic, event_type].into_iter().chain(content_type).any(is_column);
+        payload.or(headers).or(is_name.then_some(0))
+    }
+
+    /// Adds up the lengths of the event's oversize values. Other columns may have any size.
+    fn oversize_bytes(&self, tuple: &Tuple) -> u64 {
+        let length = |(index, value)| match value {
+            Value::Oversize { length, .. } if self.fitted.payload == Payload::Bytes(index) => {
+                u64::from(length.saturating_sub(2) / 2)
+            }
+            Value::Oversize { length, .. } if self.column_limit(index).is_some() => length.into(),
+            _ => 0,
+        };
+        tuple.values().enumerate().map(length).sum()
+    }
+
     /// Reads one row. `committed_at` is its time if it has none of its own.
     pub(crate) fn read(
         &self,
@@ -147,13 +188,15 @@ impl Mapped {
         let (id, key, topic) = (part(&fitted.id), part(&fitted.key), part(&fitted.topic));
         let (event_type, headers) = (part(&fitted.event_type), self.headers(&texts));
         let content_type = fitted.content_type.as_ref().and_then(part);
-        let payload: Option<Cow<'_, [u8]>> = match &fitted.payload {
-            Payload::Bytes(index) => texts.raw(*index).and_then(bytes).map(Cow::Owned),
-            Payload::Text(part) => texts.text(part).map(|text| match text {
-                Cow::Borrowed(text) => Cow::Borrowed(text.as_bytes()),
-                Cow::Owned(text) => Cow::Owned(text.into_bytes()),
-            }),
+        // The payload is either part of the row or made from it.
+        let (in_row, made) = match &fitted.payload {
+            Payload::Bytes(index) => (None, texts.raw(*index).and_then(bytes)),
+            Payload::Text(Part::Column { index, form: Form::Same }) => (texts.raw(*index), None),
+            Payload::Text(part) => {
+                (None, texts.text(part).map(|text| text.into_owned().into_bytes()))
+            }
         };
+        let made = made.map(Bytes::from);
         let columns = Columns {
             id: id.and_then(|text| self.id(&text)),
             key: key.as_deref(),
@@ -161,14 +204,18 @@ impl Mapped {
             event_type: event_type.as_deref(),
             content_type: Some(content_type.as_deref().unwrap_or(fitted.usual_content_type)),
             headers: headers.as_deref(),
-            payload: payload.as_deref(),
+            payload: made.as_deref().or(in_row),
         };
         let number = |column: Option<usize>| texts.column(column?);
         let at = self.at(&texts).unwrap_or(committed_at);
+        let share = |payload: &[u8]| made.clone().unwrap_or_else(|| tuple.share(payload));
         Found {
             xid: number(fitted.xid).and_then(|text| text.parse().ok()),
             seq: number(fitted.seq).and_then(|text| text.parse().ok()).unwrap_or(0),
-            entry: decoder.entry_of(&columns, position, at),
+            entry: match self.oversize_bytes(tuple) {
+                0 => decoder.entry_of(&columns, share, position, at),
+                length => columns.to_oversize(length, position, at),
+            },
         }
     }
 }

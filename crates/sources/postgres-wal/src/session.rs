@@ -153,6 +153,7 @@ async fn session(
         control,
         pid: process(&walsender),
         heard_at: Instant::now(),
+        received_bytes: 0,
         looking: None,
         assembly,
         bases: Bases::new(publication, mapping),
@@ -292,6 +293,8 @@ struct Stream<'a> {
     pid: i32,
     heard_at: Instant,
     looking: Option<BoxFuture<'a, Result<()>>>,
+    /// Bytes from the server when that was last checked.
+    received_bytes: u64,
     gathering: Gathering,
 }
 
@@ -302,6 +305,11 @@ impl<'a> Stream<'a> {
         status.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut linger = None;
         loop {
+            let received = walsender.received_bytes();
+            if std::mem::replace(&mut self.received_bytes, received) != received {
+                // A long message can take longer than the server may be silent.
+                self.heard_at = Instant::now();
+            }
             let room = self.wal.hub.has_room();
             if !room {
                 // Nobody listens, so nothing is heard.
@@ -373,7 +381,8 @@ impl<'a> Stream<'a> {
         match frame {
             Frame::Data { payload, .. } => {
                 self.assembly.message(payload)?;
-                if std::mem::take(&mut self.assembly.described) {
+                if let Some((relation, limits)) = self.assembly.described.take() {
+                    walsender.limit_columns(relation, limits);
                     // The rows that follow may come after some that were passed over.
                     let seen = soon(self.wal, None, seen(self.wal, &self.control)).await?;
                     self.bases.unchanged(seen)?;

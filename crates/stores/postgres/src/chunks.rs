@@ -21,6 +21,7 @@ use tokio_postgres::types::Type;
 
 use crate::connections::{Connections, Repeat};
 use crate::error::failed;
+use crate::large::{LargeEvent, RowEvent, select_bounded_event, select_pieces};
 use crate::names::Names;
 use crate::positions::Place;
 use crate::row::Decoder;
@@ -40,8 +41,24 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 const AHEAD_WITHIN: Duration = Duration::from_secs(1);
 
 /// Reads on after a place, over as many ticks as fit. See the function's own comment.
-const READ: &str = "SELECT stamp, seq, generation, at_ms, id, key, topic, type, content_type,
-    headers, payload FROM {schema}.{outbox_read}($1, $2, $3, $4)";
+fn read_sql() -> String {
+    format!(
+        "SELECT e.stamp, e.seq, e.generation, e.at_ms, {}
+        FROM {{schema}}.{{outbox_read}}($1, $2, $3, $4) AS e",
+        select_bounded_event()
+    )
+}
+
+/// Reads the payload of the row with this number, id and length. Locks no row.
+fn payload_sql() -> String {
+    format!(
+        "SELECT p.start, p.bytes FROM (SELECT {{payload_out}}::bytea, NULL::text
+            FROM {{schema}}.{{outbox}} AS l WHERE l.seq = $1 AND l.id IS NOT DISTINCT FROM $2
+            OFFSET 0) AS e (payload, headers), {}
+        WHERE octet_length(e.payload) = $3",
+        select_pieces()
+    )
+}
 
 /// A record and what its partition is chosen by.
 pub(crate) struct Found {
@@ -49,7 +66,7 @@ pub(crate) struct Found {
     pub(crate) generation: i32,
     /// Of its key; an entry without a readable key goes to partition 0.
     pub(crate) hash: u32,
-    pub(crate) entry: Entry,
+    pub(crate) entry: RowEvent,
 }
 
 /// One stretch of the feed.
@@ -100,11 +117,8 @@ impl Chunk {
                 return Ok(());
             };
             let at = Timestamp::from_millis(u64::try_from(at_ms).unwrap_or(0));
-            let entry = decoder.entry(row, 4, place.position(), at)?;
-            let hash = match &entry {
-                Entry::Record(record) => key_hash(record.event.key()),
-                Entry::Malformed(malformed) => malformed.key.as_ref().map_or(0, key_hash),
-            };
+            let entry = decoder.read(row, 4, place.position(), at)?;
+            let hash = entry.key().map_or(0, key_hash);
             chunk.bytes = chunk.bytes.saturating_add(entry.cost_bytes());
             let generation = chunk.ticks.last().map_or(0, |(_, generation)| *generation);
             chunk.records.push(Found { place, generation, hash, entry });
@@ -201,6 +215,9 @@ impl Reading {
 /// The chunks that readers may share, oldest first.
 pub(crate) struct Chunks {
     query: Arc<Query>,
+    payload_sql: String,
+    /// Held while a large payload is read, so that partitions do not all read one at once.
+    reading_payload: Mutex<()>,
     kept: StdMutex<VecDeque<(Instant, WorldNumber, Arc<Chunk>)>>,
     /// Held while one is read, so that readers at the same place wait for it instead of reading it
     /// as well.
@@ -215,7 +232,9 @@ pub(crate) struct Chunks {
 impl Chunks {
     pub(crate) fn new(connections: Arc<Connections>, names: &Names) -> Self {
         Self {
-            query: Arc::new(Query { connections, sql: names.fill(READ) }),
+            query: Arc::new(Query { connections, sql: names.fill(&read_sql()) }),
+            payload_sql: names.fill(&payload_sql()),
+            reading_payload: Mutex::default(),
             kept: StdMutex::default(),
             reading: Mutex::default(),
             cleared: AtomicU64::new(0),
@@ -258,6 +277,27 @@ impl Chunks {
             self.keep(from, Arc::clone(&chunk));
         }
         Ok(chunk)
+    }
+
+    /// Reads the payload of the large event at `place`. Chunks leave it out, because only one
+    /// partition needs it.
+    ///
+    /// # Errors
+    /// `Transient` if the row was changed or deleted after its chunk was read.
+    pub(crate) async fn read_payload(&self, place: Place, mut event: LargeEvent) -> Result<Entry> {
+        let _alone = self.reading_payload.lock().await;
+        let length = i64::try_from(event.length).unwrap_or(i64::MAX);
+        let params: [Param<'_>; 3] =
+            [(&place.seq, Type::INT8), (&event.id, Type::UUID), (&length, Type::INT8)];
+        let rows =
+            self.query.connections.query("read the feed", &self.payload_sql, &params).await?;
+        for row in rows {
+            if let Some(entry) = event.add_piece(&row)? {
+                return Ok(entry);
+            }
+        }
+        self.clear();
+        Err(Error::transient("read the feed: a row changed while it was read; try again"))
     }
 
     /// Whether a tick ends at `place`, and nothing after it was there when it was read last.

@@ -76,8 +76,8 @@ const BLOCKING: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
         AND d.state <> 'skipped'";
 
 /// Of each key, the letters before its first parked one, up to the checkpoint (positions compare
-/// bytewise); unreadable ones never. At most `$3` of them, and no more than their payloads reach
-/// `$4` bytes before the last one: sizes are known without reading the payloads.
+/// bytewise); unreadable ones never. At most `$3` of them, and at most `$4` bytes of payloads and
+/// headers unless the first is larger: sizes are known without reading the payloads.
 ///
 /// A catch-up stands in the log where it will end, beyond letters of the stream whose events it has
 /// still to read; its own ones come behind those. So none is released before it has ended. Letters
@@ -86,8 +86,9 @@ const BLOCKING: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
 const RELEASED: &str = concat!(
     "SELECT ",
     letter_columns!(),
-    " FROM (SELECT f.number, sum(f.bytes) OVER (ORDER BY f.number) - f.bytes AS bytes_before
-        FROM (SELECT d.number, octet_length(d.payload)::bigint AS bytes
+    " FROM (SELECT f.number, f.bytes, sum(f.bytes) OVER (ORDER BY f.number) AS total
+        FROM (SELECT d.number, octet_length(d.payload)::bigint
+                + coalesce(octet_length(d.headers::text), 0) AS bytes
             FROM {schema}.dead_letter AS d
             WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = $2
                 AND d.state IN ('waiting', 'requeued') AND d.malformed IS NULL
@@ -102,7 +103,7 @@ const RELEASED: &str = concat!(
                         AND p.key = d.key AND p.state = 'parked' AND p.number < d.number)
             ORDER BY d.number LIMIT $3) AS f) AS page
     JOIN {schema}.dead_letter AS d ON d.number = page.number
-    WHERE page.bytes_before < $4
+    WHERE page.total <= $4 OR page.total = page.bytes
     ORDER BY d.number"
 );
 

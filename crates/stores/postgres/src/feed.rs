@@ -14,6 +14,7 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 use crate::chunks::Chunk;
+use crate::large::{LargeEvent, RowEvent};
 use crate::partitions::{self, Partition};
 use crate::positions::Place;
 
@@ -37,6 +38,8 @@ enum Scan {
     Exhausted,
     /// The page is full.
     Full,
+    /// The next record fits, but its payload must be read first.
+    Large(Place, Box<LargeEvent>),
     /// The partition's generation ends before the chunk does.
     Ended,
 }
@@ -52,14 +55,20 @@ impl Page {
             if found.generation < own || !partition.has(found.hash) {
                 continue;
             }
-            let cost = found.entry.cost_bytes();
+            let cost = match &found.entry {
+                RowEvent::Complete(entry) => entry.cost_bytes(),
+                RowEvent::Large(event) => found.entry.cost_bytes() + event.length,
+            };
             let full = self.entries.len() >= self.limit.records.max(1)
                 || self.bytes.saturating_add(cost) > self.limit.bytes;
             if full && !self.entries.is_empty() {
                 return Scan::Full;
             }
             self.bytes = self.bytes.saturating_add(cost);
-            self.entries.push(found.entry.clone());
+            match &found.entry {
+                RowEvent::Complete(entry) => self.entries.push(entry.clone()),
+                RowEvent::Large(event) => return Scan::Large(found.place, event.clone()),
+            }
             self.at = found.place;
         }
         let later = chunk.ticks.iter().any(|(_, generation)| *generation > own);
@@ -157,6 +166,11 @@ impl Feed for PostgresStore {
             let chunk = inner.chunks.after(page.at).await?;
             match page.scan(&chunk, &partition) {
                 Scan::Full => break,
+                Scan::Large(place, event) => {
+                    page.entries.push(inner.chunks.read_payload(place, *event).await?);
+                    page.at = place;
+                    break;
+                }
                 Scan::Ended => {
                     let (partition, end) = self.ended(id).await?;
                     let at = if page.entries.is_empty() { end.max(start) } else { page.at };

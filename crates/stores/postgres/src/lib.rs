@@ -22,6 +22,7 @@ mod head;
 mod inbox;
 #[doc(hidden)]
 pub mod internal;
+mod large;
 mod leases;
 mod letters;
 mod migrate;

@@ -1,0 +1,136 @@
+//! Reads an event's length before its bytes, and a large payload in pieces.
+//!
+//! What lives here: the SQL that bounds a row, and joining the pieces. What does not: which rows
+//! are read (`chunks.rs`, and the catch-up of the log source).
+//! Invariant: an event with a large payload becomes an entry only when all its bytes have arrived.
+
+use bytes::Bytes;
+use postrider_core::limits::{
+    MAX_HEADERS_JSON_BYTES, MAX_KEY_BYTES, MAX_NAME_BYTES, MAX_PAYLOAD_BYTES, OVERSIZE_HEAD_BYTES,
+};
+use postrider_core::{Entry, Error, Key, Malformed, NewEvent, Record, Result};
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use crate::error::failed;
+
+/// Longest payload that comes with its row, in bytes: one page of the relay.
+const INLINE_BYTES: usize = 1 << 20;
+/// Bytes in one piece. The driver's buffer grows to the longest row and stays that large.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// Returns the select list that [`Decoder::read`](crate::row::Decoder::read) takes, over a row `e`
+/// whose `headers` are text and whose `payload` is `bytea`. `octet_length` does not read a value.
+pub fn select_bounded_event() -> String {
+    // A shortened name is still too long, so it is never delivered.
+    let name = |column: &str, limit: usize| {
+        let kept = 2 * limit;
+        format!(
+            "CASE WHEN octet_length({column}) > {kept} THEN left({column}, {limit} + 1)
+            ELSE {column} END"
+        )
+    };
+    let key = name("e.key", MAX_KEY_BYTES);
+    let names = ["e.topic", "e.type", "e.content_type"].map(|column| name(column, MAX_NAME_BYTES));
+    format!(
+        "e.id, {key}, {},
+        CASE WHEN octet_length(e.headers) <= {MAX_HEADERS_JSON_BYTES} THEN e.headers END,
+        CASE WHEN octet_length(e.payload) <= {INLINE_BYTES} THEN e.payload
+            ELSE substr(e.payload, 1, {OVERSIZE_HEAD_BYTES}) END,
+        octet_length(e.headers),
+        CASE WHEN octet_length(e.payload) > {INLINE_BYTES} THEN octet_length(e.payload) END",
+        names.join(", ")
+    )
+}
+
+/// Returns a lateral subquery `p (start, bytes)` with the pieces of `e.payload`. It has rows only
+/// for a [`LargeEvent`]. `|| ''` makes the server decompress the value once, not for each piece.
+pub fn select_pieces() -> String {
+    format!(
+        "LATERAL (SELECT s.start, substr(s.whole, s.start + 1, {PIECE_BYTES})
+            FROM (SELECT w.whole, generate_series(0, octet_length(w.whole) - 1, {PIECE_BYTES})
+                FROM (SELECT e.payload || ''::bytea OFFSET 0) AS w (whole)) AS s (whole, start)
+            WHERE octet_length(e.payload) BETWEEN {INLINE_BYTES} + 1 AND {MAX_PAYLOAD_BYTES}
+                AND coalesce(octet_length(e.headers), 0) <= {MAX_HEADERS_JSON_BYTES}
+            OFFSET 0) AS p (start, bytes)"
+    )
+}
+
+/// What a bounded row holds.
+pub enum RowEvent {
+    /// An entry that needs nothing more.
+    Complete(Entry),
+    /// An event whose payload must be read in pieces.
+    Large(Box<LargeEvent>),
+}
+
+impl RowEvent {
+    pub(crate) fn key(&self) -> Option<&Key> {
+        self.entry_so_far().key()
+    }
+
+    /// Returns what it takes in memory now, as a budget counts it.
+    pub(crate) fn cost_bytes(&self) -> usize {
+        self.entry_so_far().cost_bytes()
+    }
+
+    fn entry_so_far(&self) -> &Entry {
+        match self {
+            Self::Complete(entry) => entry,
+            Self::Large(large) => &large.without_payload,
+        }
+    }
+}
+
+/// An event whose payload is within the limit, but too long to come with its row.
+#[derive(Clone)]
+pub struct LargeEvent {
+    without_payload: Entry,
+    pub(crate) id: Option<Uuid>,
+    /// Bytes of the whole payload.
+    pub(crate) length: usize,
+    payload: Vec<u8>,
+}
+
+impl LargeEvent {
+    pub(crate) fn new(without_payload: Entry, id: Option<Uuid>, length: usize) -> Self {
+        Self { without_payload, id, length, payload: Vec::new() }
+    }
+
+    /// Adds the piece in the last two columns of `row`. Returns the entry after the last piece.
+    ///
+    /// # Errors
+    /// `Corrupt` if the row does not hold the next piece.
+    pub fn add_piece(&mut self, row: &Row) -> Result<Option<Entry>> {
+        const PLACE: &str = "read a large payload";
+        let at = row.len().saturating_sub(2);
+        let start: i32 = row.try_get(at).map_err(failed(PLACE))?;
+        let bytes: &[u8] = row.try_get(at + 1).map_err(failed(PLACE))?;
+        let missing = self.length - self.payload.len();
+        if usize::try_from(start) != Ok(self.payload.len()) || bytes.len() > missing {
+            return Err(Error::corrupt(format!("{PLACE}: its pieces do not fit together")));
+        }
+        self.payload.reserve_exact(missing);
+        self.payload.extend_from_slice(bytes);
+        if bytes.len() < missing {
+            return Ok(None);
+        }
+        let payload = Bytes::from(std::mem::take(&mut self.payload));
+        Ok(Some(match self.without_payload.clone() {
+            Entry::Malformed(rest) => Entry::Malformed(Malformed { raw: payload, ..rest }),
+            Entry::Record(record) => {
+                let rest = &record.event;
+                let event = NewEvent::builder(
+                    rest.key().clone(),
+                    rest.topic().clone(),
+                    rest.event_type().clone(),
+                )
+                .headers(rest.headers().clone())
+                .payload(rest.content_type().clone(), payload)
+                .build()?
+                .identified(|| rest.id());
+                Entry::Record(Record { event, ..record })
+            }
+        }))
+    }
+}
