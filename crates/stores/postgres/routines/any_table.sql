@@ -366,7 +366,8 @@ CREATE OR REPLACE FUNCTION {schema}.read_table_feed(
     partitions integer DEFAULT NULL
 ) RETURNS TABLE (
     "position" text, type text, key text, primary_key jsonb, "row" jsonb, appended_at timestamptz
-) LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+) LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan AS $body$
 DECLARE
     f     {schema}.table_feed%ROWTYPE := {schema}.known_table_feed(source);
     match text;

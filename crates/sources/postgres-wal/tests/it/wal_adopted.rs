@@ -10,6 +10,7 @@ use std::time::Duration;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
 use postrider_source_postgres_wal::{PostgresWal, WalConfig};
+use postrider_store_postgres::internal::{identifier, literal};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::Client;
 
@@ -404,6 +405,24 @@ async fn a_catch_up_waits_while_row_security_hides_rows(version: Version) {
     assert_eq!(told(&mut rider, &["row security", "keeper BYPASSRLS"]).await, [""; 0]);
     run(&session, "ALTER ROLE keeper BYPASSRLS").await;
     assert_eq!(rider.take(1).await, ["hidden"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hostile_name_serves_as_table_outbox_and_publication() {
+    let name = "a'\",$1 {schema}%s\\;--";
+    let table = format!("app.{}", identifier(name));
+    let adopt = format!(
+        "ALTER TABLE app.outboxevent RENAME TO {};
+        SELECT postrider.adopt_table({}, add_columns => true)",
+        identifier(name),
+        literal(&table)
+    );
+    let (cluster, session) = adopted(Version::V15, &adopt).await;
+    run(&session, &insert("table").replace("app.outboxevent", &table)).await;
+    let mut rider = Rider::new(wal(&cluster, name).await, "sink").await;
+    assert_eq!(rider.take(1).await, ["table"]);
+    run(&session, &passing("log").replace("app.outboxevent", &table)).await;
+    assert_eq!(rider.take(1).await, ["log"]);
 }
 
 /// Rows of before have the old name, and no table has them any more.

@@ -10,11 +10,13 @@ use tokio_postgres::Client;
 
 use crate::by_sql::refusal;
 use crate::support::{Follower, on_both_versions, one, session, until_one_waits};
+use crate::upgrade::VERSION_12;
 
 on_both_versions! {
     code_of_an_untrusted_role_is_refused
     deletes_stop_when_they_could_run_new_code
     row_security_stops_the_feed_and_loses_nothing
+    an_upgrade_reports_an_untrusted_owner_and_stops_only_deletes
 }
 
 const SETUP: &str = "CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO PUBLIC;
@@ -235,4 +237,43 @@ async fn row_security_stops_the_feed_and_loses_nothing(version: Version) {
             ALTER TABLE app.box DISABLE ROW LEVEL SECURITY; DELETE FROM app.box";
         run(&scene.keeper, reset).await;
     }
+}
+
+async fn an_upgrade_reports_an_untrusted_owner_and_stops_only_deletes(version: Version) {
+    let scene = Scene::without_outbox(version).await;
+    run(&scene.keeper, VERSION_12).await;
+    let own = "SELECT postrider.grant_relay('relay');
+        CREATE TABLE app.own (LIKE app.box INCLUDING ALL);
+        CREATE TABLE app.gone (id serial, key text, topic text, type text, payload text);
+        INSERT INTO app.own DEFAULT VALUES;
+        SELECT postrider.adopt_table('app.own', '{\"delete\": true}', true);
+        SELECT postrider.adopt_table('app.gone'); DROP TABLE app.gone CASCADE";
+    run(&scene.keeper, own).await;
+    let attack = format!(
+        "ALTER TABLE app.box OWNER TO mallory; {INSERT}; {ADOPT}; {FEED}; {FORGET};
+        CREATE TRIGGER late BEFORE DELETE ON app.box EXECUTE FUNCTION app.fire()"
+    );
+    run(&scene.admin, &attack).await;
+    scene.assert_refused("SET ROLE relay", DELETE, "mallory runs as postgres").await;
+
+    let as_keeper = PostgresConfig::new(scene.database.url_as("keeper", None));
+    let error = PostgresStore::open(as_keeper).await.expect_err("refused");
+    assert!(error.to_string().contains("role postgres adopted its table"), "{error}");
+    let outbox = scene.open("postgres", "outbox").await;
+    find_warning(&outbox, "read_table_feed refuses app.box").await;
+    scene.assert_refused("SET ROLE relay", DELETE, "deletes from app.box are stopped").await;
+
+    run(&scene.admin, INSERT).await;
+    let theirs = scene.open("relay", "box").await;
+    let ours = scene.open("relay", "own").await;
+    for store in [&theirs, &ours] {
+        assert_eq!(Follower::new(store.clone()).entries().await.expect("read").len(), 1);
+    }
+    assert_eq!(ours.warnings().await.expect("warnings"), [""; 0]);
+    run(&scene.keeper, &FORGET.replace("box", "own")).await;
+    assert_eq!(one::<i64>(&scene.keeper, "SELECT postrider.own_empty(0)").await, 1);
+
+    run(&scene.admin, "DROP TRIGGER late ON app.box").await;
+    run_remedy(&scene.admin, &find_warning(&theirs, "trust_owner => true").await).await;
+    assert_eq!(one::<i64>(&scene.admin, DELETE).await, 1);
 }
