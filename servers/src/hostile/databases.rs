@@ -33,6 +33,16 @@ pub(super) fn build_postgres(attack: Attack) -> Vec<Script> {
         |start: Script, tag| start.send([tag]).send(HUGE_BYTES.to_be_bytes()).repeat("a");
     match attack {
         Attack::EndlessFrame => vec![never_end(open(), b'R'), never_end(open(), b'E')],
+        // Each statement has a parameter of an unknown type, also the one that looks types up.
+        Attack::DeepNesting => {
+            let parsed = encode_message(b'1', &[]);
+            let parameter = encode_message(b't', &[0, 1, 1, 0, 0, 0]);
+            let answer = [parsed, parameter, encode_message(b'n', &[]), ready.clone()].concat();
+            let mut unknown = *column;
+            unknown[10] = 1;
+            let start = log_in().send([encode_message(b'T', &unknown), ready].concat());
+            vec![start.push(Step::AnswerEach(answer))]
+        }
         Attack::PreLoginFlood => vec![
             open().send(&accepted).repeat(notice),
             open().send(&accepted).generate(encode_parameter),

@@ -10,6 +10,7 @@ mod databases;
 mod peer;
 mod protocol;
 mod script;
+mod suite;
 mod text;
 mod tls;
 
@@ -17,3 +18,4 @@ pub use attack::Attack;
 pub use peer::Peer;
 pub use protocol::Protocol;
 pub use script::Script;
+pub use suite::{Case, run_suite};

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::attack::Attack;
 use super::protocol::Protocol;
@@ -22,6 +22,8 @@ const MAX_SENT_BYTES: u64 = 256 << 20;
 /// What [`Peer::assert_bounded`] allows, including the kernel's buffers.
 const BOUND_BYTES: u64 = 64 << 20;
 const DRIP_INTERVAL: Duration = Duration::from_millis(250);
+/// Below the shortest default of `connect_timeout`.
+const MAX_PAUSE: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A misbehaving server on a free port of 127.0.0.1. It runs on its own threads until dropped.
@@ -87,7 +89,7 @@ impl Peer {
         self.shared.is_paused.store(true, SeqCst);
     }
 
-    /// Ends a pause.
+    /// Ends a pause. Connections that have waited for more than four seconds are closed.
     pub fn resume(&self) {
         self.shared.is_paused.store(false, SeqCst);
     }
@@ -170,8 +172,8 @@ impl Connection<'_> {
     fn play(&mut self, script: &Script) -> io::Result<()> {
         self.stream.set_nodelay(true)?;
         for (index, step) in script.0.iter().enumerate() {
-            while self.shared.is_paused.load(SeqCst) && !matches!(step, Step::ForwardUnless(..)) {
-                thread::sleep(POLL_INTERVAL);
+            if !matches!(step, Step::ForwardUnless(..)) {
+                self.wait_for_resume()?;
             }
             if index + 1 == script.0.len() {
                 self.shared.attacks.fetch_add(1, SeqCst);
@@ -179,6 +181,15 @@ impl Connection<'_> {
             self.take_step(step)?;
         }
         self.wait_for_close()
+    }
+
+    /// Fails after a long pause: the client may have given up, and must not count as attacked.
+    fn wait_for_resume(&mut self) -> io::Result<()> {
+        let start = Instant::now();
+        while self.shared.is_paused.load(SeqCst) {
+            thread::sleep(POLL_INTERVAL);
+        }
+        if start.elapsed() > MAX_PAUSE { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
     }
 
     fn take_step(&mut self, step: &Step) -> io::Result<()> {
@@ -203,10 +214,9 @@ impl Connection<'_> {
             Step::Drip(bytes) => bytes
                 .chunks(1)
                 .try_for_each(|byte| self.send(byte).inspect(|()| thread::sleep(DRIP_INTERVAL))),
-            Step::Replay(bytes) => loop {
-                self.send(bytes)?;
-                thread::sleep(POLL_INTERVAL);
+            Step::AnswerEach(bytes) => loop {
                 self.take_step(&Step::Receive)?;
+                self.send(bytes)?;
             },
             Step::Close => self.stream.shutdown(Shutdown::Both),
             Step::Tls(framing) => {

@@ -20,7 +20,7 @@ pub(super) enum Step {
     Repeat(Vec<u8>),
     Generate(fn(u64) -> Vec<u8>),
     Drip(Vec<u8>),
-    Replay(Vec<u8>),
+    AnswerEach(Vec<u8>),
     Close,
     Tls(Framing),
     ForwardUnless(Vec<u8>, u16),
@@ -78,7 +78,8 @@ impl Script {
 
     /// Sends `answer` twice, now and whenever the client sends something.
     pub fn replay(self, answer: impl AsRef<[u8]>) -> Self {
-        self.push(Step::Replay(answer.as_ref().repeat(2)))
+        let twice = answer.as_ref().repeat(2);
+        self.send(&twice).push(Step::AnswerEach(twice))
     }
 
     /// Closes the connection.
