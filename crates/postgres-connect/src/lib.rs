@@ -1,15 +1,20 @@
 //! How to reach a PostgreSQL server, and what its errors mean.
 //!
-//! What lives here: URLs, TLS modes, trying several hosts, and the table of error codes. What does
+//! What lives here: URLs, sockets, TLS, several hosts, limits on answers, error codes. What does
 //! not: SQL, a pool (the store), or replication (`postrider-postgres-replication`).
 //! Invariant: SQL connections and replication connections find and trust a server in the same way.
 
 mod address;
+mod channel;
+mod client;
 pub mod error;
 mod hosts;
+mod rules;
 mod tls;
 
 pub use address::{Address, Place};
+pub use channel::Channel;
+pub use client::{ClientTask, log_in};
 pub use hosts::{Host, Hosts};
-pub use postrider_transport::TlsConfig;
+pub use postrider_transport::{AsyncStream, TlsConfig};
 pub use tls::TlsMode;

@@ -1,13 +1,12 @@
 //! From a host to a connection that the server has let in.
 //!
-//! What lives here: the socket, TLS, the password, and what the server says of itself. What does
-//! not: which host and which certificates (`postrider-postgres-connect`), and what is asked
+//! What lives here: the password, and what the server says of itself. What does
+//! not: the socket and TLS (`postrider-postgres-connect`), and what is asked
 //! afterwards (`wire.rs`).
 //! Invariant: a password leaves this program in clear text only where nobody is in between, and no
 //! error holds it. The driver does not speak of replication, so this is done here once more.
 
 use std::io;
-use std::net::SocketAddr;
 
 use bytes::{Buf, Bytes, BytesMut};
 use postgres_protocol::authentication::md5_hash;
@@ -16,21 +15,11 @@ use postgres_protocol::authentication::sasl::{
 };
 use postgres_protocol::message::frontend;
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_postgres_connect::error::{
-    LOGIN_AS_ASKED, NO_TLS, ServerError, code_of, connect_io_error,
-};
-use postrider_postgres_connect::{Host, TlsMode};
-use rustls::pki_types::ServerName;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+pub(crate) use postrider_postgres_connect::AsyncStream as Stream;
+use postrider_postgres_connect::error::{LOGIN_AS_ASKED, ServerError, code_of, connect_io_error};
+use postrider_postgres_connect::{Channel, Host};
 use tokio_postgres::Config;
-use tokio_postgres::config::{ChannelBinding as Binding, Host as HostName, SslNegotiation};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use x509_cert::Certificate;
-use x509_cert::der::Decode;
-use x509_cert::der::oid::db::rfc5912 as oid;
+use tokio_postgres::config::ChannelBinding as Binding;
 
 use crate::error::replication_error;
 use crate::frames::{self, Broken, Frames, Message};
@@ -48,10 +37,6 @@ const SETTINGS: &str = "-c idle_in_transaction_session_timeout=0 -c statement_ti
 /// More messages than this before the first prompt are no greeting.
 const GREETING_MESSAGES_MAX: u32 = 1_000;
 
-/// Either kind of a socket, with or without TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
-
 /// A connection that was let in.
 pub(crate) struct Login {
     pub(crate) frames: Frames<Box<dyn Stream>>,
@@ -61,23 +46,13 @@ pub(crate) struct Login {
     pub(crate) pid: u32,
 }
 
-/// What the way to the server is like.
-struct Way {
-    stream: Box<dyn Stream>,
-    /// Nobody is in between: this machine, or TLS.
-    closed: bool,
-    /// The hash of the server's certificate, where TLS has one that the standard names.
-    certificate: Option<Vec<u8>>,
-    tls: bool,
-}
-
 /// Connects, and is let in.
 ///
 /// # Errors
 /// By the same table as the driver's; `Permanent` behind a pooler that knows no replication.
 pub(crate) async fn login(host: &Host) -> Result<Login> {
     let (name, config) = (host.place.name.as_str(), &host.place.config);
-    let way = open(host).await?;
+    let channel = Channel::open(host).await?;
     let user = match config.get_user() {
         Some(user) => user.to_owned(),
         None => whoami::username().map_err(|error| {
@@ -94,15 +69,14 @@ pub(crate) async fn login(host: &Host) -> Result<Login> {
     ];
     words.extend(config.get_dbname().map(|name| ("database", name)));
     words.extend(config.get_application_name().map(|name| ("application_name", name)));
-    let Way { stream, closed, certificate, tls } = way;
     let mut session = Session {
         name,
         config,
         user: &user,
-        closed,
-        certificate,
-        tls,
-        frames: Frames::new(stream),
+        closed: channel.is_local || channel.has_tls,
+        certificate: channel.certificate_hash,
+        tls: channel.has_tls,
+        frames: Frames::new(channel.stream),
     };
     session.frames.allow_bytes(frames::MAX_LOGIN_BYTES);
     session.send(|output| frontend::startup_message(words, output)).await?;
@@ -116,102 +90,6 @@ pub(crate) fn behind_a_pooler(name: &str) -> Error {
         "connect to {name}: logical replication does not pass through this pooler (PgBouncer?); \
          give the server's own address"
     ))
-}
-
-async fn open(host: &Host) -> Result<Way> {
-    let (name, config) = (host.place.name.as_str(), &host.place.config);
-    let port = config.get_ports().first().copied().unwrap_or_default();
-    let host_name = match config.get_hosts() {
-        [HostName::Tcp(host)] => host.as_str(),
-        #[cfg(unix)]
-        [HostName::Unix(folder)] => {
-            let socket = tokio::net::UnixStream::connect(folder.join(format!(".s.PGSQL.{port}")));
-            let socket = socket.await.map_err(|error| connect_io_error(name, error))?;
-            let stream = Box::new(socket);
-            return Ok(Way { stream, closed: true, certificate: None, tls: false });
-        }
-        _ => return Err(Error::permanent("url: name the host")),
-    };
-    let socket = match config.get_hostaddrs() {
-        [address] => TcpStream::connect((*address, port)).await,
-        _ => TcpStream::connect((host_name, port)).await,
-    };
-    let ready = socket.and_then(|socket| set(&socket, config).map(|peer| (socket, peer)));
-    let (socket, peer) = ready.map_err(|error| connect_io_error(name, error))?;
-    if host.place.tls == TlsMode::Disable {
-        let closed = peer.ip().is_loopback();
-        return Ok(Way { stream: Box::new(socket), closed, certificate: None, tls: false });
-    }
-    let stream = encrypted(host, host_name, socket).await?;
-    let certificate = end_point(&stream);
-    Ok(Way { stream: Box::new(stream), closed: true, certificate, tls: true })
-}
-
-/// Sets what the address asks of a socket.
-fn set(socket: &TcpStream, config: &Config) -> io::Result<SocketAddr> {
-    socket.set_nodelay(true)?;
-    let reference = SockRef::from(socket);
-    #[cfg(target_os = "linux")]
-    if let Some(time) = config.get_tcp_user_timeout() {
-        reference.set_tcp_user_timeout(Some(*time))?;
-    }
-    if config.get_keepalives() {
-        let mut keepalive = TcpKeepalive::new().with_time(config.get_keepalives_idle());
-        if let Some(interval) = config.get_keepalives_interval() {
-            keepalive = keepalive.with_interval(interval);
-        }
-        if let Some(retries) = config.get_keepalives_retries() {
-            keepalive = keepalive.with_retries(retries);
-        }
-        reference.set_tcp_keepalive(&keepalive)?;
-    }
-    socket.peer_addr()
-}
-
-async fn encrypted(
-    host: &Host,
-    host_name: &str,
-    mut socket: TcpStream,
-) -> Result<TlsStream<TcpStream>> {
-    let name = host.place.name.as_str();
-    let failed = |error| connect_io_error(name, error);
-    if host.place.config.get_ssl_negotiation() == SslNegotiation::Postgres {
-        let mut request = BytesMut::new();
-        frontend::ssl_request(&mut request);
-        socket.write_all(&request).await.map_err(failed)?;
-        // Not a byte more: what follows a refusal in plain text is not the server's to say.
-        if socket.read_u8().await.map_err(failed)? != b'S' {
-            return Err(Error::permanent(format!("connect to {name}: {NO_TLS}")));
-        }
-    }
-    let server = ServerName::try_from(host_name.to_owned()).map_err(|error| {
-        Error::permanent(format!("connect to {name}: TLS needs a host's name")).with_source(error)
-    })?;
-    let connector = TlsConnector::from(std::sync::Arc::clone(&host.tls));
-    connector.connect(server, socket).await.map_err(failed)
-}
-
-/// The binding `tls-server-end-point` of RFC 5929: the certificate's hash by its own algorithm, by
-/// SHA-256 where that is weaker, and none where it has no hash of its own.
-fn end_point(stream: &TlsStream<TcpStream>) -> Option<Vec<u8>> {
-    use sha2::Digest;
-    let (_, session) = stream.get_ref();
-    let bytes = session.peer_certificates()?.first()?;
-    let certificate = Certificate::from_der(bytes).ok()?;
-    match certificate.signature_algorithm.oid {
-        oid::ID_SHA_1
-        | oid::ID_SHA_256
-        | oid::SHA_1_WITH_RSA_ENCRYPTION
-        | oid::SHA_256_WITH_RSA_ENCRYPTION
-        | oid::ECDSA_WITH_SHA_256 => Some(sha2::Sha256::digest(bytes).to_vec()),
-        oid::ID_SHA_384 | oid::SHA_384_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_384 => {
-            Some(sha2::Sha384::digest(bytes).to_vec())
-        }
-        oid::ID_SHA_512 | oid::SHA_512_WITH_RSA_ENCRYPTION | oid::ECDSA_WITH_SHA_512 => {
-            Some(sha2::Sha512::digest(bytes).to_vec())
-        }
-        _ => None,
-    }
 }
 
 /// A connection on its way in.

@@ -6,6 +6,7 @@
 //! Invariant: a TLS setting means the same in every adapter, because only this crate interprets it.
 
 mod allowance;
+mod answer;
 mod config;
 mod connection;
 #[cfg(feature = "entra")]
@@ -22,6 +23,7 @@ pub mod tls;
 mod verifier;
 
 pub use allowance::Allowance;
+pub use answer::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES};
 pub use config::TlsConfig;
 pub use connection::SharedConnection;
 #[cfg(feature = "entra")]

@@ -203,6 +203,7 @@ async fn run(
     let exporter = exporter(wal, delivered).await?;
     let seam = exporter.seam().clone();
     let connection = wal.store.connections().alone().await?;
+    connection.allow_streaming();
     let names = wal.store.names();
     let imported = timeout(IMPORT_WITHIN, async {
         import(&connection, &seam).await?;

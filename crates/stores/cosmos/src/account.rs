@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use azure_core::credentials::Secret as AzureSecret;
 use azure_core::hmac::hmac_sha256;
-use azure_core::http::{Method, Request, Url, new_http_client};
+use azure_core::http::{AsyncRawResponse, Method, Request, Url, new_http_client};
 use azure_core::time::{OffsetDateTime, to_rfc7231};
+use futures_util::TryStreamExt;
 use postrider_core::{Error, Result};
 use serde_json::Value;
 
@@ -22,17 +23,19 @@ use crate::config::{Auth, CosmosConfig};
 const API_VERSION: &str = "2018-12-31";
 /// Longest time for the look.
 const LOOK_WITHIN: Duration = Duration::from_secs(5);
+/// The longest response with an account's settings. A real one has a few KiB.
+const MAX_BODY_BYTES: usize = 1 << 20;
 /// Consistency under which a relay that has taken over would not see what the last one wrote.
 const TOO_WEAK: [&str; 2] = ["Eventual", "ConsistentPrefix"];
 
 /// Refuses an account in which two relays could both hold a lease, or one not see what another did.
 ///
 /// # Errors
-/// `Permanent`, with the remedy.
+/// `Permanent`, with the remedy; `Transient` for a response longer than 1 MiB.
 pub(crate) async fn check(config: &CosmosConfig) -> Result<()> {
-    match tokio::time::timeout(LOOK_WITHIN, read(config)).await {
-        Ok(Some(account)) => judge(&account),
-        Ok(None) | Err(_) => {
+    match tokio::time::timeout(LOOK_WITHIN, read(config)).await.unwrap_or(Ok(None))? {
+        Some(account) => judge(&account),
+        None => {
             tracing::debug!("the account's settings could not be read, and were not checked");
             Ok(())
         }
@@ -58,8 +61,26 @@ fn judge(account: &Value) -> Result<()> {
     }
 }
 
-/// The account's settings, if they can be read.
-async fn read(config: &CosmosConfig) -> Option<Value> {
+/// Returns the account's settings, if they can be read.
+///
+/// # Errors
+/// `Transient` for an oversized response. The SDK would read the same response without a limit.
+async fn read(config: &CosmosConfig) -> Result<Option<Value>> {
+    let Some(response) = request_settings(config).await else { return Ok(None) };
+    let (status, _, mut parts) = response.deconstruct();
+    let mut body = Vec::new();
+    while let Ok(Some(part)) = parts.try_next().await {
+        if body.len() + part.len() > MAX_BODY_BYTES {
+            return Err(Error::transient(
+                "read the account's settings: the response is longer than 1 MiB; check url",
+            ));
+        }
+        body.extend_from_slice(&part);
+    }
+    Ok(serde_json::from_slice(&body).ok().filter(|_| u16::from(status) == 200))
+}
+
+async fn request_settings(config: &CosmosConfig) -> Option<AsyncRawResponse> {
     let account = config.account().ok()?;
     let date = to_rfc7231(&OffsetDateTime::now_utc());
     let proof = match config.auth {
@@ -87,10 +108,7 @@ async fn read(config: &CosmosConfig) -> Option<Value> {
     for (name, value) in headers {
         request.headers_mut().insert(name, value);
     }
-    let answer = new_http_client(None).execute_request(&request).await.ok()?;
-    let answer = answer.try_into_raw_response().await.ok()?;
-    (u16::from(answer.status()) == 200)
-        .then(|| serde_json::from_slice(answer.body().as_ref()).ok())?
+    new_http_client(None).execute_request(&request).await.ok()
 }
 
 /// As a part of a URL, which is how the service wants it.

@@ -15,6 +15,7 @@ use futures_util::TryFutureExt;
 use futures_util::future::{BoxFuture, join, join3};
 use postrider_core::{Error, HeldLease, Result};
 use postrider_postgres_connect::Hosts;
+use postrider_transport::AnswerSize;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel, Row, Transaction};
@@ -97,6 +98,7 @@ impl Connections {
                 self.world.check(place, lease)?;
             }
             connection.unfinished = true;
+            connection.wire.limit.set(AnswerSize::current());
             Ok(connection)
         })
     }

@@ -12,6 +12,7 @@ use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
     DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
 };
+use postrider_transport::AnswerSize;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
@@ -285,7 +286,8 @@ impl DeadLetters for PostgresStore {
             (&whole(limit.records.max(1) as u64), Type::INT8),
             (&whole(limit.bytes.max(1) as u64), Type::INT8),
         ];
-        let rows = self.query("read the released dead letters", RELEASED, &params).await?;
+        let read = self.query("read the released dead letters", RELEASED, &params);
+        let rows = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         let mut letters = read_letters(&rows)?;
         letters.truncate(count_fitting(&letters, limit.bytes, |letter| letter.entry.cost_bytes()));
         Ok(letters)
@@ -332,7 +334,8 @@ impl DeadLetters for PostgresStore {
         let after = after.map_or(0, |id| whole(id.get()));
         let (filter, limit) = (Filter::of(filter), whole(limit as u64));
         let params = filter.params(&[(&after, Type::INT8), (&limit, Type::INT8)]);
-        read_letters(&self.query("read the dead letters", LIST, &params).await?)
+        let read = self.query("read the dead letters", LIST, &params);
+        read_letters(&AnswerSize::Unbounded.apply_to(read).await?)
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {
@@ -362,6 +365,7 @@ impl DeadLetters for PostgresStore {
             (&partition.as_str(), Type::TEXT),
             (&position.as_bytes(), Type::BYTEA),
         ];
-        Ok(read_letters(&self.query("read a dead letter", AT, &params).await?)?.pop())
+        let read = self.query("read a dead letter", AT, &params);
+        Ok(read_letters(&AnswerSize::Unbounded.apply_to(read).await?)?.pop())
     }
 }

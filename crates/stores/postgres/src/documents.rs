@@ -16,6 +16,7 @@ use postrider_core::{
     DocumentStore, ETag, Error, ErrorKind, EventId, NewEvent, OnDuplicate, PageRequest, Result,
     SavedDocument,
 };
+use postrider_transport::AnswerSize;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 use uuid::Uuid;
@@ -329,7 +330,8 @@ impl DocumentStore for PostgresStore {
             (&pager.after, Type::INT8),
             (&pager.limit, Type::INT8),
         ];
-        let rows = self.query("read a page of documents", READ_PAGE, &params).await?;
+        let read = self.query("read a page of documents", READ_PAGE, &params);
+        let rows = AnswerSize::Unbounded.apply_to(read).await?;
         Ok(pager.into_page(rows.iter().map(from_row).collect()))
     }
 

@@ -14,12 +14,11 @@ use deadpool::managed::{Metrics, RecycleResult};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
-use postrider_postgres_connect::{Host, Hosts};
-use tokio::task::JoinSet;
+use postrider_postgres_connect::{Channel, ClientTask, Host, Hosts, log_in};
+use postrider_transport::AnswerSize;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Config, Row, Statement};
-use tokio_postgres_rustls::MakeRustlsConnect;
 use uuid::Uuid;
 
 use crate::config::PostgresConfig;
@@ -57,7 +56,7 @@ pub struct Connection {
     /// Runs statements.
     pub client: Client,
     /// Moves the bytes; ends with this value.
-    _wire: JoinSet<()>,
+    pub(crate) wire: ClientTask,
     pub(crate) world: WorldNumber,
     pub(crate) sighting: Sighting,
     /// See [`Servers::suspect_all`].
@@ -73,6 +72,11 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Allows answers with any number of rows, for a caller that does not collect them.
+    pub fn allow_streaming(&self) {
+        self.wire.limit.set(AnswerSize::Streamed);
+    }
+
     /// One statement that the session keeps prepared from its first time on, which costs a round
     /// trip more. For sessions of this process alone.
     pub(crate) async fn prepared(
@@ -181,7 +185,7 @@ impl Servers {
                 let settings = &self.settings;
                 config.options(format!("{own} {settings} -c postrider.session={session}"));
             }
-            match open_client(host, &config).await {
+            match open_client(host, &config).await? {
                 Ok(both) => break both,
                 Err(error) if !refused && refuses_settings(&error) => {
                     self.settings_refused.store(true, Ordering::Release);
@@ -200,17 +204,7 @@ impl Servers {
         let pooled = refused || settings_of != Some(session.as_str());
         let world = self.world.met(before, sighting);
         let (unfinished, kept) = (false, Mutex::default());
-        Ok(Connection {
-            client,
-            _wire: wire,
-            world,
-            sighting,
-            era,
-            pooled,
-            path: None,
-            unfinished,
-            kept,
-        })
+        Ok(Connection { client, wire, world, sighting, era, pooled, path: None, unfinished, kept })
     }
 
     /// The rows of one statement on a connection of its own that asks for no settings, so that the
@@ -222,7 +216,7 @@ impl Servers {
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
         Box::pin(async move {
             let ask = async |host: &Host| {
-                let connected = open_client(host, &host.place.config).await;
+                let connected = open_client(host, &host.place.config).await?;
                 let (client, _wire) =
                     connected.map_err(|error| connect_error(&host.place.name, error))?;
                 query_pinned(&client, sql, &[]).await.map_err(failed(what))
@@ -232,20 +226,12 @@ impl Servers {
     }
 }
 
-/// Connects the driver. The returned task moves its bytes until it is dropped.
+/// Connects and logs in. The outer error is the connection's, the inner one the login's.
 fn open_client<'a>(
     host: &'a Host,
     config: &'a Config,
-) -> BoxFuture<'a, Result<(Client, JoinSet<()>), tokio_postgres::Error>> {
-    Box::pin(async move {
-        let (client, wire) = config.connect(MakeRustlsConnect::new((*host.tls).clone())).await?;
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            // Calls that wait for an answer hear of it, and nobody else needs to.
-            let _ = wire.await;
-        });
-        Ok((client, task))
-    })
+) -> BoxFuture<'a, Result<Result<(Client, ClientTask), tokio_postgres::Error>>> {
+    Box::pin(async move { Ok(log_in(Channel::open(host).await?, config).await) })
 }
 
 impl deadpool::managed::Manager for Servers {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, HeldLease, Result};
+use postrider_transport::AnswerSize;
 use tokio_postgres::{Row, Transaction};
 
 use crate::PostgresStore;
@@ -97,7 +98,7 @@ impl PostgresStore {
                 })
             })
         });
-        match done.await {
+        match AnswerSize::Unbounded.apply_to(done).await {
             Ok(value) => {
                 self.ring();
                 Ok(value)

@@ -16,7 +16,7 @@ use deadpool::managed::{
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
 use postrider_transport::tls::{self, ClientConfig, Verify};
-use postrider_transport::{Stream, connect_tcp};
+use postrider_transport::{AnswerLimit, AnswerSize, Filter, Stream, connect_tcp};
 use socket2::{SockRef, TcpKeepalive};
 use tiberius::error::{Error as DriverError, IoErrorKind};
 use tiberius::{AuthMethod, Client, Config, EncryptionLevel, Row, ToSql};
@@ -26,6 +26,7 @@ use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
 
 use crate::address::{Address, Encryption, place_name};
+use crate::bounds::{ByteCounter, collect_sets};
 use crate::config::SqlServerConfig;
 use crate::error::{breaks_connection, failed, is_deadlock, is_duplicate, sqlserver_error};
 use crate::tokens::AccessTokens;
@@ -51,6 +52,7 @@ pub(crate) type Session = Client<Compat<Stream>>;
 /// One connection, and what is known of it.
 pub(crate) struct Connection {
     session: Session,
+    limit: AnswerLimit,
     /// A call was given up before its answer came, or failed.
     unfinished: bool,
     /// See [`Servers::suspect_all`].
@@ -150,7 +152,7 @@ impl Servers {
     }
 
     /// Connects, following a gateway that sends the connection elsewhere, and sets the session up.
-    async fn connect(&self) -> Result<Session> {
+    async fn connect(&self, limit: &AnswerLimit) -> Result<Session> {
         let deadline = Instant::now() + self.connect_timeout;
         let (mut host, mut port) = (self.address.host.clone(), self.address.port);
         for _ in 0..MOST_HOPS {
@@ -165,6 +167,8 @@ impl Servers {
             let stream = Box::pin(self.open_stream(&host, port, self.load_tls()?));
             let stream = timeout_at(deadline, stream).await.map_err(|_| late())?;
             let stream = stream.map_err(|error| sqlserver_error(&place, error))?;
+            let (stream, filter) = Filter::new(stream, ByteCounter::new(limit.clone()));
+            let stream: Stream = Box::new(stream);
             // Boxed, for it is large: a caller's thread may have little stack left.
             let login = Box::pin(Client::connect(config, stream.compat_write()));
             match timeout_at(deadline, login).await.map_err(|_| late())? {
@@ -174,6 +178,7 @@ impl Servers {
                     let setup = set_up(&mut session, self.statement_timeout);
                     let done = timeout_at(deadline, setup).await.map_err(|_| late())?;
                     done.map_err(|error| sqlserver_error(&place, error))?;
+                    filter.finish_login();
                     return Ok(session);
                 }
             }
@@ -198,8 +203,9 @@ impl Manager for Servers {
 
     async fn create(&self) -> Result<Connection> {
         let era = self.era.load(Ordering::Relaxed);
-        let session = self.connect().with_subscriber(Dispatch::none()).await?;
-        Ok(Connection { session, unfinished: false, era })
+        let limit = AnswerLimit::default();
+        let session = self.connect(&limit).with_subscriber(Dispatch::none()).await?;
+        Ok(Connection { session, limit, unfinished: false, era })
     }
 
     async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Error> {
@@ -238,6 +244,7 @@ impl Connections {
         let mut connection = self.pool.get().await.map_err(|error| self.none(place, error))?;
         // Until the answer has come whole: a call that is dropped leaves the mark.
         connection.unfinished = true;
+        connection.limit.set(AnswerSize::current());
         Ok(connection)
     }
 
@@ -331,7 +338,9 @@ impl Connections {
 
     /// A connection outside the pool, for a caller who keeps it.
     pub(crate) async fn alone(&self) -> Result<Session> {
-        Ok(self.pool.manager().create().await?.session)
+        let connection = self.pool.manager().create().await?;
+        connection.limit.set(AnswerSize::Unbounded);
+        Ok(connection.session)
     }
 
     /// Runs `work` in a transaction, and commits it when `work` succeeds.
@@ -340,6 +349,7 @@ impl Connections {
         work: impl for<'c> FnOnce(&'c mut Session) -> BoxFuture<'c, Result<T, E>> + Send,
     ) -> Result<T, E> {
         let mut connection = self.take("begin a transaction").await?;
+        connection.limit.set(AnswerSize::Unbounded);
         let session = &mut connection.session;
         let begun = asked_within(say(session, crate::sql::BEGIN), self.timeout).await;
         begun.map_err(failed("begin a transaction"))?;
@@ -384,11 +394,11 @@ impl Once<'_> {
 
 /// A batch without parameters, whose transaction outlasts it.
 async fn say(session: &mut Session, sql: &str) -> tiberius::Result<()> {
-    Box::pin(async { session.simple_query(sql).await?.into_results().await }).await.map(drop)
+    Box::pin(async { collect_sets(session.simple_query(sql).await?).await }).await.map(drop)
 }
 
 async fn ask(session: &mut Session, sql: &str, params: &[Param<'_>]) -> tiberius::Result<Sets> {
-    Box::pin(async { session.query(sql, params).await?.into_results().await }).await
+    Box::pin(async { collect_sets(session.query(sql, params).await?).await }).await
 }
 
 /// The driver bounds each part of an answer; this bounds the whole, and keeps its log away.

@@ -10,6 +10,7 @@ use postrider_core::{
     BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
     DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, key_hash,
 };
+use postrider_transport::AnswerSize;
 use serde::Serialize;
 use tiberius::Row;
 
@@ -170,7 +171,8 @@ impl DeadLetters for SqlServerStore {
         let bytes = i64::try_from(limit.bytes).unwrap_or(i64::MAX);
         let params: [Param<'_>; 4] = [&consumer.as_str(), &partition.as_str(), &most, &bytes];
         let place = "read the released dead letters";
-        let sets = self.run(place, sql::DEAD_LETTER_RELEASED, &params).await?;
+        let read = self.run(place, sql::DEAD_LETTER_RELEASED, &params);
+        let sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         let mut letters = read_letters(&sets)?;
         // The server counts bytes less exactly.
         letters.truncate(count_fitting(&letters, limit.bytes, |letter| letter.entry.cost_bytes()));
@@ -224,7 +226,8 @@ impl DeadLetters for SqlServerStore {
             &after,
             &limit,
         ];
-        read_letters(&self.run("list the dead letters", sql::DEAD_LETTER_LIST, &params).await?)
+        let read = self.run("list the dead letters", sql::DEAD_LETTER_LIST, &params);
+        read_letters(&AnswerSize::Unbounded.apply_to(read).await?)
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {
@@ -255,7 +258,8 @@ impl DeadLetters for SqlServerStore {
         position.to_ulid()?;
         let params: [Param<'_>; 3] =
             [&consumer.as_str(), &partition.as_str(), &position.as_bytes()];
-        let sets = self.run("look up a dead letter", sql::DEAD_LETTER_AT, &params).await?;
+        let read = self.run("look up a dead letter", sql::DEAD_LETTER_AT, &params);
+        let sets = AnswerSize::Unbounded.apply_to(read).await?;
         Ok(read_letters(&sets)?.pop())
     }
 }

@@ -15,6 +15,7 @@ use postrider_core::{
     DocumentStore, ETag, Error, ErrorKind, EventId, NewEvent, OnDuplicate, PageRequest, Result,
     SavedDocument,
 };
+use postrider_transport::AnswerSize;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tiberius::Row;
@@ -250,7 +251,8 @@ impl DocumentStore for SqlServerStore {
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage, Error> {
         let pager = Pager::new(&self.inner.identity, request)?;
         let params: [Param<'_>; 3] = [&request.document_type, &pager.after, &pager.limit];
-        let sets = self.run("read a page of documents", sql::DOCUMENT_PAGE, &params).await?;
+        let read = self.run("read a page of documents", sql::DOCUMENT_PAGE, &params);
+        let sets = AnswerSize::Unbounded.apply_to(read).await?;
         let rows = sets.first().map_or(&[][..], Vec::as_slice);
         Ok(pager.into_page(rows.iter().map(from_row).collect::<Result<_>>()?))
     }

@@ -12,6 +12,7 @@ use postrider_core::{
     BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, PartitionId, Position, Result,
     Successor, Timestamp,
 };
+use postrider_transport::AnswerSize;
 use tiberius::Row;
 
 use crate::SqlServerStore;
@@ -179,7 +180,8 @@ impl Feed for SqlServerStore {
         let bytes = i64::try_from(limit.bytes).unwrap_or(i64::MAX);
         let place = "read the feed";
         let params: [Param<'_>; 5] = [&index, &count, &after.as_bytes(), &records, &bytes];
-        let sets = self.run(place, sql::FEED_READ, &params).await?;
+        let read = self.run(place, sql::FEED_READ, &params);
+        let sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         let [standing, rows] = &sets[..] else { return Err(short_answer(place)) };
         let standing = standing.first().ok_or_else(|| short_answer(place))?;
         let standing = Standing::read(standing)?.ok_or_else(|| unknown(partition))?;

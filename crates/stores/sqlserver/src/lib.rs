@@ -8,6 +8,7 @@
 mod address;
 mod advice;
 mod append;
+mod bounds;
 mod checkpoints;
 mod config;
 mod connections;

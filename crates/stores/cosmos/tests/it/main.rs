@@ -4,5 +4,6 @@ mod conformance;
 mod control;
 mod documents;
 mod feed;
+mod hostile;
 mod sdk;
 mod support;

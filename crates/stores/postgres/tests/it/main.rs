@@ -17,6 +17,7 @@ mod cut;
 mod documents;
 mod errors;
 mod failover;
+mod hostile;
 mod hostile_names;
 mod inbox;
 mod leases;

@@ -1,0 +1,104 @@
+//! Logs the driver in over a filtered connection.
+//!
+//! What lives here: putting the filter between TLS and the driver. What does not: the filter's
+//! rules (`rules.rs`), and the socket (`channel.rs`).
+//! Invariant: the driver reads no byte that has not passed the filter.
+
+use std::future::{Ready, ready};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use postrider_transport::{AnswerLimit, Filter, FrameScanner, Stream};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::JoinSet;
+use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
+use tokio_postgres::{Client, Config, Error};
+
+use crate::channel::Channel;
+use crate::rules::Rules;
+
+/// Moves the bytes of one client. Dropping it closes the connection.
+pub struct ClientTask {
+    /// Limits the server's answers to this client.
+    pub limit: AnswerLimit,
+    _task: JoinSet<()>,
+}
+
+/// Logs in over `channel` for SQL statements. A server that exceeds a limit is disconnected.
+///
+/// # Errors
+/// The driver's, for [`connect_error`](crate::error::connect_error).
+pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, ClientTask), Error> {
+    let limit = AnswerLimit::default();
+    let scanner = FrameScanner::new(Rules::new(limit.clone()));
+    let (stream, filter) = Filter::new(channel.stream, scanner);
+    let established = Established { stream, certificate_hash: channel.certificate_hash };
+    // In this mode the driver sends no request for TLS, and takes the connector's stream as it is.
+    let mut config = config.clone();
+    config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
+    let (client, connection) = config.connect_raw(tokio::io::empty(), established).await?;
+    filter.finish_login();
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        // Waiting calls learn that the connection is closed, but not why.
+        if connection.await.is_err()
+            && let Some(error) = filter.error()
+        {
+            tracing::warn!(%error, "closed a connection to PostgreSQL");
+        }
+    });
+    Ok((client, ClientTask { limit, _task: task }))
+}
+
+/// An open connection that poses as a TLS connector, to give the driver its channel binding.
+struct Established {
+    stream: Filter<Stream>,
+    certificate_hash: Option<Vec<u8>>,
+}
+
+impl<S> TlsConnect<S> for Established {
+    type Stream = Self;
+    type Error = io::Error;
+    type Future = Ready<io::Result<Self>>;
+
+    fn connect(self, _: S) -> Self::Future {
+        ready(Ok(self))
+    }
+}
+
+impl TlsStream for Established {
+    fn channel_binding(&self) -> ChannelBinding {
+        let hash = self.certificate_hash.clone();
+        hash.map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
+    }
+}
+
+impl AsyncRead for Established {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Established {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
