@@ -9,6 +9,7 @@ mod checkout;
 mod contacts;
 mod faults;
 mod fuzz;
+mod hostile;
 mod process;
 mod release;
 mod services;
@@ -36,6 +37,8 @@ enum Command {
     Faults(faults::Args),
     /// Feeds random bytes to the decoders of a server's bytes (needs a nightly compiler).
     Fuzz(fuzz::Args),
+    /// Runs the real relay against peers that misbehave on the wire.
+    Hostile(hostile::Args),
     /// Runs the Contacts sample on Cosmos DB, a relay and a Service Bus here, until Ctrl-C.
     Contacts(contacts::Args),
     /// Runs the real relay in seeded worlds with a fake clock.
@@ -56,6 +59,7 @@ fn main() -> ExitCode {
         Command::Test(args) => test::run(&args),
         Command::Faults(args) => faults::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
+        Command::Hostile(args) => hostile::run(&args),
         Command::Contacts(args) => contacts::run(&args),
         Command::Sim(args) => release::run("postrider-simulation", &args),
         Command::Bench(args) => bench::run(&args),

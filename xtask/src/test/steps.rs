@@ -67,6 +67,7 @@ pub(super) const STEPS: &[Step] = &[
         "a few schedules of faults with each sink, and brokers that are away",
         fault_smoke,
     ),
+    check("hostile", "peers that misbehave: memory, aborts, the other sinks", hostile_smoke),
     tests("sim", "a hundred seeded worlds", sim_smoke),
     check("bench", "every benchmark runs (nothing is judged)", bench_smoke),
 ];
@@ -158,6 +159,13 @@ fn sqlserver(workspace: &Workspace) -> Result<Outcome> {
 
 fn fault_smoke(workspace: &Workspace) -> Result<Outcome> {
     smoke(workspace, "faults", "postrider-faults", &["--smoke"])
+}
+
+fn hostile_smoke(workspace: &Workspace) -> Result<Outcome> {
+    let binaries = test_binaries(workspace)?;
+    let mut command = Command::new(binaries.join("xtask"));
+    command.args(["hostile", "--smoke", "--binary"]).arg(binaries.join("postrider"));
+    judged("hostile", &mut command)
 }
 
 fn sim_smoke(workspace: &Workspace) -> Result<Outcome> {

@@ -1,0 +1,95 @@
+//! One process of the binary under test.
+//!
+//! What lives here: starting it, and watching its memory and its end. What does not: its peers.
+//! Invariant: the process is killed when its value is dropped.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A relay is stopped at this size, so that a missing limit does not exhaust the machine.
+const MAX_MIB: u64 = 400;
+/// The exit codes with which the binary reports a source that it can't use.
+const ORDERLY_CODES: [i32; 2] = [1, 3];
+/// The healthy sink writes to standard output.
+const FIXED_SETTINGS: &str =
+    "[admin]\nlisten = 'off'\n[[sink]]\nkind = 'jsonl'\npath = '-'\nfrom = 'oldest'";
+
+pub(super) struct Relay {
+    process: Child,
+    folder: TempDir,
+    /// The most resident memory so far.
+    pub peak_mib: u64,
+    exit: Option<ExitStatus>,
+}
+
+impl Relay {
+    /// Starts `command` in a new folder. `settings` begins with the keys of the source.
+    pub(super) fn start(command: &mut Command, settings: &str) -> Result<Self> {
+        // In memory if possible: waiting for a disk would hide the latency that is measured.
+        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+        let settings = format!("{FIXED_SETTINGS}\n[source]\n{settings}");
+        fs::write(folder.path().join("postrider.toml"), settings).context("write the settings")?;
+        let log = File::create(folder.path().join("log")).context("create the log")?;
+        command.env_remove("POSTRIDER_CONFIG").env_remove("POSTRIDER_LOG");
+        command.current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        let process = command.spawn().context("start the relay")?;
+        Ok(Self { process, folder, peak_mib: 0, exit: None })
+    }
+
+    pub(super) fn locate(&self, file: impl AsRef<Path>) -> PathBuf {
+        self.folder.path().join(file)
+    }
+
+    pub(super) fn take_output(&mut self) -> Result<ChildStdout> {
+        self.process.stdout.take().context("read the relay's output")
+    }
+
+    /// Watches for at most `time`, until `is_done` or an orderly exit. Returns `is_done`.
+    ///
+    /// # Errors
+    /// If the relay aborts, panics or grows beyond `MAX_MIB`.
+    pub(super) fn watch(&mut self, time: Duration, is_done: impl Fn() -> bool) -> Result<bool> {
+        let start = Instant::now();
+        while self.exit.is_none() {
+            self.peak_mib = self.peak_mib.max(self.read_peak_mib().unwrap_or_default());
+            ensure!(self.peak_mib < MAX_MIB, "the relay was stopped at {MAX_MIB} MiB");
+            self.exit = self.process.try_wait().context("wait for the relay")?;
+            if is_done() || start.elapsed() >= time {
+                break;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        if let Some(exit) = self.exit {
+            let is_orderly = exit.code().is_some_and(|code| ORDERLY_CODES.contains(&code));
+            ensure!(is_orderly, "the relay ended with {exit}");
+        }
+        let log = self.read_log();
+        let panic = log.lines().find(|line| line.contains("panicked at"));
+        ensure!(panic.is_none(), "{}", panic.unwrap_or_default());
+        Ok(is_done())
+    }
+
+    pub(super) fn read_log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(self.locate("log")).unwrap_or_default()).into_owned()
+    }
+
+    fn read_peak_mib(&self) -> Option<u64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
+        let kib = status.split_once("VmHWM:")?.1.split_whitespace().next()?;
+        Some(kib.parse::<u64>().ok()? >> 10)
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        // These fail only if the process has ended already.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
