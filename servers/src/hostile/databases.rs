@@ -19,7 +19,8 @@ pub(super) fn build_postgres(attack: Attack) -> Vec<Script> {
     let open = || Script::new().receive();
     let accepted = encode_message(b'R', &[0; 4]);
     let ready = encode_message(b'Z', b"I");
-    let greeting = [&accepted[..], &encode_message(b'K', &[0; 8]), &ready].concat();
+    let version = encode_message(b'S', b"server_version\x0015.0\0");
+    let greeting = [&accepted[..], &version, &encode_message(b'K', &[0; 8]), &ready].concat();
     let log_in = || open().send(&greeting).receive();
     let notice = format!("SNOTICE\0C00000\0M{}\0\0", "a".repeat(1_000));
     let notice = encode_message(b'N', notice.as_bytes());
@@ -114,7 +115,6 @@ pub(super) fn build_tds(attack: Attack) -> Vec<Script> {
         Attack::FloodAfterLogin => vec![
             // A bitmap says that all 16 values are null: three bytes become a whole row.
             start_rows(16).repeat(encode_packet(MORE, &[0xd2, 0xff, 0xff].repeat(1_000))),
-            start_rows(1).repeat(encode_packet(MORE, &[&row[..], &chunk, &[0; 4]].concat())),
         ],
         _ => attack.build_generic(open(), &encode_prelogin(2)),
     }

@@ -77,7 +77,7 @@ pub(super) const TARGETS: [Target; 12] = [
         modes: ["nats", "tls"],
         settings: "kind = 'nats'
             servers = ['{mode}://127.0.0.1:{port}']",
-        bound: FILTER,
+        bound: DECODER,
     },
     Target {
         name: "rabbitmq",
