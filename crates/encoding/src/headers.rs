@@ -4,6 +4,8 @@
 //! does not: the names that other brokers use.
 //! Invariant: the trace context is sent once, and only if it is valid.
 
+use std::borrow::Cow;
+
 use postrider_core::{Event, Result, TRACEPARENT, TRACESTATE};
 
 use crate::http::{CLOUD_EVENTS_PREFIX, encode_header_value};
@@ -22,6 +24,21 @@ pub fn custom_headers(event: &Event) -> impl Iterator<Item = (&str, &str)> {
     event.headers().iter().filter(|(name, _)| {
         !name.eq_ignore_ascii_case(TRACEPARENT) && !name.eq_ignore_ascii_case(TRACESTATE)
     })
+}
+
+/// Returns the name under which an event's header is sent beside those of the sink and the broker.
+///
+/// A name that starts with `postrider-`, or matches one of `reserved`, gets the prefix
+/// `postrider-header-`. Case is ignored, and a trailing `*` in `reserved` matches any rest.
+pub fn escape_header_name<'a>(name: &'a str, reserved: &[&str]) -> Cow<'a, str> {
+    let matches = |pattern: &str| match pattern.strip_suffix('*') {
+        Some(prefix) => name.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix)),
+        None => name.eq_ignore_ascii_case(pattern),
+    };
+    if matches("postrider-*") || reserved.iter().copied().any(matches) {
+        return format!("postrider-header-{name}").into();
+    }
+    name.into()
 }
 
 /// Passes the name and value of each header that describes an event over HTTP or NATS to `insert`.

@@ -16,7 +16,7 @@ mod time;
 
 pub use cloud_events::{CloudEvent, Extensions, SPEC_VERSION, STRUCTURED_CONTENT_TYPE};
 pub use encoder::{Encoder, Encoding};
-pub use headers::{custom_headers, trace_headers, write_http_headers};
+pub use headers::{custom_headers, escape_header_name, trace_headers, write_http_headers};
 pub use http::{CLOUD_EVENTS_PREFIX, decode_header_value, encode_header_value};
 pub use message::Message;
 pub use payload::{as_json, is_json};

@@ -7,16 +7,14 @@
 
 use postrider_core::{Error, Record, Result, Timestamp};
 use postrider_encoding::{
-    Escape, Message, Template, custom_headers, format_rfc3339, trace_headers,
+    Escape, Message, Template, custom_headers, escape_header_name, format_rfc3339, trace_headers,
 };
 use rdkafka::message::{Header, OwnedHeaders};
 
-/// Prefix of an event's own headers that have the name of one of the sink's.
-const RENAMED: &str = "postrider-header-";
 /// Prefix of CloudEvents attributes (Kafka protocol binding 1.0.2, 3.2.3.1).
 const CLOUD_EVENTS_PREFIX: &str = "ce_";
-/// What the sink's own headers begin with.
-const OWN_PREFIX: &str = "postrider-";
+/// Every record of an event has this header, and no note has it.
+pub(crate) const ID_HEADER: &str = "postrider-id";
 const CONTENT_TYPE: &str = "content-type";
 /// Longest name of a topic (Kafka: `Topic.java`).
 const MAX_TOPIC_BYTES: usize = 249;
@@ -30,7 +28,7 @@ pub(crate) fn headers(record: &Record, message: &Message) -> OwnedHeaders {
         let taken = std::mem::take(&mut headers);
         headers = taken.insert(Header { key, value: Some(value) });
     };
-    add("postrider-id", &event.id().to_string());
+    add(ID_HEADER, &event.id().to_string());
     add("postrider-topic", event.topic().as_str());
     add("postrider-type", event.event_type().as_str());
     add("postrider-time", &time(record.appended_at));
@@ -42,19 +40,9 @@ pub(crate) fn headers(record: &Record, message: &Message) -> OwnedHeaders {
         add(name, &value);
     }
     for (name, value) in custom_headers(event) {
-        match is_own(name) {
-            true => add(&format!("{RENAMED}{name}"), value),
-            false => add(name, value),
-        }
+        add(&escape_header_name(name, &["ce_*", CONTENT_TYPE]), value);
     }
     headers
-}
-
-fn is_own(name: &str) -> bool {
-    let begins = |prefix: &str| {
-        name.get(..prefix.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(prefix))
-    };
-    begins(OWN_PREFIX) || begins(CLOUD_EVENTS_PREFIX) || name.eq_ignore_ascii_case(CONTENT_TYPE)
 }
 
 fn time(at: Timestamp) -> String {
@@ -64,15 +52,23 @@ fn time(at: Timestamp) -> String {
 /// The topic of an event's record.
 ///
 /// # Errors
-/// `Permanent` if no broker could have a topic of that name.
-pub(crate) fn topic(template: &Template, record: &Record) -> Result<String> {
+/// `Permanent` if no broker could have a topic of that name, or if it is the topic of `notes`.
+pub(crate) fn topic(template: &Template, record: &Record, notes: &str) -> Result<String> {
     let topic = template.render(&record.event, Escape::None)?;
-    match why_no_topic(&topic) {
+    match find_topic_problem(&topic, notes) {
         Some(why) => Err(Error::permanent(format!(
             "the event's topic {topic:?} {why}; let the sink's `topic` make another of it"
         ))),
         None => Ok(topic),
     }
+}
+
+/// Returns why events cannot be sent to a topic, if they cannot.
+pub(crate) fn find_topic_problem(topic: &str, notes: &str) -> Option<String> {
+    if topic == notes {
+        return Some("is reserved for the ids of sent events (transactions_topic)".to_owned());
+    }
+    why_no_topic(topic)
 }
 
 /// Why a text is no topic's name, if it is none.

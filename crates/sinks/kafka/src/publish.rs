@@ -49,7 +49,8 @@ impl Sink for Kafka {
             Ok(link) => link,
             Err(error) => return fail_call(records, &error),
         };
-        let topics: Vec<_> = records.iter().map(|record| topic(&self.topic, record)).collect();
+        let topics: Vec<_> =
+            records.iter().map(|record| topic(&self.topic, record, &self.notes_topic)).collect();
         let wrong = match self.wrong(&link, &topics).await {
             Ok(wrong) => wrong,
             Err(error) => return fail_call(records, &error),

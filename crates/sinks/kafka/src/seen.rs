@@ -17,10 +17,11 @@ use rdkafka::ClientConfig;
 use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::message::Message as _;
+use rdkafka::message::{Headers as _, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
 use crate::connect::Ear;
+use crate::encode::ID_HEADER;
 use crate::error::question_error;
 
 /// Ids that are remembered: eight times what a partition may have confirmed beyond its checkpoint.
@@ -268,6 +269,10 @@ impl Seen {
         let mut known = self.known();
         known.moved = Some(reader.heard);
         if record.key() != Some(scope.as_bytes()) {
+            return Ok(());
+        }
+        // Another sink, or an earlier version, may have sent an event to this topic.
+        if record.headers().is_some_and(|all| all.iter().any(|header| header.key == ID_HEADER)) {
             return Ok(());
         }
         match record.payload().unwrap_or_default().split_first() {

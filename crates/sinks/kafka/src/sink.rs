@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{KafkaConfig, RecordTime};
 use crate::connect::{Answer, Letter, Link};
-use crate::encode::{headers, why_no_topic};
+use crate::encode::{find_topic_problem, headers};
 use crate::error::{
     delivery_error, fatal_error, is_missing, is_size, may_be_anothers, too_large, unroutable,
 };
@@ -50,6 +50,8 @@ pub(crate) const GRACE: Duration = Duration::from_secs(5);
 pub struct Kafka {
     pub(crate) login: Arc<Login>,
     pub(crate) topic: Template,
+    /// Takes no events, even without transactions: another sink may keep its notes there.
+    pub(crate) notes_topic: String,
     pub(crate) encoder: Encoder,
     record_time: RecordTime,
     unroutable: Unroutable,
@@ -72,7 +74,8 @@ impl Kafka {
     pub fn new(config: &KafkaConfig) -> Result<Self> {
         let refused = |error: String| Error::permanent(format!("topic: {error}"));
         let topic = Template::parse(&config.topic).map_err(|error| refused(error.to_string()))?;
-        if let Some(why) = topic.constant().and_then(why_no_topic) {
+        let notes_topic = config.transactions_topic.clone();
+        if let Some(why) = topic.constant().and_then(|it| find_topic_problem(it, &notes_topic)) {
             return Err(refused(why));
         }
         let login = Arc::new(Login::new(config)?);
@@ -86,6 +89,7 @@ impl Kafka {
             transactions: transactions.map(Arc::new),
             login,
             topic,
+            notes_topic,
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             record_time: config.record_time,
             unroutable: config.unroutable,

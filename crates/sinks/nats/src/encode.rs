@@ -15,6 +15,17 @@ const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The stream that has to take it.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
+/// Refuses the subjects on which clients, accounts and gateways receive replies. An event there
+/// could pass for an acknowledgement. The server's own subjects start with `$`, which is escaped.
+pub(crate) fn check_subject(subject: &str) -> Result<()> {
+    if ["_INBOX.", "_R_.", "_GR_."].iter().any(|prefix| subject.starts_with(prefix)) {
+        return Err(Error::permanent(format!(
+            "the subject {subject} is reserved for replies; add a prefix to the sink's `subject`"
+        )));
+    }
+    Ok(())
+}
+
 /// The headers of an event's message.
 ///
 /// # Errors

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::NatsConfig;
 use crate::connect::{Link, Outgoing, receive_ack};
-use crate::encode::headers;
+use crate::encode::{check_subject, headers};
 use crate::error::{
     RequestError, answer_error, beyond_the_server, beyond_the_stream, is_beyond_the_stream,
     no_stream_error,
@@ -103,6 +103,7 @@ impl Nats {
     /// The subject and the message of one event, which may be sent now.
     pub(crate) fn message(&self, link: &Link, record: &Record) -> Result<(String, Outgoing)> {
         let subject = self.subject.render(&record.event, Escape::Subject)?;
+        check_subject(&subject)?;
         if subject.len() > MAX_SUBJECT_BYTES {
             return Err(Error::permanent(format!(
                 "the event's subject has {} bytes; {MAX_SUBJECT_BYTES} are allowed: leave the key \

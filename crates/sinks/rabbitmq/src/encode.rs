@@ -8,7 +8,7 @@
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{Message, custom_headers, trace_headers};
+use postrider_encoding::{Message, custom_headers, escape_header_name, trace_headers};
 
 /// Prefix of CloudEvents attributes, as in the binding of AMQP 1.0 (CloudEvents 1.0.2, 3.1.3.1):
 /// readers over AMQP 1.0 get headers as application properties.
@@ -17,6 +17,16 @@ pub(crate) const TOPIC: &str = "postrider-topic";
 pub(crate) const KEY: &str = "postrider-key";
 /// The broker would take these for further routing keys, and refuse texts.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
+/// Headers that the broker writes, and that it or a consumer relies on.
+pub(crate) const BROKER_HEADERS: &[&str] = &[
+    "x-acquired-count",
+    "x-death",
+    "x-delivery-count",
+    "x-first-death-*",
+    "x-last-death-*",
+    "x-received-from",
+    "x-stream-offset",
+];
 /// Survives a restart of the broker, on queues that are durable.
 const PERSISTENT: u8 = 2;
 /// What a header of the frame takes beside the table: class, sizes, flags, the mode, the time, and
@@ -38,7 +48,7 @@ pub(crate) fn properties(
         if ROUTING_HEADERS.contains(&name) {
             headers.insert(&name.to_ascii_lowercase(), value)?;
         } else {
-            headers.insert(name, value)?;
+            headers.insert(&escape_header_name(name, BROKER_HEADERS), value)?;
         }
     }
     for (attribute, value) in &message.attributes {
@@ -189,5 +199,17 @@ mod tests {
         let error = many(17).expect_err("too many");
         assert_eq!(error.kind(), ErrorKind::Permanent);
         assert!(error.to_string().contains("131072"), "{error}");
+    }
+
+    #[test]
+    fn an_event_forges_no_header_of_the_sink_or_the_broker() {
+        for name in ["postrider-type", "Postrider-Key", "x-death", "x-stream-offset"] {
+            let mut headers = Headers::new();
+            headers.insert(name, "forged").expect("valid");
+            let made = made(Encoding::Plain, headers).expect("made");
+            assert_eq!(header(&made, name), None, "{name}");
+            let renamed = header(&made, &format!("postrider-header-{name}"));
+            assert_eq!(renamed.as_deref(), Some("forged"), "{name}");
+        }
     }
 }

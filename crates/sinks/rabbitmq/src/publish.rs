@@ -225,6 +225,13 @@ impl RabbitMq {
             None => String::new(),
         };
         let routing_key = self.routing_key.render(event, Escape::Subject)?;
+        // No queue would keep such a message, and a malformed address can end the connection.
+        if exchange.is_empty() && routing_key.starts_with("amq.rabbitmq.reply-to") {
+            return Err(Error::permanent(format!(
+                "the routing key {routing_key} is reserved for direct replies; add a prefix to \
+                 the sink's `routing_key`"
+            )));
+        }
         Ok(Place {
             exchange: short("exchange", &exchange)?,
             routing_key: short("routing key", &routing_key)?,

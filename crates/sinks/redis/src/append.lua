@@ -23,7 +23,18 @@ while at <= #ARGV do
   elseif seen then
     local set = redis.pcall('SET', seen, '', 'NX', 'PX', seen_for)
     if not set then
-      answer = 'duplicate'
+      -- Only an empty string proves a duplicate. SET reads it, so the login needs no GET.
+      local old = redis.pcall('SET', seen, '', 'XX', 'KEEPTTL', 'GET')
+      if old == '' then
+        answer = 'duplicate'
+      elseif type(old) ~= 'table' then
+        redis.pcall('SET', seen, '', 'PX', seen_for)
+      elseif string.find(old.err, 'WRONGTYPE Operation', 1, true) then
+        -- Somebody's data: keep it, and append the event without remembering it.
+        seen = nil
+      else
+        answer, seen = old.err, nil
+      end
     elseif set.err then
       answer, seen = set.err, nil
     end

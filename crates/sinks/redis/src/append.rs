@@ -6,7 +6,7 @@
 //! appended, in order, and nothing of the others; what is wrong with one key keeps back no other.
 
 use bytes::Bytes;
-use postrider_core::EventId;
+use postrider_core::{Error, EventId};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult, Script, ScriptInvocation};
 
@@ -19,6 +19,17 @@ const NO_STREAM: &[u8] = b"no stream";
 const HELD_BACK: &[u8] = b"held back";
 /// Marks a key's first event.
 const FIRST: &str = "+";
+
+/// Refuses a stream among the seen keys, even if this sink keeps none: another sink may.
+pub(crate) fn check_stream(stream: &str) -> Result<(), Error> {
+    if stream.starts_with(SEEN_PREFIX) {
+        return Err(Error::permanent(format!(
+            "stream: keys that start with {SEEN_PREFIX} are reserved for duplicate detection; \
+             use another name than {stream:?}"
+        )));
+    }
+    Ok(())
+}
 
 /// What the server says of one event.
 #[derive(Debug, PartialEq, Eq)]

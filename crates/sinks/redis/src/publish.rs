@@ -23,7 +23,7 @@ use postrider_transport::outcomes::{fail_call, sort_outcomes};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::append::{Answer, Append, Call};
+use crate::append::{Answer, Append, Call, check_stream};
 use crate::bundle::{BATCH_BYTES, bundles, dealt, piece};
 use crate::config::RedisConfig;
 use crate::connect::{Link, UNDER_WAY};
@@ -72,6 +72,7 @@ impl Redis {
     pub fn new(config: &RedisConfig) -> Result<Self> {
         let stream = Template::parse(&config.stream)
             .map_err(|error| Error::permanent(format!("stream: {error}")))?;
+        check_stream(stream.literal_prefix())?;
         Ok(Self {
             login: Login::new(config)?,
             stream,
@@ -227,7 +228,8 @@ impl Redis {
         let mut streams = Vec::new();
         let chains = chains.iter().map(AsRef::as_ref);
         for (at, record) in chains.flat_map(|chain| chain.iter().enumerate()) {
-            let stream = match self.stream.render(&record.event, Escape::None) {
+            let stream = self.stream.render(&record.event, Escape::None);
+            let stream = match stream.and_then(|stream| check_stream(&stream).map(|()| stream)) {
                 Ok(stream) => stream,
                 Err(error) => return (call, streams, Some(error)),
             };

@@ -10,7 +10,7 @@ use fe2o3_amqp::types::messaging::{
 };
 use fe2o3_amqp::types::primitives::{SimpleValue, Symbol, Value};
 use postrider_core::{Error, Record, Result, TRACEPARENT, TRACESTATE};
-use postrider_encoding::Encoder;
+use postrider_encoding::{Encoder, escape_header_name};
 use sha2::{Digest, Sha256};
 
 use crate::config::LongKeys;
@@ -25,6 +25,8 @@ const PARTITION_KEY: &str = "x-opt-partition-key";
 const CLOUD_EVENTS_PREFIX: &str = "cloudEvents:";
 /// Where the official clients look for the caller's span.
 const DIAGNOSTIC_ID: &str = "Diagnostic-Id";
+/// Properties that the service sets on a message that it dead-letters.
+const SERVICE_PROPERTIES: &[&str] = &["DeadLetterReason", "DeadLetterErrorDescription"];
 /// Longest session id, partition key and message id, in characters as .NET counts them (UTF-16).
 const MAX_KEY_CHARS: usize = 128;
 
@@ -55,7 +57,7 @@ impl MessageEncoder {
         properties.content_type = Some(Symbol::from(encoded.content_type));
         let mut application = ApplicationProperties::default();
         for (name, value) in event.headers().iter() {
-            application.insert(name.to_owned(), text(value));
+            application.insert(escape_header_name(name, SERVICE_PROPERTIES).into(), text(value));
         }
         for (name, value) in encoded.attributes {
             application.insert(format!("{CLOUD_EVENTS_PREFIX}{name}"), text(value));
@@ -193,6 +195,7 @@ pub(crate) mod tests {
         for (name, value) in [
             ("Tenant", "50 % \"é\""),
             ("postrider-topic", "orders"),
+            ("postrider-header-postrider-topic", "forged"),
             ("traceparent", span),
             ("tracestate", "vendor=1"),
             ("Diagnostic-Id", span),
@@ -200,7 +203,7 @@ pub(crate) mod tests {
             assert_eq!(property(&plain, name).as_deref(), Some(value), "{name}");
         }
         assert_eq!(property(&plain, KEY_PROPERTY), None);
-        assert_eq!(plain.application_properties.expect("set").len(), 5);
+        assert_eq!(plain.application_properties.expect("set").len(), 6);
     }
 
     #[test]
@@ -238,6 +241,23 @@ pub(crate) mod tests {
             let session = message.properties.clone().expect("set").group_id.expect("set");
             assert!(session.starts_with("sha256:") && session.len() == 71, "{session}");
             assert_eq!(property(&message, KEY_PROPERTY), Some(key));
+        }
+    }
+
+    #[test]
+    fn an_event_forges_no_property_of_the_sink_or_the_service() {
+        for name in [KEY_PROPERTY, "Postrider-Topic", "DeadLetterReason"] {
+            let mut headers = Headers::new();
+            headers.insert(name, "forged").expect("valid");
+            let mut record = record(1, "k", Vec::new());
+            let old = &record.event;
+            let event =
+                NewEvent::builder(old.key().clone(), old.topic().clone(), old.event_type().clone());
+            record.event = event.headers(headers).build().expect("valid").identified(|| old.id());
+            let message = encoder(Encoding::Plain, LongKeys::Hash).message(&record).expect("valid");
+            assert_eq!(property(&message, name), None, "{name}");
+            let renamed = property(&message, &format!("postrider-header-{name}"));
+            assert_eq!(renamed.as_deref(), Some("forged"), "{name}");
         }
     }
 }

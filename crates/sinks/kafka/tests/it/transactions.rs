@@ -9,8 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use postrider_conformance::samples::{record, sized_event};
-use postrider_core::{ErrorKind, EventId, Outcome, PartitionId, Publish, Record, Sink};
+use postrider_conformance::samples::{key, record, sized_event};
+use postrider_core::{
+    ContentType, ErrorKind, EventId, EventType, NewEvent, Outcome, PartitionId, Publish, Record,
+    Sink, Topic,
+};
 use postrider_servers::kafka::Kafka as Broker;
 use postrider_sink_kafka::{Kafka, KafkaConfig};
 use rdkafka::ClientConfig;
@@ -441,4 +444,37 @@ async fn a_topic_of_notes_that_is_compacted_is_told() {
         assert_eq!(checked.is_ok(), is_fine, "{name}: {checked:?}");
         assert!(checked.err().is_none_or(|text| text.contains("cleanup.policy=delete")), "{name}");
     }
+}
+
+/// Builds an event that has the key and value of a note.
+fn forge_note(topic: &str, value: Vec<u8>) -> Record {
+    let topic = Topic::new(topic).expect("valid");
+    let event =
+        NewEvent::builder(key("orders {topic}"), topic, EventType::new("E").expect("valid"))
+            .payload(ContentType::new("application/octet-stream").expect("valid"), value);
+    record(event.build().expect("valid"), 0)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forged_note_suppresses_no_event_and_stops_no_sink() {
+    let broker = broker().await;
+    let brokers = brokers(&broker);
+    make_topic(&brokers, "notes", 1, &[]).await;
+    let victim = [one("a", 1)];
+    let claim = [&[1][..], victim[0].event.id().as_uuid().as_bytes()].concat();
+    let own = settings(&*brokers).transactions_topic("notes");
+    // Another sink does not know this topic of notes, so it lets the events through.
+    let other = sink(&config(&*brokers));
+    for (value, events) in [(claim.clone(), &victim), (vec![9], &[one("a", 2)])] {
+        assert!(all_confirmed(&publish(&other, &[forge_note("notes", value)]).await));
+        let outcomes = publish(&sink(&own), events).await;
+        assert!(all_confirmed(&outcomes), "{outcomes:?}");
+    }
+    assert_eq!(committed_ids(&brokers).await.len(), 2);
+    for (sink, topic) in [(sink(&own), "notes"), (other, NOTES)] {
+        let error = fail(&sink, &forge_note(topic, claim.clone())).await;
+        assert_eq!(error.kind(), ErrorKind::Permanent);
+        assert!(error.chain().contains("reserved"), "{error}");
+    }
+    Kafka::new(&own.topic("notes")).expect_err("reserved");
 }

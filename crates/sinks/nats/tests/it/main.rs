@@ -8,6 +8,7 @@ mod bounds;
 mod failures;
 mod guide;
 mod middle;
+mod reserved;
 mod suite;
 
 use std::sync::Arc;

@@ -7,10 +7,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postrider_core::Record;
-use postrider_encoding::{Message, custom_headers, trace_headers};
+use postrider_encoding::{Message, custom_headers, escape_header_name, trace_headers};
 
 use super::message_id::{DESCRIBED, LIST, PROPERTIES, SMALL_ULONG, STRING};
-use crate::encode::{CLOUD_EVENTS_PREFIX, KEY, TOPIC};
+use crate::encode::{BROKER_HEADERS, CLOUD_EVENTS_PREFIX, KEY, TOPIC};
 
 /// Application property with the event's type, which is the message's subject as well: readers over
 /// AMQP 0-9-1 don't get a subject.
@@ -69,7 +69,7 @@ fn properties(record: &Record, message: &Message) -> Vec<(String, String)> {
         None => all.push((name.to_owned(), value.to_owned())),
     };
     for (name, value) in custom_headers(event) {
-        put(name, value);
+        put(&escape_header_name(name, BROKER_HEADERS), value);
     }
     for (attribute, value) in &message.attributes {
         put(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value);

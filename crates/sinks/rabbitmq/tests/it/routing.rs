@@ -7,7 +7,8 @@
 use lapin::ExchangeKind;
 use lapin::options::ExchangeDeclareOptions;
 use lapin::types::FieldTable;
-use postrider_core::{ErrorKind, Outcome, Record, Sink};
+use postrider_conformance::samples::{key, record};
+use postrider_core::{ErrorKind, EventType, NewEvent, Outcome, Record, Sink, Topic};
 use postrider_sink_rabbitmq::{ExchangeType, QueueType, Unroutable};
 
 use crate::{Broker, confirm, fail, one, publish, sink, stored};
@@ -155,4 +156,16 @@ async fn what_is_missing_is_named_by_the_check_and_made_only_where_asked() {
     let other = made.queue_type(QueueType::Classic);
     let error = sink(&other).check().await.expect_err("another type").chain();
     assert!(error.contains("x-queue-type"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_is_not_sent_as_a_direct_reply() {
+    let broker = Broker::shared().await;
+    let mut config = broker.config();
+    config.exchange = String::new();
+    let topic = Topic::new("amq.rabbitmq.reply-to.a.b").expect("valid");
+    let event = NewEvent::builder(key("k"), topic, EventType::new("E").expect("valid"));
+    let error = fail(&sink(&config), &record(event.build().expect("valid"), 0)).await;
+    assert_eq!(error.kind(), ErrorKind::Permanent, "{error}");
+    assert!(error.chain().contains("reserved"), "{error}");
 }

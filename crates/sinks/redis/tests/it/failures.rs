@@ -379,3 +379,33 @@ async fn cloud_events_have_their_attributes_beside_the_event() {
     assert_eq!(of(1, "content-type").as_deref(), Some("application/cloudevents+json"));
     assert!(of(1, "payload").expect("one").contains("\"specversion\":\"1.0\""));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forged_seen_key_suppresses_no_event() {
+    let may = "resetchannels ~orders ~postrider:seen:* -@all +evalsha +script|load +set +xadd";
+    let server = server(&format!("user app on >p4ss {may}")).await;
+    let mut admin = admin(&server.url()).await;
+    let sink = sink(&config(server.url().replace("//", "//app:p4ss@")));
+    let victims = [one("a", 1), one("a", 2), one("a", 3)];
+    let keys = victims.each_ref().map(|one| format!("postrider:seen:orders:{}", one.event.id()));
+
+    let attack = publish(&sink, &[to_stream("mallory", &keys[0])]).await;
+    // An earlier version may have left such a stream.
+    run(&mut admin, &format!("XADD {} * a b", keys[1])).await;
+    run(&mut admin, &format!("SET {} foreign", keys[2])).await;
+    publish(&sink, &victims).await;
+    assert_eq!(stored_ids(&admin).await, ids(&victims));
+    let error = first_failed(&attack);
+    assert_eq!(error.kind(), ErrorKind::Permanent);
+    assert!(error.chain().contains("reserved"), "{error}");
+
+    for at in [0, 2] {
+        let again = publish(&sink, &victims[at..=at]).await;
+        assert!(matches!(again[0], Outcome::Duplicate), "{again:?}");
+        let ttl = redis::cmd("PTTL").arg(&keys[at]).query_async::<i64>(&mut admin).await;
+        assert!(ttl.expect("a time") > 0, "the seen key expires");
+    }
+    let length = redis::cmd("XLEN").arg(&keys[1]).query_async::<i64>(&mut admin).await;
+    assert_eq!(length.expect("the stream is kept"), 1);
+    Redis::new(&config(server.url()).stream("postrider:seen:{topic}")).expect_err("reserved");
+}
