@@ -15,18 +15,18 @@ use crate::error::{failed, is_duplicate, sqlite_error};
 /// Takes the write lock if it is not held, then chooses: `seq` is one above the largest (the
 /// largest row is never deleted), `at_ms` never falls behind the last one, and the partition is
 /// of the generation that is current under this lock.
-const APPEND: &str = "INSERT INTO postrider_outbox
+const APPEND: &str = "INSERT INTO main.postrider_outbox
         (partition, id, key, topic, type, content_type, headers, payload, at_ms)
-    VALUES ((SELECT first_partition + ?1 % partition_count FROM postrider_state),
+    VALUES ((SELECT first_partition + ?1 % partition_count FROM main.postrider_state),
         ?2, ?3, ?4, ?5, ?6, ?7, ?8,
-        max(?9, ifnull((SELECT at_ms FROM postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))";
+        max(?9, ifnull((SELECT at_ms FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))";
 
 /// [`APPEND`], but an id that is there already is passed over; other refusals stay errors.
-const APPEND_OR_IGNORE: &str = "INSERT INTO postrider_outbox
+const APPEND_OR_IGNORE: &str = "INSERT INTO main.postrider_outbox
         (partition, id, key, topic, type, content_type, headers, payload, at_ms)
-    VALUES ((SELECT first_partition + ?1 % partition_count FROM postrider_state),
+    VALUES ((SELECT first_partition + ?1 % partition_count FROM main.postrider_state),
         ?2, ?3, ?4, ?5, ?6, ?7, ?8,
-        max(?9, ifnull((SELECT at_ms FROM postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))
+        max(?9, ifnull((SELECT at_ms FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))
     ON CONFLICT (id) DO NOTHING";
 
 const fn statement(on_duplicate: OnDuplicate) -> &'static str {

@@ -30,7 +30,7 @@ pub(crate) fn count(
 ) -> Result<()> {
     let whole = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     tx.prepare_cached(
-        "INSERT INTO postrider_checkpoint (consumer, partition, published, dropped, updated_ms)
+        "INSERT INTO main.postrider_checkpoint (consumer, partition, published, dropped, updated_ms)
          VALUES (?1, ?2, ?3, ?4, ?5)
          ON CONFLICT (consumer, partition) DO UPDATE SET
              published = published + excluded.published, dropped = dropped + excluded.dropped",
@@ -49,7 +49,7 @@ fn from_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<(Option<Vec<u8>>, i64, 
 fn find(tx: &Connection, consumer: &str, partition: &str) -> Result<Option<Checkpoint>> {
     let found = tx
         .prepare_cached(
-            "SELECT position, published, updated_ms FROM postrider_checkpoint
+            "SELECT position, published, updated_ms FROM main.postrider_checkpoint
              WHERE consumer = ?1 AND partition = ?2",
         )
         .and_then(|mut statement| statement.query_row((consumer, partition), from_row).optional())
@@ -76,7 +76,7 @@ fn advance(
     let partition = lease.partition().as_str();
     let moved = tx
         .prepare_cached(
-            "INSERT INTO postrider_checkpoint
+            "INSERT INTO main.postrider_checkpoint
                  (consumer, partition, position, published, lease_group, updated_ms)
              VALUES (?1, ?2, ?3, ?4, ?5, ?6)
              ON CONFLICT (consumer, partition) DO UPDATE SET position = excluded.position,
@@ -116,7 +116,7 @@ fn finish(
     for successor in successors {
         successor.from.to_ulid()?;
         tx.execute(
-            "INSERT INTO postrider_checkpoint (consumer, partition, position, updated_ms)
+            "INSERT INTO main.postrider_checkpoint (consumer, partition, position, updated_ms)
              VALUES (?1, ?2, ?3, ?4)
              ON CONFLICT (consumer, partition) DO UPDATE SET position = excluded.position
              WHERE position IS NULL",
@@ -125,7 +125,7 @@ fn finish(
         .map_err(failed(place))?;
     }
     tx.execute(
-        "INSERT INTO postrider_checkpoint (consumer, partition, ended, updated_ms)
+        "INSERT INTO main.postrider_checkpoint (consumer, partition, ended, updated_ms)
          VALUES (?1, ?2, 1, ?3)
          ON CONFLICT (consumer, partition) DO UPDATE SET ended = 1, updated_ms = excluded.updated_ms
          WHERE ended = 0",
@@ -156,7 +156,7 @@ fn hand_on(
     });
     let Some(heir) = heir else { return Ok(()) };
     tx.prepare_cached(
-        "UPDATE postrider_dead_letter SET partition = ?4
+        "UPDATE main.postrider_dead_letter SET partition = ?4
          WHERE consumer = ?1 AND partition = ?2 AND key IS ?3",
     )
     .and_then(|mut statement| {
@@ -180,9 +180,9 @@ struct Standing {
 
 const STANDINGS: &str = "SELECT c.consumer, c.partition, c.position, c.published, c.dropped,
         c.ended, c.updated_ms,
-        (SELECT count(*) FROM postrider_dead_letter d
+        (SELECT count(*) FROM main.postrider_dead_letter d
          WHERE d.consumer = c.consumer AND d.partition = c.partition)
-    FROM postrider_checkpoint c WHERE c.position IS NOT NULL ORDER BY c.consumer, c.partition";
+    FROM main.postrider_checkpoint c WHERE c.position IS NOT NULL ORDER BY c.consumer, c.partition";
 
 fn standings(tx: &Connection) -> Result<Vec<Standing>> {
     let place = "read the consumers' progress";
@@ -213,9 +213,9 @@ fn progress(tx: &Connection, standing: Standing) -> Result<ConsumerProgress> {
         let after = positions::stored_seq(tx, &standing.position)?;
         (pending, oldest_ms) = tx
             .prepare_cached(
-                "SELECT count(*), (SELECT at_ms FROM postrider_outbox
+                "SELECT count(*), (SELECT at_ms FROM main.postrider_outbox
                      WHERE partition = ?1 AND seq > ?2 ORDER BY seq LIMIT 1)
-                 FROM postrider_outbox WHERE partition = ?1 AND seq > ?2",
+                 FROM main.postrider_outbox WHERE partition = ?1 AND seq > ?2",
             )
             .and_then(|mut statement| {
                 statement.query_row((partition.number, after), |row| Ok((row.get(0)?, row.get(1)?)))
@@ -290,7 +290,7 @@ fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) 
     let place = "remove the consumer";
     let advanced: Vec<(String, String)> = tx
         .prepare_cached(
-            "SELECT lease_group, partition FROM postrider_checkpoint
+            "SELECT lease_group, partition FROM main.postrider_checkpoint
              WHERE consumer = ?1 AND lease_group IS NOT NULL",
         )
         .and_then(|mut statement| {
@@ -306,8 +306,8 @@ fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) 
     }
     let mut forgotten = 0;
     for sql in [
-        "DELETE FROM postrider_checkpoint WHERE consumer = ?1",
-        "DELETE FROM postrider_dead_letter WHERE consumer = ?1",
+        "DELETE FROM main.postrider_checkpoint WHERE consumer = ?1",
+        "DELETE FROM main.postrider_dead_letter WHERE consumer = ?1",
     ] {
         forgotten += tx.execute(sql, [consumer]).map_err(failed(place))?;
     }
@@ -319,7 +319,7 @@ fn keys_of(tx: &Connection, consumer: &str, partition: &str) -> Result<Vec<Optio
     let place = "read the dead letters' keys";
     let mut statement = tx
         .prepare_cached(
-            "SELECT DISTINCT key FROM postrider_dead_letter
+            "SELECT DISTINCT key FROM main.postrider_dead_letter
              WHERE consumer = ?1 AND partition = ?2",
         )
         .map_err(failed(place))?;

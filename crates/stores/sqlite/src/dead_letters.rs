@@ -26,7 +26,7 @@ fn whole(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-const PARK: &str = "INSERT INTO postrider_dead_letter
+const PARK: &str = "INSERT INTO main.postrider_dead_letter
         (consumer, partition, position, state, reason, attempts, parked_ms, updated_ms, at_ms,
          malformed, id, key, topic, type, content_type, headers, payload)
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)
@@ -99,7 +99,7 @@ fn transit(
     let (clause, values) = clause(filter);
     let [first, second] = from.map(DeadLetterState::as_str);
     let sql = format!(
-        "UPDATE postrider_dead_letter AS d SET state = '{}', updated_ms = {now_ms}
+        "UPDATE main.postrider_dead_letter AS d SET state = '{}', updated_ms = {now_ms}
          WHERE d.state IN ('{first}', '{second}') AND {clause}",
         to.as_str()
     );
@@ -113,7 +113,7 @@ fn discard(tx: &Transaction<'_>, filter: &DeadLetterFilter, now_ms: i64) -> Resu
     let place = "drop the dead letters";
     let (clause, values) = clause(filter);
     let sql = format!(
-        "DELETE FROM postrider_dead_letter AS d WHERE {clause} RETURNING consumer, partition"
+        "DELETE FROM main.postrider_dead_letter AS d WHERE {clause} RETURNING consumer, partition"
     );
     let mut dropped: Vec<(String, String)> = tx
         .prepare(&sql)
@@ -135,12 +135,12 @@ fn discard(tx: &Transaction<'_>, filter: &DeadLetterFilter, now_ms: i64) -> Resu
 
 /// Of each key, the letters before its first parked one, up to the checkpoint; unreadable ones
 /// never.
-const RELEASED: &str = "FROM postrider_dead_letter d
+const RELEASED: &str = "FROM main.postrider_dead_letter d
     WHERE d.consumer = ?1 AND d.partition = ?2 AND d.state IN ('waiting', 'requeued')
         AND d.malformed IS NULL
-        AND d.position <= (SELECT c.position FROM postrider_checkpoint c
+        AND d.position <= (SELECT c.position FROM main.postrider_checkpoint c
             WHERE c.consumer = ?1 AND c.partition = ?2)
-        AND NOT EXISTS (SELECT 1 FROM postrider_dead_letter p
+        AND NOT EXISTS (SELECT 1 FROM main.postrider_dead_letter p
             WHERE p.consumer = ?1 AND p.partition = ?2 AND p.key = d.key AND p.state = 'parked'
                 AND p.number < d.number)
     ORDER BY d.number LIMIT ?3";
@@ -172,7 +172,7 @@ fn released(
 
 fn select(tx: &Connection, tail: &str, values: Vec<Box<dyn ToSql>>) -> Result<Vec<DeadLetter>> {
     let place = "read the dead letters";
-    let sql = format!("SELECT {COLUMNS} FROM postrider_dead_letter d WHERE {tail}");
+    let sql = format!("SELECT {COLUMNS} FROM main.postrider_dead_letter d WHERE {tail}");
     let mut statement = tx.prepare_cached(&sql).map_err(failed(place))?;
     let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(failed(place))?;
     let mut decoder = RowDecoder::default();
@@ -195,7 +195,7 @@ fn resolve(
     let partition = lease.partition().as_str();
     let mut statement = tx
         .prepare_cached(
-            "DELETE FROM postrider_dead_letter
+            "DELETE FROM main.postrider_dead_letter
              WHERE number = ?1 AND consumer = ?2 AND partition = ?3",
         )
         .map_err(failed(place))?;
@@ -242,7 +242,7 @@ impl DeadLetters for SqliteStore {
             let place = "look up the blocked keys";
             let mut any = tx
                 .prepare_cached(
-                    "SELECT 1 FROM postrider_dead_letter WHERE consumer = ?1 AND partition = ?2
+                    "SELECT 1 FROM main.postrider_dead_letter WHERE consumer = ?1 AND partition = ?2
                          AND state IN ('parked', 'waiting', 'requeued') LIMIT 1",
                 )
                 .map_err(failed(place))?;
@@ -251,7 +251,7 @@ impl DeadLetters for SqliteStore {
             }
             let mut one = tx
                 .prepare_cached(
-                    "SELECT 1 FROM postrider_dead_letter
+                    "SELECT 1 FROM main.postrider_dead_letter
                      WHERE consumer = ?1 AND partition = ?2 AND key = ?3
                          AND state IN ('parked', 'waiting', 'requeued') LIMIT 1",
                 )
@@ -276,7 +276,7 @@ impl DeadLetters for SqliteStore {
         let (consumer, partition) = (consumer.clone(), partition.clone());
         self.read_tx(move |tx| {
             tx.prepare_cached(
-                "SELECT count(*) FROM postrider_dead_letter
+                "SELECT count(*) FROM main.postrider_dead_letter
                  WHERE consumer = ?1 AND partition = ?2
                      AND state IN ('parked', 'waiting', 'requeued')",
             )
@@ -325,7 +325,7 @@ impl DeadLetters for SqliteStore {
             fence(tx, &lease)?;
             // A person who gave it up meanwhile has the last word.
             tx.prepare_cached(
-                "UPDATE postrider_dead_letter SET
+                "UPDATE main.postrider_dead_letter SET
                      state = CASE state WHEN 'skipped' THEN state ELSE ?3 END,
                      reason = ?4, attempts = min(attempts + ?5, 4294967295), updated_ms = ?6
                  WHERE number = ?1 AND partition = ?2",

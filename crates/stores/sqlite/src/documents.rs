@@ -39,8 +39,8 @@ fn from_row(row: &Row<'_>) -> rusqlite::Result<(Document, i64)> {
 /// Called by retention, under its write lock.
 pub(crate) fn remove_expired(tx: &Transaction<'_>, most: u32, now_ms: i64) -> Result<usize> {
     tx.prepare_cached(
-        "DELETE FROM postrider_document WHERE number IN (
-             SELECT number FROM postrider_document
+        "DELETE FROM main.postrider_document WHERE number IN (
+             SELECT number FROM main.postrider_document
              WHERE ttl > 0 AND written_ms + ttl * 1000 <= ?1 LIMIT ?2)",
     )
     .and_then(|mut statement| statement.execute((now_ms, most)))
@@ -49,7 +49,7 @@ pub(crate) fn remove_expired(tx: &Transaction<'_>, most: u32, now_ms: i64) -> Re
 
 fn read(tx: &Connection, partition_key: &str, id: &str, now_ms: i64) -> Result<Option<Document>> {
     tx.prepare_cached(&format!(
-        "SELECT {COLUMNS} FROM postrider_document
+        "SELECT {COLUMNS} FROM main.postrider_document
          WHERE partition_key = ?2 AND id = ?3 AND {ALIVE}"
     ))
     .and_then(|mut statement| statement.query_row((now_ms, partition_key, id), from_row).optional())
@@ -67,7 +67,7 @@ fn read_page(
     let pager = Pager::new(identity, request)?;
     let mut statement = tx
         .prepare_cached(&format!(
-            "SELECT {COLUMNS} FROM postrider_document
+            "SELECT {COLUMNS} FROM main.postrider_document
              WHERE type = ?2 AND number > ?3 AND deleted = 0 AND {ALIVE}
              ORDER BY number LIMIT ?4"
         ))
@@ -87,12 +87,12 @@ fn current(
 ) -> Result<Option<(i64, i64)>> {
     let place = "read the document's version";
     tx.prepare_cached(&format!(
-        "DELETE FROM postrider_document WHERE partition_key = ?2 AND id = ?3 AND NOT {ALIVE}"
+        "DELETE FROM main.postrider_document WHERE partition_key = ?2 AND id = ?3 AND NOT {ALIVE}"
     ))
     .and_then(|mut statement| statement.execute((now_ms, partition_key, id)))
     .map_err(failed(place))?;
     tx.prepare_cached(
-        "SELECT version, number FROM postrider_document WHERE partition_key = ?1 AND id = ?2",
+        "SELECT version, number FROM main.postrider_document WHERE partition_key = ?1 AND id = ?2",
     )
     .and_then(|mut statement| {
         statement.query_row((partition_key, id), |row| Ok((row.get(0)?, row.get(1)?))).optional()
@@ -102,7 +102,7 @@ fn current(
 
 fn next_version(tx: &Transaction<'_>) -> Result<i64> {
     tx.prepare_cached(
-        "UPDATE postrider_state SET last_version = last_version + 1 RETURNING last_version",
+        "UPDATE main.postrider_state SET last_version = last_version + 1 RETURNING last_version",
     )
     .and_then(|mut statement| statement.query_row([], |row| row.get(0)))
     .map_err(failed("give a version"))
@@ -114,7 +114,7 @@ fn create(tx: &Transaction<'_>, document: &Document, now_ms: i64) -> Result<i64,
     }
     let version = next_version(tx)?;
     tx.prepare_cached(
-        "INSERT INTO postrider_document
+        "INSERT INTO main.postrider_document
              (number, partition_key, id, type, data, ttl, deleted, version, written_ms)
          VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?1, ?8)",
     )
@@ -144,7 +144,7 @@ fn replace(
     check_version(version, &document.id, if_match)?;
     let version = next_version(tx)?;
     tx.prepare_cached(
-        "UPDATE postrider_document
+        "UPDATE main.postrider_document
          SET type = ?2, data = ?3, ttl = ?4, deleted = ?5, version = ?6, written_ms = ?7
          WHERE number = ?1",
     )
@@ -177,7 +177,7 @@ fn apply(
         DocumentOperation::Delete { id, if_match } => {
             let (version, number) = current(tx, partition_key, id, now_ms)?.unzip();
             let version = check_version(version, id, if_match.as_ref())?;
-            tx.prepare_cached("DELETE FROM postrider_document WHERE number = ?1")
+            tx.prepare_cached("DELETE FROM main.postrider_document WHERE number = ?1")
                 .and_then(|mut statement| statement.execute([number]))
                 .map_err(failed("delete the document"))?;
             (id, version)
@@ -199,7 +199,7 @@ fn commit(
     for event in &batch.events {
         let Some(id) = event.id() else { continue };
         let twice = tx
-            .prepare_cached("SELECT 1 FROM postrider_outbox WHERE id = ?1")
+            .prepare_cached("SELECT 1 FROM main.postrider_outbox WHERE id = ?1")
             .and_then(|mut known| known.exists([id.as_uuid().as_bytes().as_slice()]))
             .map_err(failed("look up the event's id"))?;
         if twice {

@@ -51,7 +51,7 @@ fn classify(code: i32, message: &str) -> (ErrorKind, &'static str) {
         ffi::SQLITE_NOMEM | ffi::SQLITE_INTERRUPT | ffi::SQLITE_SCHEMA | ffi::SQLITE_PROTOCOL => {
             (ErrorKind::Transient, "SQLite gave up for now; try again")
         }
-        ffi::SQLITE_ERROR if message.contains("no such table: postrider_") => {
+        ffi::SQLITE_ERROR if message.contains("no such table: main.postrider_") => {
             (ErrorKind::Permanent, "Postrider's tables are missing; run `postrider init` first")
         }
         ffi::SQLITE_CONSTRAINT => {

@@ -5,12 +5,15 @@
 //! Invariant: a page is read from one snapshot, together with the head and the horizon that judge
 //! it, and rows are written in `seq` order only, so nothing can appear behind the reader.
 
+use std::sync::{Mutex, PoisonError};
+
 use async_trait::async_trait;
+use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::store::RowDecoder;
 use postrider_core::{
     BatchLimit, ConsumerName, Entry, Feed, FeedPage, PartitionId, Position, Result, Timestamp,
 };
-use rusqlite::Connection;
+use rusqlite::{Connection, Row};
 
 use crate::SqliteStore;
 use crate::error::failed;
@@ -20,8 +23,31 @@ use crate::positions::{self};
 use crate::row::RowCells;
 
 /// Takes no lock that a writer would meet: a snapshot of the write-ahead log.
-const READ: &str = "SELECT at_ms, seq, id, key, topic, type, content_type, headers, payload
-    FROM postrider_outbox WHERE partition = ?1 AND seq > ?2 ORDER BY seq LIMIT ?3";
+///
+/// `octet_length` does not load a value, so one over its limit (?4, ?5) never enters memory.
+/// `substr` would load it, which is why such a payload is parked without its head.
+const READ: &str = "SELECT at_ms, seq, id, key, topic, type, content_type,
+        CASE WHEN octet_length(headers) <= ?5 THEN headers END,
+        CASE WHEN octet_length(payload) <= ?4 THEN payload END,
+        CASE WHEN octet_length(payload) > ?4 THEN octet_length(payload)
+            WHEN octet_length(headers) > ?5 THEN octet_length(headers) END
+    FROM main.postrider_outbox WHERE partition = ?1 AND seq > ?2 ORDER BY seq LIMIT ?3";
+
+/// A value above this size (1 MiB) that also exceeds its page is read under [`LARGE_READ`].
+const LARGE_VALUE_BYTES: usize = 1 << 20;
+/// Keeps the partitions from each loading a large event at the same moment.
+static LARGE_READ: Mutex<()> = Mutex::new(());
+
+/// Returns the parameters of [`READ`], which then leaves out values above `value_bytes`.
+fn bind(partition: &Partition, after_seq: i64, rows: usize, value_bytes: usize) -> [i64; 5] {
+    let payload = to_i64(value_bytes.min(MAX_PAYLOAD_BYTES));
+    let headers = to_i64(value_bytes.min(MAX_HEADERS_JSON_BYTES));
+    [partition.number, after_seq, to_i64(rows), payload, headers]
+}
+
+fn to_i64(number: usize) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
 
 /// Where a quiet partition's reader stands: the end of an ended one, else the outbox's head.
 fn quiet_place(tx: &Connection, partition: &Partition) -> Result<Place> {
@@ -49,16 +75,28 @@ fn read_page(
     let mut reached_end = true;
     let mut decoder = RowDecoder::default();
     let mut statement = tx.prepare_cached(READ).map_err(failed(place))?;
-    let sql_limit = i64::try_from(most).unwrap_or(i64::MAX);
-    let mut rows =
-        statement.query((partition.number, after_seq, sql_limit)).map_err(failed(place))?;
+    let inline_bytes = limit.bytes.max(LARGE_VALUE_BYTES);
+    let params = bind(&partition, after_seq, most, inline_bytes);
+    let mut rows = statement.query(params).map_err(failed(place))?;
     while let Some(row) = rows.next().map_err(failed(place))? {
         let found = Place {
             at_ms: row.get(0).map_err(failed(place))?,
             seq: row.get(1).map_err(failed(place))?,
         };
         let at = timestamp(found.at_ms);
-        let entry = decoder.read_entry(&RowCells(row), 2, found.position(), at)?;
+        let mut decode =
+            |row: &Row<'_>| decoder.read_bounded_entry(&RowCells(row), 2, found.position(), at);
+        let left_out: Option<i64> = row.get(9).map_err(failed(place))?;
+        let entry = if left_out.is_none_or(|length| length <= to_i64(inline_bytes)) {
+            decode(row)?
+        } else if entries.is_empty() {
+            let _turn = LARGE_READ.lock().unwrap_or_else(PoisonError::into_inner);
+            let params = bind(&partition, after_seq, 1, usize::MAX);
+            tx.query_row(READ, params, |row| Ok(decode(row))).map_err(failed(place))??
+        } else {
+            reached_end = false;
+            break;
+        };
         let cost = entry.cost_bytes();
         if !entries.is_empty() && bytes.saturating_add(cost) > limit.bytes {
             reached_end = false;

@@ -13,7 +13,8 @@ use crate::error::failed;
 use crate::positions::ms;
 
 /// Takes the write lock, so that of two deliveries at once one waits and then sees the other's.
-const FIRST_TIME: &str = "INSERT INTO postrider_inbox (consumer, id, seen_ms) VALUES (?1, ?2, ?3)
+const FIRST_TIME: &str =
+    "INSERT INTO main.postrider_inbox (consumer, id, seen_ms) VALUES (?1, ?2, ?3)
     ON CONFLICT (consumer, id) DO NOTHING";
 
 pub(crate) fn note(
@@ -110,8 +111,8 @@ impl SqliteInbox {
         self.store
             .write_tx(move |tx| {
                 tx.prepare_cached(
-                    "DELETE FROM postrider_inbox WHERE (consumer, id) IN (
-                         SELECT consumer, id FROM postrider_inbox
+                    "DELETE FROM main.postrider_inbox WHERE (consumer, id) IN (
+                         SELECT consumer, id FROM main.postrider_inbox
                          WHERE consumer = ?1 AND seen_ms < ?2 LIMIT ?3)",
                 )
                 .and_then(|mut old| old.execute((consumer.as_str(), before_ms, batch)))

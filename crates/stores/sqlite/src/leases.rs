@@ -23,7 +23,7 @@ pub(crate) fn fence(tx: &Connection, lease: &HeldLease) -> Result<()> {
     let place = "check the lease";
     let newest = tx
         .prepare_cached(
-            "SELECT 1 FROM postrider_lease
+            "SELECT 1 FROM main.postrider_lease
              WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4
                  AND released = 0",
         )
@@ -80,7 +80,7 @@ impl Row {
 
 fn find(tx: &Connection, group: &str, partition: &str) -> Result<Option<Row>> {
     tx.prepare_cached(&format!(
-        "SELECT {COLUMNS} FROM postrider_lease WHERE group_name = ?1 AND partition = ?2"
+        "SELECT {COLUMNS} FROM main.postrider_lease WHERE group_name = ?1 AND partition = ?2"
     ))
     .and_then(|mut statement| statement.query_row((group, partition), Row::read).optional())
     .map_err(failed("read the lease"))
@@ -116,7 +116,7 @@ fn grant(
         epoch = row.epoch + 1;
     }
     tx.prepare_cached(
-        "INSERT INTO postrider_lease
+        "INSERT INTO main.postrider_lease
              (group_name, partition, holder, epoch, released, expires_ms, boot_id)
          VALUES (?1, ?2, ?3, ?4, 0, ?5, ?6)
          ON CONFLICT (group_name, partition) DO UPDATE SET holder = excluded.holder,
@@ -162,14 +162,14 @@ impl Leases for SqliteStore {
             // Read under the write lock: the wait for it must not eat into the time to live.
             let time = clock.lease_time();
             tx.prepare_cached(
-                "DELETE FROM postrider_relay
+                "DELETE FROM main.postrider_relay
                  WHERE group_name = ?1 AND (expires_ms <= ?2 OR boot_id <> ?3)",
             )
             .and_then(|mut old| old.execute((group.as_str(), time.now_ms, &*time.boot_id)))
             .map_err(failed(place))?;
             let expires_ms = time.now_ms.saturating_add(to_ms(ttl));
             tx.prepare_cached(
-                "INSERT INTO postrider_relay (group_name, relay, expires_ms, boot_id)
+                "INSERT INTO main.postrider_relay (group_name, relay, expires_ms, boot_id)
                  VALUES (?1, ?2, ?3, ?4)
                  ON CONFLICT (group_name, relay) DO UPDATE
                      SET expires_ms = excluded.expires_ms, boot_id = excluded.boot_id",
@@ -180,7 +180,7 @@ impl Leases for SqliteStore {
             .map_err(failed(place))?;
             let mut statement = tx
                 .prepare_cached(
-                    "SELECT relay FROM postrider_relay WHERE group_name = ?1 ORDER BY relay",
+                    "SELECT relay FROM main.postrider_relay WHERE group_name = ?1 ORDER BY relay",
                 )
                 .map_err(failed(place))?;
             let rows = statement
@@ -195,7 +195,7 @@ impl Leases for SqliteStore {
         let (group, relay) = (group.clone(), relay.clone());
         self.write_tx(move |tx| {
             tx.execute(
-                "DELETE FROM postrider_relay WHERE group_name = ?1 AND relay = ?2",
+                "DELETE FROM main.postrider_relay WHERE group_name = ?1 AND relay = ?2",
                 (group.as_str(), relay.as_str()),
             )
             .map(drop)
@@ -226,7 +226,7 @@ impl Leases for SqliteStore {
             let expires_ms = time.now_ms.saturating_add(to_ms(ttl));
             let mut statement = tx
                 .prepare_cached(
-                    "UPDATE postrider_lease SET expires_ms = ?5, boot_id = ?6
+                    "UPDATE main.postrider_lease SET expires_ms = ?5, boot_id = ?6
                      WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4
                          AND released = 0",
                 )
@@ -248,7 +248,7 @@ impl Leases for SqliteStore {
         let lease = copy(lease);
         self.write_tx(move |tx| {
             tx.execute(
-                "UPDATE postrider_lease SET released = 1
+                "UPDATE main.postrider_lease SET released = 1
                  WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4",
                 parts(&lease),
             )
@@ -264,7 +264,8 @@ impl Leases for SqliteStore {
             let place = "list the leases";
             let mut statement = tx
                 .prepare_cached(&format!(
-                    "SELECT {COLUMNS} FROM postrider_lease WHERE group_name = ?1 ORDER BY partition"
+                    "SELECT {COLUMNS} FROM main.postrider_lease
+                     WHERE group_name = ?1 ORDER BY partition"
                 ))
                 .map_err(failed(place))?;
             let rows = statement.query_map([group.as_str()], Row::read).map_err(failed(place))?;

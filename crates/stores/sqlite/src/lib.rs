@@ -87,7 +87,7 @@ impl SqliteStore {
                     SchemaOnOpen::Require => migrate::require(&writer)?,
                 }
                 let identity: String = writer
-                    .query_row("SELECT identity FROM postrider_state", [], |row| row.get(0))
+                    .query_row("SELECT identity FROM main.postrider_state", [], |row| row.get(0))
                     .map_err(error::failed("read the outbox's identity"))?;
                 Ok((writer, identity))
             });

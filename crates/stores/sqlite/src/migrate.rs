@@ -56,7 +56,9 @@ pub(crate) fn version(connection: &Connection) -> Result<i64> {
         return Ok(0);
     }
     connection
-        .query_row("SELECT ifnull(max(version), 0) FROM postrider_migration", [], |row| row.get(0))
+        .query_row("SELECT ifnull(max(version), 0) FROM main.postrider_migration", [], |row| {
+            row.get(0)
+        })
         .map_err(failed(place))
 }
 
@@ -110,7 +112,7 @@ fn apply(tx: &Transaction<'_>, found: i64, partition_count: u32) -> Result<()> {
         }
         tx.execute_batch(sql).map_err(failed(place))?;
         tx.execute(
-            "INSERT INTO postrider_migration (version, applied_ms) VALUES (?1, ?2)",
+            "INSERT INTO main.postrider_migration (version, applied_ms) VALUES (?1, ?2)",
             (number, wall_ms()),
         )
         .map_err(failed(place))?;

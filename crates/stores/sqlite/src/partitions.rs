@@ -34,7 +34,7 @@ impl Partition {
 /// Called under the write lock of the migration that makes the tables.
 pub(crate) fn create_first(tx: &Transaction<'_>, count: u32) -> Result<()> {
     tx.execute(
-        "INSERT INTO postrider_state
+        "INSERT INTO main.postrider_state
              (only_row, identity, generation, first_partition, partition_count)
          VALUES (1, 'sqlite:' || lower(hex(randomblob(16))), 0, 0, ?1)",
         [count],
@@ -46,7 +46,7 @@ pub(crate) fn create_first(tx: &Transaction<'_>, count: u32) -> Result<()> {
 fn insert(tx: &Transaction<'_>, generation: i64, first: i64, count: u32) -> Result<()> {
     for index in 0..count {
         tx.execute(
-            "INSERT INTO postrider_partition (number, index_no, count_no, generation)
+            "INSERT INTO main.postrider_partition (number, index_no, count_no, generation)
              VALUES (?1, ?2, ?3, ?4)",
             (first + i64::from(index), index, count, generation),
         )
@@ -61,7 +61,7 @@ pub(crate) fn raise(tx: &Transaction<'_>, count: u32) -> Result<()> {
     let place = "raise the partitions";
     let (generation, first, old): (i64, i64, u32) = tx
         .query_row(
-            "SELECT generation, first_partition, partition_count FROM postrider_state",
+            "SELECT generation, first_partition, partition_count FROM main.postrider_state",
             [],
             |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)),
         )
@@ -74,14 +74,14 @@ pub(crate) fn raise(tx: &Transaction<'_>, count: u32) -> Result<()> {
     }
     let end = head(tx)?.unwrap_or_default();
     tx.execute(
-        "UPDATE postrider_partition SET ended_ms = ?1, ended_seq = ?2 WHERE generation = ?3",
+        "UPDATE main.postrider_partition SET ended_ms = ?1, ended_seq = ?2 WHERE generation = ?3",
         (end.at_ms, end.seq, generation),
     )
     .map_err(failed(place))?;
     let first = first + i64::from(old);
     insert(tx, generation + 1, first, count)?;
     tx.execute(
-        "UPDATE postrider_state
+        "UPDATE main.postrider_state
          SET generation = ?1, first_partition = ?2, partition_count = ?3",
         (generation + 1, first, count),
     )
@@ -116,7 +116,7 @@ pub(crate) fn find(tx: &Connection, id: &PartitionId) -> Result<Partition> {
     };
     let (index, count) = id.to_numbers().ok_or_else(unknown)?;
     tx.prepare_cached(&format!(
-        "SELECT {COLUMNS} FROM postrider_partition WHERE index_no = ?1 AND count_no = ?2"
+        "SELECT {COLUMNS} FROM main.postrider_partition WHERE index_no = ?1 AND count_no = ?2"
     ))
     .map_err(failed(place))?
     .query_row((index, count), from_row)
@@ -132,7 +132,7 @@ pub(crate) fn successors(tx: &Connection, partition: &Partition) -> Result<Vec<S
     let place = "find the successors";
     let mut statement = tx
         .prepare_cached(&format!(
-            "SELECT {COLUMNS} FROM postrider_partition
+            "SELECT {COLUMNS} FROM main.postrider_partition
              WHERE generation = ?1 AND index_no % ?2 = ?3 ORDER BY number"
         ))
         .map_err(failed(place))?;
@@ -150,8 +150,8 @@ pub(crate) fn successors(tx: &Connection, partition: &Partition) -> Result<Vec<S
 /// without those it has finished.
 const OF_CONSUMER: &str = "SELECT p.number, p.index_no, p.count_no, p.generation, p.ended_ms,
         p.ended_seq, ifnull(p.horizon_ms, 0), ifnull(p.horizon_seq, 0)
-    FROM postrider_partition p
-    LEFT JOIN postrider_checkpoint c
+    FROM main.postrider_partition p
+    LEFT JOIN main.postrider_checkpoint c
         ON c.consumer = ?1 AND c.partition = p.index_no || '/' || p.count_no
     WHERE ifnull(c.ended, 0) = 0 AND (p.generation = 0 OR c.position IS NOT NULL)
     ORDER BY p.number";
@@ -168,7 +168,7 @@ pub(crate) fn of_consumer(tx: &Connection, consumer: &ConsumerName) -> Result<Ve
 pub(crate) fn all(tx: &Connection) -> Result<Vec<Partition>> {
     let place = "list the partitions";
     let mut statement = tx
-        .prepare_cached(&format!("SELECT {COLUMNS} FROM postrider_partition ORDER BY number"))
+        .prepare_cached(&format!("SELECT {COLUMNS} FROM main.postrider_partition ORDER BY number"))
         .map_err(failed(place))?;
     let rows = statement.query_map([], from_row).map_err(failed(place))?;
     rows.collect::<rusqlite::Result<_>>().map_err(failed(place))

@@ -33,7 +33,7 @@ pub(crate) fn place(row: &rusqlite::Row<'_>) -> rusqlite::Result<Place> {
 
 /// The newest event, which retention never deletes.
 pub(crate) fn head(tx: &Connection) -> Result<Option<Place>> {
-    tx.prepare_cached("SELECT at_ms, seq FROM postrider_outbox ORDER BY seq DESC LIMIT 1")
+    tx.prepare_cached("SELECT at_ms, seq FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1")
         .and_then(|mut statement| statement.query_row([], place).optional())
         .map_err(failed("read the head"))
 }

@@ -20,7 +20,7 @@ pub(crate) fn oldest(tx: &Connection) -> Result<Option<Place>> {
 
 /// The largest `seq` that retention has deleted in any partition; 0 if there is none.
 fn pruned_seq(tx: &Connection) -> Result<i64> {
-    tx.prepare_cached("SELECT ifnull(max(horizon_seq), 0) FROM postrider_partition")
+    tx.prepare_cached("SELECT ifnull(max(horizon_seq), 0) FROM main.postrider_partition")
         .and_then(|mut statement| statement.query_row([], |row| row.get(0)))
         .map_err(failed("read the horizon"))
 }
@@ -28,7 +28,7 @@ fn pruned_seq(tx: &Connection) -> Result<i64> {
 /// The first event at or after `seq`.
 fn first_from(tx: &Connection, seq: i64) -> Result<Option<Place>> {
     tx.prepare_cached(
-        "SELECT at_ms, seq FROM postrider_outbox WHERE seq >= ?1 ORDER BY seq LIMIT 1",
+        "SELECT at_ms, seq FROM main.postrider_outbox WHERE seq >= ?1 ORDER BY seq LIMIT 1",
     )
     .and_then(|mut statement| statement.query_row([seq], place).optional())
     .map_err(failed("look up an event"))
@@ -122,7 +122,7 @@ fn named_an_event(tx: &Connection, named: Place) -> Result<bool> {
     }
     let before = tx
         .prepare_cached(
-            "SELECT at_ms, seq FROM postrider_outbox WHERE seq < ?1 ORDER BY seq DESC LIMIT 1",
+            "SELECT at_ms, seq FROM main.postrider_outbox WHERE seq < ?1 ORDER BY seq DESC LIMIT 1",
         )
         .and_then(|mut statement| statement.query_row([named.seq], place).optional())
         .map_err(failed("look up an event"))?;

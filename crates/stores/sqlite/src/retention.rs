@@ -19,8 +19,8 @@ use crate::positions::{self};
 
 /// Each known consumer's standing in one partition; without a row in it, it has not begun there.
 const STANDINGS: &str = "SELECT n.consumer, c.position, ifnull(c.ended, 0)
-    FROM (SELECT DISTINCT consumer FROM postrider_checkpoint) n
-    LEFT JOIN postrider_checkpoint c ON c.consumer = n.consumer AND c.partition = ?1";
+    FROM (SELECT DISTINCT consumer FROM main.postrider_checkpoint) n
+    LEFT JOIN main.postrider_checkpoint c ON c.consumer = n.consumer AND c.partition = ?1";
 
 /// The `seq` that every consumer has passed in a partition; nothing without any consumer.
 fn slowest(tx: &Connection, partition: &Partition) -> Result<Option<i64>> {
@@ -47,7 +47,7 @@ fn slowest(tx: &Connection, partition: &Partition) -> Result<Option<i64>> {
 fn oldest(tx: &Connection, partition: &Partition, to: i64, most: i64) -> Result<(i64, Place)> {
     tx.prepare_cached(
         "SELECT count(*), ifnull(max(at_ms), 0), ifnull(max(seq), 0) FROM (
-             SELECT at_ms, seq FROM postrider_outbox
+             SELECT at_ms, seq FROM main.postrider_outbox
              WHERE partition = ?1 AND seq <= ?2 ORDER BY seq LIMIT ?3)",
     )
     .and_then(|mut statement| {
@@ -61,11 +61,11 @@ fn oldest(tx: &Connection, partition: &Partition, to: i64, most: i64) -> Result<
 /// The deletion is bounded by a `seq` that was found under the same write lock.
 fn forget(tx: &Transaction<'_>, partition: &Partition, last: Place) -> Result<()> {
     let place = "prune the outbox";
-    tx.prepare_cached("DELETE FROM postrider_outbox WHERE partition = ?1 AND seq <= ?2")
+    tx.prepare_cached("DELETE FROM main.postrider_outbox WHERE partition = ?1 AND seq <= ?2")
         .and_then(|mut statement| statement.execute((partition.number, last.seq)))
         .map_err(failed(place))?;
     tx.prepare_cached(
-        "UPDATE postrider_partition SET horizon_ms = ?2, horizon_seq = ?3 WHERE number = ?1",
+        "UPDATE main.postrider_partition SET horizon_ms = ?2, horizon_seq = ?3 WHERE number = ?1",
     )
     .and_then(|mut statement| statement.execute((partition.number, last.at_ms, last.seq)))
     .map_err(failed(place))?;
