@@ -10,8 +10,14 @@ use postrider_core::{Document, ETag, Error, Result, Timestamp};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::event_document::keeps_numbers;
+use crate::event_document::{EVENT_TYPE, PARSER_PREFIX, is_readable, keeps_numbers};
 
+/// The document type of the inbox's notes.
+pub(crate) const NOTE_TYPE: &str = "inboxNote";
+/// A note's id is this prefix, the event's id, a dash and the consumer.
+pub(crate) const NOTE_PREFIX: &str = "inbox-";
+/// Deepest nesting of a document's data. The SDK reads 127 levels, and a page adds four.
+const MAX_DATA_LEVELS: usize = 120;
 /// What the service refuses in an id.
 const ILLEGAL_IN_ID: [char; 4] = ['/', '\\', '?', '#'];
 /// Longest id: 1,023 bytes, as the service counts them.
@@ -89,6 +95,12 @@ impl Stored {
 pub(crate) fn to_json(document: &Document, last_seq: Option<u64>) -> Result<Value> {
     let id = &document.id;
     check_id(id)?;
+    if [EVENT_TYPE, NOTE_TYPE].contains(&document.document_type.as_str()) || is_note_id(id) {
+        return Err(Error::permanent(format!(
+            "document {id} has a type or id that is reserved for events or the inbox; avoid the \
+             types {EVENT_TYPE} and {NOTE_TYPE}, and ids like {NOTE_PREFIX}UUID-NAME"
+        )));
+    }
     let ttl = document.ttl_seconds;
     if ttl != -1 && !(1..=i64::from(i32::MAX)).contains(&ttl) {
         return Err(Error::permanent(format!(
@@ -99,6 +111,12 @@ pub(crate) fn to_json(document: &Document, last_seq: Option<u64>) -> Result<Valu
     let data: Value = serde_json::from_slice(&document.data).map_err(|error| {
         Error::permanent(format!("the data of document {id} is no JSON")).with_source(error)
     })?;
+    if !is_readable(&data, MAX_DATA_LEVELS) {
+        return Err(Error::permanent(format!(
+            "the data of document {id} has more than {MAX_DATA_LEVELS} levels or a property named \
+             {PARSER_PREFIX}…, which would stop the change feed; store that part as a text"
+        )));
+    }
     if !keeps_numbers(&data) {
         return Err(Error::permanent(format!(
             "the data of document {id} has a number of 2^53 or more, which the service would \
@@ -118,6 +136,12 @@ pub(crate) fn to_json(document: &Document, last_seq: Option<u64>) -> Result<Valu
         json.insert("lastSeq".to_owned(), json!(last_seq));
     }
     Ok(Value::Object(json))
+}
+
+fn is_note_id(id: &str) -> bool {
+    id.strip_prefix(NOTE_PREFIX)
+        .and_then(|rest| rest.split_at_checked(uuid::fmt::Hyphenated::LENGTH))
+        .is_some_and(|(event, rest)| rest.starts_with('-') && uuid::Uuid::try_parse(event).is_ok())
 }
 
 /// Refuses an id that no path to the document could have.
@@ -192,5 +216,43 @@ mod tests {
         assert!(refused(|d| d.data = Bytes::from_static(b"no")).contains("no JSON"));
         let large = |d: &mut Document| d.data = Bytes::from_static(b"[{\"n\":9007199254740993}]");
         assert!(refused(large).contains("2^53"));
+    }
+
+    #[test]
+    fn a_document_cannot_pose_as_an_event_or_an_inbox_note() {
+        let note_id = "inbox-00000000-0000-0000-0000-000000000001-billing";
+        for (id, document_type) in
+            [("c1", "domainEvent"), ("c1", "inboxNote"), (note_id, "contact")]
+        {
+            let document = Document {
+                id: id.into(),
+                document_type: document_type.into(),
+                ..contact("{}", false)
+            };
+            let error = to_json(&document, None).expect_err(document_type);
+            assert!(error.to_string().contains("reserved"), "{error}");
+        }
+        to_json(&Document { id: "inbox-1".into(), ..contact("{}", false) }, None).expect("valid");
+    }
+
+    #[test]
+    fn content_cannot_make_a_page_of_the_change_feed_unreadable() {
+        use azure_data_cosmos::models::ChangeFeedItem;
+        use postrider_core::{ContentType, EventId, NewEvent};
+        type Page = std::collections::BTreeMap<String, Vec<ChangeFeedItem<Value>>>;
+        let read_page = |document: Value| {
+            let page = format!(r#"{{"Documents":[{{"current":{document}}}]}}"#);
+            serde_json::from_str::<Page>(&page).expect("the SDK reads the page");
+        };
+        let nest = |levels| format!("{}1{}", r#"{"a":"#.repeat(levels), "}".repeat(levels));
+        for content in [r#"{"a":1,"$serde_json::private::RawValue":1}"#.to_owned(), nest(125)] {
+            let event =
+                NewEvent::builder("k".parse().unwrap(), "t".parse().unwrap(), "E".parse().unwrap())
+                    .payload(ContentType::new("application/json").unwrap(), content.clone());
+            let event = event.build().unwrap().identified(|| EventId::from_uuid(uuid::Uuid::nil()));
+            read_page(crate::event_document::document(&event, 1, 1, "t"));
+            to_json(&contact(&content, false), None).expect_err("the SDK could not read it");
+        }
+        read_page(to_json(&contact(&nest(120), false), None).expect("within the limit"));
     }
 }

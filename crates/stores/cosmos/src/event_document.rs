@@ -58,7 +58,7 @@ pub(crate) fn document(event: &Event, ttl_seconds: i64, seq: u64, default_topic:
 fn content(document: &mut Map<String, Value>, payload: &Bytes) -> Option<String> {
     if let Ok(object @ Value::Object(_)) = serde_json::from_slice::<Value>(payload)
         && keeps_numbers(&object)
-        && is_shallow(&object, MAX_DEPTH)
+        && is_readable(&object, MAX_DEPTH)
     {
         let action = object.get(ACTION).and_then(Value::as_str).map(str::to_owned);
         document.insert("data".to_owned(), object);
@@ -77,11 +77,19 @@ fn content(document: &mut Map<String, Value>, payload: &Bytes) -> Option<String>
 /// clients read documents up to about 120 levels, and one that they can't read stops its range.
 const MAX_DEPTH: usize = 64;
 
-fn is_shallow(value: &Value, levels: usize) -> bool {
+/// The SDK's JSON parser gives properties with this prefix a meaning, and fails on other values.
+pub(crate) const PARSER_PREFIX: &str = "$serde_json::private::";
+
+/// Returns whether the SDK can read the value back: it has at most `levels` levels, and no property
+/// that the parser reserves.
+pub(crate) fn is_readable(value: &Value, levels: usize) -> bool {
     match value {
-        Value::Array(values) => levels > 0 && values.iter().all(|one| is_shallow(one, levels - 1)),
+        Value::Array(values) => levels > 0 && values.iter().all(|one| is_readable(one, levels - 1)),
         Value::Object(members) => {
-            levels > 0 && members.values().all(|one| is_shallow(one, levels - 1))
+            levels > 0
+                && members.iter().all(|(name, one)| {
+                    !name.starts_with(PARSER_PREFIX) && is_readable(one, levels - 1)
+                })
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
     }

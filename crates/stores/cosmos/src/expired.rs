@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use postrider_core::{PartitionId, Position, Successor, Timestamp};
 use serde_json::Value;
 
-use crate::event_document::{is_event, seq, text, written_seconds};
+use crate::event_document::{is_event, text, written_seconds};
 
 /// Keys whose numbers are remembered, of all readers together: beyond them the readers that read
 /// longest ago are forgotten, and one alone forgets all of its own; gaps then go unseen.
@@ -113,7 +113,7 @@ impl Expired {
             *known = gap.next.max(*known);
             is_new
         });
-        let missing = gaps.iter().map(|gap| gap.count).sum();
+        let missing = gaps.iter().map(|gap| gap.count).fold(0, u64::saturating_add);
         self.count.fetch_add(missing, Ordering::Relaxed);
         gaps
     }
@@ -129,7 +129,7 @@ impl Expired {
     ) {
         let before = (now.as_millis() / 1_000).saturating_sub(ttl_seconds);
         let gaps = self.told(seen.look(page, before));
-        let events: u64 = gaps.iter().map(|gap| gap.count).sum();
+        let events: u64 = gaps.iter().map(|gap| gap.count).fold(0, u64::saturating_add);
         let unknown = gaps.iter().filter(|gap| gap.count == 0).count();
         if unknown > 0 {
             tracing::warn!(
@@ -154,7 +154,7 @@ impl Seen {
     pub(crate) fn look(&mut self, documents: &[Value], expired_before: u64) -> Vec<Gap> {
         let (mut gaps, last) = (Vec::new(), &mut self.last);
         for document in documents.iter().filter(|document| is_event(document)) {
-            let number = seq(document).and_then(|number| u64::try_from(number).ok());
+            let number = read_number(document, "seq");
             let (Some(key), Some(number)) = (text(document, "partitionKey"), number) else {
                 continue;
             };
@@ -170,7 +170,7 @@ impl Seen {
             }
         }
         for document in documents.iter().filter(|document| !is_event(document)) {
-            let number = document.get("lastSeq").and_then(Value::as_u64);
+            let number = read_number(document, "lastSeq");
             let (Some(key), Some(number)) = (text(document, "partitionKey"), number) else {
                 continue;
             };
@@ -193,6 +193,11 @@ impl Seen {
         }
         gaps
     }
+}
+
+/// Reads an event number. The service counts exactly only below 2^53, so a larger one is forged.
+fn read_number(document: &Value, name: &str) -> Option<u64> {
+    document.get(name)?.as_u64().filter(|number| *number < 1 << 53)
 }
 
 fn insert(last: &mut HashMap<String, u64>, key: &str, number: u64) {
@@ -302,5 +307,15 @@ mod tests {
             let mut seen = expired.at(&part(name), &place("1"));
             assert_eq!(seen.look(&[event("a", 3)], 0), [gap("a", 1, 3)]);
         }
+    }
+
+    #[test]
+    fn forged_numbers_overflow_nothing() {
+        let keys = ["a", "b", "c"];
+        let mut seen = Seen::default();
+        seen.look(&keys.map(|key| event(key, 1)), 0);
+        let mut gaps = seen.look(&keys.map(|key| entity(key, u64::MAX, 1)), 50);
+        gaps.extend(seen.look(&keys.map(|key| event(key, u64::MAX / 2)), 0));
+        assert!(gaps.is_empty());
     }
 }

@@ -11,11 +11,9 @@ use postrider_core::{ConsumerName, Error, EventId, InboxOptions, Result};
 use serde_json::json;
 
 use crate::CosmosStore;
+use crate::document_json::{NOTE_PREFIX, NOTE_TYPE};
 use crate::error::{NOT_FOUND, cosmos_error, failed, status};
 use crate::sdk;
-
-/// The document type of notes.
-const NOTE: &str = "inboxNote";
 
 /// An inbox in the container of the handler's own documents.
 #[derive(Debug, Clone)]
@@ -78,7 +76,7 @@ impl CosmosInbox {
         let note = json!({
             "id": note_id(consumer, id),
             "partitionKey": partition_key,
-            "type": NOTE,
+            "type": NOTE_TYPE,
             "ttl": self.window_seconds,
         });
         batch.create_item(note).map_err(failed("note the event as handled"))
@@ -94,7 +92,7 @@ fn note_id(consumer: &ConsumerName, id: EventId) -> String {
             false => name.push_str(&format!("%{byte:02x}")),
         }
     }
-    format!("inbox-{id}-{name}")
+    format!("{NOTE_PREFIX}{id}-{name}")
 }
 
 #[cfg(test)]
