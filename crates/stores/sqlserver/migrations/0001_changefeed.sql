@@ -70,7 +70,7 @@ if object_id(N'[changefeed].[template]', N'U') is null
 go
 
 ------------------------------------------------------------------------------------------------
--- Part 2: where engines differ. Three functions in two versions; everything else is common.
+-- Part 2: where engines differ. Three functions and the locks; everything else is common.
 ------------------------------------------------------------------------------------------------
 
 drop function if exists [changefeed].[ulid];
@@ -144,6 +144,95 @@ begin
         return 1;
     return 0;
 end');
+end;
+go
+
+-- Takes every application lock, and returns what sp_getapplock returns. It is created once and
+-- never replaced by an upgrade: all sessions must agree on the principal that the locks belong to.
+if object_id(N'[changefeed].[take_lock]', N'P') is null
+    exec (N'create procedure [changefeed].[take_lock]
+    @resource nvarchar(255), @mode varchar(10), @timeout_ms int = null
+as
+begin
+    declare @granted int;
+    if @timeout_ms is null
+        exec @granted = sp_getapplock @Resource = @resource, @LockMode = @mode,
+            @LockOwner = ''Transaction'';
+    if @timeout_ms is not null
+        exec @granted = sp_getapplock @Resource = @resource, @LockMode = @mode,
+            @LockOwner = ''Transaction'', @LockTimeout = @timeout_ms;
+    return @granted;
+end');
+go
+
+drop procedure if exists [changefeed].[protect_locks];
+go
+
+-- 1 until protect_locks replaces it. Callers have no right to see how take_lock is defined.
+if object_id(N'[changefeed].[has_public_locks]', N'FN') is null
+    exec (N'create function [changefeed].[has_public_locks]() returns int as begin return 1; end');
+go
+
+grant execute on [changefeed].[has_public_locks] to public;
+go
+
+-- Moves the application locks from public, where every user can hold them, to a user without a
+-- login or any right. Stop all writers and readers first: a lock from before the call does not
+-- exclude one from after it. Changes nothing unless a trial lock works. Not for Babelfish.
+create procedure [changefeed].[protect_locks]
+as
+begin
+    set nocount on;
+    set xact_abort on;
+    declare @sql nvarchar(max), @granted int;
+    declare @user nvarchar(128) = parsename(N'[changefeed]', 1) + N'.locks';
+    if @@trancount > 0
+        throw 77100, N'changefeed: protect_locks was called inside a transaction; commit first', 1;
+    set implicit_transactions off;
+    begin try
+        begin transaction;
+        set @sql = N'create user ' + quotename(@user) + N' without login';
+        if not exists (select 1 from sys.database_principals where name = @user)
+            exec sp_executesql @sql;
+        set @sql = N'alter procedure [changefeed].[take_lock]
+    @resource nvarchar(255), @mode varchar(10), @timeout_ms int = null
+with execute as ' + N'N' + quotename(@user, nchar(39)) + N'
+as
+begin
+    declare @granted int, @principal sysname = user_name();
+    set @timeout_ms = isnull(@timeout_ms, @@lock_timeout);
+    exec @granted = sp_getapplock @Resource = @resource, @LockMode = @mode,
+        @LockOwner = ''Transaction'', @LockTimeout = @timeout_ms, @DbPrincipal = @principal;
+    return @granted;
+end';
+        exec sp_executesql @sql;
+        exec @granted = [changefeed].[take_lock] N'[changefeed]', 'Exclusive';
+        if @granted < 0
+            or isnull(applock_mode(@user, N'[changefeed]', 'Transaction'), '') <> 'Exclusive'
+            throw 77115, N'changefeed: the trial lock failed; the locks stay as they were', 1;
+        exec (N'alter function [changefeed].[has_public_locks]() returns int
+as begin return 0; end');
+        commit transaction;
+    end try
+    begin catch
+        if @@trancount > 0
+            rollback transaction;
+        throw;
+    end catch;
+end;
+go
+
+-- Without a feed nobody holds a lock yet. An installer who may not create users gets public locks.
+if serverproperty(N'BabelfishVersion') is null and @@trancount = 0
+    and not exists (select 1 from [changefeed].[feed])
+begin
+    begin try
+        exec [changefeed].[protect_locks];
+    end try
+    begin catch
+        print N'changefeed: the locks stay public; run protect_locks as the database owner. '
+            + error_message();
+    end catch;
 end;
 go
 
@@ -371,8 +460,7 @@ begin
     declare @resource nvarchar(255)
         = N''[changefeed]/{T_text}/'' + convert(nvarchar(36), @shard_id);
     declare @granted int, @message nvarchar(2048);
-    exec @granted = sp_getapplock @Resource = @resource, @LockMode = ''Exclusive'',
-        @LockOwner = ''Transaction'';
+    exec @granted = [changefeed].[take_lock] @resource, ''Exclusive'';
     if @granted in (-1, -999)
     begin
         set @message = N''changefeed: the lock '' + @resource + N'' was not granted within ''
@@ -893,7 +981,7 @@ begin
     declare @i int = 1, @n int = (select count(*) from @key), @message nvarchar(2048);
     declare @name nvarchar(128), @type nvarchar(128), @collation nvarchar(128);
     if @n = 0
-        throw 71001, N'changefeed: the table has no primary key, by which a feed names its rows', 1;
+        throw 71001, N'changefeed: the table has no primary key to name its rows by; add one', 1;
     set @definitions = N'';
     while @i <= @n
     begin
@@ -988,8 +1076,11 @@ begin
             end;
         end;
 
-        set @text = [changefeed].[filled](@text, N'T', replace(@name, N']', N']]'));
-        set @text = [changefeed].[filled](@text, N'T_text', replace(@name, N'''', N''''''));
+        -- Bytewise: another collation may overlook a bracket or quote before a combining mark.
+        set @text = [changefeed].[filled](@text, N'T', replace(@name collate Latin1_General_BIN2,
+            N']' collate Latin1_General_BIN2, N']]'));
+        set @text = [changefeed].[filled](@text, N'T_text',
+            replace(@name collate Latin1_General_BIN2, N'''' collate Latin1_General_BIN2, N''''''));
         set @text = [changefeed].[filled](@text, N'outbox', [changefeed].[outbox_of](@name));
         set @text = [changefeed].[filled](@text, N'S', @shard_key_type);
         set @text = [changefeed].[filled](@text, N'S_default',
@@ -1044,9 +1135,11 @@ begin
         set @sql = N'create role ' + quotename(@writers);
         exec sp_executesql @sql;
     end;
-    -- The default of order_sequence draws from it where there is no ownership chaining, and
-    -- serialised writers do.
-    set @sql = N'grant update on [changefeed].[sequence] to ' + quotename(@writers);
+    -- Whoever may draw from the sequence can exhaust it. Serialised writers must; the default of
+    -- order_sequence needs the right only where there is no ownership chaining.
+    set @sql = N'revoke update on [changefeed].[sequence] from ' + quotename(@writers);
+    if @outbox = 0 or serverproperty(N'BabelfishVersion') is not null
+        set @sql = N'grant update on [changefeed].[sequence] to ' + quotename(@writers);
     exec sp_executesql @sql;
     if @outbox = 0
     begin
@@ -1058,7 +1151,9 @@ begin
     end;
     set @sql = N'grant insert on ' + [changefeed].[outbox_of](@name) + N' to '
         + quotename(@writers) + N';';
-    exec sp_executesql @sql;
+    -- The ready-made outbox is written only by its procedures.
+    if @name <> N'outbox'
+        exec sp_executesql @sql;
 
     if not exists (select 1 from sys.database_principals where name = @readers)
     begin
@@ -1134,8 +1229,7 @@ begin
     begin try
         begin transaction;
         -- One set-up at a time: what is there is looked at and added to in one step.
-        exec @granted = sp_getapplock @Resource = N'[changefeed]', @LockMode = 'Exclusive',
-            @LockOwner = 'Transaction';
+        exec @granted = [changefeed].[take_lock] N'[changefeed]', 'Exclusive';
         if @granted < 0
             throw 77103, N'changefeed: another set-up is going on; try again', 1;
         select @known = f.name, @known_table = f.table_name, @known_outbox = f.outbox,
@@ -1192,8 +1286,7 @@ begin
         -- A caller meets the old procedures or the new ones, never none, and on SQL Server none
         -- without its rights.
         begin transaction;
-        exec @granted = sp_getapplock @Resource = N'[changefeed]', @LockMode = 'Exclusive',
-            @LockOwner = 'Transaction';
+        exec @granted = [changefeed].[take_lock] N'[changefeed]', 'Exclusive';
         if @granted < 0
             throw 77103, N'changefeed: another set-up is going on; try again', 1;
         set @name = null;
@@ -1232,8 +1325,7 @@ begin
     begin try
         begin transaction;
         -- Not while somebody sets it up or makes it anew.
-        exec @granted = sp_getapplock @Resource = N'[changefeed]', @LockMode = 'Exclusive',
-            @LockOwner = 'Transaction';
+        exec @granted = [changefeed].[take_lock] N'[changefeed]', 'Exclusive';
         if @granted < 0
             throw 77103, N'changefeed: a set-up is going on; try again', 1;
         select @known = f.name, @outbox = f.outbox from [changefeed].[feed] as f

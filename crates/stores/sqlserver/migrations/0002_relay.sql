@@ -6,13 +6,18 @@
 -- The outbox carries whole events, so that nobody joins. Its feed, named outbox, is moved, read and
 -- pruned by the same procedures as every other feed; a shard is a partition's number.
 --
--- Part 1: tables                       Part 4: leases
+-- Part 1: tables                       Part 4: leases, locks and expiry
 -- Part 2: checks of an event           Part 5: the outbox as a feed, roles
 -- Part 3: partitions and appending
 
 -- Tools differ in these, and a procedure keeps those under which it was made.
 set ansi_nulls on;
 set quoted_identifier on;
+go
+
+if serverproperty(N'BabelfishVersion') is null
+    and exists (select 1 from sys.databases where name = db_name() and compatibility_level < 130)
+    throw 77204, N'changefeed: openjson is missing; set COMPATIBILITY_LEVEL to 130 or more', 1;
 go
 
 ------------------------------------------------------------------------------------------------
@@ -230,6 +235,9 @@ as
 begin
     declare @raw varbinary(2048) = convert(varbinary(2048), @text);
     declare @bytes varbinary(4096) = 0x, @i int = 1, @c int, @d int;
+    -- Printable ASCII is its own UTF-8, which saves the loop for most keys.
+    if @text collate Latin1_General_BIN2 not like N''%[^ -~]%''
+        return convert(varbinary(4096), convert(varchar(1024), @text collate Latin1_General_BIN2));
     while @i < datalength(@raw)
     begin
         set @c = convert(int, substring(@raw, @i + 1, 1)) * 256
@@ -354,6 +362,8 @@ begin
         name nvarchar(4000) collate Latin1_General_BIN2 not null, value nvarchar(max) null,
         type int not null);
     declare @i int = 1, @at int, @name nvarchar(4000), @value nvarchar(max), @type int;
+    if len(@headers + N'.') > 4194305
+        return N'headers have more than 4194304 characters; remove the white space';
     if isjson(@headers) = 0 or left(ltrim(@headers), 1) <> N'{'
         return N'headers are no JSON object; give an object of texts';
     insert into @one (name, value, type)
@@ -444,6 +454,11 @@ drop procedure if exists [changefeed].[lock_key];
 drop procedure if exists [changefeed].[lock_name];
 drop procedure if exists [changefeed].[acquire_lease];
 drop procedure if exists [changefeed].[fence];
+drop procedure if exists [changefeed].[append_batch];
+drop procedure if exists [changefeed].[lock_document];
+drop procedure if exists [changefeed].[lock_inbox];
+drop procedure if exists [changefeed].[expire_documents];
+drop procedure if exists [changefeed].[expire_event_ids];
 go
 
 -- Takes an application lock for the caller's transaction. @text, which may be long, is hashed.
@@ -456,8 +471,7 @@ begin
     set @resource = N'[changefeed]/' + @what
         + isnull(N'/' + convert(nvarchar(20), convert(bigint, substring(@hash, 1, 8))) + N'/'
             + convert(nvarchar(20), convert(bigint, substring(@hash, 9, 8))), N'');
-    exec @granted = sp_getapplock @Resource = @resource, @LockMode = @mode,
-        @LockOwner = 'Transaction';
+    exec @granted = [changefeed].[take_lock] @resource, @mode;
     if @granted in (-1, -999)
     begin
         set @message = N'changefeed: the lock of ' + @what
@@ -578,6 +592,89 @@ begin
 end;
 go
 
+-- Appends events in the caller's transaction, with the locks of append. @keys_json lists the keys
+-- in the order in which to lock them. @events_json lists the events: each names its key by number
+-- and its payload by offset and length in @payloads. @ignore = 1 skips ids that were appended
+-- before. The caller chooses neither partition nor order, and no id is recorded without its event.
+-- Texts are not checked here: the relay parks an event that is not valid.
+create procedure [changefeed].[append_batch]
+    @events_json nvarchar(max), @payloads varbinary(max), @ignore int, @keys_json nvarchar(max)
+as
+begin
+    set nocount on;
+    set xact_abort on;
+    declare @keys table (
+        n int not null primary key,
+        [key] nvarchar(1024) collate Latin1_General_BIN2 not null,
+        key_hash bigint not null);
+    declare @events table (
+        n int not null primary key,
+        id uniqueidentifier not null,
+        given bit not null,
+        key_no int not null,
+        topic nvarchar(255) collate Latin1_General_BIN2 not null,
+        [type] nvarchar(255) collate Latin1_General_BIN2 not null,
+        content_type nvarchar(255) collate Latin1_General_BIN2 not null,
+        headers nvarchar(max) null,
+        payload_at int not null,
+        payload_bytes int not null);
+    insert into @keys (n, [key], key_hash)
+    select n, k, [changefeed].[key_hash](k)
+    from openjson(@keys_json) with (n int '$.n', k nvarchar(1024) '$.k');
+    insert into @events (n, id, given, key_no, topic, [type], content_type, headers, payload_at,
+        payload_bytes)
+    select n, convert(uniqueidentifier, i), g, k, t, e, c, d, o, l
+    from openjson(@events_json) with (
+        n int '$.n',
+        i nvarchar(36) '$.i',
+        g bit '$.g',
+        k int '$.k',
+        t nvarchar(255) '$.t',
+        e nvarchar(255) '$.e',
+        c nvarchar(255) '$.c',
+        d nvarchar(max) '$.d',
+        o int '$.o',
+        l int '$.l');
+    declare @key_count int, @event_count int, @first int, @count int, @at int = 0;
+    declare @key nvarchar(1024), @now datetime2(3);
+    set @key_count = (select count(*) from @keys);
+    set @event_count = (select count(*) from @events);
+    if exists (select 1 from @keys where n not between 0 and @key_count - 1)
+        or exists (select 1 from @events where n not between 0 and @event_count - 1
+            or key_no not between 0 and @key_count - 1)
+        throw 77102, N'changefeed: a number is out of range; count keys and events from 0', 1;
+    if exists (select 1 from @events
+        where payload_bytes not between 0 and 16777216 or datalength(headers) > 8388608)
+        throw 77102, N'changefeed: a payload or its headers are too large; send a reference', 1;
+
+    exec [changefeed].[begin_append] @first output, @count output;
+    while @at < @key_count
+    begin
+        select @key = [key] from @keys where n = @at;
+        exec [changefeed].[lock_key] @key;
+        set @at = @at + 1;
+    end;
+    set @now = sysutcdatetime();
+    if @ignore = 1
+        delete from @events
+        where given = 1 and id in (select known.id from [changefeed].[event_id] as known);
+    set @at = 0;
+    while @at < @event_count
+    begin
+        insert into [changefeed].[outbox] (shard_id, time_hint, id, [key], topic, [type],
+            content_type, headers, payload, appended_at)
+        select @first + convert(int, y.key_hash % @count), @now, x.id, y.[key], x.topic, x.[type],
+            x.content_type, x.headers, substring(@payloads, x.payload_at + 1, x.payload_bytes), @now
+        from @events as x
+        inner join @keys as y on y.n = x.key_no
+        where x.n = @at;
+        set @at = @at + 1;
+    end;
+    insert into [changefeed].[event_id] (id, appended_at)
+    select id, @now from @events where given = 1;
+end;
+go
+
 -- Ends all partitions and opens a multiple of them. Waits for open appends, and new ones wait for
 -- it, for lock_timeout at most. A consumer reads an ended partition until a page is empty, then its
 -- successors: those whose index_no leaves its index as the remainder of its count.
@@ -622,7 +719,7 @@ end;
 go
 
 ------------------------------------------------------------------------------------------------
--- Part 4: leases, in the database's own time
+-- Part 4: leases, locks and expiry, in the database's own time
 ------------------------------------------------------------------------------------------------
 
 -- Takes a lease that is free, has expired, or is the caller's own; @epoch is null when another
@@ -691,6 +788,48 @@ begin
 end;
 go
 
+-- Locks a logical partition of documents until the caller's transaction ends. Negative: no lock.
+create procedure [changefeed].[lock_document] @hash nvarchar(32)
+as
+begin
+    declare @granted int, @resource nvarchar(255) = N'[changefeed]/document/' + @hash;
+    exec @granted = [changefeed].[take_lock] @resource, 'Exclusive';
+    return @granted;
+end;
+go
+
+-- Locks a consumer's event id until the caller's transaction ends. Negative: no lock.
+create procedure [changefeed].[lock_inbox] @hash nvarchar(32), @timeout_ms int
+as
+begin
+    declare @granted int, @resource nvarchar(255) = N'[changefeed]/inbox/' + @hash;
+    exec @granted = [changefeed].[take_lock] @resource, 'Exclusive', @timeout_ms;
+    return @granted;
+end;
+go
+
+-- Deletes at most @batch expired documents. No ttl can make the comparison overflow.
+create procedure [changefeed].[expire_documents] @batch bigint
+as
+begin
+    set nocount on;
+    declare @now datetime2(3) = sysutcdatetime();
+    delete top (@batch) from [changefeed].[document]
+    where ttl > 0 and datediff_big(millisecond, written_at, @now) / 1000 >= ttl;
+end;
+go
+
+-- Deletes at most @batch ids that are an hour older than @oldest, and at least an hour old.
+create procedure [changefeed].[expire_event_ids] @oldest datetime2(3), @batch int
+as
+begin
+    set nocount on;
+    if @oldest > sysutcdatetime()
+        set @oldest = sysutcdatetime();
+    delete top (@batch) from [changefeed].[event_id] where appended_at < dateadd(hour, -1, @oldest);
+end;
+go
+
 ------------------------------------------------------------------------------------------------
 -- Part 5: the outbox as a feed, roles
 ------------------------------------------------------------------------------------------------
@@ -726,17 +865,17 @@ declare @grants table (n int not null primary key, role nvarchar(40) not null,
 declare @i int = 1, @sql nvarchar(max);
 insert into @grants (n, role, what, object) values
     (1, N'writers:outbox', N'execute', N'append'),
-    (2, N'writers:outbox', N'execute', N'begin_append'),
+    (2, N'writers:outbox', N'execute', N'append_batch'),
     (3, N'writers:outbox', N'execute', N'lock_key'),
-    (4, N'writers:outbox', N'select, insert', N'event_id'),
+    (4, N'writers:outbox', N'select', N'event_id'),
     (5, N'relay', N'execute', N'acquire_lease'),
     (6, N'relay', N'execute', N'fence'),
     (7, N'relay', N'select', N'store'),
     (8, N'relay', N'select', N'partition'),
     (9, N'relay', N'select', N'feed:outbox'),
     (10, N'relay', N'select', N'state:outbox'),
-    (11, N'relay', N'select, delete', N'event_id'),
-    (12, N'relay', N'select, insert, update, delete', N'lease'),
+    (11, N'relay', N'execute', N'expire_event_ids'),
+    (12, N'relay', N'select, update', N'lease'),
     (13, N'relay', N'select, insert, update, delete', N'relay'),
     (14, N'relay', N'select, insert, update, delete', N'checkpoint'),
     (15, N'relay', N'select, insert, update, delete', N'dead_letter'),
@@ -744,26 +883,40 @@ insert into @grants (n, role, what, object) values
     (17, N'relay', N'select', N'migration'),
     (18, N'documents', N'select, insert, update, delete', N'document'),
     (19, N'inbox', N'select, insert, delete', N'inbox'),
-    (20, N'relay', N'select, delete', N'document'),
-    (21, N'relay', N'select, delete', N'inbox'),
+    (20, N'relay', N'execute', N'expire_documents'),
+    (21, N'inbox', N'execute', N'lock_inbox'),
     -- Opening a store looks at these, whoever opens it.
     (22, N'writers:outbox', N'select', N'migration'),
     (23, N'writers:outbox', N'select', N'store'),
     (24, N'documents', N'select', N'migration'),
     (25, N'documents', N'select', N'store'),
     (26, N'inbox', N'select', N'migration'),
-    (27, N'inbox', N'select', N'store');
+    (27, N'inbox', N'select', N'store'),
+    (28, N'documents', N'execute', N'lock_document'),
+    -- From 29 on: what the procedures do for a role. Granted on Babelfish, which has no ownership
+    -- chaining. Revoked elsewhere, because version 2 granted it.
+    (29, N'writers:outbox', N'insert', N'outbox'),
+    (30, N'writers:outbox', N'insert', N'event_id'),
+    (31, N'writers:outbox', N'execute', N'begin_append'),
+    (32, N'relay', N'select, delete', N'event_id'),
+    (33, N'relay', N'insert, delete', N'lease'),
+    (34, N'relay', N'select, delete', N'document'),
+    (35, N'relay', N'select, delete', N'inbox');
 while @i <= (select count(*) from @grants)
 begin
     set @sql = null;
     select @sql = N'grant ' + g.what + N' on [changefeed].' + quotename(g.object) + N' to '
         + quotename(@schema + N'.' + g.role)
     from @grants as g where g.n = @i;
+    if @i >= 29 and serverproperty(N'BabelfishVersion') is null
+        select @sql = N'revoke ' + g.what + N' on [changefeed].' + quotename(g.object) + N' from '
+            + quotename(@schema + N'.' + g.role)
+        from @grants as g where g.n = @i;
     exec sp_executesql @sql;
     set @i = @i + 1;
 end;
 go
 
-if not exists (select 1 from [changefeed].[migration] where version = 2)
-    insert into [changefeed].[migration] (version) values (2);
+if not exists (select 1 from [changefeed].[migration] where version = 3)
+    insert into [changefeed].[migration] (version) values (3);
 go

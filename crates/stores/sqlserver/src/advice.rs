@@ -13,15 +13,26 @@ use crate::sql;
 /// The first level that has `openjson`: SQL Server 2016's.
 const LEAST_COMPATIBILITY: i64 = 130;
 
+const NO_SNAPSHOTS: &str = "READ_COMMITTED_SNAPSHOT is off: a reader may wait for a writer that \
+    is still open, up to statement_timeout; ALTER DATABASE … SET READ_COMMITTED_SNAPSHOT ON";
+const PUBLIC_LOCKS: &str = "every user of the database can hold the outbox's application locks, \
+    which stops appends and delivery; stop all writers and relays, then run as the database \
+    owner: EXEC [changefeed].[protect_locks] (not available on Babelfish)";
+
+struct DatabaseSettings {
+    has_snapshots: bool,
+    compatibility: i64,
+    has_public_locks: bool,
+}
+
 impl SqlServerStore {
     /// What keeps appends and the relay from working, a sentence each, with the remedy.
     ///
     /// # Errors
     /// As any statement.
     pub async fn warnings(&self) -> Result<Vec<String>> {
-        let settings = self.settings().await?;
-        let low = settings.filter(|(_, level)| *level < LEAST_COMPATIBILITY);
-        Ok(low.map(|(_, level)| too_low(level)).into_iter().collect())
+        let level = self.settings().await?.map(|settings| settings.compatibility);
+        Ok(level.filter(|level| *level < LEAST_COMPATIBILITY).map(too_low).into_iter().collect())
     }
 
     /// What is weaker than it could be, a sentence each, with the remedy.
@@ -29,17 +40,25 @@ impl SqlServerStore {
     /// # Errors
     /// As any statement.
     pub async fn weaker(&self) -> Result<Vec<String>> {
-        let waits = self.settings().await?.is_some_and(|(snapshots, _)| snapshots == 0);
-        let text = "READ_COMMITTED_SNAPSHOT is off: a reader may wait for a writer that is still \
-            open, up to statement_timeout; ALTER DATABASE … SET READ_COMMITTED_SNAPSHOT ON";
-        Ok(waits.then(|| text.to_owned()).into_iter().collect())
+        let Some(settings) = self.settings().await? else { return Ok(Vec::new()) };
+        let mut findings = Vec::new();
+        if !settings.has_snapshots {
+            findings.push(NO_SNAPSHOTS.to_owned());
+        }
+        if settings.has_public_locks {
+            findings.push(self.inner.names.fill(PUBLIC_LOCKS).into_owned());
+        }
+        Ok(findings)
     }
 
-    /// Whether readers see versions, and the level of compatibility.
-    async fn settings(&self) -> Result<Option<(i64, i64)>> {
+    async fn settings(&self) -> Result<Option<DatabaseSettings>> {
         let sets = self.run("read the database's settings", sql::ADVICE, &[]).await?;
         let Some(row) = sets.first().and_then(|set| set.first()) else { return Ok(None) };
-        Ok(Some((number(row, 0, "snapshots")?, number(row, 1, "compatibility")?)))
+        Ok(Some(DatabaseSettings {
+            has_snapshots: number(row, 0, "snapshots")? != 0,
+            compatibility: number(row, 1, "compatibility")?,
+            has_public_locks: number(row, 2, "public_locks")? != 0,
+        }))
     }
 }
 

@@ -1,15 +1,16 @@
 //! Appending events inside the caller's own transaction.
 //!
 //! What lives here: `Outbox`, the handle that needs no store, and what one call sends. What does
-//! not: the order of locks and inserts (`sql/append.sql`), reading.
+//! not: the order of locks and inserts (`append_batch` in `migrations/`), reading.
 //! Invariant: a call takes all its key locks, in one order for all writers, before it inserts the
 //! first event; what needs no server to be refused is refused before any I/O.
 
+use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use futures_util::io::{AsyncRead, AsyncWrite};
 use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
-use postrider_core::{Error, Event, EventId, NewEvent, OnDuplicate, Result, key_hash};
+use postrider_core::{Error, Event, EventId, NewEvent, OnDuplicate, Result};
 use serde::Serialize;
 use tiberius::Client;
 use tiberius::error::Error as DriverError;
@@ -118,14 +119,14 @@ impl SqlServerStore {
     }
 }
 
-/// One event as `append.sql` reads it.
+/// One event as `append_batch` reads it.
 #[derive(Serialize)]
 struct Row<'a> {
     n: usize,
     i: Uuid,
     g: u8,
-    k: &'a str,
-    h: u32,
+    /// The number of its key.
+    k: usize,
     t: &'a str,
     e: &'a str,
     c: &'a str,
@@ -148,12 +149,12 @@ struct Part {
 }
 
 /// The events in as few parts as their payloads allow, in order.
-fn parts(events: &[(Event, bool)]) -> Vec<Part> {
+fn parts(events: &[(Event, bool)], keys: &[&str]) -> Vec<Part> {
     let parts = split_by_bytes(events, MAX_STATEMENT_BYTES, |(event, _)| event.payload().len());
-    parts.into_iter().map(part).collect()
+    parts.into_iter().map(|events| part(events, keys)).collect()
 }
 
-fn part(events: &[(Event, bool)]) -> Part {
+fn part(events: &[(Event, bool)], keys: &[&str]) -> Part {
     let mut payloads = Vec::new();
     let rows: Vec<Row<'_>> = events
         .iter()
@@ -165,8 +166,7 @@ fn part(events: &[(Event, bool)]) -> Part {
                 n,
                 i: *event.id().as_uuid(),
                 g: u8::from(*given),
-                k: event.key().as_str(),
-                h: key_hash(event.key()),
+                k: keys.partition_point(|key| compare_keys(key, event.key().as_str()).is_lt()),
                 t: event.topic().as_str(),
                 e: event.event_type().as_str(),
                 c: event.content_type().as_str(),
@@ -179,11 +179,20 @@ fn part(events: &[(Event, bool)]) -> Part {
     Part { json: serde_json::to_string(&rows).expect("texts always serialise"), payloads }
 }
 
-/// Every key once, in the order in which SQL Server sorts texts bytewise: by UTF-16.
-fn keys(events: &[(Event, bool)]) -> String {
+/// Compares as SQL Server sorts texts bytewise: by UTF-16.
+fn compare_keys(a: &str, b: &str) -> Ordering {
+    a.encode_utf16().cmp(b.encode_utf16())
+}
+
+/// Returns every key once, in the order in which to lock them.
+fn sort_keys(events: &[(Event, bool)]) -> Vec<&str> {
     let mut keys: Vec<&str> = events.iter().map(|(event, _)| event.key().as_str()).collect();
-    keys.sort_by(|a, b| a.encode_utf16().cmp(b.encode_utf16()));
+    keys.sort_by(|a, b| compare_keys(a, b));
     keys.dedup();
+    keys
+}
+
+fn encode_keys(keys: &[&str]) -> String {
     let rows: Vec<KeyRow<'_>> = keys.iter().enumerate().map(|(n, k)| KeyRow { n, k }).collect();
     serde_json::to_string(&rows).expect("texts always serialise")
 }
@@ -234,16 +243,15 @@ where
 {
     check_append_count(events)?;
     let (ids, events) = identified(events, on_duplicate);
-    let mut locks = keys(&events);
+    let keys = sort_keys(&events);
+    let locks = encode_keys(&keys);
     let ignore = i32::from(on_duplicate == OnDuplicate::Ignore);
     let text = names.fill(sql::APPEND);
-    for part in parts(&events) {
+    for part in parts(&events, &keys) {
         let params: [Param<'_>; 4] = [&part.json, &part.payloads, &ignore, &locks];
         let asked = Box::pin(async { client.query(&*text, &params).await?.into_results().await });
         let answer = asked.with_subscriber(Dispatch::none()).await;
         answer.map_err(|error| append_error(error, on_duplicate))?;
-        // The first part took them all.
-        locks = "[]".to_owned();
     }
     Ok(ids)
 }
@@ -270,7 +278,7 @@ mod tests {
             ["b", "\u{ff5e}", "a", "b", "\u{1f600}"].map(|key| event(key, 0)).to_vec();
         let (_, events) = identified(&events, OnDuplicate::Fail);
         assert_eq!(
-            keys(&events),
+            encode_keys(&sort_keys(&events)),
             "[{\"n\":0,\"k\":\"a\"},{\"n\":1,\"k\":\"b\"},{\"n\":2,\"k\":\"\u{1f600}\"},\
              {\"n\":3,\"k\":\"\u{ff5e}\"}]"
         );
@@ -282,7 +290,7 @@ mod tests {
         let events = [event("a", 10), event("b", large), event("c", large), event("d", large)];
         let (ids, events) = identified(&events, OnDuplicate::Fail);
         assert_eq!(ids.len(), 4);
-        let parts = parts(&events);
+        let parts = parts(&events, &sort_keys(&events));
         assert_eq!(
             parts.iter().map(|part| part.payloads.len()).collect::<Vec<_>>(),
             [10 + 2 * large, large]

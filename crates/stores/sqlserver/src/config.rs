@@ -150,6 +150,10 @@ pub(crate) fn check_schema(name: &str) -> Result<()> {
     if name.contains('\'') {
         return Err(Error::permanent("schema: the name has a quotation mark (')"));
     }
+    // The name stands in templates, where braces mark the placeholders.
+    if name.contains(['{', '}']) {
+        return Err(Error::permanent("schema: the name has a brace; remove it"));
+    }
     let reserved = ["sys", "information_schema", "guest"];
     if reserved.iter().any(|taken| name.eq_ignore_ascii_case(taken)) {
         return Err(Error::permanent("schema: SQL Server keeps that name for itself"));

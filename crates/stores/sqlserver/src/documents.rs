@@ -177,10 +177,9 @@ fn outcome(
 }
 
 /// The application lock that keeps two commits to one logical partition apart.
-fn lock_name(names: &Names, partition_key: &str) -> String {
+fn lock_name(partition_key: &str) -> String {
     let hash = Sha256::digest(partition_key);
-    let hash: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    names.lock(&format!("document/{hash}"))
+    hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
 async fn save(
@@ -192,7 +191,7 @@ async fn save(
         Vec::new()
     } else {
         let (json, bytes) = request(&batch.operations);
-        let lock = lock_name(names, &batch.partition_key);
+        let lock = lock_name(&batch.partition_key);
         let params: [Param<'_>; 4] = [&json, &bytes, &batch.partition_key, &lock];
         let sql = names.fill(sql::DOCUMENT_SAVE);
         let answer = session.query(&*sql, &params).await.map_err(failed(PLACE))?;

@@ -25,6 +25,8 @@ use crate::sql;
 /// A quiet partition's time is moved on when it is this old, in milliseconds: readers hand a quiet
 /// position out about as often.
 const QUIET_MS: i64 = 1_000;
+/// A row above this size (1 MiB) that also exceeds its page is fetched by one reader at a time.
+const LARGE_ROW_BYTES: i64 = 1 << 20;
 /// The last millisecond of `datetime2`.
 const LAST_MS: i64 = 253_402_300_799_999;
 
@@ -88,10 +90,10 @@ fn entries(rows: &[Row], limit: BatchLimit) -> Result<(Vec<Entry>, usize)> {
     let mut page: Vec<Entry> = Vec::with_capacity(rows.len());
     let (mut bytes, mut found) = (0usize, 0);
     for row in rows {
-        found = usize::try_from(number(row, 9, "found")?).unwrap_or(usize::MAX);
+        found = usize::try_from(number(row, 10, "found")?).unwrap_or(usize::MAX);
         let at = position(row, 0, "ulid")?;
         let appended_at = timestamp(number(row, 1, "appended_ms")?);
-        let entry = decoder.read_entry(&RowCells(row), 2, at, appended_at)?;
+        let entry = decoder.read_bounded_entry(&RowCells(row), 2, at, appended_at)?;
         bytes = bytes.saturating_add(entry.cost_bytes());
         if !page.is_empty() && bytes > limit.bytes {
             break;
@@ -179,15 +181,31 @@ impl Feed for SqlServerStore {
         let records = self.inner.page_size.ask(limit);
         let bytes = i64::try_from(limit.bytes).unwrap_or(i64::MAX);
         let place = "read the feed";
-        let params: [Param<'_>; 5] = [&index, &count, &after.as_bytes(), &records, &bytes];
+        let cursor = after.as_bytes();
+        let row_bytes = bytes.max(LARGE_ROW_BYTES);
+        let params: [Param<'_>; 6] = [&index, &count, &cursor, &records, &bytes, &row_bytes];
+        // Declared first, so that it is released after the rows are freed.
+        let mut turn = None;
         let read = self.run(place, sql::FEED_READ, &params);
-        let sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
+        let mut sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
+        // Only the first row can exceed the page.
+        if let Some(first) = sets.get(1).and_then(|rows| rows.first())
+            && maybe_number(first, 9, "oversize")?.is_some()
+        {
+            turn = Some(self.inner.large_read.lock().await);
+            let params: [Param<'_>; 6] = [&index, &count, &cursor, &1i32, &bytes, &i64::MAX];
+            let found = usize::try_from(number(first, 10, "found")?).unwrap_or(usize::MAX);
+            self.inner.page_size.learn(found, 1);
+            sets = self.run(place, sql::FEED_READ, &params).await?;
+        }
         let [standing, rows] = &sets[..] else { return Err(short_answer(place)) };
         let standing = standing.first().ok_or_else(|| short_answer(place))?;
         let standing = Standing::read(standing)?.ok_or_else(|| unknown(partition))?;
         let (entries, found) = entries(rows, limit)?;
         if let Some(last) = entries.last() {
-            self.inner.page_size.learn(found, entries.len());
+            if turn.is_none() {
+                self.inner.page_size.learn(found, entries.len());
+            }
             let position = last.position().clone();
             return Ok(FeedPage { entries, position, ended: None });
         }

@@ -24,14 +24,13 @@ const PLACE: &str = "note the event as handled";
 const LOCK_TIMEOUT_MS: i32 = 30_000;
 
 /// The application lock that keeps two deliveries of one event apart.
-fn lock_name(names: &Names, consumer: &ConsumerName, id: EventId) -> String {
+fn lock_name(consumer: &ConsumerName, id: EventId) -> String {
     let hash = Sha256::new()
         .chain_update(consumer.as_str())
         .chain_update([0])
         .chain_update(id.as_uuid().as_bytes())
         .finalize();
-    let hash: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    names.lock(&format!("inbox/{hash}"))
+    hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
 async fn note<S>(
@@ -44,7 +43,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     exact("consumer", consumer.as_str())?;
-    let lock = lock_name(names, consumer, id);
+    let lock = lock_name(consumer, id);
     let params: [Param<'_>; 4] = [&consumer.as_str(), id.as_uuid(), &lock, &LOCK_TIMEOUT_MS];
     let text = names.fill(sql::INBOX_FIRST_TIME);
     let asked = Box::pin(async { client.query(&*text, &params).await?.into_results().await });

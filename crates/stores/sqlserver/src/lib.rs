@@ -65,6 +65,8 @@ struct Inner {
     names: Names,
     identity: String,
     page_size: page_size::PageSize,
+    /// Keeps the partitions from each fetching a large event at the same moment.
+    large_read: tokio::sync::Mutex<()>,
     bell: Notify,
 }
 
@@ -94,6 +96,7 @@ impl SqlServerStore {
                 names,
                 identity,
                 page_size: page_size::PageSize::new(),
+                large_read: tokio::sync::Mutex::new(()),
                 bell: Notify::default(),
             };
             Ok(Self { inner: Arc::new(inner) })

@@ -30,11 +30,6 @@ impl Names {
             false => Cow::Owned(text.replace(WRITTEN, &self.schema)),
         }
     }
-
-    /// The name of an application lock of this schema.
-    pub(crate) fn lock(&self, what: &str) -> String {
-        format!("{}/{what}", self.schema)
-    }
 }
 
 /// Refuses a name that SQL Server would take for another: it compares texts as if the shorter one

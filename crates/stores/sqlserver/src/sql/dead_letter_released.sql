@@ -14,7 +14,8 @@ join (
     select c.number, c.bytes, sum(c.bytes) over (order by c.number
         rows between unbounded preceding and current row) as total
     from (
-        select top (@P3) l.number, convert(bigint, datalength(l.payload)) + 2048 as bytes
+        select top (@P3) l.number, convert(bigint, datalength(l.payload))
+            + isnull(datalength(l.headers), 0) + 2048 as bytes
         from [changefeed].[dead_letter] as l
         where l.consumer = @P1 and l.[partition] = @P2 and l.state in ('waiting', 'requeued')
             and l.malformed is null

@@ -33,7 +33,7 @@ declare @n int = 0, @outcome int = 0, @count int = (select count(*) from @operat
 declare @op char(1), @id nvarchar(255), @wanted binary(8), @etag binary(8);
 declare @number bigint, @alive bit;
 declare @lock int;
-exec @lock = sp_getapplock @Resource = @P4, @LockMode = 'Exclusive', @LockOwner = 'Transaction';
+exec @lock = [changefeed].[lock_document] @P4;
 if @lock < 0
     set @outcome = 4;
 -- Behind the lock: a document that expired while it was waited for is no longer there.

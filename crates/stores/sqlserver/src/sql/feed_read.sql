@@ -5,7 +5,8 @@
 -- ones are not before it, so that an empty page reaches up to it), and the page. A plain time up
 -- to that time and beyond the head is a quiet partition's position: it stands for the head. Takes
 -- no lock unless nothing follows @P3 in the feed; then the partition's application lock, in the
--- procedure's own transaction.
+-- procedure's own transaction. Of a row over the limits of an event, or over @P6 bytes, only the
+-- head of its payload is sent, with its length as oversize.
 set nocount on;
 declare @number int, @ended int, @generation int, @state_ms bigint, @head binary(16);
 declare @cursor binary(16) = convert(binary(16), @P3);
@@ -45,13 +46,22 @@ end;
 select t.ulid,
     datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), t.appended_at)
         as appended_ms,
-    t.id, t.[key], t.topic, t.[type], t.content_type, t.headers, t.payload, t.found
+    t.id, t.[key], t.topic, t.[type], t.content_type,
+    convert(nvarchar(max), case when t.oversize is null then t.headers end) as headers,
+    convert(varbinary(max), substring(t.payload, 1,
+        case when t.oversize is null then 16777216 else 4096 end)) as payload,
+    t.oversize, t.found
 from (
     select r.ulid, r.appended_at, r.id, r.[key], r.topic, r.[type], r.content_type, r.headers,
-        r.payload, count(*) over () as found,
-        sum(convert(bigint, datalength(r.payload)) + 2048) over (order by r.ulid
+        r.payload, r.bytes, count(*) over () as found,
+        case when datalength(r.payload) > 16777216 or datalength(r.headers) > 8388608
+            or r.bytes > @P6 then r.bytes end as oversize,
+        sum(r.bytes + 2048) over (order by r.ulid
             rows between unbounded preceding and current row) as total
-    from #read as r) as t
-where t.total <= @P5 or t.total = convert(bigint, datalength(t.payload)) + 2048
+    from (
+        select ulid, appended_at, id, [key], topic, [type], content_type, headers, payload,
+            convert(bigint, datalength(payload)) + isnull(datalength(headers), 0) as bytes
+        from #read) as r) as t
+where t.total <= @P5 or t.total = t.bytes + 2048
 order by t.ulid;
 drop table #read;

@@ -3,8 +3,7 @@
 -- other's transaction has ended, and then sees its row. -1: no lock.
 set nocount on;
 declare @lock int, @first int = -1;
-exec @lock = sp_getapplock @Resource = @P3, @LockMode = 'Exclusive', @LockOwner = 'Transaction',
-    @LockTimeout = @P4;
+exec @lock = [changefeed].[lock_inbox] @P3, @P4;
 if @lock >= 0
 begin
     insert into [changefeed].[inbox] (consumer, id, seen_at)

@@ -75,7 +75,7 @@ begin
     begin transaction;
     if @P1 <> N''
         exec [changefeed].[fence] @P1, @P2, @P3, @P4;
-    delete top (@ids) from [changefeed].[event_id] where appended_at < dateadd(hour, -1, @oldest);
+    exec [changefeed].[expire_event_ids] @oldest, @ids;
     commit transaction;
 end;
 set @horizon = (select top (1) horizon from [changefeed].[state:outbox]

@@ -45,11 +45,12 @@ fn page() -> Set {
         ("content_type", Type::NVarChar(255)),
         ("headers", Type::NVarCharMax),
         ("payload", Type::VarBinaryMax),
+        ("oversize", Type::BigInt),
         ("found", Type::Int),
     ])
 }
 
-fn row(low: u64, key: &str, headers: Value, payload: &[u8], found: i64) -> [Value; 10] {
+fn row(low: u64, key: &str, headers: Value, payload: &[u8], found: i64) -> [Value; 11] {
     [
         bytes(&ulid(1_000, low).to_bytes()),
         int(999),
@@ -60,6 +61,7 @@ fn row(low: u64, key: &str, headers: Value, payload: &[u8], found: i64) -> [Valu
         text("application/json"),
         headers,
         bytes(payload),
+        Value::Null,
         int(found),
     ]
 }
@@ -136,7 +138,7 @@ async fn a_page_of_the_feed_is_read_value_by_value() {
     assert!(records[1].event.headers().is_empty() && records[1].event.payload().is_empty());
     let request = asked(&mock, "feed_read");
     let position = bytes(&[0; 16]);
-    assert_eq!(request.values(), [int(3), int(8), position, int(100), int(1 << 20)]);
+    assert_eq!(request.values(), [int(3), int(8), position, int(100), int(1 << 20), int(1 << 20)]);
 }
 
 #[tokio::test]
@@ -313,7 +315,7 @@ async fn an_append_is_one_request_with_everything_in_it() {
     assert_eq!(rows[0]["i"], json!(ids[0].to_string()));
     assert_eq!((&rows[0]["g"], &rows[1]["g"]), (&json!(0), &json!(1)));
     assert_eq!(rows[1]["i"], json!(EVENT_ID.to_string()));
-    assert_eq!(rows[2]["h"], json!(0xca97_8112u32), "the hash of \"a\"");
+    assert_eq!([&rows[0]["k"], &rows[1]["k"], &rows[2]["k"]], [1, 1, 0], "the keys' numbers");
     assert_eq!((&rows[2]["o"], &rows[2]["l"]), (&json!(2), &json!(3)));
     assert_eq!((&rows[2]["t"], &rows[2]["d"]), (&json!("orders"), &Json::Null));
     assert_eq!(request.values()[1..3], [bytes(b"{}[1]"), int(0)]);
@@ -755,8 +757,8 @@ async fn a_commit_saves_documents_and_events_in_one_transaction() {
     assert_eq!((texts[0], texts[3]), ("begin transaction;", "commit transaction;"));
     assert_eq!(json_of(&seen[3], 0)[0]["p"], "c");
     let Value::Text(lock) = &seen[3].values()[3] else { panic!("no lock") };
-    assert!(lock.starts_with("[postrider]/document/") && lock.len() < 255, "{lock}");
-    assert_eq!(json_of(&seen[4], 0)[0]["k"], "a");
+    assert!(lock.len() == 32 && lock.bytes().all(|byte| byte.is_ascii_hexdigit()), "{lock}");
+    assert_eq!(json_of(&seen[4], 3)[0]["k"], "a");
     assert_eq!(mock.logins().len(), 1, "the connection stays");
 }
 
@@ -894,8 +896,8 @@ async fn empty_database(cut: Option<&'static str>) -> Mock {
             cut = None;
             return Answer::Close;
         }
-        if sql.contains("(version) values (2)") {
-            version = 2;
+        if sql.contains("(version) values (3)") {
+            version = 3;
         }
         partitions |= sql.contains("create_partitions] @P1");
         opening(request).unwrap_or_else(Answer::nothing)
@@ -944,7 +946,7 @@ async fn tables_that_another_program_has_made_meanwhile_are_left_alone() {
     let mock = Mock::start(move |request| {
         if request.sql().contains("as version") {
             looks += 1;
-            return Answer::set(Set::numbers(&[if looks == 1 { 0 } else { 2 }]));
+            return Answer::set(Set::numbers(&[if looks == 1 { 0 } else { 3 }]));
         }
         opening(request).unwrap_or_else(Answer::nothing)
     })
@@ -975,7 +977,7 @@ async fn no_table_is_made_without_the_lock() {
 
 #[tokio::test]
 async fn advice_names_the_setting_and_the_remedy() {
-    let settings = |snapshots, level| Answer::set(Set::numbers(&[snapshots, level]));
+    let settings = |snapshots, level| Answer::set(Set::numbers(&[snapshots, level, 0]));
     let none = Set::of(&[("snapshots", Type::Int), ("compatibility", Type::Int)]);
     let answers = vec![
         settings(1, 130),
@@ -990,4 +992,35 @@ async fn advice_names_the_setting_and_the_remedy() {
     assert!(store.warnings().await.expect("asked")[0].contains("COMPATIBILITY_LEVEL = 130"));
     assert!(store.weaker().await.expect("asked")[0].contains("READ_COMMITTED_SNAPSHOT ON"));
     assert!(store.weaker().await.expect("asked").is_empty());
+}
+
+#[tokio::test]
+async fn public_locks_are_reported_with_the_remedy() {
+    let (_mock, store) = scripted(vec![Answer::set(Set::numbers(&[1, 130, 1]))]).await;
+    assert!(store.weaker().await.expect("asked")[0].contains("EXEC [postrider].[protect_locks]"));
+}
+
+#[tokio::test]
+async fn a_large_row_is_fetched_alone_and_one_over_the_limit_is_parked() {
+    let answer = |payload: &[u8], oversize| {
+        let mut row = row(1, "k", Value::Null, payload, 1);
+        row[9] = oversize;
+        let known = standing([int(0), int(0), int(0), Value::Null, int(2_000)]);
+        Answer::Sets(vec![known, page().row(row)])
+    };
+    let huge = || answer(b"head", int(300_000_000));
+    let answers = vec![answer(b"head", int(2 << 20)), answer(b"all", Value::Null), huge(), huge()];
+    let (mock, store) = scripted(answers).await;
+    let large = store.read_feed(&p(0, 1), &Position::START, LIMIT).await.expect("a page");
+    assert_eq!(whole(large)[0].event.payload().as_ref(), b"all");
+    let request = asked(&mock, "feed_read");
+    assert_eq!(request.values()[3..], [int(1), int(1 << 20), int(i64::MAX)]);
+    // SQL Server counts two bytes for each character of the headers.
+    for limit in [limits::MAX_PAYLOAD_BYTES, 2 * limits::MAX_HEADERS_JSON_BYTES] {
+        assert!(request.sql().contains(&format!(") > {limit}")), "{limit}");
+    }
+    let page = store.read_feed(&p(0, 1), &Position::START, LIMIT).await.expect("a page");
+    let Entry::Malformed(malformed) = &page.entries[0] else { panic!("a cut event is not sent") };
+    assert_eq!(malformed.raw.as_ref(), b"head");
+    assert!(malformed.reason.contains("300000000 bytes"), "{}", malformed.reason);
 }

@@ -252,7 +252,8 @@ async fn tables_of_another_version_are_refused_before_anything_is_done() {
     for (version, kind, says) in [
         (0, ErrorKind::Permanent, "run `postrider init` first"),
         (1, ErrorKind::Permanent, "run `postrider init` first"),
-        (3, ErrorKind::Corrupt, "install the newer program"),
+        (2, ErrorKind::Permanent, "run `postrider init` first"),
+        (4, ErrorKind::Corrupt, "install the newer program"),
     ] {
         let mock = Mock::start(move |_| Answer::set(Set::numbers(&[version]))).await;
         let error = SqlServerStore::open(options(&mock)).await.expect_err("another version");

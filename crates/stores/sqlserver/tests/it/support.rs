@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_store_sqlserver::{SchemaOnOpen, SqlServerConfig, SqlServerStore};
+use postrider_store_sqlserver::{SCHEMA_VERSION, SchemaOnOpen, SqlServerConfig, SqlServerStore};
 use uuid::Uuid;
 
 use crate::tds::wire::{Type, Value};
@@ -17,7 +17,7 @@ pub(crate) const STORE_ID: u128 = 0x0198_7654_3210_7abc_8def_0123_4567_89ab;
 pub(crate) fn opening(request: &Request) -> Option<Answer> {
     let sql = request.sql();
     if sql.contains("as version") {
-        return Some(Answer::set(Set::numbers(&[2])));
+        return Some(Answer::set(Set::numbers(&[SCHEMA_VERSION])));
     }
     if sql.contains("select store_id") {
         let id = Value::Uuid(Uuid::from_u128(STORE_ID));

@@ -44,6 +44,8 @@ fn teardown(schema: &str) -> String {
         select @sql = @sql + N'drop role ' + quotename(p.name) + N';'
         from sys.database_principals as p where p.type = 'R' and p.name like N'{schema}.%';
         exec sp_executesql @sql;
+        if exists (select 1 from sys.database_principals where name = N'{schema}.locks')
+            exec (N'drop user [{schema}.locks]');
         exec (N'drop schema [{schema}]');"
     )
 }

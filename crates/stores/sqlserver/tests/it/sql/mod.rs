@@ -9,5 +9,7 @@ mod behaviour;
 mod calls;
 mod mutations;
 mod parser;
+mod quoting;
+mod rights;
 mod rules;
 mod text;

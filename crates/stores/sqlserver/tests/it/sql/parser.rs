@@ -26,7 +26,7 @@ fn accepted(name: &str, text: &str) {
 
 /// Texts become one file: a process for each would take longer than all of their parsing.
 #[track_caller]
-fn all_accepted(name: &str, texts: impl IntoIterator<Item = String>) {
+pub(super) fn all_accepted(name: &str, texts: impl IntoIterator<Item = String>) {
     let texts: Vec<String> = texts.into_iter().collect();
     assert!(!texts.is_empty(), "{name}: nothing to check");
     let joined: Vec<String> = texts.iter().map(|text| format!("{text}\ngo\n")).collect();
@@ -53,7 +53,7 @@ fn every_function_that_is_made_for_one_engine_parses() {
             made.extend(literals(batch).into_iter().filter(|text| text.starts_with("create ")));
         }
     }
-    assert_eq!(made.len(), 11, "three functions for each engine, and five for the relay");
+    assert_eq!(made.len(), 12, "three for each engine, five for the relay, one for the locks");
     all_accepted("made for one engine", made);
 }
 
@@ -87,7 +87,7 @@ fn sample() -> Feed {
     feed("myservice", "MyEvent", &[("AggregateID", "bigint"), ("Version", "int")])
 }
 
-fn feed(schema: &str, table: &str, key: &[(&str, &str)]) -> Feed {
+pub(super) fn feed(schema: &str, table: &str, key: &[(&str, &str)]) -> Feed {
     Feed {
         schema: schema.to_owned(),
         table: table.to_owned(),

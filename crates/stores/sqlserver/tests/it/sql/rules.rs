@@ -84,7 +84,7 @@ fn pruning_locks_a_partition_before_the_lease_and_each_by_itself() {
     let steps = ["begin transaction", "[lock_shard:outbox]", "[fence]", "[prune_feed:outbox]"];
     let steps = steps.iter().chain(&["commit transaction", "begin transaction", "[fence]"]);
     let mut rest = text.as_str();
-    for step in steps.chain(&["delete top", "commit transaction"]) {
+    for step in steps.chain(&["[expire_event_ids]", "commit transaction"]) {
         let at = rest.find(step).unwrap_or_else(|| panic!("{step} comes later, or never"));
         rest = &rest[at + step.len()..];
     }

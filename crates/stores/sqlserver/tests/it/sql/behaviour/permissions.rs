@@ -2,6 +2,7 @@
 //! directly, and moves it by the procedure alone.
 
 use super::world::{START, run, run_with_feed};
+use crate::sql::rights::{ROLES, list_cells, read_grants};
 use crate::sql::text::FILES;
 
 const PASSWORD: &str = "a-Long_enough1Password";
@@ -92,7 +93,7 @@ fn each_role_of_the_ready_made_outbox_opens_it_and_keeps_its_rights_when_a_file_
                 .await;
             let mut opens = world.session_as(&user, PASSWORD).await;
             let version = opens.run(OPENING[0]).await.into_iter().flatten().last();
-            assert_eq!(version.and_then(|row| row.get::<i32, _>(0)), Some(2), "{role}");
+            assert_eq!(version.and_then(|row| row.get::<i32, _>(0)), Some(3), "{role}");
             let identity = opens.run(OPENING[1]).await.into_iter().flatten().last();
             assert!(identity.is_some_and(|row| row.get::<uuid::Uuid, _>(0).is_some()), "{role}");
             // Babelfish has no ownership chaining: there a reader needs the tables, too.
@@ -113,5 +114,50 @@ fn each_role_of_the_ready_made_outbox_opens_it_and_keeps_its_rights_when_a_file_
             drop(opens);
             session.run(&format!("drop user [{user}]; drop login [{user}];")).await;
         }
+    });
+}
+
+#[test]
+#[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
+fn the_server_grants_the_listed_rights_and_public_locks_stop_nobody() {
+    run(|world| async move {
+        // Babelfish has neither ownership chaining nor users without a login.
+        if world.babelfish() {
+            return;
+        }
+        world.migrate(FILES[1].1).await;
+        let mut session = world.session().await;
+        session.run("exec changefeed.create_partitions 1").await;
+        for role in ROLES {
+            session.run("create user myservice_u without login").await;
+            if role != "public" {
+                session
+                    .run(&format!("alter role [changefeed.{role}] add member myservice_u"))
+                    .await;
+            }
+            session.run("execute as user = 'myservice_u'").await;
+            let granted = &read_grants(role) | &read_grants("public");
+            for cell in list_cells() {
+                let (verb, object) = &cell;
+                let ask = format!(
+                    "select has_perms_by_name(N'changefeed.[{object}]', 'object', '{verb}')"
+                );
+                assert_eq!(
+                    session.number(&ask).await == 1,
+                    granted.contains(&cell),
+                    "{role}: {ask}"
+                );
+            }
+            session.run("revert; drop user myservice_u").await;
+        }
+        let mut stranger = world.session().await;
+        for lock in ["partitions", "outbox/0"] {
+            let hold = format!("exec sp_getapplock N'[changefeed]/{lock}', 'Exclusive', 'Session'");
+            stranger.run(&hold).await;
+        }
+        let work = "set lock_timeout 5000;
+            begin transaction; exec changefeed.append N'k', N't', N'e', 0x01; commit transaction;
+            exec changefeed.[read_page:outbox] 0, 0x00, 10;";
+        assert_eq!(session.run(work).await.into_iter().flatten().count(), 1);
     });
 }

@@ -235,6 +235,9 @@ impl World {
         for role in ["writers:outbox", "readers:outbox", "relay", "documents", "inbox"] {
             drops.push(format!("drop role if exists [changefeed.{role}]"));
         }
+        drops.push("drop procedure [changefeed].[take_lock]".into());
+        drops.push("drop function [changefeed].[has_public_locks]".into());
+        drops.push("drop user [changefeed.locks]".into());
         drops.push("drop sequence [changefeed].[sequence]".into());
         drops.push("drop schema [changefeed]".into());
         let tables = "select quotename(s.name) + N'.' + quotename(t.name) from sys.tables as t \

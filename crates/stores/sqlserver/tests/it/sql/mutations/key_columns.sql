@@ -29,7 +29,7 @@ begin
     declare @i int = 1, @n int = (select count(*) from @key), @message nvarchar(2048);
     declare @name nvarchar(128), @type nvarchar(128), @collation nvarchar(128);
     if @n = 0
-        throw 71001, N'changefeed: the table has no primary key, by which a feed names its rows', 1;
+        throw 71001, N'changefeed: the table has no primary key to name its rows by; add one', 1;
     set @definitions = N'';
     while @i <= @n
     begin
