@@ -24,7 +24,7 @@ fn await_event() -> Script {
 /// Answers a request, which starts at its reply subject.
 fn reply(request: &[u8], body: &str) -> Vec<u8> {
     let request = String::from_utf8_lossy(request);
-    let inbox = request.split(' ').next().unwrap();
+    let inbox = request.split(' ').next().expect("a reply subject");
     format!("MSG {inbox} 1 {}\r\n{body}\r\n", body.len()).into_bytes()
 }
 

@@ -13,7 +13,7 @@ use crate::{config, fail, one, sink};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn encode_sized(bytes: &[u8]) -> Vec<u8> {
-    [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat()
+    [&u32::try_from(bytes.len()).expect("a small frame").to_be_bytes(), bytes].concat()
 }
 
 fn encode_frame(kind: u8, body: &[u8]) -> Vec<u8> {

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends one frame behind the protocol header.
 fn send_frame(body: &[u8]) -> Script {
-    let size = u32::try_from(8 + body.len()).unwrap().to_be_bytes();
+    let size = u32::try_from(8 + body.len()).expect("a small frame").to_be_bytes();
     Script::new().receive().send([&b"AMQP\x03\x01\0\0"[..], &size, &[2, 1, 0, 0], body].concat())
 }
 
