@@ -13,8 +13,6 @@ use rdkafka::message::{Header, OwnedHeaders};
 
 /// Prefix of CloudEvents attributes (Kafka protocol binding 1.0.2, 3.2.3.1).
 const CLOUD_EVENTS_PREFIX: &str = "ce_";
-/// Every record of an event has this header, and no note has it.
-pub(crate) const ID_HEADER: &str = "postrider-id";
 const CONTENT_TYPE: &str = "content-type";
 /// Longest name of a topic (Kafka: `Topic.java`).
 const MAX_TOPIC_BYTES: usize = 249;
@@ -28,7 +26,7 @@ pub(crate) fn headers(record: &Record, message: &Message) -> OwnedHeaders {
         let taken = std::mem::take(&mut headers);
         headers = taken.insert(Header { key, value: Some(value) });
     };
-    add(ID_HEADER, &event.id().to_string());
+    add("postrider-id", &event.id().to_string());
     add("postrider-topic", event.topic().as_str());
     add("postrider-type", event.event_type().as_str());
     add("postrider-time", &time(record.appended_at));

@@ -21,7 +21,6 @@ use rdkafka::message::{Headers as _, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
 use crate::connect::Ear;
-use crate::encode::ID_HEADER;
 use crate::error::question_error;
 
 /// Ids that are remembered: eight times what a partition may have confirmed beyond its checkpoint.
@@ -271,8 +270,9 @@ impl Seen {
         if record.key() != Some(scope.as_bytes()) {
             return Ok(());
         }
-        // Another sink, or an earlier version, may have sent an event to this topic.
-        if record.headers().is_some_and(|all| all.iter().any(|header| header.key == ID_HEADER)) {
+        // Another sink, or an earlier version, may have sent an event to this topic. Events always
+        // have headers, notes never. Reading a name that is not UTF-8 would panic in the library.
+        if record.headers().is_some_and(|all| all.count() > 0) {
             return Ok(());
         }
         match record.payload().unwrap_or_default().split_first() {
