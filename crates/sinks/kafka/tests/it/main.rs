@@ -5,6 +5,7 @@
 //! Invariant: every test has a broker of its own, and reads what arrived from its topic.
 
 mod access;
+mod bounds;
 mod failures;
 mod guard;
 mod guide;
