@@ -16,13 +16,13 @@ use crate::names::Names;
 /// How long ticks may be prevented before reads fail. The server ends an idle holder after 5 s.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 
-/// Takes no lock.
-const TICK_LOCK_HOLDER: &str = "SELECT 'the tick lock is held by '
-        || {schema}.describe_holder(l.pid)
+/// A session that only waits for the lock keeps others out, too. Always one row; takes no lock.
+const TICK_LOCK_HOLDER: &str = "SELECT 'the tick lock is blocked by ' || coalesce((
+    SELECT {schema}.describe_holder(l.pid)
     FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
     WHERE d.datname = current_database() AND l.relation = {outbox_tick_lock_text}::regclass
-        AND l.granted AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')
-    LIMIT 1";
+        AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')
+    ORDER BY l.granted DESC LIMIT 1), 'another session; look for it in pg_locks')";
 
 /// The oldest open writer, if committed rows wait for it. Takes no lock that a writer would meet.
 const OPEN_WRITER: &str = "SELECT 'events wait for the open transaction of '
