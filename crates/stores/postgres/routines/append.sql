@@ -7,8 +7,10 @@
 -- the table, and these functions run as its owner.
 --
 -- One event costs little more than its INSERT only while a function evaluates few expressions: each
--- is made ready again in each transaction. For the same reason the functions for one event pin no
--- search path. They MUST qualify every name and use no operator; a test parses them.
+-- is made ready again in each transaction.
+--
+-- Qualified names would cost less than a pinned search path. But a trigger on the outbox would then
+-- run as the owner under a path that the writer chooses.
 
 -- Keeps all other writers out until this transaction ends. Takes the one lock on the table that an
 -- INSERT's own lock waits for and that readers don't meet; not on its segments, where the server's
@@ -128,13 +130,11 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(
     id uuid, given boolean, key text, topic text, type text, content_type text, headers json,
     payload {payload}, on_duplicate text
-) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER AS $body$
+) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    IF NOT pg_catalog.pg_try_advisory_xact_lock({lock_class},
-        pg_catalog.hashtext(key COLLATE pg_catalog."C"))
-    THEN
-        PERFORM {schema}.wait_for_key({lock_class},
-            pg_catalog.hashtext(key COLLATE pg_catalog."C"));
+    IF NOT pg_try_advisory_xact_lock({lock_class}, hashtext(key COLLATE "C")) THEN
+        PERFORM {schema}.wait_for_key({lock_class}, hashtext(key COLLATE "C"));
     END IF;
     IF given OR NOT {schema}.is_uuid7(id) THEN
         IF NOT {schema}.{outbox_claim_one}(id, on_duplicate) THEN
@@ -219,15 +219,15 @@ BEGIN
                 CASE {payload_type_text} WHEN 'json' THEN v.to_json ELSE v.to_bytea END
                     AS expression
             FROM (VALUES
-                ('bytea', 'payload', 'pg_catalog.convert_from(payload, ''UTF8'')::pg_catalog.json',
+                ('bytea', 'payload', 'convert_from(payload, ''UTF8'')::json',
                     {content_type_text}),
-                ('text', 'pg_catalog.convert_to(payload, ''UTF8'')', 'payload::pg_catalog.json',
+                ('text', 'convert_to(payload, ''UTF8'')', 'payload::json',
                     CASE {payload_type_text} WHEN 'json' THEN 'application/json'
                         ELSE 'text/plain; charset=utf-8' END),
-                ('json', 'pg_catalog.convert_to(payload::pg_catalog.text, ''UTF8'')', 'payload',
+                ('json', 'convert_to(payload::text, ''UTF8'')', 'payload',
                     'application/json'),
-                ('jsonb', 'pg_catalog.convert_to(payload::pg_catalog.text, ''UTF8'')',
-                    'payload::pg_catalog.json', 'application/json')
+                ('jsonb', 'convert_to(payload::text, ''UTF8'')',
+                    'payload::json', 'application/json')
             ) AS v (type, to_bytea, to_json, content_type)
         LOOP
             -- Joined, not formatted: the outbox's own name may hold a percent sign.
@@ -236,13 +236,11 @@ BEGIN
                 || ', content_type text DEFAULT ' || quote_literal(variant.content_type) || $text$,
                     headers json DEFAULT NULL, id uuid DEFAULT NULL,
                     on_duplicate text DEFAULT 'fail'
-                ) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER AS $body$
+                ) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+                SET search_path = pg_catalog, pg_temp AS $body$
                 BEGIN
-                    IF NOT pg_catalog.pg_try_advisory_xact_lock({lock_class},
-                        pg_catalog.hashtext(key COLLATE pg_catalog."C"))
-                    THEN
-                        PERFORM {schema}.wait_for_key({lock_class},
-                            pg_catalog.hashtext(key COLLATE pg_catalog."C"));
+                    IF NOT pg_try_advisory_xact_lock({lock_class}, hashtext(key COLLATE "C")) THEN
+                        PERFORM {schema}.wait_for_key({lock_class}, hashtext(key COLLATE "C"));
                     END IF;
                     IF id IS NULL THEN
                         id := {schema}.uuid7();

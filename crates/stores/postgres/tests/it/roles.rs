@@ -285,10 +285,9 @@ async fn a_grant_covers_what_comes_later_and_can_be_taken_back(version: Version)
          AND has_function_privilege('public', p.oid, 'EXECUTE')",
     );
     assert_eq!(open.expect("a query"), "", "PUBLIC may call nothing");
-    // The functions that append one event qualify every name instead: `shadows.rs`.
     let loose = world.database.psql(
         "SELECT p.oid::regprocedure FROM pg_proc p WHERE p.pronamespace = 'postrider'::regnamespace
-         AND p.prosecdef AND p.proname !~ 'append(_one)?$' AND NOT coalesce(
+         AND p.prosecdef AND NOT coalesce(
             p.proconfig::text LIKE '%search_path=pg_catalog, pg_temp%', false)",
     );
     assert_eq!(loose.expect("a query"), "", "whoever acts as the owner has a fixed search_path");

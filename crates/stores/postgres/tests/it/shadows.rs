@@ -70,6 +70,12 @@ async fn no_shadow_runs_in_any_routine_or_session(version: Version) {
         database = world.database;
     }
     let client = session(&database.url()).await;
+    // The owner's own trigger runs inside append, and must not get the writer's path either.
+    let audit = "CREATE FUNCTION public.audit() RETURNS trigger LANGUAGE plpgsql
+            AS 'DECLARE key text := NEW.key; BEGIN RETURN NEW; END';
+        CREATE TRIGGER audit BEFORE INSERT ON postrider.outbox
+            FOR EACH ROW EXECUTE FUNCTION public.audit()";
+    attacker.batch_execute(audit).await.expect("a trigger");
     // The temporary schema comes first for types, whatever the path says.
     for name in ["text", "json", "uuid", "bytea", "regclass", "xid8"] {
         let sql = format!("CREATE DOMAIN pg_temp.{name} AS public.{name}");
@@ -88,32 +94,8 @@ async fn no_shadow_runs_in_any_routine_or_session(version: Version) {
     assert!(one::<bool>(&attacker, alarm).await);
 }
 
-/// What an unpinned body may hold beside qualified names and its parameters. None of these words
-/// is looked up in the search path; `IN`, `LIKE` or `CASE x WHEN` would be, as operators.
-const KEYWORDS: &str = "BEGIN END IF THEN ELSIF NOT OR IS NULL PERFORM RETURN INSERT INTO VALUES \
-    COLLATE";
-
-/// Returns the first token of a body that the search path could resolve.
-fn find_unqualified(body: &str, parameters: &[String]) -> Option<String> {
-    let body = body.replace(":=", " ").replace("::", " ::").replace('(', "( ");
-    let mut tokens = body.split(|c: char| c.is_whitespace() || "),;".contains(c));
-    let is_safe = |token: &str| {
-        let name = token.trim_start_matches("::").trim_end_matches('(').replace('"', "");
-        let rest = name.strip_prefix("pg_catalog.").or_else(|| name.strip_prefix("postrider."));
-        rest.is_some_and(|rest| rest.chars().all(|c| c.is_alphanumeric() || c == '_'))
-            || ["", "(", "'UTF8'"].contains(&token)
-            || token.parse::<i32>().is_ok()
-            || KEYWORDS.split(' ').any(|word| word == token)
-            || parameters.iter().any(|parameter| parameter == token)
-    };
-    tokens.find(|token| !is_safe(token)).map(str::to_owned)
-}
-
 #[tokio::test]
-async fn every_routine_pins_its_path_or_qualifies_every_name() {
-    for body in ["hashtext(id)", "id::text", "id = id", "id IN (1)", "pg_catalog.a||id", "id(1)"] {
-        assert!(find_unqualified(body, &["id".to_owned()]).is_some(), "{body}");
-    }
+async fn every_routine_pins_its_path() {
     let world = World::new(Version::V15, 1).await;
     let json = PostgresConfig::new(world.database.url()).outbox("j").payload(PayloadType::Json);
     PostgresStore::open(json).await.expect("open");
@@ -122,15 +104,10 @@ async fn every_routine_pins_its_path_or_qualifies_every_name() {
         SELECT postrider.adopt_table('t')";
     client.batch_execute(adopt).await.expect("adopt");
     // An SQL-standard body was resolved when it was created.
-    let unpinned = "SELECT proname::text, prosrc, coalesce(proargnames, '{}') FROM pg_proc
+    let unpinned = "SELECT string_agg(proname, ', ') FROM pg_proc
         WHERE pronamespace = 'postrider'::regnamespace AND prosqlbody IS NULL
             AND 'search_path=pg_catalog, pg_temp' <> ALL (coalesce(proconfig, '{}'))";
-    let rows = client.query(unpinned, &[]).await.expect("list the routines");
-    assert!(!rows.is_empty());
-    for row in rows {
-        let found = find_unqualified(row.get(1), &row.get::<_, Vec<String>>(2));
-        assert_eq!(found, None, "in {}", row.get::<_, &str>(0));
-    }
+    assert_eq!(one::<Option<String>>(&client, unpinned).await, None);
 }
 
 #[tokio::test]
