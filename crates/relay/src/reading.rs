@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    Backoff, BatchLimit, Clock, ConsumerName, Error, PartitionId, Position, ReadOutcome, Result,
-    Retry, Source, StartFrom,
+    Backoff, BatchLimit, Clock, ConsumerName, Error, PartitionId, Position, ReadOutcome, Reader,
+    Result, Retry, Source, StartFrom,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, watch};
 use tokio::task::JoinSet;
@@ -22,8 +22,7 @@ use crate::status::PipelineStatus;
 /// One page: large enough that its fixed cost disappears, small enough to share a budget.
 pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1024 };
 /// The waits after failed reads.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), LONGEST_WAIT);
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// Longest time that room stays reserved for a second read. The row may have been deleted.
 const RESERVE_FOR: Duration = Duration::from_secs(10);
 
@@ -97,21 +96,40 @@ pub(crate) fn start(what: ReadFrom) -> Reading {
     Reading { batches, large_slot, confirmed, _task: task }
 }
 
+impl ReadFrom {
+    /// Opens a reader, and retries while that may help.
+    async fn open(&self, retry: &mut Retry) -> Result<Box<dyn Reader>> {
+        loop {
+            let error =
+                match self.source.open(&self.consumer, &self.partition, self.from.clone()).await {
+                    Err(error) if error.is_retryable() => error,
+                    opened => {
+                        self.status.clear_failed_reads();
+                        return opened;
+                    }
+                };
+            self.back_off(retry, &error).await;
+        }
+    }
+
+    /// Reports a failure to the log and the status, and waits until the next attempt.
+    async fn back_off(&self, retry: &mut Retry, error: &Error) {
+        let now = self.clock.elapsed();
+        let wait = retry.record_failure(error, now);
+        self.status.record_failed_read(now, wait, error.chain());
+        self.clock.sleep(wait).await;
+    }
+}
+
 async fn read(
-    what: ReadFrom,
+    mut what: ReadFrom,
     batches: &mpsc::Sender<Result<Page>>,
     mut confirmed: watch::Receiver<Position>,
     large_slot: Arc<Mutex<()>>,
 ) -> Result<()> {
-    let ReadFrom { source, clock, consumer, partition, mut from, status, overdraft } = what;
-    let mut retry = Retry::new("reading the source", BACKOFF).for_sink(&partition, &consumer);
-    let open = |from: &StartFrom| source.open(&consumer, &partition, from.clone());
-    let record = |error: &Error| {
-        status.record_failed_read(clock.elapsed(), LONGEST_WAIT, error.chain());
-        Ok(())
-    };
-    let mut reader = retry.run(&*clock, || open(&from), record).await?;
-    status.clear_failed_reads();
+    let mut retry =
+        Retry::new("reading the source", BACKOFF).for_sink(&what.partition, &what.consumer);
+    let mut reader = what.open(&mut retry).await?;
     // The room for a large event that was dropped and is now read again.
     let mut reserved: Option<Loan> = None;
     let mut is_second_read = false;
@@ -131,7 +149,7 @@ async fn read(
                 continue;
             }
             outcome = next => outcome,
-            () = async { clock.sleep(RESERVE_FOR).await }, if reserved.is_some() => {
+            () = async { what.clock.sleep(RESERVE_FOR).await }, if reserved.is_some() => {
                 reserved = None;
                 continue;
             }
@@ -141,24 +159,22 @@ async fn read(
             Ok(outcome) => outcome,
             Err(error) if error.is_retryable() => {
                 drop(loan);
-                let wait = retry.record_failure(&error, clock.elapsed());
-                status.record_failed_read(clock.elapsed(), wait, error.chain());
-                clock.sleep(wait).await;
+                what.back_off(&mut retry, &error).await;
                 continue;
             }
             Err(error) => return Err(error),
         };
         retry.record_success();
-        status.clear_failed_reads();
+        what.status.clear_failed_reads();
         let bytes = large_bytes(&outcome);
-        let loan = bytes.and_then(|bytes| loan.or_else(|| overdraft.try_borrow(bytes)));
+        let loan = bytes.and_then(|bytes| loan.or_else(|| what.overdraft.try_borrow(bytes)));
         let loan = match (bytes, loan) {
-            (Some(bytes), None) if is_second_read => Some(overdraft.borrow(bytes).await),
+            (Some(bytes), None) if is_second_read => Some(what.overdraft.borrow(bytes).await),
             (Some(bytes), None) => {
                 // Waiting with the event in hand would hold one in every partition.
                 drop(outcome);
-                reader = retry.run(&*clock, || open(&from), record).await?;
-                reserved = Some(overdraft.borrow(bytes).await);
+                reader = what.open(&mut retry).await?;
+                reserved = Some(what.overdraft.borrow(bytes).await);
                 is_second_read = true;
                 continue;
             }
@@ -167,7 +183,7 @@ async fn read(
         is_second_read = false;
         let ended = matches!(outcome, ReadOutcome::Ended(_));
         if let ReadOutcome::Batch(batch) = &outcome {
-            from = StartFrom::After(batch.position.clone());
+            what.from = StartFrom::After(batch.position.clone());
         }
         let large = loan.map(|loan| LargeHold::new(loan, &large_slot));
         if batches.send(Ok(Page { outcome, large })).await.is_err() || ended {
