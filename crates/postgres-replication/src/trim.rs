@@ -75,8 +75,11 @@ impl Trimmer {
     }
 
     /// Makes room for the whole result at once. A growing buffer would be copied several times.
+    ///
+    /// A message over 4 MiB gets the largest room. glibc returns a freed block to the system for
+    /// certain only above 32 MiB, and pages that are never written cost no memory.
     pub(crate) fn reserve(&mut self) {
-        self.output.reserve_exact(self.unread.min(MAX_ROW_BYTES));
+        self.output.reserve_exact(if self.unread > 4 << 20 { MAX_ROW_BYTES } else { self.unread });
     }
 
     /// Consumes the message's bytes from `input`, and returns the trimmed message after the last.

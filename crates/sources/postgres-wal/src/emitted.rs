@@ -54,6 +54,10 @@ pub(crate) fn read(
     let at = head.at.map(Timestamp::from_millis).unwrap_or_default();
     match oversize {
         Some(length) => columns.to_oversize(length.into(), position, at),
+        // Sharing would keep a padded head in memory, which no budget counts.
+        None if payload.len() < content.len() / 2 => {
+            decoder.entry_of(&columns, Bytes::copy_from_slice, position, at)
+        }
         None => decoder.entry_of(&columns, |payload| content.slice_ref(payload), position, at),
     }
 }

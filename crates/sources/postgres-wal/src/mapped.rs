@@ -12,7 +12,7 @@ use md5::{Digest as _, Md5};
 use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::{Entry, Position, Timestamp};
 use postrider_postgres_replication::{Tuple, Value};
-use postrider_store_postgres::internal::{Columns, Decoder};
+use postrider_store_postgres::internal::{Columns, Decoder, allocate_payload};
 use serde::ser::Serializer as _;
 use uuid::Uuid;
 
@@ -78,7 +78,7 @@ fn bytes(hex: &[u8]) -> Option<Vec<u8>> {
     let (pairs, rest) = digits.as_chunks::<2>();
     let nibble = |digit: u8| char::from(digit).to_digit(16);
     let byte = |[high, low]: &[u8; 2]| u8::try_from(nibble(*high)? << 4 | nibble(*low)?).ok();
-    let mut decoded = Vec::with_capacity(pairs.len());
+    let mut decoded = allocate_payload(pairs.len());
     for pair in pairs {
         decoded.push(byte(pair)?);
     }

@@ -10,7 +10,9 @@ use tokio_postgres::Row;
 
 pub use crate::checkpoints::{COUNTED, timestamp, whole};
 pub use crate::connections::Connections;
-pub use crate::large::{LargeEvent, RowEvent, select_bounded_event, select_pieces};
+pub use crate::large::{
+    LargeEvent, RowEvent, allocate_payload, select_bounded_event, select_pieces,
+};
 pub use crate::leases::{LeaseKey, fence, held};
 pub use crate::names::{Names, identifier, literal};
 pub use crate::row::{Columns, Decoder};

@@ -56,6 +56,16 @@ pub fn select_pieces() -> String {
     )
 }
 
+/// Returns an empty buffer for a payload of `length` bytes.
+///
+/// glibc keeps freed blocks of up to 32 MiB, several for each thread. A large payload therefore
+/// gets a block above that size. Pages that are never written cost no memory.
+pub fn allocate_payload(length: usize) -> Vec<u8> {
+    const LARGE_BYTES: usize = 4 << 20;
+    const ALWAYS_RETURNED_BYTES: usize = 33 << 20;
+    Vec::with_capacity(if length > LARGE_BYTES { ALWAYS_RETURNED_BYTES } else { length })
+}
+
 /// What a bounded row holds.
 pub enum RowEvent {
     /// An entry that needs nothing more.
@@ -110,7 +120,9 @@ impl LargeEvent {
         if usize::try_from(start) != Ok(self.payload.len()) || bytes.len() > missing {
             return Err(Error::corrupt(format!("{PLACE}: its pieces do not fit together")));
         }
-        self.payload.reserve_exact(missing);
+        if self.payload.is_empty() {
+            self.payload = allocate_payload(self.length);
+        }
         self.payload.extend_from_slice(bytes);
         if bytes.len() < missing {
             return Ok(None);
