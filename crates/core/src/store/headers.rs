@@ -33,6 +33,10 @@ pub enum HeaderValues {
 }
 
 pub(super) fn decode_headers(text: &str, values: HeaderValues) -> serde_json::Result<Headers> {
+    // The parser's own error would repeat the whole string, in the dead letter and in the log.
+    if text.trim_start().starts_with('"') {
+        return Err(serde_json::Error::custom("invalid type: string, expected an object of texts"));
+    }
     let mut json = serde_json::Deserializer::from_str(text);
     let headers = json.deserialize_map(HeaderVisitor(values))?;
     json.end()?;
@@ -69,6 +73,12 @@ impl<'de> Visitor<'de> for HeaderVisitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_does_not_repeat_the_content() {
+        let error = decode_headers(r#" "hunter2""#, HeaderValues::AnyJson).expect_err("no object");
+        assert!(!error.to_string().contains("hunter2"), "{error}");
+    }
 
     #[test]
     fn values_other_than_strings_are_read_only_on_request() {
