@@ -6,6 +6,7 @@
 
 mod budgets;
 mod circles;
+mod dependencies;
 mod edges;
 mod finding;
 mod forbidden;
@@ -51,6 +52,16 @@ const TREE_RULES: &[TreeRule] = &[
     pages::pointers_lead_somewhere,
     proofs::promises_name_real_tests,
     suites::every_adapter_runs_its_suites,
+];
+
+/// Selects every crate that ends up in a build for this platform.
+const ALL_CRATES: &[&str] = &["--workspace", "--edges=normal"];
+/// Selects the crates of the audit list.
+const PRODUCT_CRATES: &[&str] = &[
+    "--package=postrider",
+    "--package=postrider-cli",
+    "--edges=normal,build",
+    "--target=x86_64-unknown-linux-gnu",
 ];
 
 /// What to check or measure.
@@ -105,24 +116,16 @@ pub(crate) fn check(workspace: &Workspace) -> Result<Vec<Finding>> {
         .chain(TREE_RULES.iter().flat_map(|rule| rule(&files)))
         .collect();
     findings.extend(edges::check(&files, &workspace.metadata()?));
-    findings.extend(forbidden::crates(&dependency_tree(workspace)?));
+    findings.extend(forbidden::crates(&list_crates(workspace, ALL_CRATES)?));
+    findings.extend(dependencies::check(&files, &list_crates(workspace, PRODUCT_CRATES)?));
     findings.sort_by(|a, b| (&a.path, a.line).cmp(&(&b.path, b.line)));
     Ok(findings)
 }
 
-/// Every crate that ends up in a build for this platform, one a line.
-fn dependency_tree(workspace: &Workspace) -> Result<String> {
-    output(workspace.cargo().args([
-        "tree",
-        "--workspace",
-        "--all-features",
-        "--edges",
-        "normal",
-        "--prefix",
-        "none",
-        "--format",
-        "{p}",
-    ]))
+/// Returns the crates that these flags of `cargo tree` select, one a line.
+fn list_crates(workspace: &Workspace, flags: &[&str]) -> Result<String> {
+    let tree = ["tree", "--all-features", "--prefix=none", "--format={p}"];
+    output(workspace.cargo().args(tree).args(flags))
 }
 
 /// A file for a rule's test.
