@@ -1,17 +1,16 @@
 //! `cargo xtask fuzz …`: the decoders of bytes from outside under a fuzzer.
 //!
-//! What lives here: the targets, their bounds, and what cargo-fuzz is called with. What does not:
+//! What lives here: the bounds of a run, the kept corpus, the call of cargo-fuzz. What does not:
 //! what a target looks for (`fuzz/`, and the crate's own `fuzzing.rs`).
 //! Invariant: a run that found something fails, and its input stays where the output says.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::workspace::{Workspace, output};
 
-const TARGETS: &[&str] = &["pgoutput", "frames", "emulator", "servicebus"];
 /// Long enough for counts of two bytes to be full.
 const INPUT_BYTES_MAX: u32 = 1 << 17;
 /// All of the fuzzer's, and far more than any input could need.
@@ -29,9 +28,12 @@ pub(crate) struct Args {
     /// For each target, in seconds.
     #[arg(long, default_value_t = 600)]
     seconds: u32,
-    /// This target alone.
-    #[arg(long, value_parser = TARGETS.to_vec())]
+    /// This target alone: the name of a file in fuzz/fuzz_targets.
+    #[arg(long)]
     target: Option<String>,
+    /// Save the inputs that reach distinct code in fuzz/corpus. Every run starts from those.
+    #[arg(long)]
+    keep: bool,
 }
 
 /// Runs the targets one after the other.
@@ -47,37 +49,55 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         );
     }
     let folder = workspace.target()?.join("fuzz");
-    let chosen = |target: &&&str| args.target.as_ref().is_none_or(|one| one == **target);
+    let list = output(nightly(&workspace.root).arg("list"))?;
+    let is_chosen = |target: &&str| args.target.as_ref().is_none_or(|one| one == target);
+    let targets: Vec<&str> = list.lines().filter(is_chosen).collect();
+    ensure!(!targets.is_empty(), "--target is unknown; choose one of these:\n{list}");
     // Not `cargo fuzz run`, which builds again when a file has changed in the meantime.
     let built = nightly(&workspace.root).args(["build", "--target-dir"]).arg(&folder).status();
     if !built.context("start cargo-fuzz")?.success() {
         bail!("the fuzz targets could not be built");
     }
     let programs = folder.join(host()?).join("release");
-    for target in TARGETS.iter().filter(chosen) {
-        let (corpus, found) = (folder.join("corpus").join(target), folder.join("found"));
+    let found = folder.join("found");
+    for target in targets {
+        let corpus = folder.join("corpus").join(target);
         for made in [&corpus, &found] {
             std::fs::create_dir_all(made).context("make a folder for inputs")?;
         }
-        let mut fuzz = Command::new(programs.join(target));
-        fuzz.arg(&corpus).current_dir(&found);
-        // What was freed is kept aside, 256 MiB of it by default, and would hide the figure.
-        fuzz.env("ASAN_OPTIONS", "quarantine_size_mb=16");
-        fuzz.arg(format!("-max_total_time={}", args.seconds));
-        fuzz.arg(format!("-max_len={INPUT_BYTES_MAX}"));
-        fuzz.arg(format!("-rss_limit_mb={MEMORY_MIB_MAX}"));
-        let piece = match *target {
-            "servicebus" => PIECE_OF_SERVICEBUS_MIB_MAX,
-            _ => PIECE_MIB_MAX,
-        };
-        fuzz.arg(format!("-malloc_limit_mb={piece}"));
-        fuzz.arg(format!("-timeout={SECONDS_FOR_AN_INPUT}"));
-        fuzz.arg("-print_final_stats=1");
+        let archive = workspace.root.join(format!("fuzz/corpus/{target}.tar.gz"));
+        if archive.exists() {
+            output(Command::new("tar").arg("-xzf").arg(&archive).current_dir(&corpus))?;
+        }
+        let mut fuzz = prepare(&programs, target, &found);
+        fuzz.arg(format!("-max_total_time={}", args.seconds)).arg(&corpus);
         if !fuzz.status().with_context(|| format!("start {target}"))?.success() {
             bail!("{target} found something; the input that did it lies in {}", found.display());
         }
+        if args.keep {
+            let kept = tempfile::tempdir_in(&folder).context("make a folder for inputs")?;
+            output(
+                prepare(&programs, target, &found).arg("-merge=1").args([kept.path(), &corpus]),
+            )?;
+            output(Command::new("tar").arg("-czf").arg(&archive).arg(".").current_dir(&kept))?;
+        }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the command of a target with its bounds. It saves what it finds in `found`.
+fn prepare(programs: &Path, target: &str, found: &Path) -> Command {
+    let mut fuzz = Command::new(programs.join(target));
+    fuzz.current_dir(found);
+    // What was freed is kept aside, 256 MiB of it by default, and would hide the figure.
+    fuzz.env("ASAN_OPTIONS", "quarantine_size_mb=16");
+    fuzz.arg(format!("-max_len={INPUT_BYTES_MAX}"));
+    fuzz.arg(format!("-rss_limit_mb={MEMORY_MIB_MAX}"));
+    let piece = if target == "servicebus" { PIECE_OF_SERVICEBUS_MIB_MAX } else { PIECE_MIB_MAX };
+    fuzz.arg(format!("-malloc_limit_mb={piece}"));
+    fuzz.arg(format!("-timeout={SECONDS_FOR_AN_INPUT}"));
+    fuzz.arg("-print_final_stats=1");
+    fuzz
 }
 
 /// The nightly compiler's own platform, which is a folder of what it builds.
