@@ -141,6 +141,8 @@ impl Connections {
         mut connection: Object<Servers>,
         answer: Result<Result<T, Trouble>, tokio::time::error::Elapsed>,
     ) -> Result<T, Trouble> {
+        // The driver also reads while the connection is idle.
+        connection.wire.limit.set(AnswerSize::Bounded);
         let Ok(answer) = answer else {
             self.pool.manager().suspect_all(&connection);
             drop(Object::take(connection));
