@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use postrider_servers::hostile::{Attack, Peer, Script};
 use postrider_servers::postgres::Server;
 
-use super::flow::{Flow, read_clock};
+use super::flow::{Flow, MEASURED_RATE, UNMEASURED_RATE, read_clock};
 use super::relay::Relay;
 use super::report::Report;
 use super::target::{Role, Target};
@@ -21,9 +21,6 @@ use super::target::{Role, Target};
 /// How long to wait for something that must happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_QUIET_TIME: Duration = Duration::from_secs(5);
-/// Events a second, with and without a verdict on rates.
-const MEASURED_RATE: u32 = 100;
-const UNMEASURED_RATE: u32 = 10;
 const DATABASE: &str = "outbox.db";
 
 pub(super) struct Runner {

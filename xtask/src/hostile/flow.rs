@@ -12,6 +12,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context, Result};
 use rustix::time::{ClockId, clock_gettime};
 
+/// Events a second, with and without a verdict on rates.
+pub(super) const MEASURED_RATE: u32 = 100;
+pub(super) const UNMEASURED_RATE: u32 = 10;
 /// A phase is cut into this many windows, and their median counts.
 const WINDOWS: u8 = 5;
 

@@ -6,7 +6,7 @@
 use postrider_servers::hostile::Attack;
 use serde_json::json;
 
-use super::flow::Rates;
+use super::flow::{MEASURED_RATE, Rates};
 use super::target::Target;
 
 const MAX_GROWTH_MIB: u64 = 64;
@@ -38,7 +38,10 @@ impl Report {
             failures.push(format!("memory grew by more than {MAX_GROWTH_MIB} MiB"));
         }
         if let Some([quiet, attacked]) = self.rates {
-            if quiet.per_second == 0.0 || attacked.per_second < MIN_RATE_RATIO * quiet.per_second {
+            if quiet.per_second < MIN_RATE_RATIO * f64::from(MEASURED_RATE) {
+                failures.push("the other sink was too slow before the attack".to_owned());
+            }
+            if attacked.per_second < MIN_RATE_RATIO * quiet.per_second {
                 failures.push(format!("the other sink's rate fell below {MIN_RATE_RATIO} x"));
             }
             if attacked.p99_ms > MAX_P99_RATIO * quiet.p99_ms {
