@@ -193,3 +193,10 @@ macro_rules! sink_suite {
         }
     };
 }
+
+/// Publishes one event, and returns whether the sink confirmed it within `timeout`.
+pub async fn is_confirmed_within(sink: &dyn Sink, timeout: Duration) -> bool {
+    let records = [reader::told_event("orders")];
+    let outcomes = tokio::time::timeout(timeout, publish(sink, &records)).await;
+    outcomes.is_ok_and(|outcomes| outcomes.iter().any(is_confirmed))
+}

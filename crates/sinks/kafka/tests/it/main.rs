@@ -9,6 +9,7 @@ mod bounds;
 mod failures;
 mod guard;
 mod guide;
+mod hostile;
 mod limits;
 mod middle;
 mod partitions;

@@ -7,6 +7,7 @@
 mod bounds;
 mod failures;
 mod guide;
+mod hostile;
 mod middle;
 mod reserved;
 mod suite;

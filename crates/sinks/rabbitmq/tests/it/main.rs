@@ -8,6 +8,7 @@
 mod bounds;
 mod failures;
 mod guide;
+mod hostile;
 mod middle;
 mod routing;
 mod streams;

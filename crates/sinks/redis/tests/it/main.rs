@@ -8,6 +8,7 @@ mod bounds;
 mod failover;
 mod failures;
 mod guide;
+mod hostile;
 mod limits;
 mod middle;
 mod suite;

@@ -12,6 +12,7 @@ mod entra;
 mod failures;
 mod giving_up;
 mod guide;
+mod hostile;
 mod limits;
 mod mid_stream;
 mod suite;

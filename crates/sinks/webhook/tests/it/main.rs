@@ -8,6 +8,7 @@
 mod delivery;
 mod failures;
 mod guide;
+mod hostile;
 mod receiver;
 mod signatures;
 mod suite;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use postrider_core::Error;
-use postrider_servers::hostile::{Attack, Protocol, run_suite};
+use postrider_servers::hostile::{Attack, Peer, Protocol, run_suite};
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
@@ -40,4 +40,16 @@ async fn an_applications_transaction_may_read_large_rows_and_its_own_types() {
         })
     });
     assert_eq!(read.await.unwrap(), 33 << 20);
+}
+
+/// Shows that the case with the wrong certificate can fail.
+#[tokio::test]
+async fn the_peer_notices_a_client_that_trusts_any_certificate() {
+    let peer = Peer::start(Protocol::Postgres, Attack::WrongCertificate).unwrap();
+    let url = format!("postgres://a@127.0.0.1:{}/a?sslmode=require", peer.port());
+    let mut open = PostgresStore::open(PostgresConfig::new(url));
+    while !peer.is_trusted() {
+        let opened = tokio::time::timeout(Duration::from_millis(10), &mut open).await;
+        opened.map(|opened| opened.map(drop)).expect_err("the peer never answers the login");
+    }
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use postrider_servers::hostile::{Attack, Protocol, run_suite};
+use postrider_servers::hostile::{Attack, Peer, Protocol, run_suite};
 use postrider_store_sqlserver::{SchemaOnOpen, SqlServerConfig, SqlServerStore};
 
 #[tokio::test]
@@ -28,4 +28,17 @@ async fn a_hostile_server_is_disconnected() {
         case.peer.assert_bounded();
     })
     .await;
+}
+
+/// Shows that the case with the wrong certificate can fail.
+#[tokio::test]
+async fn the_peer_notices_a_client_that_trusts_any_certificate() {
+    let peer = Peer::start(Protocol::Tds, Attack::WrongCertificate).unwrap();
+    let login = "User ID=a;Password=b;Database=a;TrustServerCertificate=true";
+    let url = format!("Server=127.0.0.1,{};{login}", peer.port());
+    let mut open = SqlServerStore::open(SqlServerConfig::new(url));
+    while !peer.is_trusted() {
+        let opened = tokio::time::timeout(Duration::from_millis(10), &mut open).await;
+        opened.map(|opened| opened.map(drop)).expect_err("the peer never answers the login");
+    }
 }
