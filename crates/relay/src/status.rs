@@ -21,18 +21,25 @@ const UNREADABLE_AFTER: Duration = Duration::from_secs(10);
 /// A read that has not failed after this long counts as working: a quiet source does not answer.
 const READ_WORKS_AFTER: Duration = Duration::from_secs(5);
 
+/// The longest attempt that continues a series of slow failures, such as time-outs.
+const SLOWEST_READ: Duration = Duration::from_secs(120);
+
 /// A series of failed reads. Times are the clock's `elapsed`.
 #[derive(Debug)]
 struct FailedReads {
     since: Duration,
     /// When the last failed read is retried.
     retry_at: Duration,
+    /// Whether the last attempt failed only after [`READ_WORKS_AFTER`].
+    was_slow: bool,
+    /// How much longer the next attempt may take to fail.
+    patience: Duration,
     reason: String,
 }
 
 impl FailedReads {
     fn is_current(&self, now: Duration) -> bool {
-        now < self.retry_at + READ_WORKS_AFTER
+        now < self.retry_at + self.patience + READ_WORKS_AFTER
     }
 }
 
@@ -133,8 +140,25 @@ impl PipelineStatus {
     /// Records a failed read of the source, which is retried after `wait`.
     pub(crate) fn record_failed_read(&self, now: Duration, wait: Duration, reason: String) {
         let mut reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = reads.take().filter(|old| old.is_current(now)).map_or(now, |old| old.since);
-        *reads = Some(FailedReads { since, retry_at: now + wait, reason });
+        let mut new = FailedReads {
+            since: now,
+            retry_at: now + wait,
+            was_slow: false,
+            patience: Duration::ZERO,
+            reason,
+        };
+        if let Some(old) = reads.take() {
+            let took = now.saturating_sub(old.retry_at);
+            new.was_slow = (READ_WORKS_AFTER..=SLOWEST_READ).contains(&took);
+            // One late failure may follow a quiet time in which reads worked. Two are a series.
+            if new.was_slow && old.was_slow {
+                new.patience = took;
+            }
+            if old.is_current(now) || !new.patience.is_zero() {
+                new.since = old.since;
+            }
+        }
+        *reads = Some(new);
     }
 
     pub(crate) fn clear_failed_reads(&self) {
@@ -367,6 +391,19 @@ fn sum(name: &ConsumerName, pipelines: &Pipelines, now: Duration) -> SinkSnapsho
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_that_keep_timing_out_are_a_stall() {
+        let at = Duration::from_secs;
+        let status = PipelineStatus::new();
+        for (second, is_stalled) in [(30, false), (61, false), (92, true), (123, true)] {
+            status.record_failed_read(at(second), at(1), "time-out".to_owned());
+            for later in [0, 30] {
+                assert_eq!(status.find_read_stall(at(second + later)).is_some(), is_stalled);
+            }
+        }
+        assert_eq!(status.find_read_stall(at(160)), None);
+    }
 
     #[test]
     fn a_write_that_fails_counts_from_its_first_failure_until_it_is_done() {

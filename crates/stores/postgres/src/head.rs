@@ -27,6 +27,8 @@ const LOOK_IDLE: Duration = Duration::from_secs(1);
 const TICK_UNDER_WAY: Duration = Duration::from_millis(3);
 /// The most attempts at one tick: 15 s or more, so a stall is reported first.
 const MAX_LOOKS: u32 = 5_000;
+/// A look that fails after this long also fails the calls behind it. Each would wait again.
+const SLOW_LOOK: Duration = Duration::from_secs(5);
 
 const TICK: &str = "SELECT newest, outcome, wait_ms FROM {schema}.{outbox_tick}($1)";
 
@@ -43,7 +45,8 @@ pub(crate) struct Head {
     ended: AtomicU64,
     /// The result of that last look.
     found: AtomicI64,
-    looking: Mutex<()>,
+    /// Held during a look. Keeps when the last slow look failed, and why.
+    looking: Mutex<Option<(Instant, String)>>,
     /// The watch's present pause; held by the reader that keeps the watch.
     watching: Mutex<Duration>,
     /// Rung by this process's own commits.
@@ -61,7 +64,7 @@ impl Head {
             begun: AtomicU64::new(0),
             ended: AtomicU64::new(0),
             found: AtomicI64::new(0),
-            looking: Mutex::new(()),
+            looking: Mutex::new(None),
             watching: Mutex::new(LOOK_BUSY),
             bell: Notify::new(),
             stall: Stall::default(),
@@ -72,12 +75,21 @@ impl Head {
     /// one looks share the next look.
     pub(crate) async fn look(&self, connections: &Connections, names: &Names) -> Result<i64> {
         let asked = self.begun.load(Ordering::SeqCst);
-        let _looking = self.looking.lock().await;
+        let asked_at = Instant::now();
+        let mut slow_failure = self.looking.lock().await;
         if self.ended.load(Ordering::SeqCst) > asked {
             return Ok(self.found.load(Ordering::SeqCst));
         }
+        if let Some((_, reason)) = slow_failure.as_ref().filter(|(at, _)| *at > asked_at) {
+            return Err(Error::transient(reason.clone()));
+        }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let newest = self.tick(connections, names).await?;
+        let began = Instant::now();
+        let newest = self.tick(connections, names).await.inspect_err(|error| {
+            if error.is_retryable() && began.elapsed() >= SLOW_LOOK {
+                *slow_failure = Some((Instant::now(), error.chain()));
+            }
+        })?;
         self.found.store(newest, Ordering::SeqCst);
         self.ended.store(number, Ordering::SeqCst);
         let world = connections.world().number();
