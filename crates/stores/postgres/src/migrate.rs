@@ -161,6 +161,9 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option
     let place = "create Postrider's tables";
     let mut names = Names::new(&options.schema, &options.outbox, options.payload);
     check_server(tx).await?;
+    if matches!(options.on_open, Migrate) {
+        tx.batch_execute(&names.fill(scripts::CHECK_OWNERS)).await.map_err(failed(place))?;
+    }
     let mut present = found(tx, &names).await?;
     check_versions(&present)?;
     if !is_current(&present) {

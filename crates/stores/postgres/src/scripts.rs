@@ -61,7 +61,13 @@ const OUTBOX_ROUTINES: &[&str] = &[
 ];
 
 /// Begins every upgrade, and waits for another one of the same schema.
-pub(crate) const BEGIN: &str = include_str!("../migrations/begin.sql");
+pub(crate) const BEGIN: &str = concat!(
+    include_str!("../migrations/begin.sql"),
+    include_str!("../migrations/check_owners.sql")
+);
+
+/// Runs before the versions are read. [`BEGIN`] repeats it for objects that came meanwhile.
+pub(crate) const CHECK_OWNERS: &str = include_str!("../migrations/check_owners.sql");
 
 /// Ends every upgrade.
 pub(crate) const FINISH: &str = include_str!("../migrations/finish.sql");

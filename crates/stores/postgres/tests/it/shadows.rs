@@ -125,3 +125,22 @@ async fn a_shared_schema_keeps_foreign_functions_and_names_who_may_create() {
     database.psql(&told[told.find("REVOKE CREATE").expect("a remedy")..]).expect("revoke");
     assert!(!store.missing_bounds().await.expect("look").concat().contains("REVOKE"));
 }
+
+#[tokio::test]
+async fn a_first_init_refuses_objects_that_another_role_prepared() {
+    let database = database(Version::V15).await;
+    let role = crate::roles::Role::new(&database, "_squatter");
+    let name = &role.name;
+    // Reading this view would fail with another error.
+    let squat = format!(
+        "CREATE SCHEMA postrider AUTHORIZATION {name};
+         CREATE VIEW public.migration AS SELECT '' AS part, 1 / 0 AS version;
+         ALTER VIEW public.migration OWNER TO {name}"
+    );
+    database.psql(&squat).expect("create");
+    for schema in ["postrider", "public"] {
+        let config = PostgresConfig::new(database.url()).schema(schema);
+        let error = PostgresStore::open(config).await.expect_err("refused");
+        assert!(error.chain().contains(&format!("belongs to role {name}")), "{error:?}");
+    }
+}
