@@ -66,6 +66,8 @@ impl Seen {
 
 /// Pages that were read ahead and are kept until their turn; the service gives 4 MB in one.
 const MAX_AHEAD: usize = 16;
+/// Most memory of those pages together, in bytes (16 MiB). A page that is dropped is read again.
+const MAX_AHEAD_BYTES: usize = 16 << 20;
 
 /// One page as the library gave it.
 #[derive(Debug, Clone)]
@@ -80,26 +82,61 @@ pub(crate) struct Page {
     pub(crate) full: bool,
 }
 
-/// Pages that were read ahead, each with its range and its place.
+/// Pages that were read ahead, each with its range and place, and its size in bytes.
 #[derive(Debug, Default)]
-pub(crate) struct Ahead(Mutex<VecDeque<(String, Page)>>);
+pub(crate) struct Ahead(Mutex<VecDeque<(String, Page, usize)>>);
 
 impl Ahead {
-    fn pages(&self) -> MutexGuard<'_, VecDeque<(String, Page)>> {
+    fn pages(&self) -> MutexGuard<'_, VecDeque<(String, Page, usize)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn keep(&self, place: String, page: Page) {
+        let bytes: usize = page.documents.iter().map(estimate_bytes).sum();
         let mut pages = self.pages();
-        if pages.len() >= MAX_AHEAD {
+        pages.push_back((place, page, bytes));
+        while pages.len() > MAX_AHEAD
+            || pages.iter().map(|(_, _, bytes)| *bytes).sum::<usize>() > MAX_AHEAD_BYTES
+        {
             pages.pop_front();
         }
-        pages.push_back((place, page));
     }
 
     pub(crate) fn take(&self, place: &str) -> Option<Page> {
         let mut pages = self.pages();
-        let at = pages.iter().position(|(of, _)| of == place)?;
-        pages.remove(at).map(|(_, page)| page)
+        let at = pages.iter().position(|(of, _, _)| of == place)?;
+        pages.remove(at).map(|(_, page, _)| page)
+    }
+}
+
+/// Estimates the memory of a parsed value, which can be many times that of its text.
+fn estimate_bytes(value: &Value) -> usize {
+    /// An object allocates room for eleven members at once.
+    const OBJECT_BYTES: usize = 640;
+    let content: usize = match value {
+        Value::String(text) => text.len(),
+        Value::Array(values) => values.iter().map(estimate_bytes).sum(),
+        Value::Object(members) => {
+            let sizes = members.iter().map(|(name, one)| name.len() + estimate_bytes(one));
+            OBJECT_BYTES + sizes.sum::<usize>()
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    };
+    size_of::<Value>() + content
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_that_are_read_ahead_are_limited_by_their_memory() {
+        let ahead = Ahead::default();
+        for place in ["a", "b", "c"] {
+            let documents = vec![serde_json::json!({ "data": ["x".repeat(6 << 20)] })];
+            let page = Page { documents, before: String::new(), after: String::new(), full: true };
+            ahead.keep(place.to_owned(), page);
+        }
+        assert_eq!(["a", "b", "c"].map(|place| ahead.take(place).is_some()), [false, true, true]);
     }
 }
