@@ -121,7 +121,7 @@ async fn a_catch_up_whose_connection_ends_goes_on(version: Version) {
     }
     taker.confirm(500).await;
     let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-        WHERE query LIKE 'SELECT l.xid, %'";
+        WHERE query LIKE 'SELECT e.xid, %'";
     assert_eq!(session.execute(end, &[]).await.expect("terminate"), 1);
     taker.judge(&session).await;
     assert_eq!(taker.wal().await.counts().catch_ups, 2);

@@ -121,7 +121,7 @@ async fn work(taker: &mut Taker, dice: &mut StdRng) {
 
 /// Ends the connections that read the table under a snapshot.
 const END_CATCH_UPS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-    WHERE query LIKE 'SELECT l.xid, %'";
+    WHERE query LIKE 'SELECT e.xid, %'";
 const END_STREAM: &str = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots
     WHERE active_pid IS NOT NULL";
 
