@@ -23,8 +23,8 @@ use crate::error::{Error, Result, While};
 use crate::folder::{EndBy, Folder, Medium};
 use crate::programs;
 
-/// A start takes five seconds on a quiet machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A start takes five seconds on a quiet machine, and over a minute on a busy one.
+const PATIENCE: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(20);
 const PORT_TRIES: usize = 20;
 /// Where Debian's package keeps what its wrappers call; the wrappers want root and `/var/lib`.
