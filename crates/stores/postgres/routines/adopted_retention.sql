@@ -58,7 +58,7 @@ LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 DECLARE
     h       {schema}.{outbox_tick}%ROWTYPE;
     deleted bigint;
-    problem text;
+    problem pg_catalog.text;
 BEGIN
     IF NOT {deletes} THEN
         RETURN 0;

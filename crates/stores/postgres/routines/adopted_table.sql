@@ -10,8 +10,8 @@ CREATE OR REPLACE FUNCTION {schema}.mapped_field(
     source regclass, mapping jsonb, field text, usual text[], OUT expression text, OUT type oid
 ) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    wanted jsonb := mapping->field;
-    name   text := wanted #>> '{}';
+    wanted pg_catalog.jsonb := mapping->field;
+    name   pg_catalog.text := wanted #>> '{}';
 BEGIN
     IF jsonb_typeof(wanted) = 'object' AND jsonb_typeof(wanted->'value') = 'string' THEN
         expression := quote_literal(wanted->>'value') || '::text';
@@ -42,15 +42,15 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.mapped_columns(a {schema}.adopted) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    source   regclass := a.source::regclass;
-    identity text := (SELECT f.identity FROM {schema}.feed f WHERE f.outbox = a.outbox);
-    f        record;
-    id       text;
-    at       text;
-    payload  text;
-    headers  text := 'NULL::text';
-    texts    text := '';
-    field    text;
+    source   pg_catalog.regclass := a.source::regclass;
+    identity pg_catalog.text := (SELECT f.identity FROM {schema}.feed f WHERE f.outbox = a.outbox);
+    f        pg_catalog.record;
+    id       pg_catalog.text;
+    at       pg_catalog.text;
+    payload  pg_catalog.text;
+    headers  pg_catalog.text := 'NULL::text';
+    texts    pg_catalog.text := '';
+    field    pg_catalog.text;
 BEGIN
     FOREACH field IN ARRAY ARRAY['id', 'key', 'topic', 'type', 'payload'] LOOP
         f := {schema}.mapped_field(source, a.mapping, field, CASE field
@@ -143,7 +143,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.add_feed_columns(source regclass, created_at text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    fired  record;
+    fired  pg_catalog.record;
     last   bigint;
     forced boolean := (SELECT c.relforcerowsecurity FROM pg_class AS c WHERE c.oid = source);
 BEGIN
@@ -188,7 +188,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.check_adoptable(source regclass, columns boolean) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    kind "char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = source);
+    kind pg_catalog."char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = source);
 BEGIN
     IF kind <> 'r' AND NOT (kind = 'p' AND NOT columns) THEN
         RAISE EXCEPTION '% is no table that can be adopted', source
@@ -204,7 +204,7 @@ CREATE OR REPLACE FUNCTION {schema}.check_sequence(source text, number text, seq
 RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    s pg_sequence%ROWTYPE;
+    s pg_catalog.pg_sequence%ROWTYPE;
 BEGIN
     IF sequence IS NULL THEN
         RAISE EXCEPTION '%.% is not drawn from a sequence', source, number
@@ -241,9 +241,10 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.check_mapping(mapping jsonb) RETURNS void
 LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    fields  text[] := ARRAY['id', 'key', 'topic', 'type', 'payload', 'created_at', 'content_type',
+    fields  pg_catalog.text[] :=
+        ARRAY['id', 'key', 'topic', 'type', 'payload', 'created_at', 'content_type',
         'headers', 'number', 'delete', 'policy'];
-    unknown text;
+    unknown pg_catalog.text;
 BEGIN
     IF jsonb_typeof(mapping) <> 'object' THEN
         RAISE EXCEPTION 'mapping: a JSON object is needed'
@@ -263,8 +264,8 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.accept_adoption(a {schema}.adopted) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    view     regclass := ({schema}.find_adopted(a.outbox)).view;
-    obstacle text;
+    view     pg_catalog.regclass := ({schema}.find_adopted(a.outbox)).view;
+    obstacle pg_catalog.text;
 BEGIN
     PERFORM {schema}.check_table_trust(view, ARRAY[a.trusted_owner], false);
     EXECUTE format('SELECT %I.%I(NULL::name)', {schema_text}, a.outbox || '_check');
@@ -296,10 +297,10 @@ CREATE OR REPLACE FUNCTION {schema}.adopt_table(
 DECLARE
     a     {schema}.adopted%ROWTYPE;
     known {schema}.adopted%ROWTYPE;
-    name  name;
-    at    text;
+    name  pg_catalog.name;
+    at    pg_catalog.text;
     -- The routines that are here before, others' among them.
-    there oid[] := ARRAY(SELECT p.oid FROM pg_proc p
+    there pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}));
 BEGIN
     SELECT format('%I.%I', n.nspname, c.relname), coalesce(adopt_table.outbox, c.relname)
@@ -382,7 +383,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.release_table(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    name text;
+    name pg_catalog.text;
 BEGIN
     IF NOT EXISTS (SELECT FROM {schema}.adopted a WHERE a.outbox = release_table.outbox) THEN
         RAISE EXCEPTION 'no table was adopted as outbox "%"', left(outbox, 64)

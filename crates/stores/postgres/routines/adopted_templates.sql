@@ -17,7 +17,7 @@ RETURN CASE part WHEN 'ticks' THEN {ticks_template_text}
 CREATE OR REPLACE FUNCTION {schema}.fill_template(template text, a {schema}.adopted) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    placeholder constant text := '[{]([a-z_]+)[}]';
+    placeholder constant pg_catalog.text := '[{]([a-z_]+)[}]';
 BEGIN
     RETURN (SELECT string_agg(p.before || CASE coalesce(p.name[1], '')
             WHEN '' THEN ''
@@ -40,10 +40,10 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.run_template(part text, a {schema}.adopted) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    template text := {schema}.outbox_template(part);
-    names    name[] := ARRAY(SELECT a.outbox || m[1]
+    template pg_catalog.text := {schema}.outbox_template(part);
+    names    pg_catalog.name[] := ARRAY(SELECT a.outbox || m[1]
         FROM regexp_matches(template, '[{]outbox([a-z_]*)(?<!_text)[}]', 'g') AS m);
-    taken    record;
+    taken    pg_catalog.record;
 BEGIN
     -- The table may have no column for the time, or NULL in it: then its tick's time stands in.
     template := replace(template, 'l.created_at',
@@ -76,8 +76,8 @@ CREATE OR REPLACE FUNCTION {schema}.create_adopted_routines(a {schema}.adopted) 
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET check_function_bodies = off
 AS $body$
 DECLARE
-    caller  text := current_setting('role');
-    adopter name := (SELECT pg_get_userbyid(c.relowner) FROM pg_class AS c
+    caller  pg_catalog.text := current_setting('role');
+    adopter pg_catalog.name := (SELECT pg_get_userbyid(c.relowner) FROM pg_class AS c
         WHERE c.oid = format('%I.%I', {schema_text}, a.outbox || '_tick')::regclass);
     is_other boolean := adopter <> current_user;
 BEGIN

@@ -10,8 +10,8 @@ CREATE OR REPLACE FUNCTION {schema}.append_rows(f {schema}.table_feed, type text
 RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    keys     text[];
-    payloads bytea[];
+    keys     pg_catalog.text[];
+    payloads pg_catalog.bytea[];
 BEGIN
     SELECT array_agg(CASE cardinality(f.key_columns) WHEN 1 THEN r ->> f.key_columns[1]
             ELSE (SELECT json_agg(r ->> c ORDER BY n)::text
@@ -37,10 +37,10 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.check_casts(source regclass) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    casts oid[] := ARRAY(SELECT c.castsource FROM pg_cast AS c
+    casts pg_catalog.oid[] := ARRAY(SELECT c.castsource FROM pg_cast AS c
         JOIN pg_proc AS f ON f.oid = c.castfunc JOIN pg_roles AS r ON r.oid = f.proowner
         WHERE c.casttarget = 'json'::regtype AND NOT r.rolsuper AND r.rolname <> current_user);
-    alien oid;
+    alien pg_catalog.oid;
 BEGIN
     IF casts = '{}' THEN
         RETURN;
@@ -94,8 +94,8 @@ CREATE OR REPLACE FUNCTION {schema}.append_changes() RETURNS trigger
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f    {schema}.table_feed%ROWTYPE := {schema}.feed_of_trigger(TG_RELID::regclass);
-    rows jsonb[];
-    type text := CASE TG_OP WHEN 'INSERT' THEN 'inserted' WHEN 'UPDATE' THEN 'updated'
+    rows pg_catalog.jsonb[];
+    type pg_catalog.text := CASE TG_OP WHEN 'INSERT' THEN 'inserted' WHEN 'UPDATE' THEN 'updated'
         ELSE 'deleted' END;
 BEGIN
     PERFORM {schema}.check_casts(TG_RELID::regclass);
@@ -142,7 +142,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.drop_feed_triggers(source regclass) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    name text;
+    name pg_catalog.text;
 BEGIN
     FOREACH name IN ARRAY ARRAY['inserted', 'updated', 'deleted'] LOOP
         EXECUTE format('DROP TRIGGER IF EXISTS %I ON %s', 'postrider_' || name, source);
@@ -173,7 +173,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.check_relatives(source regclass) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    other regclass;
+    other pg_catalog.regclass;
 BEGIN
     SELECT a.relid INTO other FROM pg_partition_ancestors(source) AS a
         JOIN {schema}.table_feed t ON t.source = a.relid WHERE a.relid <> check_relatives.source;
@@ -214,10 +214,10 @@ CREATE OR REPLACE FUNCTION {schema}.setup_feed(
 ) RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f      {schema}.table_feed%ROWTYPE;
-    kind   "char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = setup_feed.source);
+    kind   pg_catalog."char" := (SELECT c.relkind FROM pg_class c WHERE c.oid = setup_feed.source);
     by_row boolean := kind = 'p' OR EXISTS (SELECT FROM pg_inherits i
         WHERE i.inhrelid = setup_feed.source OR i.inhparent = setup_feed.source);
-    event  text;
+    event  pg_catalog.text;
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     IF EXISTS (SELECT FROM {schema}.adopted a WHERE a.outbox = setup_feed.outbox) THEN
@@ -337,7 +337,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.primary_key_of(payload bytea, primary_key text[]) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    held jsonb;
+    held pg_catalog.jsonb;
 BEGIN
     held := convert_from(payload, 'UTF8')::jsonb;
     RETURN CASE jsonb_typeof(held) WHEN 'object' THEN (SELECT jsonb_object_agg(c, held -> c)
@@ -370,7 +370,7 @@ CREATE OR REPLACE FUNCTION {schema}.read_table_feed(
 SET plan_cache_mode = force_generic_plan AS $body$
 DECLARE
     f     {schema}.table_feed%ROWTYPE := {schema}.known_table_feed(source);
-    match text;
+    match pg_catalog.text;
     btree_equal constant smallint := 3;
 BEGIN
     PERFORM {schema}.check_table_trust(source, ARRAY[f.trusted_owner, current_user], false);

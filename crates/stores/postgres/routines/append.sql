@@ -25,7 +25,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_all}() RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '25ms' AS $body$
 DECLARE
-    until timestamptz := clock_timestamp() + interval '30 seconds';
+    until pg_catalog.timestamptz := clock_timestamp() + interval '30 seconds';
 BEGIN
     LOOP
         BEGIN
@@ -75,9 +75,9 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_claim}(ids uuid[]) RETURNS uuid[]
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    caller text := {schema}.calling_role();
-    fresh  uuid[];
-    taken  uuid;
+    caller pg_catalog.text := {schema}.calling_role();
+    fresh  pg_catalog.uuid[];
+    taken  pg_catalog.uuid;
 BEGIN
     WITH claimed AS (
         INSERT INTO {schema}.{outbox_given} AS g (id, writer)
@@ -158,7 +158,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_append_all}(
 SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     keep  boolean[];
-    twice uuid;
+    twice pg_catalog.uuid;
 BEGIN
     IF on_duplicate IS NULL OR on_duplicate NOT IN ('fail', 'ignore') THEN
         RAISE EXCEPTION 'on_duplicate is "%"; give "fail" or "ignore"', on_duplicate
@@ -208,8 +208,8 @@ $body$;
 -- function of its own, because one that calls another costs half as much again.
 DO $do$
 DECLARE
-    name    text;
-    variant record;
+    name    pg_catalog.text;
+    variant pg_catalog.record;
 BEGIN
     FOREACH name IN ARRAY ARRAY[{outbox_text} || '_append']
         || CASE WHEN {outbox_text} = 'outbox' THEN ARRAY['append'] ELSE '{}' END

@@ -14,7 +14,7 @@ CREATE OR REPLACE FUNCTION {schema}.emit(
 ) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 AS $body$
 DECLARE
-    head bytea;
+    head pg_catalog.bytea;
 BEGIN
     id := coalesce(id, {schema}.uuid7());
     -- The limits of an outbox's columns; a value beyond them is refused here.

@@ -18,7 +18,7 @@ DECLARE
     p        {schema}.{outbox_tick}%ROWTYPE;
     seq_lo   bigint;
     seq_hi   bigint;
-    snap     pg_snapshot;
+    snap     pg_catalog.pg_snapshot;
     system   bigint;
     timeline integer;
     now_ms   bigint;
@@ -169,7 +169,7 @@ DECLARE
     r     {schema}.feed_row;
     p     {schema}.{outbox_tick}%ROWTYPE;
     t     {schema}.{outbox_tick}%ROWTYPE;
-    ended xid8[];
+    ended pg_catalog.xid8[];
     ticks integer := 0;
     rows  integer := 0;
     bytes bigint := 0;

@@ -42,9 +42,10 @@ RETURN CASE WHEN pid IS NULL
 CREATE OR REPLACE FUNCTION {schema}.wait_for_key(class integer, lock integer) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    before text := current_setting('lock_timeout');
+    before pg_catalog.text := current_setting('lock_timeout');
     -- Assignments, because PERFORM would run the executor while other writers of the key wait.
-    unused text := set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
+    unused pg_catalog.text :=
+        set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
 BEGIN
     unused := CASE WHEN pg_advisory_xact_lock(class, lock) IS NOT NULL
         THEN set_config('lock_timeout', before, true) END;

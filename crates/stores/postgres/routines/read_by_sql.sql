@@ -48,7 +48,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.head(outbox text DEFAULT 'outbox') RETURNS text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    head text;
+    head pg_catalog.text;
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     EXECUTE format('SELECT %1$s.position_text(stamp, seq_hi) FROM %1$s.%2$I'
@@ -62,8 +62,8 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.position_at(outbox text, at timestamptz) RETURNS text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    head  text := {schema}.head(outbox);
-    place text := {schema}.position_text(CASE WHEN at > 'epoch'
+    head  pg_catalog.text := {schema}.head(outbox);
+    place pg_catalog.text := {schema}.position_text(CASE WHEN at > 'epoch'
         THEN floor(extract(epoch FROM least(at, '6000-01-01'::timestamptz)) * 1000)::bigint << 16
         ELSE 0 END, 0);
 BEGIN
@@ -93,7 +93,7 @@ CREATE OR REPLACE FUNCTION {schema}.generation_of(
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     asked  integer := partitions;
-    counts text;
+    counts pg_catalog.text;
 BEGIN
     SELECT string_agg(g.partitions::text, ', ' ORDER BY g.number) INTO counts
         FROM {schema}.generation g WHERE g.outbox = generation_of.outbox;
@@ -146,17 +146,17 @@ DECLARE
     -- One call reads at most so many records of all partitions, and about so many bytes.
     most_rows  constant integer := 10000;
     most_bytes constant bigint := 8388608;
-    g      record;
-    r      record;
-    origin record;
+    g      pg_catalog.record;
+    r      pg_catalog.record;
+    origin pg_catalog.record;
     -- How far this call has read, and where the tick ends that it reads.
     stamp  bigint;
     seq    bigint;
-    opened record;
+    opened pg_catalog.record;
     first  boolean := true;
     given  integer := 0;
     ended  boolean := false;
-    tick   text := format('%s.%I', {schema_ident_text}, outbox || '_tick');
+    tick   pg_catalog.text := format('%s.%I', {schema_ident_text}, outbox || '_tick');
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     g := {schema}.generation_of(outbox, read_feed.partitions);

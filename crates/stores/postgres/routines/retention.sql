@@ -112,10 +112,10 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_settled}(segment integer, t {schema}
 RETURNS boolean LANGUAGE plpgsql VOLATILE
 SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $body$
 DECLARE
-    leaf    text := {schema}.{outbox_leaf}(segment);
+    leaf    pg_catalog.text := {schema}.{outbox_leaf}(segment);
     lowest  bigint;
     highest bigint;
-    newest  xid8;
+    newest  pg_catalog.xid8;
     settled boolean;
 BEGIN
     EXECUTE format('SELECT min(seq), max(seq) FROM ONLY %s', leaf) INTO lowest, highest;
@@ -154,7 +154,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_count}(segment integer) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    leaf   text := {schema}.{outbox_leaf}(segment);
+    leaf   pg_catalog.text := {schema}.{outbox_leaf}(segment);
     events bigint;
     drawn  bigint;
 BEGIN
@@ -236,7 +236,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_prune}(
 DECLARE
     target  {schema}.{outbox_tick}%ROWTYPE;
     horizon {schema}.{outbox_tick}%ROWTYPE;
-    old     timestamptz;
+    old     pg_catalog.timestamptz;
     ids     integer := 0;
 BEGIN
     more := false;
@@ -283,7 +283,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_empty}(segment integer) RETURNS bigi
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp SET lock_timeout = '25ms' AS $body$
 DECLARE
-    leaf    text := {schema}.{outbox_leaf}(segment);
+    leaf    pg_catalog.text := {schema}.{outbox_leaf}(segment);
     horizon {schema}.{outbox_tick}%ROWTYPE;
     events  bigint;
 BEGIN

@@ -35,7 +35,7 @@ DECLARE
     p       {schema}.{outbox_tick}%ROWTYPE;
     c       {schema}.{outbox_candidate}%ROWTYPE;
     now_ms  bigint;
-    drawing text[];
+    drawing pg_catalog.text[];
     gen     integer;
     stale   boolean;
 BEGIN

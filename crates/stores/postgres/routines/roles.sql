@@ -116,7 +116,7 @@ CREATE OR REPLACE FUNCTION {schema}.apply_grants() RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     g         {schema}.role_grant%ROWTYPE;
-    privilege text;
+    privilege pg_catalog.text;
 BEGIN
     FOR privilege IN SELECT p.oid::regprocedure FROM {schema}.own_routines() AS p
         WHERE has_function_privilege('public', p.oid, 'EXECUTE')
@@ -156,7 +156,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.revoke_part(role text, part text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    privilege text;
+    privilege pg_catalog.text;
     let_in    boolean;
 BEGIN
     DELETE FROM {schema}.role_grant AS g WHERE g.role = revoke_part.role
@@ -174,7 +174,7 @@ $body$;
 
 DO $do$
 DECLARE
-    part text;
+    part pg_catalog.text;
 BEGIN
     FOREACH part IN ARRAY ARRAY['writer', 'emitter', 'reader', 'relay', 'documents', 'inbox'] LOOP
         EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.grant_' || part

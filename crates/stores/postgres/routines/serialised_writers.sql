@@ -107,7 +107,7 @@ RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_cat
 AS $body$
 DECLARE
     place {schema}.serialised%ROWTYPE;
-    range record;
+    range pg_catalog.record;
 BEGIN
     IF count IS NULL OR count < 1 THEN
         RAISE EXCEPTION 'count is %; at least 1 is needed', count

@@ -33,10 +33,11 @@ RETURNS TABLE (class oid, object oid)
 LANGUAGE plpgsql STABLE ROWS 10 SET search_path = pg_catalog, pg_temp SET jit = off
 SET plan_cache_mode = force_generic_plan AS $body$
 DECLARE
-    relation constant oid := 'pg_class'::regclass;
-    parts    constant regclass[] := '{pg_class,pg_constraint,pg_statistic_ext,pg_rewrite}';
-    on_write constant regclass[] := '{pg_trigger,pg_policy,pg_attrdef}';
-    code     constant regclass[] := '{pg_type,pg_proc,pg_operator}';
+    relation constant pg_catalog.oid := 'pg_class'::regclass;
+    parts    constant pg_catalog.regclass[] :=
+        '{pg_class,pg_constraint,pg_statistic_ext,pg_rewrite}';
+    on_write constant pg_catalog.regclass[] := '{pg_trigger,pg_policy,pg_attrdef}';
+    code     constant pg_catalog.regclass[] := '{pg_type,pg_proc,pg_operator}';
 BEGIN
     RETURN QUERY WITH RECURSIVE reached (class, object) AS (
         SELECT relation, source::oid
@@ -73,7 +74,7 @@ CREATE OR REPLACE FUNCTION {schema}.find_untrusted_object(
     source regclass, trusted name[], for_writes boolean
 ) RETURNS text LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    r record;
+    r pg_catalog.record;
 BEGIN
     FOR r IN SELECT l.class, l.object, CASE l.class
             WHEN 'pg_class'::regclass THEN (SELECT relowner FROM pg_class WHERE oid = l.object)
@@ -96,7 +97,7 @@ CREATE OR REPLACE FUNCTION {schema}.check_table_trust(
     source regclass, trusted name[], for_writes boolean
 ) RETURNS void LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    problem text := {schema}.find_untrusted_object(source, trusted, for_writes);
+    problem pg_catalog.text := {schema}.find_untrusted_object(source, trusted, for_writes);
 BEGIN
     IF problem IS NOT NULL THEN
         RAISE EXCEPTION 'cannot use %: %', source, problem
@@ -148,7 +149,7 @@ CREATE OR REPLACE FUNCTION {schema}.find_delete_obstacle(outbox text) RETURNS te
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a    {schema}.adopted%ROWTYPE;
-    view regclass := ({schema}.find_adopted(outbox)).view;
+    view pg_catalog.regclass := ({schema}.find_adopted(outbox)).view;
 BEGIN
     SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = find_delete_obstacle.outbox;
     IF (a.mapping->'delete')::boolean IS NOT TRUE THEN
@@ -197,7 +198,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.check_row_security(outbox text, login name) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    t record := {schema}.find_adopted(outbox);
+    t pg_catalog.record := {schema}.find_adopted(outbox);
 BEGIN
     IF NOT (SELECT c.relrowsecurity FROM pg_class AS c WHERE c.oid = t.source) THEN
         RETURN;
@@ -225,8 +226,8 @@ CREATE OR REPLACE FUNCTION {schema}.list_adopted_problems(outbox text) RETURNS S
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a      {schema}.adopted%ROWTYPE;
-    t      record := {schema}.find_adopted(outbox);
-    hidden text;
+    t      pg_catalog.record := {schema}.find_adopted(outbox);
+    hidden pg_catalog.text;
 BEGIN
     SELECT * INTO a FROM {schema}.adopted AS k WHERE k.outbox = list_adopted_problems.outbox;
     IF NOT FOUND OR t.view IS NULL THEN

@@ -15,6 +15,7 @@ use crate::support::{
 
 on_both_versions! {
     no_shadow_runs_in_any_routine_or_session
+    a_routine_compiled_by_its_caller_uses_no_shadow
 }
 
 /// Returns all SQL of the schema, and the store's source code with its statements.
@@ -92,6 +93,23 @@ async fn no_shadow_runs_in_any_routine_or_session(version: Version) {
     assert!(!one::<bool>(&attacker, alarm).await, "a shadow ran");
     client.batch_execute("ROLLBACK; SELECT 1 + 1").await.expect_err("the shadows are armed");
     assert!(one::<bool>(&attacker, alarm).await);
+}
+
+/// `plpgsql_validator` compiles a function under its caller's path, whatever the function pins, and
+/// the session keeps the result. The types of variables are resolved then.
+async fn a_routine_compiled_by_its_caller_uses_no_shadow(version: Version) {
+    let world = World::new(version, 1).await;
+    let adopt = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
+        CREATE TABLE u (id bigserial, key text, topic text, type text, payload text);
+        SELECT postrider.adopt_table('t'), postrider.adopt_table('u', add_columns => true)";
+    world.database.psql(adopt).expect("adopt");
+    let client = world.session().await;
+    client.batch_execute(include_str!("sql/shell_types.sql")).await.expect("create the shadows");
+    let compile = "SELECT count(plpgsql_validator(p.oid)) FROM pg_catalog.pg_proc AS p
+        JOIN pg_catalog.pg_language AS l ON l.oid = p.prolang AND l.lanname = 'plpgsql'
+        WHERE p.pronamespace = to_regnamespace('postrider')";
+    assert!(one::<i64>(&client, compile).await > 50);
+    client.batch_execute("DO 'DECLARE a text; BEGIN END'").await.expect_err("they are armed");
 }
 
 #[tokio::test]
