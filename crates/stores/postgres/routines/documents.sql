@@ -6,7 +6,8 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
     WITH gone AS (
         DELETE FROM {schema}.document WHERE number = ANY (ARRAY(
             SELECT d.number FROM {schema}.document AS d
-            WHERE d.ttl > 0 AND d.written_at + d.ttl * interval '1 second' <= clock_timestamp()
+            WHERE d.ttl > 0 AND d.ttl <= extract(epoch FROM clock_timestamp())
+                - extract(epoch FROM d.written_at)
             LIMIT most FOR UPDATE SKIP LOCKED))
         RETURNING 1)
     SELECT count(*) FROM gone

@@ -39,7 +39,8 @@ macro_rules! columns {
 /// Whether document `d` is past its time to live.
 macro_rules! expired {
     () => {
-        "(d.ttl > 0 AND d.written_at + d.ttl * interval '1 second' <= clock_timestamp())"
+        "(d.ttl > 0 AND d.ttl <= extract(epoch FROM clock_timestamp())
+            - extract(epoch FROM d.written_at))"
     };
 }
 

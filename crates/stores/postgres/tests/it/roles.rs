@@ -238,13 +238,13 @@ async fn a_relay_does_its_work_and_alters_nothing(version: Version) {
     let documents = "INSERT INTO postrider.document
             (partition_key, id, type, data, ttl, deleted, version, written_at)
         SELECT 'p', ttl, 't', '', ttl, false, 1, now() - interval '1 minute'
-        FROM unnest('{-1, 1, 3600}'::bigint[]) AS ttl";
+        FROM unnest('{-1, 1, 3600, 9000000000000000000}'::bigint[]) AS ttl";
     world.database.psql(documents).expect("insert");
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 100, dry_run: false };
     store.prune(Some(&lease), &policy).await.expect("prune");
     store.prune(None, &policy).await.expect("prune");
     let kept = world.database.psql("SELECT array_agg(ttl ORDER BY ttl) FROM postrider.document");
-    assert_eq!(kept.expect("a query").trim(), "{-1,3600}");
+    assert_eq!(kept.expect("a query").trim(), "{-1,3600,9000000000000000000}");
     store.release(&lease).await.expect("release");
     let client = role.session().await;
     refused(&client, ALTERS).await;
