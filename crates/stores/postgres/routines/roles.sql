@@ -123,9 +123,13 @@ BEGIN
     LOOP
         EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', privilege);
     END LOOP;
-    -- A role that was dropped, and one that is made under its name later, has nothing.
-    DELETE FROM {schema}.role_grant AS r
-        WHERE NOT EXISTS (SELECT FROM pg_roles AS p WHERE p.rolname = r.role);
+    -- A role without any right here was dropped. A new role of that name must not get its parts.
+    DELETE FROM {schema}.role_grant AS r WHERE r.role NOT IN (
+        SELECT pg_get_userbyid(a.grantee) FROM (
+            SELECT p.pronamespace, p.proacl FROM pg_proc AS p
+            UNION ALL SELECT c.relnamespace, c.relacl FROM pg_class AS c
+        ) AS o (namespace, acl), aclexplode(o.acl) AS a
+        WHERE o.namespace = to_regnamespace({schema_ident_text}));
     FOR g IN SELECT * FROM {schema}.role_grant LOOP
         FOR privilege IN SELECT * FROM {schema}.privileges_of(g.part) LOOP
             EXECUTE format('GRANT %s TO %I', privilege, g.role);
@@ -136,11 +140,14 @@ $body$;
 
 CREATE OR REPLACE FUNCTION {schema}.grant_part(role text, part text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    privilege pg_catalog.text;
 BEGIN
     IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname = role) THEN
         RAISE EXCEPTION 'there is no role "%"', role USING ERRCODE = 'undefined_object',
             HINT = 'Make it first: CREATE ROLE … LOGIN. The name is taken as it is, its case too.';
     END IF;
+    PERFORM {schema}.apply_grants();
     INSERT INTO {schema}.role_grant AS g VALUES (role, part, coalesce(
             (SELECT bool_and(o.let_in) FROM {schema}.role_grant AS o
                 WHERE o.role = grant_part.role),
@@ -148,7 +155,9 @@ BEGIN
                 WHERE n.oid = to_regnamespace({schema_ident_text}) AND r.rolname = grant_part.role
                     AND a.grantee = r.oid AND a.privilege_type = 'USAGE')))
         ON CONFLICT DO NOTHING;
-    PERFORM {schema}.apply_grants();
+    FOR privilege IN SELECT * FROM {schema}.privileges_of(part) LOOP
+        EXECUTE format('GRANT %s TO %I', privilege, role);
+    END LOOP;
 END
 $body$;
 
@@ -164,6 +173,8 @@ BEGIN
     IF EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname = revoke_part.role) THEN
         FOR privilege IN SELECT p FROM {schema}.privileges_of(part) AS p
             WHERE NOT (let_in AND p LIKE 'USAGE ON SCHEMA %')
+            EXCEPT SELECT {schema}.privileges_of(g.part) FROM {schema}.role_grant AS g
+            WHERE g.role = revoke_part.role
         LOOP
             EXECUTE format('REVOKE %s FROM %I', privilege, role);
         END LOOP;

@@ -16,6 +16,7 @@ on_both_versions! {
     a_reader_follows_and_writes_nothing
     a_relay_does_its_work_and_alters_nothing
     a_grant_covers_what_comes_later_and_can_be_taken_back
+    a_new_role_inherits_nothing_from_a_dropped_one
     any_name_will_do
     others_routines_in_the_schema_keep_their_grants
 }
@@ -91,6 +92,16 @@ const ALTERS: &[&str] = &[
     "DELETE FROM postrider.outbox_tick",
     "UPDATE postrider.feed SET payload = 'json'",
 ];
+
+async fn a_new_role_inherits_nothing_from_a_dropped_one(version: Version) {
+    let world = World::new(version, 1).await;
+    let old = Role::new(&world.database, "_reused");
+    grant(&world.database, "grant_reader", &old.name);
+    drop(old);
+    let new = Role::new(&world.database, "_reused");
+    grant(&world.database, "grant_writer", &new.name);
+    refused(&new.session().await, &["SELECT FROM postrider.outbox"]).await;
+}
 
 async fn a_writer_appends_and_does_nothing_else(version: Version) {
     let world = World::new(version, 1).await;
