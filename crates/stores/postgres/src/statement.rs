@@ -52,8 +52,9 @@ pub async fn query_pinned(
 ) -> Result<Vec<Row>, Error> {
     let begin = format!("BEGIN; {PIN_LOCALLY}");
     let statement = query_rows(client, sql, params);
-    let (begun, rows, committed) =
-        join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT")).await;
+    // `pg_stat_activity` shows the last statement; the comment tells such a session from others.
+    let commit = client.batch_execute("COMMIT /* outside the pool */");
+    let (begun, rows, committed) = join3(client.batch_execute(&begin), statement, commit).await;
     begun?;
     let rows = rows?;
     committed.map(|()| rows)

@@ -26,9 +26,8 @@ on_both_versions! {
 /// What the issue allows.
 const FLOWING: Duration = Duration::from_secs(15);
 
-/// The connection beside the stream, by what it asked last.
-const CONTROL: &str = "pid <> pg_backend_pid() AND backend_type = 'client backend'
-    AND query LIKE '%current_setting(''wal_sender_timeout'')%'";
+/// The connection beside the stream, by its last statement.
+pub(crate) const CONTROL: &str = "state = 'idle' AND query = 'COMMIT /* outside the pool */'";
 
 /// The cluster's database behind a proxy.
 fn behind(cluster: &Cluster) -> (Proxy, String) {
@@ -45,7 +44,12 @@ async fn append(cluster: &Cluster, number: u64) {
 
 async fn end_by(cluster: &Cluster, which: &str) {
     let sql = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {which}");
-    cluster.session().await.execute(&sql, &[]).await.expect("terminate");
+    let session = cluster.session().await;
+    let deadline = Instant::now() + FLOWING;
+    while session.execute(&sql, &[]).await.expect("terminate") == 0 {
+        assert!(Instant::now() < deadline, "no session has {which}");
+        sleep(Duration::from_millis(20)).await;
+    }
 }
 
 async fn events_flow_again_after_each_break(version: Version) {

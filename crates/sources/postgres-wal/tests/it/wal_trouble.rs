@@ -9,6 +9,7 @@ use postrider_source_postgres_wal::{Recover, WalConfig};
 use tokio::time::{Instant, sleep};
 
 use crate::support::*;
+use crate::wal_connection::CONTROL;
 use crate::wal_support::*;
 use crate::wal_taker::*;
 
@@ -90,10 +91,9 @@ async fn a_slot_that_is_advanced_before_the_stream_begins_is_noticed(version: Ve
     append(&cluster, 1..4).await;
     // A reader that has not asked yet: the slot was looked at, and the stream waits for it.
     taker.rider().await;
-    let looked = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle'
-        AND query LIKE 'SELECT pg_current_snapshot()%' AND datname = current_database()";
+    let looked = format!("SELECT count(*) FROM pg_stat_activity WHERE {CONTROL}");
     let deadline = Instant::now() + PATIENCE;
-    while one::<i64>(&session, looked).await == 0 {
+    while one::<i64>(&session, &looked).await == 0 {
         assert!(Instant::now() < deadline, "the slot is not looked at");
         sleep(Duration::from_millis(5)).await;
     }
