@@ -10,6 +10,6 @@ CREATE TABLE {schema}.adopted (
     -- Whether it has columns for transaction ids and numbers that adopt_table added.
     columns  boolean NOT NULL,
     mapping  jsonb NOT NULL,
-    -- The mappings of before, newest first: the log still has rows from when they fitted.
+    -- The earlier mappings, newest first: the log still has rows from when they fitted.
     earlier  jsonb NOT NULL
 );
