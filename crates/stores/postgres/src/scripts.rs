@@ -8,7 +8,7 @@ use crate::config::PostgresConfig;
 use crate::names::Names;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
-pub(crate) const VERSION: i32 = 14;
+pub(crate) const VERSION: i32 = 15;
 
 /// An upgrade from an older version commits this one first. The next version revokes rights that
 /// the replaced functions needed, so their running calls must get the time to finish.
