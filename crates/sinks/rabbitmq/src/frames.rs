@@ -24,6 +24,8 @@ const MAX_VALUES: usize = 1_024;
 const VALUE_BYTES: usize = 768;
 /// Most memory for returned messages, in bytes. The largest event as base64 has 22 MiB.
 const MAX_RETURNED_BYTES: usize = 32 << 20;
+/// The most that a returned message takes beside its body, in bytes.
+const MAX_HEADER_BYTES: usize = FRAME_MAX as usize + MAX_VALUES * VALUE_BYTES;
 /// What a notice counts as, in bytes. The library queues it, or replies and so allows more.
 const NOTICE_BYTES: usize = 512;
 
@@ -54,11 +56,18 @@ pub(crate) struct Returns(Arc<Mutex<ReturnedBytes>>);
 struct ReturnedBytes {
     by_channel: HashMap<u16, usize>,
     total: usize,
+    largest_body_sent: usize,
 }
 
 impl Returns {
     fn lock(&self) -> MutexGuard<'_, ReturnedBytes> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a body of so many bytes is about to be sent, and so may come back.
+    pub(crate) fn allow(&self, bytes: usize) {
+        let mut held = self.lock();
+        held.largest_body_sent = held.largest_body_sent.max(bytes);
     }
 
     /// A channel has one event in flight, so it has at most one returned message.
@@ -69,8 +78,14 @@ impl Returns {
 
     fn add(&self, channel: u16, bytes: usize) -> Result<(), Violation> {
         let mut held = self.lock();
-        *held.by_channel.get_mut(&channel).ok_or("a message that nobody asked for")? += bytes;
+        let limit = held.largest_body_sent + MAX_HEADER_BYTES;
+        let message = held.by_channel.get_mut(&channel).ok_or("a message that nobody asked for")?;
+        *message += bytes;
+        let is_too_large = *message > limit;
         held.total += bytes;
+        if is_too_large {
+            return Err("a returned message that is larger than every message sent");
+        }
         if held.total > MAX_RETURNED_BYTES {
             return Err("more than 32 MiB of returned messages");
         }
@@ -193,4 +208,20 @@ fn count_values(input: &mut &[u8], kind: u8, depth: usize) -> Result<usize, Viol
         }
     }
     Ok(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_messages_come_back_until_they_fill_the_limit_together() {
+        let returns = Returns::default();
+        returns.allow(22 << 20);
+        let receive = |channel| returns.begin(channel).and(returns.add(channel, 22 << 20));
+        assert_eq!(receive(1), Ok(()));
+        returns.release(1);
+        assert_eq!(receive(2), Ok(()));
+        assert_eq!(receive(3), Err("more than 32 MiB of returned messages"));
+    }
 }

@@ -102,6 +102,7 @@ impl UnderWay {
         message: Outgoing,
         room: Room,
     ) -> oneshot::Receiver<lapin::Result<Confirmation>> {
+        self.shared.returns.allow(message.body.len());
         let (tell, told) = oneshot::channel();
         let (shared, ended) = (Arc::clone(&self.shared), self.ended.clone());
         let task = async move {

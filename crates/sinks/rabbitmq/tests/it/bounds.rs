@@ -37,7 +37,7 @@ async fn a_server_that_breaks_a_limit_is_refused_with_the_reason() {
         (play(Attack::DeepNesting, 1), "more than 8 levels"),
         (play(Attack::EndlessFrame, 0), "more than 128 KiB"),
         (play(Attack::PreLoginFlood, 0), "before the login"),
-        (play(Attack::EndlessFrameAfterLogin, 0), "32 MiB of returned messages"),
+        (play(Attack::EndlessFrameAfterLogin, 0), "larger than every message sent"),
         (play(Attack::FloodAfterLogin, 0), "two returned messages"),
         (play(Attack::FloodAfterLogin, 1), "far more data"),
         (send(encode_return(&nested)), "more than 8 levels"),
