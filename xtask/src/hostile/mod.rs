@@ -28,9 +28,6 @@ use crate::workspace::Workspace;
 
 /// The attacks of `--smoke`. The adapters' own tests run all of them.
 const SMOKE: [Attack; 3] = [Attack::EndlessFrame, Attack::DeepNesting, Attack::PreLoginFlood];
-/// A known gap (docs/security.md): interim responses hold a thread, for half a minute in a test
-/// build. The verdict of `--smoke` would depend on the machine's speed; the full run judges it.
-const NOT_IN_SMOKE: (&str, Attack) = ("webhook", Attack::PreLoginFlood);
 const SMOKE_TIME: Duration = Duration::from_millis(500);
 
 /// Which cases to run, and how.
@@ -109,8 +106,6 @@ fn choose_cases(args: &Args) -> Vec<Case> {
         for &attack in attacks.iter().filter(|attack| is_chosen(&args.attack, attack.name())) {
             if target.protocol.scripts(attack).is_empty() {
                 print_gap(target.name, attack.name(), "the protocol has no nested values");
-            } else if args.smoke && (target.name, attack) == NOT_IN_SMOKE {
-                eprintln!("{} {}: NOT RUN; a known gap", target.name, attack.name());
             } else {
                 cases.push((target, attack));
             }

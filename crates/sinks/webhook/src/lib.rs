@@ -10,6 +10,7 @@ mod concurrency;
 mod config;
 mod encode;
 mod error;
+mod io_thread;
 mod kind;
 mod publish;
 mod resolve;

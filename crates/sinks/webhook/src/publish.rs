@@ -29,6 +29,7 @@ use crate::concurrency::permits;
 use crate::config::WebhookConfig;
 use crate::encode::{event_headers, fixed_headers};
 use crate::error::{resolve_error, status_error, transport_error};
+use crate::io_thread::IoThread;
 use crate::resolve::GuardedResolver;
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
 use crate::target::{Target, parse_proxy};
@@ -40,6 +41,8 @@ const ANSWER_WAIT: Duration = Duration::from_millis(250);
 const USER_AGENT: &str = concat!("postrider/", env!("CARGO_PKG_VERSION"));
 
 /// Sends each event as one signed POST request.
+///
+/// Each sink starts one thread for its connections, so that no receiver can delay other work.
 ///
 /// # Ordering
 /// It sends concurrently and so takes one event of a key at a time ([`Chain::One`]).
@@ -54,6 +57,7 @@ pub struct Webhook {
     client: Client,
     resolver: GuardedResolver,
     proxied: bool,
+    io_thread: IoThread,
     permits: Arc<Semaphore>,
     concurrency: usize,
     connect_timeout: Duration,
@@ -66,7 +70,8 @@ impl Webhook {
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible settings,
-    /// among them an address that is not public without `allow_private`.
+    /// among them an address that is not public without `allow_private`. `Transient` if the
+    /// thread cannot start.
     pub fn new(config: &WebhookConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
         let target = Target::new(config)?;
@@ -81,6 +86,7 @@ impl Webhook {
             client: client(config, &target, resolver)?,
             resolver,
             proxied,
+            io_thread: IoThread::start()?,
             permits: permits(&host_and_port, config.concurrency),
             concurrency: config.concurrency,
             connect_timeout: config.connect_timeout,
@@ -103,7 +109,7 @@ impl Webhook {
         // Signed after the wait for a permit: receivers refuse old times.
         self.sign(record, &message.body, &mut headers);
         let request = self.client.post(url).headers(headers).body(message.body);
-        let response = request.send().await.map_err(transport_error)?;
+        let response = self.io_thread.enter(request.send()).await.map_err(transport_error)?;
         let status = response.status();
         let result = match status.is_success() {
             true => Ok(()),
