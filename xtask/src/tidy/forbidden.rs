@@ -59,6 +59,28 @@ pub(super) fn open_ends(file: &TextFile) -> Vec<Finding> {
     .collect()
 }
 
+/// Finds reads of a database server's answer that panic if it has the wrong shape.
+pub(super) fn panicking_reads(file: &TextFile) -> Vec<Finding> {
+    let has_any = |text: &str, parts: &[&str]| parts.iter().any(|part| text.contains(part));
+    let readers = [
+        "stores/postgres/src/",
+        "stores/sqlserver/src/",
+        "sources/postgres-wal/src/",
+        "src/receiver/postgres.rs",
+    ];
+    if !has_any(&file.path, &readers) || file.path.ends_with("tests.rs") {
+        return Vec::new();
+    }
+    let remedy = "this panics on an unexpected answer; use `only_row` and `cell`, or `try_get`";
+    let product = file.text.lines().take_while(|line| *line != "mod tests {").enumerate();
+    product
+        .filter(|(_, line)| {
+            has_any(line, &["row.get(", ")?.get(", ".get::<_,", "rows[0]", "sets[0]"])
+        })
+        .map(|(at, _)| Finding::new(&file.path, at + 1, "panicking read", remedy))
+        .collect()
+}
+
 /// Crates that bring a second answer to a settled question.
 const CRATES: &[(&str, &str)] = &[
     ("ring", "rustls runs on aws-lc-rs alone; turn the feature off that brings it"),
@@ -101,6 +123,13 @@ mod tests {
         assert!(strings(&sample("Cargo.lock", own)).is_empty());
         let git = "source = \"git+https://example.org/x\"\n";
         assert_eq!(strings(&sample("fuzz/Cargo.lock", git)).len(), 1);
+    }
+
+    #[test]
+    fn a_panicking_read_is_found_outside_tests() {
+        let text = "row.get(0);\nrow.cell(0)?;\n&rows[0];\nmod tests {\nrow.get(0);";
+        assert_eq!(panicking_reads(&sample("crates/stores/postgres/src/a.rs", text)).len(), 2);
+        assert!(panicking_reads(&sample("crates/stores/postgres/tests/a.rs", text)).is_empty());
     }
 
     #[test]

@@ -41,6 +41,7 @@ const FILE_RULES: &[FileRule] = &[
     budgets::head,
     forbidden::strings,
     forbidden::open_ends,
+    forbidden::panicking_reads,
     names::file_name,
     syntax::functions_and_names,
 ];

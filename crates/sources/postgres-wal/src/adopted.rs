@@ -9,7 +9,9 @@ use std::collections::{HashMap, HashSet};
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::pgoutput::Column;
-use postrider_store_postgres::internal::{Connections, Names, Param, identifier, literal};
+use postrider_store_postgres::internal::{
+    Connections, Names, Param, ReadCell, identifier, literal,
+};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -93,31 +95,31 @@ impl Adopted {
     }
 
     fn of(row: &Row, names: &Names) -> Result<Self> {
-        let (source, written): (String, String) = (row.get(0), row.get(2));
-        let oid = row.get::<_, Option<u32>>(6).ok_or_else(|| gone(names.outbox(), &source))?;
-        if row.get::<_, Option<bool>>(10) == Some(false) {
+        let (source, written): (String, String) = (row.cell(0)?, row.cell(2)?);
+        let oid = row.cell::<Option<u32>>(6)?.ok_or_else(|| gone(names.outbox(), &source))?;
+        if row.cell::<Option<bool>>(10)? == Some(false) {
             return Err(replaced(names.outbox(), &source));
         }
-        let earlier: Vec<serde_json::Value> = serde_json::from_str(row.get(3))
+        let earlier: Vec<serde_json::Value> = serde_json::from_str(row.cell(3)?)
             .map_err(|error| Error::corrupt("the earlier mappings").with_source(error))?;
         let mut mappings = vec![Mapping::parse(&written)?];
         for mapping in earlier {
             mappings.push(Mapping::parse(&mapping.to_string())?);
         }
         let domains: HashMap<_, _> =
-            row.get::<_, Vec<u32>>(7).into_iter().zip(row.get::<_, Vec<u32>>(8)).collect();
-        let unlike: HashSet<_> = row.get::<_, Vec<u32>>(9).into_iter().collect();
+            row.cell::<Vec<u32>>(7)?.into_iter().zip(row.cell::<Vec<u32>>(8)?).collect();
+        let unlike: HashSet<_> = row.cell::<Vec<u32>>(9)?.into_iter().collect();
         Ok(Self {
             schema: names.schema().to_owned(),
             outbox: names.outbox().to_owned(),
             source,
             oid,
-            columns: row.get(1),
-            identity: row.get(5),
+            columns: row.cell(1)?,
+            identity: row.cell(5)?,
             written,
             mappings,
             types: Types { domains, unlike },
-            version: row.get(4),
+            version: row.cell(4)?,
         })
     }
 
@@ -151,17 +153,18 @@ impl Adopted {
     ) -> Result<()> {
         let params: [Param<'_>; 2] = [(&self.oid, Type::OID), (&publication, Type::TEXT)];
         let rows = connections.query("look at an adopted table", COLUMNS, &params).await?;
-        let column =
-            |row: &Row| Column { name: row.get(0), type_id: row.get(1), modifier: -1, key: false };
-        let columns: Vec<_> = rows.iter().map(column).collect();
+        let column = |row: &Row| {
+            Ok(Column { name: row.cell(0)?, type_id: row.cell(1)?, modifier: -1, key: false })
+        };
+        let columns = rows.iter().map(column).collect::<Result<Vec<_>>>()?;
         let fit = self.mappings.first().map(|mapping| mapping.fit(&columns, &self.types));
         if let Some(Err(misfit)) = fit {
             return Err(Error::permanent(self.misfit(&misfit, &columns)));
         }
         let rows = connections.query("look at an adopted table", &names.fill(VIEW), &[]).await?;
-        match rows.first().is_some_and(|row| row.get(0)) {
-            true => Ok(()),
-            false => Err(Error::permanent(format!(
+        match rows.first() {
+            Some(row) if row.cell::<bool>(0)? => Ok(()),
+            _ => Err(Error::permanent(format!(
                 "the view of outbox {:?} on {} was dropped; make it again: {}",
                 self.outbox,
                 self.source,

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_store_postgres::internal::{literal, only_row};
+use postrider_store_postgres::internal::{ReadCell, literal, only_row};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -65,19 +65,19 @@ struct Found {
 }
 
 impl Found {
-    fn of(row: &Row) -> Self {
-        let text = |at: usize| row.get::<_, Option<String>>(at);
-        Self {
-            unlogged: text(0),
-            keep: text(1).unwrap_or_default(),
-            sender_timeout: text(2).unwrap_or_default(),
-            idle_timeout: text(3),
-            synchronized: text(4),
-            work_mem: text(5).unwrap_or_default(),
-            failover: row.get(6),
-            standbys: row.get(7),
-            spilled: row.get(8),
-        }
+    fn of(row: &Row) -> Result<Self> {
+        let text = |at: usize| row.cell::<Option<String>>(at);
+        Ok(Self {
+            unlogged: text(0)?,
+            keep: text(1)?.unwrap_or_default(),
+            sender_timeout: text(2)?.unwrap_or_default(),
+            idle_timeout: text(3)?,
+            synchronized: text(4)?,
+            work_mem: text(5)?.unwrap_or_default(),
+            failover: row.cell(6)?,
+            standbys: row.cell(7)?,
+            spilled: row.cell(8)?,
+        })
     }
 }
 
@@ -107,7 +107,7 @@ impl PostgresWal {
         let rows =
             store.connections().query("look at the server's settings", &sql, &params).await?;
         let row = only_row(&rows)?;
-        let found = Found::of(row);
+        let found = Found::of(row)?;
         let halts = self.wal.options.recover == Recover::Halt;
         let judged = Judged { slot: self.slot(), report, lost_in, found: &found, halts };
         let mut weaker = store.adopted_warnings().await?;
@@ -123,16 +123,16 @@ impl PostgresWal {
     async fn check_emit_rights(&self, advice: &mut WalAdvice) -> Result<()> {
         let rows = self.wal.store.query("check who may emit messages", EMIT_RIGHTS, &[]).await?;
         let Some(row) = rows.first() else { return Ok(()) };
-        let functions: &str = row.get(0);
-        let grant = format!("GRANT EXECUTE ON FUNCTION {functions} TO {}", row.get::<_, &str>(1));
-        if row.get(2) {
+        let functions: &str = row.cell(0)?;
+        let grant = format!("GRANT EXECUTE ON FUNCTION {functions} TO {}", row.cell::<&str>(1)?);
+        if row.cell(2)? {
             advice.weaker.push(format!(
                 "PUBLIC may emit messages, so every role that can connect can forge events; as a \
                  superuser in this database run: {grant}; REVOKE EXECUTE ON FUNCTION {functions} \
                  FROM PUBLIC"
             ));
         }
-        if !row.get::<_, bool>(3) {
+        if !row.cell::<bool>(3)? {
             advice.attention.push(format!(
                 "emit fails, because its owner may not write messages; as a superuser in this \
                  database run: {grant}"

@@ -15,7 +15,7 @@ use postrider_core::{Entry, Error, Result, Timestamp};
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
 use postrider_store_postgres::internal::{
-    Connection, Decoder, LargeEvent, PIN_LOCALLY, Param, RowEvent, literal, query_rows,
+    Connection, Decoder, LargeEvent, PIN_LOCALLY, Param, ReadCell, RowEvent, literal, query_rows,
     select_bounded_event, select_pieces,
 };
 use tokio::sync::mpsc;
@@ -296,7 +296,7 @@ async fn look(connection: &Connection, wal: &Wal) -> Result<(Option<Base>, i32)>
     let rows = found.map_err(failed(place))?;
     let base = rows.first().map(slot::base).transpose()?.flatten();
     let found = query_rows(&connection.client, "SELECT pg_backend_pid()", &[]).await;
-    let pid = found.map_err(failed(place))?.first().map(|row| row.get(0));
+    let pid = found.map_err(failed(place))?.first().map(|row| row.cell(0)).transpose()?;
     Ok((base, pid.ok_or_else(|| Error::corrupt("the server says nothing of itself"))?))
 }
 
@@ -346,7 +346,7 @@ impl Reading<'_> {
                 }
             };
             let Some(row) = row else { break };
-            let (xid, seq) = (row.get::<_, Option<Xid>>(0).map(|xid| xid.0), row.get(1));
+            let (xid, seq) = (row.cell::<Option<Xid>>(0)?.map(|xid| xid.0), row.cell(1)?);
             if self.delivered.has(self.place.system, xid, seq) {
                 continue;
             }
@@ -397,7 +397,7 @@ impl Reading<'_> {
         self.place.ordinal = self.place.ordinal.checked_add(1).ok_or_else(|| {
             Error::permanent("more rows than one catch-up can number; prune the outbox")
         })?;
-        let at: SystemTime = row.get(2);
+        let at: SystemTime = row.cell(2)?;
         let millis = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = Timestamp::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
         let position = self.place.position()?;

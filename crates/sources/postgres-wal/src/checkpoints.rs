@@ -12,7 +12,7 @@ use postrider_core::{
 };
 use postrider_postgres_replication::Lsn;
 use postrider_store_postgres::internal::{
-    COUNTED, Database, LeaseKey, Param, fence, held, timestamp, whole,
+    COUNTED, Database, LeaseKey, Param, ReadCell, fence, held, only_row, timestamp, whole,
 };
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -194,36 +194,37 @@ fn number(xid: &str) -> Result<u64> {
 }
 
 fn read_base(row: &Row) -> Result<Option<Base>> {
-    let Some(snapshot) = row.get::<_, Option<&str>>(1) else { return Ok(None) };
+    let Some(snapshot) = row.cell::<Option<&str>>(1)? else { return Ok(None) };
     Ok(Some(Base {
         snapshot: Snapshot::parse(snapshot)?,
-        lsn: Lsn::parse(row.get(2))?,
-        seq: row.get(3),
-        system: unsigned(row.get(4)),
-        timeline: row.get::<_, i32>(5).unsigned_abs(),
-        publication: row.get(6),
-        floor: row.get(9),
+        lsn: Lsn::parse(row.cell(2)?)?,
+        seq: row.cell(3)?,
+        system: unsigned(row.cell(4)?),
+        timeline: row.cell::<i32>(5)?.unsigned_abs(),
+        publication: row.cell(6)?,
+        floor: row.cell(9)?,
     }))
 }
 
 /// Reads the columns of [`delivered!`], which come first.
 fn read_delivered(row: &Row) -> Result<Delivered> {
-    let position = row.get::<_, Option<&[u8]>>(0).map(Position::from_bytes).transpose()?;
-    let partial = |xid: &str| Ok(Partial { xid: number(xid)?, seq: row.get(8) });
+    let position = row.cell::<Option<&[u8]>>(0)?.map(Position::from_bytes).transpose()?;
+    let partial =
+        |xid: &str| -> Result<Partial> { Ok(Partial { xid: number(xid)?, seq: row.cell(8)? }) };
     let mut after = Xids::default();
-    for (block, bytes) in row.get::<_, Vec<i64>>(10).iter().zip(row.get::<_, Vec<&[u8]>>(11)) {
+    for (block, bytes) in row.cell::<Vec<i64>>(10)?.iter().zip(row.cell::<Vec<&[u8]>>(11)?) {
         after.take_in(block.unsigned_abs(), bytes)?;
     }
     let recovery = |((snapshot, floor), seq): ((&str, i64), i64)| {
         Ok(Recovery { snapshot: Snapshot::parse(snapshot)?, floor, seq })
     };
-    let recoveries = row.get::<_, Vec<&str>>(12).into_iter().zip(row.get::<_, Vec<i64>>(13));
-    let recoveries = recoveries.zip(row.get::<_, Vec<i64>>(14));
+    let recoveries = row.cell::<Vec<&str>>(12)?.into_iter().zip(row.cell::<Vec<i64>>(13)?);
+    let recoveries = recoveries.zip(row.cell::<Vec<i64>>(14)?);
     Ok(Delivered {
         place: position.as_ref().map(WalPlace::of).transpose()?,
         base: read_base(row)?,
         after,
-        partial: row.get::<_, Option<&str>>(7).map(partial).transpose()?,
+        partial: row.cell::<Option<&str>>(7)?.map(partial).transpose()?,
         recoveries: recoveries.map(recovery).collect::<Result<_>>()?,
     })
 }
@@ -334,19 +335,19 @@ pub(crate) async fn advance(
     params.extend(values.params());
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &params).await?;
     held(&rows, lease)?;
-    let row = &rows[0];
-    if !row.get::<_, bool>(1) {
+    let row = only_row(&rows)?;
+    if !row.cell::<bool>(1)? {
         return Err(Error::fenced(format!(
             "position {position} is unknown to this database: it was replaced by another copy; \
              reading begins again at its own checkpoint"
         )));
     }
-    if row.get::<_, i64>(2) == 0 {
+    if row.cell::<i64>(2)? == 0 {
         return Err(Error::permanent(format!(
             "checkpoint of {consumer} in the log would move back to {position}"
         )));
     }
-    if step.moves_partial && row.get::<_, i64>(3) == 0 {
+    if step.moves_partial && row.cell::<i64>(3)? == 0 {
         return Err(Error::corrupt(format!("what consumer {consumer} has had is not there")));
     }
     Ok(())
@@ -356,8 +357,8 @@ pub(crate) async fn advance(
 pub(crate) async fn places(store: &Database) -> Result<Vec<(ConsumerName, WalPlace)>> {
     let rows = store.query("read the consumers' places", PLACES, &[]).await?;
     let place = |row: &Row| {
-        let position = Position::from_bytes(row.get(1))?;
-        Ok((ConsumerName::new(row.get::<_, &str>(0))?, WalPlace::of(&position)?))
+        let position = Position::from_bytes(row.cell(1)?)?;
+        Ok((ConsumerName::new(row.cell::<&str>(0)?)?, WalPlace::of(&position)?))
     };
     rows.iter().map(place).collect()
 }
@@ -400,19 +401,19 @@ pub(crate) async fn progress(store: &Database) -> Result<Vec<ConsumerProgress>> 
     let mut standings = Vec::new();
     for row in store.query("read the consumers' progress", STANDINGS, &[]).await? {
         let own = |at: usize| DELIVERED_COLUMNS + at;
-        let pending = count(store, &read_delivered(&row)?, unsigned(row.get(own(5)))).await?;
+        let pending = count(store, &read_delivered(&row)?, unsigned(row.cell(own(5))?)).await?;
         standings.push(ConsumerProgress {
-            consumer: ConsumerName::new(row.get::<_, &str>(own(0)))?,
+            consumer: ConsumerName::new(row.cell::<&str>(own(0))?)?,
             partition: PartitionId::new(PARTITION)?,
             checkpoint: Checkpoint {
-                position: Position::from_bytes(row.get(0))?,
-                published: row.get::<_, i64>(own(1)).unsigned_abs(),
-                updated_at: timestamp(row.get(own(3))),
+                position: Position::from_bytes(row.cell(0)?)?,
+                published: row.cell::<i64>(own(1))?.unsigned_abs(),
+                updated_at: timestamp(row.cell(own(3))?),
             },
-            pending: pending.get::<_, i64>(0).unsigned_abs(),
-            oldest_pending_at: pending.get::<_, Option<i64>>(1).map(timestamp),
-            parked: row.get::<_, i64>(own(4)).unsigned_abs(),
-            dropped: row.get::<_, i64>(own(2)).unsigned_abs(),
+            pending: pending.cell::<i64>(0)?.unsigned_abs(),
+            oldest_pending_at: pending.cell::<Option<i64>>(1)?.map(timestamp),
+            parked: row.cell::<i64>(own(4))?.unsigned_abs(),
+            dropped: row.cell::<i64>(own(2))?.unsigned_abs(),
             ended: false,
         });
     }

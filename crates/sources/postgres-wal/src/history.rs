@@ -47,7 +47,7 @@ pub(crate) async fn read(wal: &Wal, timeline: u32) -> Result<History> {
     }
     let mut walsender = Walsender::connect(wal.store.connections().hosts()).await?;
     let rows = walsender.query(&format!("TIMELINE_HISTORY {timeline}")).await?;
-    let content = rows.first().and_then(|row| row.get(1)).and_then(Option::as_deref);
+    let content = rows.first().and_then(|fields| fields.get(1)).and_then(Option::as_deref);
     parse(content.ok_or_else(|| Error::corrupt("the server tells no history of its timeline"))?)
 }
 

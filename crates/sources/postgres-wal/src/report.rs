@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use postrider_core::{ConsumerName, Result};
 use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::internal::only_row;
+use postrider_store_postgres::internal::{ReadCell, only_row};
 use tokio_postgres::types::Type;
 
 use crate::counts::WalCounts;
@@ -129,11 +129,11 @@ impl PostgresWal {
         let state = slot::look(connections, self.slot()).await?;
         let rows = connections.query("look at the log", LOOK, &params).await?;
         let row = only_row(&rows)?;
-        let head = Lsn::parse(row.get(0))?;
-        let place = |number| row.get::<_, Option<&str>>(number).map(Lsn::parse).transpose();
+        let head = Lsn::parse(row.cell(0)?)?;
+        let place = |number| row.cell::<Option<&str>>(number)?.map(Lsn::parse).transpose();
         let behind = |place: Option<Lsn>| place.map(|place| head.0.saturating_sub(place.0));
         let (restart, confirmed) = (place(2)?, place(3)?);
-        let system = row.get::<_, i64>(1).cast_unsigned();
+        let system = row.cell::<i64>(1)?.cast_unsigned();
         let confirmed_now = match &state {
             SlotState::Ready { confirmed, .. } => Some(*confirmed),
             _ => None,
@@ -150,10 +150,10 @@ impl PostgresWal {
         }
         Ok(WalReport {
             slot: standing(state),
-            wal_status: row.get(5),
+            wal_status: row.cell(5)?,
             head: head.to_string(),
             retained_bytes: behind(restart),
-            safe_bytes: row.get::<_, Option<i64>>(4).map(|bytes| u64::try_from(bytes).unwrap_or(0)),
+            safe_bytes: row.cell::<Option<i64>>(4)?.map(|bytes| u64::try_from(bytes).unwrap_or(0)),
             lag_bytes: behind(confirmed),
             consumers,
             written: head.0,

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Backoff, Error, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_replication::{Frame, Lsn, System, Walsender};
-use postrider_store_postgres::internal::{Connection, identifier, query_pinned};
+use postrider_store_postgres::internal::{Connection, ReadCell, identifier, query_pinned};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::adopted::Adopted;
@@ -268,7 +268,7 @@ async fn status_every(control: &Connection) -> Result<Duration> {
     let sql = "SELECT (extract(epoch FROM current_setting('wal_sender_timeout')::interval) * 1000)
         ::bigint";
     let rows = query_pinned(&control.client, sql, &[]).await.map_err(failed("read a setting"))?;
-    let patience = rows.first().map_or(0, |row| row.get::<_, i64>(0));
+    let patience = rows.first().map_or(Ok(0), |row| row.cell::<i64>(0))?;
     Ok(match u64::try_from(patience) {
         Ok(1..) => (Duration::from_millis(patience.unsigned_abs()) / 3).min(STATUS_EVERY),
         _ => STATUS_EVERY,

@@ -6,7 +6,7 @@
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Walsender;
-use postrider_store_postgres::internal::{literal, names_of, only_row};
+use postrider_store_postgres::internal::{ReadCell, literal, names_of, only_row};
 use postrider_store_postgres::{PostgresConfig, schema_sql};
 
 use crate::shared::Wal;
@@ -128,12 +128,12 @@ impl Wal {
         let place = "look at what a relay keeps";
         let rows = self.store.query(place, NOT_KEPT, &[]).await?;
         let row = only_row(&rows)?;
-        let Some(tables) = row.get::<_, Option<&str>>(0) else { return Ok(()) };
+        let Some(tables) = row.cell::<Option<&str>>(0)? else { return Ok(()) };
         let grant = self.store.names().fill("{schema}.grant_relay");
         Err(Error::permanent(format!(
             "the role may not read and write {tables}; as the outbox's owner run SELECT \
              {grant}({})",
-            literal(row.get(1))
+            literal(row.cell(1)?)
         )))
     }
 
@@ -143,8 +143,8 @@ impl Wal {
         let sql = names.fill(&format!("SELECT {UNLOGGED}, {ROOM}"));
         let rows = connections.query("look at the outbox", &sql, &[]).await?;
         let row = only_row(&rows)?;
-        match row.get::<_, Option<&str>>(0) {
-            None => Ok(row.get(1)),
+        match row.cell::<Option<&str>>(0)? {
+            None => row.cell(1),
             Some(tables) => Err(Error::permanent(format!(
                 "what is appended to {tables} is not written to the log: UNLOGGED; run ALTER TABLE \
                  … SET LOGGED for each"

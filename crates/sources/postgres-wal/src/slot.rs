@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::code_of;
 use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::internal::{Connections, Names, Param, identifier};
+use postrider_store_postgres::internal::{Connections, Names, Param, ReadCell, identifier};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -39,8 +39,8 @@ const LOOK: &str = "SELECT s.slot_type, coalesce(s.plugin, ''), coalesce(s.datab
     FROM pg_replication_slots AS s WHERE s.slot_name = $1";
 
 fn state(name: &str, row: &Row) -> Result<SlotState> {
-    let (kind, plugin): (&str, &str) = (row.get(0), row.get(1));
-    let (database, own): (&str, &str) = (row.get(2), row.get(3));
+    let (kind, plugin): (&str, &str) = (row.cell(0)?, row.cell(1)?);
+    let (database, own): (&str, &str) = (row.cell(2)?, row.cell(3)?);
     let foreign = |why: String| {
         SlotState::Foreign(format!(
             "replication slot {name} is not Postrider's: {why}; give `slot` another name, or drop \
@@ -56,11 +56,11 @@ fn state(name: &str, row: &Row) -> Result<SlotState> {
     if database != own {
         return Ok(foreign(format!("it belongs to database {database}")));
     }
-    if row.get(9) {
+    if row.cell(9)? {
         return Ok(foreign("it is temporary".to_owned()));
     }
-    let (status, reason): (&str, &str) = (row.get(5), row.get(8));
-    let lsn = |number| row.get::<_, Option<&str>>(number).map(Lsn::parse).transpose();
+    let (status, reason): (&str, &str) = (row.cell(5)?, row.cell(8)?);
+    let lsn = |number| row.cell::<Option<&str>>(number)?.map(Lsn::parse).transpose();
     let (restart, confirmed) = (lsn(6)?, lsn(7)?);
     let lost = || match reason {
         "" => SlotState::Lost(format!("wal_status {status}")),
@@ -68,7 +68,7 @@ fn state(name: &str, row: &Row) -> Result<SlotState> {
     };
     Ok(match (restart, confirmed) {
         _ if status == "lost" || !reason.is_empty() => lost(),
-        (Some(_), Some(confirmed)) => SlotState::Ready { confirmed, reader: row.get(4) },
+        (Some(_), Some(confirmed)) => SlotState::Ready { confirmed, reader: row.cell(4)? },
         (None, Some(_)) => lost(),
         (_, None) => SlotState::Forming,
     })
@@ -133,21 +133,21 @@ pub(crate) fn base_sql(names: &Names, of_messages: bool) -> String {
 
 /// Reads what [`base_sql`] returns: the base, unless the publication passes rows over.
 pub(crate) fn base(row: &Row) -> Result<Option<Base>> {
-    let Some(publication) = row.get::<_, Option<String>>(5) else { return Ok(None) };
+    let Some(publication) = row.cell::<Option<String>>(5)? else { return Ok(None) };
     Ok(Some(Base {
-        snapshot: Snapshot::parse(row.get(0))?,
-        lsn: Lsn::parse(row.get(1))?,
-        seq: row.get(2),
-        floor: row.get(6),
-        system: row.get::<_, i64>(3).cast_unsigned(),
-        timeline: row.get::<_, i32>(4).cast_unsigned(),
+        snapshot: Snapshot::parse(row.cell(0)?)?,
+        lsn: Lsn::parse(row.cell(1)?)?,
+        seq: row.cell(2)?,
+        floor: row.cell(6)?,
+        system: row.cell::<i64>(3)?.cast_unsigned(),
+        timeline: row.cell::<i32>(4)?.cast_unsigned(),
         publication,
     }))
 }
 
 /// Names the mapping of an adopted table: another one after each change.
-pub(crate) fn mapping(row: &Row) -> Option<String> {
-    row.get(7)
+pub(crate) fn mapping(row: &Row) -> Result<Option<String>> {
+    row.cell(7)
 }
 
 /// Why the publication would pass rows of the outbox over, one column for each reason.
@@ -197,10 +197,10 @@ impl Publication<'_> {
                 Err(error) if error.kind() == ErrorKind::Transient => Err(error),
                 Err(missing) => {
                     let found = self.explain().await?;
-                    if found.get(0) {
+                    if found.cell(0)? {
                         return Err(missing);
                     }
-                    let sql = self.create_sql(found.get(7));
+                    let sql = self.create_sql(found.cell(7)?);
                     match self.connections.query("create the publication", &sql, &[]).await {
                         // Another was quicker.
                         Err(error) if code_of(&error) == Some("42710") => self.check().await,
@@ -245,11 +245,11 @@ impl Publication<'_> {
     pub(crate) async fn check(&self) -> Result<()> {
         let row = self.explain().await?;
         let name = identifier(self.name);
-        let table: &str = row.get(7);
-        let is = |number| row.get::<_, Option<bool>>(number).unwrap_or(false);
-        let level: &str = row.get(5);
-        let covers = |number| self.of_messages || is(number);
-        let text = if row.get(6) {
+        let table: &str = row.cell(7)?;
+        let is = |number| row.cell::<Option<bool>>(number).map(|is| is == Some(true));
+        let level: &str = row.cell(5)?;
+        let covers = |number| is(number).map(|is| is || self.of_messages);
+        let text = if row.cell(6)? {
             "the server is a standby, which decodes no log for Postrider; name the primary"
                 .to_owned()
         } else if level != "logical" {
@@ -257,28 +257,28 @@ impl Publication<'_> {
                 "the server's wal_level is {level}; run ALTER SYSTEM SET wal_level = logical and \
                  restart it"
             )
-        } else if !is(0) {
+        } else if !is(0)? {
             format!(
                 "there is no publication {name}; as the outbox's owner run `postrider init`, or: \
                  {}",
                 self.create_sql(table)
             )
-        } else if !covers(2) {
+        } else if !covers(2)? {
             format!(
                 "publication {name} is without the outbox; run ALTER PUBLICATION {name} ADD TABLE \
                  ONLY {table}; what it passed over is then read from the table"
             )
-        } else if !covers(1) {
+        } else if !covers(1)? {
             format!(
                 "publication {name} passes inserts over; run ALTER PUBLICATION {name} SET \
                  (publish = 'insert')"
             )
-        } else if !covers(3) {
+        } else if !covers(3)? {
             format!(
                 "publication {name} names the outbox's parts instead of it; run ALTER PUBLICATION \
                  {name} SET (publish_via_partition_root = true)"
             )
-        } else if !covers(4) {
+        } else if !covers(4)? {
             format!(
                 "publication {name} shows the outbox through a WHERE or a list of columns; run \
                  ALTER PUBLICATION {name} DROP TABLE {table}, then ADD TABLE ONLY {table}"

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
-use postrider_store_postgres::internal::{Connections, Param};
+use postrider_store_postgres::internal::{Connections, Param, ReadCell};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::types::Type;
 
@@ -46,7 +46,7 @@ pub(crate) fn look(wal: &Wal, pid: i32) -> BoxFuture<'_, Result<()>> {
             let asked = connections.query("look at a process of the server", LOOK, &params);
             outcome = match timeout(ANSWER_WITHIN, asked).await {
                 Err(_) => return Err(lost()),
-                Ok(Ok(rows)) => match rows.first().map(|row| row.get::<_, bool>(0)) {
+                Ok(Ok(rows)) => match rows.first().map(|row| row.cell::<bool>(0)).transpose()? {
                     Some(false) => return Ok(()),
                     Some(true) | None => Err(lost()),
                 },
@@ -106,5 +106,5 @@ pub(crate) async fn oldest_writer(connections: &Connections) -> Result<String> {
         FROM pg_prepared_xacts AS p LIMIT 1";
     let sql = format!("SELECT * FROM ({sql}) AS w");
     let rows = connections.query("look for open transactions", &sql, &[]).await?;
-    Ok(rows.first().map_or_else(String::new, |row| row.get(0)))
+    rows.first().map_or_else(|| Ok(String::new()), |row| row.cell(0))
 }

@@ -8,7 +8,7 @@ use postrider_core::Result;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell};
 
 /// Reads the catalogue; takes no lock that a writer would meet.
 const WARNINGS: &str = "SELECT {schema}.adopted_warnings($1, $2)";
@@ -30,6 +30,6 @@ impl PostgresStore {
         let params: [Param<'_>; 2] = [(&names.outbox(), Type::TEXT), (&log, Type::BOOL)];
         let place = "look at an adopted table";
         let rows = connections.query(place, &names.fill(WARNINGS), &params).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
+        rows.iter().map(|row| row.cell(0)).collect()
     }
 }

@@ -14,7 +14,7 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 use crate::names::{identifier, literal};
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell};
 
 /// A transaction that has locked keys or holds rows uncommitted for longer was left behind.
 const LEFT_BEHIND: Duration = Duration::from_secs(300);
@@ -120,13 +120,14 @@ impl PostgresStore {
     pub async fn warnings(&self) -> Result<Vec<String>> {
         let mut found = self.transactions_left_open(LEFT_BEHIND).await?;
         let strangers = self.query("look at the locks of keys", STRANGERS, &[]).await?;
-        found.extend(strangers.iter().map(|row| row.get::<_, String>(0)));
         let names = &self.inner.names;
         let params: [Param<'_>; 1] = [(&names.outbox(), Type::TEXT)];
         let place = "look at the tables that are feeds";
         let lost =
             self.inner.connections.query(place, &names.fill(TABLE_PROBLEMS), &params).await?;
-        found.extend(lost.iter().map(|row| row.get::<_, String>(0)));
+        for row in strangers.iter().chain(&lost) {
+            found.push(row.cell(0)?);
+        }
         Ok(found)
     }
 
@@ -142,7 +143,7 @@ impl PostgresStore {
             .connections
             .query("look for transactions that were left open", &sql, &[(&ms, Type::INT8)])
             .await?;
-        Ok(rows.iter().map(|row| left_open(row, longest)).collect())
+        rows.iter().map(|row| left_open(row, longest)).collect()
     }
 
     /// Bounds that the server should set to the roles that append, a sentence for each role:
@@ -155,36 +156,36 @@ impl PostgresStore {
         let sql = self.inner.names.fill(BOUNDS);
         // The store's own connections ask for bounds of their own, which hide the server's.
         let rows = self.inner.connections.query_plainly("check the settings", &sql).await?;
-        let sentence = |row: &Row| {
-            let (role, found): (&str, &str) = (row.get(0), row.get(1));
-            format!(
+        let sentence = |row: &Row| -> Result<String> {
+            let (role, found): (&str, &str) = (row.cell(0)?, row.cell(1)?);
+            Ok(format!(
                 "a client of the role {role:?}, which appends, can vanish and keep its keys \
                  locked for long: {found}; what to set by ALTER ROLE … SET …: SELECT * FROM \
                  {}.check_settings({})",
                 identifier(self.inner.names.schema()),
                 literal(role)
-            )
+            ))
         };
         let creators = self.query("check the rights on the schema", CREATORS, &[]).await?;
-        Ok(rows.iter().map(sentence).chain(creators.iter().map(|row| row.get(0))).collect())
+        rows.iter().map(sentence).chain(creators.iter().map(|row| row.cell(0))).collect()
     }
 }
 
 /// One transaction as a sentence.
-fn left_open(row: &Row, longest: Duration) -> String {
-    let pid: Option<i32> = row.get(0);
-    let ms = row.get::<_, Option<i64>>(5).and_then(|ms| u64::try_from(ms).ok());
+fn left_open(row: &Row, longest: Duration) -> Result<String> {
+    let pid: Option<i32> = row.cell(0)?;
+    let ms = row.cell::<Option<i64>>(5)?.and_then(|ms| u64::try_from(ms).ok());
     let age = ms.map_or(longest, Duration::from_millis).as_secs() / 60;
     let effect = "its events, later ones of the same keys, and the emptying of its segment wait";
-    if let Some(gid) = row.get::<_, Option<&str>>(3) {
-        let owner: Option<&str> = row.get(4);
-        return format!(
+    if let Some(gid) = row.cell::<Option<&str>>(3)? {
+        let owner: Option<&str> = row.cell(4)?;
+        return Ok(format!(
             "the prepared transaction {gid:?} of the role {:?} was left for {age} min: {effect}; \
              COMMIT PREPARED or ROLLBACK PREPARED it",
             owner.unwrap_or_default()
-        );
+        ));
     }
-    let of = match (row.get::<_, Option<&str>>(1), row.get::<_, Option<&str>>(2)) {
+    let of = match (row.cell::<Option<&str>>(1)?, row.cell::<Option<&str>>(2)?) {
         (Some(application), Some(role)) if !application.is_empty() => {
             format!(" ({application:?}, role {role:?})")
         }
@@ -192,8 +193,8 @@ fn left_open(row: &Row, longest: Duration) -> String {
         (_, None) => String::new(),
     };
     let pid = pid.map_or_else(|| "unknown".to_owned(), |pid| pid.to_string());
-    format!(
+    Ok(format!(
         "the transaction of process {pid}{of} has been open for {age} min or more: {effect}; if \
          its client is gone, SELECT pg_terminate_backend({pid})"
-    )
+    ))
 }

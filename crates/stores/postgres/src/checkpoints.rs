@@ -17,7 +17,7 @@ use crate::PostgresStore;
 use crate::connections::Repeat;
 use crate::leases::{LeaseKey, fence, held};
 use crate::positions::Place;
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell, only_row};
 
 const READ: &str = "SELECT position, published,
         (extract(epoch FROM updated_at) * 1000)::bigint
@@ -223,21 +223,21 @@ struct ReadsOn {
 
 fn standing(row: &Row) -> Result<(ConsumerProgress, ReadsOn)> {
     let progress = ConsumerProgress {
-        consumer: ConsumerName::new(row.get::<_, &str>(0))?,
-        partition: PartitionId::new(row.get::<_, &str>(1))?,
+        consumer: ConsumerName::new(row.cell::<&str>(0)?)?,
+        partition: PartitionId::new(row.cell::<&str>(1)?)?,
         checkpoint: Checkpoint {
-            position: Position::from_bytes(row.get(2))?,
-            published: row.get::<_, i64>(3).unsigned_abs(),
-            updated_at: timestamp(row.get(6)),
+            position: Position::from_bytes(row.cell(2)?)?,
+            published: row.cell::<i64>(3)?.unsigned_abs(),
+            updated_at: timestamp(row.cell(6)?),
         },
         pending: 0,
         oldest_pending_at: None,
-        parked: row.get::<_, i64>(7).unsigned_abs(),
-        dropped: row.get::<_, i64>(4).unsigned_abs(),
-        ended: row.get(5),
+        parked: row.cell::<i64>(7)?.unsigned_abs(),
+        dropped: row.cell::<i64>(4)?.unsigned_abs(),
+        ended: row.cell(5)?,
     };
     let reads_on =
-        ReadsOn { before_stamp: row.get(8), before_lo: row.get(9), last_stamp: row.get(10) };
+        ReadsOn { before_stamp: row.cell(8)?, before_lo: row.cell(9)?, last_stamp: row.cell(10)? };
     Ok((progress, reads_on))
 }
 
@@ -288,9 +288,9 @@ impl Checkpoints for PostgresStore {
         let rows = self.query("read the checkpoint", READ, &params).await?;
         let Some(row) = rows.first() else { return Ok(None) };
         Ok(Some(Checkpoint {
-            position: Position::from_bytes(row.get(0))?,
-            published: row.get::<_, i64>(1).unsigned_abs(),
-            updated_at: timestamp(row.get(2)),
+            position: Position::from_bytes(row.cell(0)?)?,
+            published: row.cell::<i64>(1)?.unsigned_abs(),
+            updated_at: timestamp(row.cell(2)?),
         }))
     }
 
@@ -317,13 +317,13 @@ impl Checkpoints for PostgresStore {
         let rows =
             pool.ask("move the checkpoint", Some(lease), &sql, &params, Repeat::Often).await?;
         held(&rows, lease)?;
-        if !rows[0].get::<_, bool>(1) {
+        if !only_row(&rows)?.cell::<bool>(1)? {
             return Err(Error::fenced(format!(
                 "position {to} is unknown to this database: it was replaced by an older copy of \
                  itself; reading begins again at its own checkpoint"
             )));
         }
-        if rows[0].get::<_, i64>(2) == 0 {
+        if only_row(&rows)?.cell::<i64>(2)? == 0 {
             return Err(Error::permanent(format!(
                 "checkpoint of {consumer} in partition {} would move back to {to}",
                 lease.partition()
@@ -376,10 +376,10 @@ impl Checkpoints for PostgresStore {
                 (&COUNTED, Type::INT8),
             ];
             for row in self.query("count what is pending", PENDING, &params).await? {
-                let place = usize::try_from(row.get::<_, i64>(0)).unwrap_or(0);
+                let place = usize::try_from(row.cell::<i64>(0)?).unwrap_or(0);
                 let Some(at) = columns.at.get(place.wrapping_sub(1)) else { continue };
-                standings[*at].0.pending = row.get::<_, i64>(1).unsigned_abs();
-                standings[*at].0.oldest_pending_at = row.get::<_, Option<i64>>(2).map(timestamp);
+                standings[*at].0.pending = row.cell::<i64>(1)?.unsigned_abs();
+                standings[*at].0.oldest_pending_at = row.cell::<Option<i64>>(2)?.map(timestamp);
             }
         }
         Ok(standings.into_iter().map(|(progress, _)| progress).collect())
@@ -388,11 +388,11 @@ impl Checkpoints for PostgresStore {
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let params: [Param<'_>; 1] = [(&consumer.as_str(), Type::TEXT)];
         let rows = self.query("remove the consumer", REMOVE, &params).await?;
-        if let Some(partition) = rows[0].get::<_, Option<&str>>(0) {
+        if let Some(partition) = only_row(&rows)?.cell::<Option<&str>>(0)? {
             return Err(Error::transient(format!(
                 "consumer {consumer} is at work in partition {partition}; stop its relays"
             )));
         }
-        Ok(rows[0].get::<_, i64>(1) > 0)
+        Ok(only_row(&rows)?.cell::<i64>(1)? > 0)
     }
 }

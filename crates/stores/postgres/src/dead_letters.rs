@@ -19,7 +19,7 @@ use crate::PostgresStore;
 use crate::checkpoints::whole;
 use crate::leases::{LeaseKey, fence, held};
 use crate::letters::{Columns, letter_columns, read_letters, storable};
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell, only_row};
 
 /// What a person means: `$1` numbers, `$2` consumer, `$3` key, `$4` state; NULL means any.
 macro_rules! matches_filter {
@@ -225,7 +225,7 @@ impl PostgresStore {
         let filter = Filter::of(filter);
         let params = filter.params(&[(&from, Type::TEXT_ARRAY), (&to, Type::TEXT)]);
         let rows = self.query("change the dead letters' state", TRANSIT, &params).await?;
-        Ok(rows[0].get::<_, i64>(0).unsigned_abs())
+        Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 }
 
@@ -243,7 +243,7 @@ impl DeadLetters for PostgresStore {
         params.extend(columns.params());
         let rows = self.query_under("park dead letters", lease, PARK, &params).await?;
         held(&rows, lease)?;
-        Ok(rows[0].get::<_, i64>(1).unsigned_abs())
+        Ok(only_row(&rows)?.cell::<i64>(1)?.unsigned_abs())
     }
 
     async fn blocked_keys(
@@ -259,7 +259,8 @@ impl DeadLetters for PostgresStore {
             (&texts, Type::TEXT_ARRAY),
         ];
         let rows = self.query("look up the blocked keys", BLOCKED, &params).await?;
-        let blocked: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
+        let blocked: HashSet<&str> =
+            rows.iter().map(|row| row.cell::<&str>(0)).collect::<Result<_>>()?;
         Ok(keys.iter().filter(|key| blocked.contains(key.as_str())).cloned().collect())
     }
 
@@ -271,7 +272,7 @@ impl DeadLetters for PostgresStore {
         let params: [Param<'_>; 2] =
             [(&consumer.as_str(), Type::TEXT), (&partition.as_str(), Type::TEXT)];
         let rows = self.query("count the blocking dead letters", BLOCKING, &params).await?;
-        Ok(rows[0].get::<_, i64>(0).unsigned_abs())
+        Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 
     async fn released(
@@ -351,7 +352,7 @@ impl DeadLetters for PostgresStore {
     async fn discard(&self, filter: &DeadLetterFilter) -> Result<u64> {
         let filter = Filter::of(filter);
         let rows = self.query("drop the dead letters", DISCARD, &filter.params(&[])).await?;
-        Ok(rows[0].get::<_, i64>(0).unsigned_abs())
+        Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 
     async fn at(

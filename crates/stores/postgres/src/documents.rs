@@ -27,7 +27,7 @@ use crate::checkpoints::timestamp;
 use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
-use crate::statement::{Param, SearchPath, query_rows};
+use crate::statement::{Param, ReadCell, SearchPath, only_row, query_rows};
 
 /// A document `d`, in the order in which [`from_row`] takes it.
 macro_rules! columns {
@@ -97,18 +97,28 @@ const REMOVE_EXPIRED: &str = "SELECT {schema}.remove_expired_documents($1)";
 
 const GIVEN: &str = "SELECT id FROM {schema}.{outbox_given} WHERE id = ANY ($1) LIMIT 1";
 
-fn from_row(row: &Row) -> (Document, i64) {
+fn from_row(row: &Row) -> Result<(Document, i64)> {
     let document = Document {
-        id: row.get(0),
-        partition_key: row.get(1),
-        document_type: row.get(2),
-        data: Bytes::copy_from_slice(row.get(3)),
-        ttl_seconds: row.get(4),
-        deleted: row.get(5),
-        etag: format_etag(row.get(6)),
-        written_at: timestamp(row.get(7)),
+        id: row.cell(0)?,
+        partition_key: row.cell(1)?,
+        document_type: row.cell(2)?,
+        data: Bytes::copy_from_slice(row.cell(3)?),
+        ttl_seconds: row.cell(4)?,
+        deleted: row.cell(5)?,
+        etag: format_etag(row.cell(6)?),
+        written_at: timestamp(row.cell(7)?),
     };
-    (document, row.get(8))
+    Ok((document, row.cell(8)?))
+}
+
+/// Returns the row whose first column is `id`.
+fn find_row<'a>(rows: &'a [Row], id: &str) -> Result<Option<&'a Row>> {
+    for row in rows {
+        if row.cell::<&str>(0)? == id {
+            return Ok(Some(row));
+        }
+    }
+    Ok(None)
 }
 
 /// Removes up to `most` documents that are past their time, and returns how many: retention's part.
@@ -121,7 +131,7 @@ pub(crate) async fn remove_expired(
     let sql = names.fill(REMOVE_EXPIRED);
     let params: [Param<'_>; 1] = [(&most, Type::INT8)];
     let rows = connections.query("remove expired documents", &sql, &params).await?;
-    Ok(rows[0].get::<_, i64>(0).unsigned_abs())
+    Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
 }
 
 /// One document in the course of a batch.
@@ -150,31 +160,33 @@ impl<'a> Plan<'a> {
     fn make(
         operations: &'a [DocumentOperation],
         found: &[Row],
-        mut versions: impl Iterator<Item = i64>,
+        mut versions: impl Iterator<Item = Result<i64>>,
     ) -> Result<Self, DocumentError> {
         let mut plan = Self { slots: HashMap::new(), order: Vec::new(), saved: Vec::new() };
         for operation in operations {
             let id = operation.id();
             if !plan.slots.contains_key(id) {
-                let row = found.iter().find(|row| row.get::<_, &str>(0) == id);
-                let slot = row.map_or_else(Slot::default, |row| {
-                    let (version, expired): (i64, bool) = (row.get(2), row.get(3));
+                let mut slot = Slot::default();
+                if let Some(row) = find_row(found, id)? {
+                    let (version, expired): (i64, bool) = (row.cell(2)?, row.cell(3)?);
                     let version = (!expired).then_some(version);
-                    Slot { row: Some(row.get(1)), row_goes: expired, version, write: None }
-                });
+                    slot =
+                        Slot { row: Some(row.cell(1)?), row_goes: expired, version, write: None };
+                }
                 plan.slots.insert(id, slot);
                 plan.order.push(id);
             }
             let slot = plan.slots.get_mut(id).expect("inserted above");
-            let mut next = || versions.next().expect("one was drawn for each write");
+            let missing = || Error::corrupt("save documents: the server returned too few versions");
+            let mut next = || versions.next().unwrap_or_else(|| Err(missing()));
             let version = match operation {
                 DocumentOperation::Create(_) if slot.version.is_some() => {
                     return Err(DocumentError::Conflict { id: id.to_owned() });
                 }
-                DocumentOperation::Create(document) => slot.put(document, next()),
+                DocumentOperation::Create(document) => slot.put(document, next()?),
                 DocumentOperation::Replace { document, if_match } => {
                     check_version(slot.version, id, if_match.as_ref())?;
-                    slot.put(document, next())
+                    slot.put(document, next()?)
                 }
                 DocumentOperation::Delete { if_match, .. } => {
                     let last = check_version(slot.version, id, if_match.as_ref())?;
@@ -276,7 +288,7 @@ async fn save(
     )
     .await
     .map_err(failed(place))?;
-    let plan = Plan::make(&batch.operations, &found, versions.iter().map(|row| row.get(0)))?;
+    let plan = Plan::make(&batch.operations, &found, versions.iter().map(|row| row.cell(0)))?;
     let gone: Vec<i64> =
         plan.in_order().filter(|slot| slot.row_goes).filter_map(|slot| slot.row).collect();
     if !gone.is_empty() {
@@ -286,9 +298,10 @@ async fn save(
     }
     let created = Columns::of(plan.in_order().filter(|slot| !slot.is_replaced()));
     let made = created.write(tx, &names.fill(CREATE), &batch.partition_key).await?;
-    let was_made = |id: &&&str| made.iter().any(|row| row.get::<_, &str>(0) == **id);
-    if let Some(id) = created.ids.iter().find(|id| !was_made(id)) {
-        return Err(DocumentError::Conflict { id: (*id).to_owned() });
+    for id in &created.ids {
+        if find_row(&made, id)?.is_none() {
+            return Err(DocumentError::Conflict { id: (*id).to_owned() });
+        }
     }
     let replaced = Columns::of(plan.in_order().filter(|slot| slot.is_replaced()));
     replaced.write(tx, &names.fill(REPLACE), &batch.partition_key).await?;
@@ -306,7 +319,7 @@ impl PostgresStore {
         }
         let params: [Param<'_>; 1] = [(&given, Type::UUID_ARRAY)];
         let rows = self.query("look up the events' ids", GIVEN, &params).await?;
-        let known = rows.first().map(|row| row.get::<_, Uuid>(0));
+        let known = rows.first().map(|row| row.cell::<Uuid>(0)).transpose()?;
         Ok(known.map(EventId::from_uuid).or_else(|| batch.find_repeated_id()))
     }
 }
@@ -321,7 +334,8 @@ impl DocumentStore for PostgresStore {
     ) -> Result<DocumentRead, Error> {
         let params: [Param<'_>; 2] = [(&partition_key, Type::TEXT), (&id, Type::TEXT)];
         let rows = self.query("read the document", READ, &params).await?;
-        Ok(DocumentRead::new(rows.first().map(|row| from_row(row).0), if_none_match))
+        let found = rows.first().map(from_row).transpose()?;
+        Ok(DocumentRead::new(found.map(|(document, _)| document), if_none_match))
     }
 
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage, Error> {
@@ -333,7 +347,7 @@ impl DocumentStore for PostgresStore {
         ];
         let read = self.query("read a page of documents", READ_PAGE, &params);
         let rows = AnswerSize::Unbounded.apply_to(read).await?;
-        Ok(pager.into_page(rows.iter().map(from_row).collect()))
+        Ok(pager.into_page(rows.iter().map(from_row).collect::<Result<_>>()?))
     }
 
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {

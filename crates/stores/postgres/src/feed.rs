@@ -17,6 +17,7 @@ use crate::chunks::Chunk;
 use crate::large::{LargeEvent, RowEvent};
 use crate::partitions::{self, Partition};
 use crate::positions::Place;
+use crate::statement::ReadCell;
 
 /// The oldest and the newest tick.
 const ENDS: &str = "SELECT (SELECT stamp FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1),
@@ -107,8 +108,8 @@ impl PostgresStore {
             return Err(Error::corrupt("the outbox has no tick; its tables were changed by hand"));
         };
         Ok((
-            Place { stamp: row.get(0), seq: row.get(1) },
-            Place { stamp: row.get(2), seq: row.get(3) },
+            Place { stamp: row.cell(0)?, seq: row.cell(1)? },
+            Place { stamp: row.cell(2)?, seq: row.cell(3)? },
         ))
     }
 
@@ -236,5 +237,5 @@ pub(crate) async fn identity(
     let Some(row) = rows.first() else {
         return Err(Error::permanent("the outbox is not registered; run `postrider init`"));
     };
-    Ok(format!("postgres-{}", row.get::<_, &str>(0)))
+    Ok(format!("postgres-{}", row.cell::<&str>(0)?))
 }

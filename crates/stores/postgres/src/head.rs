@@ -17,7 +17,7 @@ use tokio_postgres::types::Type;
 use crate::connections::{Connections, Repeat};
 use crate::names::Names;
 use crate::stall::{Obstacle, Stall};
-use crate::statement::{Param, only_row};
+use crate::statement::{Param, ReadCell, only_row};
 use crate::world::WorldNumber;
 
 /// The watch's first and longest pause; each look without news doubles it.
@@ -143,7 +143,8 @@ impl Head {
             let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
             let rows = connections.ask("make a tick", None, &sql, &params, Repeat::Often).await?;
             let row = only_row(&rows)?;
-            let (newest, outcome, wait_ms): (i64, &str, i32) = (row.get(0), row.get(1), row.get(2));
+            let (newest, outcome, wait_ms): (i64, &str, i32) =
+                (row.cell(0)?, row.cell(1)?, row.cell(2)?);
             let obstacle = match outcome {
                 "busy" => Some(Obstacle::TickLock),
                 "quiet" if wait_ms > 0 => Some(Obstacle::OpenWriter),

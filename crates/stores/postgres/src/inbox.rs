@@ -14,7 +14,7 @@ use crate::checkpoints::whole;
 use crate::driver::{Driver, OutboxTransaction};
 use crate::error::failed;
 use crate::outbox::Outbox;
-use crate::statement::{Param, query_rows};
+use crate::statement::{Param, ReadCell, only_row, query_rows};
 
 /// Of two deliveries at once the second waits for the end of the first one's transaction, and then
 /// sees its note or takes its place.
@@ -142,6 +142,6 @@ impl PostgresInbox {
             (&i64::from(batch), Type::INT8),
         ];
         let rows = self.store.query("forget handled events", PRUNE, &params).await?;
-        Ok(rows[0].get::<_, i64>(0).unsigned_abs())
+        Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 }

@@ -17,7 +17,7 @@ pub use crate::leases::{LeaseKey, fence, held};
 pub use crate::names::{Names, identifier, literal};
 pub use crate::row::{Columns, Decoder};
 pub use crate::server::Connection;
-pub use crate::statement::{PIN_LOCALLY, Param, only_row, query_pinned, query_rows};
+pub use crate::statement::{PIN_LOCALLY, Param, ReadCell, only_row, query_pinned, query_rows};
 use crate::{PostgresConfig, PostgresStore};
 
 /// A store, with access to its internals.

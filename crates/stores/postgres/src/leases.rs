@@ -16,7 +16,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell, only_row};
 
 /// The fence of a write under a lease, as the first part of its `WITH`; its values are `$1` to `$4`
 /// ([`LeaseKey::params`]). It has one row while the lease is the newest, else none, and the write
@@ -161,9 +161,9 @@ pub(crate) fn fenced(lease: &HeldLease) -> Error {
 
 /// Refuses when the first column of a fenced statement's answer, the fence's rows, is 0.
 pub fn held(rows: &[Row], lease: &HeldLease) -> Result<()> {
-    match rows.first().is_some_and(|row| row.get::<_, i64>(0) > 0) {
-        true => Ok(()),
-        false => Err(fenced(lease)),
+    match rows.first() {
+        Some(row) if row.cell::<i64>(0)? > 0 => Ok(()),
+        _ => Err(fenced(lease)),
     }
 }
 
@@ -190,7 +190,7 @@ impl Leases for PostgresStore {
             (&ttl_ms(ttl), Type::FLOAT8),
         ];
         let rows = self.query("join the group", JOIN, &params).await?;
-        rows.iter().map(|row| RelayId::new(row.get::<_, &str>(0))).collect()
+        rows.iter().map(|row| RelayId::new(row.cell::<&str>(0)?)).collect()
     }
 
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
@@ -220,7 +220,7 @@ impl Leases for PostgresStore {
                 // Another relay made the row after this statement's snapshot.
                 continue;
             };
-            if let Some(epoch) = row.get::<_, Option<i64>>(0) {
+            if let Some(epoch) = row.cell::<Option<i64>>(0)? {
                 let lease = HeldLease::granted(
                     group.clone(),
                     partition.clone(),
@@ -230,8 +230,8 @@ impl Leases for PostgresStore {
                 world.acquired(&lease, since);
                 return Ok(Acquired::Held(lease));
             }
-            let holder = RelayId::new(row.get::<_, &str>(1))?;
-            return Ok(Acquired::Busy { holder, remaining: left(row.get(2)) });
+            let holder = RelayId::new(row.cell::<&str>(1)?)?;
+            return Ok(Acquired::Busy { holder, remaining: left(row.cell(2)?) });
         }
         Err(Error::transient(format!("{place}: other relays are taking it; try again")))
     }
@@ -261,8 +261,8 @@ impl Leases for PostgresStore {
             (&group.as_str(), Type::TEXT),
         ];
         let rows = self.query("renew the leases", RENEW, &params).await?;
-        let row = &rows[0];
-        let renewed: Vec<i64> = row.get(0);
+        let row = only_row(&rows)?;
+        let renewed: Vec<i64> = row.cell(0)?;
         // One that another copy of the database granted is not to be relied on.
         let world = self.inner.connections.world();
         let answer = |(place, lease): (i64, &&HeldLease)| match renewed.contains(&place)
@@ -272,8 +272,8 @@ impl Leases for PostgresStore {
             false => Renewal::Lost,
         };
         let renewals = (1..).zip(leases).map(answer).collect();
-        let relays = row.get::<_, Vec<&str>>(1).into_iter().map(RelayId::new);
-        let news = News { relays: relays.collect::<Result<_>>()?, requeued: row.get(2) };
+        let relays = row.cell::<Vec<&str>>(1)?.into_iter().map(RelayId::new);
+        let news = News { relays: relays.collect::<Result<_>>()?, requeued: row.cell(2)? };
         Ok(Heartbeat { renewals, news: Some(news) })
     }
 
@@ -287,10 +287,10 @@ impl Leases for PostgresStore {
         let rows = self.query("list the leases", LIST, &params).await?;
         let info = |row: &Row| {
             Ok(LeaseInfo {
-                partition: PartitionId::new(row.get::<_, &str>(0))?,
-                holder: RelayId::new(row.get::<_, &str>(1))?,
-                epoch: Epoch::new(row.get::<_, i64>(2).unsigned_abs()),
-                remaining: left(row.get(3)),
+                partition: PartitionId::new(row.cell::<&str>(0)?)?,
+                holder: RelayId::new(row.cell::<&str>(1)?)?,
+                epoch: Epoch::new(row.cell::<i64>(2)?.unsigned_abs()),
+                remaining: left(row.cell(3)?),
             })
         };
         rows.iter().map(info).collect()

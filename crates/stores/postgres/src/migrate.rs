@@ -15,7 +15,7 @@ use crate::connections::Connections;
 use crate::error::failed;
 use crate::names::Names;
 use crate::scripts::{self, BEFORE_REVOKE, VERSION};
-use crate::statement::query_rows;
+use crate::statement::{ReadCell, only_row, query_rows};
 
 /// The oldest server that has what the migrations use: SQL-standard function bodies.
 const OLDEST_SERVER: i32 = 140_000;
@@ -47,14 +47,16 @@ async fn found(tx: &Transaction<'_>, names: &Names) -> Result<Found> {
     let sql = "SELECT part, max(version) FROM {schema}.migration WHERE part IN ('', $1) GROUP BY 1";
     let rows = query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
     for row in rows.map_err(failed(place))? {
-        let version: i32 = row.get(1);
-        match row.get::<_, &str>(0).is_empty() {
+        let version: i32 = row.cell(1)?;
+        match row.cell::<&str>(0)?.is_empty() {
             true => found.of_schema = version,
             false => found.of_outbox = version,
         }
     }
-    if there.iter().any(|row| row.get(0)) {
-        found.adopted = adopted(tx, names).await?;
+    for row in &there {
+        if row.cell::<bool>(0)? {
+            found.adopted = adopted(tx, names).await?;
+        }
     }
     if found.adopted.is_some() {
         // adopt_table made what it has, and makes it anew.
@@ -64,7 +66,9 @@ async fn found(tx: &Transaction<'_>, names: &Names) -> Result<Found> {
         let sql = "SELECT payload FROM {schema}.feed WHERE outbox = $1";
         let rows =
             query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
-        found.payload = rows.map_err(failed(place))?.first().map(|row| parse_payload(row.get(0)));
+        if let Some(row) = rows.map_err(failed(place))?.first() {
+            found.payload = Some(parse_payload(row.cell(0)?));
+        }
     }
     Ok(found)
 }
@@ -78,7 +82,7 @@ async fn adopted(tx: &Transaction<'_>, names: &Names) -> Result<Option<String>> 
     let sql = "SELECT sequence FROM {schema}.adopted WHERE outbox = $1";
     let rows = query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
     let rows = rows.map_err(failed("look for an adopted table"))?;
-    Ok(rows.first().map(|row| row.get(0)))
+    rows.first().map(|row| row.cell(0)).transpose()
 }
 
 fn check_versions(found: &Found) -> Result<()> {
@@ -102,8 +106,8 @@ async fn check_server(tx: &Transaction<'_>) -> Result<()> {
         current_setting('server_encoding'), current_setting('server_version')";
     let rows =
         query_rows(tx.client(), sql, &[]).await.map_err(failed("read the server's version"))?;
-    let row = &rows[0];
-    let (number, encoding, text): (i32, &str, &str) = (row.get(0), row.get(1), row.get(2));
+    let row = only_row(&rows)?;
+    let (number, encoding, text): (i32, &str, &str) = (row.cell(0)?, row.cell(1)?, row.cell(2)?);
     if number < OLDEST_SERVER {
         return Err(Error::permanent(format!(
             "the server is PostgreSQL {text}; Postrider needs 14 or newer"
@@ -124,8 +128,10 @@ async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
          WHERE s.seqrelid = $1::text::regclass";
     let rows = query_rows(tx.client(), sql, &[(&sequence, Type::TEXT)]).await;
     let rows = rows.map_err(failed("check the outbox's sequence"))?;
-    let (cache, increment, cycles): (i64, i64, bool) =
-        rows.first().map_or((0, 0, true), |row| (row.get(0), row.get(1), row.get(2)));
+    let (cache, increment, cycles): (i64, i64, bool) = match rows.first() {
+        Some(row) => (row.cell(0)?, row.cell(1)?, row.cell(2)?),
+        None => (0, 0, true),
+    };
     if cache == 1 && increment == 1 && !cycles {
         return Ok(());
     }
@@ -229,8 +235,8 @@ async fn apply(tx: &Transaction<'_>, names: &Names, found: &Found, partitions: u
     let sql = names.fill(OUTDATED_OUTBOXES);
     let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
     for row in outdated.map_err(failed(place))? {
-        let outbox = Names::new(names.schema(), row.get(0), parse_payload(row.get(1)));
-        let sql = scripts::upgrade_outbox(&outbox, row.get(2), to);
+        let outbox = Names::new(names.schema(), row.cell(0)?, parse_payload(row.cell(1)?));
+        let sql = scripts::upgrade_outbox(&outbox, row.cell(2)?, to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
     if found.of_outbox == 0 && to == VERSION {

@@ -14,7 +14,7 @@ use tokio_postgres::types::Type;
 use crate::connections::Connections;
 use crate::names::Names;
 use crate::positions::Place;
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell};
 
 /// A number of partitions that was in force for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,15 +98,18 @@ impl Partitions {
         let rows = connections
             .query("list the partitions", &sql, &[(&names.outbox(), Type::TEXT)])
             .await?;
-        let found = rows.iter().map(|row| Generation {
-            number: row.get(0),
-            count: row.get::<_, i32>(1).unsigned_abs(),
-            after: Place {
-                stamp: row.get::<_, Option<i64>>(2).unwrap_or_default(),
-                seq: row.get::<_, Option<i64>>(3).unwrap_or_default(),
-            },
-        });
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) = found.collect();
+        let mut found = Vec::new();
+        for row in &rows {
+            found.push(Generation {
+                number: row.cell(0)?,
+                count: check_count(0, row.cell(1)?)?,
+                after: Place {
+                    stamp: row.cell::<Option<i64>>(2)?.unwrap_or_default(),
+                    seq: row.cell::<Option<i64>>(3)?.unwrap_or_default(),
+                },
+            });
+        }
+        *self.known.write().unwrap_or_else(PoisonError::into_inner) = found;
         Ok(())
     }
 
@@ -132,6 +135,20 @@ impl Partitions {
     }
 }
 
+/// The most partitions that the table `generation` accepts.
+const MAX_STORED_PARTITIONS: u32 = 65_536;
+
+/// Returns the server's number of partitions, if it is possible and includes `index`.
+fn check_count(index: u32, count: i32) -> Result<u32> {
+    match u32::try_from(count) {
+        Ok(count) if index < count && count <= MAX_STORED_PARTITIONS => Ok(count),
+        _ => Err(Error::corrupt(format!(
+            "list the partitions: there is no partition {index} of {count}; check the table \
+             `generation`"
+        ))),
+    }
+}
+
 /// The partitions that `consumer` has to read.
 pub(crate) async fn of_consumer(
     connections: &Connections,
@@ -142,10 +159,10 @@ pub(crate) async fn of_consumer(
     let params: [Param<'_>; 2] = [(&names.outbox(), Type::TEXT), (&consumer.as_str(), Type::TEXT)];
     let rows = connections.query("list the partitions", &sql, &params).await?;
     let id = |row: &tokio_postgres::Row| {
-        let (index, count): (i32, i32) = (row.get(0), row.get(1));
-        PartitionId::numbered(index.unsigned_abs(), count.unsigned_abs())
+        let index = row.cell::<i32>(0)?.unsigned_abs();
+        Ok(PartitionId::numbered(index, check_count(index, row.cell(1)?)?))
     };
-    Ok(rows.iter().map(id).collect())
+    rows.iter().map(id).collect()
 }
 
 /// Raises the number of partitions. The rule stands in the database's own function; the check here

@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 
 use crate::leases::{LeaseKey, fence, fenced};
 use crate::positions::Place;
-use crate::statement::Param;
+use crate::statement::{Param, ReadCell};
 use crate::{PostgresStore, documents};
 
 /// Held against take-overs, as any write under a lease.
@@ -76,7 +76,9 @@ impl PostgresStore {
             }
             let params: [Param<'_>; 1] = [(&segment, Type::INT4)];
             let row = self.call("empty a segment", lease, EMPTY, &params).await?;
-            if let Some(events) = row.and_then(|row| row.get::<_, Option<i64>>(0)) {
+            if let Some(row) = row
+                && let Some(events) = row.cell::<Option<i64>>(0)?
+            {
                 return Ok(events.unsigned_abs());
             }
         }
@@ -104,8 +106,8 @@ impl Retention for PostgresStore {
             let params: [Param<'_>; 1] = [(&keep_ms, Type::INT8)];
             let row = self.call("count what to prune", lease, PRUNABLE, &params).await?;
             if let Some(row) = row {
-                pruned.events = row.get::<_, i64>(0).unsigned_abs();
-                pruned.horizon = horizon(row.get(1), row.get(2));
+                pruned.events = row.cell::<i64>(0)?.unsigned_abs();
+                pruned.horizon = horizon(row.cell(1)?, row.cell(2)?);
             }
             return Ok(pruned);
         }
@@ -115,9 +117,9 @@ impl Retention for PostgresStore {
         // What was read below the horizon must not be handed out any more.
         self.inner.chunks.clear();
         let Some(row) = row else { return Ok(pruned) };
-        pruned.horizon = horizon(row.get(0), row.get(1));
-        pruned.more = row.get(2);
-        let segments: Vec<i32> = row.get(3);
+        pruned.horizon = horizon(row.cell(0)?, row.cell(1)?);
+        pruned.more = row.cell(2)?;
+        let segments: Vec<i32> = row.cell(3)?;
         for (number, segment) in (1..).zip(&segments) {
             pruned.events = self.empty(lease, *segment).await?;
             if pruned.events > 0 {

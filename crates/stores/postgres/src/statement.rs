@@ -1,11 +1,13 @@
 //! One statement with typed parameters, as the driver sends it.
 //!
-//! What lives here: the parameters' type, and the call. What does not: pools, time limits and
-//! errors (`connections.rs`).
+//! What lives here: the parameters' type, the call, and reading its rows. What does not: pools,
+//! time limits and errors (`connections.rs`).
 //! Invariant: the statement is unnamed and takes one round trip, so it works through a pooler.
 
+use std::panic::Location;
+
 use futures_util::future::{BoxFuture, join3};
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::{FromSql, Kind, ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
 /// A value and its type on the wire.
@@ -61,6 +63,72 @@ pub async fn query_pinned(
 }
 
 /// Returns the row of a statement that always has one; `Corrupt` if it is missing.
+#[track_caller]
 pub fn only_row(rows: &[Row]) -> postrider_core::Result<&Row> {
-    rows.first().ok_or_else(|| postrider_core::Error::corrupt("the server returned no row"))
+    let caller = Location::caller();
+    rows.first().ok_or_else(|| describe_wrong_shape("no row", caller))
+}
+
+/// Reads the values of a row. Use it instead of the driver's `get`, which panics.
+pub trait ReadCell {
+    /// Returns one column; `Corrupt` if it is missing, has another type or is an unexpected NULL.
+    fn cell<'a, T: FromSql<'a>>(&'a self, at: usize) -> postrider_core::Result<T>;
+}
+
+impl ReadCell for Row {
+    #[track_caller]
+    fn cell<'a, T: FromSql<'a>>(&'a self, at: usize) -> postrider_core::Result<T> {
+        let caller = Location::caller();
+        let refuse =
+            |error: Error| describe_wrong_shape("an unexpected row", caller).with_source(error);
+        if self.columns().get(at).is_some_and(|column| CheckedArray::accepts(column.type_())) {
+            self.try_get::<_, Option<CheckedArray>>(at).map_err(refuse)?;
+        }
+        self.try_get(at).map_err(refuse)
+    }
+}
+
+/// An array whose bytes can hold the declared number of elements. The driver allocates for that
+/// number without a check, and a failed allocation ends the process.
+struct CheckedArray;
+
+impl FromSql<'_> for CheckedArray {
+    fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Box<dyn std::error::Error + Sync + Send>> {
+        // The fourth word is the first dimension's length. An element takes at least one word.
+        match raw.as_chunks::<4>().0 {
+            [_, _, _, length, rest @ ..] if u32::from_be_bytes(*length) as usize > rest.len() => {
+                Err("an array is shorter than it declares".into())
+            }
+            _ => Ok(Self),
+        }
+    }
+
+    fn accepts(column: &Type) -> bool {
+        matches!(column.kind(), Kind::Array(_))
+    }
+}
+
+/// The caller's file and line identify the statement.
+#[cold]
+fn describe_wrong_shape(what: &str, caller: &Location<'_>) -> postrider_core::Error {
+    postrider_core::Error::corrupt(format!(
+        "read an answer at {caller}: the server returned {what}; check whether Postrider's tables \
+         or functions were changed by hand"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_array_cannot_declare_more_elements_than_it_has() {
+        let is_accepted = |words: &[i32]| {
+            let raw: Vec<u8> = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+            CheckedArray::from_sql(&Type::TEXT_ARRAY, &raw).is_ok()
+        };
+        assert!(is_accepted(&[0, 0, 25]));
+        assert!(is_accepted(&[1, 0, 25, 2, 1, 0, 0]));
+        assert!(!is_accepted(&[1, 0, 25, i32::MAX, 1, 0, 0]));
+    }
 }

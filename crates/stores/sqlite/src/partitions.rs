@@ -95,10 +95,14 @@ const COLUMNS: &str = "number, index_no, count_no, generation, ended_ms, ended_s
 fn from_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<Partition> {
     let ended_ms: Option<i64> = row.get(4)?;
     let ended_seq: Option<i64> = row.get(5)?;
+    let (index, count): (u32, u32) = (row.get(1)?, row.get(2)?);
+    if index >= count {
+        return Err(rusqlite::Error::IntegralValueOutOfRange(1, index.into()));
+    }
     Ok(Partition {
         number: row.get(0)?,
-        index: row.get(1)?,
-        count: row.get(2)?,
+        index,
+        count,
         generation: row.get(3)?,
         ended: ended_ms.zip(ended_seq).map(|(at_ms, seq)| Place { at_ms, seq }),
         horizon: Place { at_ms: row.get(6)?, seq: row.get(7)? },

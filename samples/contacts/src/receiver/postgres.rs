@@ -6,6 +6,7 @@
 //! a number sees all smaller ones.
 
 use async_trait::async_trait;
+use postrider::postgres::tokio_postgres::types::FromSql;
 use postrider::postgres::tokio_postgres::{self, Row, Transaction};
 use postrider::postgres::{PostgresInbox, PostgresStore, postgres_error};
 use postrider::{ConsumerName, Error, Handled, InboxOptions, Result};
@@ -109,7 +110,7 @@ async fn prepare(tx: &Transaction<'_>) -> Result<(Uuid, u64)> {
     tx.batch_execute(SCHEMA).await.map_err(failed("create the journal"))?;
     let sql = "SELECT identity, last FROM contacts_journal_identity";
     let row = tx.query_one(sql, &[]).await.map_err(failed("read the journal's name"))?;
-    Ok((row.get(0), u64::try_from(row.get::<_, i64>(1)).unwrap_or_default()))
+    Ok((read_cell(&row, 0)?, u64::try_from(read_cell::<i64>(&row, 1)?).unwrap_or_default()))
 }
 
 async fn add(tx: &Transaction<'_>, arrival: Arrival) -> Result<i64> {
@@ -118,7 +119,7 @@ async fn add(tx: &Transaction<'_>, arrival: Arrival) -> Result<i64> {
         .query_one(ADD, &[id.as_uuid(), &event_type, &key, &payload.get(), &KEPT_EVENTS])
         .await
         .map_err(failed("add to the journal"))?;
-    Ok(row.get(0))
+    read_cell(&row, 0)
 }
 
 async fn read(tx: &Transaction<'_>, number: i64, limit: i64) -> Result<Vec<ReceivedEvent>> {
@@ -127,11 +128,21 @@ async fn read(tx: &Transaction<'_>, number: i64, limit: i64) -> Result<Vec<Recei
 }
 
 fn event(row: &Row) -> Result<ReceivedEvent> {
-    let number = u64::try_from(row.get::<_, i64>(0)).unwrap_or_default();
-    let payload = RawValue::from_string(row.get(4)).map_err(|error| {
+    let number = u64::try_from(read_cell::<i64>(row, 0)?).unwrap_or_default();
+    let payload = RawValue::from_string(read_cell(row, 4)?).map_err(|error| {
         Error::corrupt(format!("event {number} of the journal is damaged")).with_source(error)
     })?;
-    Ok(ReceivedEvent { number, id: row.get(1), event_type: row.get(2), key: row.get(3), payload })
+    Ok(ReceivedEvent {
+        number,
+        id: read_cell(row, 1)?,
+        event_type: read_cell(row, 2)?,
+        key: read_cell(row, 3)?,
+        payload,
+    })
+}
+
+fn read_cell<'a, T: FromSql<'a>>(row: &'a Row, at: usize) -> Result<T> {
+    row.try_get(at).map_err(failed("read the journal"))
 }
 
 fn failed(place: &'static str) -> impl Fn(tokio_postgres::Error) -> Error {

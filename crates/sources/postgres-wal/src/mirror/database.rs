@@ -9,7 +9,7 @@ use std::time::Duration;
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_store_postgres::PostgresConfig;
-use postrider_store_postgres::internal::{Connections, Param, address_of};
+use postrider_store_postgres::internal::{Connections, Param, ReadCell, address_of};
 use tokio_postgres::types::Type;
 
 use super::facts::Owner;
@@ -90,15 +90,15 @@ impl MirrorDatabase {
     pub(crate) async fn ready(&self, owner: &Owner, system: u64) -> Result<()> {
         let place = "look at the copy's table";
         let row = self.look(place).await?;
-        let (its_system, its_database): (i64, &str) = (row.get(0), row.get(1));
+        let (its_system, its_database): (i64, &str) = (row.cell(0)?, row.cell(1)?);
         if (its_system.cast_unsigned(), its_database) == (system, owner.database.as_str()) {
             return Err(Error::permanent(
                 "mirror_url is the source's own database, whose loss would take the copy along; \
                  name another one",
             ));
         }
-        let mut usable = row.get::<_, Option<bool>>(3).unwrap_or(false);
-        if !row.get::<_, bool>(2) {
+        let mut usable = row.cell::<Option<bool>>(3)?.unwrap_or(false);
+        if !row.cell::<bool>(2)? {
             let made = self
                 .connections
                 .transaction("make the copy's table", |tx| {
@@ -111,7 +111,7 @@ impl MirrorDatabase {
                 Ok(()) => true,
                 // Another was quicker.
                 Err(error) if matches!(code_of(&error), Some("42P07" | "42P06" | "23505")) => {
-                    self.look(place).await?.get::<_, Option<bool>>(3).unwrap_or(false)
+                    self.look(place).await?.cell::<Option<bool>>(3)?.unwrap_or(false)
                 }
                 Err(error) => return Err(error),
             };
@@ -142,18 +142,18 @@ impl MirrorDatabase {
             listed => listed?,
         };
         let kept = |row: &tokio_postgres::Row| {
-            let consumer: String = row.get(0);
+            let consumer: String = row.cell(0)?;
             let wrong = |why: String| {
                 Error::permanent(format!(
                     "the copy of {consumer:?} in postrider.wal_checkpoint_mirror {why}; remove its \
                      row there, and it is made anew"
                 ))
             };
-            match row.get::<_, i32>(1) {
+            match row.cell::<i32>(1)? {
                 FORMAT => {}
                 other => return Err(wrong(format!("has format {other}, not {FORMAT}"))),
             }
-            let kept = serde_json::from_str(row.get(2))
+            let kept = serde_json::from_str(row.cell(2)?)
                 .map_err(|error| wrong(format!("can't be read: {error}")))?;
             Ok((consumer, kept))
         };

@@ -6,7 +6,7 @@
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::internal::Param;
+use postrider_store_postgres::internal::{Param, ReadCell};
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
@@ -64,15 +64,15 @@ impl Facts {
         let rows = wal.store.query("look at the outbox", FACTS, &params).await?;
         let row = rows.first().ok_or_else(|| Error::permanent("the outbox is gone"))?;
         Ok(Self {
-            identity: row.get(0),
-            owner: Owner::of(wal, row.get(1)),
-            system: row.get::<_, i64>(2).cast_unsigned(),
-            timeline: row.get::<_, i32>(3).cast_unsigned(),
-            seals: row.get(4),
-            ticks_of: row.get::<_, Option<i64>>(5).map(i64::cast_unsigned),
-            floor: row.get(6),
-            now_ms: row.get::<_, i64>(7).unsigned_abs(),
-            logged: Lsn::parse(row.get(8))?,
+            identity: row.cell(0)?,
+            owner: Owner::of(wal, row.cell(1)?),
+            system: row.cell::<i64>(2)?.cast_unsigned(),
+            timeline: row.cell::<i32>(3)?.cast_unsigned(),
+            seals: row.cell(4)?,
+            ticks_of: row.cell::<Option<i64>>(5)?.map(i64::cast_unsigned),
+            floor: row.cell(6)?,
+            now_ms: row.cell::<i64>(7)?.unsigned_abs(),
+            logged: Lsn::parse(row.cell(8)?)?,
         })
     }
 

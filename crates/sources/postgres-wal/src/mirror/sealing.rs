@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use postrider_core::{ConsumerName, Error, HeldLease, Result};
 use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::internal::{LeaseKey, fence, held};
+use postrider_store_postgres::internal::{LeaseKey, ReadCell, fence, held, only_row};
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
@@ -91,16 +91,17 @@ impl Mirror {
             key.params(&[(&name, Type::TEXT), (&seals, Type::TEXT_ARRAY), (&bytes, Type::BYTEA)]);
         let rows = wal.store.query_under("seal a copy", lease, SEAL, &params).await?;
         held(&rows, lease)?;
-        if rows[0].get::<_, i64>(4) == 0 {
+        let row = only_row(&rows)?;
+        if row.cell::<i64>(4)? == 0 {
             return Err(Error::fenced("this database has not the checkpoint that is copied"));
         }
-        let identity: Option<String> = rows[0].get(2);
+        let identity: Option<String> = row.cell(2)?;
         Ok(Sealed {
             seal,
             identity: identity.ok_or_else(|| Error::permanent("the outbox is gone"))?,
-            database: rows[0].get(1),
-            written_ms: rows[0].get::<_, i64>(3).unsigned_abs(),
-            logged: Lsn::parse(rows[0].get(5))?,
+            database: row.cell(1)?,
+            written_ms: row.cell::<i64>(3)?.unsigned_abs(),
+            logged: Lsn::parse(row.cell(5)?)?,
         })
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct Seen {
 impl Seen {
     fn of(rows: &[Row]) -> Result<Self> {
         let row = only_row(rows)?;
-        Ok(Self { base: slot::base(row)?, mapping: slot::mapping(row) })
+        Ok(Self { base: slot::base(row)?, mapping: slot::mapping(row)? })
     }
 }
 

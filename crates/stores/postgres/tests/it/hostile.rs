@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use postrider_core::Error;
+use postrider_core::{Error, ErrorKind, Feed};
 use postrider_servers::hostile::{Attack, Peer, Protocol, run_suite};
 use postrider_servers::postgres::Version;
+use postrider_store_postgres::internal::Database;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
-use crate::support::World;
+use crate::support::{World, consumer};
 
 #[tokio::test]
 async fn a_hostile_server_is_disconnected() {
@@ -52,4 +53,33 @@ async fn the_peer_notices_a_client_that_trusts_any_certificate() {
         let opened = tokio::time::timeout(Duration::from_millis(10), &mut open).await;
         opened.map(|opened| opened.map(drop)).expect_err("the peer never answers the login");
     }
+}
+
+#[tokio::test]
+async fn rows_of_the_wrong_shape_are_errors() {
+    let world = World::new(Version::V15, 1).await;
+    let owner = world.session().await;
+    for (newest, body, says) in [
+        ("bigint", "SELECT 1, 'made', 0 WHERE false", "no row"),
+        ("bigint", "SELECT 1, NULL, 0", "an unexpected row"),
+        ("text", "SELECT 'one', 'made', 0", "an unexpected row"),
+    ] {
+        let replace = format!(
+            "DROP FUNCTION postrider.outbox_tick(integer);
+            CREATE FUNCTION postrider.outbox_tick(integer)
+            RETURNS TABLE (newest {newest}, outcome text, wait_ms integer)
+            LANGUAGE sql AS $$ {body} $$"
+        );
+        owner.batch_execute(&replace).await.unwrap();
+        // A new store has not prepared the statement with the former types.
+        let store = PostgresStore::open(PostgresConfig::new(world.database.url())).await.unwrap();
+        let error = Database(store).tick().await.expect_err(body);
+        assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
+        assert!(error.chain().contains(says), "{error}");
+    }
+    let damage = "ALTER TABLE postrider.generation DROP CONSTRAINT generation_partitions_check;
+        UPDATE postrider.generation SET partitions = 65537";
+    owner.batch_execute(damage).await.unwrap();
+    let listed = Feed::partitions(&world.store, &consumer("sink")).await;
+    assert_eq!(listed.map(drop).unwrap_err().kind(), ErrorKind::Corrupt);
 }
