@@ -28,11 +28,15 @@ pub enum HeaderValues {
     /// Strings only.
     #[default]
     Strings,
-    /// Anything but null, for an application's own table. Other values become their JSON text.
+    /// Anything, for an application's own table. Null omits the header, and other values become
+    /// their JSON text. A column that holds `null` or `[]` has no headers.
     AnyJson,
 }
 
 pub(super) fn decode_headers(text: &str, values: HeaderValues) -> serde_json::Result<Headers> {
+    if values == HeaderValues::AnyJson && matches!(text.trim(), "null" | "[]") {
+        return Ok(Headers::new());
+    }
     // The parser's own error would repeat the whole string, in the dead letter and in the log.
     if text.trim_start().starts_with('"') {
         return Err(serde_json::Error::custom("invalid type: string, expected an object of texts"));
@@ -58,12 +62,19 @@ impl<'de> Visitor<'de> for HeaderVisitor {
             let value: String = match self.0 {
                 HeaderValues::Strings => map.next_value()?,
                 HeaderValues::AnyJson => match map.next_value::<&RawValue>()?.get() {
-                    json if json.starts_with(['"', 'n']) => {
+                    "null" => continue,
+                    json if json.starts_with('"') => {
                         serde_json::from_str(json).map_err(A::Error::custom)?
                     }
                     json => json.to_owned(),
                 },
             };
+            // `insert` would replace the first value.
+            if headers.iter().any(|(other, first)| {
+                other.eq_ignore_ascii_case(&name) && other != name && first != value
+            }) {
+                return Err(A::Error::custom("two names differ only in case; rename one"));
+            }
             headers.insert(&name, &value).map_err(A::Error::custom)?;
         }
         Ok(headers)
@@ -81,12 +92,20 @@ mod tests {
     }
 
     #[test]
+    fn null_means_no_header_in_an_adopted_table() {
+        for text in [r#"{"a":null}"#, "null", " [] "] {
+            assert!(decode_headers(text, HeaderValues::AnyJson).expect(text).is_empty());
+            assert!(decode_headers(text, HeaderValues::Strings).is_err(), "{text}");
+        }
+    }
+
+    #[test]
     fn values_other_than_strings_are_read_only_on_request() {
         let text = r#"{"z":"a","b":[1]}"#;
         assert!(decode_headers(text, HeaderValues::Strings).is_err());
         let headers = decode_headers(text, HeaderValues::AnyJson).expect("readable");
         assert_eq!(encode_headers(&headers).as_deref(), Some(r#"{"z":"a","b":"[1]"}"#));
-        for text in [r#"{"a":null}"#, "[]", "{} x"] {
+        for text in [r#"{"Ab":1,"ab":2}"#, r#"["x"]"#, "{} x"] {
             assert!(decode_headers(text, HeaderValues::AnyJson).is_err(), "{text}");
         }
     }

@@ -83,6 +83,11 @@ impl Pipeline {
             Entry::Malformed(malformed) => malformed.reason.clone(),
             Entry::Record(_) => unreachable!("a record has a key"),
         };
+        tracing::warn!(
+            partition = %self.partition(), sink = %self.set.desk.consumer,
+            position = %entry.position(), error = %reason,
+            "a row without a valid key becomes a skipped dead letter"
+        );
         let state = DeadLetterState::Skipped;
         self.park(vec![NewDeadLetter { entry, state, reason, attempts: 0 }], vec![seq], None);
     }

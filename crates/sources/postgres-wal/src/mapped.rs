@@ -127,10 +127,7 @@ impl Mapped {
     fn headers<'a>(&'a self, texts: &Texts<'a>) -> Option<Cow<'a, str>> {
         match &self.fitted.headers {
             HeadersOf::Nothing => None,
-            HeadersOf::Json(part) => {
-                let text = texts.text(part)?;
-                text.trim_start().starts_with('{').then_some(text)
-            }
+            HeadersOf::Json(part) => texts.text(part),
             HeadersOf::Text(part) => texts.text(part).filter(|text| !text.is_empty()),
             HeadersOf::Columns(columns) => {
                 let value = |(name, part): &'a (String, Part)| Some((name, texts.text(part)?));

@@ -232,7 +232,7 @@ async fn a_row_is_the_same_event_from_the_log_and_from_the_table(version: Versio
         riders.push((outbox, rider));
     }
     run(&session, ODD_ROWS).await;
-    for ((outbox, mut rider), good) in riders.into_iter().zip([3, 3, 5, 4]) {
+    for ((outbox, mut rider), good) in riders.into_iter().zip([3, 4, 5, 4]) {
         let mut streamed = Vec::new();
         while streamed.len() < 6 {
             streamed.extend(rider.next().await.entries.iter().map(shape));
