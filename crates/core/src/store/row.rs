@@ -227,7 +227,8 @@ impl RowDecoder {
     fn build_event(&mut self, columns: &EventColumns<'_>, payload: Option<Bytes>) -> Result<Event> {
         let key = Key::new(require("key", columns.key)?)?;
         let payload = require("payload", payload)?;
-        let id = EventId::from_uuid(require("id", columns.id)?);
+        let id = columns.id.ok_or_else(|| Error::corrupt("id is missing or is not a UUID"))?;
+        let id = EventId::from_uuid(id);
         let topic = intern(&mut self.topics, require("topic", columns.topic)?)?;
         let event_type = intern(&mut self.types, require("type", columns.event_type)?)?;
         let content_type = require("content_type", columns.content_type)?;

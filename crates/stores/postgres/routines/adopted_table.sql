@@ -69,6 +69,11 @@ BEGIN
                     THEN format('md5(%L || %s::text)::uuid', identity || '/', f.expression)
                 ELSE format('CASE WHEN %1$s::text ~* %2$L THEN (%1$s::text)::uuid END',
                     f.expression, '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$') END;
+            IF id LIKE 'CASE %' THEN
+                RAISE WARNING 'mapping: "id" has type %; a row whose id is not a UUID becomes a'
+                    ' dead letter', f.type::regtype USING HINT = 'For other ids, such as ULIDs, map'
+                    ' "id" to a column of whole numbers and send your own id as a header.';
+            END IF;
         ELSIF field = 'payload' THEN
             payload := CASE WHEN f.type = 'bytea'::regtype THEN f.expression
                 ELSE format('convert_to(%s::text, %L)', f.expression, 'UTF8') END;

@@ -489,7 +489,7 @@ async fn unreadable_rows_become_malformed_entries() {
         assert_eq!(good[0].event.payload().as_ref(), b"good");
         assert_eq!(good[0].event.headers().get("h"), Some("v"));
         for reason in [
-            "id is missing",
+            "id is missing or is not a UUID",
             "key is empty",
             "key is missing",
             "payload is missing",
