@@ -175,6 +175,9 @@ pub fn driver_error_as(
         let composed = compose_as(classify(code), place, code, message, constraint);
         return match is_refusal(code) {
             true => composed,
+            false if code.starts_with("PR") && speaks_for_itself(code) => {
+                composed.with_source(Raised(error))
+            }
             false => composed.with_source(error),
         };
     }
@@ -189,6 +192,20 @@ pub fn driver_error_as(
     }
     Error::transient(format!("{place}: the connection failed; try again")).with_source(error)
 }
+
+/// An error that one of our functions raised. Shows only what the layer above does not say.
+#[derive(Debug)]
+struct Raised(tokio_postgres::Error);
+
+impl fmt::Display for Raised {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(cause) = self.0.as_db_error() else { return Ok(()) };
+        write!(f, "SQLSTATE {}", cause.code().code())?;
+        cause.hint().map_or(Ok(()), |hint| write!(f, "; HINT: {hint}"))
+    }
+}
+
+impl StdError for Raised {}
 
 /// Turns an error on the way to a connection into a reaction; `name` is the host and its port.
 pub fn connect_error(name: &str, error: tokio_postgres::Error) -> Error {
@@ -312,7 +329,7 @@ fn refused_tls(error: &rustls::Error) -> (ErrorKind, &'static str) {
 
 /// The driver's error below one of ours.
 pub fn driver_error(error: &Error) -> Option<&tokio_postgres::Error> {
-    cause_of(error)
+    cause_of::<Raised>(error).map(|raised| &raised.0).or_else(|| cause_of(error))
 }
 
 fn cause_of<T: StdError + 'static>(error: &Error) -> Option<&T> {

@@ -144,6 +144,7 @@ async fn numbers_that_were_set_back_are_told_and_not_passed_over(version: Versio
     let error = Feed::head(&world.store, &p(0, 1)).await.expect_err("set back");
     assert!(error.kind() == ErrorKind::Permanent, "{error:?}");
     assert!(error.to_string().contains("were set back from 2"), "{error}");
+    assert_eq!(error.chain().matches("were set back").count(), 1, "{error:?}");
     client.batch_execute("SELECT setval('postrider.outbox_seq', 2)").await.expect("set");
     append(&client, "again").await;
     tick(&client).await;
