@@ -1,24 +1,47 @@
 //! Text that must never be seen.
 //!
-//! What lives here: a wrapper whose `Debug` and `Display` hide it. What does not: where it came
-//! from.
+//! What lives here: a wrapper whose `Debug` and `Display` hide it. What does not: reading it from
+//! its file (`postrider-settings`).
 //! Invariant: the text leaves only through `expose`.
 
 use std::fmt;
+use std::path::Path;
 
 /// A password, token, key, or a URL with one inside.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
+#[derive(Clone, Eq)]
+pub struct Secret {
+    text: String,
+    file: Option<Box<Path>>,
+}
 
 impl Secret {
     /// Wraps a text.
     pub fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
+        Self { text: text.into(), file: None }
+    }
+
+    /// Names the file that the text came from. Stores and sinks that support rotation read it
+    /// again for new connections.
+    #[must_use]
+    pub fn with_file(self, file: &Path) -> Self {
+        Self { file: Some(file.into()), ..self }
+    }
+
+    /// Returns the file that the text came from, if any.
+    pub fn file(&self) -> Option<&Path> {
+        self.file.as_deref()
     }
 
     /// The text, for the one call that needs it.
     pub fn expose(&self) -> &str {
-        &self.0
+        &self.text
+    }
+}
+
+/// Compares only the texts: the same token in two files is the same secret.
+impl PartialEq for Secret {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
     }
 }
 

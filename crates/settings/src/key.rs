@@ -8,6 +8,8 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use postrider_core::Secret;
+
 use crate::problem::suggest;
 use crate::units::{format_duration, format_size, parse_duration, parse_size, to_millis};
 
@@ -47,14 +49,16 @@ pub enum Shape {
 pub enum Value {
     /// No value: left out without a default, or `"off"`.
     Absent,
-    /// A text, a secret or the word of a choice.
+    /// A text or the word of a choice.
     Text(String),
+    /// A secret, which knows the file that it came from.
+    Secret(Secret),
     /// A path, already joined to the folder of the file.
     Path(PathBuf),
-    /// A list of texts.
-    List(Vec<String>),
-    /// Names and texts.
-    Table(Vec<(String, String)>),
+    /// A list of secrets.
+    List(Vec<Secret>),
+    /// Names and secrets.
+    Table(Vec<(String, Secret)>),
     /// A count, milliseconds or bytes.
     Number(u64),
     /// A number from 0 to 1.

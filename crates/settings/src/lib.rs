@@ -18,6 +18,7 @@ mod section;
 mod setting;
 mod settings;
 pub mod units;
+mod value_file;
 
 pub use entra::EntraConfig;
 pub use key::{Key, Shape, Value};
@@ -30,3 +31,4 @@ pub use references::Lookup;
 pub use section::Section;
 pub use setting::Setting;
 pub use settings::{Settings, SinkContext, SinkSettings};
+pub use value_file::reload_secret;

@@ -141,8 +141,12 @@ impl<'a> Reader<'a> {
                 return Ok(texts.map(|texts| Value::Table(names.zip(texts).collect())));
             }
             (_, DeValue::String(text)) if key.is_quoted() => {
-                let Some(text) = look_up(text, folder, self.lookup)? else { return Ok(None) };
-                text
+                let Some(found) = look_up(text, folder, self.lookup)? else { return Ok(None) };
+                if key.shape == Shape::Secret {
+                    key.parse(found.expose())?;
+                    return Ok(Some(Value::Secret(found)));
+                }
+                found.expose().to_owned()
             }
             (Shape::Integer | Shape::Size | Shape::Fraction, DeValue::Integer(number)) => {
                 read_integer(number).map_or(number.to_string(), |number| number.to_string())

@@ -5,8 +5,9 @@
 
 use std::path::Path;
 
-/// Longest file that `file:` reads: secrets and URLs are short.
-const MAX_FILE_BYTES: u64 = 64 * 1024;
+use postrider_core::Secret;
+
+use crate::value_file::read_value_file;
 
 /// Whether references are looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,15 +23,18 @@ pub enum Lookup {
 ///
 /// # Errors
 /// What is missing and what to do, for a person.
-pub(crate) fn look_up(text: &str, folder: &Path, lookup: Lookup) -> Result<Option<String>, String> {
+pub(crate) fn look_up(text: &str, folder: &Path, lookup: Lookup) -> Result<Option<Secret>, String> {
     if let Some(name) = text.strip_prefix("env:") {
-        return variable(name, lookup);
+        return Ok(variable(name, lookup)?.map(Secret::new));
     }
     match (text.strip_prefix("file:"), lookup) {
-        (None, _) => Ok(Some(text.to_owned())),
+        (None, _) => Ok(Some(Secret::new(text))),
         (Some(""), _) => Err("file: has no path; write \"file:PATH\"".to_owned()),
         (Some(_), Lookup::Leave) => Ok(None),
-        (Some(path), Lookup::Resolve) => file(&folder.join(path)).map(Some),
+        (Some(path), Lookup::Resolve) => {
+            let file = folder.join(path);
+            Ok(Some(Secret::new(read_value_file(&file)?).with_file(&file)))
+        }
     }
 }
 
@@ -56,28 +60,6 @@ fn variable(name: &str, lookup: Lookup) -> Result<Option<String>, String> {
     }
 }
 
-fn file(path: &Path) -> Result<String, String> {
-    let shown = path.display();
-    let about = |error: std::io::Error| format!("can't read {shown}: {error}");
-    let facts = std::fs::metadata(path).map_err(about)?;
-    if !facts.is_file() {
-        return Err(format!("{shown} is no file; name one that holds only the value"));
-    }
-    if facts.len() > MAX_FILE_BYTES {
-        return Err(format!(
-            "{shown} has {} bytes; {MAX_FILE_BYTES} are allowed: name a file that holds only the \
-             value",
-            facts.len()
-        ));
-    }
-    let text = std::fs::read_to_string(path).map_err(about)?;
-    let value = text.trim_end_matches(['\n', '\r']);
-    if value.is_empty() {
-        return Err(format!("{shown} is empty; put the value in it"));
-    }
-    Ok(value.to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,7 +69,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         std::fs::write(folder.path().join("secret"), "hunter2\r\n").expect("written");
         let found = look_up("file:secret", folder.path(), Lookup::Resolve);
-        assert_eq!(found, Ok(Some("hunter2".to_owned())));
+        assert_eq!(found, Ok(Some(Secret::new("hunter2"))));
     }
 
     #[test]
@@ -99,6 +81,9 @@ mod tests {
         assert!(look_up("file:.", folder.path(), Lookup::Resolve).is_err());
         assert!(look_up("env:", folder.path(), Lookup::Resolve).is_err());
         assert_eq!(look_up("env:X", folder.path(), Lookup::Leave), Ok(None));
-        assert_eq!(look_up("plain", folder.path(), Lookup::Resolve), Ok(Some("plain".to_owned())));
+        assert_eq!(
+            look_up("plain", folder.path(), Lookup::Resolve),
+            Ok(Some(Secret::new("plain")))
+        );
     }
 }

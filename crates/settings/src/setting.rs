@@ -83,17 +83,21 @@ macro_rules! conversions {
 }
 
 conversions! {
-    String: Text { Value::Text(text) => text, _ => Self::new() }
-    Secret: Secret { value => Self::new(String::from_value(value)) }
+    String: Text {
+        Value::Text(text) => text,
+        Value::Secret(secret) => secret.expose().to_owned(),
+        _ => Self::new()
+    }
+    Secret: Secret {
+        Value::Secret(secret) => secret,
+        value => Self::new(String::from_value(value))
+    }
     PathBuf: Path { Value::Path(path) => path, value => String::from_value(value).into() }
     f64: Fraction { Value::Fraction(number) => number, _ => 0.0 }
     Vec<String>: Text { value => split_at_commas(&String::from_value(value)) }
-    Vec<Secret>: Secrets {
-        Value::List(texts) => texts.into_iter().map(Secret::new).collect(),
-        _ => Self::new()
-    }
+    Vec<Secret>: Secrets { Value::List(secrets) => secrets, _ => Self::new() }
     BTreeMap<String, Secret>: SecretTable {
-        Value::Table(rows) => rows.into_iter().map(|(name, text)| (name, text.into())).collect(),
+        Value::Table(rows) => rows.into_iter().collect(),
         _ => Self::new()
     }
 }

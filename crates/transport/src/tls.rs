@@ -1,7 +1,7 @@
 //! Turns a [`TlsConfig`] into what TLS libraries take.
 //!
 //! What lives here: the trusted authorities and the client's certificate. What does not: when the
-//! files are read; each adapter decides that.
+//! files are read (`reload.rs`).
 //! Invariant: with `ca_file`, the system's authorities count only if `system_roots` is set. No
 //! error repeats the content of a file.
 

@@ -1,0 +1,45 @@
+//! The file that `file:PATH` names.
+//!
+//! What lives here: reading it. What does not: when a secret is read again (`postrider-transport`).
+//! Invariant: the file's text is never part of an error.
+
+use std::path::Path;
+
+use postrider_core::{Error, Secret};
+
+/// Longest file that `file:` reads: secrets and URLs are short.
+const MAX_FILE_BYTES: u64 = 64 * 1024;
+
+/// Replaces a secret with what its file holds now, and returns whether it changed.
+///
+/// # Errors
+/// `Transient` if the file is missing, empty or too large. The secret then keeps its text.
+pub fn reload_secret(secret: &mut Secret) -> Result<bool, Error> {
+    let Some(file) = secret.file() else { return Ok(false) };
+    let current = Secret::new(read_value_file(file).map_err(Error::transient)?).with_file(file);
+    let has_changed = current != *secret;
+    *secret = current;
+    Ok(has_changed)
+}
+
+pub(crate) fn read_value_file(path: &Path) -> Result<String, String> {
+    let shown = path.display();
+    let about = |error: std::io::Error| format!("can't read {shown}: {error}");
+    let facts = std::fs::metadata(path).map_err(about)?;
+    if !facts.is_file() {
+        return Err(format!("{shown} is no file; name one that holds only the value"));
+    }
+    if facts.len() > MAX_FILE_BYTES {
+        return Err(format!(
+            "{shown} has {} bytes; {MAX_FILE_BYTES} are allowed: name a file that holds only the \
+             value",
+            facts.len()
+        ));
+    }
+    let text = std::fs::read_to_string(path).map_err(about)?;
+    let value = text.trim_end_matches(['\n', '\r']);
+    if value.is_empty() {
+        return Err(format!("{shown} is empty; put the value in it"));
+    }
+    Ok(value.to_owned())
+}
