@@ -21,16 +21,19 @@ use crate::resolve::ResolveError;
 pub(crate) fn status_error(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Error {
     let retry_after = || retry_after(headers, now);
     let (kind, meaning) = match status.as_u16() {
-        300..=399 => (ErrorKind::Permanent, "a redirect, which is not followed; correct the url"),
+        300..=399 => (ErrorKind::Transient, "a redirect, which is not followed; check the url"),
+        400 | 406 | 412 | 414 | 415 | 422 | 451 => {
+            (ErrorKind::Permanent, "the receiver refuses the event")
+        }
         401 | 403 | 407 => (ErrorKind::Transient, "the credentials are refused"),
-        404 | 405 => (ErrorKind::Transient, "nothing takes events at this url"),
+        404 | 405 | 410 => (ErrorKind::Transient, "nothing takes events at this url"),
         408 | 425 => (ErrorKind::Transient, "the receiver asks for another attempt"),
         409 | 421 | 423 => (ErrorKind::Transient, "the receiver is in no state to take it now"),
-        410 => (ErrorKind::Permanent, "the receiver wants no more of these events"),
         413 => (ErrorKind::Permanent, "the event is too large for the receiver"),
         429 => (ErrorKind::Throttled { retry_after: retry_after() }, "the receiver asks to wait"),
         431 => (ErrorKind::Permanent, "the event's headers are too large for the receiver"),
-        400..=499 => (ErrorKind::Permanent, "the receiver refuses the event"),
+        // An unpaid account, a failed dependency, a proxy's own codes: none blames the event.
+        _ if status.is_client_error() => (ErrorKind::Transient, "the endpoint refuses requests"),
         503 => match retry_after() {
             None => (ErrorKind::Transient, "the receiver is unavailable"),
             wait => (ErrorKind::Throttled { retry_after: wait }, "the receiver is unavailable"),
@@ -119,12 +122,10 @@ mod tests {
 
     #[test]
     fn every_row_of_the_table() {
-        for status in [301, 302, 304, 307, 308] {
-            assert_eq!(answer(status, None), ErrorKind::Permanent, "{status}");
+        for status in [301, 302, 304, 307, 308, 402, 410, 411, 417, 424, 426, 428, 495, 499] {
+            assert_eq!(answer(status, None), ErrorKind::Transient, "{status}");
         }
-        for status in
-            [400, 402, 406, 410, 411, 412, 413, 414, 415, 417, 422, 424, 426, 428, 431, 451]
-        {
+        for status in [400, 406, 412, 413, 414, 415, 422, 431, 451] {
             assert_eq!(answer(status, None), ErrorKind::Permanent, "{status}");
         }
         for status in [401, 403, 404, 405, 407, 408, 409, 421, 423, 425] {

@@ -27,10 +27,10 @@ async fn error_of(config: &WebhookConfig) -> Error {
 #[tokio::test]
 async fn statuses_become_reactions_without_the_answers_body() {
     for (status, kind) in [
-        (301, ErrorKind::Permanent),
+        (301, ErrorKind::Transient),
         (400, ErrorKind::Permanent),
         (401, ErrorKind::Transient),
-        (410, ErrorKind::Permanent),
+        (410, ErrorKind::Transient),
         (422, ErrorKind::Permanent),
         (429, ErrorKind::Throttled { retry_after: Some(Duration::from_secs(7)) }),
         (500, ErrorKind::Transient),
