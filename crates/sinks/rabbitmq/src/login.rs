@@ -130,6 +130,9 @@ fn address(text: &str, number: usize, config: &Access<'_>) -> Result<Address> {
     if config.external && !encrypted {
         return Err(refused(&format!("has no TLS, but external needs it: write {encrypt}")));
     }
+    if url.vhost.is_empty() {
+        return Err(refused("has an empty virtual host; remove the last / for the default one"));
+    }
     if url.vhost.len() > 255 {
         return Err(refused("has a virtual host of more than 255 bytes"));
     }
@@ -295,5 +298,19 @@ mod tests {
         config.external = true;
         config.servers = vec![Secret::new("amqp://127.0.0.1")];
         assert!(refused(&config).contains("amqps://"));
+    }
+
+    #[test]
+    fn an_empty_virtual_host_is_refused() {
+        let config = RabbitMqConfig::new(Vec::<Secret>::new(), "e");
+        for (scheme, url) in [
+            (Scheme::Amqp, "amqp://localhost:5672"),
+            (Scheme::Stream, "rabbitmq-stream://localhost"),
+        ] {
+            let access = Access { scheme, ..config.access() };
+            let error = address(&format!("{url}/"), 1, &access).err().expect("refused");
+            assert!(error.chain().contains("remove the last /"), "{error}");
+            assert_eq!(address(url, 1, &access).expect("valid").vhost, "/");
+        }
     }
 }
