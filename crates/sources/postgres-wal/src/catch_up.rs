@@ -202,11 +202,15 @@ async fn run(
     }
     let exporter = exporter(wal, delivered).await?;
     let seam = exporter.seam().clone();
+    let borrowed = match &exporter {
+        Exporter::Main(borrowed) => Some(borrowed),
+        Exporter::Temporary { .. } => None,
+    };
     let connection = wal.store.connections().alone().await?;
     connection.allow_streaming();
     let names = wal.store.names();
     let imported = timeout(IMPORT_WITHIN, async {
-        import(&connection, &seam).await?;
+        import(&connection, &seam, borrowed).await?;
         if wanted != Wanted::Nothing {
             check_row_security(&connection, wal).await?;
         }
@@ -252,7 +256,11 @@ fn beginning(delivered: &Delivered, end: WalPlace) -> WalPlace {
 /// Begins a transaction that sees what the exporter saw; texts are as the log has them. It may
 /// last: nothing bounds it but its reader, and rows are read in the order of their index, so that
 /// the first ones come at once.
-async fn import(connection: &Connection, seam: &Seam) -> Result<()> {
+async fn import(
+    connection: &Connection,
+    seam: &Seam,
+    borrowed: Option<&Borrowed<'_>>,
+) -> Result<()> {
     let sql = format!(
         "SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
          SET datestyle = 'ISO'; SET intervalstyle = 'postgres'; SET extra_float_digits = 1; \
@@ -266,10 +274,13 @@ async fn import(connection: &Connection, seam: &Seam) -> Result<()> {
     let imported = connection.client.batch_execute(&sql).await;
     imported.map_err(|error| match error.code().map(SqlState::code) {
         // It went with the connection that held it: not found, or not there to be found.
-        Some("42704" | "22023") => Error::transient(
-            "the snapshot to read from is gone with its connection; taking another",
-        )
-        .with_source(error),
+        Some("42704" | "22023" | "55000") => {
+            if let Some(borrowed) = borrowed {
+                borrowed.discard();
+            }
+            let text = "the snapshot to read from is gone with its connection; taking another";
+            Error::transient(text).with_source(error)
+        }
         _ => failed("import the snapshot")(error),
     })
 }

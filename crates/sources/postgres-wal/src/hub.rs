@@ -66,6 +66,17 @@ pub(crate) struct Borrowed<'a> {
     pub(crate) seam: Seam,
 }
 
+impl Borrowed<'_> {
+    /// Stops lending this snapshot, because the connection that exported it has ended.
+    pub(crate) fn discard(&self) {
+        let mut state = self.hub.state();
+        if let Some(session) = state.session.as_mut().filter(|s| s.footing.session == self.session)
+        {
+            session.seam = None;
+        }
+    }
+}
+
 impl Drop for Borrowed<'_> {
     fn drop(&mut self) {
         let mut state = self.hub.state();

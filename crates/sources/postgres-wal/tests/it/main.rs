@@ -19,6 +19,7 @@ mod wal_messages;
 mod wal_mirror;
 mod wal_progress;
 mod wal_quiet;
+mod wal_recovery;
 mod wal_schedules;
 mod wal_support;
 mod wal_taker;

@@ -37,7 +37,7 @@ async fn append(cluster: &Cluster, numbers: std::ops::Range<u32>) {
 }
 
 /// A cluster and a consumer that has had `first` from the table and `0` from the log.
-async fn begun(version: Version) -> (Cluster, Taker, tokio_postgres::Client) {
+pub(crate) async fn begun(version: Version) -> (Cluster, Taker, tokio_postgres::Client) {
     let cluster = Cluster::new(version).await;
     let mut taker = Taker::new(cluster.database.url());
     let session = cluster.session().await;
