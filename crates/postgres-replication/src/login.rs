@@ -28,7 +28,8 @@ use crate::frames::{self, Broken, Frames, Message};
 /// that is idle for as long as it is used, and values are read by their text. A client that has
 /// vanished is noticed; one that only does not read for a while stays, so there is no
 /// `tcp_user_timeout`.
-const SETTINGS: &str = "-c idle_in_transaction_session_timeout=0 -c statement_timeout=0 \
+const SETTINGS: &str = "-c idle_session_timeout=0 \
+    -c idle_in_transaction_session_timeout=0 -c statement_timeout=0 \
     -c lock_timeout=0 -c client_connection_check_interval=1000 -c tcp_keepalives_idle=10 \
     -c tcp_keepalives_interval=5 -c tcp_keepalives_count=4 -c datestyle=ISO \
     -c intervalstyle=postgres -c extra_float_digits=1 -c bytea_output=hex \

@@ -91,6 +91,11 @@ impl Walsender {
             }
             identified => identified?,
         };
+        if version >= 170_000 {
+            // An exported snapshot is a long transaction. Older servers would refuse a login
+            // with this setting.
+            made.query("SET transaction_timeout = 0").await?;
+        }
         let answer = made.query("SELECT pg_catalog.pg_is_in_recovery()").await?;
         hosts.check_writable(host, cell(&answer, 0)? == "f")?;
         Ok(made)

@@ -14,6 +14,7 @@ use crate::wal_taker::*;
 
 on_both_versions! {
     a_catch_up_replaces_a_snapshot_whose_exporter_ended
+    the_servers_time_outs_end_no_connection
 }
 
 async fn a_catch_up_replaces_a_snapshot_whose_exporter_ended(version: Version) {
@@ -35,4 +36,26 @@ async fn a_catch_up_replaces_a_snapshot_whose_exporter_ended(version: Version) {
     taker.until("first", PATIENCE).await;
     cluster.append(&[("k", "second")]).await;
     taker.judge(&session).await;
+}
+
+async fn the_servers_time_outs_end_no_connection(version: Version) {
+    let cluster = Cluster::new(version).await;
+    let session = cluster.session().await;
+    cluster.append(&[("k", "first")]).await;
+    let mut settings = vec!["idle_session_timeout", "idle_in_transaction_session_timeout"];
+    settings.extend((version.major() >= 17).then_some("transaction_timeout"));
+    for setting in settings {
+        session.batch_execute(&format!("ALTER ROLE ALL SET {setting} = '1s'")).await.expect("set");
+    }
+    let mut taker = Taker::new(cluster.database.url());
+    // The first process waits with an exported snapshot, the second one without.
+    for payload in ["second", "third"] {
+        let wal = taker.wal().await;
+        sleep(Duration::from_secs(2)).await;
+        taker.streams(&session).await;
+        cluster.append(&[("k", payload)]).await;
+        taker.until(payload, PATIENCE).await;
+        assert_eq!(wal.counts().reconnects, 0, "{:?}", taker.errors);
+        taker.end();
+    }
 }
