@@ -209,7 +209,8 @@ impl Hub {
         let seat =
             Seat { id, acked, durable: None, at: None, wants: false, waits: None, left: None };
         state.seats.insert(consumer.clone(), seat);
-        let view = SeatView { consumer: consumer.clone(), id, world: state.world, told: 0 };
+        // An earlier failure may be mended by now, so the reader waits for the next attempt.
+        let view = SeatView { consumer: consumer.clone(), id, world: state.world, told: id };
         drop(state);
         self.task.notify_one();
         view

@@ -147,7 +147,7 @@ impl WalReader {
             },
         };
         if self.is_known && self.wal.options.messages.is_some() {
-            return Err(Error::permanent(format!(
+            return Err(Error::corrupt(format!(
                 "messages for {0} were lost: {gap}, and no table has them; everything up to {1} \
                  was delivered, and what was emitted between the two was not. To go on without it, \
                  run `postrider consumers remove {0}` and start with from = \"now\"",
@@ -155,7 +155,7 @@ impl WalReader {
             )));
         }
         if self.is_known && self.wal.options.recover == Recover::Halt {
-            return Err(Error::permanent(format!(
+            return Err(Error::unsupported(format!(
                 "the stream can't go on for {}: {gap}; what it has not had is still in the outbox, \
                  and recover = \"halt\" was asked for: set recover = \"auto\" in [source] and \
                  start again, to read that from the table",

@@ -85,7 +85,7 @@ impl PostgresWal {
     ///
     /// # Errors
     /// `Permanent` with the remedy for what is missing; `Transient` when the database can't be
-    /// reached, or has no room at this moment.
+    /// reached, or has no room at this moment; `Unsupported` for somebody else's slot.
     ///
     /// # Cancellation
     /// Safe: it changes nothing else.
@@ -98,7 +98,7 @@ impl PostgresWal {
             adopted.check(connections, names, self.publication()).await?;
         }
         match slot::look(connections, self.slot()).await? {
-            SlotState::Foreign(text) => return Err(Error::permanent(text)),
+            SlotState::Foreign(text) => return Err(Error::unsupported(text)),
             SlotState::Missing if !room => {
                 return Err(Error::permanent(
                     "all replication slots of the server are in use; drop one that nobody needs \

@@ -257,3 +257,13 @@ fn a_reader_whose_seat_was_taken_is_told() {
     assert_eq!(error.kind(), ErrorKind::Fenced);
     hub.state().check(&mut later).expect("in order");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_reader_waits_for_a_new_attempt() {
+    let hub = Hub::new(Some(HELD_FOR));
+    hub.close(Some(&Error::permanent("old")));
+    let mut seat = hub.sit(&consumer("one"), Lsn(0));
+    assert!(tokio::time::timeout(HELD_FOR, hub.footing(&mut seat)).await.is_err());
+    hub.close(Some(&Error::permanent("new")));
+    assert_eq!(hub.footing(&mut seat).await.expect_err("refused").to_string(), "new");
+}

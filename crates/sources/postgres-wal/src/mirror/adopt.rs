@@ -115,7 +115,7 @@ impl Mirror {
     ///
     /// # Errors
     /// Where the database knows nothing, what keeps the copy from being read: it may have what is
-    /// not to be delivered again. `Permanent` where events are lost that no table has.
+    /// not to be delivered again. `Corrupt` where events are lost that no table has.
     pub(crate) async fn consult(
         &self,
         wal: &Wal,
@@ -241,7 +241,7 @@ impl Mirror {
 
 /// Messages have no table to begin again from.
 fn lost(consumer: &ConsumerName, why: &str) -> Error {
-    Error::permanent(format!(
+    Error::corrupt(format!(
         "messages for {consumer} may be lost: the database has no checkpoint, and the copy can't \
          be taken over: {why}. To go on without them, run `postrider consumers remove {consumer}` \
          and start with from = \"now\""

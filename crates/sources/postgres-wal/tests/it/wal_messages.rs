@@ -110,7 +110,7 @@ async fn halts(sink: &mut Rider) {
             Ok(outcome) => panic!("{outcome:?}"),
         }
     };
-    assert_eq!(error.kind(), ErrorKind::Permanent);
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("postrider consumers remove"), "{error}");
 }
 

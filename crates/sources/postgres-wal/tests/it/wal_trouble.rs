@@ -73,7 +73,9 @@ async fn a_slot_that_was_advanced_is_told_or_made_up_for(version: Version) {
     let mut rider = Rider::new(cluster.wal(halting).await, "sink").await;
     let limit = BatchLimit { records: 512, bytes: 1 << 20 };
     let told = tokio::time::timeout(SOON, rider.reader.next(limit)).await.expect("in time");
-    let told = told.expect_err("a gap").chain();
+    let told = told.expect_err("a gap");
+    assert_eq!(told.kind(), ErrorKind::Unsupported);
+    let told = told.chain();
     for word in ["the slot begins at", "the checkpoint is at", "recover = \"auto\""] {
         assert!(told.contains(word), "{told}");
     }
@@ -138,6 +140,8 @@ async fn a_slot_of_another_database_is_named(version: Version) {
     append(&cluster, 1..3).await;
     let name = elsewhere.database.name();
     taker.told(&[SLOT, "it belongs to database", name, REMEDY], SOON).await;
+    let refused = taker.wal().await.ready().await.expect_err("a foreign slot");
+    assert_eq!(refused.kind(), ErrorKind::Unsupported);
     session.execute(REMEDY, &[]).await.expect("the remedy works from anywhere");
     taker.judge(&session).await;
 }
