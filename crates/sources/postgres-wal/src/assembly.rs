@@ -92,6 +92,8 @@ pub(crate) struct Assembly {
     /// The outbox's id and the limits of its columns, if it was just described. That happens
     /// before its first row and after each change of the publication.
     pub(crate) described: Option<(u32, Vec<usize>)>,
+    /// Whether the stream ended at a row that the server or this program cannot decode.
+    pub(crate) is_undecodable: bool,
 }
 
 /// Most tables whose layout is remembered; all are described again when there are more.
@@ -112,6 +114,7 @@ impl Assembly {
             end: (start, 0),
             unknown: 0,
             described: None,
+            is_undecodable: false,
         }
     }
 
@@ -154,7 +157,7 @@ impl Assembly {
     }
 
     fn describe(&mut self, relation: &Relation) -> Result<()> {
-        let layout = self.wanted.layout(relation)?;
+        let layout = self.wanted.layout(relation).inspect_err(|_| self.is_undecodable = true)?;
         if let Some(layout) = &layout {
             let limits = (0..relation.columns.len()).map(|index| layout.column_limit(index));
             self.described = Some((relation.id, limits.collect()));

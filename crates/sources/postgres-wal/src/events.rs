@@ -63,8 +63,8 @@ impl Layout {
         for (name, role) in ROLES {
             if !roles.contains(&Some(role)) {
                 return Err(Error::permanent(format!(
-                    "the publication shows the outbox without its column {name}; publish the whole \
-                     table, without a list of columns"
+                    "the log shows the outbox without its column {name}; the table or the \
+                     publication lacked it when the row was written"
                 )));
             }
         }

@@ -27,10 +27,12 @@ use crate::vigil::{self, SILENCE};
 use bases::{Bases, Seen, seen};
 use gathering::Gathering;
 use slots::{Past, find_slot, passing, process};
+use undecodable::{Failures, is_decoding_error};
 
 mod bases;
 mod gathering;
 mod slots;
+mod undecodable;
 
 /// A chunk is handed on when it has this many bytes, or nothing more is there at the moment.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -63,8 +65,10 @@ const ASK_AFTER: Duration = Duration::from_secs(2);
 /// Serves readers for ever; ends with the task.
 pub(crate) async fn serve(wal: Arc<Wal>, mirror: Option<Arc<Mirror>>) {
     let mut backoff = BACKOFF;
-    let mut past = Past { remake: false, reader: None };
+    let mut past = Past::default();
     loop {
+        // Another relay may replace the slot while this one stands by.
+        past.remake &= wal.hub.is_wanted();
         wal.hub.until_wanted().await;
         let began = Instant::now();
         match session(&wal, mirror.as_deref(), &mut past, &mut backoff).await {
@@ -166,15 +170,30 @@ async fn session(
         gathering: Gathering::new(Instant::now()),
     };
     let outcome = stream.run(&mut walsender, backoff).await;
-    let outcome = outcome.map_err(|error| passing(&wal.options.slot, error));
-    if let Err(error) = &outcome {
-        let is_whole = is_publication_missing(error);
-        past.remake = is_whole && stream.wal.publication().check().await.is_ok();
-    }
+    let undecodable_at = stream.assembly.is_undecodable.then(|| stream.assembly.end());
+    let mapping = stream.bases.mapping.take();
     drop(stream);
-    let flushed = wal.hub.acknowledged();
-    let _ = timeout(FAREWELL, walsender.finish(flushed)).await;
-    outcome
+    let _ = timeout(FAREWELL, walsender.finish(wal.hub.acknowledged())).await;
+    record_outcome(wal, past, outcome, undecodable_at, mapping.as_deref()).await
+}
+
+/// Decides from a stream's outcome whether the next session replaces the slot.
+async fn record_outcome(
+    wal: &Wal,
+    past: &mut Past,
+    outcome: Result<()>,
+    undecodable_at: Option<(Lsn, u32)>,
+    mapping: Option<&str>,
+) -> Result<()> {
+    if undecodable_at.is_none() {
+        past.failures = Failures::default();
+    }
+    let Err(error) = outcome else { return Ok(()) };
+    if let Some(end) = undecodable_at {
+        return Err(past.record_undecodable(wal, end, mapping, error).await);
+    }
+    past.remake = is_publication_missing(&error) && wal.publication().check().await.is_ok();
+    Err(passing(&wal.options.slot, error))
 }
 
 /// Waits until somebody wants the stream, or nobody is there who could.
@@ -347,7 +366,8 @@ impl<'a> Stream<'a> {
                 }
                 () = self.gathering.rested(), if rests => {}
                 frame = walsender.next(), if room && !rests => {
-                    self.take(walsender, frame?).await?;
+                    let frame = self.check_decoding(frame)?;
+                    self.take(walsender, frame).await?;
                 }
             }
         }
@@ -356,7 +376,7 @@ impl<'a> Stream<'a> {
     /// Takes what has arrived already and hands it on; whether there was any event.
     async fn drain(&mut self, walsender: &mut Walsender) -> Result<bool> {
         while self.assembly.bytes() < CHUNK_BYTES {
-            let Some(frame) = walsender.buffered()? else { break };
+            let Some(frame) = self.check_decoding(walsender.buffered())? else { break };
             self.take(walsender, frame).await?;
         }
         if self.assembly.is_empty() {
@@ -365,6 +385,11 @@ impl<'a> Stream<'a> {
         self.push();
         self.events = true;
         Ok(true)
+    }
+
+    /// Notes if the server failed to decode its log. Errors of other connections must not count.
+    fn check_decoding<T>(&mut self, received: Result<T>) -> Result<T> {
+        received.inspect_err(|error| self.assembly.is_undecodable = is_decoding_error(error))
     }
 
     fn push(&mut self) {

@@ -57,7 +57,7 @@ pub(super) fn ask(wal: &Wal) -> BoxFuture<'_, Result<Seen>> {
 pub(super) struct Bases {
     publication: String,
     /// By which an adopted table's rows are read.
-    mapping: Option<String>,
+    pub(super) mapping: Option<String>,
     /// Whether events have come that no offered base covers.
     pub(super) news: bool,
     failed_bases: u32,

@@ -11,16 +11,45 @@ use postrider_postgres_connect::error::code_of;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
 use tokio::time::timeout;
 
+use super::undecodable::{Failures, Remedy, choose_remedy};
 use crate::shared::Wal;
 use crate::slot::{self, SlotState};
 use crate::vigil::{self, SILENCE};
 
 /// What one session leaves to the next.
+#[derive(Default)]
 pub(super) struct Past {
-    /// The slot can't be read although all is in order: it is older than its publication.
+    /// The slot can't be read: it is older than its publication, or its log can't be decoded.
     pub(super) remake: bool,
     /// The server's process that read the slot for this one, and may not know that it is left.
     pub(super) reader: Option<i32>,
+    pub(super) failures: Failures,
+}
+
+impl Past {
+    /// Records that the log after `end` could not be decoded, and returns the readers' error.
+    pub(super) async fn record_undecodable(
+        &mut self,
+        wal: &Wal,
+        end: (Lsn, u32),
+        mapping: Option<&str>,
+        cause: Error,
+    ) -> Error {
+        if !self.failures.record(end) {
+            return Error::transient(cause.chain());
+        }
+        let remedy = match choose_remedy(wal, mapping).await {
+            Ok(remedy) => remedy,
+            Err(error) => return error,
+        };
+        let error = remedy.explain(&wal.options.slot, cause);
+        self.remake = matches!(remedy, Remedy::ReplaceSlot);
+        if self.remake {
+            // A reader that is backing off would miss this error.
+            tracing::warn!(position = %end.0, error = error.chain(), "the log cannot be decoded");
+        }
+        error
+    }
 }
 
 /// The server's process on the other end.
@@ -63,7 +92,7 @@ pub(super) async fn find_slot(
             return Ok((confirmed, None));
         }
         SlotState::Ready { .. } => {
-            tracing::warn!(slot, "the slot is older than its publication; making it anew");
+            tracing::warn!(slot, "the slot cannot be read; making it anew");
             let dropped = slot::drop_slot(connections, slot).await;
             dropped.map_err(|error| passing(slot, error))?;
         }

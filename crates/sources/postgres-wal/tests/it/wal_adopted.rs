@@ -28,6 +28,7 @@ on_both_versions! {
     a_renamed_column_is_named_and_nothing_is_lost
     a_changed_mapping_counts_for_what_comes_next
     what_can_not_be_read_from_the_log_is_refused_with_the_remedy
+    an_undecodable_slot_is_replaced_unless_rows_are_deleted
 }
 
 /// Debezium's columns, and a number that its event router does not need.
@@ -521,4 +522,32 @@ async fn what_can_not_be_read_from_the_log_is_refused_with_the_remedy(version: V
     refused(&["without its column \"made\"", "generated"]).await;
     run(&session, COLUMNS).await;
     wal.ready().await.expect("all is there");
+}
+
+/// A type whose output fails stands in for a value that is too large to send.
+async fn an_undecodable_slot_is_replaced_unless_rows_are_deleted(version: Version) {
+    let (cluster, session) = adopted(version, COLUMNS).await;
+    let column = "CREATE TYPE broken;
+        CREATE FUNCTION broken_in(cstring) RETURNS broken STRICT LANGUAGE internal AS 'int4in';
+        CREATE FUNCTION broken_out(broken) RETURNS cstring STRICT LANGUAGE internal AS 'enum_out';
+        CREATE TYPE broken (INPUT = broken_in, OUTPUT = broken_out, LIKE = integer);
+        ALTER TABLE app.outboxevent ADD unmapped broken";
+    run(&session, column).await;
+    let insert_broken = |payload: &str| {
+        format!(
+            "INSERT INTO app.outboxevent (aggregatetype, aggregateid, type, payload, unmapped)
+             VALUES ('order', 'k', 'T', '{payload}', '1')"
+        )
+    };
+    let mut rider = streamed(&cluster, &session).await;
+    run(&session, &insert_broken("1")).await;
+    let had = told(&mut rider, &["may have deleted rows", "pg_drop_replication_slot"]).await;
+    assert!(had.is_empty(), "{had:?}");
+    drop_slot(&session).await;
+    assert_eq!(rider.take(1).await, ["1"]);
+    run(&session, &COLUMNS.replace("true", "true, mapping => '{\"delete\": true}'")).await;
+    run(&session, &insert_broken("2")).await;
+    assert_eq!(rider.take(1).await, ["2"], "without a person");
+    run(&session, &passing("3")).await;
+    assert_eq!(rider.take(1).await, ["3"], "the new slot is read");
 }

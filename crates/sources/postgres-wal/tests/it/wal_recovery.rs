@@ -11,10 +11,12 @@ use tokio::time::{Instant, sleep};
 use crate::support::*;
 use crate::wal_support::*;
 use crate::wal_taker::*;
+use crate::wal_trouble::begun;
 
 on_both_versions! {
     a_catch_up_replaces_a_snapshot_whose_exporter_ended
     the_servers_time_outs_end_no_connection
+    rows_written_under_a_broken_publication_come_from_the_table
 }
 
 async fn a_catch_up_replaces_a_snapshot_whose_exporter_ended(version: Version) {
@@ -58,4 +60,23 @@ async fn the_servers_time_outs_end_no_connection(version: Version) {
         assert_eq!(wal.counts().reconnects, 0, "{:?}", taker.errors);
         taker.end();
     }
+}
+
+/// The relay cannot decode the first row, and the server cannot decode the second one.
+async fn rows_written_under_a_broken_publication_come_from_the_table(version: Version) {
+    let (cluster, mut taker, session) = begun(version).await;
+    let publish = "ALTER PUBLICATION postrider_outbox SET TABLE ONLY postrider.outbox";
+    for limit in ["(xid, seq)", "WHERE (1 / (seq - seq) = 1)"] {
+        taker.end();
+        session.batch_execute(&format!("{publish} {limit}")).await.expect("limit");
+        cluster.append(&[("k", limit)]).await;
+        session.batch_execute(publish).await.expect("restore");
+        taker.until(limit, PATIENCE).await;
+        // The first catch-up does not see this one.
+        let later = format!("after {limit}");
+        cluster.append(&[("k", &later)]).await;
+        taker.until(&later, PATIENCE).await;
+        taker.streams(&session).await;
+    }
+    taker.judge(&session).await;
 }

@@ -1,0 +1,116 @@
+//! Gets past a part of the log that can never be decoded.
+//!
+//! What lives here: which failures count, and whether the table can replace the slot. What does
+//! not: replacing it (`slots.rs`), and the catch-up that follows.
+//! Invariant: a slot is kept if the application may delete rows, which only the log then has.
+
+use postrider_core::{Error, ErrorKind, Result};
+use postrider_postgres_connect::error::code_of;
+use postrider_postgres_replication::Lsn;
+
+use crate::Recover;
+use crate::shared::Wal;
+
+/// So many streams in a row must fail without progress. A single failure can be an accident.
+const MAX_FAILURES: u32 = 3;
+
+/// Returns whether the content of the log can have caused this error of a stream.
+pub(super) fn is_decoding_error(error: &Error) -> bool {
+    match code_of(error) {
+        // A value is too large to send, or a file of the log is missing.
+        Some(code) => matches!(code, "XX000" | "58P01") || code.starts_with("54"),
+        // The server refused a value. Such errors carry no details, and so no code.
+        None => error.kind() == ErrorKind::Permanent,
+    }
+}
+
+/// Counts the streams that failed without getting further than an earlier one.
+#[derive(Default)]
+pub(super) struct Failures {
+    furthest: (Lsn, u32),
+    count: u32,
+}
+
+impl Failures {
+    /// Records a failure after `end`, and returns whether the stream is stuck.
+    pub(super) fn record(&mut self, end: (Lsn, u32)) -> bool {
+        if end > self.furthest {
+            *self = Self { furthest: end, count: 0 };
+        }
+        self.count = self.count.saturating_add(1);
+        self.count >= MAX_FAILURES
+    }
+}
+
+/// What to do about a stuck stream.
+pub(super) enum Remedy {
+    /// Replace the slot, so that every consumer catches up from the table.
+    ReplaceSlot,
+    /// The mapping is the cause. The log can be read with another one.
+    AwaitMapping,
+    /// A person must decide, for this reason.
+    Ask(&'static str),
+}
+
+/// Chooses the remedy. `mapping` is the version that the stream used for an adopted table.
+pub(super) async fn choose_remedy(wal: &Wal, mapping: Option<&str>) -> Result<Remedy> {
+    if wal.options.messages.is_some() {
+        return Ok(Remedy::Ask("no table has its messages"));
+    }
+    if let Some(adopted) = wal.adopted().await? {
+        let publication = &wal.options.publication;
+        let fits = adopted.check(wal.store.connections(), wal.store.names(), publication).await;
+        if fits.is_err() || mapping != Some(adopted.version.as_str()) {
+            return Ok(Remedy::AwaitMapping);
+        }
+        if !adopted.keeps_rows() {
+            return Ok(Remedy::Ask("the application may have deleted rows that only the log has"));
+        }
+    }
+    Ok(match wal.options.recover {
+        Recover::Auto => Remedy::ReplaceSlot,
+        Recover::Halt => Remedy::Ask("recover = \"halt\" is set"),
+    })
+}
+
+impl Remedy {
+    /// Returns the error for the readers.
+    pub(super) fn explain(&self, slot: &str, cause: Error) -> Error {
+        let next = match self {
+            Self::AwaitMapping => return Error::transient(cause.chain()),
+            Self::ReplaceSlot => "replacing it and reading the rows that the table has".to_owned(),
+            Self::Ask(reason) => format!(
+                "it is kept because {reason}; to give up its unread part, run SELECT \
+                 pg_drop_replication_slot('{slot}')"
+            ),
+        };
+        Error::transient(format!("replication slot {slot} keeps failing at one position; {next}"))
+            .with_source(cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_postgres_connect::error::{ServerError, compose};
+
+    use super::*;
+
+    #[test]
+    fn a_stream_that_gets_further_is_not_stuck() {
+        let mut failures = Failures::default();
+        let stuck = [8, 8, 16, 24, 16, 24].map(|lsn| failures.record((Lsn(lsn), 0)));
+        assert_eq!(stuck, [false, false, false, false, false, true]);
+    }
+
+    #[test]
+    fn outages_and_missing_rights_are_no_decoding_errors() {
+        let counts = |code: &str| {
+            let message = "no".to_owned();
+            let server = ServerError { code: code.to_owned(), message, detail: None, hint: None };
+            is_decoding_error(&compose("read the log", code, "no", None).with_source(server))
+        };
+        assert_eq!(["XX000", "54000", "58P01"].map(counts), [true; 3]);
+        assert_eq!(["57P01", "53100", "53200", "42501", "08006"].map(counts), [false; 5]);
+        assert!(!is_decoding_error(&Error::transient("the connection failed")));
+    }
+}
