@@ -770,6 +770,7 @@ fn a_catch_up_that_waits_for_a_writer_says_so() {
         let relay = shop.home.start(&["run"]);
         let told = relay.line_with("a catch-up waits for the transactions that were writing");
         assert!(told.contains("the oldest is that of process"), "{told}");
+        assert!(told.contains("reading the source failed"), "the relay must know: {told}");
         let end = "select pg_terminate_backend(pid) from pg_stat_activity
             where application_name = 'writer'";
         shop.database.psql(end).expect("ended");

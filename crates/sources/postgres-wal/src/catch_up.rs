@@ -37,9 +37,6 @@ const PAGE_BYTES: usize = 1024 * 1024;
 /// Longest wait for the server to take the snapshot over.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
 
-/// A wait is told of again after so many looks.
-const TOLD_EVERY: u32 = 12;
-
 /// A row that the consumer has not had.
 pub(crate) struct Missed {
     pub(crate) place: WalPlace,
@@ -50,6 +47,8 @@ pub(crate) struct Missed {
 
 /// What a catch-up hands on, in this order.
 pub(crate) enum Page {
+    /// Why there is no snapshot yet. The catch-up continues.
+    Waiting(Error),
     /// The snapshot that is read, and where the stream goes on; the place before the first row.
     Begun(Base, WalPlace),
     Rows(Vec<Missed>),
@@ -114,7 +113,11 @@ impl Exporter<'_> {
     }
 }
 
-async fn exporter<'a>(wal: &'a Wal, delivered: &Delivered) -> Result<Exporter<'a>> {
+async fn exporter<'a>(
+    wal: &'a Wal,
+    delivered: &Delivered,
+    pages: &mpsc::Sender<Result<Page>>,
+) -> Result<Exporter<'a>> {
     let stands = delivered.place.map(|place| place.lsn);
     if let Some(borrowed) = wal.hub.borrow_seam()
         // Otherwise that snapshot was read to its end already, and something came after it.
@@ -127,28 +130,33 @@ async fn exporter<'a>(wal: &'a Wal, delivered: &Delivered) -> Result<Exporter<'a
         // Only so that two of them differ.
         uuid::Uuid::new_v4().as_fields().0
     });
-    let seam = temporary(wal, &mut walsender, &name).await?;
+    let seam = temporary(wal, &mut walsender, &name, pages).await?;
     Ok(Exporter::Temporary { _walsender: Box::new(walsender), seam })
 }
 
 /// Makes a slot for its snapshot alone, which waits for every transaction that writes.
-async fn temporary(wal: &Wal, walsender: &mut Walsender, name: &str) -> Result<Seam> {
+async fn temporary(
+    wal: &Wal,
+    walsender: &mut Walsender,
+    name: &str,
+    pages: &mpsc::Sender<Result<Page>>,
+) -> Result<Seam> {
     let pid = i32::try_from(walsender.pid()).unwrap_or_default();
     let making = walsender.create_slot(name, SlotKind::Temporary);
     let mut making = pin!(vigil::over(wal, pid, making));
-    let mut waits = 0u32;
     loop {
         if let Ok(made) = timeout(vigil::SILENCE, &mut making).await {
             return made;
         }
-        if waits.is_multiple_of(TOLD_EVERY) {
+        // The reader backs off after each notice, so they must not pile up.
+        if pages.capacity() == pages.max_capacity() {
             // Without it the sentence still says what is the matter.
             let who = vigil::oldest_writer(wal.store.connections()).await.unwrap_or_default();
-            tracing::warn!(
+            let notice = Error::transient(format!(
                 "a catch-up waits for the transactions that were writing when it began{who}"
-            );
+            ));
+            let _ = pages.try_send(Ok(Page::Waiting(notice)));
         }
-        waits = waits.wrapping_add(1);
     }
 }
 
@@ -200,7 +208,7 @@ async fn run(
         // A tick of this cluster tells which rows came with the dump.
         wal.store.tick().await?;
     }
-    let exporter = exporter(wal, delivered).await?;
+    let exporter = exporter(wal, delivered, pages).await?;
     let seam = exporter.seam().clone();
     let borrowed = match &exporter {
         Exporter::Main(borrowed) => Some(borrowed),

@@ -207,6 +207,7 @@ impl WalReader {
                     self.mode = Mode::Deciding;
                     return Err(error);
                 }
+                Ok(Page::Waiting(notice)) => return Err(notice),
                 Ok(Page::Begun(base, place)) => {
                     let Base { system, timeline, lsn, .. } = base;
                     *end = Some(WalPlace { system, timeline, lsn, ordinal: 0 });

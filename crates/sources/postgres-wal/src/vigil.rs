@@ -99,12 +99,13 @@ pub(crate) async fn end_reader(connections: &Connections, slot: &str, pid: i32) 
 
 /// Says which transaction that writes is the oldest, for a sentence that ends there.
 pub(crate) async fn oldest_writer(connections: &Connections) -> Result<String> {
-    let sql =
-        "SELECT format('; the oldest is that of process %s, begun at %s', a.pid, a.xact_start)
+    // Ordered by transaction id: the start time of another role's transaction is hidden.
+    let sql = "SELECT format('; the oldest is that of process %s in database %s%s', a.pid,
+            a.datname, ', begun at ' || a.xact_start), age(a.backend_xid)
         FROM pg_stat_activity AS a WHERE a.backend_xid IS NOT NULL
-        UNION ALL SELECT format('; one is prepared: %s, at %s', p.gid, p.prepared)
-        FROM pg_prepared_xacts AS p LIMIT 1";
-    let sql = format!("SELECT * FROM ({sql}) AS w");
-    let rows = connections.query("look for open transactions", &sql, &[]).await?;
+        UNION ALL SELECT format('; the oldest was prepared as %L in database %s at %s', p.gid,
+            p.database, p.prepared), age(p.transaction)
+        FROM pg_prepared_xacts AS p ORDER BY 2 DESC LIMIT 1";
+    let rows = connections.query("look for open transactions", sql, &[]).await?;
     rows.first().map_or_else(|| Ok(String::new()), |row| row.cell(0))
 }

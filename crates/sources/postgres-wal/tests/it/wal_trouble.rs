@@ -238,7 +238,8 @@ async fn a_transaction_that_keeps_the_slot_from_being_made_is_named(version: Ver
     let open = session.transaction().await.expect("begin");
     open.execute("SELECT postrider.append('k', 't', 'T', '0'::bytea)", &[]).await.expect("append");
     let mut taker = Taker::new(cluster.database.url());
-    taker.told(&[SLOT, "is being made", &pid.to_string()], SOON).await;
+    let writer = format!("process {pid} in database {}", cluster.database.name());
+    taker.told(&[SLOT, "is being made", &writer], SOON).await;
     open.commit().await.expect("commit");
     taker.judge(&session).await;
 }
