@@ -88,6 +88,8 @@ pub(super) async fn find_slot(
             if let Some(reader) = reader.filter(|reader| past.reader == Some(*reader)) {
                 tracing::info!(slot, reader, "closing the previous connection: it was lost");
                 vigil::end_reader(connections, slot, reader).await?;
+                // A stopped process keeps the signal until it runs again, so once is enough.
+                past.reader = None;
             }
             return Ok((confirmed, None));
         }
