@@ -51,7 +51,7 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// Readers may be gone for so long before the slot is given back: one of them may begin anew.
 const LINGER: Duration = Duration::from_millis(200);
 /// How long the server's farewell is waited for.
-const FAREWELL: Duration = Duration::from_secs(1);
+pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
 
 /// Longest wait for a slot that another one reads: its reader may end at any moment.
 const BUSY_WAIT: Duration = Duration::from_millis(250);

@@ -5,6 +5,7 @@
 //! Invariant: a checkpoint and what it says of transactions are written in one statement.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
@@ -12,9 +13,14 @@ use postrider_core::{
     PartitionId, Position, Pruned, RelayStore, Result, Retention, RetentionPolicy, Successor,
     Tally,
 };
+use tokio::time::{sleep, timeout};
 
 use crate::position::WalPlace;
+use crate::session::FAREWELL;
 use crate::{PostgresWal, checkpoints};
+
+/// How long a cancelled task may take to drop its reader.
+const READERS_END_WITHIN: Duration = Duration::from_millis(20);
 
 impl PostgresWal {
     /// Returns the store for a relay that reads this source: the log's checkpoints and retention,
@@ -79,6 +85,15 @@ impl Checkpoints for PostgresWal {
     async fn flush(&self) {
         if let Some(mirror) = &self.mirror {
             mirror.finish(&self.wal).await;
+        }
+        let hub = &self.wal.hub;
+        if hub.is_wanted() {
+            sleep(READERS_END_WITHIN).await;
+        }
+        // Readers remain if another lease is released, such as that of retention.
+        if !hub.is_wanted() {
+            // The next holder needs the slot. If the server is slow, that holder retries.
+            let _ = timeout(FAREWELL, hub.end_stream()).await;
         }
     }
 

@@ -153,6 +153,21 @@ impl Hub {
         may
     }
 
+    /// Ends the stream, if there is one, and waits until its session is closed.
+    pub(crate) async fn end_stream(&self) {
+        let number = {
+            let mut state = self.state();
+            let Some(session) = state.session.as_mut().filter(|s| s.streaming) else { return };
+            session.rewind = true;
+            session.footing.session
+        };
+        self.task.notify_one();
+        self.until(|state| {
+            state.session.as_ref().is_none_or(|s| s.footing.session != number).then_some(())
+        })
+        .await;
+    }
+
     /// Whether the session has to begin again for a reader that was left behind.
     pub(crate) fn is_rewound(&self) -> bool {
         self.state().session.as_ref().is_none_or(|session| session.rewind)

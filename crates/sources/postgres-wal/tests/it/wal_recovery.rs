@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use postrider_core::Checkpoints;
 use postrider_servers::postgres::Version;
 use tokio::time::{Instant, sleep};
 
@@ -17,6 +18,7 @@ on_both_versions! {
     a_catch_up_replaces_a_snapshot_whose_exporter_ended
     the_servers_time_outs_end_no_connection
     rows_written_under_a_broken_publication_come_from_the_table
+    the_slot_is_free_before_the_lease_is_released
 }
 
 async fn a_catch_up_replaces_a_snapshot_whose_exporter_ended(version: Version) {
@@ -79,4 +81,12 @@ async fn rows_written_under_a_broken_publication_come_from_the_table(version: Ve
         taker.streams(&session).await;
     }
     taker.judge(&session).await;
+}
+
+async fn the_slot_is_free_before_the_lease_is_released(version: Version) {
+    let (_cluster, mut taker, session) = begun(version).await;
+    let wal = taker.wal().await;
+    taker.end();
+    wal.flush().await;
+    assert!(!one::<bool>(&session, "SELECT bool_or(active) FROM pg_replication_slots").await);
 }
