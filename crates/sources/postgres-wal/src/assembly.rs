@@ -141,19 +141,27 @@ impl Assembly {
             Message::Logical { lsn, prefix, content, oversize, .. } if self.wanted.has(&prefix) => {
                 self.emitted(lsn, &content, oversize)?;
             }
-            Message::Unknown(tag) => {
-                self.unknown += 1;
-                if self.unknown == 1 {
-                    tracing::warn!(
-                        tag,
-                        "the server sends a kind of message that this program does not know; \
-                         skipped"
-                    );
-                }
-            }
+            Message::Unknown(tag) => self.skip(tag),
+            // Some servers send it in protocol 1 too, for a transaction that they never sent.
+            Message::StreamAbort { .. } => self.skip(b'A'),
+            Message::StreamStart { .. } => self.skip(b'S'),
+            Message::StreamStop => self.skip(b'E'),
+            Message::StreamCommit { .. } => self.skip(b'c'),
+            Message::TwoPhase(tag) => self.skip(tag),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Counts a message that protocol 1 does not have, and logs the first one.
+    fn skip(&mut self, tag: u8) {
+        self.unknown += 1;
+        if self.unknown == 1 {
+            tracing::warn!(
+                tag,
+                "the server sends a kind of message that this program does not know; skipped"
+            );
+        }
     }
 
     fn describe(&mut self, relation: &Relation) -> Result<()> {
@@ -245,4 +253,18 @@ impl Assembly {
 fn next(ordinal: u32) -> Result<u32> {
     let next = ordinal.checked_add(1);
     next.ok_or_else(|| Error::corrupt("a transaction has more rows than PostgreSQL allows"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_of_later_protocols_are_counted() {
+        let mut assembly = Assembly::new(Wanted::Messages("p".to_owned()), 7, 1, Lsn(8));
+        for message in [&b"A\0\0\0\x01\0\0\0\x02"[..], b"E", b"P", b"?"] {
+            assembly.message(Bytes::from_static(message)).unwrap();
+        }
+        assert_eq!((assembly.unknown, assembly.end()), (4, (Lsn(8), 0)));
+    }
 }
