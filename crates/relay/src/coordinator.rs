@@ -67,6 +67,8 @@ pub(crate) struct Coordinator {
     members: Vec<RelayId>,
     partitions: Vec<PartitionId>,
     joined_at: Option<Duration>,
+    /// When the last `join` was answered. An earlier heartbeat may list a relay that has left.
+    members_read_at: Duration,
     listed_at: Duration,
     /// Partitions whose lease was lost just now, and when to ask for them again.
     resting: HashMap<PartitionId, Duration>,
@@ -95,6 +97,7 @@ impl Coordinator {
             members: Vec::new(),
             partitions: Vec::new(),
             joined_at: None,
+            members_read_at: Duration::ZERO,
             listed_at: Duration::ZERO,
             resting: HashMap::new(),
             retry: Retry::new("database access", Backoff::fixed(HOLDING_POLL)),
@@ -207,7 +210,7 @@ impl Coordinator {
 
     /// The live relays as the keeper has heard, if that was lately and this one is among them.
     fn heard(&self, now: Duration) -> Option<Vec<RelayId>> {
-        let relays = self.news.get(now)?.relays;
+        let relays = self.news.get_since(self.members_read_at, now)?.relays;
         relays.contains(&self.options.relay).then_some(relays)
     }
 
@@ -215,6 +218,7 @@ impl Coordinator {
         let options = &self.options;
         let members =
             self.store.leases.join(&options.group, &options.relay, options.lease_ttl).await?;
+        self.members_read_at = self.clock.elapsed();
         self.meet(members, now).await
     }
 

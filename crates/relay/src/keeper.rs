@@ -46,8 +46,14 @@ impl LatestNews {
 
     /// What was told, if it is fresh.
     pub(crate) fn get(&self, now: Duration) -> Option<News> {
+        self.get_since(Duration::ZERO, now)
+    }
+
+    /// Returns the news if it is fresh and its heartbeat was sent at `since` or later.
+    pub(crate) fn get_since(&self, since: Duration, now: Duration) -> Option<News> {
         let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = |(at, _): &&(Duration, News)| now.saturating_sub(*at) <= self.fresh_for;
+        let fresh =
+            |(at, _): &&(Duration, News)| *at >= since && now.saturating_sub(*at) <= self.fresh_for;
         told.as_ref().filter(fresh).map(|(_, news)| news.clone())
     }
 }

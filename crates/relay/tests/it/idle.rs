@@ -178,3 +178,21 @@ async fn a_relay_at_rest_hears_of_others_that_come_and_go() {
     assert!(took <= Duration::from_millis(500), "a planned hand-over, not {took:?}");
     first.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn leases_move_once_in_a_rolling_restart() {
+    let world = World::new(8);
+    let (stays, calls) = counted(&world, "stays");
+    tokio::time::sleep(Duration::from_millis(1_010)).await;
+    let take_releases = || calls.lock().expect("no test panicked").remove("release");
+    for name in ["a", "z", "b"] {
+        let (other, _) = counted(&world, name);
+        tokio::time::sleep(Duration::from_millis(5_203)).await;
+        assert_eq!(take_releases(), Some(4), "{name} joined");
+        other.stop().await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(take_releases(), None, "{name} left");
+        assert_eq!(stays.status.snapshot().partitions.len(), 8);
+    }
+    stays.stop().await;
+}
