@@ -1,10 +1,11 @@
-//! Whether a sink as a whole is well: the circuit.
+//! Whether a sink is well in one partition: the circuit. `outage.rs` joins the partitions.
 //!
 //! What lives here: telling an outage of the sink from the trouble of some events or of one of its
 //! destinations, as pure state. What does not: waiting, and an event's reaction (`retry` in core).
 //! Invariant: with the circuit closed the sink is called freely; while it is open, at most one call
-//! is under way, and no event's attempts are used up. A destination that is missing never opens it
-//! twice for the same events: what failed before and after a success is no sign of an outage.
+//! is under way beside probes, and no event's attempts are used up. A destination that is missing
+//! never opens it twice for the same events: what failed before and after a success is no sign of
+//! an outage.
 //!
 //! ```text
 //! Closed ── 3 keys fail first, and none gets through ──▶ Open(until) ── time ──▶ one call ──▶ ok:
@@ -48,6 +49,8 @@ pub(crate) struct Health {
     open_until: Duration,
     /// When events that were not tried yet may be.
     untried_from: Duration,
+    /// The sink asked for the wait until `open_until`.
+    asked: bool,
     /// The one call of an open circuit is under way.
     trying: bool,
     told: bool,
@@ -168,6 +171,7 @@ impl Health {
             // Full jitter may give next to nothing; an open circuit waits at least a little.
             let wait = wait.max(policy.base_delay / 2);
             self.open_until = now + wait;
+            self.asked = asked;
             let untried = if asked { wait } else { wait.min(LONGEST_WAIT_UNTRIED) };
             self.untried_from = now + untried;
         }
@@ -190,6 +194,11 @@ impl Health {
 
     pub(crate) fn is_open(&self) -> bool {
         self.open_failures > 0
+    }
+
+    /// Returns whether the sink has asked this partition to send nothing at `now`.
+    pub(crate) fn is_paused(&self, now: Duration) -> bool {
+        self.is_open() && self.asked && now < self.open_until
     }
 
     /// Whether there is an outage that was told.

@@ -6,6 +6,7 @@
 //! that fail and lanes that do not are never in one call.
 
 use std::collections::{HashSet, VecDeque};
+use std::time::Duration;
 
 use hashbrown::HashTable;
 use postrider_core::{Capabilities, Chain, DeadLetterId, Entry, Key};
@@ -78,7 +79,7 @@ struct Lane {
 /// Failures of a lane's head.
 #[derive(Debug, Default)]
 pub(crate) struct Tries {
-    /// All of them: they lengthen the wait.
+    /// All of them, except early retries such as probes. They lengthen the wait.
     pub(crate) all: u32,
     /// Those while the sink took other events: they use up the event's attempts.
     pub(crate) counted: u32,
@@ -88,6 +89,10 @@ pub(crate) struct Tries {
     pub(crate) began: Option<u64>,
     /// Whether the sink said for how long to wait.
     pub(crate) asked: bool,
+    /// When the head last failed.
+    pub(crate) failed_at: Duration,
+    /// When its backoff ends.
+    pub(crate) retry_at: Duration,
     /// The last error, for a letter.
     pub(crate) reason: String,
 }
@@ -325,6 +330,28 @@ impl Lanes {
         let waits = |lane: &Lane| lane.state == State::Waiting && wanted(&lane.tries);
         let found = self.lanes.iter().filter(|(_, lane)| waits(lane));
         for lane in found.map(|(id, _)| LaneId(id)).collect::<Vec<_>>() {
+            self.make_ready(lane);
+        }
+    }
+
+    /// Lists the waiting lanes with the time of their last failure, unless the sink set their wait.
+    fn list_backoffs(&self) -> impl Iterator<Item = (Duration, LaneId)> {
+        self.lanes
+            .iter()
+            .filter(|(_, lane)| lane.state == State::Waiting && !lane.tries.asked)
+            .map(|(id, lane)| (lane.tries.failed_at, LaneId(id)))
+    }
+
+    /// Returns whether a probe could carry a lane that has failed before.
+    pub(crate) fn can_retry_early(&self) -> bool {
+        self.has_ready(Turn::Again) || self.list_backoffs().next().is_some()
+    }
+
+    /// Ends the backoff of the `count` lanes whose last failure is the oldest.
+    pub(crate) fn make_longest_waiting_ready(&mut self, count: usize) {
+        let mut lanes: Vec<_> = self.list_backoffs().collect();
+        lanes.sort_unstable();
+        for (_, lane) in lanes.into_iter().take(count) {
             self.make_ready(lane);
         }
     }

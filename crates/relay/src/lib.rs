@@ -19,6 +19,7 @@ mod lanes;
 mod log_limit;
 mod metrics;
 mod options;
+mod outage;
 mod overdraft;
 mod pipeline;
 mod reading;

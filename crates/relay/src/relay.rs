@@ -20,6 +20,7 @@ use crate::clock::SystemClock;
 use crate::coordinator::{Coordinator, Work, WorkExit};
 use crate::keeper::{self, Held};
 use crate::options::{RelayOptions, SinkOptions};
+use crate::outage::SharedOutage;
 use crate::overdraft::Overdraft;
 use crate::pipeline::{self, Exit, Setting};
 use crate::retaining;
@@ -130,6 +131,7 @@ impl Relay {
             clock: Arc::clone(&self.clock),
             options: self.options.clone(),
             sinks: self.sinks.clone(),
+            outages: self.sinks.iter().map(|_| SharedOutage::default()).collect(),
             overdrafts: self
                 .sinks
                 .iter()
@@ -201,6 +203,8 @@ struct RelayWork {
     sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
     /// One for each of `sinks`.
     overdrafts: Vec<Overdraft>,
+    /// One for each of `sinks`.
+    outages: Vec<SharedOutage>,
     status: RelayStatus,
     seeds: AtomicU64,
 }
@@ -232,6 +236,7 @@ impl RelayWork {
             options: options.clone(),
             budget_bytes: share.max(MIN_SHARE_BYTES.min(options.budget_bytes)),
             overdraft,
+            outage: self.outages[sink_index].clone(),
             drain_timeout: self.options.drain_timeout,
             checkpoint_every: self.options.checkpoint_every,
             status,

@@ -45,7 +45,7 @@ pub(super) struct DeliveryConfig {
     #[setting(default = "100ms", range = MS..=HOUR)]
     pub(super) base_delay: Duration,
     /// The longest wait before any retry, unless the server asks for more. During an outage the
-    /// sink is tried at least every four seconds.
+    /// sink is probed once a second.
     #[setting(default = "30s", range = MS..=DAY)]
     pub(super) max_delay: Duration,
     /// A publish that takes longer is retried. The sink's `timeout` may be at most two thirds of

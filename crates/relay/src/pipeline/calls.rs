@@ -53,10 +53,12 @@ impl Calls {
     pub(super) fn may(&self, turn: Turn, most: usize, now: Duration) -> bool {
         match turn {
             Turn::First => true,
-            Turn::Again => {
-                let places = if self.again_flows { most.saturating_sub(1) } else { most / 2 };
-                self.again < places.max(1) && self.again_from <= now
-            }
+            Turn::Again => self.has_place_for_retry(most) && self.again_from <= now,
         }
+    }
+
+    pub(super) fn has_place_for_retry(&self, most: usize) -> bool {
+        let places = if self.again_flows { most.saturating_sub(1) } else { most / 2 };
+        self.again < places.max(1)
     }
 }

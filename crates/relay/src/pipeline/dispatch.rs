@@ -46,10 +46,16 @@ impl Pipeline {
     /// Starts a call with ready lanes; says whether there were any that may go.
     fn call(&mut self, turn: Turn, now: Duration) -> bool {
         let most = self.limits.max_in_flight;
-        let untried_only = self.health.allowed(now, most).untried_only;
+        let is_probed = self.outage_end.is_some() && self.health.is_open();
+        let untried_only = is_probed || self.health.allowed(now, most).untried_only;
         if !self.calls.may(turn, most, now) || (untried_only && turn == Turn::Again) {
             return false;
         }
+        self.start_call(turn)
+    }
+
+    /// Starts a call without asking the circuit. Returns false if no lane may go.
+    pub(super) fn start_call(&mut self, turn: Turn) -> bool {
         let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.window.high() };
         let fits = |item: &Item| match item.origin {
             Origin::Feed(seq) => seq < gaps_below,

@@ -10,6 +10,7 @@ mod dispatch;
 mod drain;
 mod enqueue;
 mod phase;
+mod probe;
 mod released;
 mod settle;
 
@@ -35,6 +36,7 @@ use crate::keeper::LatestNews;
 use crate::lanes::{Chains, LaneId, Lanes, Turn};
 use crate::log_limit::LogLimit;
 use crate::options::SinkOptions;
+use crate::outage::SharedOutage;
 use crate::overdraft::Overdraft;
 use crate::reading::{self, LargeHold, Page, ReadFrom, Reading};
 use crate::status::{PipelineStatus, SinkState};
@@ -61,6 +63,7 @@ pub(crate) struct Setting {
     /// This partition's share of the sink's budget.
     pub(crate) budget_bytes: usize,
     pub(crate) overdraft: Overdraft,
+    pub(crate) outage: SharedOutage,
     pub(crate) drain_timeout: Duration,
     pub(crate) checkpoint_every: Duration,
     pub(crate) status: Arc<PipelineStatus>,
@@ -112,6 +115,9 @@ struct Pipeline {
 
     // Events that fail.
     health: Health,
+    /// Set while the sink is away in all partitions; cancelled when it is back.
+    outage_end: Option<CancellationToken>,
+    probe_at: Option<Duration>,
     retries: BinaryHeap<Reverse<(Duration, LaneId)>>,
     rng: StdRng,
     failures: LogLimit,
@@ -182,6 +188,8 @@ impl Pipeline {
             lanes: Lanes::default(),
             window: Window::default(),
             health: Health::default(),
+            outage_end: None,
+            probe_at: None,
             ops: StoreOps::new(set.desk.clone()),
             reading: Some(reading),
             publishes: JoinSet::new(),
@@ -219,6 +227,7 @@ impl Pipeline {
                 return exit;
             }
             self.dispatch(now);
+            self.probe_sink(now);
             self.repay_loan();
             self.report();
             let wait = self.next_deadline(now).saturating_sub(now);
@@ -233,6 +242,7 @@ impl Pipeline {
         let may_read = running && self.may_read();
         let (clock, trust) = (Arc::clone(&self.set.desk.clock), Arc::clone(&self.set.trust));
         let (lookup, release) = (&mut self.lookup, &mut self.release);
+        let outage_end = self.outage_end.as_ref();
         tokio::select! {
            biased;
             () = stop.cancelled(), if running => Signal::Stop,
@@ -248,6 +258,8 @@ impl Pipeline {
                 if release.is_some() => Signal::Released(letters),
             read = async { self.reading.as_mut().expect("guarded").batches.recv().await },
                 if may_read => Signal::Read(read),
+            () = async { outage_end.expect("guarded").cancelled().await },
+                if outage_end.is_some() => Signal::Timer,
             () = clock.sleep(wait) => Signal::Timer,
         }
     }
@@ -286,15 +298,8 @@ impl Pipeline {
 
     /// What is due by time alone.
     fn tick(&mut self, now: Duration) {
-        while let Some(Reverse((at, lane))) = self.retries.peek().copied() {
-            if at > now {
-                break;
-            }
-            self.retries.pop();
-            if self.lanes.is_waiting(lane) {
-                self.lanes.make_ready(lane);
-            }
-        }
+        self.follow_outage(now);
+        self.end_backoffs(now);
         if self.window.len() >= WINDOW_RECORDS / 4 * 3 || self.holds_letters_back(now) {
             self.set_aside_the_oldest();
         }
@@ -327,6 +332,7 @@ impl Pipeline {
         }
         // While writes are under way their end wakes the loop.
         next = self.release_due_at().map_or(next, |at| next.min(at));
+        next = self.next_probe_at(now).map_or(next, |at| next.min(at));
         self.next_call_at(now).map_or(next, |at| next.min(at))
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, DeadLetterState, Error, ErrorKind, NewDeadLetter, Outcome, Reaction, react,
+    Attempt, DeadLetterState, Error, ErrorKind, Jitter, NewDeadLetter, Outcome, Reaction, react,
 };
 
 use super::{Exit, Pipeline, Published};
@@ -43,6 +43,7 @@ impl Pipeline {
         // Who fails where others get through tells nothing of the sink.
         let began = (confirmed == 0).then_some(self.health.successes());
         if confirmed > 0 {
+            self.set.outage.record_success();
             if self.health.is_open() {
                 // It is over: who waited for it need not wait for the end of a long back-off.
                 self.lanes.make_waiting_ready(|tries| !tries.asked);
@@ -125,6 +126,64 @@ impl Pipeline {
         let now = self.set.desk.clock.elapsed();
         let jitter = self.jitter();
         let policy = self.set.options.retry.clone();
+        self.update_health(lane, &error, began, jitter, now);
+        let successes = self.health.successes();
+        let tries = self.lanes.tries(lane);
+        tries.asked = matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
+        tries.reason = error.chain();
+        self.set.status.failed(now, error.chain());
+        tries.failed_at = now;
+        if error.is_retryable() && !tries.asked {
+            self.set.outage.record_failure(now);
+            if now < tries.retry_at {
+                // An early retry costs the event nothing, and its timer is still running.
+                self.lanes.make_wait(lane);
+                return;
+            }
+        }
+        tries.all = tries.all.saturating_add(1);
+        // While the sink takes nothing at all, or asks for patience, no attempt is used up.
+        let patience = matches!(error.kind(), ErrorKind::Throttled { .. });
+        if successes > tries.successes_seen && !patience {
+            tries.counted = tries.counted.saturating_add(1);
+            tries.successes_seen = successes;
+        }
+        let (all, counted) = (tries.all, tries.counted);
+        let reaction = if counted >= policy.max_attempts {
+            react(error.kind(), Attempt(counted), &policy, jitter)
+        } else {
+            let endless = policy.max_attempts(u32::MAX);
+            react(error.kind(), Attempt(all.min(u32::MAX - 1)), &endless, jitter)
+        };
+        match reaction {
+            Reaction::RetryAfter(wait) => {
+                self.tell_of_failure(lane, all, &error, now);
+                self.lanes.make_wait(lane);
+                self.lanes.tries(lane).retry_at = now + wait;
+                self.retries.push(Reverse((now + wait, lane)));
+            }
+            Reaction::Park => self.give_up(lane, DeadLetterState::Parked, &error),
+            Reaction::Skip => self.give_up(lane, DeadLetterState::Skipped, &error),
+            Reaction::Halt => {
+                self.lanes.make_wait(lane);
+                self.begin_drain(Some(error));
+            }
+            Reaction::StepDown => self.step_down(
+                &error,
+                "the sink says that another relay is at work; this worker stops",
+            ),
+        }
+    }
+
+    /// Counts a failure of a lane's head towards the circuit, and reports an outage.
+    fn update_health(
+        &mut self,
+        lane: LaneId,
+        error: &Error,
+        began: Option<u64>,
+        jitter: Jitter,
+        now: Duration,
+    ) {
         let key = self.lanes.key(lane).clone();
         let was_letter = self.lanes.head(lane).earlier_attempts > 0;
         let tries = self.lanes.tries(lane);
@@ -133,7 +192,7 @@ impl Pipeline {
         }
         let was_open = self.health.is_open();
         let failure = Failure { kind: error.kind(), began: tries.began };
-        if self.health.failed(&key, failure, &policy, jitter, now) {
+        if self.health.failed(&key, failure, &self.set.options.retry, jitter, now) {
             // Once for an outage: it may last for days.
             tracing::warn!(
                 partition = %self.partition(), sink = %self.set.desk.consumer,
@@ -147,42 +206,6 @@ impl Pipeline {
         }
         if self.health.is_outage() {
             self.set.status.set_state(SinkState::Outage { reason: error.chain() });
-        }
-        let successes = self.health.successes();
-        let tries = self.lanes.tries(lane);
-        tries.all = tries.all.saturating_add(1);
-        // While the sink takes nothing at all, or asks for patience, no attempt is used up.
-        let patience = matches!(error.kind(), ErrorKind::Throttled { .. });
-        if successes > tries.successes_seen && !patience {
-            tries.counted = tries.counted.saturating_add(1);
-            tries.successes_seen = successes;
-        }
-        tries.asked = matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
-        tries.reason = error.chain();
-        self.set.status.failed(now, error.chain());
-        let (all, counted) = (tries.all, tries.counted);
-        let reaction = if counted >= policy.max_attempts {
-            react(error.kind(), Attempt(counted), &policy, jitter)
-        } else {
-            let endless = policy.max_attempts(u32::MAX);
-            react(error.kind(), Attempt(all.min(u32::MAX - 1)), &endless, jitter)
-        };
-        match reaction {
-            Reaction::RetryAfter(wait) => {
-                self.tell_of_failure(lane, all, &error, now);
-                self.lanes.make_wait(lane);
-                self.retries.push(Reverse((now + wait, lane)));
-            }
-            Reaction::Park => self.give_up(lane, DeadLetterState::Parked, &error),
-            Reaction::Skip => self.give_up(lane, DeadLetterState::Skipped, &error),
-            Reaction::Halt => {
-                self.lanes.make_wait(lane);
-                self.begin_drain(Some(error));
-            }
-            Reaction::StepDown => self.step_down(
-                &error,
-                "the sink says that another relay is at work; this worker stops",
-            ),
         }
     }
 

@@ -10,6 +10,7 @@ mod hooked;
 mod idle;
 mod large;
 mod letters;
+mod outages;
 mod readiness;
 mod replaying;
 mod subscribing;

@@ -1,0 +1,68 @@
+//! What all partitions of a sink know together about its outage.
+//!
+//! What lives here: whether the sink is away, and when each probe is due. What does not: one
+//! partition's circuit (`health.rs`), and sending a probe (`pipeline/probe.rs`).
+//! Invariant: partitions probe in the order in which they asked, and any success wakes them all.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use postrider_core::RetryPolicy;
+use tokio_util::sync::CancellationToken;
+
+/// A sink is away when no partition has had a confirmation for this long after a failure.
+const AWAY_AFTER: Duration = Duration::from_secs(2);
+/// The time between two probes, so that a sink is found within two seconds of its return.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+
+/// One sink's state. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SharedOutage(Arc<Mutex<Option<Outage>>>);
+
+#[derive(Debug)]
+struct Outage {
+    away_at: Duration,
+    next_probe_at: Duration,
+    ended: CancellationToken,
+}
+
+impl SharedOutage {
+    fn lock(&self) -> MutexGuard<'_, Option<Outage>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a failure that may be the start of an outage.
+    pub(crate) fn record_failure(&self, now: Duration) {
+        let away_at = now + AWAY_AFTER;
+        let begin = || Outage { away_at, next_probe_at: away_at, ended: CancellationToken::new() };
+        self.lock().get_or_insert_with(begin);
+    }
+
+    /// Ends the outage, if there is one.
+    pub(crate) fn record_success(&self) {
+        let outage = self.lock().take();
+        if let Some(outage) = outage {
+            outage.ended.cancel();
+        }
+    }
+
+    /// Returns from when the sink counts as away, unless it confirms an event first.
+    pub(crate) fn away_at(&self) -> Option<Duration> {
+        self.lock().as_ref().map(|outage| outage.away_at)
+    }
+
+    /// While the sink is away, returns a token that is cancelled when it is back.
+    pub(crate) fn watch_end(&self, now: Duration) -> Option<CancellationToken> {
+        let outage = self.lock();
+        outage.as_ref().filter(|outage| now >= outage.away_at).map(|outage| outage.ended.clone())
+    }
+
+    /// Reserves the next free time for a probe. Returns `None` if the outage has ended.
+    pub(crate) fn reserve_probe(&self, policy: &RetryPolicy, now: Duration) -> Option<Duration> {
+        let mut guard = self.lock();
+        let outage = guard.as_mut()?;
+        let at = outage.next_probe_at.max(now);
+        outage.next_probe_at = at + PROBE_EVERY.max(policy.base_delay / 2).min(policy.max_delay);
+        Some(at)
+    }
+}

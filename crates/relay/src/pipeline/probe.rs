@@ -1,0 +1,81 @@
+//! Retries while the sink is away in all partitions.
+//!
+//! What lives here: which backoffs end, sending a probe, and resuming. What does not: when a sink
+//! counts as away, and whose probe is next (`outage.rs`).
+//! Invariant: a lane whose backoff ends during an outage is sent by a probe, or when the outage
+//! ends. Nothing here shortens a wait that the sink asked for.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use super::Pipeline;
+use crate::lanes::Turn;
+
+/// An event's first retries keep their own backoff: its destination may be a healthy one.
+const QUICK_RETRIES: u32 = 4;
+
+impl Pipeline {
+    /// Notices that the sink is away, or that any partition has found it back.
+    pub(super) fn follow_outage(&mut self, now: Duration) {
+        if self.outage_end.take_if(|end| end.is_cancelled()).is_some() {
+            self.lanes.make_waiting_ready(|tries| !tries.asked);
+            // Only this partition's own success closes its circuit.
+            self.probe_at = Some(now);
+        }
+        if self.outage_end.is_none() {
+            self.outage_end = self.set.outage.watch_end(now);
+        }
+    }
+
+    /// Makes the lanes ready whose backoff is over, except those that are left to the probes.
+    pub(super) fn end_backoffs(&mut self, now: Duration) {
+        while let Some(Reverse((at, lane))) = self.retries.peek().copied() {
+            if at > now {
+                break;
+            }
+            self.retries.pop();
+            if !self.lanes.is_waiting(lane) {
+                continue;
+            }
+            let tries = self.lanes.tries_of(lane);
+            let is_probed = self.outage_end.is_some() && !tries.asked && tries.all > QUICK_RETRIES;
+            // The timer may belong to an earlier event that had this lane's number.
+            if tries.retry_at <= now && !is_probed {
+                self.lanes.make_ready(lane);
+            }
+        }
+    }
+
+    /// Sends a probe if one is due, even beside calls that hang, and reserves the next one.
+    pub(super) fn probe_sink(&mut self, now: Duration) {
+        if self.probe_at.take_if(|at| *at <= now).is_some() && self.can_probe(now) {
+            let can_retry = self.calls.has_place_for_retry(self.limits.max_in_flight);
+            if can_retry && !self.lanes.has_ready(Turn::Again) {
+                self.lanes.make_longest_waiting_ready(self.limits.max_batch_records);
+            }
+            for turn in [self.calls.last.other(), self.calls.last] {
+                if (turn == Turn::First || can_retry) && self.start_call(turn) {
+                    break;
+                }
+            }
+        }
+        if self.outage_end.is_some() && self.probe_at.is_none() && self.can_probe(now) {
+            self.probe_at = self.set.outage.reserve_probe(&self.set.options.retry, now);
+        }
+    }
+
+    fn can_probe(&self, now: Duration) -> bool {
+        let most = self.limits.max_in_flight;
+        self.phase.is_running()
+            && !self.phase.is_finishing()
+            && self.publishes.len() < most
+            && !self.health.is_paused(now)
+            && (self.lanes.has_ready(Turn::First)
+                || (self.calls.has_place_for_retry(most) && self.lanes.can_retry_early()))
+    }
+
+    /// Returns when a probe is due, or when the sink will count as away.
+    pub(super) fn next_probe_at(&self, now: Duration) -> Option<Duration> {
+        self.probe_at.or_else(|| self.set.outage.away_at().filter(|at| *at > now))
+    }
+}

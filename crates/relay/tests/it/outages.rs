@@ -1,0 +1,74 @@
+//! A sink that is away in all partitions: how often it is probed, and how soon it is found back.
+
+use std::time::Duration;
+
+use postrider_conformance::samples::{event, key};
+use postrider_core::{Capabilities, ErrorKind, Sink};
+use postrider_sink_memory::Fault;
+use tokio::time::sleep;
+
+use crate::world::World;
+
+const AWAY: Fault = Fault::Refuse(ErrorKind::Transient);
+
+fn create_outage(partitions: u32, keys: u64, max_batch_records: usize) -> World {
+    let mut world = World::new(partitions);
+    let limits = Capabilities { max_batch_records, ..world.sink.capabilities() };
+    world.sink = world.sink.with_capabilities(limits);
+    world.sink.set_outage(Some(AWAY));
+    world.append_dealt(keys, keys);
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sink_is_probed_once_a_second_and_all_partitions_resume_together() {
+    for case in [(1, 1, 1), (1, 2, 500), (8, 6, 1), (8, 100, 1), (24, 1, 1), (24, 100, 500)] {
+        let (partitions, keys, batch) = case;
+        let world = create_outage(partitions, keys, batch);
+        let relay = world.relay("a");
+        sleep(Duration::from_secs(30)).await;
+        let before = relay.status.snapshot().sinks[0].calls;
+        sleep(Duration::from_secs(70)).await;
+        let probes = relay.status.snapshot().sinks[0].calls - before;
+        assert!((69..=71).contains(&probes), "{case:?}: {probes} probes in 70 s");
+        world.sink.set_outage(None);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(world.sink.delivered(), keys, "{case:?}");
+        relay.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_does_not_wait_for_a_call_that_hangs() {
+    let world = create_outage(1, 6, 1);
+    let relay = world.relay("a");
+    sleep(Duration::from_secs(30)).await;
+    world.sink.set_latency(Duration::from_secs(3_600));
+    let count_calls = || relay.status.snapshot().sinks[0].calls;
+    let before = count_calls();
+    world.until("a probe hangs", |_| count_calls() > before).await;
+    sleep(Duration::from_millis(10)).await;
+    world.sink.set_latency(Duration::ZERO);
+    world.sink.set_outage(None);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(world.sink.delivered(), 5);
+    relay.kill().await;
+}
+
+/// A failing key on a quiet sink looks like an outage again and again.
+#[tokio::test(start_paused = true)]
+async fn probes_use_up_no_attempts() {
+    let world = World::new(1);
+    world.sink.fail_key(key("bad"), AWAY);
+    world.append(&[event("bad", 0)]);
+    let mut options = World::sink_options();
+    options.retry = options.retry.max_attempts(20).max_delay(Duration::from_secs(3_600));
+    let relay = world.relay_with(World::options("a"), options);
+    for n in 0..30 {
+        world.append(&[event("good", n)]);
+        sleep(Duration::from_secs(4)).await;
+    }
+    assert!(relay.status.snapshot().sinks[0].failures > 60);
+    assert!(world.letters().await.is_empty());
+    relay.stop().await;
+}
