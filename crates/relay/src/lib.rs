@@ -21,6 +21,7 @@ mod metrics;
 mod options;
 mod outage;
 mod overdraft;
+mod pause;
 mod pipeline;
 mod reading;
 mod relay;

@@ -14,6 +14,7 @@ use postrider_core::{
 };
 
 use crate::lanes::{Lanes, NewItem, Origin, Turn};
+use crate::pause::describe_pause;
 use crate::reading::PAGE;
 
 /// What to send again, and how.
@@ -226,7 +227,9 @@ impl Replay {
             if let Some((pause, error)) = again {
                 // A person waits for this command; without a word a sink that is down looks
                 // like one that is slow.
-                if troubled >= TOLD_FROM_ROUND && troubled.is_power_of_two() {
+                if let Some(text) = describe_pause(&error, self.clock.now()) {
+                    tracing::warn!(%partition, error = %text, "the sink asked for a pause");
+                } else if troubled >= TOLD_FROM_ROUND && troubled.is_power_of_two() {
                     tracing::warn!(
                         %partition, attempt = troubled, error = %error.chain(),
                         "delivery of some events failed; retrying"

@@ -121,6 +121,7 @@ struct Pipeline {
     retries: BinaryHeap<Reverse<(Duration, LaneId)>>,
     rng: StdRng,
     failures: LogLimit,
+    pauses: LogLimit,
     /// When lanes that fail on are looked for next, if there is little room.
     room_at: Duration,
     /// The oldest open record, and since when it is that.
@@ -202,6 +203,7 @@ impl Pipeline {
             letters: ReleasedLetters::new(blocking),
             release_retry: set.desk.retry("reading dead letters", Backoff::fixed(RELEASE_EVERY)),
             failures: LogLimit::default(),
+            pauses: LogLimit::default(),
             room_at: Duration::ZERO,
             oldest: (0, now),
             checkpoint_at: now + set.checkpoint_every,

@@ -15,6 +15,7 @@ use postrider_core::{
 use super::{Exit, Pipeline, Published};
 use crate::health::Failure;
 use crate::lanes::{Item, LaneId, Origin, Turn};
+use crate::pause::describe_pause;
 use crate::status::SinkState;
 use crate::store_ops::StoreOp;
 use crate::window::Fate;
@@ -127,11 +128,11 @@ impl Pipeline {
         let jitter = self.jitter();
         let policy = self.set.options.retry.clone();
         self.update_health(lane, &error, began, jitter, now);
+        self.report_failure(&error, now);
         let successes = self.health.successes();
         let tries = self.lanes.tries(lane);
         tries.asked = matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
         tries.reason = error.chain();
-        self.set.status.failed(now, error.chain());
         tries.failed_at = now;
         if error.is_retryable() && !tries.asked {
             self.set.outage.record_failure(now);
@@ -204,9 +205,24 @@ impl Pipeline {
             // Those that were not tried yet tell the most.
             self.calls.next(Turn::First);
         }
-        if self.health.is_outage() {
-            self.set.status.set_state(SinkState::Outage { reason: error.chain() });
+    }
+
+    /// Shows a failure in the status, and logs a long wait that the sink asked for.
+    fn report_failure(&mut self, error: &Error, now: Duration) {
+        let pause = describe_pause(error, self.set.desk.clock.now());
+        if let Some(pause) = &pause
+            && self.pauses.is_due(now)
+        {
+            tracing::warn!(
+                partition = %self.partition(), sink = %self.set.desk.consumer, error = %pause,
+                "the sink asked for a pause"
+            );
         }
+        let reason = pause.unwrap_or_else(|| error.chain());
+        if self.health.is_outage() {
+            self.set.status.set_state(SinkState::Outage { reason: reason.clone() });
+        }
+        self.set.status.failed(now, reason);
     }
 
     /// Ends at once, and lets go of the lease.

@@ -374,3 +374,28 @@ async fn a_destination_that_does_not_answer_holds_up_nobody_else_once_it_is_know
     assert_eq!(log.count("outage"), 0, "{:#?}", log.lines());
     flow.relay.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_long_retry_after_is_limited_logged_and_shown_with_its_end() {
+    const PAUSE: &str = "paused for 3600 s, until ";
+    let log = Log::default();
+    let _taken = log.taken();
+    let flow = Flow::new();
+    let sink = &flow.world.sink;
+    // The answer comes to a probe, and must stop the probes.
+    sink.set_outage(Some(TROUBLE));
+    flow.world.append_dealt(6, 6);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let retry_after = Some(Duration::from_secs(86_400));
+    sink.set_outage(Some(Fault::Refuse(ErrorKind::Throttled { retry_after })));
+    tokio::time::sleep(Duration::from_secs(40)).await;
+    assert_eq!(log.count(PAUSE), 1, "{:#?}", log.lines());
+    let reasons = flow.relay.status.snapshot().reasons;
+    assert!(reasons.iter().any(|reason| reason.contains(PAUSE)), "{reasons:?}");
+    sink.set_outage(None);
+    tokio::time::sleep(Duration::from_secs(3_550)).await;
+    assert_eq!(sink.delivered(), 0);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(sink.delivered(), 6);
+    flow.relay.stop().await;
+}

@@ -1,0 +1,43 @@
+//! Describes a wait that a sink asked for, such as HTTP's `Retry-After`.
+//!
+//! What lives here: the words for the log and for `/readyz`. What does not: the wait itself.
+//! Invariant: the end that is shown has the same limit as the wait.
+
+use std::time::Duration;
+
+use postrider_core::{Error, ErrorKind, MAX_RETRY_AFTER, Timestamp};
+
+/// Shorter waits are ordinary rate limiting, and are over before a person could look.
+const REPORTED_FROM: Duration = Duration::from_secs(5);
+
+/// Returns the error's text with the end of the wait, if the error asks for a long one.
+pub(crate) fn describe_pause(error: &Error, now: Timestamp) -> Option<String> {
+    let ErrorKind::Throttled { retry_after } = error.kind() else { return None };
+    let asked = retry_after.filter(|asked| *asked >= REPORTED_FROM)?;
+    let wait = asked.min(MAX_RETRY_AFTER);
+    let end = now.plus(wait).as_millis() / 1_000;
+    Some(format!(
+        "{}; paused for {} s, until {:02}:{:02}:{:02} UTC (the sink asked for {} s)",
+        error.chain(),
+        wait.as_secs(),
+        end / 3_600 % 24,
+        end / 60 % 60,
+        end % 60,
+        asked.as_secs()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_is_described_with_its_limited_end() {
+        let retry_after = Some(Duration::from_secs(86_400));
+        let error = Error::new(ErrorKind::Throttled { retry_after }, "busy");
+        // 23:30:05 on the second day.
+        let text = describe_pause(&error, Timestamp::from_millis(171_005_000));
+        let expected = "busy; paused for 3600 s, until 00:30:05 UTC (the sink asked for 86400 s)";
+        assert_eq!(text.as_deref(), Some(expected));
+    }
+}
