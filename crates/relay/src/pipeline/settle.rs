@@ -145,7 +145,7 @@ impl Pipeline {
         tries.all = tries.all.saturating_add(1);
         // While the sink takes nothing at all, or asks for patience, no attempt is used up.
         let patience = matches!(error.kind(), ErrorKind::Throttled { .. });
-        if successes > tries.successes_seen && !patience {
+        if !error.is_retryable() || (successes > tries.successes_seen && !patience) {
             tries.counted = tries.counted.saturating_add(1);
             tries.successes_seen = successes;
         }
@@ -255,7 +255,7 @@ impl Pipeline {
         let reason = error.chain();
         let item = self.lanes.head(lane);
         // A letter keeps its earlier attempts, and these are added to them.
-        let attempts = self.lanes.tries_of(lane).all;
+        let attempts = self.lanes.tries_of(lane).counted;
         tracing::warn!(
             partition = %self.partition(), sink = %self.set.desk.consumer,
             position = %item.entry.position(), error = %reason,
@@ -385,7 +385,9 @@ impl Pipeline {
 
     pub(super) fn set_aside(&mut self, lane: LaneId) {
         let tries = self.lanes.tries_of(lane);
-        let (reason, attempts) = (tries.reason.clone(), tries.all);
+        // A letter with no attempts would be sent among the new events.
+        let attempts = tries.counted.max(u32::from(tries.all > 0));
+        let reason = tries.reason.clone();
         let reason = match reason.is_empty() {
             true => "set aside, not tried: the sink took nothing when the relay stopped".to_owned(),
             false => format!("set aside between attempts: {reason}"),

@@ -72,3 +72,19 @@ async fn probes_use_up_no_attempts() {
     assert!(world.letters().await.is_empty());
     relay.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_letter_shows_only_the_attempts_that_counted() {
+    let world = World::new(1);
+    world.sink.fail_key(key("bad"), AWAY);
+    world.append(&[event("bad", 0)]);
+    let mut options = World::sink_options();
+    options.retry = options.retry.max_attempts(5).max_delay(Duration::from_secs(1));
+    let relay = world.relay_with(World::options("a"), options);
+    for n in 0..8 {
+        sleep(Duration::from_secs(3)).await;
+        world.append(&[event("good", n)]);
+    }
+    assert_eq!(world.until_letters(1).await[0].attempts, 5);
+    relay.stop().await;
+}
