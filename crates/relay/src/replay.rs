@@ -4,13 +4,15 @@
 //! checkpoints, which a replay neither needs nor moves.
 //! Invariant: ids stay the same unless new ones are asked for; a key's order is the feed's.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Attempt, Clock, ConsumerName, Entry, Error, EventId, Feed, Jitter, Key, PartitionId, Position,
-    Publish, Reaction, Record, Result, RetryPolicy, Sink, StartFrom, Successor, Timestamp, react,
+    Attempt, Clock, ConsumerName, DeadLetters, Entry, Error, EventId, Feed, Jitter, Key,
+    PartitionId, Position, Publish, Reaction, Record, Result, RetryPolicy, Sink, StartFrom,
+    Successor, Timestamp, react,
 };
 
 use crate::lanes::{Lanes, NewItem, Origin, Turn};
@@ -38,6 +40,34 @@ pub struct Replay {
     pub new_ids: Option<Box<dyn Fn() -> EventId + Send + Sync>>,
     /// How failures are met; after the last attempt an event is reported and passed over.
     pub retry: RetryPolicy,
+    letters: Option<SinkLetters>,
+}
+
+/// Where the dead letters of the replay's sink are.
+struct SinkLetters {
+    store: Arc<dyn DeadLetters>,
+    sink: ConsumerName,
+    partitions: Vec<PartitionId>,
+}
+
+impl SinkLetters {
+    async fn find_blocked_keys(
+        &self,
+        read_from: &PartitionId,
+        records: &[Record],
+    ) -> Result<Vec<Key>> {
+        let keys: HashSet<&Key> = records.iter().map(|record| record.event.key()).collect();
+        let keys: Vec<Key> = keys.into_iter().cloned().collect();
+        // The sink's partitions differ from the feed's after a split, or if it reads a log.
+        let is_same = self.partitions.contains(read_from);
+        let mut blocked = Vec::new();
+        for partition in &self.partitions {
+            if !keys.is_empty() && (!is_same || partition == read_from) {
+                blocked.extend(self.store.blocked_keys(&self.sink, partition, &keys).await?);
+            }
+        }
+        Ok(blocked)
+    }
 }
 
 /// How far a replay is.
@@ -68,6 +98,18 @@ pub struct ReplayReport {
     pub failures: u64,
 }
 
+impl ReplayReport {
+    fn record_failure(&mut self, position: &Position, reason: &str) {
+        self.failures += 1;
+        if self.failed.len() < MAX_REPORTED {
+            self.failed.push((position.clone(), reason.to_owned()));
+        }
+    }
+}
+
+const KEY_IS_BLOCKED: &str =
+    "its key waits behind a dead letter; requeue or skip the letter, then replay this key";
+
 /// The first tries may fail without a word: most troubles pass within a second.
 const TOLD_FROM_ROUND: u32 = 4;
 const MAX_REPORTED: usize = 1_000;
@@ -85,7 +127,21 @@ impl Replay {
             key: None,
             new_ids: None,
             retry: RetryPolicy::default(),
+            letters: None,
         }
+    }
+
+    /// Leaves out the keys that wait behind dead letters of `sink`, and reports their events as
+    /// failed. Without this, a waiting event can overtake the parked one of its key.
+    ///
+    /// `partitions` are those that the relay's source lists for `sink`.
+    pub fn hold_back_blocked_keys(
+        &mut self,
+        store: Arc<dyn DeadLetters>,
+        sink: ConsumerName,
+        partitions: Vec<PartitionId>,
+    ) {
+        self.letters = Some(SinkLetters { store, sink, partitions });
     }
 
     /// Sends the range, partition by partition, calling `progress` after each page.
@@ -100,6 +156,8 @@ impl Replay {
         let mut report = ReplayReport::default();
         let begun = self.feed.partitions(consumer).await?;
         let mut partitions: Vec<_> = begun.into_iter().map(|begun| (begun, None)).collect();
+        // A key stays here even if its letters are released: the rest would follow a gap.
+        let mut blocked = HashSet::new();
         let mut at = 0;
         while let Some((partition, from)) = partitions.get(at).cloned() {
             at += 1;
@@ -107,7 +165,8 @@ impl Replay {
                 Some(after) => after,
                 None => self.beginning(&partition).await?,
             };
-            let successors = self.partition(&partition, after, &mut report, &mut progress).await?;
+            let successors =
+                self.partition(&partition, after, &mut blocked, &mut report, &mut progress).await?;
             for Successor { partition, from } in successors {
                 if partitions.iter().all(|(known, _)| *known != partition) {
                     partitions.push((partition, Some(from)));
@@ -132,6 +191,7 @@ impl Replay {
         &'a self,
         partition: &'a PartitionId,
         mut after: Position,
+        blocked: &'a mut HashSet<Key>,
         report: &'a mut ReplayReport,
         progress: &'a mut (dyn FnMut(&ReplayProgress) + Send),
     ) -> BoxFuture<'a, Result<Vec<Successor>>> {
@@ -163,6 +223,16 @@ impl Replay {
                     }
                 }
                 if let Some(sink) = &self.sink {
+                    if let Some(letters) = &self.letters {
+                        blocked.extend(letters.find_blocked_keys(partition, &records).await?);
+                    }
+                    records.retain(|record| {
+                        let is_blocked = blocked.contains(record.event.key());
+                        if is_blocked {
+                            report.record_failure(&record.position, KEY_IS_BLOCKED);
+                        }
+                        !is_blocked
+                    });
                     self.send(&**sink, partition, records, report).await;
                 }
                 progress(&report.progress);
@@ -280,10 +350,7 @@ impl Replay {
                     Reaction::Park | Reaction::Skip | Reaction::Halt | Reaction::StepDown => {
                         let (item, more) = lanes.pop(lane);
                         left = more;
-                        report.failures += 1;
-                        if report.failed.len() < MAX_REPORTED {
-                            report.failed.push((item.entry.position().clone(), error.chain()));
-                        }
+                        report.record_failure(item.entry.position(), &error.chain());
                     }
                 }
             }

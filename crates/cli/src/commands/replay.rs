@@ -21,7 +21,7 @@ use crate::output::{Output, Tone, escape};
 /// Replays, or counts with `--dry-run`.
 ///
 /// # Errors
-/// When the range is refused or the database fails. Exit code 1 when the sink refused an event.
+/// When the range is refused or the database fails. Exit code 1 when an event was not sent.
 pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<ExitCode> {
     let config = full_config(global)?;
     let (to_time, to_position) = match args.to.clone() {
@@ -47,6 +47,9 @@ pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<
             Box::new(fresh) as Box<dyn Fn() -> EventId + Send + Sync>
         });
         replay.retry = sink_config.retry;
+        let partitions = opened.source.partitions(&name).await.source_context("list partitions")?;
+        let letters = Arc::clone(&opened.store.dead_letters);
+        replay.hold_back_blocked_keys(letters, name.clone(), partitions);
         let bar = output.progress(if args.dry_run { "events counted" } else { "events published" });
         let consumer = ConsumerName::new("postrider-replay")?;
         let report = tokio::select! {

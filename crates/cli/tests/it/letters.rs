@@ -99,3 +99,14 @@ fn a_skipped_event_stays_visible_and_a_dropped_one_is_counted() {
     relay.signal(Signal::TERM);
     assert_eq!(relay.ended(), Some(0));
 }
+
+#[test]
+fn a_replay_does_not_overtake_a_parked_event() {
+    let (home, receiver, relay) = with_a_parked_key();
+    let out = home.postrider(&["replay", "--from", "oldest"]).expect(1).out;
+    assert!(receiver.accepted().iter().all(|delivery| !delivery.body.contains("Third")));
+    assert_eq!(out.matches("waits behind a dead letter").count(), 3, "{out}");
+    assert!(out.contains("1 of 4 matching events published"), "{out}");
+    relay.signal(Signal::TERM);
+    assert_eq!(relay.ended(), Some(0));
+}

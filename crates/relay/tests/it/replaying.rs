@@ -10,7 +10,7 @@ use postrider_core::{
 use postrider_relay::{Replay, ReplayReport};
 use postrider_sink_memory::Fault;
 
-use crate::world::World;
+use crate::world::{SINK, World};
 
 fn replay(world: &World) -> Replay {
     let feed = Arc::new(world.store.clone());
@@ -173,4 +173,22 @@ async fn a_place_without_events_is_no_end_and_a_successor_goes_on_where_it_begin
     let report = run(changed).await;
     assert_eq!(report.progress.published, 10);
     assert_eq!(world.repetitions(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_finds_blocked_keys_in_other_partitions_than_the_feeds() {
+    let world = World::new(1);
+    world.append_dealt(10, 2);
+    world.sink.fail_key(key("k1"), Fault::Refuse(ErrorKind::Permanent));
+    let relay = world.relay("a");
+    world.until_letters(5).await;
+    relay.stop().await;
+    world.sink.mend_key(&key("k1"));
+    let mut changed = replay(&world);
+    changed.feed = Arc::new(Moved(Arc::new(world.store.clone())));
+    let partitions = vec![PartitionId::numbered(0, 1)];
+    changed.hold_back_blocked_keys(Arc::new(world.store.clone()), consumer(SINK), partitions);
+    let report = run(changed).await;
+    assert_eq!((report.progress.published, report.failures), (5, 5));
+    assert!(world.first_arrivals("k1").is_empty());
 }
