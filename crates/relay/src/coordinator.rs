@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::keeper::{Book, Held, Keeping, LatestNews};
 use crate::options::RelayOptions;
+use crate::parked_alarm::ParkedAlarm;
 use crate::status::RelayStatus;
 use crate::trust::Trust;
 
@@ -120,6 +121,7 @@ impl Coordinator {
     /// Works until `stop`, then hands everything over.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<()> {
         let mut exported_at = Duration::ZERO;
+        let mut parked_alarm = ParkedAlarm::default();
         while !stop.is_cancelled() {
             let wait = match self.look_around(&stop).await {
                 Ok(wait) => {
@@ -132,7 +134,9 @@ impl Coordinator {
             let now = self.clock.elapsed();
             if now.saturating_sub(exported_at) >= Duration::from_secs(1) {
                 exported_at = now;
-                crate::metrics::export(&self.status.snapshot());
+                let snapshot = self.status.snapshot();
+                crate::metrics::export(&snapshot);
+                parked_alarm.check(&snapshot, now);
             }
             tokio::select! {
                 biased;

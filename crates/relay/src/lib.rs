@@ -21,6 +21,7 @@ mod metrics;
 mod options;
 mod outage;
 mod overdraft;
+mod parked_alarm;
 mod pause;
 mod pipeline;
 mod reading;

@@ -399,3 +399,17 @@ async fn a_long_retry_after_is_limited_logged_and_shown_with_its_end() {
     assert_eq!(sink.delivered(), 6);
     flow.relay.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn parking_over_one_percent_of_a_minutes_events_raises_an_alarm() {
+    let log = Log::default();
+    let _taken = log.taken();
+    let flow = Flow::new();
+    for (good, bad, alarms) in [(990, 0, 0), (99, 1, 0), (98, 2, 1), (100, 0, 1)] {
+        flow.world.append_dealt(good, 10);
+        fail(&flow.world, bad, Fault::Refuse(ErrorKind::Permanent));
+        tokio::time::sleep(Duration::from_secs(130)).await;
+        assert_eq!(log.count("events were parked"), alarms, "{:#?}", log.lines());
+    }
+    flow.relay.stop().await;
+}
