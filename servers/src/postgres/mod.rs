@@ -23,6 +23,7 @@ mod database;
 mod options;
 mod server;
 mod shared;
+mod template;
 mod version;
 
 pub use database::Database;

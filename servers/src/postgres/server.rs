@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::database::Database;
 use super::options::Options;
+use super::template;
 use super::version::Version;
 use crate::address::Address;
 use crate::certificate;
@@ -33,6 +34,7 @@ const PORT_TRIES: usize = 20;
 /// The last lines of the log that a failure shows.
 const LOG_LINES: usize = 20;
 const SUPERUSER: &str = "postgres";
+const INITDB_ARGUMENTS: [&str; 6] = ["-U", SUPERUSER, "-E", "UTF8", "--no-locale", "--no-sync"];
 
 /// How a server stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,17 +90,28 @@ impl Server {
 
     fn initialise(&self) -> Result<()> {
         let mut command = self.program_as_owner("initdb")?;
-        command.arg("-D").arg(self.data()).args(["-U", SUPERUSER, "-E", "UTF8", "--no-locale"]);
-        command.arg("--no-sync");
+        command.arg("-D").arg(self.data()).args(INITDB_ARGUMENTS);
         let secret = self.folder.path().join("password");
         if let Some(password) = &self.options.password {
             fs::write(&secret, password).during(|| "write the password".to_owned())?;
             programs::give_to_owner(&secret)?;
             command.args(["-A", "scram-sha-256"]).arg("--pwfile").arg(&secret);
-        } else {
-            command.args(["-A", "trust"]);
+            return self.run_in_folder("initdb", &mut command);
         }
-        self.run_in_folder("initdb", &mut command)
+        let saved = template::locate(self.version(), &INITDB_ARGUMENTS)?;
+        if saved.is_dir() {
+            return self.copy_template(&saved);
+        }
+        self.run_in_folder("initdb", command.args(["-A", "trust"]))?;
+        template::save(&self.data(), &saved);
+        Ok(())
+    }
+
+    fn copy_template(&self, saved: &Path) -> Result<()> {
+        self.run_in_folder("cp", Command::new("cp").arg("-a").arg(saved).arg(self.data()))?;
+        template::replace_identifier(&self.data())?;
+        let mut command = self.program_as_owner("pg_resetwal")?;
+        self.run_in_folder("pg_resetwal", command.arg("--force").arg(self.data()))
     }
 
     fn started_on_a_free_port(mut self) -> Result<Self> {

@@ -33,6 +33,17 @@ fn every_version_starts_and_answers_and_leaves_nothing() {
     }
 }
 
+/// The first server may run `initdb`; the others are copies of its result.
+#[test]
+fn each_server_has_its_own_system_identifier() {
+    let read_identifier = |_| {
+        let server = Options::new(Version::V15).launch().unwrap();
+        server.psql("postgres", "select system_identifier from pg_control_system()").unwrap()
+    };
+    let identifiers: std::collections::HashSet<String> = (0..3).map(read_identifier).collect();
+    assert_eq!(identifiers.len(), 3);
+}
+
 #[test]
 fn data_outlives_every_kind_of_end() {
     let server = Options::new(Version::V15).durable().launch().unwrap();
