@@ -262,11 +262,13 @@ impl RabbitMq {
         command.env("RABBITMQ_DIST_PORT", self.ports.nodes.to_string());
         command.env("ERL_EPMD_PORT", self.ports.mapper.to_string());
         // A scheduler that has nothing to do must not keep a processor from its neighbours.
+        // Without `+stbt u`, all servers bind their busiest scheduler to the same processor.
         command.env(
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
             "-kernel inet_dist_use_interface {127,0,0,1} +S 2:2 +sbwt none +sbwtdcpu none \
-             +sbwtdio none",
+             +sbwtdio none +stbt u",
         );
+        command.env("RABBITMQ_CTL_ERL_ARGS", "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none");
         command.current_dir(folder).process_group(0).stdin(Stdio::null());
         Ok(command)
     }
