@@ -4,7 +4,9 @@
 //! not loopback, yet a connection to it arrives here.
 //! Invariant: every adapter goes through the same cases with the same keys.
 
-use crate::harness::{Home, Running};
+use std::io::Read;
+
+use crate::harness::{Home, Running, eventually};
 use crate::tls_listener::Handshake::{Anonymous, Refused, WithCertificate};
 use crate::tls_listener::{Listener, Preamble, make_certificates};
 
@@ -189,5 +191,57 @@ fn unusable_files_are_named_by_their_key() {
     ] {
         let (_listener, relay) = webhook.start("url = 'https://HOST:PORT/'", "127.0.0.1", keys);
         relay.line_with(says);
+    }
+}
+
+const WEBHOOK: &str = "unsigned = true\nallow_private = true";
+
+#[test]
+fn running_sinks_trust_a_rotated_ca_file() {
+    let bus =
+        "connection_string = 'Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=b'";
+    for (kind, keys, address) in [
+        ("webhook", WEBHOOK, "url = 'https://HOST:PORT/'"),
+        ("servicebus", "entity = 'q'", bus),
+        ("rabbitmq", "exchange = 'e'", "servers = ['amqps://HOST:PORT']"),
+        (
+            "rabbitmq-stream",
+            "stream = 's'\nproducer = 'p'",
+            "servers = ['rabbitmq-stream+tls://HOST:PORT']",
+        ),
+        #[cfg(feature = "kafka")]
+        ("kafka", "tls = true", "brokers = 'HOST:PORT'"),
+    ] {
+        let sink = Adapter::sink(kind, keys, Preamble::None);
+        let (listener, _relay) = sink.start(address, "127.0.0.1", CA_FILE);
+        assert_eq!(listener.shake_hands(&sink.home, "system"), Refused, "{kind}");
+        // A rename, so that the new authority is not among the system's any more.
+        std::fs::rename(sink.home.path("system-ca.pem"), sink.home.path("private-ca.pem"))
+            .expect("renamed");
+        eventually(kind, || {
+            (listener.shake_hands(&sink.home, "system") == Anonymous).then_some(())
+        });
+    }
+}
+
+#[test]
+fn running_sinks_send_a_rotated_secret() {
+    let webhook = "url = 'http://HOST:PORT/'\nheaders = { authorization = 'file:secret' }";
+    for (kind, keys, address, preamble) in [
+        ("webhook", WEBHOOK, webhook, Preamble::None),
+        ("redis", "password = 'file:secret'", "url = 'redis://HOST:PORT'", Preamble::None),
+        ("nats", "token = 'file:secret'", "servers = ['nats://HOST:PORT']", Preamble::Nats),
+    ] {
+        let sink = Adapter::sink(kind, keys, preamble);
+        sink.home.write("secret", "old-secret");
+        let (listener, _relay) = sink.start(address, "127.0.0.1", "");
+        let receive = |secret: &str| {
+            let mut bytes = [0; 4_096];
+            let count = listener.accept().0.read(&mut bytes).ok()?;
+            String::from_utf8_lossy(&bytes[..count]).contains(secret).then_some(())
+        };
+        eventually(kind, || receive("old-secret"));
+        sink.home.write("secret", "new-secret");
+        eventually(kind, || receive("new-secret"));
     }
 }

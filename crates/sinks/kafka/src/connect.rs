@@ -24,6 +24,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use crate::error::create_error;
+use crate::login::{Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
 
 /// How long a retired producer's requests may wait for their answers. The client sends none of them
@@ -175,6 +176,8 @@ pub(crate) struct Link {
     producer: Option<Arc<ThreadedProducer<Ear>>>,
     is_retired: AtomicBool,
     topics: Mutex<HashSet<String>>,
+    /// What it logs in with. `None` if its owner replaces it after every failure anyway.
+    pub(crate) credentials: Option<Arc<Credentials>>,
 }
 
 impl Link {
@@ -185,7 +188,20 @@ impl Link {
     pub(crate) fn open(config: &ClientConfig) -> Result<Self> {
         let made = ThreadedProducer::from_config_and_context(config, Ear::default());
         let producer = Some(Arc::new(made.map_err(|error| create_error(&error))?));
-        Ok(Self { producer, is_retired: AtomicBool::new(false), topics: Mutex::default() })
+        Ok(Self {
+            producer,
+            is_retired: AtomicBool::new(false),
+            topics: Mutex::default(),
+            credentials: None,
+        })
+    }
+
+    /// Returns whether it reports connection errors and newer credentials exist. A producer
+    /// reconnects by itself, but always with the password and certificates of its start.
+    pub(crate) fn needs_new_credentials(&self, login: &Login) -> bool {
+        let Some(own) = &self.credentials else { return false };
+        let (_, complaint) = self.trouble();
+        complaint.is_some() && !Arc::ptr_eq(own, &login.load_credentials())
     }
 
     /// The producer, for questions to the brokers.

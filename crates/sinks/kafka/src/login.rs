@@ -6,11 +6,12 @@
 //! certificate is always verified; the settings that keep events safe and in order are always set.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Result, Secret};
 use postrider_settings::units::to_millis;
-use postrider_transport::{check_plain_text, is_loopback, tls};
+use postrider_transport::{Reload, Reloading, check_plain_text, is_loopback, tls};
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
@@ -53,10 +54,32 @@ const _: () = assert!(
 pub(crate) struct Login {
     config: KafkaConfig,
     is_local: bool,
+    credentials: Reloading<Credentials>,
+}
+
+/// The settings with their current secrets. The library reads the certificate files itself.
+pub(crate) struct Credentials(KafkaConfig);
+
+impl Reload for Credentials {
+    type Config = KafkaConfig;
+    const ADAPTER: &'static str = "kafka";
+
+    fn list_secrets(config: &mut KafkaConfig) -> Vec<&mut Secret> {
+        config.password.iter_mut().chain(config.librdkafka.values_mut()).collect()
+    }
+
+    fn build(config: &KafkaConfig) -> Result<Self> {
+        config.check()?;
+        Ok(Self(config.clone()))
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        self.0.brokers == other.0.brokers
+    }
 }
 
 impl Login {
-    /// Checks addresses, login and the library's settings; connects to nothing and reads no file.
+    /// Checks addresses, login and the library's settings; connects to nothing.
     pub(crate) fn new(config: &KafkaConfig) -> Result<Self> {
         config.check()?;
         let mut is_local = true;
@@ -72,7 +95,13 @@ impl Login {
             }
             is_local &= is_loopback(host);
         }
-        Ok(Self { config: config.clone(), is_local })
+        let credentials = Reloading::new(config.clone(), &config.tls)?;
+        Ok(Self { config: config.clone(), is_local, credentials })
+    }
+
+    /// Returns the same `Arc` until a secret or a certificate file changes.
+    pub(crate) fn load_credentials(&self) -> Arc<Credentials> {
+        self.credentials.get()
     }
 
     /// Whether connections are encrypted.
@@ -115,7 +144,8 @@ impl Login {
     /// What every client of the brokers needs. Files of certificates are read when a client is
     /// made.
     fn client(&self) -> ClientConfig {
-        let config = &self.config;
+        let credentials = self.load_credentials();
+        let config = &credentials.0;
         let mut client = ClientConfig::new();
         client.set_log_level(RDKafkaLogLevel::Warning);
         let (least, most) = SOCKET_TIMEOUT_MS;
@@ -166,7 +196,7 @@ impl Login {
     /// What a client needs that asks about topics.
     pub(crate) fn admin(&self) -> ClientConfig {
         let mut client = self.client();
-        overrides::apply(&self.config.librdkafka, &mut client);
+        overrides::apply(&self.load_credentials().0.librdkafka, &mut client);
         client
     }
 
@@ -200,7 +230,7 @@ impl Login {
         ] {
             client.set(name, value);
         }
-        overrides::apply(&config.librdkafka, &mut client);
+        overrides::apply(&self.load_credentials().0.librdkafka, &mut client);
         if batches == Batches::Alone {
             client.set("batch.num.messages", "1");
         }
@@ -246,7 +276,6 @@ fn host(broker: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use postrider_core::Secret;
 
     fn login(config: &KafkaConfig) -> Login {
         Login::new(config).expect("valid")
@@ -346,5 +375,20 @@ mod tests {
         assert_eq!(producer.get("batch.num.messages"), None);
         assert_eq!(login.producer(Batches::Alone).get("batch.num.messages"), Some("1"));
         producer.create_native_config().expect("names and values that the library has");
+    }
+
+    #[test]
+    fn a_new_client_gets_the_rotated_password() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let password = Secret::new("old").with_file(file.path());
+        let config = KafkaConfig {
+            sasl: Some(Sasl::Plain),
+            user: Some("u".into()),
+            password: Some(password),
+            ..KafkaConfig::new("localhost:9092")
+        };
+        let login = Login::new(&config).expect("valid");
+        std::fs::write(file.path(), "new").expect("written");
+        assert_eq!(login.producer(Batches::Full).get("sasl.password"), Some("new"));
     }
 }

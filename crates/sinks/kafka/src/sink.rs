@@ -111,10 +111,18 @@ impl Kafka {
             let login = Arc::clone(&self.login);
             let opened = tokio::task::spawn_blocking(move || {
                 login.read_files()?;
-                Link::open(&login.producer(batches))
+                let credentials = login.load_credentials();
+                let mut link = Link::open(&login.producer(batches))?;
+                link.credentials = Some(credentials);
+                Ok::<_, Error>(link)
             });
             opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
         };
+        let link = place.get(open).await?;
+        if !link.needs_new_credentials(&self.login) {
+            return Ok(link);
+        }
+        link.retire();
         place.get(open).await
     }
 

@@ -14,8 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
 use percent_encoding::percent_decode_str;
 use postrider_core::{Error, Result, Secret};
-use postrider_transport::check_plain_text;
 use postrider_transport::tls::{self, ClientConfig, Verify};
+use postrider_transport::{Reload, check_plain_text};
 use serde_json::{Value, json};
 
 use crate::config::NatsConfig;
@@ -34,6 +34,24 @@ enum Way {
     Token(String),
     Nkey { public: String, seed: String },
     Jwt { jwt: String, seed: String },
+}
+
+impl Reload for Login {
+    type Config = NatsConfig;
+    const ADAPTER: &'static str = "nats";
+
+    fn list_secrets(config: &mut NatsConfig) -> Vec<&mut Secret> {
+        let NatsConfig { servers, password, token, nkey, credentials, .. } = config;
+        servers.iter_mut().chain(password).chain(token).chain(nkey).chain(credentials).collect()
+    }
+
+    fn build(config: &NatsConfig) -> Result<Self> {
+        Self::new(config)
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        places(&self.config.servers) == places(&other.config.servers)
+    }
 }
 
 impl Login {

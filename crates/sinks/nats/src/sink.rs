@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use postrider_core::{Error, Outcome, Record, Result, Unroutable};
 use postrider_encoding::{Encoder, Escape, Template};
-use postrider_transport::SharedConnection;
+use postrider_transport::{Reloading, SharedConnection};
 use tokio::sync::Semaphore;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -43,7 +43,7 @@ const MAX_SUBJECT_BYTES: usize = 3_500;
 /// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the event: it is
 /// sent again under the same `Nats-Msg-Id`, which the stream drops within its duplicate window.
 pub struct Nats {
-    login: Login,
+    login: Reloading<Login>,
     subject: Template,
     stream: Option<String>,
     encoder: Encoder,
@@ -66,7 +66,7 @@ impl Nats {
         let subject = subject(&config.subject)?;
         let timeout = config.timeout;
         Ok(Self {
-            login: Login::new(config)?,
+            login: Reloading::new(config.clone(), &config.tls)?,
             subject,
             stream: config.stream.clone(),
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
@@ -81,7 +81,11 @@ impl Nats {
 
     /// Returns the connection, and opens a new one if it is not up.
     pub(crate) async fn link(&self) -> Result<Arc<Link>> {
-        self.link.get(|| Link::open(&self.login, self.timeout)).await
+        self.link.get(|| self.open_link()).await
+    }
+
+    async fn open_link(&self) -> Result<Link> {
+        Link::open(&self.login.get(), self.timeout).await
     }
 
     /// Sends one event once there is room for it; `first` is its key's first in the call.
@@ -189,7 +193,7 @@ impl Nats {
             return beyond_the_server(error);
         }
         let before = link.max_payload();
-        match self.link.get_if(Link::is_fresh, || Link::open(&self.login, self.timeout)).await {
+        match self.link.get_if(Link::is_fresh, || self.open_link()).await {
             Ok(fresh) if fresh.max_payload() > before => Error::throttled(format!(
                 "the server's max_payload was {before} and is {} now; the event is sent again",
                 fresh.max_payload()

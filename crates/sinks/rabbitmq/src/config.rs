@@ -128,26 +128,26 @@ impl RabbitMqConfig {
         Ok(())
     }
 
-    pub(crate) fn access(&self) -> Access<'_> {
+    pub(crate) fn access(&self) -> Access {
         Access {
             scheme: Scheme::Amqp,
-            servers: &self.servers,
-            user: self.user.as_deref(),
-            password: self.password.as_ref(),
+            servers: self.servers.clone(),
+            user: self.user.clone(),
+            password: self.password.clone(),
             external: self.external,
-            tls: &self.tls,
+            tls: self.tls.clone(),
         }
     }
 }
 
 /// Which servers, as whom, and whom to trust: what both ways into RabbitMQ are told.
-pub(crate) struct Access<'a> {
+pub(crate) struct Access {
     pub(crate) scheme: Scheme,
-    pub(crate) servers: &'a [Secret],
-    pub(crate) user: Option<&'a str>,
-    pub(crate) password: Option<&'a Secret>,
+    pub(crate) servers: Vec<Secret>,
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<Secret>,
     pub(crate) external: bool,
-    pub(crate) tls: &'a TlsConfig,
+    pub(crate) tls: TlsConfig,
 }
 
 /// Which protocol a server's URL names.
@@ -159,7 +159,7 @@ pub(crate) enum Scheme {
     Stream,
 }
 
-impl Access<'_> {
+impl Access {
     /// Refuses what does not fit together, naming the key.
     pub(crate) fn check(&self) -> Result<()> {
         if !(1..=MAX_SERVERS).contains(&self.servers.len()) {

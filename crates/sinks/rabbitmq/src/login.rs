@@ -9,11 +9,11 @@ use std::sync::Arc;
 use lapin::auth::AuthProvider;
 use lapin::types::{LongString, ShortString};
 use lapin::uri::{AMQPScheme, AMQPUri};
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Result, Secret};
 use postrider_transport::tls::{self, ClientConfig, ServerName, Verify};
-use postrider_transport::{check_plain_text, normalize_host};
+use postrider_transport::{Reload, check_plain_text, normalize_host};
 
-use crate::config::{Access, RabbitMqConfig, Scheme};
+use crate::config::{Access, Scheme};
 
 /// Where the sink connects to and as whom, checked.
 pub(crate) struct Login {
@@ -60,24 +60,32 @@ impl AuthProvider for Way {
     }
 }
 
-impl Login {
-    /// Checks addresses and reads certificates; connects to nothing.
-    pub(crate) fn new(config: &RabbitMqConfig) -> Result<Self> {
-        config.check()?;
-        Self::to(&config.access())
+impl Reload for Login {
+    type Config = Access;
+    const ADAPTER: &'static str = "rabbitmq";
+
+    fn list_secrets(config: &mut Access) -> Vec<&mut Secret> {
+        config.servers.iter_mut().chain(&mut config.password).collect()
     }
 
-    /// [`Self::new`] for settings that were checked.
-    pub(crate) fn to(config: &Access<'_>) -> Result<Self> {
+    fn build(config: &Access) -> Result<Self> {
         let numbered = config.servers.iter().zip(1..);
         let addresses: Vec<Address> = numbered
             .map(|(server, number)| address(server.expose(), number, config))
             .collect::<Result<_>>()?;
         let encrypted = addresses.iter().any(|address| address.is_encrypted);
-        let tls = encrypted.then(|| tls::load(config.tls, Verify::Full)).transpose()?.map(Arc::new);
+        let tls =
+            encrypted.then(|| tls::load(&config.tls, Verify::Full)).transpose()?.map(Arc::new);
         Ok(Self { addresses, tls, allow_plain: config.tls.allow_plain })
     }
 
+    fn has_same_address(&self, other: &Self) -> bool {
+        let mut pairs = self.addresses.iter().zip(&other.addresses);
+        pairs.all(|(a, b)| a.host == b.host && a.port == b.port && a.vhost == b.vhost)
+    }
+}
+
+impl Login {
     pub(crate) fn addresses(&self) -> &[Address] {
         &self.addresses
     }
@@ -102,7 +110,7 @@ impl Login {
 }
 
 /// One server of the list.
-fn address(text: &str, number: usize, config: &Access<'_>) -> Result<Address> {
+fn address(text: &str, number: usize, config: &Access) -> Result<Address> {
     let refused =
         |why: &str| Error::permanent(format!("servers: number {number} of the list {why}"));
     let Words { none, encrypt } = words(config.scheme);
@@ -136,7 +144,7 @@ fn address(text: &str, number: usize, config: &Access<'_>) -> Result<Address> {
     if url.vhost.len() > 255 {
         return Err(refused("has a virtual host of more than 255 bytes"));
     }
-    let way = match (config.external, config.user, config.password) {
+    let way = match (config.external, &config.user, &config.password) {
         (true, ..) => Way::External,
         (false, Some(user), Some(password)) => {
             Way::Password { user: user.to_owned(), password: password.expose().to_owned() }
@@ -212,10 +220,16 @@ fn stream_url(text: &str) -> Option<AMQPUri> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use postrider_core::Secret;
+    use crate::config::RabbitMqConfig;
+    use postrider_transport::Reloading;
+
+    fn build_login(config: &RabbitMqConfig) -> Result<Login> {
+        config.check()?;
+        Login::build(&config.access())
+    }
 
     fn login(server: &str) -> Result<Login> {
-        Login::new(&RabbitMqConfig::new(vec![Secret::new(server)], "e"))
+        build_login(&RabbitMqConfig::new(vec![Secret::new(server)], "e"))
     }
 
     fn error(server: &str) -> Option<String> {
@@ -268,14 +282,14 @@ mod tests {
     #[test]
     fn the_keys_come_before_the_url_and_the_url_before_guest() {
         let way = |config: &RabbitMqConfig| {
-            let login = Login::new(config).expect("valid");
+            let login = build_login(config).expect("valid");
             login.addresses()[0].way.auth_starter().expect("made").to_string()
         };
         let mut config = RabbitMqConfig::new(vec![Secret::new("amqp://127.0.0.1")], "e");
         assert_eq!(way(&config), "\0guest\0guest");
         config.servers = vec![Secret::new("amqp://me:p%40ss@127.0.0.1/orders%2Fnew")];
         assert_eq!(way(&config), "\0me\0p@ss");
-        assert_eq!(Login::new(&config).expect("valid").addresses()[0].vhost, "orders/new");
+        assert_eq!(build_login(&config).expect("valid").addresses()[0].vhost, "orders/new");
         (config.user, config.password) = (Some("you".into()), Some(Secret::new("word")));
         assert_eq!(way(&config), "\0you\0word");
     }
@@ -287,7 +301,7 @@ mod tests {
         std::fs::write(&empty, "").expect("written");
         let mut config = RabbitMqConfig::new(vec![Secret::new("amqps://a.example")], "e");
         config.tls.ca_file = Some(empty.clone());
-        let refused = |config: &RabbitMqConfig| Login::new(config).err().expect("refused").chain();
+        let refused = |config: &RabbitMqConfig| build_login(config).err().expect("refused").chain();
         assert!(refused(&config).starts_with("ca_file: "));
         config.tls.ca_file = Some(folder.path().join("none.pem"));
         assert!(refused(&config).starts_with("ca_file: "));
@@ -311,6 +325,19 @@ mod tests {
             let error = address(&format!("{url}/"), 1, &access).err().expect("refused");
             assert!(error.chain().contains("remove the last /"), "{error}");
             assert_eq!(address(url, 1, &access).expect("valid").vhost, "/");
+        }
+    }
+
+    #[test]
+    fn a_rotated_password_is_used_for_the_same_virtual_host_only() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let url = Secret::new("amqp://u:old@localhost/a").with_file(file.path());
+        let config = RabbitMqConfig::new(vec![url], "e");
+        let login = Reloading::<Login>::new(config.access(), &config.tls).expect("valid");
+        for url in ["amqp://u:new@localhost/a", "amqp://u:other@localhost/b"] {
+            std::fs::write(file.path(), url).expect("written");
+            let sent = login.get().addresses()[0].way.auth_starter().expect("made");
+            assert_eq!(sent.to_string(), "\0u\0new", "{url}");
         }
     }
 }

@@ -18,8 +18,8 @@ use postrider_core::{
     Capabilities, Chain, Error, Outcome, Publish, Record, Result, Sink, Unroutable, by_key,
 };
 use postrider_encoding::{Encoder, Escape, Template};
-use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes};
+use postrider_transport::{Reloading, SharedConnection};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::RabbitMqConfig;
@@ -52,7 +52,7 @@ const IN_FLIGHT: usize = 4;
 /// sent again under the same message id. RabbitMQ drops no repetitions. What was under way stays so
 /// until it is answered or the connection ends, and takes room that long.
 pub struct RabbitMq {
-    login: Login,
+    login: Reloading<Login>,
     /// None for the default exchange.
     exchange: Option<Template>,
     routing_key: Template,
@@ -88,8 +88,9 @@ impl RabbitMq {
             "" => None,
             text => Some(template("exchange", text)?),
         };
+        config.check()?;
         Ok(Self {
-            login: Login::new(config)?,
+            login: Reloading::new(config.access(), &config.tls)?,
             topology: Topology::new(config, exchange.as_ref())?,
             exchange,
             routing_key: template("routing_key", &config.routing_key)?,
@@ -111,7 +112,7 @@ impl RabbitMq {
 
     async fn connect(&self) -> Result<Link> {
         let (next, within) = (&self.next_server, self.connect_timeout);
-        let link = Link::open(&self.login, next, self.in_flight, within).await?;
+        let link = Link::open(&self.login.get(), next, self.in_flight, within).await?;
         if self.topology.declares() {
             self.settle_topology(&link).await?;
         }

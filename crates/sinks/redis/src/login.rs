@@ -9,10 +9,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Result, Secret};
 use postrider_transport::tls::{self, Verify};
 use postrider_transport::{
-    CutOnDrop, Socket, Stream, check_plain_text, connect_tcp, normalize_host,
+    CutOnDrop, Reload, Socket, Stream, check_plain_text, connect_tcp, normalize_host,
 };
 use redis::{
     ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
@@ -24,6 +24,23 @@ use crate::config::RedisConfig;
 pub(crate) struct Login {
     server: ConnectionInfo,
     config: RedisConfig,
+}
+
+impl Reload for Login {
+    type Config = RedisConfig;
+    const ADAPTER: &'static str = "redis";
+
+    fn list_secrets(config: &mut RedisConfig) -> Vec<&mut Secret> {
+        config.password.iter_mut().chain([&mut config.url]).collect()
+    }
+
+    fn build(config: &RedisConfig) -> Result<Self> {
+        Self::new(config)
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        place(self.config.url.expose()) == place(other.config.url.expose())
+    }
 }
 
 impl Login {
@@ -122,7 +139,6 @@ pub(crate) fn place(url: &str) -> Option<(String, u16, i64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use postrider_core::Secret;
 
     fn error(url: &str) -> Option<String> {
         Login::new(&RedisConfig::new(Secret::new(url))).err().map(|e| e.chain())

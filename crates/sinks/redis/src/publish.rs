@@ -18,8 +18,8 @@ use postrider_core::{
 };
 use postrider_encoding::{Encoder, Escape, Template};
 use postrider_settings::units::to_millis;
-use postrider_transport::SharedConnection;
 use postrider_transport::outcomes::{fail_call, sort_outcomes};
+use postrider_transport::{Reloading, SharedConnection};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -49,7 +49,7 @@ const IN_FLIGHT: usize = 4;
 /// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the events: they
 /// are sent again, and the server drops those that it has within the duplicate window.
 pub struct Redis {
-    login: Login,
+    login: Reloading<Login>,
     stream: Template,
     encoder: Encoder,
     append: Append,
@@ -74,7 +74,7 @@ impl Redis {
             .map_err(|error| Error::permanent(format!("stream: {error}")))?;
         check_stream(stream.literal_prefix())?;
         Ok(Self {
-            login: Login::new(config)?,
+            login: Reloading::new(config.clone(), &config.tls)?,
             stream,
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             append: Append::new(to_millis(config.seen_for), config.create_streams),
@@ -91,7 +91,7 @@ impl Redis {
     /// Returns the connection, and opens a new one if it is not up.
     async fn link(&self) -> Result<Arc<Link>> {
         let open = || async {
-            let link = Link::open(&self.login, &self.append).await?;
+            let link = Link::open(&self.login.get(), &self.append).await?;
             self.max_text_bytes.store(link.max_text_bytes().unwrap_or(0), Ordering::Relaxed);
             Ok(link)
         };

@@ -19,8 +19,9 @@ use fe2o3_amqp::{Connection, Sender, Session};
 use fe2o3_amqp_cbs::client::CbsClient;
 use fe2o3_amqp_cbs::token::CbsToken;
 use postrider_core::{Clock, Timestamp};
-use postrider_transport::tls::ClientConfig;
-use postrider_transport::{CutOnDrop, Filter, FrameScanner, Socket, Stream, connect_tcp};
+use postrider_transport::{
+    CutOnDrop, Filter, FrameScanner, Reloading, Socket, Stream, connect_tcp,
+};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
@@ -28,6 +29,7 @@ use crate::batch::Limits;
 use crate::connection_string::ConnectionString;
 use crate::error::{self, Failure, NotTaken};
 use crate::frames::Rules;
+use crate::login::Login;
 use crate::token::TokenSource;
 
 /// Silence after which the other side counts as gone; it has to say something in half of it.
@@ -40,8 +42,7 @@ pub(crate) struct Dialer {
     pub(crate) address: ConnectionString,
     pub(crate) entity: String,
     pub(crate) tokens: Arc<dyn TokenSource>,
-    /// None: in the clear, to an emulator.
-    pub(crate) tls: Option<Arc<ClientConfig>>,
+    pub(crate) login: Arc<Reloading<Login>>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) timeout: Duration,
 }
@@ -85,7 +86,8 @@ impl Dialer {
         let failed = |cause| error::of_io(&cause, "connect");
         let (socket, cut) =
             Socket::new(connect_tcp(host, self.address.port).await.map_err(failed)?);
-        let stream = socket.into_stream(self.tls.clone(), host).await.map_err(failed)?;
+        let tls = self.login.get().tls.clone();
+        let stream = socket.into_stream(tls, host).await.map_err(failed)?;
         let rules = Rules::default();
         let tokens_sent = Arc::clone(&rules.tokens_sent);
         let (stream, filter) = Filter::new(stream, FrameScanner::new(rules));

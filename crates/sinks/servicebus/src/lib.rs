@@ -16,6 +16,7 @@ mod entra;
 mod error;
 mod frames;
 mod kind;
+mod login;
 mod publish;
 mod token;
 mod worker;

@@ -17,7 +17,7 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, ErrorKind, Outcome, Publish, Record, Result, Sink, by_key,
 };
 use postrider_encoding::Encoder;
-use postrider_transport::tls::{self, Verify};
+use postrider_transport::Reloading;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -25,11 +25,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::batch::{Filled, Limits, MAX_BATCH_MESSAGES, Transfer, fill};
 use crate::config::{Auth, ServiceBusConfig};
 use crate::connect::Dialer;
-use crate::connection_string::ConnectionString;
 use crate::doubts::Doubts;
 use crate::encode::MessageEncoder;
 use crate::error::{self, Failure, Fate};
-use crate::token::{SharedAccess, TokenSource};
+use crate::login::Login;
+use crate::token::TokenSource;
 use crate::worker::{Command, SharedLimits, Worker};
 
 /// Most bytes of a call: several batches' worth, and a fraction of the relay's budget.
@@ -104,13 +104,13 @@ impl ServiceBus {
         clock: Arc<dyn Clock>,
         tokens: Option<Arc<dyn TokenSource>>,
     ) -> Result<Self> {
-        let mut address = ConnectionString::parse(&config.address())?;
+        let login = Arc::new(Reloading::<Login>::new(config.clone(), &config.tls)?);
+        let first = login.get_recent();
+        let address = first.address.clone();
         let entity = config.resolve_entity(address.entity.as_deref())?;
-        address.check_emulator(config.tls.allow_plain)?;
-        let ttl = config.token_ttl;
-        let tokens = match (tokens, address.credential.take()) {
+        let tokens: Arc<dyn TokenSource> = match (tokens, &first.access) {
             (Some(tokens), None) => tokens,
-            (None, Some(credential)) => Arc::new(SharedAccess { credential, ttl }),
+            (None, Some(_)) => login.clone(),
             (Some(_), Some(_)) => {
                 return Err(Error::permanent(
                     "connection_string: it has a key or a signature, and tokens come from \
@@ -124,18 +124,13 @@ impl ServiceBus {
                 ));
             }
         };
-        let tls = if address.emulator {
-            None
-        } else {
-            Some(Arc::new(tls::load(&config.tls, Verify::Full)?))
-        };
         let encoder = MessageEncoder {
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             long_keys: config.long_keys,
         };
         let connect_timeout = config.connect_timeout;
         let doubts = Doubts::new(&entity, config.dedup_window, Arc::clone(&clock));
-        let dialer = Dialer { address, entity, tokens, tls, clock, timeout: connect_timeout };
+        let dialer = Dialer { address, entity, tokens, login, clock, timeout: connect_timeout };
         Ok(Self {
             dialer: Arc::new(dialer),
             encoder,

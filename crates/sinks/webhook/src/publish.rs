@@ -14,10 +14,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::limits::BUDGET_BYTES;
 use postrider_core::{
-    Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Sink,
+    Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Secret, Sink,
 };
 use postrider_encoding::Encoder;
 use postrider_transport::tls::{self, Verify};
+use postrider_transport::{Reload, Reloading};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Response};
@@ -50,12 +51,8 @@ const USER_AGENT: &str = concat!("postrider/", env!("CARGO_PKG_VERSION"));
 /// A dropped `publish`, like a time-out, leaves it unknown whether the receiver took the event:
 /// it is delivered again under the same `webhook-id`.
 pub struct Webhook {
-    target: Target,
+    endpoint: Reloading<Endpoint>,
     encoder: Encoder,
-    keys: Vec<SigningKey>,
-    fixed_headers: HeaderMap,
-    client: Client,
-    resolver: GuardedResolver,
     proxied: bool,
     io_thread: IoThread,
     permits: Arc<Semaphore>,
@@ -63,6 +60,43 @@ pub struct Webhook {
     connect_timeout: Duration,
     clock: Arc<dyn Clock>,
     closed: AtomicBool,
+}
+
+/// All that depends on secrets or certificates. A new one has its own connections.
+struct Endpoint {
+    target: Target,
+    keys: Vec<SigningKey>,
+    fixed_headers: HeaderMap,
+    client: Client,
+    resolver: GuardedResolver,
+}
+
+impl Reload for Endpoint {
+    type Config = WebhookConfig;
+    const ADAPTER: &'static str = "webhook";
+
+    fn list_secrets(config: &mut WebhookConfig) -> Vec<&mut Secret> {
+        let WebhookConfig { url, signing_keys, headers, proxy, .. } = config;
+        headers.values_mut().chain(signing_keys).chain(proxy).chain([url]).collect()
+    }
+
+    fn build(config: &WebhookConfig) -> Result<Self> {
+        let target = Target::new(config)?;
+        // With a proxy the only name resolved here is the proxy's, which the operator chose.
+        let allow_private = config.allow_private || config.proxy.is_some();
+        let resolver = GuardedResolver { allow_private };
+        Ok(Self {
+            keys: signing_keys(config)?,
+            fixed_headers: fixed_headers(&config.headers)?,
+            client: client(config, &target, resolver)?,
+            resolver,
+            target,
+        })
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        self.target.host() == other.target.host() && self.target.port() == other.target.port()
+    }
 }
 
 impl Webhook {
@@ -74,23 +108,17 @@ impl Webhook {
     /// thread cannot start.
     pub fn new(config: &WebhookConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
-        let target = Target::new(config)?;
-        // With a proxy the only name resolved here is the proxy's, which the operator chose.
-        let proxied = config.proxy.is_some();
-        let resolver = GuardedResolver { allow_private: config.allow_private || proxied };
+        let endpoint = Reloading::<Endpoint>::new(config.clone(), &config.tls)?;
+        let target = endpoint.get_recent().target.clone();
         let host_and_port = format!("{}:{}", target.host(), target.port());
         Ok(Self {
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
-            keys: signing_keys(config)?,
-            fixed_headers: fixed_headers(&config.headers)?,
-            client: client(config, &target, resolver)?,
-            resolver,
-            proxied,
+            proxied: config.proxy.is_some(),
             io_thread: IoThread::start()?,
             permits: permits(&host_and_port, config.concurrency),
             concurrency: config.concurrency,
             connect_timeout: config.connect_timeout,
-            target,
+            endpoint,
             clock,
             closed: AtomicBool::new(false),
         })
@@ -101,14 +129,15 @@ impl Webhook {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::transient("the webhook sink is closed"));
         }
-        let url = self.target.url(&record.event)?;
+        let endpoint = self.endpoint.get_recent();
+        let url = endpoint.target.url(&record.event)?;
         let message = self.encoder.encode(record);
-        let mut headers = self.fixed_headers.clone();
+        let mut headers = endpoint.fixed_headers.clone();
         event_headers(record, &message, &mut headers)?;
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         // Signed after the wait for a permit: receivers refuse old times.
-        self.sign(record, &message.body, &mut headers);
-        let request = self.client.post(url).headers(headers).body(message.body);
+        self.sign(&endpoint.keys, record, &message.body, &mut headers);
+        let request = endpoint.client.post(url).headers(headers).body(message.body);
         let response = self.io_thread.enter(request.send()).await.map_err(transport_error)?;
         let status = response.status();
         let result = match status.is_success() {
@@ -120,16 +149,16 @@ impl Webhook {
         result
     }
 
-    fn sign(&self, record: &Record, body: &[u8], headers: &mut HeaderMap) {
+    fn sign(&self, keys: &[SigningKey], record: &Record, body: &[u8], headers: &mut HeaderMap) {
         let id = record.event.id().to_string();
         let timestamp = self.clock.now().as_millis() / 1_000;
         let mut insert = |name, text: &str| {
             let value = HeaderValue::from_str(text).expect("ids, digits and base 64 are ASCII");
             headers.insert(HeaderName::from_static(name), value);
         };
-        if !self.keys.is_empty() {
+        if !keys.is_empty() {
             let signatures: Vec<String> =
-                self.keys.iter().map(|key| key.sign(&id, timestamp, body)).collect();
+                keys.iter().map(|key| key.sign(&id, timestamp, body)).collect();
             insert(SIGNATURE_HEADER, &signatures.join(" "));
         }
         insert(WEBHOOK_ID_HEADER, &id);
@@ -176,7 +205,8 @@ async fn drain(mut response: Response) {
 
 impl fmt::Debug for Webhook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Webhook({:?}, {} keys)", self.target, self.keys.len())
+        let endpoint = self.endpoint.get_recent();
+        write!(f, "Webhook({:?}, {} keys)", endpoint.target, endpoint.keys.len())
     }
 }
 
@@ -217,11 +247,12 @@ impl Sink for Webhook {
         if self.proxied {
             return Ok(());
         }
-        let (host, port) = (self.target.host(), self.target.port());
-        let found = match self.target.address() {
+        let endpoint = self.endpoint.get_recent();
+        let (host, port) = (endpoint.target.host(), endpoint.target.port());
+        let found = match endpoint.target.address() {
             Some(address) => vec![SocketAddr::new(address, port)],
             None => {
-                let found = timeout(self.connect_timeout, self.resolver.lookup(host)).await;
+                let found = timeout(self.connect_timeout, endpoint.resolver.lookup(host)).await;
                 found
                     .map_err(|_| Error::transient("resolving the webhook's host took too long"))?
                     .map_err(resolve_error)?

@@ -78,15 +78,15 @@ impl RabbitMqStreamConfig {
         Ok(())
     }
 
-    pub(crate) fn access(&self) -> Access<'_> {
+    pub(crate) fn access(&self) -> Access {
         Access {
             scheme: Scheme::Stream,
-            servers: &self.servers,
-            user: self.user.as_deref(),
-            password: self.password.as_ref(),
+            servers: self.servers.clone(),
+            user: self.user.clone(),
+            password: self.password.clone(),
             // The plugin of 3.10 ends the connection of who logs in so.
             external: false,
-            tls: &self.tls,
+            tls: self.tls.clone(),
         }
     }
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use postrider_core::{Clock, Result, Unroutable};
+use postrider_transport::Reloading;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
@@ -45,7 +46,7 @@ const LEADER_TRIES: usize = 8;
 
 /// What all lanes of a sink have in common.
 pub(crate) struct Shared {
-    pub(crate) login: Login,
+    pub(crate) login: Reloading<Login>,
     /// The server of the list that is tried next.
     pub(crate) next_server: AtomicUsize,
     pub(crate) seen: Seen,
@@ -60,7 +61,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) async fn connect(&self) -> Result<Link> {
         let (within, patience) = (self.connect_timeout, self.timeout);
-        Link::open(&self.login, &self.next_server, within, patience, &self.connections).await
+        Link::open(&self.login.get(), &self.next_server, within, patience, &self.connections).await
     }
 }
 
@@ -85,7 +86,7 @@ impl Shared {
                 return Ok(link);
             }
             tries += 1;
-            if tries >= LEADER_TRIES.max(self.login.addresses().len()) {
+            if tries >= LEADER_TRIES.max(self.login.get_recent().addresses().len()) {
                 return Err(error::leader_out_of_reach(stream, &leader).into());
             }
         }
@@ -94,9 +95,10 @@ impl Shared {
     async fn connect_to(&self, (host, port): &Node) -> Result<Link> {
         let none = || postrider_core::Error::transient("connect to RabbitMQ: not to this node");
         let port = u16::try_from(*port).map_err(|_| none())?;
-        let address = self.login.beside(host, port).ok_or_else(none)?;
+        let login = self.login.get();
+        let address = login.beside(host, port).ok_or_else(none)?;
         let (within, patience) = (self.connect_timeout, self.timeout);
-        let link = Link::to(&address, &self.login, patience, &self.connections);
+        let link = Link::to(&address, &login, patience, &self.connections);
         reach::in_time(within, link).await
     }
 }

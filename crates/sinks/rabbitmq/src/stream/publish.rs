@@ -18,6 +18,7 @@ use postrider_core::{
     Sink,
 };
 use postrider_encoding::Encoder;
+use postrider_transport::Reloading;
 use postrider_transport::outcomes::{Settled, fail_call, sort_outcomes};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -30,7 +31,6 @@ use super::error::{self, Doing, FEWER, MAX_CONNECTIONS};
 use super::lane::{Lane, Parcel, Shared};
 use super::murmur::murmur3;
 use super::seen::Seen;
-use crate::login::Login;
 use crate::under_way::lock;
 
 /// Events in one call: enough to hide two round trips at full rate.
@@ -107,7 +107,7 @@ impl RabbitMqStream {
     pub fn new(config: &RabbitMqStreamConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
         let shared = Shared {
-            login: Login::to(&config.access())?,
+            login: Reloading::new(config.access(), &config.tls)?,
             next_server: AtomicUsize::new(0),
             seen: Seen::default(),
             clock,

@@ -1,0 +1,77 @@
+//! The key and the certificates that the sink connects with.
+//!
+//! What lives here: building them from the settings, also after a rotation. What does not: signing
+//! tokens (`token.rs`) and Entra ID (`entra.rs`).
+//! Invariant: a new connection string cannot send a real key to an emulator on another host.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use postrider_core::{Error, Result, Secret, Timestamp};
+use postrider_transport::tls::{self, ClientConfig, Verify};
+use postrider_transport::{Reload, Reloading};
+
+use crate::config::ServiceBusConfig;
+use crate::connection_string::ConnectionString;
+use crate::token::{SharedAccess, Token, TokenSource};
+
+/// A checked connection string with its TLS settings.
+pub(crate) struct Login {
+    pub(crate) address: ConnectionString,
+    /// `None` if tokens come from elsewhere.
+    pub(crate) access: Option<SharedAccess>,
+    /// `None` for plain text to an emulator.
+    pub(crate) tls: Option<Arc<ClientConfig>>,
+}
+
+impl Reload for Login {
+    type Config = ServiceBusConfig;
+    const ADAPTER: &'static str = "servicebus";
+
+    fn list_secrets(config: &mut ServiceBusConfig) -> Vec<&mut Secret> {
+        vec![&mut config.connection_string]
+    }
+
+    fn build(config: &ServiceBusConfig) -> Result<Self> {
+        let mut address = ConnectionString::parse(&config.address())?;
+        address.check_emulator(config.tls.allow_plain)?;
+        let ttl = config.token_ttl;
+        let access = address.credential.take().map(|credential| SharedAccess { credential, ttl });
+        let tls = (!address.emulator).then(|| tls::load(&config.tls, Verify::Full)).transpose()?;
+        Ok(Self { address, access, tls: tls.map(Arc::new) })
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        let (a, b) = (&self.address, &other.address);
+        a.host == b.host && a.port == b.port && a.emulator == b.emulator && a.entity == b.entity
+    }
+}
+
+#[async_trait]
+impl TokenSource for Reloading<Login> {
+    async fn token(&self, audience: &str, now: Timestamp) -> Result<Token> {
+        let login = self.get();
+        let Some(access) = &login.access else {
+            return Err(Error::transient("connection_string no longer has a key; add one"));
+        };
+        access.token(audience, now).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_next_token_is_signed_with_the_rotated_key() {
+        let old = "Endpoint=sb://localhost;UseDevelopmentEmulator=true;\
+                   SharedAccessKeyName=old;SharedAccessKey=old";
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let config =
+            ServiceBusConfig::new().connection_string(Secret::new(old).with_file(file.path()));
+        let login = Reloading::<Login>::new(config.clone(), &config.tls).expect("valid");
+        std::fs::write(file.path(), old.replace("old", "new")).expect("written");
+        let token = login.token("sb://localhost/q", Timestamp::default()).await.expect("signed");
+        assert!(token.text.expose().contains("skn=new"));
+    }
+}
