@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Result, Secret};
 use postrider_transport::{TlsConfig, check_plain_text, is_loopback};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
@@ -48,6 +48,7 @@ pub struct Address {
     pub(crate) writable: bool,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) files: TlsConfig,
+    pub(crate) url: Secret,
 }
 
 /// The text's parameters as they are found.
@@ -68,8 +69,17 @@ impl Address {
     /// # Errors
     /// `Permanent`, naming the wrong parameter but never its value.
     pub fn parse(text: &str, tls: &TlsConfig) -> Result<Self> {
+        Self::parse_secret(&Secret::new(text), tls)
+    }
+
+    /// Like [`parse`](Self::parse). If `url` came from a file, new connections log in with the user
+    /// and password that the file holds then.
+    ///
+    /// # Errors
+    /// Those of [`parse`](Self::parse).
+    pub fn parse_secret(url: &Secret, tls: &TlsConfig) -> Result<Self> {
         let mut words = Words::new();
-        for (key, value) in pairs(text)? {
+        for (key, value) in pairs(url.expose())? {
             words.take(&key, &value)?;
         }
         let in_url = std::mem::replace(&mut words.files, tls.clone());
@@ -85,7 +95,7 @@ impl Address {
                 return Err(Error::permanent(text));
             }
         }
-        words.finish()
+        words.finish(url.clone())
     }
 }
 
@@ -194,7 +204,7 @@ impl Words {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Address> {
+    fn finish(mut self, url: Secret) -> Result<Address> {
         if self.hosts.is_empty() {
             self.hosts = self.addresses.iter().map(IpAddr::to_string).collect();
         }
@@ -224,6 +234,7 @@ impl Words {
             writable: self.writable,
             connect_timeout: self.connect_timeout,
             files: self.files,
+            url,
         })
     }
 

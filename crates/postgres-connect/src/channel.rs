@@ -116,7 +116,7 @@ async fn encrypt(
     let server = ServerName::try_from(host_name.to_owned()).map_err(|error| {
         Error::permanent(format!("connect to {name}: TLS needs a host's name")).with_source(error)
     })?;
-    let connector = TlsConnector::from(std::sync::Arc::clone(&host.tls));
+    let connector = TlsConnector::from(std::sync::Arc::clone(&host.login.get().tls));
     connector.connect(server, socket).await.map_err(failed)
 }
 

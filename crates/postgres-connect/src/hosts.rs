@@ -4,26 +4,31 @@
 //! not: making a connection, which the caller does.
 //! Invariant: the error for all hosts is `Transient` if the error of any host is.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_transport::TlsConfig;
-use rustls::ClientConfig;
+use postrider_transport::{Reloading, TlsConfig};
+use tokio_postgres::Config;
 
 use crate::address::{Address, Place};
-use crate::tls::{self, TlsMode};
+use crate::login::{Login, LoginConfig};
+use crate::tls::TlsMode;
 
 /// The time to connect to one host for [`Hosts::from_url`], unless the URL sets it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One server to connect to.
-#[non_exhaustive]
 pub struct Host {
-    /// Where it is, and how to log in.
+    /// Where it is. To log in, use [`load_config`](Self::load_config).
     pub place: Place,
-    /// The TLS settings for its `sslmode`.
-    pub tls: Arc<ClientConfig>,
+    pub(crate) login: Reloading<Login>,
+}
+
+impl Host {
+    /// Returns the driver's settings with the current user and password.
+    pub fn load_config(&self) -> Config {
+        self.login.get().place.config.clone()
+    }
 }
 
 /// The servers of one address, in the order in which they are tried.
@@ -39,11 +44,13 @@ impl Hosts {
     /// # Errors
     /// `Permanent` if a certificate or key cannot be used.
     pub fn new(address: Address, connect_timeout: Duration) -> Result<Self> {
-        let with_tls = |place: Place| {
-            Ok(Host { tls: Arc::new(tls::settings(place.tls, &address.files)?), place })
+        let to_host = |(index, place): (usize, Place)| {
+            let config =
+                LoginConfig { url: address.url.clone(), files: address.files.clone(), index };
+            Ok(Host { login: Reloading::new(config, &address.files)?, place })
         };
         Ok(Self {
-            hosts: address.places.into_iter().map(with_tls).collect::<Result<_>>()?,
+            hosts: address.places.into_iter().enumerate().map(to_host).collect::<Result<_>>()?,
             writable: address.writable,
             connect_timeout: address.connect_timeout.unwrap_or(connect_timeout),
         })

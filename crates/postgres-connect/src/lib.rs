@@ -9,6 +9,7 @@ mod channel;
 mod client;
 pub mod error;
 mod hosts;
+mod login;
 mod rules;
 mod tls;
 

@@ -52,7 +52,8 @@ pub(crate) struct Login {
 /// # Errors
 /// By the same table as the driver's; `Permanent` behind a pooler that knows no replication.
 pub(crate) async fn login(host: &Host) -> Result<Login> {
-    let (name, config) = (host.place.name.as_str(), &host.place.config);
+    let name = host.place.name.as_str();
+    let config = &host.load_config();
     let channel = Channel::open(host).await?;
     let user = match config.get_user() {
         Some(user) => user.to_owned(),

@@ -121,7 +121,7 @@ impl PostgresConfig {
     }
 
     pub(crate) fn address(&self) -> Result<Address> {
-        Address::parse(self.url.expose(), &self.tls)
+        Address::parse_secret(&self.url, &self.tls)
     }
 }
 

@@ -179,7 +179,7 @@ impl Servers {
         // Any of the other settings could be the server's own, too.
         let session = Uuid::new_v4().to_string();
         let (client, wire) = loop {
-            let mut config = place.config.clone();
+            let mut config = host.load_config();
             if !refused {
                 let own = config.get_options().unwrap_or_default();
                 let settings = &self.settings;
@@ -216,7 +216,7 @@ impl Servers {
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
         Box::pin(async move {
             let ask = async |host: &Host| {
-                let connected = open_client(host, &host.place.config).await?;
+                let connected = open_client(host, &host.load_config()).await?;
                 let (client, _wire) =
                     connected.map_err(|error| connect_error(&host.place.name, error))?;
                 query_pinned(&client, sql, &[]).await.map_err(failed(what))

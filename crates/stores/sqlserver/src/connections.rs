@@ -14,9 +14,11 @@ use deadpool::managed::{
     Manager, Metrics, Object, Pool, PoolError, RecycleError, RecycleResult, TimeoutType,
 };
 use futures_util::future::BoxFuture;
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Result, Secret};
 use postrider_transport::tls::{self, ClientConfig, Verify};
-use postrider_transport::{AnswerLimit, AnswerSize, Filter, Stream, connect_tcp};
+use postrider_transport::{
+    AnswerLimit, AnswerSize, Filter, Reload, Reloading, Stream, connect_tcp,
+};
 use socket2::{SockRef, TcpKeepalive};
 use tiberius::error::{Error as DriverError, IoErrorKind};
 use tiberius::{AuthMethod, Client, Config, EncryptionLevel, Row, ToSql};
@@ -62,11 +64,33 @@ pub(crate) struct Connection {
 /// The server that is asked, and how.
 pub(crate) struct Servers {
     address: Address,
+    /// The same with the current user and password.
+    login: Reloading<Address>,
     tokens: Option<Arc<dyn AccessTokens>>,
     connect_timeout: Duration,
     statement_timeout: Duration,
     /// Connections of an earlier era were made before others like them died.
     era: AtomicU64,
+}
+
+impl Reload for Address {
+    type Config = SqlServerConfig;
+    const ADAPTER: &'static str = "sqlserver";
+
+    fn list_secrets(config: &mut SqlServerConfig) -> Vec<&mut Secret> {
+        vec![&mut config.url]
+    }
+
+    fn build(config: &SqlServerConfig) -> Result<Self> {
+        config.address()
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        // Without a name, the login decides which database is used.
+        let has_same_database =
+            self.database == other.database && (self.database.is_some() || self.user == other.user);
+        self.host == other.host && self.port == other.port && has_same_database
+    }
 }
 
 impl Servers {
@@ -77,6 +101,7 @@ impl Servers {
             statement_timeout: address.command_timeout.unwrap_or(options.statement_timeout),
             tokens: options.build_tokens()?,
             era: AtomicU64::new(0),
+            login: Reloading::new(options.clone(), &address.tls)?,
             address,
         })
     }
@@ -118,11 +143,12 @@ impl Servers {
         config.lossy_utf16_decoding(true);
         config.handshake_timeout(Some(self.connect_timeout));
         config.command_timeout(Some(self.statement_timeout + GRACE));
+        let login = self.login.get();
         config.authentication(match &self.tokens {
             Some(tokens) => AuthMethod::aad_token(tokens.token().await?.expose()),
             None => AuthMethod::sql_server(
-                address.user.as_deref().unwrap_or_default(),
-                address.password.as_ref().map_or("", |password| password.expose()),
+                login.user.as_deref().unwrap_or_default(),
+                login.password.as_ref().map_or("", |password| password.expose()),
             ),
         });
         Ok(config)
@@ -411,4 +437,23 @@ async fn asked_within<T>(
         let message = "the statement's time is over".to_owned();
         Err(DriverError::Io { kind: IoErrorKind::TimedOut, message })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_rotated_login_is_used_for_the_same_database_only() {
+        let url =
+            |user, database| format!("Server=db;Database={database};User ID={user};Password=p");
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let secret = Secret::new(url("old_user", "a")).with_file(file.path());
+        let servers = Servers::new(&SqlServerConfig::new(secret)).expect("valid");
+        for text in [url("new_user", "a"), url("other_user", "b")] {
+            std::fs::write(file.path(), text).expect("written");
+            let config = servers.config("db", 1_433).await.expect("valid");
+            assert!(format!("{config:?}").contains("new_user"));
+        }
+    }
 }

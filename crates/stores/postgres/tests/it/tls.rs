@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use postrider_core::ErrorKind;
+use postrider_core::{ErrorKind, Secret};
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 use postrider_store_postgres::{PostgresConfig, PostgresStore, TlsConfig};
 use tempfile::TempDir;
@@ -165,4 +165,30 @@ async fn a_client_certificate_is_the_login() {
     assert_eq!(error.kind(), ErrorKind::Permanent, "{error:?}");
     let error = refusal(options(&with.replace("postgres.key", "none.key"))).await;
     assert!(error.to_string().contains("client_key_file: "), "{error:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_connections_use_a_rotated_password_and_ca_file() {
+    let server = launch();
+    let folder = own_authority();
+    let file = |name: &str| folder.path().join(name);
+    let url = server.url("postgres", "postgres");
+    std::fs::copy(authority(&server), file("trusted")).expect("copied");
+    let config = PostgresConfig::new(Secret::new(&url).with_file(&file("url")))
+        .tls(TlsConfig::new().ca_file(file("trusted")));
+    let store = PostgresStore::open(config).await.expect("open");
+
+    certificate(folder.path(), "server", 2);
+    replace(&server, &[(&file("server.crt"), "server.crt"), (&file("server.key"), "server.key")]);
+    server.psql("postgres", "ALTER ROLE postgres PASSWORD 'rotated'").expect("changed");
+    let database = postrider_store_postgres::internal::Database(store);
+    let connect = async || database.connections().alone().await.map(drop);
+    assert!(connect().await.expect_err("old authority").chain().contains("ca_file"));
+    std::fs::copy(file("ca.crt"), file("trusted")).expect("copied");
+    assert!(connect().await.expect_err("old password").chain().contains("password"));
+    let url = url.replace("s3cret", "rotated");
+    std::fs::write(file("url"), &url).expect("written");
+    connect().await.expect("both are new");
+    std::fs::write(file("url"), url + "?dbname=missing").expect("written");
+    connect().await.expect("another database is ignored");
 }

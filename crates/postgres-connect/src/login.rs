@@ -1,0 +1,58 @@
+//! The password and the certificates for one host, as their files hold them now.
+//!
+//! What lives here: building them again after a rotation. What does not: noticing the rotation
+//! (`postrider-transport`).
+//! Invariant: all connections to a host use the same database and the same `sslmode`.
+
+use std::sync::Arc;
+
+use postrider_core::{Error, Result, Secret};
+use postrider_transport::{Reload, TlsConfig};
+use rustls::ClientConfig;
+
+use crate::address::{Address, Place};
+use crate::tls;
+
+/// One host of a URL.
+pub(crate) struct LoginConfig {
+    pub(crate) url: Secret,
+    pub(crate) files: TlsConfig,
+    /// The host's position in the URL.
+    pub(crate) index: usize,
+}
+
+/// What a new connection to that host needs.
+pub(crate) struct Login {
+    pub(crate) place: Place,
+    pub(crate) tls: Arc<ClientConfig>,
+}
+
+impl Reload for Login {
+    type Config = LoginConfig;
+    const ADAPTER: &'static str = "postgres";
+
+    fn list_secrets(config: &mut LoginConfig) -> Vec<&mut Secret> {
+        vec![&mut config.url]
+    }
+
+    fn build(config: &LoginConfig) -> Result<Self> {
+        let places = Address::parse_secret(&config.url, &config.files)?.places;
+        let Some(place) = places.into_iter().nth(config.index) else {
+            return Err(Error::permanent("url: a host was removed; restart to use the new list"));
+        };
+        Ok(Self { tls: Arc::new(tls::settings(place.tls, &config.files)?), place })
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        let (a, b) = (&self.place, &other.place);
+        a.name == b.name
+            && a.tls == b.tls
+            && a.config.get_hostaddrs() == b.config.get_hostaddrs()
+            && get_database(a) == get_database(b)
+    }
+}
+
+/// Without a name, the server takes the database that is named like the user.
+fn get_database(place: &Place) -> Option<&str> {
+    place.config.get_dbname().or(place.config.get_user())
+}
