@@ -25,6 +25,8 @@ use crate::trust::Trust;
 
 /// How often a relay that holds all it may looks around.
 const HOLDING_POLL: Duration = Duration::from_millis(250);
+/// The wait after a refusal. A person has to act, and the server may log each attempt.
+const REFUSED_POLL: Duration = Duration::from_secs(1);
 /// Shortest time between two looks at the live relays.
 const JOIN_AT_MOST_EVERY: Duration = Duration::from_millis(100);
 
@@ -70,6 +72,8 @@ pub(crate) struct Coordinator {
     joined_at: Option<Duration>,
     /// When the last `join` was answered. An earlier heartbeat may list a relay that has left.
     members_read_at: Duration,
+    /// Whether the start is over: from then on no error ends the relay.
+    has_started: bool,
     listed_at: Duration,
     /// Partitions whose lease was lost just now, and when to ask for them again.
     resting: HashMap<PartitionId, Duration>,
@@ -99,6 +103,7 @@ impl Coordinator {
             partitions: Vec::new(),
             joined_at: None,
             members_read_at: Duration::ZERO,
+            has_started: false,
             listed_at: Duration::ZERO,
             resting: HashMap::new(),
             retry: Retry::new("database access", Backoff::fixed(HOLDING_POLL)),
@@ -155,11 +160,12 @@ impl Coordinator {
     /// An error before the first success that no waiting can mend ends the relay.
     fn trouble(&mut self, error: Error) -> Result<Duration> {
         let lasting = !error.is_retryable() && error.kind() != ErrorKind::Fenced;
-        if lasting && self.joined_at.is_none() {
+        if lasting && !self.has_started {
             return Err(error);
         }
         self.status.store_answered(Some(error.chain()));
-        Ok(self.retry.record_failure(&error, self.clock.elapsed()))
+        let wait = self.retry.record_failure(&error, self.clock.elapsed());
+        Ok(if lasting { REFUSED_POLL } else { wait })
     }
 
     fn ended(
@@ -234,6 +240,7 @@ impl Coordinator {
             self.listed_at = now;
         }
         self.joined_at = Some(now);
+        self.has_started = true;
         self.give_back();
         Ok(())
     }

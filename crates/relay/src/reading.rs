@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    Backoff, BatchLimit, Clock, ConsumerName, Error, PartitionId, Position, ReadOutcome, Reader,
-    Result, Retry, Source, StartFrom,
+    Backoff, BatchLimit, Clock, ConsumerName, Error, ErrorKind, PartitionId, Position, ReadOutcome,
+    Reader, Result, Retry, Source, StartFrom,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, watch};
 use tokio::task::JoinSet;
@@ -22,7 +22,7 @@ use crate::status::PipelineStatus;
 /// One page: large enough that its fixed cost disappears, small enough to share a budget.
 pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1024 };
 /// The waits after failed reads.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Longest time that room stays reserved for a second read. The row may have been deleted.
 const RESERVE_FOR: Duration = Duration::from_secs(10);
 
@@ -102,14 +102,26 @@ impl ReadFrom {
         loop {
             let error =
                 match self.source.open(&self.consumer, &self.partition, self.from.clone()).await {
-                    Err(error) if error.is_retryable() => error,
-                    opened => {
-                        self.status.clear_failed_reads();
-                        return opened;
-                    }
+                    Err(error) if error.is_retryable() || is_refusal(&error) => error,
+                    opened => return opened,
                 };
             self.back_off(retry, &error).await;
         }
+    }
+
+    /// Waits after a failed read. A refused reader is replaced, because it need not be usable.
+    async fn recover(
+        &self,
+        reader: Box<dyn Reader>,
+        retry: &mut Retry,
+        error: &Error,
+    ) -> Result<Box<dyn Reader>> {
+        self.back_off(retry, error).await;
+        if !is_refusal(error) {
+            return Ok(reader);
+        }
+        drop(reader);
+        self.open(retry).await
     }
 
     /// Reports a failure to the log and the status, and waits until the next attempt.
@@ -117,6 +129,9 @@ impl ReadFrom {
         let now = self.clock.elapsed();
         let wait = retry.record_failure(error, now);
         self.status.record_failed_read(now, wait, error.chain());
+        if is_refusal(error) {
+            self.status.mark_reads_refused();
+        }
         self.clock.sleep(wait).await;
     }
 }
@@ -130,6 +145,7 @@ async fn read(
     let mut retry =
         Retry::new("reading the source", BACKOFF).for_sink(&what.partition, &what.consumer);
     let mut reader = what.open(&mut retry).await?;
+    what.status.clear_failed_reads();
     // The room for a large event that was dropped and is now read again.
     let mut reserved: Option<Loan> = None;
     let mut is_second_read = false;
@@ -142,9 +158,7 @@ async fn read(
             biased;
             () = batches.closed() => return Ok(()),
             changed = confirmed.changed() => {
-                if changed.is_err() {
-                    return Ok(());
-                }
+                let Ok(()) = changed else { return Ok(()) };
                 reader.confirmed(&confirmed.borrow_and_update());
                 continue;
             }
@@ -157,9 +171,9 @@ async fn read(
         let loan = reserved.take();
         let outcome = match outcome {
             Ok(outcome) => outcome,
-            Err(error) if error.is_retryable() => {
+            Err(error) if error.is_retryable() || is_refusal(&error) => {
                 drop(loan);
-                what.back_off(&mut retry, &error).await;
+                reader = what.recover(reader, &mut retry, &error).await?;
                 continue;
             }
             Err(error) => return Err(error),
@@ -190,6 +204,11 @@ async fn read(
             return Ok(());
         }
     }
+}
+
+/// Returns whether a person has to act. The relay waits for that, and needs no restart.
+fn is_refusal(error: &Error) -> bool {
+    error.kind() == ErrorKind::Permanent
 }
 
 /// Returns the cost of an entry that is larger than a page. Such an entry always comes alone.

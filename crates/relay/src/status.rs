@@ -34,6 +34,8 @@ struct FailedReads {
     was_slow: bool,
     /// How much longer the next attempt may take to fail.
     patience: Duration,
+    /// A refusal is a stall at once.
+    is_refused: bool,
     reason: String,
 }
 
@@ -144,6 +146,7 @@ impl PipelineStatus {
             since: now,
             retry_at: now + wait,
             was_slow: false,
+            is_refused: false,
             patience: Duration::ZERO,
             reason,
         };
@@ -161,15 +164,24 @@ impl PipelineStatus {
         *reads = Some(new);
     }
 
+    /// Marks the last failed read as a refusal.
+    pub(crate) fn mark_reads_refused(&self) {
+        let mut reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(reads) = reads.as_mut() {
+            reads.is_refused = true;
+        }
+    }
+
     pub(crate) fn clear_failed_reads(&self) {
         *self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Returns the last error if reads have been failing for [`UNREADABLE_AFTER`].
+    /// Returns the last error if reads are refused, or have been failing for [`UNREADABLE_AFTER`].
     fn find_read_stall(&self, now: Duration) -> Option<String> {
         let reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
         let reads = reads.as_ref().filter(|reads| reads.is_current(now))?;
-        (now.min(reads.retry_at) >= reads.since + UNREADABLE_AFTER).then(|| reads.reason.clone())
+        let has_lasted = now.min(reads.retry_at) >= reads.since + UNREADABLE_AFTER;
+        (reads.is_refused || has_lasted).then(|| reads.reason.clone())
     }
 
     pub(crate) fn set_state(&self, state: SinkState) {

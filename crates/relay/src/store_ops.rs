@@ -10,8 +10,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use postrider_core::{
-    Backoff, Clock, ConsumerName, DeadLetterId, DeadLetterState, Error, HeldLease, Key,
+    Backoff, Clock, ConsumerName, DeadLetterId, DeadLetterState, Error, ErrorKind, HeldLease, Key,
     NewDeadLetter, Position, RelayStore, Result, Retry, Successor, Tally,
 };
 
@@ -26,6 +27,15 @@ pub(crate) const STORE_BACKOFF: Backoff =
         .max_requested(Duration::from_secs(4));
 /// Letters in one write at most.
 const MAX_LETTERS: usize = 1_000;
+
+/// Makes a refusal of the database retryable: a person can correct a password or a right while the
+/// relay runs.
+pub(crate) fn allow_retry(error: Error) -> Error {
+    if error.kind() == ErrorKind::Permanent {
+        return Error::transient("the database refuses").with_source(error);
+    }
+    error
+}
 
 #[derive(Debug)]
 pub(crate) enum StoreOp {
@@ -99,9 +109,24 @@ impl Desk {
             Ok(())
         };
         let mut retry = self.retry("writing to the database", STORE_BACKOFF);
-        let result = retry.run(&*self.clock, || self.once(&op), note).await;
+        let result = retry.run(&*self.clock, || self.once(&op).map_err(allow_retry), note).await;
         self.status.written();
         (op, result)
+    }
+
+    /// Repeats a read until it succeeds, cannot succeed, or `may_go_on` fails.
+    pub(crate) async fn read<T, F: Future<Output = Result<T>>>(
+        &self,
+        action: &'static str,
+        call: impl Fn() -> F,
+        may_go_on: impl Fn() -> Result<()>,
+    ) -> Result<T> {
+        let note = |error: &Error| {
+            self.status.record_failed_read(self.clock.elapsed(), Duration::ZERO, error.chain());
+            may_go_on()
+        };
+        let mut retry = self.retry(action, STORE_BACKOFF);
+        retry.run(&*self.clock, || call().map_err(allow_retry), note).await
     }
 
     /// Returns a retry whose log lines name this partition and sink.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{
     Attempt, Batch, Clock, ConsumerName, DeadLetterState, Entry, Error, ErrorKind, GroupName,
@@ -25,7 +26,7 @@ use crate::overdraft::Overdraft;
 use crate::reading::{self, Page, ReadFrom, Reading};
 use crate::relay::run_group;
 use crate::status::{PipelineStatus, RelayStatus, SinkState};
-use crate::store_ops::STORE_BACKOFF;
+use crate::store_ops::{STORE_BACKOFF, allow_retry};
 
 /// Once told to stop, a call to the database is tried this often more: within five seconds.
 const LAST_TRIES: u32 = 5;
@@ -340,7 +341,7 @@ impl SubscriptionWork {
         };
         Retry::new("database access", STORE_BACKOFF)
             .for_sink(held.lease.partition(), &self.options.name)
-            .run(&*self.clock, call, may_go_on)
+            .run(&*self.clock, || call().map_err(allow_retry), may_go_on)
             .await
     }
 }

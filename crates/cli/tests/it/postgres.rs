@@ -52,6 +52,27 @@ fn stop(relay: Running) {
     assert_eq!(relay.ended(), Some(0));
 }
 
+#[test]
+fn a_relay_waits_while_its_login_is_refused() {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    let database = server.create_database().expect("a database");
+    let sql = |sql: &str| database.psql(sql).expect("done");
+    configured(&database.url(), "").postrider(&["init"]).expect(0);
+    sql("create role courier login; select postrider.grant_relay('courier')");
+    let home = configured(&database.url_as("courier", None), "");
+    let relay = home.start(&["run"]);
+    append(&database, &[("a", "First")]);
+    delivered(&home, 1);
+    sql("alter role courier nologin");
+    sql("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'courier'");
+    relay.line_with("the server refused the role");
+    relay.line_with("worker ended");
+    append(&database, &[("a", "Second")]);
+    sql("alter role courier login");
+    eventually("delivery resumes", || lines(&home).concat().contains("Second").then_some(()));
+    stop(relay);
+}
+
 fn every_command(version: Version) {
     let (database, home) = with_outbox(version);
     let done = home.postrider(&["init"]).expect(0);

@@ -16,7 +16,7 @@ use postrider_core::{
 use super::released::RELEASE_PAGE;
 use super::{Exit, Lookup, Pipeline};
 use crate::lanes::{LaneId, NewItem, Origin};
-use crate::store_ops::{STORE_BACKOFF, StoreOp};
+use crate::store_ops::StoreOp;
 use crate::window::Fate;
 
 impl Pipeline {
@@ -36,8 +36,7 @@ impl Pipeline {
         let look_up = async move {
             let partition = desk.lease.partition();
             let read = || desk.store.dead_letters.blocked_keys(&desk.consumer, partition, &keys);
-            let mut retry = desk.retry("looking up parked keys", STORE_BACKOFF);
-            Ok(retry.run(&*desk.clock, read, |_| Ok(())).await?.into_iter().collect())
+            Ok(desk.read("looking up parked keys", read, || Ok(())).await?.into_iter().collect())
         };
         self.lookup =
             Some(Lookup { batch, blocked: Box::pin(look_up), parked_meanwhile: HashSet::new() });

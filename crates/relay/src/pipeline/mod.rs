@@ -40,7 +40,7 @@ use crate::outage::SharedOutage;
 use crate::overdraft::Overdraft;
 use crate::reading::{self, LargeHold, Page, ReadFrom, Reading};
 use crate::status::{PipelineStatus, SinkState};
-use crate::store_ops::{Desk, STORE_BACKOFF, StoreOp, StoreOps};
+use crate::store_ops::{Desk, StoreOp, StoreOps};
 use crate::trust::Trust;
 use crate::window::{Seq, Window};
 use calls::Calls;
@@ -394,9 +394,9 @@ async fn load(set: &Setting) -> Result<(StartFrom, u64)> {
         let blocking = store.dead_letters.count_blocking(consumer, lease.partition()).await?;
         Ok((resume.unwrap_or_else(|| set.options.from.clone()), blocking))
     };
-    let check_trust = |_: &Error| match set.trust.remaining(clock.elapsed()) {
+    let check_trust = || match set.trust.remaining(clock.elapsed()) {
         Some(_) => Ok(()),
         None => Err(Error::fenced("the lease ran out before the checkpoint was read")),
     };
-    set.desk.retry("reading the checkpoint", STORE_BACKOFF).run(&**clock, read, check_trust).await
+    set.desk.read("reading the checkpoint", read, check_trust).await
 }

@@ -14,4 +14,5 @@ mod outages;
 mod readiness;
 mod replaying;
 mod subscribing;
+mod supervision;
 mod world;

@@ -1,0 +1,150 @@
+//! A database that refuses or stays silent: the relay says so, waits, and resumes by itself.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use postrider_conformance::samples::event;
+use postrider_core::{
+    BatchLimit, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource, PartitionId,
+    PollInterval, Position, Result, Timestamp,
+};
+use postrider_relay::{Relay, RelayOptions};
+use postrider_store_memory::MemoryStore;
+
+use crate::hooked::{Call, Heartbeats, Hooked};
+use crate::world::{KeptOpen, Running, World, start};
+
+const READ: Call = Call::Other("read");
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trouble {
+    Absent,
+    RefusesAll,
+    Fails(Call, ErrorKind),
+}
+
+struct Database {
+    store: MemoryStore,
+    trouble: Mutex<Trouble>,
+}
+
+impl Database {
+    fn set(&self, trouble: Trouble) {
+        *self.trouble.lock().expect("not poisoned") = trouble;
+    }
+
+    fn get(&self) -> Trouble {
+        *self.trouble.lock().expect("not poisoned")
+    }
+
+    fn find_error(&self, call: Call) -> Option<Error> {
+        match self.get() {
+            Trouble::RefusesAll => Some(Error::permanent("denied")),
+            Trouble::Fails(failing, kind) if failing == call => Some(Error::new(kind, "denied")),
+            _ => None,
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl Feed for Database {
+    fn identity(&self) -> String {
+        self.store.identity()
+    }
+
+    async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
+        Feed::partitions(&self.store, consumer).await
+    }
+
+    async fn read(
+        &self,
+        of: &PartitionId,
+        after: &Position,
+        limit: BatchLimit,
+    ) -> Result<FeedPage> {
+        self.find_error(READ).map_or(Ok(()), Err)?;
+        Feed::read(&self.store, of, after, limit).await
+    }
+
+    async fn head(&self, partition: &PartitionId) -> Result<Position> {
+        Feed::head(&self.store, partition).await
+    }
+
+    async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {
+        self.store.position_at(partition, time).await
+    }
+}
+
+fn start_relay(world: &World, options: RelayOptions) -> (Arc<Database>, Running) {
+    let trouble = Mutex::new(Trouble::Absent);
+    let database = Arc::new(Database { store: world.store.clone(), trouble });
+    let hooked = Arc::clone(&database);
+    let hook = move |call: Call| (Duration::ZERO, hooked.find_error(call));
+    let store =
+        Hooked { inner: world.store.clone(), hook: Arc::new(hook), heartbeats: Heartbeats::Bare };
+    let source =
+        FeedSource::new(Arc::clone(&database), Arc::clone(&world.clock), PollInterval::default());
+    let relay = Relay::builder(Arc::new(source), Arc::new(store), options)
+        .clock(Arc::clone(&world.clock))
+        .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
+        .build()
+        .expect("valid options");
+    (database, start(relay))
+}
+
+async fn wait(seconds: u64) {
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+}
+
+#[track_caller]
+fn assert_not_ready(relay: &Running, reason: &str) {
+    let snapshot = relay.status.snapshot();
+    assert!(!snapshot.ready && snapshot.reasons.concat().contains(reason), "{snapshot:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_is_reported_and_delivery_resumes_within_five_seconds_of_its_end() {
+    let refuse = |call| Trouble::Fails(call, ErrorKind::Permanent);
+    for (trouble, reported_after) in [
+        (Trouble::RefusesAll, 3),
+        (refuse(READ), 3),
+        (refuse(Call::Other("advance")), 33),
+        (refuse(Call::Checkpoint), 13),
+    ] {
+        let world = World::new(1);
+        let (database, relay) = start_relay(&world, World::options("a"));
+        world.append(&[event("k0", 0)]);
+        // The checkpoint is read only at the start.
+        if trouble != refuse(Call::Checkpoint) {
+            wait(3).await;
+        }
+        database.set(trouble);
+        world.append(&[event("k0", 1)]);
+        wait(reported_after).await;
+        for _ in 0..60 {
+            assert_not_ready(&relay, "denied");
+            wait(1).await;
+        }
+        database.set(Trouble::Absent);
+        world.append(&[event("k0", 2)]);
+        wait(5).await;
+        world.assert_all_in_order(3, 1);
+        assert_eq!((world.pending().await, world.repetitions()), (0, 0), "{trouble:?}");
+        assert!(relay.status.snapshot().ready, "{trouble:?}");
+        relay.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_data_halts_the_sink_even_if_the_error_goes_away() {
+    let world = World::new(1);
+    let (database, relay) = start_relay(&world, World::options("a"));
+    database.set(Trouble::Fails(READ, ErrorKind::Corrupt));
+    wait(3).await;
+    database.set(Trouble::Absent);
+    world.append(&[event("k0", 0)]);
+    wait(30).await;
+    assert_not_ready(&relay, "halted");
+    assert_eq!(world.sink.delivered(), 0);
+    relay.stop().await;
+}
