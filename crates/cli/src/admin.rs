@@ -133,6 +133,8 @@ async fn ready(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response 
 pub(crate) struct Watched {
     /// What is pending, and for how long.
     pub(crate) store: RelayStore,
+    /// Gets the counts, to notice events that never arrive.
+    pub(crate) status: RelayStatus,
     /// How the log stands, where the source is read from one.
     pub(crate) log: Option<Arc<dyn Log>>,
 }
@@ -155,7 +157,7 @@ pub(crate) async fn watch_standing(
                 if let Some(log) = &watched.log {
                     record_mirror(&**log);
                 }
-                known = record_standing(&watched.store, known).await;
+                known = record_standing(&watched, known).await;
                 if let Some(log) = watched.log.as_ref().filter(|_| known) {
                     log_known = record_log(&**log, log_known).await;
                 }
@@ -166,8 +168,8 @@ pub(crate) async fn watch_standing(
 
 /// Whether the database answered. `known`: whether it did so last time; the relay itself says how
 /// long a trouble lasts, so its begin is enough here.
-async fn record_standing(store: &RelayStore, known: bool) -> bool {
-    let progress = match store.checkpoints.progress().await {
+async fn record_standing(watched: &Watched, known: bool) -> bool {
+    let progress = match watched.store.checkpoints.progress().await {
         Ok(progress) => progress,
         Err(error) => {
             if known {
@@ -182,7 +184,10 @@ async fn record_standing(store: &RelayStore, known: bool) -> bool {
             ("sink", one.consumer.as_str().to_owned()),
             ("partition", one.partition.as_str().to_owned()),
         ];
-        let lag = one.oldest_pending_at.map_or(0.0, |oldest| now.since(oldest).as_secs_f64());
+        let age = one.oldest_pending_at.map_or(Duration::ZERO, |oldest| now.since(oldest));
+        // An adopted table may have no times. Its events are at least as old as the stall.
+        let stall = watched.status.record_progress(&one);
+        let lag = if one.pending > 0 { age.max(stall) } else { age }.as_secs_f64();
         gauge("postrider_pending_events", &labels, to_f64(one.pending));
         gauge("postrider_dead_letters", &labels, to_f64(one.parked));
         gauge("postrider_dropped_events", &labels, to_f64(one.dropped));

@@ -10,6 +10,7 @@
 //! pipeline:    read ▸ lanes per key ▸ publish ▸ confirm ▸ window ▸ checkpoint
 //! ```
 
+mod backlog;
 mod clock;
 mod coordinator;
 mod failpoint;

@@ -1,7 +1,7 @@
 //! What a relay is doing, for `/readyz`, `/metrics` and people.
 //!
 //! What lives here: counters that pipelines write and anyone reads. What does not: exporting them.
-//! Invariant: ready means that events can flow: nothing is outstanding without progress for 30 s,
+//! Invariant: ready means that events can flow: nothing is pending without progress for 20 s,
 //! and reads of the source do not keep failing.
 
 use std::collections::BTreeMap;
@@ -9,10 +9,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use postrider_core::{Clock, ConsumerName, PartitionId};
+use postrider_core::{Clock, ConsumerName, ConsumerProgress, PartitionId};
+
+use crate::backlog::Backlog;
 
 /// Outstanding work without any progress for this long is a stall.
-pub(crate) const STALL_AFTER: Duration = Duration::from_secs(30);
+pub(crate) const STALL_AFTER: Duration = Duration::from_secs(20);
+
+/// The reason for a stall without an error.
+const UNREAD: &str = "the source does not return its pending events; see postrider status";
 
 /// Reads that keep failing for this long are a stall. PostgreSQL's feed starts to fail after 10 s
 /// without a tick, so missing ticks show after 20 s.
@@ -77,6 +82,9 @@ pub(crate) struct PipelineStatus {
     pub(crate) progress_ms: AtomicU64,
     /// Append time of the last record read.
     pub(crate) read_up_to_ms: AtomicU64,
+    /// Whether records were read that no checkpoint covers yet.
+    pub(crate) has_uncovered: AtomicBool,
+    backlog: Mutex<Backlog>,
     running: AtomicBool,
     state: Mutex<SinkState>,
     /// The last failure's reason, and when it was, as `progress_ms`.
@@ -99,6 +107,8 @@ impl PipelineStatus {
             in_flight_bytes: AtomicU64::new(0),
             progress_ms: AtomicU64::new(0),
             read_up_to_ms: AtomicU64::new(0),
+            has_uncovered: AtomicBool::new(false),
+            backlog: Mutex::default(),
             running: AtomicBool::new(false),
             state: Mutex::new(SinkState::Flowing),
             failure: Mutex::new(None),
@@ -184,6 +194,28 @@ impl PipelineStatus {
         (reads.is_refused || has_lasted).then(|| reads.reason.clone())
     }
 
+    fn count_finished(&self) -> u64 {
+        self.published.load(Ordering::Relaxed) + self.parked.load(Ordering::Relaxed)
+    }
+
+    fn is_waiting_for_source(&self) -> bool {
+        self.running.load(Ordering::Relaxed)
+            && !self.has_uncovered.load(Ordering::Relaxed)
+            && self.outstanding.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns for how long events, read or not, have been pending without progress.
+    fn measure_stall(&self, now: Duration) -> Duration {
+        if self.outstanding.load(Ordering::Relaxed) > 0 {
+            now.saturating_sub(Duration::from_millis(self.progress_ms.load(Ordering::Relaxed)))
+        } else if self.is_waiting_for_source() {
+            let backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+            backlog.measure_stall(self.count_finished())
+        } else {
+            Duration::ZERO
+        }
+    }
+
     pub(crate) fn set_state(&self, state: SinkState) {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
@@ -196,6 +228,7 @@ impl PipelineStatus {
         self.running.store(running, Ordering::Relaxed);
         if !running {
             self.written();
+            self.has_uncovered.store(false, Ordering::Relaxed);
             self.clear_failed_reads();
             self.outstanding.store(0, Ordering::Relaxed);
             self.in_flight_bytes.store(0, Ordering::Relaxed);
@@ -263,6 +296,10 @@ pub struct SinkSnapshot {
     /// the partition where that has lasted longest; zero while they can. Meanwhile what is
     /// confirmed and unwritten is bounded, and comes again after a crash.
     pub unwritten: Duration,
+    /// For how long events have been pending without progress, in the worst partition.
+    pub since_progress: Duration,
+    /// Whether reads of a partition keep failing, or do not return its pending events.
+    pub is_source_stalled: bool,
     /// The worst state over its partitions.
     pub state: SinkState,
 }
@@ -297,6 +334,26 @@ impl RelayStatus {
             self.inner.started.store(true, Ordering::Relaxed);
         }
         *self.inner.store_trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    }
+
+    /// Takes a row of [`postrider_core::Checkpoints::progress`], and returns for how long this
+    /// relay has made no progress there. Call it about every ten seconds: the relay is then not
+    /// ready if pending events never arrive, even though no read fails.
+    pub fn record_progress(&self, progress: &ConsumerProgress) -> Duration {
+        let now = self.inner.clock.elapsed();
+        let key = (progress.consumer.clone(), progress.partition.clone());
+        let pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(status) = pipelines.get(&key) else { return Duration::ZERO };
+        let pending = if status.is_waiting_for_source() { progress.pending } else { 0 };
+        let before = status.measure_stall(now);
+        let mut backlog = status.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        backlog.record(pending, status.count_finished(), now);
+        drop(backlog);
+        let stall = status.measure_stall(now);
+        if before < STALL_AFTER && stall >= STALL_AFTER {
+            tracing::warn!(partition = %key.1, sink = %key.0, pending, "{UNREAD}");
+        }
+        stall
     }
 
     /// What the relay is doing now. Cheap.
@@ -349,11 +406,10 @@ fn trouble_of(
         return Some(format!("sink {sink} can't read partition {partition}: {reason}"));
     }
     let moved_ms = status.progress_ms.load(Ordering::Relaxed);
-    let since = Duration::from_millis(moved_ms);
-    let stalled =
-        status.outstanding.load(Ordering::Relaxed) > 0 && now.saturating_sub(since) >= STALL_AFTER;
-    stalled.then(|| {
+    let stall = status.measure_stall(now);
+    (stall >= STALL_AFTER).then(|| {
         let reason = match status.state() {
+            _ if status.is_waiting_for_source() => format!(": {UNREAD}"),
             SinkState::Outage { reason } => format!(": {reason}"),
             SinkState::Flowing | SinkState::Halted { .. } => {
                 status.failure_since(moved_ms).map(|text| format!(": {text}")).unwrap_or_default()
@@ -361,7 +417,7 @@ fn trouble_of(
         };
         format!(
             "sink {sink} made no progress in partition {partition} for {} s{reason}",
-            now.saturating_sub(since).as_secs()
+            stall.as_secs()
         )
     })
 }
@@ -377,6 +433,8 @@ fn sum(name: &ConsumerName, pipelines: &Pipelines, now: Duration) -> SinkSnapsho
         outstanding: 0,
         in_flight_bytes: 0,
         unwritten: Duration::ZERO,
+        since_progress: Duration::ZERO,
+        is_source_stalled: false,
         state: SinkState::Flowing,
     };
     for (_, status) in pipelines.iter().filter(|((sink, _), _)| sink == name) {
@@ -390,6 +448,10 @@ fn sum(name: &ConsumerName, pipelines: &Pipelines, now: Duration) -> SinkSnapsho
         total.in_flight_bytes += read(&status.in_flight_bytes);
         let unwritten = status.unwritten_for(now).unwrap_or_default().0;
         total.unwritten = total.unwritten.max(unwritten);
+        let stall = status.measure_stall(now);
+        total.since_progress = total.since_progress.max(stall);
+        total.is_source_stalled |= status.find_read_stall(now).is_some()
+            || (stall >= STALL_AFTER && status.is_waiting_for_source());
         let worse = match (&total.state, status.state()) {
             (_, halted @ SinkState::Halted { .. }) => Some(halted),
             (SinkState::Flowing, outage @ SinkState::Outage { .. }) => Some(outage),

@@ -255,6 +255,7 @@ impl SubscriptionWork {
         use std::sync::atomic::Ordering;
         let (records, letters) = sorted(batch.entries);
         let (published, parked) = (records.len() as u64, letters.len() as u64);
+        status.moved(self.clock.elapsed());
         status.outstanding.store(published, Ordering::Relaxed);
         if !letters.is_empty() {
             let park = || self.store.dead_letters.park(&held.lease, &self.options.name, &letters);

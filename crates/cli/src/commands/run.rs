@@ -83,7 +83,11 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) ->
     }
     let advice = opened.advice().await;
     advice.attention.iter().chain(&advice.weaker).for_each(|text| tracing::warn!("{text}"));
-    let watched = admin::Watched { store: opened.store.clone(), log: opened.log.clone() };
+    let watched = admin::Watched {
+        store: opened.store.clone(),
+        status: relay.status(),
+        log: opened.log.clone(),
+    };
     tasks.spawn(admin::watch_standing(watched, metrics.clone(), stop.clone()));
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();

@@ -39,6 +39,10 @@ fn metrics_and_readiness_tell_what_the_relay_does() {
             .any(|line| line.starts_with("postrider_published_total{sink=\"webhook\"} 1"));
         (counted && receiver.accepted().len() == 1).then_some(())
     });
+    for name in ["source_state", "seconds_since_progress"] {
+        let line = format!("postrider_{name}{{sink=\"webhook\"}} 0\n");
+        eventually(name, || http(address, "GET /metrics", "").1.contains(&line).then_some(()));
+    }
     assert_eq!(http(address, "GET /absent", "").0, 404);
     relay.signal(Signal::TERM);
     assert_eq!(relay.ended(), Some(0));

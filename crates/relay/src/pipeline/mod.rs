@@ -368,12 +368,14 @@ impl Pipeline {
 
     fn report(&self) {
         let status = &self.set.status;
+        // The time without progress starts when the first event arrives.
+        if status.outstanding.load(Ordering::Relaxed) == 0 {
+            status.moved(self.set.desk.clock.elapsed());
+        }
         status.outstanding.store(self.lanes.len() as u64, Ordering::Relaxed);
         let bytes = self.lanes.bytes() + self.ops.bytes();
         status.in_flight_bytes.store(bytes as u64, Ordering::Relaxed);
-        if self.lanes.len() == 0 {
-            status.moved(self.set.desk.clock.elapsed());
-        }
+        status.has_uncovered.store(self.uncovered() > 0, Ordering::Relaxed);
     }
 
     fn partition(&self) -> &PartitionId {

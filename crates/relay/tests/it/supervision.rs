@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use postrider_conformance::samples::event;
 use postrider_core::{
-    BatchLimit, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource, PartitionId,
-    PollInterval, Position, Result, Timestamp,
+    BatchLimit, Checkpoints, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource,
+    PartitionId, PollInterval, Position, Result, Timestamp,
 };
 use postrider_relay::{Relay, RelayOptions};
 use postrider_store_memory::MemoryStore;
@@ -20,6 +20,8 @@ const READ: Call = Call::Other("read");
 enum Trouble {
     Absent,
     RefusesAll,
+    /// Reads succeed and return nothing.
+    Hides,
     Fails(Call, ErrorKind),
 }
 
@@ -63,6 +65,9 @@ impl Feed for Database {
         limit: BatchLimit,
     ) -> Result<FeedPage> {
         self.find_error(READ).map_or(Ok(()), Err)?;
+        if self.get() == Trouble::Hides {
+            return Ok(FeedPage { entries: Vec::new(), position: after.clone(), ended: None });
+        }
         Feed::read(&self.store, of, after, limit).await
     }
 
@@ -108,7 +113,7 @@ async fn a_refusal_is_reported_and_delivery_resumes_within_five_seconds_of_its_e
     for (trouble, reported_after) in [
         (Trouble::RefusesAll, 3),
         (refuse(READ), 3),
-        (refuse(Call::Other("advance")), 33),
+        (refuse(Call::Other("advance")), 23),
         (refuse(Call::Checkpoint), 13),
     ] {
         let world = World::new(1);
@@ -147,4 +152,57 @@ async fn damaged_data_halts_the_sink_even_if_the_error_goes_away() {
     assert_not_ready(&relay, "halted");
     assert_eq!(world.sink.delivered(), 0);
     relay.stop().await;
+}
+
+/// Gives the relay the store's counts, as the binary does.
+async fn count_pending(world: &World, relay: &Running) {
+    for progress in world.store.progress().await.expect("the memory store answers") {
+        relay.status.record_progress(&progress);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pending_events_that_never_arrive_make_their_holder_not_ready() {
+    let world = World::new(1);
+    let (database, relay) = start_relay(&world, World::options("a"));
+    world.append(&[event("k0", 0)]);
+    wait(3).await;
+    let standby = world.relay("b");
+    database.set(Trouble::Hides);
+    world.append(&[event("k0", 1)]);
+    for seconds in [0, 10, 20, 30] {
+        wait(10).await;
+        count_pending(&world, &relay).await;
+        count_pending(&world, &standby).await;
+        let snapshot = relay.status.snapshot();
+        assert_eq!(snapshot.ready, seconds < 20, "{snapshot:?}");
+        assert_eq!(snapshot.sinks[0].is_source_stalled, seconds >= 20);
+        assert!(snapshot.sinks[0].since_progress.as_secs().abs_diff(seconds) <= 1);
+        assert!(standby.status.snapshot().ready);
+    }
+    assert_not_ready(&relay, "does not return its pending events");
+    database.set(Trouble::Absent);
+    wait(3).await;
+    assert!(relay.status.snapshot().ready);
+    standby.stop().await;
+    relay.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fresh_events_and_rare_checkpoints_are_no_stall() {
+    for (checkpoint_seconds, append_every) in [(1, 1), (60, 7)] {
+        let world = World::new(1);
+        let mut options = World::options("a");
+        options.checkpoint_every = Duration::from_secs(checkpoint_seconds);
+        let (_, relay) = start_relay(&world, options);
+        for round in 0..20 {
+            wait(10).await;
+            if round % append_every == 0 {
+                world.append(&[event("k0", round)]);
+            }
+            count_pending(&world, &relay).await;
+            assert!(relay.status.snapshot().ready, "{:?}", relay.status.snapshot());
+        }
+        relay.stop().await;
+    }
 }
