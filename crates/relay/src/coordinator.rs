@@ -22,6 +22,7 @@ use crate::options::RelayOptions;
 use crate::parked_alarm::ParkedAlarm;
 use crate::status::RelayStatus;
 use crate::trust::Trust;
+use crate::vacancy::Vacancy;
 
 /// How often a relay that holds all it may looks around.
 const HOLDING_POLL: Duration = Duration::from_millis(250);
@@ -78,6 +79,7 @@ pub(crate) struct Coordinator {
     /// Partitions whose lease was lost just now, and when to ask for them again.
     resting: HashMap<PartitionId, Duration>,
     retry: Retry,
+    vacancy: Vacancy,
 }
 
 impl Coordinator {
@@ -107,6 +109,7 @@ impl Coordinator {
             listed_at: Duration::ZERO,
             resting: HashMap::new(),
             retry: Retry::new("database access", Backoff::fixed(HOLDING_POLL)),
+            vacancy: Vacancy::default(),
         }
     }
 
@@ -131,7 +134,7 @@ impl Coordinator {
             let wait = match self.look_around(&stop).await {
                 Ok(wait) => {
                     self.retry.record_success();
-                    self.status.store_answered(None);
+                    self.status.set_group_trouble(self.vacancy.reason.clone());
                     wait
                 }
                 Err(error) => self.trouble(error)?,
@@ -163,7 +166,9 @@ impl Coordinator {
         if lasting && !self.has_started {
             return Err(error);
         }
-        self.status.store_answered(Some(error.chain()));
+        self.vacancy = Vacancy::default();
+        let reason = format!("the database does not answer: {}", error.chain());
+        self.status.set_group_trouble(Some(reason));
         let wait = self.retry.record_failure(&error, self.clock.elapsed());
         Ok(if lasting { REFUSED_POLL } else { wait })
     }
@@ -199,6 +204,7 @@ impl Coordinator {
             self.join(now).await?;
         }
         if self.stops.len() >= self.partitions.len() {
+            self.vacancy = Vacancy::default();
             return Ok(HOLDING_POLL);
         }
         let leases = self.store.leases.leases(&self.options.group).await?;
@@ -214,6 +220,7 @@ impl Coordinator {
             self.acquire(partition, stop).await?;
         }
         self.give_back();
+        self.vacancy.record(&free, &self.options, now);
         // A planned hand-over takes twice this at most.
         Ok(self.store.leases.poll_interval())
     }

@@ -33,6 +33,7 @@ mod status;
 mod store_ops;
 mod subscription;
 mod trust;
+mod vacancy;
 mod window;
 
 pub use clock::SystemClock;

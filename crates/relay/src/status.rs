@@ -253,8 +253,8 @@ struct Inner {
     clock: Arc<dyn Clock>,
     pipelines: Mutex<Pipelines>,
     sinks: Vec<ConsumerName>,
-    /// Why the relay can't talk to its database, while it can't.
-    store_trouble: Mutex<Option<String>>,
+    /// Why the relay can't reach its database or share the partitions, while it can't.
+    group_trouble: Mutex<Option<String>>,
     started: AtomicBool,
 }
 
@@ -311,7 +311,7 @@ impl RelayStatus {
                 clock,
                 pipelines: Mutex::new(Pipelines::new()),
                 sinks,
-                store_trouble: Mutex::new(None),
+                group_trouble: Mutex::new(None),
                 started: AtomicBool::new(false),
             }),
         }
@@ -329,11 +329,11 @@ impl RelayStatus {
         status
     }
 
-    pub(crate) fn store_answered(&self, trouble: Option<String>) {
+    pub(crate) fn set_group_trouble(&self, trouble: Option<String>) {
         if trouble.is_none() {
             self.inner.started.store(true, Ordering::Relaxed);
         }
-        *self.inner.store_trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+        *self.inner.group_trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
     }
 
     /// Takes a row of [`postrider_core::Checkpoints::progress`], and returns for how long this
@@ -361,11 +361,8 @@ impl RelayStatus {
         let now = self.inner.clock.elapsed();
         let pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let trouble =
-            self.inner.store_trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut reasons: Vec<String> = trouble
-            .map(|text| format!("the database does not answer: {text}"))
-            .into_iter()
-            .collect();
+            self.inner.group_trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut reasons: Vec<String> = trouble.into_iter().collect();
         if !self.inner.started.load(Ordering::Relaxed) && reasons.is_empty() {
             reasons.push("the relay has not joined its group yet".into());
         }

@@ -206,3 +206,27 @@ async fn fresh_events_and_rare_checkpoints_are_no_stall() {
         relay.stop().await;
     }
 }
+
+/// A relay of the feed and one of the log each leave half of their partitions to the other.
+#[tokio::test(start_paused = true)]
+async fn relays_of_different_sources_in_one_group_are_not_ready() {
+    let world = World::new(4);
+    let other =
+        Relay::builder(World::new(1).source(), Arc::new(world.store.clone()), World::options("b"))
+            .clock(Arc::clone(&world.clock))
+            .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
+            .build()
+            .expect("valid options");
+    let relay = world.relay("a");
+    wait(1).await;
+    let other = start(other);
+    wait(20).await;
+    assert!(relay.status.snapshot().ready);
+    wait(15).await;
+    assert_not_ready(&relay, "the same kind of source");
+    assert_not_ready(&other, "the same kind of source");
+    other.stop().await;
+    wait(5).await;
+    assert!(relay.status.snapshot().ready);
+    relay.stop().await;
+}
