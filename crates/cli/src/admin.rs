@@ -21,6 +21,7 @@ use postrider_core::{Clock, RelayStore};
 use postrider_http::ServerOptions;
 use postrider_relay::{RelayStatus, SystemClock};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -81,10 +82,13 @@ pub(crate) fn record_metrics() -> Result<PrometheusHandle> {
     builder.install_recorder().context("record metrics")
 }
 
+/// The relay, or why there is none yet.
+pub(crate) type Started = Result<RelayStatus, String>;
+
 struct Admin {
     config: AdminConfig,
     metrics: PrometheusHandle,
-    status: RelayStatus,
+    status: watch::Receiver<Started>,
 }
 
 /// Serves beside the relay, until `stop`.
@@ -93,7 +97,7 @@ pub(crate) fn spawn(
     listener: TcpListener,
     config: &AdminConfig,
     metrics: PrometheusHandle,
-    status: RelayStatus,
+    status: watch::Receiver<Started>,
     stop: CancellationToken,
 ) {
     let router = Router::new()
@@ -118,13 +122,16 @@ async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response
 
 /// 200 when events can flow; else 503. A viewer also gets the reasons, a line each.
 async fn ready(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
-    let snapshot = admin.status.snapshot();
-    if snapshot.ready {
+    let reasons = match &*admin.status.borrow() {
+        Ok(status) => status.snapshot().reasons,
+        Err(reason) => vec![reason.clone()],
+    };
+    if reasons.is_empty() {
         return (StatusCode::OK, "ready\n").into_response();
     }
     let mut text = String::from("not ready\n");
     if find_role(&admin.config, &headers) >= Role::Viewer {
-        text.extend(snapshot.reasons.iter().map(|reason| format!("{}\n", escape(reason))));
+        text.extend(reasons.iter().map(|reason| format!("{}\n", escape(reason))));
     }
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }

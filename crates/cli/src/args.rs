@@ -23,6 +23,8 @@ Exit codes:
   2    the command line or the configuration is wrong; nothing was started
   3    not ready: the database can't be reached, is locked, full, damaged, not
        initialised, or has another schema version
+  4    run can't start, and a restart will not help: a newer schema, damaged
+       data, an unsupported server, or a foreign replication slot
   130  stopped by a second signal before the drain was over
 
 Environment:
@@ -168,6 +170,9 @@ pub(crate) struct RunArgs {
     /// Create or upgrade the schema first, as init does
     #[arg(long)]
     pub(crate) init: bool,
+    /// If the source can't be used at the start, stay up as not ready and retry
+    #[arg(long)]
+    pub(crate) wait: bool,
 }
 
 /// `status`.

@@ -15,6 +15,8 @@ pub(crate) const FAILURE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;
 /// The source is not ready.
 pub(crate) const NOT_READY: u8 = 3;
+/// `run` can't start, and a restart will not help.
+const NEEDS_PERSON: u8 = 4;
 /// Stopped by a second signal.
 pub(crate) const INTERRUPTED: u8 = 130;
 
@@ -41,6 +43,24 @@ impl fmt::Display for NotReady {
 }
 
 impl std::error::Error for NotReady {}
+
+/// Marks an error as one that no restart corrects.
+#[derive(Debug)]
+struct NeedsPerson;
+
+impl fmt::Display for NeedsPerson {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the relay can't start, and a restart will not help")
+    }
+}
+
+/// Gives an error of `run` its own exit code if the source is damaged, newer or foreign.
+pub(crate) fn mark_if_lasting(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<Error>().map(Error::kind) {
+        Some(ErrorKind::Corrupt | ErrorKind::Unsupported) => error.context(NeedsPerson),
+        _ => error,
+    }
+}
 
 /// Names the call to the source that failed, and marks it as "not ready" where the source is in
 /// trouble rather than the question wrong.
@@ -92,6 +112,8 @@ pub(crate) fn code_of(error: &anyhow::Error) -> ExitCode {
 fn number_of(error: &anyhow::Error) -> u8 {
     if error.downcast_ref::<Problems>().is_some() || error.downcast_ref::<Usage>().is_some() {
         USAGE
+    } else if error.downcast_ref::<NeedsPerson>().is_some() {
+        NEEDS_PERSON
     } else if error.downcast_ref::<NotReady>().is_some() {
         NOT_READY
     } else {

@@ -163,7 +163,7 @@ impl Coordinator {
     /// An error before the first success that no waiting can mend ends the relay.
     fn trouble(&mut self, error: Error) -> Result<Duration> {
         let lasting = !error.is_retryable() && error.kind() != ErrorKind::Fenced;
-        if lasting && !self.has_started {
+        if lasting && !self.has_started && !self.options.wait_at_start {
             return Err(error);
         }
         self.vacancy = Vacancy::default();

@@ -52,6 +52,8 @@ pub struct RelayOptions {
     pub checkpoint_every: Duration,
     /// Pruning by the group's leader; none by default.
     pub retention: Option<Retain>,
+    /// Whether to wait, instead of ending, if the database refuses the first call (false).
+    pub wait_at_start: bool,
     /// Where leases are renewed.
     pub keeper: Keeper,
     /// Seed of the jitter; by default from the system.
@@ -68,6 +70,7 @@ impl RelayOptions {
             drain_timeout: Duration::from_secs(10),
             checkpoint_every: Duration::from_millis(100),
             retention: None,
+            wait_at_start: false,
             keeper: Keeper::default(),
             seed: None,
         }

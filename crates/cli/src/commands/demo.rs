@@ -147,11 +147,11 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
     let sinks = config.build_sinks()?;
     let metrics = admin::record_metrics()?;
-    let relay = build(&config, &opened, &sinks)?;
+    let relay = build(&config, &opened, &sinks, false)?;
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().and_then(|bound| bound.local_addr().ok());
     if let Some(listener) = admin_listener {
-        let status = relay.status();
+        let (_, status) = tokio::sync::watch::channel(Ok(relay.status()));
         admin::spawn(&mut tasks, listener, &config.admin, metrics.clone(), status, over.clone());
     }
     let watched = admin::Watched { store: opened.store.clone(), status: relay.status(), log: None };

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use postrider_core::{RelayId, RetentionPolicy, SchemaOnOpen};
-use postrider_relay::{Relay, RelayOptions, Retain};
+use postrider_core::{Backoff, Clock, Error, RelayId, RetentionPolicy, Retry, SchemaOnOpen};
+use postrider_relay::{Relay, RelayOptions, Retain, SystemClock};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -21,13 +22,15 @@ use crate::admin;
 use crate::args::{Global, RunArgs};
 use crate::compose::Opened;
 use crate::config::{Config, OpenSink};
-use crate::exit::{NotReady, Usage};
+use crate::exit::{NotReady, Usage, mark_if_lasting};
 use crate::failpoints;
 use crate::logging;
 use crate::signals;
 
 /// A sink's check may take this long before it is reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The waits of `--wait` between attempts to open the source.
+const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// Delivers until SIGTERM or SIGINT.
 ///
@@ -53,8 +56,7 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
             (config, sink)
         };
         let sinks = sinks.into_iter().map(traced).collect();
-        let schema = if args.init { SchemaOnOpen::Migrate } else { SchemaOnOpen::Require };
-        let result = deliver(&config, sinks, schema).await;
+        let result = deliver(&config, sinks, args).await.map_err(mark_if_lasting);
         let _ = tokio::task::spawn_blocking(move || tracing.finish()).await;
         result
     });
@@ -62,17 +64,28 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
     result.map(|()| ExitCode::SUCCESS)
 }
 
-async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) -> Result<()> {
+async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Result<()> {
     let mut tasks = JoinSet::new();
     let stop = signals::stop_token(&mut tasks)?;
     config.list_weak_settings().iter().for_each(|text| tracing::warn!("{text}"));
-    let opened = open_with(config, schema).await?;
-    if let Some(log) = &opened.log {
-        log.ready().await.with_context(|| NotReady(format!("read {}", opened.shown)))?;
-    }
+    let opened = if args.wait { None } else { Some(open_source(config, args).await?) };
     let metrics = admin::record_metrics()?;
-    let listener = admin::bind(&config.admin).await?;
-    let relay = build(config, &opened, &sinks)?;
+    metrics::gauge!("postrider_ready").set(0.0);
+    let (started, status) = watch::channel(Err("the source is not open yet".to_owned()));
+    // The listener answers until the drain is over, so that a probe sees the truth to the end.
+    let over = CancellationToken::new();
+    if let Some(listener) = admin::bind(&config.admin).await? {
+        admin::spawn(&mut tasks, listener, &config.admin, metrics.clone(), status, over.clone());
+    }
+    let opened = match opened {
+        Some(opened) => opened,
+        None => tokio::select! {
+            () = stop.cancelled() => return Ok(()),
+            opened = wait_for_source(config, args, &started) => opened,
+        },
+    };
+    let relay = build(config, &opened, &sinks, args.wait)?;
+    started.send_modify(|started| *started = Ok(relay.status()));
     check_sinks(&sinks, &mut tasks);
     match opened.store.checkpoints.progress().await {
         Ok(progress) => {
@@ -88,12 +101,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) ->
         status: relay.status(),
         log: opened.log.clone(),
     };
-    tasks.spawn(admin::watch_standing(watched, metrics.clone(), stop.clone()));
-    // The listener answers until the drain is over, so that a probe sees the truth to the end.
-    let over = CancellationToken::new();
-    if let Some(listener) = listener {
-        admin::spawn(&mut tasks, listener, &config.admin, metrics, relay.status(), over.clone());
-    }
+    tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));
     let names: Vec<_> = sinks.iter().map(|(sink, _)| sink.name.as_str()).collect();
     tracing::info!(
         source = opened.shown,
@@ -110,12 +118,46 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, schema: SchemaOnOpen) ->
     result
 }
 
+/// Opens the source and checks that a relay can read it.
+async fn open_source(config: &Config, args: &RunArgs) -> Result<Opened> {
+    let schema = if args.init { SchemaOnOpen::Migrate } else { SchemaOnOpen::Require };
+    let opened = open_with(config, schema).await?;
+    if let Some(log) = &opened.log {
+        log.ready().await.with_context(|| NotReady(format!("read {}", opened.shown)))?;
+    }
+    Ok(opened)
+}
+
+/// Repeats [`open_source`] until it succeeds, and gives each error to `/readyz`.
+async fn wait_for_source(
+    config: &Config,
+    args: &RunArgs,
+    started: &watch::Sender<admin::Started>,
+) -> Opened {
+    let mut retry = Retry::new("opening the source", OPEN_BACKOFF);
+    loop {
+        let reason = match open_source(config, args).await {
+            Ok(opened) => return opened,
+            Err(error) => format!("{error:#}"),
+        };
+        started.send_modify(|started| *started = Err(reason.clone()));
+        let wait = retry.record_failure(&Error::transient(reason), SystemClock.elapsed());
+        tokio::time::sleep(wait).await;
+    }
+}
+
 /// The relay of a configuration.
 ///
 /// # Errors
 /// When its options can't be run.
-pub(super) fn build(config: &Config, opened: &Opened, sinks: &[OpenSink]) -> Result<Relay> {
+pub(super) fn build(
+    config: &Config,
+    opened: &Opened,
+    sinks: &[OpenSink],
+    wait_at_start: bool,
+) -> Result<Relay> {
     let mut options = RelayOptions::new(config.group.clone(), relay_id()?);
+    options.wait_at_start = wait_at_start;
     options.lease_ttl = config.relay.lease_ttl;
     options.drain_timeout = config.relay.drain_timeout;
     options.checkpoint_every = config.relay.checkpoint_every;

@@ -167,3 +167,28 @@ fn weak_tokens_and_tokens_in_plain_text_are_refused() {
     home.write("postrider.toml", config(JSONL, "off") + "viewer_token = 'file:absent'");
     home.postrider(&["status"]).expect(0);
 }
+
+#[test]
+fn run_with_wait_is_not_ready_until_the_source_can_be_used() {
+    let home = Home::new();
+    let start = |url: &str, reason: &str| {
+        home.write("postrider.toml", config(JSONL, "127.0.0.1:0").replace("app.db", url));
+        let relay = home.start(&["run", "--wait"]);
+        let address = address_in(&relay.line_with("/metrics"));
+        relay.line_with(reason);
+        eventually(reason, || http(address, "GET /readyz", "").1.contains(reason).then_some(()));
+        assert_eq!(http(address, "GET /healthz", "").0, 200);
+        assert!(http(address, "GET /metrics", "").1.contains("postrider_ready 0"));
+        (relay, address)
+    };
+    let (absent, _) = start("absent.db", "run postrider init");
+    let (late, address) = start("app.db", "run postrider init");
+    home.postrider(&["init"]).expect(0);
+    eventually("it is ready", || (http(address, "GET /readyz", "").0 == 200).then_some(()));
+    let url = format!("sqlite:file:{}?mode=ro", home.path("app.db").display());
+    let (read_only, _) = start(&url, "the database is read-only");
+    for relay in [absent, late, read_only] {
+        relay.signal(Signal::TERM);
+        assert_eq!(relay.ended(), Some(0));
+    }
+}

@@ -166,7 +166,8 @@ fn tables_of_a_newer_version_are_refused_with_both_versions() {
         &["prune"],
         &["dead-letters", "list"],
     ] {
-        home.postrider(command).expect(3).err_has(&["9999", "newer"]);
+        let code = if command[0] == "run" { 4 } else { 3 };
+        home.postrider(command).expect(code).err_has(&["9999", "newer"]);
     }
 }
 

@@ -97,12 +97,17 @@ impl Shop {
     /// `run` ends by itself with code 3, in time, and says all of `parts`.
     #[track_caller]
     fn refused(&self, parts: &[&str]) {
+        self.expect_exit(3, parts);
+    }
+
+    #[track_caller]
+    fn expect_exit(&self, code: i32, parts: &[&str]) {
         let started = Instant::now();
         let relay = self.home.start(&["run"]);
         for part in parts {
             eventually(part, || relay.seen().contains(part).then_some(()));
         }
-        assert_eq!(relay.ended(), Some(3));
+        assert_eq!(relay.ended(), Some(code));
         assert!(started.elapsed() < TOLD_WITHIN, "in time");
     }
 
@@ -358,18 +363,18 @@ fn a_slot_of_somebody_else_is_told_with_the_remedy() {
     let sql = |sql: &str| shop.database.psql(sql).expect("done");
     let remedy = format!("pg_drop_replication_slot('{slot}')");
     sql(&format!("select pg_create_logical_replication_slot('{slot}', 'test_decoding')"));
-    shop.refused(&["plugin is test_decoding", "`slot`", &remedy]);
+    shop.expect_exit(4, &["plugin is test_decoding", "`slot`", &remedy]);
     let status = shop.status();
     assert_eq!(status["log"]["state"], "foreign");
     assert!(status["warnings"].to_string().contains("test_decoding"), "{status}");
     shop.drop_slot();
     sql(&format!("select pg_create_physical_replication_slot('{slot}')"));
-    shop.refused(&["it is physical", &remedy]);
+    shop.expect_exit(4, &["it is physical", &remedy]);
     shop.drop_slot();
     let other = Shop::open(Version::V18);
     let there = format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')");
     other.database.psql(&there).expect("made");
-    shop.refused(&["belongs to database", other.database.name()]);
+    shop.expect_exit(4, &["belongs to database", other.database.name()]);
     shop.drop_slot_of(&other);
 }
 
