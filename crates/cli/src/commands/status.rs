@@ -24,6 +24,8 @@ use crate::config::Config;
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Cell, Output, Tone, escape, roughly, time};
 
+/// A partition is stalled if an event has waited this long and its checkpoint has not moved.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// A consumer with pending events whose checkpoint has not moved for this long is stuck or dead.
 const STALE_AFTER: Duration = Duration::from_secs(60);
 /// The same, when it is rather dead: what it has not passed is kept for ever.
@@ -43,6 +45,7 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
         let opened = open(&config).await?;
         let picture = Picture::take(&opened, group).await?;
         let mut warnings = picture.warnings(&config);
+        warnings.extend(picture.explain_idle_slot(&opened).await);
         let mut advice = opened.advice().await;
         advice.weaker.extend(config.list_weak_settings());
         warnings.extend(advice.attention);
@@ -211,6 +214,8 @@ impl Picture {
                     roughly(still),
                     total.pending
                 ));
+            } else {
+                warnings.extend(self.describe_stall(name, config));
             }
         }
         for sink in &config.sinks {
@@ -227,6 +232,38 @@ impl Picture {
             ));
         }
         warnings
+    }
+
+    /// Names the consumer's stalled partitions, even if its others move.
+    fn describe_stall(&self, name: &ConsumerName, config: &Config) -> Option<String> {
+        let limit = STALLED_AFTER + config.relay.checkpoint_every;
+        let is_old = |time: Timestamp| self.now.since(time) > limit;
+        let stalled: Vec<&str> = self
+            .progress
+            .iter()
+            .filter(|one| one.consumer == *name && is_old(one.checkpoint.updated_at))
+            .filter(|one| one.pending > 0 && one.oldest_pending_at.is_some_and(is_old))
+            .map(|one| one.partition.as_str())
+            .collect();
+        (!stalled.is_empty()).then(|| {
+            format!(
+                "consumer {:?} has pending events and has not moved for over {} in partition {}; \
+                 look at the relay's log and /readyz",
+                name.as_str(),
+                roughly(limit),
+                stalled.join(", ")
+            )
+        })
+    }
+
+    /// Returns why the log can't be read, if a relay is running and nobody reads the slot.
+    async fn explain_idle_slot(&self, opened: &Opened) -> Option<String> {
+        let is_held = self.leases.iter().any(|lease| !lease.remaining.is_zero());
+        if !is_held || self.log.as_ref()?.reader.is_some() {
+            return None;
+        }
+        let error = opened.log.as_ref()?.ready().await.err()?;
+        Some(format!("a relay is running, but the log can't be read: {}", error.chain()))
     }
 
     fn json(&self, opened: &Opened, warnings: &[String], weaker: &[String]) -> Json {

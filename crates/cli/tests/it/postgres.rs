@@ -73,6 +73,26 @@ fn a_relay_waits_while_its_login_is_refused() {
     stop(relay);
 }
 
+#[test]
+fn status_names_a_stalled_partition_beside_those_that_move() {
+    let (database, home) = with_outbox(Version::V15);
+    let sql = |sql: &str| database.psql(sql).expect("done");
+    append(&database, &[("a", "First")]);
+    let relay = home.start(&["run"]);
+    delivered(&home, 1);
+    let count = "select count(*) from postrider.checkpoint";
+    eventually("each has a checkpoint", || (sql(count) == "8").then_some(()));
+    stop(relay);
+    append(&database, &[("a", "Second")]);
+    sql("update postrider.checkpoint set updated_at = now() - interval '1h' where published > 0");
+    let stalled = sql("select partition from postrider.checkpoint where published > 0");
+    let warning = format!("in partition {stalled};");
+    assert!(!home.postrider(&["status"]).expect(0).out.contains(&warning), "the event is new");
+    sql("update postrider.outbox set created_at = now() - interval '21s'");
+    let status = home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains(&warning), "{status}");
+}
+
 fn every_command(version: Version) {
     let (database, home) = with_outbox(version);
     let done = home.postrider(&["init"]).expect(0);

@@ -328,6 +328,21 @@ fn a_missing_publication_or_one_that_passes_events_over_is_told_with_the_remedy(
     stop(relay);
 }
 
+fn revoke_and_grant_replication(shop: &Shop, relay: &Running) {
+    let sql = |sql: &str| shop.database.psql(sql).expect("done");
+    let address = address_in(&relay.line_with("/metrics"));
+    sql("alter role courier noreplication");
+    eventually("it is not ready", || {
+        sql("select pg_terminate_backend(pid) from pg_stat_replication");
+        http(address, "GET /readyz", "").1.contains("REPLICATION").then_some(())
+    });
+    let status = shop.home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("REPLICATION"), "{status}");
+    shop.append(&[("a", "Third")]);
+    sql("alter role courier replication");
+    eventually("delivery resumes", || (shop.delivered().last()? == "Third").then_some(()));
+}
+
 /// The part of a relay and REPLICATION are all that a relay's role needs.
 #[test]
 fn a_role_without_replication_is_told_and_with_it_delivers() {
@@ -348,6 +363,9 @@ fn a_role_without_replication_is_told_and_with_it_delivers() {
         shop.deliver(1);
         shop.append(&[("a", "Second")]);
         shop.deliver(2);
+        if matches!(version, Version::V18) {
+            revoke_and_grant_replication(&shop, &relay);
+        }
         stop(relay);
         eventually("the server lets go of the slot", || {
             (shop.status()["log"]["state"] == "idle").then_some(())
