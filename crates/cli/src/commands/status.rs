@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_core::{
-    Clock, ConsumerName, ConsumerProgress, DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo,
-    Timestamp,
+    BatchLimit, Clock, ConsumerName, ConsumerProgress, DeadLetterFilter, DeadLetterState, Feed,
+    GroupName, LeaseInfo, Position, Timestamp,
 };
 use postrider_relay::SystemClock;
 use serde_json::{Value as Json, json};
@@ -30,6 +30,10 @@ const STALLED_AFTER: Duration = Duration::from_secs(20);
 const STALE_AFTER: Duration = Duration::from_secs(60);
 /// The same, when it is rather dead: what it has not passed is kept for ever.
 const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// How much of each partition is read to count events for a sink that has not run.
+const COUNTED: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
+/// The longest wait for that count.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prints the picture.
 ///
@@ -46,6 +50,7 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
         let picture = Picture::take(&opened, group).await?;
         let mut warnings = picture.warnings(&config);
         warnings.extend(picture.explain_idle_slot(&opened).await);
+        warnings.extend(picture.describe_unread(&opened, &config).await);
         let mut advice = opened.advice().await;
         advice.weaker.extend(config.list_weak_settings());
         warnings.extend(advice.attention);
@@ -133,6 +138,15 @@ pub(super) fn strays(progress: &[ConsumerProgress], config: &Config) -> Vec<Stri
             )
         })
         .collect()
+}
+
+/// Counts the events on the first page of each partition.
+async fn count_first_pages(feed: &dyn Feed) -> Result<usize> {
+    let mut count = 0;
+    for partition in feed.partitions(&ConsumerName::new("postrider-status")?).await? {
+        count += feed.read(&partition, &Position::START, COUNTED).await?.entries.len();
+    }
+    Ok(count)
 }
 
 impl Picture {
@@ -264,6 +278,19 @@ impl Picture {
         }
         let error = opened.log.as_ref()?.ready().await.err()?;
         Some(format!("a relay is running, but the log can't be read: {}", error.chain()))
+    }
+
+    /// Says what waits for a sink that has not run: stores count only from a checkpoint. The sink
+    /// has a warning already, so a count that fails is left out.
+    async fn describe_unread(&self, opened: &Opened, config: &Config) -> Option<String> {
+        let totals = self.totals();
+        let have_all_run = config.sinks.iter().all(|sink| totals.contains_key(&sink.options.name));
+        if have_all_run && !totals.is_empty() {
+            return None;
+        }
+        let count = tokio::time::timeout(COUNT_TIMEOUT, count_first_pages(&*opened.feed));
+        let count = count.await.ok()?.ok().filter(|count| *count > 0)?;
+        Some(format!("events pending for a new sink with from = \"oldest\": at least {count}"))
     }
 
     fn json(&self, opened: &Opened, warnings: &[String], weaker: &[String]) -> Json {

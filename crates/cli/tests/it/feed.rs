@@ -101,6 +101,7 @@ fn status_of_an_outbox_that_nobody_reads_says_so() {
     assert_eq!(status["partitions"].as_array().map(Vec::len), Some(8));
     assert_eq!(status["consumers"].as_array().map(Vec::len), Some(0));
     assert!(status["warnings"][0].as_str().is_some_and(|text| text.contains("no relay")));
+    assert!(status["warnings"][1].as_str().is_some_and(|text| text.ends_with("at least 1")));
     home.postrider(&["status", "--source", "app.db", "--check"]).expect(1);
 }
 

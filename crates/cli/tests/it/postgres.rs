@@ -78,6 +78,7 @@ fn status_names_a_stalled_partition_beside_those_that_move() {
     let (database, home) = with_outbox(Version::V15);
     let sql = |sql: &str| database.psql(sql).expect("done");
     append(&database, &[("a", "First")]);
+    assert!(home.postrider(&["status"]).expect(0).out.contains("at least 1"));
     let relay = home.start(&["run"]);
     delivered(&home, 1);
     let count = "select count(*) from postrider.checkpoint";
