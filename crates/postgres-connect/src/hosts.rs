@@ -4,10 +4,11 @@
 //! not: making a connection, which the caller does.
 //! Invariant: the error for all hosts is `Transient` if the error of any host is.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_transport::{Reloading, TlsConfig};
+use postrider_transport::{Reloading, SERVER_HEAD_START, TlsConfig, race_attempts};
 use tokio_postgres::Config;
 
 use crate::address::{Address, Place};
@@ -34,6 +35,8 @@ impl Host {
 /// The servers of one address, in the order in which they are tried.
 pub struct Hosts {
     hosts: Vec<Host>,
+    /// The index of the host that accepted last.
+    preferred: AtomicUsize,
     writable: bool,
     connect_timeout: Duration,
 }
@@ -51,6 +54,7 @@ impl Hosts {
         };
         Ok(Self {
             hosts: address.places.into_iter().enumerate().map(to_host).collect::<Result<_>>()?,
+            preferred: AtomicUsize::new(0),
             writable: address.writable,
             connect_timeout: address.connect_timeout.unwrap_or(connect_timeout),
         })
@@ -85,6 +89,7 @@ impl Hosts {
     }
 
     /// Calls `connect` for each host, within the time limit, and returns the first success.
+    /// It begins with the host that accepted last, and adds the next one after a second of silence.
     ///
     /// # Errors
     /// One error that lists the failure of every host.
@@ -92,15 +97,24 @@ impl Hosts {
     where
         F: Future<Output = Result<T>>,
     {
-        let mut errors = Vec::new();
-        for host in &self.hosts {
-            match tokio::time::timeout(self.connect_timeout, connect(host)).await {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) => errors.push(error),
-                Err(_) => errors.push(no_answer(&host.place)),
-            }
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut attempts = Vec::new();
+        for (at, host) in self.hosts.iter().enumerate().cycle().skip(first).take(self.hosts.len()) {
+            let attempt = Box::pin(connect(host));
+            attempts.push(async move {
+                match tokio::time::timeout(self.connect_timeout, attempt).await {
+                    Ok(connected) => connected.map(|connection| (at, connection)),
+                    Err(_) => Err(no_answer(&host.place)),
+                }
+            });
         }
-        Err(of_all(errors))
+        // If a standby is accepted too, only the URL's order keeps connections on the primary.
+        let head_start = if self.writable { SERVER_HEAD_START } else { Duration::MAX };
+        let (at, connection) = race_attempts(attempts, head_start).await.map_err(of_all)?;
+        if self.writable {
+            self.preferred.store(at, Ordering::Relaxed);
+        }
+        Ok(connection)
     }
 }
 
@@ -124,5 +138,40 @@ fn of_all(mut errors: Vec<Error>) -> Error {
         (1, _) => errors.remove(0),
         (_, Some(one)) => Error::transient(texts.join("; ")).with_source(errors.remove(one)),
         (_, None) => Error::new(errors[0].kind(), texts.join("; ")).with_source(errors.remove(0)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    /// Returns the seconds until a connection, if the hosts `a` and `b` take these seconds.
+    async fn measure(hosts: &Hosts, a: u64, b: u64) -> u64 {
+        let begun = Instant::now();
+        let connected = hosts.connect_first(|host| {
+            let seconds = if host.place.name.starts_with('a') { a } else { b };
+            async move {
+                sleep(Duration::from_secs(seconds)).await;
+                Ok(())
+            }
+        });
+        connected.await.unwrap();
+        begun.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_first_host_costs_one_second_once() {
+        let hosts = Hosts::from_url("host=a,b user=u sslmode=require").unwrap();
+        assert_eq!(measure(&hosts, 99, 0).await, 1);
+        assert_eq!(measure(&hosts, 99, 0).await, 0);
+        assert_eq!(measure(&hosts, 99, 8).await, 8, "a slow host keeps its time");
+        assert_eq!(measure(&hosts, 0, 99).await, 1);
+
+        let url = "host=a,b user=u sslmode=require target_session_attrs=any";
+        let any = Hosts::from_url(url).unwrap();
+        assert_eq!(measure(&any, 99, 0).await, 10);
+        assert_eq!(measure(&any, 3, 0).await, 3, "a standby does not overtake the primary");
     }
 }

@@ -8,10 +8,9 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
+
+use crate::race::race_attempts;
 
 /// How long an address is tried before the next one starts beside it (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -19,25 +18,24 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// Connects to the first address of `host` that answers, and turns Nagle's algorithm off.
 ///
 /// # Errors
-/// The resolver's, or that of the address that failed last.
+/// The resolver's, or that of the last address.
 pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
-    let stream = connect_to_any(lookup_host((host, port)).await?).await?;
+    let stream = connect_to_any(lookup_host((host, port)).await?.collect()).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let mut attempts = FuturesUnordered::new();
-    let mut last = io::Error::new(ErrorKind::NotFound, "the host has no address");
-    loop {
-        attempts.extend(addresses.next().map(TcpStream::connect));
-        match timeout(HEAD_START, attempts.next()).await {
-            Ok(Some(Ok(stream))) => return Ok(stream),
-            Ok(Some(Err(error))) => last = error,
-            Ok(None) => return Err(last),
-            Err(_) => {}
-        }
-    }
+/// Connects to the first of `addresses` that answers.
+///
+/// # Errors
+/// That of the last address.
+pub async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).collect();
+    race_attempts(attempts, HEAD_START).await.map_err(|mut errors: Vec<io::Error>| {
+        errors
+            .pop()
+            .unwrap_or_else(|| io::Error::new(ErrorKind::NotFound, "the host has no address"))
+    })
 }
 
 /// Describes a refused or reset connection, or an unreachable host. Returns `None` for the rest.
@@ -56,6 +54,7 @@ pub fn describe_network_error(error: &io::Error) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use tokio::net::{TcpListener, TcpSocket};
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -72,8 +71,7 @@ mod tests {
         }
         let good = TcpListener::bind("127.0.0.1:0").await.expect("listening");
         let good = good.local_addr().map(|address| (good, address)).expect("bound");
-        let reached =
-            timeout(Duration::from_secs(20), connect_to_any([silent, good.1].into_iter()));
+        let reached = timeout(Duration::from_secs(20), connect_to_any(vec![silent, good.1]));
         let reached = reached.await.expect("in time").expect("connected");
         assert_eq!(reached.peer_addr().ok(), Some(good.1));
     }

@@ -9,7 +9,8 @@ use std::io;
 use async_nats::{ServerAddr, ServerInfo};
 use postrider_core::{Error, Result};
 use postrider_transport::{
-    CutOnDrop, MAX_LOGIN_BYTES, Socket, Stream, connect_tcp, describe_violation,
+    CutOnDrop, MAX_LOGIN_BYTES, SERVER_HEAD_START, Socket, Stream, connect_tcp, describe_violation,
+    race_attempts,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -40,16 +41,25 @@ pub(crate) struct Connection {
 pub(crate) async fn connect(login: &Login) -> Result<Connection> {
     let addresses = login.addresses();
     let start = usize::from(Uuid::new_v4().as_bytes()[0]);
-    let mut last = Error::transient("connect to NATS: there is no server in the list");
+    let mut attempts = Vec::new();
     for address in addresses.iter().cycle().skip(start).take(addresses.len()) {
-        last = match timeout(login.connect_timeout(), connect_to(address, login)).await {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(Failure::Login(error))) => return Err(error),
-            Ok(Err(Failure::Server(error))) => error,
-            Err(_) => Error::transient("connect to NATS: there was no answer in time"),
-        };
+        attempts.push(Box::pin(try_server(address, login)));
     }
-    Err(last)
+    race_attempts(attempts, SERVER_HEAD_START).await.map_err(|mut errors: Vec<Error>| {
+        errors
+            .pop()
+            .unwrap_or_else(|| Error::transient("connect to NATS: there is no server in the list"))
+    })?
+}
+
+/// Connects to one server. The inner error is a refused login, after which no other is tried.
+async fn try_server(address: &ServerAddr, login: &Login) -> Result<Result<Connection>> {
+    match timeout(login.connect_timeout(), connect_to(address, login)).await {
+        Ok(Ok(connection)) => Ok(Ok(connection)),
+        Ok(Err(Failure::Login(error))) => Ok(Err(error)),
+        Ok(Err(Failure::Server(error))) => Err(error),
+        Err(_) => Err(Error::transient("connect to NATS: there was no answer in time")),
+    }
 }
 
 enum Failure {

@@ -9,14 +9,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use postrider_core::{Error, Result};
-use postrider_transport::{CutOnDrop, Socket, Stream, connect_tcp};
+use postrider_transport::{
+    CutOnDrop, SERVER_HEAD_START, Socket, Stream, connect_tcp, race_attempts,
+};
 use tokio::time::timeout;
 
 use crate::login::{Address, Login};
 
 /// What the first server of the list gives that can be had, from its place `next` on. That moves
-/// on with each attempt, also with one that is given up halfway: whoever comes back does not wait
-/// for the same dead server again. Each has the time `within`.
+/// on with each call, also with one that is given up halfway: whoever comes back does not wait
+/// for the same dead server again. Each has the time `within`, and a second before the next starts.
 ///
 /// # Errors
 /// `Transient`, the last server's.
@@ -26,17 +28,17 @@ pub(crate) async fn first<'a, T, F: Future<Output = Result<T>>>(
     within: Duration,
     to: impl Fn(&'a Address) -> F,
 ) -> Result<T> {
-    let mut last = Error::transient("connect to RabbitMQ: there is no server in the list");
     let addresses = login.addresses();
-    for _ in addresses {
-        let place = next.fetch_add(1, Ordering::Relaxed) % addresses.len();
-        let Some(address) = addresses.get(place) else { continue };
-        match in_time(within, to(address)).await {
-            Ok(made) => return Ok(made),
-            Err(error) => last = error,
-        }
+    let start = next.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
+    let mut attempts = Vec::new();
+    for address in addresses.iter().cycle().skip(start).take(addresses.len()) {
+        attempts.push(in_time(within, Box::pin(to(address))));
     }
-    Err(last)
+    race_attempts(attempts, SERVER_HEAD_START).await.map_err(|mut errors: Vec<Error>| {
+        errors.pop().unwrap_or_else(|| {
+            Error::transient("connect to RabbitMQ: there is no server in the list")
+        })
+    })
 }
 
 /// What one server gives within its time.

@@ -17,12 +17,12 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Secret, Sink,
 };
 use postrider_encoding::Encoder;
+use postrider_transport::connect_to_any;
 use postrider_transport::tls::{self, Verify};
 use postrider_transport::{Reload, Reloading};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Response};
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -260,7 +260,7 @@ impl Sink for Webhook {
         };
         let addresses: Vec<SocketAddr> =
             found.into_iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
-        let connected = timeout(self.connect_timeout, TcpStream::connect(&addresses[..])).await;
+        let connected = timeout(self.connect_timeout, connect_to_any(addresses)).await;
         connected
             .map_err(|_| Error::transient("connecting to the webhook's host took too long"))?
             .map_err(|cause| {

@@ -295,6 +295,7 @@ async fn a_mute_server_is_not_tried_first_again() {
     let port = mute.local_addr().expect("bound").port();
     let mut config = broker.config().connect_timeout(Duration::from_secs(60));
     config.servers.insert(0, Secret::new(format!("amqp://127.0.0.1:{port}")));
+    let patient = sink(&config);
     let sink = sink(&config);
     let event = one("a", 1);
     let call = std::slice::from_ref(&event);
@@ -305,6 +306,8 @@ async fn a_mute_server_is_not_tried_first_again() {
     }
     timeout(Duration::from_secs(30), confirm(&sink, &event)).await.expect("the second server");
     assert_eq!(broker.stored().await.len(), 1);
+    // A caller that keeps waiting also gets there, long before `connect_timeout`.
+    timeout(Duration::from_secs(30), confirm(&patient, &event)).await.expect("the second server");
 }
 
 #[derive(Clone, Default)]
