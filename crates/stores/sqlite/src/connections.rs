@@ -16,6 +16,8 @@ use tokio::task::{JoinError, JoinHandle};
 
 use crate::config::{SqliteConfig, Synchronous};
 use crate::error::failed;
+use crate::file_watch::FileWatch;
+use crate::replacement::{check_same_outbox, end_leases};
 
 /// Prepared statements kept per connection: all of this crate's, with room to spare.
 const STATEMENTS: usize = 128;
@@ -95,21 +97,74 @@ fn use_write_ahead_log(connection: &Connection, patience: Duration) -> Result<()
     }
 }
 
+/// A connection that only reads.
+pub(crate) struct ReadConnection {
+    pub(crate) connection: Connection,
+    replaced_at: Option<Instant>,
+}
+
+impl ReadConnection {
+    /// Opens the file that the writer has open, and no other.
+    pub(crate) fn open(options: &SqliteConfig, file: &FileWatch) -> Result<Self> {
+        let replaced_at = file.get_replaced_at();
+        if file.has_new_file()? {
+            return Err(file.describe("was just replaced; try again"));
+        }
+        Ok(Self { connection: connect(options)?, replaced_at })
+    }
+
+    /// Returns whether the writer still uses the same file.
+    pub(crate) fn is_current(&self, file: &FileWatch) -> bool {
+        self.replaced_at == file.get_replaced_at()
+    }
+}
+
+/// Moves the writer to the file that has replaced its own, if there is one.
+fn follow_file(writer: &mut Connection, options: &SqliteConfig, file: &FileWatch) -> Result<()> {
+    if file.is_unchanged() || !file.has_new_file()? {
+        return Ok(());
+    }
+    let new = open_replacement(writer, options).map_err(|error| {
+        let problem = "was replaced by one that cannot be continued; check it and restart";
+        file.describe(problem).with_source(error)
+    })?;
+    file.accept_new_file()?;
+    // When SQLite closes a file that has moved, it leaves the log at that path alone.
+    *writer = new;
+    tracing::warn!(
+        path = %file.path.display(),
+        "the database file was replaced; continuing at the new file's checkpoints. Events may \
+         repeat, and events that only the former file has are no longer delivered"
+    );
+    Ok(())
+}
+
+fn open_replacement(former: &Connection, options: &SqliteConfig) -> Result<Connection> {
+    let mut new = Connection::open(&options.path).map_err(failed("open the database"))?;
+    // Before anything is written: the file may still be empty or half copied.
+    check_same_outbox(former, &new)?;
+    configure(&new, options)?;
+    end_leases(former, &mut new).map_err(failed("end the former file's leases"))?;
+    Ok(new)
+}
+
 /// The store's connections.
 pub(crate) struct Connections {
+    pub(crate) file: Arc<FileWatch>,
     writer: Arc<Mutex<Connection>>,
-    free_readers: Arc<StdMutex<Vec<Connection>>>,
+    free_readers: Arc<StdMutex<Vec<ReadConnection>>>,
     permits: Arc<Semaphore>,
-    options: SqliteConfig,
+    options: Arc<SqliteConfig>,
 }
 
 impl Connections {
     pub(crate) fn new(writer: Connection, options: &SqliteConfig) -> Self {
         Self {
+            file: Arc::new(FileWatch::new(&options.path, &writer)),
             writer: Arc::new(Mutex::new(writer)),
             free_readers: Arc::default(),
             permits: Arc::new(Semaphore::new(options.readers)),
-            options: options.clone(),
+            options: Arc::new(options.clone()),
         }
     }
 
@@ -124,7 +179,10 @@ impl Connections {
         E: From<Error> + Send + 'static,
     {
         let mut writer = Arc::clone(&self.writer).lock_owned().await;
+        let options = Arc::clone(&self.options);
+        let file = Arc::clone(&self.file);
         run_blocking(move || {
+            follow_file(&mut writer, &options, &file)?;
             let tx = writer
                 .transaction_with_behavior(TransactionBehavior::Immediate)
                 .map_err(failed("begin a write"))?;
@@ -146,14 +204,23 @@ impl Connections {
         let permit =
             Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
         let free = Arc::clone(&self.free_readers);
-        let options = self.options.clone();
+        let options = Arc::clone(&self.options);
+        let file = Arc::clone(&self.file);
+        let writer = Arc::clone(&self.writer);
         run_blocking(move || {
-            let kept = free.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            if !file.is_unchanged() {
+                follow_file(&mut writer.blocking_lock(), &options, &file)?;
+            }
+            let kept = {
+                let mut free = free.lock().unwrap_or_else(PoisonError::into_inner);
+                free.retain(|reader| reader.is_current(&file));
+                free.pop()
+            };
             let mut reader = match kept {
                 Some(reader) => reader,
-                None => connect(&options)?,
+                None => ReadConnection::open(&options, &file)?,
             };
-            let tx = reader.transaction().map_err(failed("begin a read"))?;
+            let tx = reader.connection.transaction().map_err(failed("begin a read"))?;
             let value = work(&tx);
             drop(tx);
             free.lock().unwrap_or_else(PoisonError::into_inner).push(reader);

@@ -11,7 +11,8 @@ use async_trait::async_trait;
 use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::store::RowDecoder;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Feed, FeedPage, PartitionId, Position, Result, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, ErrorKind, Feed, FeedPage, PartitionId, Position,
+    Result, Timestamp,
 };
 use rusqlite::{Connection, Row};
 
@@ -144,7 +145,14 @@ impl Feed for SqliteStore {
     ) -> Result<FeedPage> {
         let (partition, after) = (partition.clone(), after.clone());
         let now_ms = self.inner.clock.wall_ms();
-        self.read_tx(move |tx| read_page(tx, &partition, &after, limit, now_ms)).await
+        let file = &self.inner.connections.file;
+        match self.read_tx(move |tx| read_page(tx, &partition, &after, limit, now_ms)).await {
+            Err(error) if error.kind() == ErrorKind::Permanent && file.is_recently_replaced() => {
+                let text = "the database file was replaced; read again from its own checkpoint";
+                Err(Error::fenced(text).with_source(error))
+            }
+            read => read,
+        }
     }
 
     async fn head(&self, partition: &PartitionId) -> Result<Position> {

@@ -14,6 +14,7 @@ mod dead_letters;
 mod documents;
 mod error;
 mod feed;
+mod file_watch;
 mod inbox;
 mod leases;
 mod migrate;
@@ -21,6 +22,7 @@ mod outbox;
 mod partitions;
 mod place;
 mod positions;
+mod replacement;
 mod retention;
 mod row;
 mod transaction;
@@ -86,17 +88,15 @@ impl SqliteStore {
                     SchemaOnOpen::Migrate => migrate::migrate(&mut writer, opening.partitions)?,
                     SchemaOnOpen::Require => migrate::require(&writer)?,
                 }
-                let identity: String = writer
-                    .query_row("SELECT identity FROM main.postrider_state", [], |row| row.get(0))
-                    .map_err(error::failed("read the outbox's identity"))?;
-                Ok((writer, identity))
+                let identity = replacement::read_identity(&writer)?;
+                Ok((Connections::new(writer, &opening), identity))
             });
-            let (writer, identity) = opened.await?;
+            let (connections, identity) = opened.await?;
             Ok(Self {
                 inner: Arc::new(Inner {
-                    connections: Connections::new(writer, &options),
                     clock: clock::StoreClock::new(options.clock_offset.clone()),
-                    wakeup: Wakeup::new(&options),
+                    wakeup: Wakeup::new(&options, Arc::clone(&connections.file)),
+                    connections,
                     identity,
                 }),
             })

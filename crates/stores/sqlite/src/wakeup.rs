@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::Result;
-use rusqlite::Connection;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use crate::config::SqliteConfig;
-use crate::connections::connect;
+use crate::connections::ReadConnection;
+use crate::file_watch::FileWatch;
 use crate::place::head;
 
 /// The look-out's first and longest pause; each look without news doubles it.
@@ -28,20 +28,21 @@ pub(crate) struct Wakeup {
     rung_at: StdMutex<Option<Instant>>,
     look_out: Mutex<Option<LookOut>>,
     options: SqliteConfig,
+    file: Arc<FileWatch>,
 }
 
 /// A connection of its own, because `PRAGMA data_version` compares only with itself.
 struct LookOut {
-    connection: Connection,
+    reader: ReadConnection,
     data_version: i64,
     head_seq: i64,
 }
 
 impl LookOut {
-    fn open(options: &SqliteConfig) -> Result<Self> {
+    fn open(options: &SqliteConfig, file: &FileWatch) -> Result<Self> {
         let options = options.clone().busy_timeout(Duration::ZERO);
-        let connection = connect(&options)?;
-        let mut look_out = Self { connection, data_version: -1, head_seq: -1 };
+        let reader = ReadConnection::open(&options, file)?;
+        let mut look_out = Self { reader, data_version: -1, head_seq: -1 };
         look_out.stirred();
         look_out.moved()?;
         Ok(look_out)
@@ -52,6 +53,7 @@ impl LookOut {
     /// and meet the fault themselves.
     fn stirred(&mut self) -> bool {
         let found = self
+            .reader
             .connection
             .prepare_cached("PRAGMA data_version")
             .and_then(|mut statement| statement.query_row([], |row| row.get::<_, i64>(0)));
@@ -62,7 +64,7 @@ impl LookOut {
 
     /// Whether the head moved since the last look; leases and checkpoints do not move it.
     fn moved(&mut self) -> Result<bool> {
-        let head = head(&self.connection)?.unwrap_or_default();
+        let head = head(&self.reader.connection)?.unwrap_or_default();
         let moved = head.seq != self.head_seq;
         self.head_seq = head.seq;
         Ok(moved)
@@ -70,12 +72,13 @@ impl LookOut {
 }
 
 impl Wakeup {
-    pub(crate) fn new(options: &SqliteConfig) -> Arc<Self> {
+    pub(crate) fn new(options: &SqliteConfig, file: Arc<FileWatch>) -> Arc<Self> {
         Arc::new(Self {
             bell: Notify::new(),
             rung_at: StdMutex::default(),
             look_out: Mutex::default(),
             options: options.clone(),
+            file,
         })
     }
 
@@ -108,15 +111,17 @@ impl Wakeup {
         loop {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LOOK_IDLE);
-            if held.as_mut().is_some_and(|look_out| !look_out.stirred()) {
+            let is_current = held.as_ref().is_some_and(|kept| kept.reader.is_current(&self.file));
+            if is_current && held.as_mut().is_some_and(|look_out| !look_out.stirred()) {
                 continue;
             }
             let kept = held.take();
             let options = self.options.clone();
+            let file = Arc::clone(&self.file);
             let look = tokio::task::spawn_blocking(move || {
-                let mut look_out = match kept {
+                let mut look_out = match kept.filter(|_| is_current) {
                     Some(look_out) => look_out,
-                    None => LookOut::open(&options).ok()?,
+                    None => LookOut::open(&options, &file).ok()?,
                 };
                 let news = look_out.moved().unwrap_or(false);
                 Some((look_out, news))

@@ -11,6 +11,8 @@ mod load;
 mod plain_sql;
 mod processes;
 mod relay;
+#[cfg(unix)]
+mod replaced;
 mod support;
 mod wakeup;
 #[cfg(feature = "sqlx")]

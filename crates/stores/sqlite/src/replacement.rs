@@ -1,0 +1,57 @@
+//! Prepares a file that has replaced the open database.
+//!
+//! What lives here: whether it holds the same outbox, and ending the former file's leases in it.
+//! What does not: noticing the replacement (`file_watch.rs`).
+//! Invariant: no lease of the former file is valid in the new one. Otherwise its holder could move
+//! a checkpoint past events that only the new file has.
+
+use postrider_core::{Error, Result};
+use rusqlite::types::Value;
+use rusqlite::{Connection, TransactionBehavior, params_from_iter};
+
+use crate::error::failed;
+use crate::migrate;
+
+/// Reads the former file's leases, each with an epoch that it never granted. Takes no lock.
+const READ_LEASES: &str =
+    "SELECT group_name, partition, holder, epoch + 1, released, expires_ms, boot_id
+    FROM main.postrider_lease";
+
+/// Runs under the write lock. It changes nothing if another process has already done this. Holder
+/// and expiry are kept, so that other relays still wait for the holder to stop publishing.
+const WRITE_LEASE: &str = "INSERT INTO main.postrider_lease
+        (group_name, partition, holder, epoch, released, expires_ms, boot_id)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
+    ON CONFLICT (group_name, partition) DO UPDATE SET holder = excluded.holder,
+        epoch = excluded.epoch, released = excluded.released, expires_ms = excluded.expires_ms,
+        boot_id = excluded.boot_id
+    WHERE epoch < excluded.epoch";
+
+/// Returns the name that the outbox got when it was created. Its copies have the same.
+pub(crate) fn read_identity(connection: &Connection) -> Result<String> {
+    connection
+        .query_row("SELECT identity FROM main.postrider_state", [], |row| row.get(0))
+        .map_err(failed("read the outbox's identity"))
+}
+
+/// Refuses a file that is not a copy of the same outbox. Writes nothing.
+pub(crate) fn check_same_outbox(former: &Connection, new: &Connection) -> Result<()> {
+    migrate::require(new)?;
+    if read_identity(new)? != read_identity(former)? {
+        return Err(Error::permanent("it holds another outbox"));
+    }
+    Ok(())
+}
+
+/// Makes every holder of a lease acquire it again, and so begin at the new file's checkpoint.
+pub(crate) fn end_leases(former: &Connection, new: &mut Connection) -> rusqlite::Result<()> {
+    let tx = new.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let mut statement = former.prepare(READ_LEASES)?;
+    let columns = statement.column_count();
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let values: rusqlite::Result<Vec<Value>> = (0..columns).map(|at| row.get(at)).collect();
+        tx.execute(WRITE_LEASE, params_from_iter(values?))?;
+    }
+    tx.commit()
+}
