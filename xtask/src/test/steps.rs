@@ -132,9 +132,9 @@ pub(super) fn run_tests(workspace: &Workspace, filter: &str) -> Result<Outcome> 
     let mut command = workspace.cargo();
     command.args(["nextest", "run", "--workspace", "--all-features", "--locked"]);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
-        // Many tests wait for a server, so two more than there are cores keep the cores busy.
+        // Many tests wait for a server, so four more than there are cores keep the cores busy.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        command.arg(format!("--test-threads={}", cores + 2));
+        command.arg(format!("--test-threads={}", cores + 4));
     }
     judged("test", command.args(["--no-fail-fast", "-E", filter]))
 }
