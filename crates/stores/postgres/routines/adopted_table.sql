@@ -120,7 +120,7 @@ BEGIN
                 ' WHEN %3$s_typeof(%1$s) <> %2$L OR %1$s::text ~* %4$L'
                 ' THEN %1$s::text ELSE (SELECT json_object_agg(h.key, h.value)::text'
                 ' FROM %3$s_each_text(%1$s) AS h) END', f.expression, 'object', f.type::regtype,
-                '\\u(0000|d[89a-f])')
+                E'\\\\u(0000|d[89a-f])')
             ELSE format('nullif(%s::text, %L)', f.expression, '') END;
     END IF;
     RETURN format('%s AS xid, o.%s::bigint AS seq, %s AS created_at, %s AS id%s, %s AS headers,'
@@ -355,7 +355,7 @@ BEGIN
                 PERFORM {schema}.check_table_trust(source, ARRAY[a.trusted_owner], true);
                 at := ({schema}.mapped_field(source, a.mapping, 'created_at',
                     ARRAY['created_at'])).expression;
-                PERFORM {schema}.add_feed_columns(source, substring(at FROM '^o\.(.*)'));
+                PERFORM {schema}.add_feed_columns(source, substring(at FROM E'^o\\.(.*)'));
             END IF;
         END IF;
     END IF;

@@ -162,7 +162,7 @@ RETURN to_timestamp(
 -- A setting's text as milliseconds; 0 where it is off.
 CREATE OR REPLACE FUNCTION {schema}.setting_ms(value text, unit text) RETURNS numeric
 LANGUAGE sql IMMUTABLE STRICT PARALLEL SAFE
-RETURN substring(value FROM '^\s*([0-9.]+)')::numeric
+RETURN substring(value FROM E'^\\s*([0-9.]+)')::numeric
     * CASE coalesce(substring(value FROM '[a-z]+'), unit)
         WHEN 'us' THEN 0.001 WHEN 's' THEN 1000 WHEN 'min' THEN 60000 WHEN 'h' THEN 3600000
         WHEN 'd' THEN 86400000 ELSE 1 END;

@@ -37,7 +37,7 @@ BEGIN
                 AND coalesce(bool_and(json_typeof(h.value) = 'string'
                     AND h.key ~ '^[-!#$%&''*+.^_`|~0-9A-Za-z]{1,128}$'
                     AND octet_length(h.value #>> '{}') <= 8192
-                    AND (h.value #>> '{}') !~ '[\x01-\x08\x0a-\x1f\x7f-\x9f]'), true)
+                    AND (h.value #>> '{}') !~ E'[\\x01-\\x08\\x0a-\\x1f\\x7f-\\x9f]'), true)
             FROM json_each(headers) AS h);
     EXCEPTION WHEN data_exception OR character_not_in_repertoire THEN
         -- An escape that stands for no character.

@@ -33,6 +33,7 @@ mod rights;
 mod roles;
 mod segments;
 mod serialised;
+mod settings;
 mod shadows;
 mod support;
 mod table_trust;
