@@ -289,9 +289,15 @@ impl Connections {
     fn bounds(&self, begin: &str, path: SearchPath, connection: &Connection) -> String {
         let pin = if path == SearchPath::Pinned { PIN_LOCALLY } else { "" };
         let ms = self.timeout.as_millis();
+        let lift = if connection.has_transaction_timeout {
+            "SET LOCAL transaction_timeout = 0;"
+        } else {
+            ""
+        };
         let Sighting { system, timeline, .. } = connection.sighting;
         format!(
-            "{begin} {pin} SET LOCAL statement_timeout = {ms}; SET LOCAL lock_timeout = {ms}; \
+            "{begin} {pin} {lift} \
+             SET LOCAL statement_timeout = {ms}; SET LOCAL lock_timeout = {ms}; \
              SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL jit = off; \
              SELECT CASE WHEN w.system OPERATOR(pg_catalog.=) {system} \
              AND w.timeline OPERATOR(pg_catalog.=) {timeline} THEN 0 \

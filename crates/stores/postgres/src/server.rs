@@ -29,6 +29,7 @@ use crate::world::{Sighting, World, WorldNumber};
 /// Which copy of which cluster answers, how far its log is written, whether it takes writes, and
 /// which connection the session's settings are of: behind a pooler none, or another one. Reads the
 /// control file; takes no locks.
+/// The last column is NULL before PostgreSQL 17.
 /// It runs under any search path, so every name is qualified.
 pub(crate) const IDENTIFY: &str = "SELECT s.system_identifier,
     CASE WHEN pg_catalog.pg_is_in_recovery()
@@ -40,7 +41,8 @@ pub(crate) const IDENTIFY: &str = "SELECT s.system_identifier,
         '0/0')::bigint,
     NOT pg_catalog.pg_is_in_recovery()
         AND NOT pg_catalog.current_setting('transaction_read_only')::boolean,
-    pg_catalog.current_setting('postrider.session', true)
+    pg_catalog.current_setting('postrider.session', true),
+    pg_catalog.current_setting('transaction_timeout', true)
 FROM pg_catalog.pg_control_system() AS s";
 
 /// Asked of a connection whose last call failed or was given up. Takes no locks.
@@ -63,6 +65,8 @@ pub struct Connection {
     pub(crate) era: u64,
     /// The session may be another's before and after each transaction.
     pub(crate) pooled: bool,
+    /// The server knows `transaction_timeout`.
+    pub(crate) has_transaction_timeout: bool,
     /// The session's search path; `None` if a call that changed it may not have finished.
     pub(crate) path: Option<SearchPath>,
     /// A call was given up before its answer came.
@@ -132,7 +136,7 @@ impl Servers {
         // Compiling a plan for all segments takes longer than any of the statements.
         let settings = format!(
             "-c statement_timeout={milliseconds} -c lock_timeout={milliseconds} \
-             -c idle_in_transaction_session_timeout={milliseconds} \
+             -c idle_in_transaction_session_timeout={milliseconds} -c idle_session_timeout=0 \
              -c client_connection_check_interval=1000 -c tcp_keepalives_idle=10 \
              -c tcp_keepalives_interval=5 -c tcp_keepalives_count=4 -c tcp_user_timeout=20000 \
              -c default_transaction_isolation=read\\ committed -c jit=off"
@@ -202,9 +206,26 @@ impl Servers {
         self.hosts.check_writable(host, column(row, 3)?)?;
         let settings_of: Option<&str> = column(row, 4)?;
         let pooled = refused || settings_of != Some(session.as_str());
+        // An older server would refuse this setting at the start of a session.
+        let has_transaction_timeout = matches!(row.try_get::<_, Option<&str>>(5), Ok(Some(_)));
+        if has_transaction_timeout && !pooled {
+            let lifted = client.batch_execute("SET transaction_timeout = 0").await;
+            lifted.map_err(failed("turn off transaction_timeout"))?;
+        }
         let world = self.world.met(before, sighting);
         let (unfinished, kept) = (false, Mutex::default());
-        Ok(Connection { client, wire, world, sighting, era, pooled, path: None, unfinished, kept })
+        Ok(Connection {
+            client,
+            wire,
+            world,
+            sighting,
+            era,
+            pooled,
+            has_transaction_timeout,
+            path: None,
+            unfinished,
+            kept,
+        })
     }
 
     /// The rows of one statement on a connection of its own that asks for no settings, so that the

@@ -7,7 +7,7 @@ use postrider_servers::postgres::Version;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::by_sql::refusal;
-use crate::support::{database, session};
+use crate::support::{database, one, session};
 
 #[tokio::test]
 async fn the_schema_works_without_standard_conforming_strings() {
@@ -19,4 +19,23 @@ async fn the_schema_works_without_standard_conforming_strings() {
     let append = "SELECT postrider.append('k', 't', 'T', '', headers => json_build_object('h', V))";
     client.batch_execute(&append.replace('V', "'x'")).await.expect("append");
     assert_eq!(refusal(&client, &append.replace('V', "chr(1)")).await.0, "23514");
+}
+
+#[tokio::test]
+async fn the_stores_sessions_ignore_the_time_outs_of_the_database() {
+    let database = database(Version::V18).await;
+    for name in ["idle_session_timeout", "transaction_timeout"] {
+        database
+            .psql(&format!("ALTER DATABASE {} SET {name} = '1h'", database.name()))
+            .expect("set");
+    }
+    let store = PostgresStore::open(PostgresConfig::new(database.url())).await.expect("init");
+    let show = "SELECT current_setting('idle_session_timeout') || ' '
+        || current_setting('transaction_timeout')";
+    let found = store.transaction(move |tx| {
+        Box::pin(
+            async move { Ok::<_, postrider_core::Error>(one::<String>(tx.client(), show).await) },
+        )
+    });
+    assert_eq!(found.await.expect("show"), "0 0");
 }
