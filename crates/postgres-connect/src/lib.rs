@@ -11,6 +11,7 @@ pub mod error;
 mod hosts;
 mod login;
 mod rules;
+mod text_settings;
 mod tls;
 
 pub use address::{Address, Place};
@@ -18,4 +19,5 @@ pub use channel::Channel;
 pub use client::{ClientTask, log_in};
 pub use hosts::{Host, Hosts};
 pub use postrider_transport::{AsyncStream, TlsConfig};
+pub use text_settings::format_text_settings;
 pub use tls::TlsMode;

@@ -17,7 +17,7 @@ use postgres_protocol::message::frontend;
 use postrider_core::{Error, ErrorKind, Result};
 pub(crate) use postrider_postgres_connect::AsyncStream as Stream;
 use postrider_postgres_connect::error::{LOGIN_AS_ASKED, ServerError, code_of, connect_io_error};
-use postrider_postgres_connect::{Channel, Host};
+use postrider_postgres_connect::{Channel, Host, format_text_settings};
 use tokio_postgres::Config;
 use tokio_postgres::config::ChannelBinding as Binding;
 
@@ -31,8 +31,7 @@ use crate::frames::{self, Broken, Frames, Message};
 const SETTINGS: &str = "-c idle_session_timeout=0 \
     -c idle_in_transaction_session_timeout=0 -c statement_timeout=0 \
     -c lock_timeout=0 -c client_connection_check_interval=1000 -c tcp_keepalives_idle=10 \
-    -c tcp_keepalives_interval=5 -c tcp_keepalives_count=4 -c datestyle=ISO \
-    -c intervalstyle=postgres -c extra_float_digits=1 -c bytea_output=hex \
+    -c tcp_keepalives_interval=5 -c tcp_keepalives_count=4 \
     -c search_path=pg_catalog,pg_temp";
 
 /// More messages than this before the first prompt are no greeting.
@@ -62,7 +61,8 @@ pub(crate) async fn login(host: &Host) -> Result<Login> {
                 .with_source(error)
         })?,
     };
-    let options = format!("{} {SETTINGS}", config.get_options().unwrap_or_default());
+    let texts = format_text_settings(" -c ", "");
+    let options = format!("{} {SETTINGS}{texts}", config.get_options().unwrap_or_default());
     let mut words = vec![
         ("user", user.as_str()),
         ("client_encoding", "UTF8"),

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{FutureExt, TryStreamExt};
 use postrider_core::{Entry, Error, Result, Timestamp};
 use postrider_postgres_connect::error::failed;
+use postrider_postgres_connect::format_text_settings;
 use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
 use postrider_store_postgres::internal::{
     Connection, Decoder, LargeEvent, PIN_LOCALLY, Param, ReadCell, RowEvent, literal, query_rows,
@@ -269,10 +270,10 @@ async fn import(
     seam: &Seam,
     borrowed: Option<&Borrowed<'_>>,
 ) -> Result<()> {
+    let texts = format_text_settings("SET ", ";");
     let sql = format!(
         "SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
-         SET datestyle = 'ISO'; SET intervalstyle = 'postgres'; SET extra_float_digits = 1; \
-         SET bytea_output = 'hex'; \
+         {texts} \
          SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_sort = off; \
          SET jit = off; SET enable_memoize = off; SET max_parallel_workers_per_gather = 0; \
          BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; \

@@ -403,7 +403,8 @@ BEGIN
     EXECUTE format('DROP VIEW %s.%I', {schema_ident_text}, outbox);
     FOR name IN SELECT p.oid::regprocedure::text FROM {schema}.own_routines() AS p
         WHERE p.name IN (SELECT release_table.outbox || '_' || x FROM unnest(ARRAY['tick',
-                'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check']) AS x)
+                'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check',
+                'payload']) AS x)
     LOOP
         EXECUTE 'DROP FUNCTION ' || name;
     END LOOP;

@@ -90,7 +90,7 @@ $body$;
 -- table writes rows of this one, which fires no trigger for statements here: in a partitioned
 -- table, a partition, and a table that inherits. Runs as its owner: whoever may write the table
 -- needs no right on the outbox.
-CREATE OR REPLACE FUNCTION {schema}.append_changes() RETURNS trigger
+CREATE OR REPLACE FUNCTION {schema}.append_changes() RETURNS trigger {text_settings}
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     f    {schema}.table_feed%ROWTYPE := {schema}.feed_of_trigger(TG_RELID::regclass);

@@ -164,6 +164,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_read}(
     after_stamp bigint, after_seq bigint, max_rows integer, max_bytes bigint
 ) RETURNS SETOF {schema}.feed_row LANGUAGE plpgsql VOLATILE SET jit = off
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
+{text_settings}
 SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     r     {schema}.feed_row;
@@ -269,6 +270,13 @@ BEGIN
     r := ROW(stamp, seq, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL);
     RETURN NEXT r;
 END
+$body$;
+
+-- The payload of one row, with the same text as in a read. For payloads that are sent in pieces.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_payload}(seq bigint, id uuid) RETURNS bytea
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp {text_settings} AS $body$
+    SELECT {payload_out}::bytea FROM {schema}.{outbox} AS l
+    WHERE l.seq = $1 AND l.id IS NOT DISTINCT FROM $2
 $body$;
 
 -- The tick after which a place reads on, once the place is known to be one: the tick before the one

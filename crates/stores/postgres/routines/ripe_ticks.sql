@@ -123,6 +123,7 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_read}(
     after_stamp bigint, after_seq bigint, max_rows integer, max_bytes bigint
 ) RETURNS SETOF {schema}.feed_row LANGUAGE plpgsql VOLATILE SET jit = off
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
+{text_settings}
 SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     r     {schema}.feed_row;
@@ -158,7 +159,7 @@ BEGIN
         RETURN NEXT r;
         FOR r IN
             SELECT t.stamp, l.seq, NULL::integer,
-                (date_part('epoch', l.created_at) * 1000)::bigint, l.id, l.key::text,
+                (date_part('epoch', l.created_at) * 1000000)::bigint / 1000, l.id, l.key::text,
                 l.topic::text, l.type::text, l.content_type::text, l.headers::text,
                 {payload_out}::bytea
             FROM {schema}.{outbox} AS l

@@ -52,8 +52,7 @@ fn read_sql() -> String {
 /// Reads the payload of the row with this number, id and length. Locks no row.
 fn payload_sql() -> String {
     format!(
-        "SELECT p.start, p.bytes FROM (SELECT {{payload_out}}::bytea, NULL::text
-            FROM {{schema}}.{{outbox}} AS l WHERE l.seq = $1 AND l.id IS NOT DISTINCT FROM $2
+        "SELECT p.start, p.bytes FROM (SELECT {{schema}}.{{outbox_payload}}($1, $2), NULL::text
             OFFSET 0) AS e (payload, headers), {}
         WHERE octet_length(e.payload) = $3",
         select_pieces()

@@ -7,6 +7,8 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+use postrider_postgres_connect::format_text_settings;
+
 use crate::config::PayloadType;
 
 /// Quotes a name as an identifier.
@@ -140,6 +142,8 @@ impl Names {
             "content_type_text" if json => literal("application/json"),
             "content_type_text" => literal("application/octet-stream"),
             "record_bytes" => RECORD_BYTES.to_string(),
+            // Clauses of a function, so they also hold behind a pooler and for readers in SQL.
+            "text_settings" => format_text_settings(" SET ", ""),
             "lock_class" => self.lock_class().to_string(),
             _ if name.ends_with("_template_text") => literal(template(name)?),
             _ => {

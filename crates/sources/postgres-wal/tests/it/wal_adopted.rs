@@ -224,6 +224,15 @@ async fn a_row_is_the_same_event_from_the_log_and_from_the_table(version: Versio
     let cluster = Cluster::new(version).await;
     let session = cluster.session().await;
     run(&session, ODD_TABLE).await;
+    for setting in [
+        "datestyle = 'SQL, DMY'",
+        "intervalstyle = iso_8601",
+        "timezone = 'Asia/Kolkata'",
+        "extra_float_digits = -10",
+        "bytea_output = escape",
+    ] {
+        run(&session, &format!("ALTER DATABASE {} SET {setting}", cluster.database.name())).await;
+    }
     let mut riders = Vec::new();
     for (outbox, mapping) in MAPPINGS {
         let sql = format!("SELECT postrider.adopt_table('app.odd', '{mapping}', true, '{outbox}')");
