@@ -92,7 +92,8 @@ pub fn classify(code: &str) -> (ErrorKind, &'static str) {
              or lower the option `connections`",
         ),
         BEYOND_HEAD | NAMES_NOTHING | BELOW_HORIZON => (Permanent, "the position is refused"),
-        SET_BACK => (Permanent, "the outbox's sequence was set back"),
+        // Not retried: the sequence could pass the head again, which may hide the skipped rows.
+        SET_BACK => (Corrupt, "the outbox's sequence was set back"),
         NOT_PREPARED => (Permanent, "what has to come before was not done"),
         UNSAFE_TABLE => (Transient, "the adopted table is not safe to use"),
         "P0002" | "P0003" => {
@@ -417,7 +418,7 @@ mod tests {
             ("PR001", Permanent, "the server's text"),
             ("PR002", Permanent, "the server's text"),
             ("PR003", Permanent, "the server's text"),
-            ("PR006", Permanent, "the server's text"),
+            ("PR006", Corrupt, "the server's text"),
             ("PR007", Permanent, "the server's text"),
             ("PR010", Transient, "the server's text"),
             ("XX000", Transient, "its log"),

@@ -70,6 +70,9 @@ BEGIN
     IF problem IS NOT NULL THEN
         RAISE EXCEPTION '%', problem USING ERRCODE = 'PR010';
     END IF;
+    -- A new row with an old number looks as if it was delivered.
+    SELECT * INTO STRICT h FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
+    PERFORM {schema}.{outbox_audit}(h);
     SELECT * INTO STRICT h FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
     DELETE FROM {schema}.{outbox} AS o WHERE o.seq IN (
         SELECT l.seq FROM {schema}.{outbox} AS l

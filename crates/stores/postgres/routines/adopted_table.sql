@@ -404,7 +404,7 @@ BEGIN
     FOR name IN SELECT p.oid::regprocedure::text FROM {schema}.own_routines() AS p
         WHERE p.name IN (SELECT release_table.outbox || '_' || x FROM unnest(ARRAY['tick',
                 'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check',
-                'payload']) AS x)
+                'payload', 'problem']) AS x)
     LOOP
         EXECUTE 'DROP FUNCTION ' || name;
     END LOOP;

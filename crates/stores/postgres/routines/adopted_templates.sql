@@ -22,6 +22,7 @@ BEGIN
     RETURN (SELECT string_agg(p.before || CASE coalesce(p.name[1], '')
             WHEN '' THEN ''
             WHEN 'schema' THEN quote_ident({schema_text})
+            WHEN 'schema_text' THEN quote_literal({schema_text})
             WHEN 'outbox_text' THEN quote_literal(a.outbox)
             WHEN 'outbox_seq_text' THEN quote_literal(a.sequence)
             WHEN 'payload_out' THEN 'l.payload'

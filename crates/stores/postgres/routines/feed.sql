@@ -43,10 +43,7 @@ BEGIN
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} ORDER BY stamp DESC LIMIT 1;
     newest := p.stamp;
     IF coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0) < p.seq_hi THEN
-        -- By hand, for example TRUNCATE … RESTART IDENTITY. No crash, copy or dump does it.
-        RAISE EXCEPTION 'the numbers of outbox "%" were set back from %: what was appended since is'
-            ' in no tick; set the sequence % to that number or above and append those events again',
-            {outbox_text}, p.seq_hi, {outbox_seq_text} USING ERRCODE = 'PR006';
+        PERFORM {schema}.{outbox_audit}(p);
     END IF;
     IF NOT {schema}.{outbox_due}(p) THEN
         outcome := 'quiet';
@@ -64,6 +61,11 @@ BEGIN
         outcome := 'early';
         wait_ms := (p.stamp >> 16) + min_interval_ms - now_ms;
         RETURN;
+    END IF;
+    -- A busy outbox skips the look at all segments. No sequence gives 1,000 numbers a millisecond,
+    -- so one that was restarted this recently is still below the tick.
+    IF now_ms - (p.stamp >> 16) NOT BETWEEN 0 AND least(1000, p.seq_hi / 1000 - 1) THEN
+        PERFORM {schema}.{outbox_audit}(p);
     END IF;
     IF current_setting('synchronous_commit') = 'off' THEN
         -- A record must not be handed out at a position that a crash takes back.
@@ -94,6 +96,49 @@ BEGIN
     VALUES (newest, seq_lo, seq_hi, CASE WHEN settled THEN seq_hi ELSE p.floor END, system,
         timeline, gen, settled, snap, pg_current_xact_id());
     outcome := 'made';
+END
+$body$;
+
+-- Raises PR006 if numbers up to tick p are drawn a second time, as after RESTART IDENTITY. Either
+-- the sequence is still below the tick, or the last row up to the tick has a later transaction.
+-- Up to the floor a row's id may be of another cluster, so there its version must be later, too.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_audit}(p {schema}.{outbox_tick}) RETURNS void
+LANGUAGE plpgsql VOLATILE SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_sort = off SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    top pg_catalog.record;
+BEGIN
+    SELECT l.seq, l.xid INTO top FROM {schema}.{outbox} AS l
+        WHERE l.seq <= p.seq_hi ORDER BY l.seq DESC LIMIT 1;
+    IF coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0) < p.seq_hi
+        OR FOUND AND top.xid > p.own AND NOT pg_visible_in_snapshot(top.xid, p.snap)
+            AND (top.seq > p.floor OR pg_visible_in_snapshot(top.xid, pg_current_snapshot())
+                AND {schema}.is_written_after({outbox_text}, top.seq, p.system, p.own))
+    THEN
+        RAISE EXCEPTION USING ERRCODE = 'PR006', MESSAGE = format('the numbers of outbox "%1$s"'
+            ' were set back from %2$s, so the feed would skip new rows; restart the relay after you'
+            ' run SELECT %3$I.renumber(%1$L)', {outbox_text}, p.seq_hi, {schema_text});
+    END IF;
+END
+$body$;
+
+-- Says why the feed cannot read all rows, with the remedy; NULL if it finds nothing. For status.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_problem}() RETURNS text
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    p {schema}.{outbox_tick}%ROWTYPE;
+BEGIN
+    BEGIN
+        -- Adopted tables check row security here.
+    EXCEPTION WHEN SQLSTATE 'PR010' OR undefined_table THEN
+        -- Other checks report these, and the rows must not be read.
+        RETURN NULL;
+    END;
+    SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
+    PERFORM {schema}.{outbox_audit}(p);
+    RETURN NULL;
+EXCEPTION WHEN SQLSTATE 'PR006' THEN
+    RETURN SQLERRM;
 END
 $body$;
 

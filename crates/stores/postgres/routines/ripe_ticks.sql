@@ -17,6 +17,43 @@ CREATE UNLOGGED TABLE IF NOT EXISTS {schema}.{outbox_candidate} (
     prepared boolean NOT NULL
 );
 
+-- What a tick saw, for the audit: the last row so far, and the state of the sequence.
+ALTER TABLE {schema}.{outbox_tick} ADD IF NOT EXISTS top_seq bigint, ADD IF NOT EXISTS top_id uuid,
+    ADD IF NOT EXISTS sequence_hash integer, ADD IF NOT EXISTS sequence_file oid;
+
+-- As an ordinary outbox's audit. The last row up to tick p is new if it was written after p, and
+-- p saw another row there or the sequence was restarted. An update or a rewrite alone is harmless.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_audit}(p {schema}.{outbox_tick}) RETURNS void
+LANGUAGE plpgsql VOLATILE SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    numbers pg_catalog.regclass := {outbox_seq_text};
+    top     pg_catalog.record;
+    remedy  pg_catalog.text;
+    reset   boolean := pg_relation_filenode(numbers) <> p.sequence_file
+        AND {schema}.hash_sequence(numbers) = p.sequence_hash;
+BEGIN
+    SELECT l.seq, l.id INTO top FROM {schema}.{outbox} AS l
+        WHERE p.top_seq IS NOT NULL
+            AND l.seq BETWEEN CASE WHEN reset THEN 0 ELSE p.top_seq END AND p.seq_hi
+        ORDER BY l.seq DESC LIMIT 1;
+    IF FOUND AND (reset OR top.seq > p.top_seq OR top.id IS DISTINCT FROM p.top_id)
+        AND {schema}.is_written_after({outbox_text}, top.seq, p.system, p.own)
+    THEN
+        remedy := format('UPDATE %I.%I SET top_seq = NULL WHERE stamp = %s', {schema_text},
+            {outbox_text} || '_tick', p.stamp);
+    ELSIF coalesce(pg_sequence_last_value(numbers), 0) < p.seq_hi THEN
+        remedy := format('SELECT setval(%L, %s)', numbers, p.seq_hi);
+    ELSE
+        RETURN;
+    END IF;
+    RAISE EXCEPTION 'the numbers of outbox "%" were set back from %, or a row came late with a'
+        ' lower number; stop the relay, then call release_table and adopt_table to deliver the'
+        ' whole table again; or, to go on without such rows, run %', {outbox_text}, p.seq_hi, remedy
+        USING ERRCODE = 'PR006';
+END
+$body$;
+
 -- Transactions that have drawn a number and are open, other than this one.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_drawing}() RETURNS text[]
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
@@ -30,7 +67,8 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_tick}(
     min_interval_ms integer DEFAULT 20,
     OUT newest bigint, OUT outcome text, OUT wait_ms integer
-) LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+) LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET jit = off AS $body$
 DECLARE
     p       {schema}.{outbox_tick}%ROWTYPE;
     c       {schema}.{outbox_candidate}%ROWTYPE;
@@ -64,10 +102,7 @@ BEGIN
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
     newest := p.stamp;
     IF coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0) < p.seq_hi THEN
-        -- By hand, for example TRUNCATE … RESTART IDENTITY. No crash, copy or dump does it.
-        RAISE EXCEPTION 'the numbers of outbox "%" were set back from %: what was appended since is'
-            ' in no tick; set the sequence % to that number or above and append those events again',
-            {outbox_text}, p.seq_hi, {outbox_seq_text} USING ERRCODE = 'PR006';
+        PERFORM {schema}.{outbox_audit}(p);
     END IF;
     now_ms := floor(extract(epoch FROM clock_timestamp()) * 1000);
     SELECT max(g.number) INTO gen FROM {schema}.generation AS g WHERE g.outbox = {outbox_text};
@@ -105,15 +140,20 @@ BEGIN
         outcome := 'quiet';
         RETURN;
     END IF;
+    PERFORM {schema}.{outbox_audit}(p);
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
     newest := greatest(p.stamp + 1, now_ms << 16);
     INSERT INTO {schema}.{outbox_tick} AS t
-        (stamp, seq_lo, seq_hi, floor, system, timeline, generation, anchor, snap, own)
+        (stamp, seq_lo, seq_hi, floor, system, timeline, generation, anchor, snap, own,
+            top_seq, top_id, sequence_hash, sequence_file)
     SELECT newest, c.seq, c.seq, c.seq, s.system_identifier, p.timeline, gen, false,
-        pg_current_snapshot(), pg_current_xact_id()
-    FROM pg_control_system() AS s;
+        pg_current_snapshot(), pg_current_xact_id(), coalesce(top.seq, p.top_seq, 0), top.id,
+        {schema}.hash_sequence({outbox_seq_text}), pg_relation_filenode({outbox_seq_text})
+    FROM pg_control_system() AS s LEFT JOIN (SELECT l.seq, l.id FROM {schema}.{outbox} AS l
+        WHERE l.seq BETWEEN coalesce(p.top_seq, 0) AND c.seq
+        ORDER BY l.seq DESC LIMIT 1) AS top ON true;
     outcome := 'made';
 END
 $body$;

@@ -104,9 +104,10 @@ const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I,
         AND pg_has_role(r.oid, c.relowner, 'MEMBER') IS NOT true
     ORDER BY 1 LIMIT 20";
 
-/// Problems of fed and adopted tables. Reads the catalogue; takes no lock that a writer would meet.
+/// Problems of the feed, and of fed and adopted tables. Takes no lock that a writer would meet.
 const TABLE_PROBLEMS: &str =
-    "SELECT {schema}.table_feed_warnings($1) UNION ALL SELECT {schema}.list_adopted_problems($1)";
+    "SELECT {schema}.table_feed_warnings($1) UNION ALL SELECT {schema}.list_adopted_problems($1)
+    UNION ALL SELECT p FROM {schema}.{outbox_problem}() AS p WHERE p IS NOT NULL";
 
 impl PostgresStore {
     /// What is in trouble now, a sentence each, with the remedy: transactions that were left open

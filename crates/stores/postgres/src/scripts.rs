@@ -38,6 +38,7 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/read_by_sql.sql"),
     include_str!("../routines/serialised_writers.sql"),
     include_str!("../routines/table_checks.sql"),
+    include_str!("../routines/audit.sql"),
     include_str!("../routines/adopted_templates.sql"),
     include_str!("../routines/adopted_table.sql"),
     include_str!("../routines/any_table.sql"),

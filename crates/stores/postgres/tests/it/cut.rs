@@ -27,6 +27,11 @@ fn mutate(sql: &str, part: &str, by: &str) -> String {
     sql.replace(part, by)
 }
 
+/// Turns off the audit, which would report the loss that a test wants to see.
+fn remove_audit(sql: &str) -> String {
+    mutate(sql, "top.xid > p.own", "false")
+}
+
 impl World {
     async fn new(version: Version, change: impl Fn(String) -> String) -> Self {
         Self::on(shared(version).expect("a server"), None, change).await
@@ -213,7 +218,7 @@ async fn an_id_drawn_before_the_sequence_was_read_loses_what_began_in_between() 
     let read = "seq_lo := coalesce(";
     let paused = |sql: String| mutate(&sql, read, &format!("{PAUSE}{read}"));
     let early_own = |sql: String| {
-        let sql = mutate(&sql, GUARD, NO_GUARD);
+        let sql = mutate(&remove_audit(&sql), GUARD, NO_GUARD);
         mutate(&sql, read, &format!("PERFORM pg_current_xact_id();\n    {PAUSE}{read}"))
     };
     let (meanwhile, afterwards) = (["BEGIN", INSERT], ["COMMIT", NEXT]);
@@ -292,7 +297,7 @@ async fn around_a_slow_id(world: &World) -> Vec<String> {
 async fn a_number_drawn_before_the_transaction_id_is_lost() {
     let swapped = |sql: String| {
         let xid = "    xid          xid8        NOT NULL DEFAULT pg_current_xact_id(),\n";
-        let sql = mutate(&sql, xid, "");
+        let sql = mutate(&remove_audit(&sql), xid, "");
         let place = "    created_at   timestamptz NOT NULL DEFAULT clock_timestamp(),\n    id   ";
         mutate(&sql, place, &format!("{xid}{place}"))
     };

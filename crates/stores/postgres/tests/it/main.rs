@@ -10,6 +10,7 @@ mod advice;
 mod ahead;
 mod any_table;
 mod append;
+mod audit;
 mod by_sql;
 mod conformance;
 mod connections;

@@ -142,12 +142,15 @@ async fn numbers_that_were_set_back_are_told_and_not_passed_over(version: Versio
     client.batch_execute("TRUNCATE postrider.outbox RESTART IDENTITY").await.expect("truncate");
     append(&client, "unseen").await;
     let error = Feed::head(&world.store, &p(0, 1)).await.expect_err("set back");
-    assert!(error.kind() == ErrorKind::Permanent, "{error:?}");
+    assert!(error.kind() == ErrorKind::Corrupt, "{error:?}");
     assert!(error.to_string().contains("were set back from 2"), "{error}");
     assert_eq!(error.chain().matches("were set back").count(), 1, "{error:?}");
     client.batch_execute("SELECT setval('postrider.outbox_seq', 2)").await.expect("set");
     append(&client, "again").await;
+    Feed::head(&world.store, &p(0, 1)).await.expect_err("a row is still behind the head");
+    client.batch_execute("SELECT postrider.renumber('outbox')").await.expect("renumber");
     tick(&client).await;
+    assert_eq!(payloads(&world.records(&p(0, 1)).await), ["unseen", "again"]);
 }
 
 /// Whoever owns a table or its types may not run code as the owner of the feed.

@@ -1,0 +1,91 @@
+-- Finds rows that the feed would pass over, and mends what can be mended.
+--
+-- The feed has read everything if the application writes to the table that the feed reads, and no
+-- row appears at or below a tick's last number unless its transaction was open at that tick.
+-- Each outbox has a function NAME_audit that checks the second half with these.
+
+-- Whether a row with this xmin was written after transaction `own` began. An update counts, too.
+CREATE OR REPLACE FUNCTION {schema}.is_newer_version(version xid, own xid8) RETURNS boolean
+LANGUAGE sql STABLE RETURN age(version) >= 0 AND age(version) < age(own::xid);
+
+-- Returns the table that holds an outbox's rows, its quoted columns, and its sequence.
+CREATE OR REPLACE FUNCTION {schema}.find_numbering(
+    outbox text, OUT source regclass, OUT xid text, OUT seq text, OUT sequence regclass
+) LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT coalesce(({schema}.find_adopted(f.outbox)).source,
+            format('%I.%I', {schema_text}::text, f.outbox)::regclass),
+        CASE WHEN a.outbox IS NULL THEN 'xid' WHEN a.columns THEN 'postrider_xid' END,
+        coalesce(a.number, 'seq'),
+        coalesce(a.sequence, format('%I.%I', {schema_text}::text, f.outbox || '_seq'))::regclass
+    FROM {schema}.feed AS f LEFT JOIN {schema}.adopted AS a ON a.outbox = f.outbox
+    WHERE f.outbox = $1
+$body$;
+
+-- Whether the row with this number was written after a tick. False for a tick of another cluster.
+CREATE OR REPLACE FUNCTION {schema}.is_written_after(
+    outbox text, seq bigint, system bigint, own xid8
+) RETURNS boolean LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    n     pg_catalog.record := {schema}.find_numbering(outbox);
+    later boolean;
+BEGIN
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s AS o WHERE o.%s = $1'
+        ' AND %I.is_newer_version(o.xmin, $2))', n.source, n.seq, {schema_text})
+        INTO later USING seq, own;
+    RETURN later AND system = (SELECT s.system_identifier FROM pg_control_system() AS s);
+END
+$body$;
+
+-- RESTART gives a sequence a new file and keeps its definition. Other causes of a new file, such
+-- as a wider type or a restore, also change this hash of the definition.
+CREATE OR REPLACE FUNCTION {schema}.hash_sequence(sequence regclass) RETURNS integer
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN (SELECT hashtext(concat(s, c.relpersistence)) FROM pg_sequence AS s
+        JOIN pg_class AS c ON c.oid = s.seqrelid WHERE s.seqrelid = sequence);
+END
+$body$;
+
+-- Mends PR006 for a table with transaction ids. Moves the sequence past the newest tick, and gives
+-- new numbers to all rows that were written since, in the order of their numbers. Returns how many.
+-- Writers and ticks wait until the transaction ends.
+CREATE OR REPLACE FUNCTION {schema}.renumber(outbox text) RETURNS bigint
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
+DECLARE
+    n     pg_catalog.record := {schema}.find_numbering(outbox);
+    p     pg_catalog.record;
+    r     pg_catalog.record;
+    moved bigint := 0;
+BEGIN
+    PERFORM {schema}.known_outbox(outbox);
+    IF n.xid IS NULL OR current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE EXCEPTION 'renumber needs READ COMMITTED, and a table with transaction ids'
+            USING ERRCODE = 'PR007';
+    END IF;
+    EXECUTE format('LOCK TABLE %I.%I, %s IN SHARE ROW EXCLUSIVE MODE', {schema_text},
+        outbox || '_tick_lock', n.source);
+    PERFORM {schema}.check_table_trust(n.source, ARRAY[a.trusted_owner], true)
+        FROM {schema}.adopted AS a WHERE a.outbox = renumber.outbox;
+    EXECUTE format('SELECT * FROM %I.%I ORDER BY stamp DESC LIMIT 1', {schema_text},
+        outbox || '_tick') INTO STRICT p;
+    IF p.system <> (SELECT s.system_identifier FROM pg_control_system() AS s)
+        OR p.own >= pg_snapshot_xmax(pg_current_snapshot())
+    THEN
+        RAISE EXCEPTION 'cannot tell new rows from old ones: the database was restored; set the'
+            ' sequence % to % or above, and append the events since the restore again', n.sequence,
+            p.seq_hi USING ERRCODE = 'PR007';
+    END IF;
+    EXECUTE format('SELECT setval($1, greatest(max(o.%s), pg_sequence_last_value($1), $2, 1))'
+        ' FROM %s AS o', n.seq, n.source) USING n.sequence, p.seq_hi;
+    FOR r IN EXECUTE format('SELECT o.tableoid, o.ctid FROM %1$s AS o'
+        ' WHERE NOT pg_visible_in_snapshot(o.%2$s, $1)'
+        ' AND (o.%3$s > $2 OR %4$I.is_newer_version(o.xmin, $3)) ORDER BY o.%3$s',
+        n.source, n.xid, n.seq, {schema_text}) USING p.snap, p.floor, p.own
+    LOOP
+        EXECUTE format('UPDATE %s SET %s = DEFAULT, %s = DEFAULT WHERE tableoid = $1 AND ctid = $2',
+            n.source, n.xid, n.seq) USING r.tableoid, r.ctid;
+        moved := moved + 1;
+    END LOOP;
+    RETURN moved;
+END
+$body$;

@@ -1,0 +1,93 @@
+//! Changes to an adopted table that would make the feed skip rows, and ordinary ones that do not.
+//!
+//! What lives here: each alarm and its remedy, with added columns and without. What does not: row
+//! security (`table_trust.rs`), and restores (`restore.rs`).
+
+use postrider_servers::postgres::Version;
+use tokio_postgres::Client;
+
+use crate::by_sql::{database, refusal};
+use crate::support::{on_both_versions, one, session};
+
+on_both_versions! {
+    numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended
+    ordinary_changes_raise_no_alarm
+}
+
+const TICK: &str = "SELECT postrider.tick('ob', 0)";
+const READ: &str = "SELECT count(id) FROM postrider.ob_read(0, 0, 1000, 1000000)";
+const PROBLEM: &str = "SELECT coalesce(postrider.ob_problem(), '')";
+const RELEASE: &str = "SELECT postrider.release_table('ob')";
+/// The rows differ only in their numbers, which is the hardest case.
+const TABLE: &str = "DROP TABLE IF EXISTS ob, old; CREATE TABLE ob (id serial PRIMARY KEY,
+    key text, topic text DEFAULT 't', type text DEFAULT 'T', payload text DEFAULT '', note int)";
+
+fn insert(rows: u32) -> String {
+    format!("INSERT INTO ob (key) SELECT 'k' FROM generate_series(1, {rows})")
+}
+
+fn adopt(add_columns: bool) -> String {
+    format!("SELECT postrider.adopt_table('ob', '{{\"delete\": true}}', {add_columns})")
+}
+
+async fn run(client: &Client, statements: &[&str]) {
+    for sql in statements {
+        client.batch_execute(sql).await.expect(sql);
+    }
+}
+
+/// Expects the tick and the status to report `text`, and returns the statement that they advise.
+async fn expect_alarm(client: &Client, code: &str, text: &str) -> String {
+    assert_eq!(refusal(client, TICK).await.0, code);
+    let problem: String = one(client, PROBLEM).await;
+    assert!(problem.contains(text), "{problem}");
+    problem.rsplit_once(" run ").expect("a remedy").1.to_owned()
+}
+
+async fn numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended(version: Version) {
+    let database = database(version);
+    let client = session(&database.url()).await;
+    for add_columns in [true, false] {
+        let adopt = adopt(add_columns);
+        run(&client, &[TABLE, &insert(13), &adopt, TICK]).await;
+        for rows in [40, 100] {
+            run(&client, &["TRUNCATE ob RESTART IDENTITY", &insert(rows)]).await;
+            let remedy = expect_alarm(&client, "PR006", "were set back").await;
+            assert_eq!(refusal(&client, "SELECT postrider.ob_empty(0)").await.0, "PR006");
+            let remedy = if add_columns { remedy } else { format!("{RELEASE}; {adopt}") };
+            run(&client, &[&remedy, TICK]).await;
+            assert_eq!(one::<i64>(&client, READ).await, i64::from(rows));
+        }
+        run(&client, &[RELEASE]).await;
+    }
+    // A number that was drawn in an earlier transaction.
+    let late = "INSERT INTO ob (id, key) VALUES (1, 'k')";
+    run(&client, &[TABLE, &adopt(false), "SELECT nextval('ob_id_seq')", TICK, late, &insert(1)])
+        .await;
+    let go_on = expect_alarm(&client, "PR006", "came late").await;
+    run(&client, &[&go_on, TICK]).await;
+}
+
+async fn ordinary_changes_raise_no_alarm(version: Version) {
+    let database = database(version);
+    let client = session(&database.url()).await;
+    for add_columns in [true, false] {
+        run(&client, &[TABLE, &insert(3), &adopt(add_columns), TICK]).await;
+        for change in [
+            "UPDATE ob SET payload = 'sent'",
+            "BEGIN; INSERT INTO ob (key) VALUES ('k'); ROLLBACK",
+            "ALTER SEQUENCE ob_id_seq RESTART 1000",
+            "DELETE FROM ob WHERE id = (SELECT max(id) FROM ob)",
+            "VACUUM FULL ob",
+            "CLUSTER ob USING ob_pkey",
+            "ALTER TABLE ob ALTER note TYPE bigint; ALTER SEQUENCE ob_id_seq AS bigint",
+            "INSERT INTO ob (key) VALUES ('k'); DELETE FROM ob",
+            "TRUNCATE ob",
+        ] {
+            run(&client, &[change, &insert(2)]).await;
+            assert_eq!(one::<String>(&client, PROBLEM).await, "", "{change}");
+            run(&client, &[TICK]).await;
+        }
+        run(&client, &["ALTER TABLE ob RENAME TO old", TICK, RELEASE]).await;
+    }
+}
