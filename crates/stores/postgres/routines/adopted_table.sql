@@ -364,6 +364,7 @@ BEGIN
     SELECT format('%I.%I', n.nspname, c.relname) INTO STRICT a.sequence
         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE c.oid = {schema}.sequence_of(source, name);
+    PERFORM {schema}.check_replacement(a, ({schema}.find_adopted(a.outbox)).source);
     a.earlier := CASE WHEN known.source IS NULL THEN '[]' WHEN known.mapping = a.mapping
         THEN known.earlier ELSE jsonb_path_query_array(jsonb_build_array(known.mapping)
             || known.earlier, '$[0 to 15]') END;

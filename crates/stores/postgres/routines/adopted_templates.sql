@@ -52,6 +52,8 @@ BEGIN
         'coalesce(l.created_at, to_timestamp((t.stamp >> 16) / 1000.0))');
     template := replace(template, '-- Adopted tables check row security here.',
         format('PERFORM {%s}.{%s}(session_user);', 'schema', 'outbox_check'));
+    template := replace(template, '-- Adopted tables check their name here.',
+        format('PERFORM {%s}.check_table_name({%s});', 'schema', 'outbox_text'));
     template := regexp_replace(template, '^ *--.*', '', 'gn');
     -- Every second piece between dollar quotes is a body.
     EXECUTE (SELECT string_agg(CASE p.n % 2 WHEN 0 THEN quote_literal(f) ELSE f END,

@@ -89,3 +89,74 @@ BEGIN
     RETURN moved;
 END
 $body$;
+
+-- Raises PR010 if another table has taken the name of an adopted one. A rename alone is harmless.
+CREATE OR REPLACE FUNCTION {schema}.check_table_name(outbox text) RETURNS void
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    a   {schema}.adopted%ROWTYPE;
+    old pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
+BEGIN
+    SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = check_table_name.outbox;
+    IF to_regclass(a.source) <> old THEN
+        -- A view under the old name is a usual way to keep old writers working.
+        IF (SELECT c.relkind FROM pg_class AS c WHERE c.oid = to_regclass(a.source)) <> 'v' THEN
+            RAISE EXCEPTION USING ERRCODE = 'PR010', MESSAGE = format('another table is called %1$s'
+                ' now, but outbox "%2$s" still reads %3$s; to read the new table, run'
+                ' SELECT %4$I.adopt_table(%1$L, %5$L, %6$L, %2$L)', a.source, a.outbox, old,
+                {schema_text}, a.mapping, a.columns::text);
+        END IF;
+    END IF;
+END
+$body$;
+
+-- Whether all consumers of an outbox read the log, which does not depend on numbers.
+CREATE OR REPLACE FUNCTION {schema}.is_log_only(outbox text) RETURNS boolean
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT bool_and(c.partition = 'wal') IS TRUE FROM {schema}.checkpoint AS c WHERE c.outbox = $1
+$body$;
+
+-- Refuses to move a feed from table `old` to the one that has its name now if rows would be lost:
+-- undelivered rows that only the old table has, or rows behind the head that only the new one has.
+-- Writers of both tables wait until the transaction ends.
+CREATE OR REPLACE FUNCTION {schema}.check_replacement(a {schema}.adopted, old regclass) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
+DECLARE
+    ticks   pg_catalog.text := format('%I.%I', {schema_text}, a.outbox || '_tick');
+    id      pg_catalog.text :=
+        ({schema}.mapped_field(a.source::regclass, a.mapping, 'id', '{id}')).expression;
+    -- Counts the rows of one table that another lacks, on one side of tick t.
+    missing pg_catalog.text := 'SELECT count(*), min(d.seq) FROM (SELECT %1$s FROM %2$s AS o,'
+        ' %3$s AS t WHERE t.stamp = $1 AND (%4$s) EXCEPT SELECT %1$s FROM %5$s AS o) AS d (seq)';
+    columns pg_catalog.text := format('o.%s::bigint, concat(%s)', a.number, id)
+        || CASE WHEN a.columns THEN ', o.postrider_xid' ELSE '' END;
+    behind  pg_catalog.text := CASE WHEN a.columns
+        THEN 'o.postrider_seq <= t.floor OR pg_visible_in_snapshot(o.postrider_xid, t.snap)'
+        ELSE format('o.%s <= t.seq_hi', a.number) END;
+    head    bigint;
+    passed  bigint;
+    lost    pg_catalog.record;
+BEGIN
+    IF old IS NULL OR old = a.source::regclass OR {schema}.is_log_only(a.outbox) THEN
+        RETURN;
+    END IF;
+    EXECUTE format('LOCK TABLE %s, %s IN SHARE MODE', old, a.source);
+    PERFORM {schema}.check_table_trust(old, ARRAY[a.trusted_owner], false);
+    EXECUTE format('SELECT max(stamp), %I.%I() FROM %s', {schema_text}, a.outbox || '_passed',
+        ticks) INTO head, passed;
+    EXECUTE format(missing, columns, old, ticks, 'NOT (' || behind || ')', a.source)
+        INTO lost USING coalesce(passed, head);
+    IF lost.count > 0 THEN
+        RAISE EXCEPTION '% has % undelivered rows from % = % on, which % lacks; copy them with all'
+            ' columns (OVERRIDING SYSTEM VALUE), then call adopt_table again', old, lost.count,
+            a.number, lost.min, a.source USING ERRCODE = 'PR007';
+    END IF;
+    EXECUTE format(missing, columns, a.source, ticks,
+        format('%s OR o.%s <= t.seq_hi', behind, a.number), old) INTO lost USING head;
+    IF lost.count > 0 THEN
+        RAISE EXCEPTION '% has % rows from % = % on that the feed would skip; stop the relay, then'
+            ' call release_table and adopt_table to deliver the whole table', a.source, lost.count,
+            a.number, lost.min USING ERRCODE = 'PR007';
+    END IF;
+END
+$body$;

@@ -39,6 +39,7 @@ BEGIN
             USING ERRCODE = 'invalid_transaction_state', HINT = 'Call tick on its own.';
     END IF;
     -- Adopted tables check row security here.
+    -- Adopted tables check their name here.
     wait_ms := 0;
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} ORDER BY stamp DESC LIMIT 1;
     newest := p.stamp;
@@ -134,10 +135,11 @@ BEGIN
         -- Other checks report these, and the rows must not be read.
         RETURN NULL;
     END;
+    -- Adopted tables check their name here.
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
     PERFORM {schema}.{outbox_audit}(p);
     RETURN NULL;
-EXCEPTION WHEN SQLSTATE 'PR006' THEN
+EXCEPTION WHEN SQLSTATE 'PR006' OR SQLSTATE 'PR010' THEN
     RETURN SQLERRM;
 END
 $body$;

@@ -11,6 +11,7 @@ use crate::support::{on_both_versions, one, session};
 
 on_both_versions! {
     numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended
+    a_swapped_table_stops_the_feed_and_loses_nothing
     ordinary_changes_raise_no_alarm
 }
 
@@ -89,5 +90,24 @@ async fn ordinary_changes_raise_no_alarm(version: Version) {
             run(&client, &[TICK]).await;
         }
         run(&client, &["ALTER TABLE ob RENAME TO old", TICK, RELEASE]).await;
+    }
+}
+
+async fn a_swapped_table_stops_the_feed_and_loses_nothing(version: Version) {
+    let database = database(version);
+    let client = session(&database.url()).await;
+    let swap = "ALTER TABLE ob RENAME TO old; CREATE TABLE ob (LIKE old INCLUDING ALL);
+        SELECT setval(postrider.sequence_of('ob', 'postrider_seq'), 100)";
+    let copy = "INSERT INTO ob OVERRIDING SYSTEM VALUE SELECT * FROM old";
+    for add_columns in [true, false] {
+        let adopt = adopt(add_columns);
+        run(&client, &[TABLE, &adopt, &insert(3), TICK, &insert(2), swap, &insert(4)]).await;
+        let remedy = expect_alarm(&client, "PR010", "still reads public.old").await;
+        assert!(refusal(&client, &remedy).await.1.contains("has 2 undelivered rows"));
+        run(&client, &[copy, "DELETE FROM old WHERE id = 1"]).await;
+        assert!(refusal(&client, &remedy).await.1.contains("the feed would skip"));
+        run(&client, &["DELETE FROM ob WHERE id = 1", &remedy, TICK]).await;
+        assert_eq!(one::<i64>(&client, READ).await, 8);
+        run(&client, &[RELEASE]).await;
     }
 }
