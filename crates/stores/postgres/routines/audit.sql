@@ -78,9 +78,9 @@ BEGIN
     EXECUTE format('SELECT setval($1, greatest(max(o.%s), pg_sequence_last_value($1), $2, 1))'
         ' FROM %s AS o', n.seq, n.source) USING n.sequence, p.seq_hi;
     FOR r IN EXECUTE format('SELECT o.tableoid, o.ctid FROM %1$s AS o'
-        ' WHERE NOT pg_visible_in_snapshot(o.%2$s, $1)'
+        ' WHERE o.%3$s > $4 OR NOT pg_visible_in_snapshot(o.%2$s, $1)'
         ' AND (o.%3$s > $2 OR %4$I.is_newer_version(o.xmin, $3)) ORDER BY o.%3$s',
-        n.source, n.xid, n.seq, {schema_text}) USING p.snap, p.floor, p.own
+        n.source, n.xid, n.seq, {schema_text}) USING p.snap, p.floor, p.own, p.seq_hi
     LOOP
         EXECUTE format('UPDATE %s SET %s = DEFAULT, %s = DEFAULT WHERE tableoid = $1 AND ctid = $2',
             n.source, n.xid, n.seq) USING r.tableoid, r.ctid;

@@ -127,7 +127,9 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_problem}() RETURNS text
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    p {schema}.{outbox_tick}%ROWTYPE;
+    p     {schema}.{outbox_tick}%ROWTYPE;
+    top   bigint;
+    drawn bigint;
 BEGIN
     BEGIN
         -- Adopted tables check row security here.
@@ -138,6 +140,17 @@ BEGIN
     -- Adopted tables check their name here.
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
     PERFORM {schema}.{outbox_audit}(p);
+    -- The rows first, so that a writer in between raises no alarm.
+    SELECT max(l.seq) INTO top FROM {schema}.{outbox} AS l;
+    drawn := coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0);
+    IF top > drawn AND NOT {schema}.is_log_only({outbox_text}) THEN
+        RETURN format('outbox "%s" has rows up to number %s, but its sequence is at %s, and the'
+            ' feed reads no further; ', {outbox_text}, top, drawn)
+            || CASE WHEN ({schema}.find_numbering({outbox_text})).xid IS NULL
+                THEN format('stop the writers and run SELECT setval(%L, %s)', {outbox_seq_text},
+                    top)
+                ELSE format('run SELECT %I.renumber(%L)', {schema_text}, {outbox_text}) END;
+    END IF;
     RETURN NULL;
 EXCEPTION WHEN SQLSTATE 'PR006' OR SQLSTATE 'PR010' THEN
     RETURN SQLERRM;

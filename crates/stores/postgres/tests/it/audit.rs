@@ -12,6 +12,7 @@ use crate::support::{on_both_versions, one, session};
 on_both_versions! {
     numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended
     a_swapped_table_stops_the_feed_and_loses_nothing
+    rows_above_the_sequence_are_reported
     ordinary_changes_raise_no_alarm
 }
 
@@ -108,6 +109,20 @@ async fn a_swapped_table_stops_the_feed_and_loses_nothing(version: Version) {
         assert!(refusal(&client, &remedy).await.1.contains("the feed would skip"));
         run(&client, &["DELETE FROM ob WHERE id = 1", &remedy, TICK]).await;
         assert_eq!(one::<i64>(&client, READ).await, 8);
+        run(&client, &[RELEASE]).await;
+    }
+}
+
+async fn rows_above_the_sequence_are_reported(version: Version) {
+    let database = database(version);
+    let client = session(&database.url()).await;
+    for (add_columns, number) in [(true, "postrider_seq"), (false, "id")] {
+        let above = format!("INSERT INTO ob ({number}) OVERRIDING SYSTEM VALUE VALUES (500)");
+        run(&client, &[TABLE, &adopt(add_columns), &above, &insert(1), TICK]).await;
+        let problem: String = one(&client, PROBLEM).await;
+        assert!(problem.contains("up to number 500"), "{problem}");
+        run(&client, &[problem.rsplit_once(" run ").expect("a remedy").1, TICK]).await;
+        assert_eq!(one::<i64>(&client, READ).await, 2);
         run(&client, &[RELEASE]).await;
     }
 }
