@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use crate::{Clock, ConsumerName, Error, ErrorKind, PartitionId, Result};
 
-/// How soon an unchanged error is logged again.
+/// How soon an unchanged error is logged again. The time doubles with each line, up to the limit.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const MAX_LOG_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
 /// Waits that double after each failure, up to a limit.
 #[derive(Debug, Clone)]
@@ -61,8 +62,8 @@ pub struct Retry {
     backoff: Backoff,
     partition: Option<PartitionId>,
     sink: Option<ConsumerName>,
-    /// The last error that was logged, and when.
-    logged: Option<(String, Duration)>,
+    /// The last error that was logged, when, and for how long it is not logged again.
+    logged: Option<(String, Duration, Duration)>,
 }
 
 impl Retry {
@@ -132,13 +133,13 @@ impl Retry {
 
     /// Returns whether to log `text` at `now`; from then on it counts as logged.
     fn should_log(&mut self, text: &str, now: Duration) -> bool {
-        let is_known = self.logged.as_ref().is_some_and(|(logged, at)| {
-            logged == text && now.saturating_sub(*at) < LOG_AGAIN_AFTER
-        });
-        if !is_known {
-            self.logged = Some((text.to_owned(), now));
-        }
-        !is_known
+        let quiet = match self.logged.as_ref().filter(|(logged, ..)| logged == text) {
+            Some((_, at, quiet)) if now.saturating_sub(*at) < *quiet => return false,
+            Some((_, _, quiet)) => quiet.saturating_mul(2).min(MAX_LOG_AGAIN_AFTER),
+            None => LOG_AGAIN_AFTER,
+        };
+        self.logged = Some((text.to_owned(), now, quiet));
+        true
     }
 }
 
@@ -172,7 +173,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_trouble_is_told_once_a_minute_and_another_one_at_once() {
+    fn a_lasting_error_is_logged_ever_more_rarely() {
+        let mut retry = Retry::new("reading", BACKOFF);
+        let is_logged = |minute: &u64| retry.should_log("away", Duration::from_secs(minute * 60));
+        let minutes: Vec<u64> = (0..200).filter(is_logged).collect();
+        assert_eq!(minutes, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+    }
+
+    #[test]
+    fn an_unchanged_trouble_is_told_after_a_minute_and_another_one_at_once() {
         let mut retry = Retry::new("reading", BACKOFF);
         let at = Duration::from_secs;
         assert!(retry.should_log("nobody listens", at(1)));
