@@ -98,7 +98,15 @@ impl Checkpoints for PostgresWal {
     }
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
-        checkpoints::progress(&self.wal.store).await
+        let mut progress = checkpoints::progress(&self.wal.store).await?;
+        if self.wal.options.messages.is_some() {
+            // The table's rows are not this source's events, and messages cannot be counted.
+            for one in &mut progress {
+                one.pending = 0;
+                one.oldest_pending_at = None;
+            }
+        }
+        Ok(progress)
     }
 
     /// Also from the copy of the checkpoints, where it would count as known at the next start.

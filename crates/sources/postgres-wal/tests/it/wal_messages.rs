@@ -63,6 +63,8 @@ async fn w23_messages_come_once_in_order_over_restarts(version: Version) {
     let mut sink = rider(&cluster).await;
     assert_eq!(sink.take(2).await, ["4", "5"]);
     sink.nothing_within(Duration::from_millis(300)).await;
+    session.batch_execute(rows).await.expect("another row");
+    assert_eq!(sink.wal.progress().await.expect("readable")[0].pending, 0);
 }
 
 async fn messages_that_a_lost_slot_took_along_are_told_and_not_passed_over(version: Version) {
