@@ -464,7 +464,14 @@ BEGIN
             ' transaction than the one that inserts it, or was set by hand, may be lost: let the'
             ' column''s default draw it (no pool of numbers in the application), or adopt the'
             ' table with add_columns => true';
-        IF NOT EXISTS (SELECT FROM pg_index i JOIN pg_attribute c ON c.attrelid = i.indrelid
+        IF (SELECT c.atttypid <> 'bigint'::regtype FROM pg_attribute c
+            WHERE c.attrelid = to_regclass(a.source) AND quote_ident(c.attname) = a.number)
+        THEN
+            RETURN QUERY SELECT format('%1$s has no index on %2$s as bigint: each tick and read'
+                ' scans it whole; run CREATE INDEX ON %1$s ((%2$s::bigint))', a.source, a.number)
+            WHERE NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = to_regclass(a.source)
+                AND pg_get_expr(i.indexprs, i.indrelid) = format('(%s)::bigint', a.number));
+        ELSIF NOT EXISTS (SELECT FROM pg_index i JOIN pg_attribute c ON c.attrelid = i.indrelid
             AND c.attnum = i.indkey[0] WHERE i.indrelid = to_regclass(a.source) AND i.indisvalid
                 AND quote_ident(c.attname) = a.number)
         THEN

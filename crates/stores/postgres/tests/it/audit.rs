@@ -126,3 +126,14 @@ async fn rows_above_the_sequence_are_reported(version: Version) {
         run(&client, &[RELEASE]).await;
     }
 }
+
+#[tokio::test]
+async fn a_number_of_type_integer_needs_an_index_of_its_own() {
+    let database = database(Version::V15);
+    let client = session(&database.url()).await;
+    run(&client, &[TABLE, &adopt(false)]).await;
+    let advice = "SELECT max(substring(w FROM 'CREATE INDEX.*'))
+        FROM postrider.adopted_warnings('ob') AS w";
+    run(&client, &[&one::<String>(&client, advice).await]).await;
+    assert_eq!(one::<Option<String>>(&client, advice).await, None);
+}
