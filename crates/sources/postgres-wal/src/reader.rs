@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Batch, BatchLimit, ConsumerName, Entry, Error, Position, ReadOutcome, Reader, Result,
+    Batch, BatchLimit, ConsumerName, Entry, Error, ErrorKind, Position, ReadOutcome, Reader, Result,
 };
 
 use crate::Recover;
@@ -326,6 +326,12 @@ impl Taken {
     }
 }
 
+/// Makes a refusal transient, because this reader can continue once it is mended. A new reader
+/// would start at the checkpoint and repeat the events in flight.
+fn allow_retry(error: Error) -> Error {
+    if error.kind() == ErrorKind::Permanent { Error::transient(error.chain()) } else { error }
+}
+
 #[async_trait]
 impl Reader for WalReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
@@ -336,14 +342,11 @@ impl Reader for WalReader {
         }
         loop {
             let found = match &self.mode {
-                Mode::Deciding => {
-                    self.decide().await?;
-                    None
-                }
-                Mode::CatchUp { .. } => self.catch_up(limit).await?,
-                Mode::Stream { .. } => self.stream(limit).await?,
+                Mode::Deciding => self.decide().await.map(|()| None),
+                Mode::CatchUp { .. } => self.catch_up(limit).await,
+                Mode::Stream { .. } => self.stream(limit).await,
             };
-            if let Some(outcome) = found {
+            if let Some(outcome) = found.map_err(allow_retry)? {
                 self.handed = Some(self.place);
                 return Ok(outcome);
             }

@@ -251,7 +251,8 @@ async fn a_role_without_the_privilege_is_told_what_to_run(version: Version) {
     session.batch_execute(role).await.expect("a role");
     taker.at(cluster.database.url_as("plain", None));
     append(&cluster, 1..3).await;
-    taker.told(&["ALTER ROLE", "REPLICATION"], SOON).await;
+    let refusal = taker.told(&["ALTER ROLE", "REPLICATION"], SOON).await;
+    assert_eq!(refusal.kind(), ErrorKind::Transient, "the same reader continues");
     session.batch_execute("ALTER ROLE plain REPLICATION").await.expect("the remedy");
     session.batch_execute("DROP PUBLICATION postrider_outbox").await.expect("drop");
     taker.told(&["there is no publication", "CREATE PUBLICATION"], SOON).await;
