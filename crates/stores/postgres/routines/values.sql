@@ -19,10 +19,10 @@ BEGIN
 END
 $do$;
 
--- Whether a UUID has version 7.
+-- Whether a UUID has version 7. One operator, because each transaction of a writer prepares it.
 CREATE OR REPLACE FUNCTION {schema}.is_uuid7(id uuid) RETURNS boolean
 LANGUAGE sql IMMUTABLE PARALLEL SAFE
-RETURN get_byte(uuid_send(id), 6) >> 4 = 7;
+RETURN id::text LIKE '________-____-7%';
 
 -- Whether a JSON value is an object of at most 64 texts under distinct, legal names; refuses it in
 -- words if not.
