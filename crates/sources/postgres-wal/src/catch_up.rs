@@ -179,14 +179,14 @@ impl<'a> FromSql<'a> for Xid {
 
 /// An adopted table may have neither id nor number, and no time: then it has that of the reading.
 /// A large event takes one row for each piece of its payload; the join keeps the order of `rows`.
-fn select_events(rows: &str) -> String {
+fn select_events(columns: &str, rows: &str) -> String {
     format!(
-        "SELECT e.xid, coalesce(e.seq, 0), coalesce(e.created_at, now()), {}, p.start, p.bytes
+        "SELECT e.xid, coalesce(e.seq, 0), coalesce(e.created_at, now()), {columns},
+            p.start, p.bytes
         FROM (SELECT l.xid, l.seq, l.created_at, l.id, l.key, l.topic, l.type, l.content_type,
                 l.headers::text AS headers, {{payload_out}}::bytea AS payload
             FROM {{schema}}.{{outbox}} AS l{rows} OFFSET 0) AS e
         LEFT JOIN {} ON true",
-        select_bounded_event(),
         select_pieces()
     )
 }
@@ -209,6 +209,7 @@ async fn run(
         // A tick of this cluster tells which rows came with the dump.
         wal.store.tick().await?;
     }
+    let columns = select_bounded_event(wal.store.connections(), wal.store.names()).await?;
     let exporter = exporter(wal, delivered, pages).await?;
     let seam = exporter.seam().clone();
     let borrowed = match &exporter {
@@ -241,9 +242,9 @@ async fn run(
     let mut reading = Reading { wal, pid, delivered, pages, decoder: Decoder::default(), place };
     let client = &connection.client;
     match wanted {
-        Wanted::Missing => reading.missing(client, system).await?,
+        Wanted::Missing => reading.missing(client, &columns, system).await?,
         Wanted::Everything => {
-            let sql = names.fill(&select_events(EVERYTHING));
+            let sql = names.fill(&select_events(&columns, EVERYTHING));
             let all = client.query_typed_raw::<&str, _>(&sql, []).await;
             reading.read(all.map_err(failed("catch up"))?).await?;
         }
@@ -331,7 +332,7 @@ struct Reading<'a> {
 
 impl Reading<'_> {
     /// Reads what the consumer has not had; `system` is the cluster that answers.
-    async fn missing(&mut self, client: &Client, system: u64) -> Result<()> {
+    async fn missing(&mut self, client: &Client, columns: &str, system: u64) -> Result<()> {
         let names = self.wal.store.names();
         let mut floor = i64::MIN;
         if let Some(base) = self.delivered.base.as_ref() {
@@ -343,12 +344,12 @@ impl Reading<'_> {
                 if base.system == system { (end, open) } else { ("0".into(), vec![]) };
             let params: [(&(dyn ToSql + Sync), Type); 3] =
                 [(&floor, Type::INT8), (&end, Type::TEXT), (&open, Type::TEXT_ARRAY)];
-            let sql = names.fill(&select_events(LATE));
+            let sql = names.fill(&select_events(columns, LATE));
             let late = client.query_typed_raw(&sql, params).await;
             self.read(late.map_err(failed("catch up"))?).await?;
         }
         let params: [(&(dyn ToSql + Sync), Type); 1] = [(&floor, Type::INT8)];
-        let sql = names.fill(&select_events(SINCE));
+        let sql = names.fill(&select_events(columns, SINCE));
         let since = client.query_typed_raw(&sql, params).await;
         self.read(since.map_err(failed("catch up"))?).await
     }

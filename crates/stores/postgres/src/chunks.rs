@@ -21,7 +21,7 @@ use tokio_postgres::types::Type;
 
 use crate::connections::{Connections, Repeat};
 use crate::error::failed;
-use crate::large::{LargeEvent, RowEvent, select_bounded_event, select_pieces};
+use crate::large::{LargeEvent, RowEvent, select_pieces};
 use crate::names::Names;
 use crate::positions::Place;
 use crate::row::Decoder;
@@ -41,11 +41,12 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 const AHEAD_WITHIN: Duration = Duration::from_secs(1);
 
 /// Reads on after a place, over as many ticks as fit. See the function's own comment.
-fn read_sql() -> String {
+/// An event comes without a stamp: it has that of the tick's row before it.
+fn read_sql(event_columns: &str) -> String {
     format!(
-        "SELECT e.stamp, e.seq, e.generation, e.at_ms, {}
-        FROM {{schema}}.{{outbox_read}}($1, $2, $3, $4) AS e",
-        select_bounded_event()
+        "SELECT CASE WHEN e.at_ms IS NULL THEN e.stamp END, e.seq, e.generation, e.at_ms,
+            {event_columns}
+        FROM {{schema}}.{{outbox_read}}($1, $2, $3, $4) AS e"
     )
 }
 
@@ -105,21 +106,25 @@ impl Chunk {
             Self { after, end: after, records: Vec::new(), ticks: Vec::new(), bytes: 0 };
         let mut decoder = Decoder::default();
         let mut each = |row: &Row| -> std::result::Result<(), tokio_postgres::Error> {
-            let place = place_of(row)?;
             let at_ms: Option<i64> = row.try_get(3)?;
             if let Some(generation) = row.try_get::<_, Option<i32>>(2)? {
-                chunk.ticks.push((place, generation));
+                chunk.ticks.push((place_of(row)?, generation));
                 return Ok(());
             }
             let Some(at_ms) = at_ms else {
-                chunk.end = place;
+                chunk.end = place_of(row)?;
                 return Ok(());
             };
+            // Without a tick, reading the missing stamp fails.
+            let (tick, generation) = match chunk.ticks.last() {
+                Some(tick) => *tick,
+                None => (place_of(row)?, 0),
+            };
+            let place = Place { stamp: tick.stamp, seq: row.try_get(1)? };
             let at = Timestamp::from_millis(u64::try_from(at_ms).unwrap_or(0));
             let entry = decoder.read(row, 4, place.position(), at)?;
             let hash = entry.key().map_or(0, key_hash);
             chunk.bytes = chunk.bytes.saturating_add(entry.cost_bytes());
-            let generation = chunk.ticks.last().map_or(0, |(_, generation)| *generation);
             chunk.records.push(Found { place, generation, hash, entry });
             Ok(())
         };
@@ -229,9 +234,9 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    pub(crate) fn new(connections: Arc<Connections>, names: &Names) -> Self {
+    pub(crate) fn new(connections: Arc<Connections>, names: &Names, event_columns: &str) -> Self {
         Self {
-            query: Arc::new(Query { connections, sql: names.fill(&read_sql()) }),
+            query: Arc::new(Query { connections, sql: names.fill(&read_sql(event_columns)) }),
             payload_sql: names.fill(&payload_sql()),
             reading_payload: Mutex::default(),
             kept: StdMutex::default(),

@@ -10,20 +10,38 @@ use postrider_core::limits::{
 };
 use postrider_core::{Entry, Error, Key, Malformed, NewEvent, Record, Result};
 use tokio_postgres::Row;
+use tokio_postgres::types::Type;
 use uuid::Uuid;
 
+use crate::connections::Connections;
 use crate::error::failed;
+use crate::names::Names;
+use crate::statement::Param;
 
 /// Longest payload that comes with its row, in bytes: one page of the relay.
 const INLINE_BYTES: usize = 1 << 20;
 /// Bytes in one piece. The driver's buffer grows to the longest row and stays that large.
 const PIECE_BYTES: usize = 256 << 10;
 
+/// Has a row if Postrider made the outbox; an adopted table is behind a view. Locks nothing.
+const FIND_OWN_TABLE: &str = "SELECT 1 FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = $1 AND c.relname = $2 AND c.relkind = 'p'";
+
 /// Returns the select list that [`Decoder::read`](crate::row::Decoder::read) takes, over a row `e`
 /// whose `headers` are text and whose `payload` is `bytea`. `octet_length` does not read a value.
-pub fn select_bounded_event() -> String {
-    // A shortened name is still too long, so it is never delivered.
+///
+/// # Errors
+/// `Transient` when the server can't be asked.
+pub async fn select_bounded_event(connections: &Connections, names: &Names) -> Result<String> {
+    let params: [Param<'_>; 2] = [(&names.schema(), Type::TEXT), (&names.outbox(), Type::TEXT)];
+    let own_table = connections.query("look at the outbox", FIND_OWN_TABLE, &params).await?;
     let name = |column: &str, limit: usize| {
+        if !own_table.is_empty() {
+            // The column's type limits its length already.
+            return column.to_owned();
+        }
+        // A shortened name is still too long, so it is never delivered.
         let kept = 2 * limit;
         format!(
             "CASE WHEN octet_length({column}) > {kept} THEN left({column}, {limit} + 1)
@@ -32,7 +50,7 @@ pub fn select_bounded_event() -> String {
     };
     let key = name("e.key", MAX_KEY_BYTES);
     let names = ["e.topic", "e.type", "e.content_type"].map(|column| name(column, MAX_NAME_BYTES));
-    format!(
+    Ok(format!(
         "e.id, {key}, {},
         CASE WHEN octet_length(e.headers) <= {MAX_HEADERS_JSON_BYTES} THEN e.headers END,
         CASE WHEN octet_length(e.payload) <= {INLINE_BYTES} THEN e.payload
@@ -40,7 +58,7 @@ pub fn select_bounded_event() -> String {
         octet_length(e.headers),
         CASE WHEN octet_length(e.payload) > {INLINE_BYTES} THEN octet_length(e.payload) END",
         names.join(", ")
-    )
+    ))
 }
 
 /// Returns a lateral subquery `p (start, bytes)` with the pieces of `e.payload`. It has rows only

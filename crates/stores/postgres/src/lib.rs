@@ -77,8 +77,9 @@ impl PostgresStore {
             let connections = Arc::new(Connections::new(&options)?);
             let names = migrate::open(&connections, &options).await?;
             let identity = feed::identity(&connections, &names).await?;
+            let event_columns = large::select_bounded_event(&connections, &names).await?;
             let inner = Inner {
-                chunks: chunks::Chunks::new(Arc::clone(&connections), &names),
+                chunks: chunks::Chunks::new(Arc::clone(&connections), &names, &event_columns),
                 connections,
                 names,
                 identity,
