@@ -38,6 +38,7 @@ BEGIN
             AND l.seq BETWEEN CASE WHEN reset THEN 0 ELSE p.top_seq END AND p.seq_hi
         ORDER BY l.seq DESC LIMIT 1;
     IF FOUND AND (reset OR top.seq > p.top_seq OR top.id IS DISTINCT FROM p.top_id)
+        AND (reset OR NOT {schema}.is_log_only({outbox_text}))
         AND {schema}.is_written_after({outbox_text}, top.seq, p.system, p.own)
     THEN
         remedy := format('UPDATE %I.%I SET top_seq = NULL WHERE stamp = %s', {schema_text},

@@ -67,7 +67,10 @@ async fn numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended(version: 
     run(&client, &[TABLE, &adopt(false), "SELECT nextval('ob_id_seq')", TICK, late, &insert(1)])
         .await;
     let go_on = expect_alarm(&client, "PR006", "came late").await;
-    run(&client, &[&go_on, TICK]).await;
+    let by_log = "BEGIN; INSERT INTO postrider.checkpoint VALUES ('ob', 'sink', 'wal')";
+    run(&client, &[by_log]).await;
+    assert_eq!(one::<String>(&client, PROBLEM).await, "", "the log delivers such a row");
+    run(&client, &["ROLLBACK", &go_on, TICK]).await;
 }
 
 async fn ordinary_changes_raise_no_alarm(version: Version) {
