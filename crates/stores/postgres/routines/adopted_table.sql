@@ -467,15 +467,17 @@ BEGIN
         IF (SELECT c.atttypid <> 'bigint'::regtype FROM pg_attribute c
             WHERE c.attrelid = to_regclass(a.source) AND quote_ident(c.attname) = a.number)
         THEN
-            RETURN QUERY SELECT format('%1$s has no index on %2$s as bigint: each tick and read'
+            RETURN QUERY SELECT format('%1$s has no index on %2$s as bigint: each read'
                 ' scans it whole; run CREATE INDEX ON %1$s ((%2$s::bigint))', a.source, a.number)
             WHERE NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = to_regclass(a.source)
                 AND pg_get_expr(i.indexprs, i.indrelid) = format('(%s)::bigint', a.number));
-        ELSIF NOT EXISTS (SELECT FROM pg_index i JOIN pg_attribute c ON c.attrelid = i.indrelid
+        END IF;
+        IF NOT EXISTS (SELECT FROM pg_index i JOIN pg_attribute c ON c.attrelid = i.indrelid
             AND c.attnum = i.indkey[0] WHERE i.indrelid = to_regclass(a.source) AND i.indisvalid
-                AND quote_ident(c.attname) = a.number)
+                AND i.indpred IS NULL AND quote_ident(c.attname) = a.number)
         THEN
-            RETURN NEXT a.source || ' has no index on ' || a.number || ': each read scans it whole';
+            RETURN NEXT a.source || ' has no index on ' || a.number || ': each read scans it whole,'
+                ' and a restarted sequence can go unnoticed';
         END IF;
     END IF;
     IF NOT coalesce((a.mapping->'delete')::boolean, false) THEN

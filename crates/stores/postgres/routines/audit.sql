@@ -36,6 +36,33 @@ BEGIN
 END
 $body$;
 
+-- Returns the highest number in a range of an adopted table, and a hash of that row's id. Without
+-- a row it returns `least_seq`. Avoids the view, whose cast hides the index of an integer column.
+-- NULL if the number has no index: a scan would cost too much for each tick.
+CREATE OR REPLACE FUNCTION {schema}.find_last_row(
+    outbox text, least_seq bigint, most bigint, OUT seq bigint, OUT id uuid
+) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan AS $body$
+DECLARE
+    adopted pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
+    names   pg_catalog.record;
+BEGIN
+    SELECT a.number, (SELECT 'o.' || quote_ident(c.attname) FROM pg_attribute AS c
+            WHERE c.attrelid = adopted AND c.attname = coalesce(a.mapping->>'id', 'id')::name) AS id
+        INTO names FROM {schema}.adopted AS a WHERE a.outbox = find_last_row.outbox
+            AND EXISTS (SELECT FROM pg_index AS i
+                JOIN pg_attribute AS c ON c.attrelid = i.indrelid AND c.attnum = i.indkey[0]
+                WHERE i.indrelid = adopted AND i.indisvalid AND i.indpred IS NULL
+                    AND quote_ident(c.attname) = a.number);
+    IF FOUND THEN
+        EXECUTE format('SELECT o.%1$s, md5(concat(%2$s))::uuid FROM %3$s AS o'
+            ' WHERE o.%1$s BETWEEN $1 AND $2 ORDER BY 1 DESC LIMIT 1', names.number,
+            coalesce(names.id, 'NULL'), adopted) INTO seq, id USING least_seq, most;
+        seq := coalesce(seq, least_seq);
+    END IF;
+END
+$body$;
+
 -- RESTART gives a sequence a new file and keeps its definition. Other causes of a new file, such
 -- as a wider type or a restore, also change this hash of the definition.
 CREATE OR REPLACE FUNCTION {schema}.hash_sequence(sequence regclass) RETURNS integer

@@ -24,8 +24,7 @@ ALTER TABLE {schema}.{outbox_tick} ADD IF NOT EXISTS top_seq bigint, ADD IF NOT 
 -- As an ordinary outbox's audit. The last row up to tick p is new if it was written after p, and
 -- p saw another row there or the sequence was restarted. An update or a rewrite alone is harmless.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_audit}(p {schema}.{outbox_tick}) RETURNS void
-LANGUAGE plpgsql VOLATILE SET jit = off SET plan_cache_mode = force_generic_plan
-SET enable_seqscan = off SET search_path = pg_catalog, pg_temp AS $body$
+LANGUAGE plpgsql VOLATILE SET jit = off SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     numbers pg_catalog.regclass := {outbox_seq_text};
     top     pg_catalog.record;
@@ -33,11 +32,10 @@ DECLARE
     reset   boolean := pg_relation_filenode(numbers) <> p.sequence_file
         AND {schema}.hash_sequence(numbers) = p.sequence_hash;
 BEGIN
-    SELECT l.seq, l.id INTO top FROM {schema}.{outbox} AS l
-        WHERE p.top_seq IS NOT NULL
-            AND l.seq BETWEEN CASE WHEN reset THEN 0 ELSE p.top_seq END AND p.seq_hi
-        ORDER BY l.seq DESC LIMIT 1;
-    IF FOUND AND (reset OR top.seq > p.top_seq OR top.id IS DISTINCT FROM p.top_id)
+    top := {schema}.find_last_row({outbox_text}, CASE WHEN reset THEN 0 ELSE p.top_seq END,
+        p.seq_hi);
+    IF top.id IS NOT NULL AND p.top_seq IS NOT NULL
+        AND (reset OR top.seq > p.top_seq OR top.id IS DISTINCT FROM p.top_id)
         AND (reset OR NOT {schema}.is_log_only({outbox_text}))
         AND {schema}.is_written_after({outbox_text}, top.seq, p.system, p.own)
     THEN
@@ -142,7 +140,10 @@ BEGIN
         outcome := 'quiet';
         RETURN;
     END IF;
-    PERFORM {schema}.{outbox_audit}(p);
+    -- A busy table skips this, as an ordinary outbox does.
+    IF now_ms - (p.stamp >> 16) NOT BETWEEN 0 AND least(1000, p.seq_hi / 1000 - 1) THEN
+        PERFORM {schema}.{outbox_audit}(p);
+    END IF;
     IF current_setting('synchronous_commit') = 'off' THEN
         PERFORM set_config('synchronous_commit', 'on', true);
     END IF;
@@ -151,11 +152,10 @@ BEGIN
         (stamp, seq_lo, seq_hi, floor, system, timeline, generation, anchor, snap, own,
             top_seq, top_id, sequence_hash, sequence_file)
     SELECT newest, c.seq, c.seq, c.seq, s.system_identifier, p.timeline, gen, false,
-        pg_current_snapshot(), pg_current_xact_id(), coalesce(top.seq, p.top_seq, 0), top.id,
+        pg_current_snapshot(), pg_current_xact_id(), top.seq, top.id,
         {schema}.hash_sequence({outbox_seq_text}), pg_relation_filenode({outbox_seq_text})
-    FROM pg_control_system() AS s LEFT JOIN (SELECT l.seq, l.id FROM {schema}.{outbox} AS l
-        WHERE l.seq BETWEEN coalesce(p.top_seq, 0) AND c.seq
-        ORDER BY l.seq DESC LIMIT 1) AS top ON true;
+    FROM pg_control_system() AS s,
+        {schema}.find_last_row({outbox_text}, coalesce(p.top_seq, 0), c.seq) AS top;
     outcome := 'made';
 END
 $body$;
