@@ -30,6 +30,7 @@ pub mod play;
 pub mod receiver;
 pub mod relays;
 pub mod request;
+pub mod rolling;
 pub mod schedule;
 pub mod stage;
 pub mod takeover;

@@ -14,7 +14,7 @@ use clap::{Parser, Subcommand};
 use postrider_faults::campaign::{self, Campaign};
 use postrider_faults::figure::Figure;
 use postrider_faults::schedule::{SinkKind, SourceKind, generator};
-use postrider_faults::{cosmos, outage, takeover, writer};
+use postrider_faults::{cosmos, outage, rolling, takeover, writer};
 use rustix::mount::{MountFlags, mount};
 
 /// Set in the process that has a mount namespace of its own.
@@ -107,6 +107,33 @@ enum Command {
         source: SourceKind,
         /// How often each is measured
         #[arg(long, default_value_t = 9)]
+        rounds: usize,
+        /// Print a line of JSON per figure
+        #[arg(long)]
+        json: bool,
+        /// The relay's binary; beside this one when left out
+        #[arg(long)]
+        postrider: Option<PathBuf>,
+    },
+    /// Measures how soon delivery resumes after an outage, for 1 to 100 keys in 1 to 24 partitions
+    Resume {
+        /// The sink; all network sinks in turn when left out
+        #[arg(long, value_enum)]
+        sink: Option<SinkKind>,
+        /// How long it is away, in seconds
+        #[arg(long, default_value_t = 100)]
+        seconds: u64,
+        /// Print a line of JSON per figure
+        #[arg(long)]
+        json: bool,
+        /// The relay's binary; beside this one when left out
+        #[arg(long)]
+        postrider: Option<PathBuf>,
+    },
+    /// Restarts three relays in turn under load: lease moves, duplicates and latency
+    Rolling {
+        /// How many restarts
+        #[arg(long, default_value_t = 30)]
         rounds: usize,
         /// Print a line of JSON per figure
         #[arg(long)]
@@ -241,6 +268,14 @@ fn run(cli: Cli) -> Result<ExitCode> {
                     bail!("take-overs are measured with --source sqlite or cosmos, not {source}")
                 }
             }
+        }
+        Some(Command::Resume { sink, seconds, json, postrider }) => {
+            let length = Duration::from_secs(seconds);
+            Ok(told(&outage::resume::run(sink, length, &binary(postrider)?)?, json))
+        }
+        Some(Command::Rolling { rounds, json, postrider }) => {
+            ensure!(rounds > 0, "--rounds is 0; measure at least once");
+            Ok(told(&rolling::run(&binary(postrider)?, rounds)?, json))
         }
         Some(Command::Outage { sink, seconds, events, json, postrider }) => {
             ensure!(seconds > 0 && events > 0, "--seconds and --events: give at least 1");

@@ -6,6 +6,8 @@
 //! attempts of its own; so an outage that used them up would show. Times are judged only where the
 //! machine is quiet (`judges_times`).
 
+pub mod resume;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -62,8 +64,9 @@ pub struct Plan {
 pub fn run(plan: Plan, binary: &Path) -> Result<Vec<Figure>> {
     let broker = Broker::calm(plan.sink)?;
     let folder = tempfile::tempdir().context("make a folder")?;
-    let backlog = Backlog::create(&folder)?;
-    let mut relay = setup(binary, &folder, &broker, &backlog).start(1, 0, None)?;
+    let backlog = Backlog::create(&folder, PARTITIONS)?;
+    let target = Target::Broker { settings: broker.settings().to_owned() };
+    let mut relay = setup(binary, &folder, target, &backlog).start(1, 0, None)?;
     let calm = drain(&broker, &backlog, plan.events)?.whole;
     let found = away(plan, &broker, &backlog, &relay)?;
     relay.signal(Signal::TERM)?;
@@ -167,8 +170,7 @@ fn steps(length: Duration) -> f64 {
     steps
 }
 
-fn setup(binary: &Path, folder: &TempDir, broker: &Broker, backlog: &Backlog) -> Setup {
-    let target = Target::Broker { settings: broker.settings().to_owned() };
+fn setup(binary: &Path, folder: &TempDir, target: Target, backlog: &Backlog) -> Setup {
     Setup {
         binary: binary.to_owned(),
         folder: folder.path().to_owned(),
@@ -187,11 +189,11 @@ struct Backlog {
 }
 
 impl Backlog {
-    fn create(folder: &TempDir) -> Result<Self> {
+    fn create(folder: &TempDir, partitions: u32) -> Result<Self> {
         let path = folder.path().join("app.db");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.context("start a runtime")?;
-        let options = SqliteConfig::new(&path).partitions(PARTITIONS);
+        let options = SqliteConfig::new(&path).partitions(partitions);
         drop(runtime.block_on(SqliteStore::open(options)).context("open the store")?);
         Ok(Self { path })
     }

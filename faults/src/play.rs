@@ -33,7 +33,7 @@ use crate::verdict::{Accounts, Judgement, judge};
 use crate::world::{Past, World};
 
 /// Signs and verifies in every schedule: 32 bytes of no secrecy at all.
-const SIGNING_KEY: &str = "whsec_ZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzISE=";
+pub(crate) const SIGNING_KEY: &str = "whsec_ZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzISE=";
 /// A moved clock signs with its own time.
 const MOVED_TOLERANCE: Duration = Duration::from_secs(60 * 86_400);
 /// Longest that a healed relay may need for everything left over, also on a busy machine.

@@ -1,0 +1,140 @@
+//! Measures how soon delivery resumes after an outage, by number of keys and partitions.
+//!
+//! What lives here: one relay for each combination, all side by side before one receiver for each
+//! sink. What does not: large backlogs (`outage.rs`).
+//! Invariant: a confirmation is read from the checkpoint, so a time includes writing that.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use postrider_core::Secret;
+use postrider_sink_webhook::verify::Verifier;
+use tempfile::TempDir;
+
+use super::{Backlog, eventually, setup};
+use crate::answer::Answers;
+use crate::broker::Broker;
+use crate::bus::Bus;
+use crate::ending::Ending;
+use crate::figure::Figure;
+use crate::play::SIGNING_KEY;
+use crate::receiver::Receiver;
+use crate::relays::{Relay, Target};
+use crate::schedule::{Outage, Schedule, SinkKind, SourceKind, generator};
+
+const SINKS: [SinkKind; 6] = [
+    SinkKind::Webhook,
+    SinkKind::Rabbitmq,
+    SinkKind::Nats,
+    SinkKind::Kafka,
+    SinkKind::Redis,
+    SinkKind::Servicebus,
+];
+const KEY_COUNTS: [u64; 4] = [1, 2, 6, 100];
+const PARTITION_COUNTS: [u32; 3] = [1, 8, 24];
+const FIRST_WITHIN_S: f64 = 2.0;
+/// Looking more often would take processor time from the relays.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+
+/// One combination, with its times in seconds since the sink's return.
+struct Cell {
+    name: String,
+    keys: u64,
+    backlog: Backlog,
+    first: Option<f64>,
+    last: Option<f64>,
+    _relay: Relay,
+    _folder: TempDir,
+}
+
+/// Measures `sink`, or all network sinks in turn: together they would overload a small host.
+///
+/// # Errors
+/// When a server or relay does not start, or an event never arrives.
+pub fn run(sink: Option<SinkKind>, length: Duration, binary: &Path) -> Result<Vec<Figure>> {
+    let mut figures = Vec::new();
+    for sink in sink.map_or(SINKS.to_vec(), |sink| vec![sink]) {
+        figures.extend(measure(sink, length, binary).with_context(|| format!("measure {sink}"))?);
+    }
+    Ok(figures)
+}
+
+fn measure(sink: SinkKind, length: Duration, binary: &Path) -> Result<Vec<Figure>> {
+    let (ending, target) = start_ending(sink)?;
+    ending.heal()?;
+    let mut cells = Vec::new();
+    for keys in KEY_COUNTS {
+        for partitions in PARTITION_COUNTS {
+            let folder = tempfile::tempdir().context("make a folder")?;
+            let backlog = Backlog::create(&folder, partitions)?;
+            backlog.append(keys)?;
+            let relay = setup(binary, &folder, target.clone(), &backlog).start(1, 0, None)?;
+            eventually("the relay delivers", || Ok(backlog.open()? == 0))?;
+            let name = format!("{sink}, {keys} keys, {partitions} partitions");
+            cells.push(Cell {
+                name,
+                keys,
+                backlog,
+                first: None,
+                last: None,
+                _relay: relay,
+                _folder: folder,
+            });
+        }
+    }
+    ending.set_outage(Some(Outage::Refused))?;
+    // Connections are closed in the background.
+    std::thread::sleep(Duration::from_secs(1));
+    cells.iter().try_for_each(|cell| cell.backlog.append(cell.keys))?;
+    std::thread::sleep(length);
+    for cell in &cells {
+        ensure!(cell.backlog.open()? == cell.keys, "{}: delivered during the outage", cell.name);
+    }
+    ending.heal()?;
+    let back_at = Instant::now();
+    eventually("everything is delivered", || {
+        std::thread::sleep(POLL_EVERY);
+        for cell in cells.iter_mut().filter(|cell| cell.last.is_none()) {
+            let open = cell.backlog.open()?;
+            let seconds = back_at.elapsed().as_secs_f64();
+            cell.first = cell.first.or((open < cell.keys).then_some(seconds));
+            cell.last = (open == 0).then_some(seconds);
+        }
+        Ok(cells.iter().all(|cell| cell.last.is_some()))
+    })?;
+    let mut figures = Vec::new();
+    for cell in &cells {
+        for (which, time, goal) in
+            [("first", cell.first, Some(FIRST_WITHIN_S)), ("last", cell.last, None)]
+        {
+            let name = format!("{}, {which}", cell.name);
+            figures.push(Figure::at_most("resume", name, time.context("read a time")?, "s", goal));
+        }
+    }
+    Ok(figures)
+}
+
+fn start_ending(sink: SinkKind) -> Result<(Ending, Target)> {
+    match sink {
+        SinkKind::Jsonl => bail!("a file has no outage; name a network sink"),
+        SinkKind::Webhook => {
+            let moods = Schedule::derive(0, 0, SourceKind::Sqlite, sink).moods;
+            let answers = Answers::new(moods, generator(0, 0, "answers"));
+            let receiver = Receiver::start(Verifier::new(&[Secret::new(SIGNING_KEY)])?, answers)?;
+            let signing_key = SIGNING_KEY.to_owned();
+            let target = Target::Webhook { address: receiver.address(), signing_key };
+            Ok((Ending::Webhook(receiver), target))
+        }
+        SinkKind::Servicebus => {
+            let bus = Bus::start()?;
+            let target = Target::Servicebus { connection_string: bus.connection_string() };
+            Ok((Ending::Servicebus(bus), target))
+        }
+        SinkKind::Nats | SinkKind::Rabbitmq | SinkKind::Kafka | SinkKind::Redis => {
+            let broker = Broker::calm(sink)?;
+            let target = Target::Broker { settings: broker.settings().to_owned() };
+            Ok((Ending::Broker(broker), target))
+        }
+    }
+}
