@@ -47,9 +47,22 @@ impl Answer {
 pub struct Answers {
     /// The outage under way.
     pub outage: Option<Outage>,
+    /// The status with which every request is refused, if any.
+    pub status: Option<u16>,
     moods: Moods,
     rng: StdRng,
 }
+
+/// The moods of a receiver that confirms everything.
+pub const CALM: Moods = Moods {
+    server_error: 0,
+    throttled: 0,
+    lost_confirm: 0,
+    cut: 0,
+    slow: 0,
+    closed: 0,
+    refused_one_in: 0,
+};
 
 const SERVER_ERROR: Answer = Answer::Status(500, "");
 const THROTTLED: Answer = Answer::Status(429, "retry-after: 1\r\n");
@@ -58,21 +71,14 @@ const REFUSED: Answer = Answer::Status(400, "");
 impl Answers {
     /// By moods, with randomness from `rng`.
     pub fn new(moods: Moods, rng: StdRng) -> Self {
-        Self { outage: None, moods, rng }
+        Self { outage: None, status: None, moods, rng }
     }
 
     /// Ends all misbehaviour.
     pub fn heal(&mut self) {
         self.outage = None;
-        self.moods = Moods {
-            server_error: 0,
-            throttled: 0,
-            lost_confirm: 0,
-            cut: 0,
-            slow: 0,
-            closed: 0,
-            refused_one_in: 0,
-        };
+        self.status = None;
+        self.moods = CALM;
     }
 
     /// Whether this request's connection is cut before its body was read.
@@ -82,6 +88,9 @@ impl Answers {
 
     /// The answer to a whole request.
     pub fn choose(&mut self, id: Uuid) -> Answer {
+        if let Some(status) = self.status {
+            return Answer::Status(status, "");
+        }
         match self.outage {
             Some(Outage::ServerError) => return SERVER_ERROR,
             Some(Outage::Throttled) => return THROTTLED,

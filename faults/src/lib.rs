@@ -23,6 +23,7 @@ pub mod cosmos;
 pub mod deliveries;
 mod disk;
 pub mod ending;
+pub mod field;
 pub mod figure;
 pub mod lines;
 pub mod outage;

@@ -14,7 +14,7 @@ use clap::{Parser, Subcommand};
 use postrider_faults::campaign::{self, Campaign};
 use postrider_faults::figure::Figure;
 use postrider_faults::schedule::{SinkKind, SourceKind, generator};
-use postrider_faults::{cosmos, outage, rolling, takeover, writer};
+use postrider_faults::{cosmos, field, outage, rolling, takeover, writer};
 use rustix::mount::{MountFlags, mount};
 
 /// Set in the process that has a mount namespace of its own.
@@ -45,6 +45,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults --source postgres-wal --sink nats --schedules 100       against a real server,
                                                              also rabbitmq, kafka and redis
   cargo xtask faults --source cosmos --sink servicebus --schedules 100       between two emulators
+  cargo xtask faults field --source postgres-wal --cause password --schedules 10
   cargo xtask faults takeover
   cargo xtask faults takeover --source cosmos
   cargo xtask faults outage --sink nats --seconds 60 --events 100000";
@@ -100,6 +101,9 @@ struct Schedules {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Plays operators' mistakes, such as revoked rights and swapped tables: how long /readyz is
+    /// wrong, and how soon events flow after the repair. Ends with one line of JSON
+    Field(field::Plan),
     /// Measures how fast another relay serves everything, after kill -9 and after SIGTERM
     Takeover {
         /// Where the events come from: a file, or twelve ranges of cosmos (kill -9 alone)
@@ -226,6 +230,7 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<ExitCode> {
     match cli.command {
+        Some(Command::Field(plan)) => field::run(&plan, &binary(plan.postrider.clone())?),
         Some(Command::Writer { database, length_ms, largest, name, seed, index }) => {
             let length = Duration::from_millis(length_ms);
             let task = writer::sqlite::Task { database: &database, name: &name, length, largest };

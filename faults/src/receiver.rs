@@ -16,6 +16,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use postrider_conformance::sink::Delivered;
 use postrider_core::EventId;
 use postrider_sink_webhook::verify::Verifier;
 
@@ -76,6 +77,17 @@ impl Receiver {
     /// Begins or ends an outage.
     pub fn set_outage(&self, outage: Option<Outage>) {
         self.desk.state().answers.outage = outage;
+    }
+
+    /// Refuses every request with `status`, until [`heal`](Self::heal).
+    pub fn refuse_all(&self, status: u16) {
+        self.desk.state().answers.status = Some(status);
+    }
+
+    /// Returns the events that arrived after the first `count`.
+    pub fn list_messages_after(&self, count: usize) -> Vec<Delivered> {
+        let state = self.desk.state();
+        state.arrived.deliveries.iter().skip(count).map(|one| one.message.clone()).collect()
     }
 
     /// From now on everything is taken and confirmed.

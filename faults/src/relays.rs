@@ -190,25 +190,30 @@ impl Setup {
     pub fn start(&self, number: usize, slot: usize, failpoint: Option<Failpoint>) -> Result<Relay> {
         let file = self.folder.join(format!("relay-{number}.toml"));
         std::fs::write(&file, self.configuration(number, slot)).context("write a configuration")?;
-        let log = self.folder.join(format!("relay-{number}.log"));
-        let stderr = File::create(&log).context("make a relay's log")?;
-        let mut command = bound_to_us(&self.binary);
-        command.arg("--config").arg(&file).arg("run");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("POSTRIDER_") {
-                command.env_remove(name);
-            }
-        }
+        let mut command = build_command(&self.binary, &file, "run");
         if let Some(Failpoint { name, count }) = failpoint {
             command.env("POSTRIDER_FAILPOINT", format!("{name}:{count}"));
         }
         if let Some(clock) = &self.clock {
             clock.show_to(&mut command);
         }
-        let child = command.spawn().context("start a relay")?;
-        Ok(Relay { number, child, log, armed: failpoint.is_some() })
+        let mut relay = Relay::spawn(command, &self.folder, number)?;
+        relay.armed = failpoint.is_some();
+        Ok(relay)
     }
+}
+
+/// Returns `postrider --config FILE ACTION`, without this process's `POSTRIDER_*` variables.
+pub fn build_command(binary: &Path, file: &Path, action: &str) -> Command {
+    let mut command = bound_to_us(binary);
+    command.arg("--config").arg(file).arg(action);
+    command.stdin(Stdio::null()).stdout(Stdio::null());
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("POSTRIDER_") {
+            command.env_remove(name);
+        }
+    }
+    command
 }
 
 /// A command whose process is killed when the thread that starts it ends, whatever ends it.
@@ -228,6 +233,17 @@ pub fn signal(child: &Child, signal: Signal) -> Result<()> {
 }
 
 impl Relay {
+    /// Starts `command`, with its log in `folder`.
+    ///
+    /// # Errors
+    /// When the system starts no process.
+    pub fn spawn(mut command: Command, folder: &Path, number: usize) -> Result<Self> {
+        let log = folder.join(format!("relay-{number}.log"));
+        let stderr = File::create(&log).context("make a relay's log")?;
+        let child = command.stderr(stderr).spawn().context("start a relay")?;
+        Ok(Self { number, child, log, armed: false })
+    }
+
     /// Its process id, which is part of the name under which it holds leases.
     pub fn process_id(&self) -> u32 {
         self.child.id()

@@ -1,0 +1,176 @@
+//! The operators' mistakes that are played, each with its documented repair.
+//!
+//! What lives here: the table. What does not: applying a step (`site.rs`).
+//! Invariant: no cause destroys a committed event, so every event must arrive.
+
+use self::Step::{Heal, Password, Refuse, ReplaceFile, Restart, Sql, Trust};
+use crate::schedule::SourceKind::{self, PostgresFeed, PostgresWal, Sqlite};
+
+/// One action of an operator.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Step {
+    /// Runs as the superuser. `$MS` becomes a random time-out. The relay's role is `courier`.
+    Sql(&'static str),
+    /// Writes this password into the relay's URL file.
+    Password(&'static str),
+    /// Writes the right or a wrong certificate into the relay's `ca_file`.
+    Trust { is_right: bool },
+    /// The receiver answers every request with one of these statuses.
+    Refuse(&'static [u16]),
+    /// The receiver confirms again.
+    Heal,
+    /// Starts a new relay, then stops the old one with SIGTERM.
+    Restart,
+    /// Moves a copy of the SQLite file into its place.
+    ReplaceFile,
+}
+
+pub(super) struct Cause {
+    pub name: &'static str,
+    pub sources: &'static [SourceKind],
+    /// Whether the outbox is the application's table `events`.
+    pub is_adopted: bool,
+    pub fault: &'static [Step],
+    pub repair: &'static [Step],
+}
+
+impl Cause {
+    /// Returns whether the fault can keep a checkpoint from being saved.
+    pub(super) fn can_repeat_events(&self) -> bool {
+        !self.fault.iter().all(|step| matches!(step, Refuse(_) | Restart))
+    }
+}
+
+const ALL: &[SourceKind] = &[Sqlite, PostgresFeed, PostgresWal];
+const POSTGRES: &[SourceKind] = &[PostgresFeed, PostgresWal];
+const DISCONNECT: Step =
+    Sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'courier'");
+const PUBLISH: Step = Sql("ALTER PUBLICATION postrider_outbox SET TABLE ONLY postrider.outbox");
+pub(super) const ADOPT: &str = "SELECT postrider.adopt_table('events', add_columns => true)";
+
+pub(super) const CAUSES: &[Cause] = &[
+    Cause {
+        name: "endpoint",
+        sources: ALL,
+        is_adopted: false,
+        fault: &[Refuse(&[302, 401, 402, 404, 410, 503])],
+        repair: &[Heal],
+    },
+    Cause {
+        name: "rolling-restart",
+        sources: ALL,
+        is_adopted: false,
+        fault: &[Restart],
+        repair: &[Restart],
+    },
+    Cause {
+        name: "replaced-file",
+        sources: &[Sqlite],
+        is_adopted: false,
+        fault: &[ReplaceFile],
+        repair: &[],
+    },
+    Cause {
+        name: "password",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[Sql("ALTER ROLE courier PASSWORD 'second'"), DISCONNECT],
+        repair: &[Password("second")],
+    },
+    Cause {
+        name: "certificate",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[Trust { is_right: false }, DISCONNECT],
+        repair: &[Trust { is_right: true }],
+    },
+    Cause {
+        name: "login",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[Sql("ALTER ROLE courier NOLOGIN"), DISCONNECT],
+        repair: &[Sql("ALTER ROLE courier LOGIN")],
+    },
+    Cause {
+        name: "rights",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[Sql("SELECT postrider.revoke_relay('courier')")],
+        repair: &[Sql("SELECT postrider.grant_relay('courier')")],
+    },
+    Cause {
+        name: "role-settings",
+        sources: POSTGRES,
+        is_adopted: true,
+        fault: &[
+            Sql("ALTER ROLE courier SET datestyle = 'SQL, DMY'"),
+            Sql("ALTER ROLE courier SET bytea_output = escape"),
+            Sql("ALTER ROLE courier SET standard_conforming_strings = off"),
+            Sql("ALTER ROLE courier SET default_transaction_isolation = serializable"),
+            DISCONNECT,
+        ],
+        repair: &[Sql("ALTER ROLE courier RESET ALL")],
+    },
+    Cause {
+        name: "time-outs",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[
+            Sql("ALTER ROLE courier SET statement_timeout = $MS"),
+            Sql("ALTER ROLE courier SET lock_timeout = $MS"),
+            Sql("ALTER ROLE courier SET transaction_timeout = $MS"),
+            Sql("ALTER ROLE courier SET idle_session_timeout = $MS"),
+            Sql("ALTER ROLE courier SET idle_in_transaction_session_timeout = $MS"),
+            DISCONNECT,
+        ],
+        repair: &[Sql("ALTER ROLE courier RESET ALL")],
+    },
+    Cause {
+        name: "row-security",
+        sources: POSTGRES,
+        is_adopted: true,
+        fault: &[Sql("ALTER TABLE events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")],
+        repair: &[Sql(
+            "ALTER TABLE events DISABLE ROW LEVEL SECURITY, NO FORCE ROW LEVEL SECURITY",
+        )],
+    },
+    Cause {
+        name: "swapped-table",
+        sources: &[PostgresFeed],
+        is_adopted: true,
+        fault: &[
+            Sql("CREATE TABLE copied (LIKE events INCLUDING ALL)"),
+            Sql("ALTER TABLE copied ALTER postrider_seq RESTART WITH 1000000000"),
+            Sql("ALTER TABLE events RENAME TO former; ALTER TABLE copied RENAME TO events"),
+        ],
+        repair: &[Sql(ADOPT)],
+    },
+    Cause {
+        name: "sequence-set-back",
+        sources: &[PostgresFeed],
+        is_adopted: true,
+        fault: &[Sql("TRUNCATE events RESTART IDENTITY")],
+        repair: &[Sql("SELECT postrider.renumber('events')"), Restart],
+    },
+    Cause {
+        name: "replication",
+        sources: &[PostgresWal],
+        is_adopted: false,
+        fault: &[Sql("ALTER ROLE courier NOREPLICATION"), DISCONNECT],
+        repair: &[Sql("ALTER ROLE courier REPLICATION")],
+    },
+    Cause {
+        name: "publication",
+        sources: &[PostgresWal],
+        is_adopted: false,
+        fault: &[Sql("ALTER PUBLICATION postrider_outbox DROP TABLE postrider.outbox")],
+        repair: &[PUBLISH],
+    },
+    Cause {
+        name: "column-list",
+        sources: &[PostgresWal],
+        is_adopted: false,
+        fault: &[Sql("ALTER PUBLICATION postrider_outbox SET TABLE postrider.outbox (xid, seq)")],
+        repair: &[PUBLISH],
+    },
+];
