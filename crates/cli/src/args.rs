@@ -123,6 +123,8 @@ pub(crate) enum Command {
     DeadLetters(DeadLettersCommand),
     /// Publish a part of the feed to one sink again, outside its checkpoint
     Replay(ReplayArgs),
+    /// Compare the outbox with checkpoints and dead letters; exit code 1 if events are missing
+    Verify(VerifyArgs),
     /// See and forget who reads the feed
     #[command(subcommand)]
     Consumers(ConsumersCommand),
@@ -334,6 +336,17 @@ pub(crate) struct ReplayArgs {
     /// Give events new ids, so that receivers do not take them for repetitions
     #[arg(long)]
     pub(crate) new_ids: bool,
+}
+
+/// `verify`.
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    /// Begin at oldest or a time (RFC 3339)
+    #[arg(long, value_name = "TIME", default_value = "oldest", value_parser = parse_start)]
+    pub(crate) from: StartFrom,
+    /// End now or before a time (RFC 3339)
+    #[arg(long, value_name = "TIME", default_value = "now", value_parser = parse_start)]
+    pub(crate) to: StartFrom,
 }
 
 /// `consumers`.

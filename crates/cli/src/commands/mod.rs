@@ -18,6 +18,7 @@ mod replay;
 mod run;
 mod status;
 mod tail;
+mod verify;
 
 use std::process::ExitCode;
 
@@ -41,6 +42,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Tail(args) => tail::run(&global, &args, output),
         Command::DeadLetters(command) => dead_letters::run(&global, command, output),
         Command::Replay(args) => replay::run(&global, &args, output),
+        Command::Verify(args) => verify::run(&global, &args, output),
         Command::Consumers(command) => consumers::run(&global, command, output),
         Command::Prune(args) => prune::run(&global, &args, output),
         Command::Config(command) => config::run(&global, command, output),

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Feed, FeedSource, PollInterval, RelayStore, Result, SchemaOnOpen, Sink, Source, StartFrom,
+    Feed, FeedSource, PollInterval, Position, RelayStore, Result, SchemaOnOpen, Sink, Source,
+    StartFrom,
 };
 use postrider_relay::SystemClock;
 use postrider_settings::{Key, Section, Settings, SinkContext, SinkSettings};
@@ -100,6 +101,10 @@ pub(crate) struct Advice {
 /// Asks the source for its advice.
 pub(crate) type Look = Box<dyn Fn() -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
 
+/// Counts the table's rows between two positions, without the source's reader.
+pub(crate) type CountRows =
+    Box<dyn Fn(Position, Position) -> BoxFuture<'static, Result<u64>> + Send + Sync>;
+
 /// An open source and everything kept beside it.
 pub(crate) struct Opened {
     /// What a relay reads.
@@ -114,6 +119,8 @@ pub(crate) struct Opened {
     pub(crate) schema_version: i64,
     /// The database's log, where the source is read from it.
     pub(crate) log: Option<Arc<dyn Log>>,
+    /// Set if the store can count its table.
+    pub(crate) count_rows: Option<CountRows>,
     /// Beside what every source has in common.
     pub(super) look: Look,
 }
@@ -140,6 +147,7 @@ impl Opened {
             shown,
             schema_version,
             log: None,
+            count_rows: None,
             look: Box::new(move || advise(Arc::clone(&store)).boxed()),
         }
     }

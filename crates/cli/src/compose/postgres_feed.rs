@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
-use postrider_core::{PollInterval, Result, SchemaOnOpen};
+use futures_util::FutureExt;
+use postrider_core::{PollInterval, Position, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_postgres::{
     PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use super::adapter::{AdapterOf, Advice, CountRows, Opened, Opening, SourceAdapter};
 use crate::output::escape;
 
 impl SourceAdapter for AdapterOf<PostgresConfig> {
@@ -39,9 +40,19 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
             let advise = move |store: Arc<PostgresStore>| async move {
                 collect_advice(&store, store.adopted_warnings().await?, payload).await
             };
-            Ok(Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise))
+            let count_rows = Some(build_row_counter(store.clone()));
+            let opened =
+                Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise);
+            Ok(Opened { count_rows, ..opened })
         })
     }
+}
+
+pub(super) fn build_row_counter(store: PostgresStore) -> CountRows {
+    Box::new(move |after: Position, to: Position| {
+        let store = store.clone();
+        async move { store.count_rows(&after, &to).await }.boxed()
+    })
 }
 
 pub(super) fn describe_outbox(kind: &str, section: &Section) -> String {

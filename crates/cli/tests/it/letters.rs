@@ -29,6 +29,16 @@ fn with_a_parked_key() -> (Home, Receiver, Running) {
 }
 
 #[test]
+fn verify_counts_parked_waiting_and_dropped_letters() {
+    let (home, _receiver, _relay) = with_a_parked_key();
+    let verify = || home.postrider(&["verify", "--json"]).expect(0).json()["consumers"][0].clone();
+    eventually("the checkpoints pass all events", || (verify()["passed"] == 4).then_some(()));
+    assert_eq!(verify()["result"], "balanced");
+    home.postrider(&["dead-letters", "drop", "--all", "--yes"]).expect(0);
+    assert_eq!(verify()["result"], "balanced");
+}
+
+#[test]
 fn a_refused_event_holds_back_its_key_until_it_is_requeued() {
     let (home, receiver, relay) = with_a_parked_key();
     let letters = home.postrider(&["dead-letters", "list", "--json"]).expect(0).json_lines();

@@ -48,5 +48,7 @@ mod traces;
 mod trouble;
 mod upgrade;
 mod usage;
+#[cfg(feature = "postgres")]
+mod verify;
 #[cfg(feature = "default")]
 mod weak;

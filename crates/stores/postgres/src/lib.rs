@@ -13,6 +13,7 @@ mod checkpoints;
 mod chunks;
 mod config;
 mod connections;
+mod count;
 mod dead_letters;
 mod documents;
 mod driver;

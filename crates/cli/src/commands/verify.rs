@@ -1,0 +1,250 @@
+//! `verify`: compare the outbox with the checkpoints and the dead letters.
+//!
+//! What lives here: counting the feed, each consumer's balance, the report. What does not: counting
+//! the table, which is the store's.
+//! Invariant: it takes no lease and moves no checkpoint. Events that are appended or deleted
+//! meanwhile can hide a difference; they must not cause one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+use anyhow::Result;
+use indicatif::ProgressBar;
+use postrider_core::ulid::Ulid;
+use postrider_core::{
+    BatchLimit, ConsumerName, ConsumerProgress, Feed, PartitionId, Position, StartFrom,
+};
+use serde_json::json;
+
+use super::prepare::{block_on, full_config, open, source_config};
+use crate::args::{Global, VerifyArgs};
+use crate::compose::Opened;
+use crate::config::Config;
+use crate::exit::{SourceContext, Usage};
+use crate::output::{Cell, Output, Tone, escape};
+
+const PAGE: BatchLimit = BatchLimit { records: 1024, bytes: 4 * 1024 * 1024 };
+/// Below this, the log source counts pending events exactly. It may estimate more.
+const EXACT_PENDING_EVENTS: u64 = 10_000;
+const UNSUPPORTED: &str = "verify cannot count the events of Cosmos DB or of messages in \
+                           PostgreSQL's log; use postrider status --check";
+
+/// One consumer's numbers. They are sums over partitions, because letters move to successors.
+#[derive(Default)]
+struct Account {
+    /// Events in the range that its checkpoints have passed.
+    passed: u64,
+    /// Events that it has ever published or dropped, and its dead letters.
+    recorded: u64,
+    is_estimated: bool,
+}
+
+#[derive(Default)]
+struct Counts {
+    feed: Option<u64>,
+    table: Option<u64>,
+    accounts: BTreeMap<String, Account>,
+}
+
+impl Counts {
+    fn find_account(&mut self, progress: &ConsumerProgress) -> &mut Account {
+        self.accounts.entry(progress.consumer.as_str().to_owned()).or_default()
+    }
+}
+
+/// Compares and reports. The exit code is 1 if events are missing.
+///
+/// # Errors
+/// When the range is refused, the source has nothing to count, or the database fails.
+pub(super) fn run(global: &Global, args: &VerifyArgs, output: Output) -> Result<ExitCode> {
+    let from = match args.from {
+        StartFrom::Oldest => Position::START.to_ulid()?,
+        StartFrom::Time(time) => Ulid::from_time(time),
+        _ => return Err(Usage("--from must be oldest or a time".into()).into()),
+    };
+    let to = match args.to {
+        StartFrom::Now => None,
+        StartFrom::Time(time) if Ulid::from_time(time) > from => Some(Ulid::from_time(time)),
+        _ => return Err(Usage("--to must be now or a time after --from".into()).into()),
+    };
+    let config = match global.source {
+        Some(_) => source_config(global)?,
+        None => full_config(global)?,
+    };
+    block_on(async {
+        let opened = open(&config).await?;
+        let bar = output.progress("events counted");
+        let counts = count(&opened, from, to, &bar).await;
+        bar.finish_and_clear();
+        report(&counts?, &config, output)
+    })
+}
+
+async fn count(opened: &Opened, from: Ulid, to: Option<Ulid>, bar: &ProgressBar) -> Result<Counts> {
+    let checkpoints = &opened.store.checkpoints;
+    let mut progress = checkpoints.progress().await.source_context("read the checkpoints")?;
+    let nobody = ConsumerName::new("postrider-verify")?;
+    let first = opened.feed.partitions(&nobody).await.source_context("list partitions")?;
+    // Only the SQL stores number their partitions, and only their positions can be compared.
+    if first.iter().any(|id| id.to_numbers().is_none()) {
+        return Err(Usage(UNSUPPORTED.into()).into());
+    }
+    // The first partitions may have ended. Checkpoints name their successors.
+    let later = progress.iter().map(|one| &one.partition).filter(|id| id.to_numbers().is_some());
+    let mut head = Position::START.to_ulid()?;
+    for id in first.iter().chain(later) {
+        let position = opened.feed.head(id).await.source_context("read the head")?;
+        head = head.max(position.to_ulid()?);
+    }
+    let range = (from, to.unwrap_or(head).min(head));
+    let mut counts = Counts::default();
+    if opened.log.is_some() {
+        // The log's positions name no rows, so a consumer has passed all that is not pending.
+        // Counting before and after leaves out rows that come or go meanwhile.
+        let before = count_table(opened, range).await?.ok_or_else(|| Usage(UNSUPPORTED.into()))?;
+        bar.set_position(before);
+        progress = checkpoints.progress().await.source_context("read the checkpoints")?;
+        let rows = count_table(opened, range).await?.unwrap_or(before).min(before);
+        counts.table = Some(rows);
+        for one in &progress {
+            let account = counts.find_account(one);
+            account.passed = rows.saturating_sub(one.pending);
+            account.is_estimated = one.pending >= EXACT_PENDING_EVENTS;
+        }
+    } else {
+        counts = count_feed(&*opened.feed, first, range, &progress, bar).await?;
+        // After the feed, so that a row deleted in between does not look unread.
+        counts.table = count_table(opened, range).await?;
+    }
+    for one in &progress {
+        counts.find_account(one).recorded += one.checkpoint.published + one.parked + one.dropped;
+    }
+    Ok(counts)
+}
+
+async fn count_table(opened: &Opened, (from, to): (Ulid, Ulid)) -> Result<Option<u64>> {
+    let Some(count_rows) = &opened.count_rows else { return Ok(None) };
+    count_rows(from.into(), to.into()).await.map(Some).source_context("count the table")
+}
+
+/// Reads the partition that is furthest behind first, which keeps all ahead of retention.
+async fn count_feed(
+    feed: &dyn Feed,
+    first: Vec<PartitionId>,
+    (from, to): (Ulid, Ulid),
+    progress: &[ConsumerProgress],
+    bar: &ProgressBar,
+) -> Result<Counts> {
+    let mut counts = Counts::default();
+    let mut total = 0;
+    let mut cursors: BTreeSet<_> = first.into_iter().map(|id| (from, id)).collect();
+    while let Some((after, id)) = cursors.pop_first() {
+        let after = Position::from(after);
+        let page =
+            feed.read(&id, &after, PAGE).await.source_context(format!("read partition {id}"))?;
+        let count_up_to = |end: Ulid| {
+            let end = Position::from(end);
+            let entries = page.entries.iter();
+            entries.filter(|entry| entry.position().as_bytes() <= end.as_bytes()).count() as u64
+        };
+        total += count_up_to(to);
+        bar.set_position(total);
+        for one in progress.iter().filter(|one| one.partition == id) {
+            let end = if one.ended { to } else { one.checkpoint.position.to_ulid()?.min(to) };
+            counts.find_account(one).passed += count_up_to(end);
+        }
+        let next = page.position.to_ulid()?;
+        if let Some(successors) = &page.ended {
+            cursors.extend(successors.iter().map(|one| (from, one.partition.clone())));
+        } else if next <= to && !feed.is_head(&page, &after) {
+            cursors.insert((next, id));
+        }
+    }
+    counts.feed = Some(total);
+    Ok(counts)
+}
+
+/// The result for one consumer.
+enum Verdict {
+    Balanced,
+    Missing(u64),
+    /// The numbers prove nothing, for this reason.
+    Unknown(&'static str),
+}
+
+fn judge(account: &Account, starts_at_oldest: bool) -> Verdict {
+    match account.passed.checked_sub(account.recorded) {
+        _ if account.is_estimated => Verdict::Unknown("too many events are pending to count them"),
+        Some(0) => Verdict::Balanced,
+        Some(missing) if starts_at_oldest => Verdict::Missing(missing),
+        Some(_) => Verdict::Unknown(
+            "it may have begun after some events; no sink of this name has from = \"oldest\"",
+        ),
+        None => Verdict::Unknown(
+            "its totals include events that are deleted, outside the range or in flight",
+        ),
+    }
+}
+
+fn report(counts: &Counts, config: &Config, output: Output) -> Result<ExitCode> {
+    let mut problems = Vec::new();
+    let mut unchecked = vec!["events that were deleted, and what the receivers hold".to_owned()];
+    match (counts.table, counts.feed) {
+        (Some(table), Some(feed)) if table > feed => problems.push(format!(
+            "the feed does not show {} of the table's rows; look for rows that were inserted with \
+             an old number or transaction id, append them again and delete the old rows",
+            table - feed
+        )),
+        (Some(table), Some(feed)) if table < feed => unchecked
+            .push("the table: rows were deleted meanwhile, which can hide unread rows".to_owned()),
+        (None, _) => unchecked.push("rows that this store's feed does not show".to_owned()),
+        (Some(_), _) => {}
+    }
+    let mut rows = Vec::new();
+    let mut consumers = Vec::new();
+    for (name, account) in &counts.accounts {
+        let starts_at_oldest = config.sinks.iter().any(|sink| {
+            sink.options.name.as_str() == name.as_str() && sink.options.from == StartFrom::Oldest
+        });
+        let result = match judge(account, starts_at_oldest) {
+            Verdict::Balanced => "balanced",
+            Verdict::Missing(missing) => {
+                problems.push(format!(
+                    "{name} has no record of {missing} of the events that it has passed; to send \
+                     all events again, run postrider replay --from oldest --sink {name}"
+                ));
+                "missing"
+            }
+            Verdict::Unknown(reason) => {
+                unchecked.push(format!("{name}: {reason}"));
+                "unknown"
+            }
+        };
+        let Account { passed, recorded, .. } = *account;
+        let numbers = [passed, recorded].map(Cell::number);
+        rows.push([[name.as_str(), result].map(Cell::plain), numbers].concat());
+        consumers.push(json!({
+            "name": name, "result": result, "passed": passed, "recorded": recorded,
+        }));
+    }
+    if output.json {
+        output.json_line(&json!({
+            "feedEvents": counts.feed, "tableRows": counts.table, "consumers": consumers,
+            "problems": problems, "unchecked": unchecked,
+        }))?;
+    } else {
+        for (what, number) in [("in the table", counts.table), ("in the feed", counts.feed)] {
+            if let Some(number) = number {
+                output.line(format!("events {what}: {number}"))?;
+            }
+        }
+        output.table(&["CONSUMER", "RESULT", "PASSED", "RECORDED"], &rows)?;
+        for text in &unchecked {
+            output.line(format!("not checked: {}", escape(text)))?;
+        }
+        for text in &problems {
+            output.line(output.paint(Tone::Bad, escape(text)))?;
+        }
+    }
+    Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,72 @@
+//! Counts the outbox's rows without the feed's reader, so that the two can be compared.
+//!
+//! What lives here: the count. What does not: the comparison, which `postrider verify` makes.
+//! Invariant: each statement is short and only reads, so it holds back no writer and no vacuum.
+
+use postrider_core::{Error, Position, Result};
+use tokio_postgres::types::Type;
+
+use crate::PostgresStore;
+use crate::positions::Place;
+use crate::statement::{Param, ReadCell, only_row};
+
+/// Rows for each statement: a fraction of a second, far below the statement's time-out.
+const STEP_ROWS: i64 = 100_000;
+
+/// Counts the rows of one step that tick `b` has passed and tick `a` has not, and returns the
+/// step's last number. The newest tick has also passed a later transaction's row with an old
+/// number. Takes no lock that a writer would meet.
+const COUNT: &str = "WITH a AS MATERIALIZED (
+        SELECT * FROM {schema}.{outbox_tick} WHERE stamp = coalesce(
+            (SELECT max(stamp) FROM {schema}.{outbox_tick} WHERE (stamp, 0) < ($1, $2)),
+            (SELECT min(stamp) FROM {schema}.{outbox_tick}))
+    ), b AS MATERIALIZED (
+        SELECT *, stamp = (SELECT max(stamp) FROM {schema}.{outbox_tick}) AS is_newest
+        FROM {schema}.{outbox_tick} WHERE (stamp, seq_hi) <= ($3, $4) ORDER BY stamp DESC LIMIT 1)
+    SELECT count(*) FILTER (WHERE o.seq <= b.seq_hi
+            AND (o.seq <= b.floor OR pg_visible_in_snapshot(o.xid, b.snap)
+                OR b.is_newest AND o.seq <= b.seq_lo AND o.xid > b.own)
+            AND o.seq > a.floor
+            AND (o.seq > a.seq_hi OR NOT pg_visible_in_snapshot(o.xid, a.snap))),
+        max(o.seq)
+    FROM a, b, (SELECT seq, xid FROM {schema}.{outbox} WHERE seq > $5
+        ORDER BY seq FETCH FIRST ($6) ROWS WITH TIES) AS o";
+
+/// Names rows that the count would miss. Takes no lock that a writer would meet.
+const PROBLEM: &str = "SELECT {schema}.{outbox_problem}()";
+
+impl PostgresStore {
+    /// Counts the table's rows that the feed has passed after `after` and up to `to`, in all
+    /// partitions and in whole ticks. A reader of that range that got fewer has missed rows.
+    ///
+    /// # Errors
+    /// `Transient` when the database can't be reached. `Permanent`, with the remedy, when the rows'
+    /// numbers do not fit the sequence.
+    pub async fn count_rows(&self, after: &Position, to: &Position) -> Result<u64> {
+        let rows = self.query("check the outbox's numbers", PROBLEM, &[]).await?;
+        if let Some(problem) = only_row(&rows)?.cell::<Option<&str>>(0)? {
+            return Err(Error::permanent(problem.to_owned()));
+        }
+        let after = Place::of(after)?;
+        let to = Place::of(to)?;
+        let mut total = 0_u64;
+        let mut last = 0_i64;
+        loop {
+            let params: [Param<'_>; 6] = [
+                (&after.stamp, Type::INT8),
+                (&after.seq, Type::INT8),
+                (&to.stamp, Type::INT8),
+                (&to.seq, Type::INT8),
+                (&last, Type::INT8),
+                (&STEP_ROWS, Type::INT8),
+            ];
+            let rows = self.query("count the outbox's rows", COUNT, &params).await?;
+            let row = only_row(&rows)?;
+            total = total.saturating_add(row.cell::<i64>(0)?.unsigned_abs());
+            match row.cell::<Option<i64>>(1)? {
+                Some(next) if next > last => last = next,
+                _ => return Ok(total),
+            }
+        }
+    }
+}
