@@ -85,6 +85,8 @@ pub(crate) struct PipelineStatus {
     /// Whether records were read that no checkpoint covers yet.
     pub(crate) has_uncovered: AtomicBool,
     backlog: Mutex<Backlog>,
+    /// Until this second of the clock, a new worker continues the stall of the one before it.
+    continues_until_s: AtomicU64,
     running: AtomicBool,
     state: Mutex<SinkState>,
     /// The last failure's reason, and when it was, as `progress_ms`.
@@ -109,6 +111,7 @@ impl PipelineStatus {
             read_up_to_ms: AtomicU64::new(0),
             has_uncovered: AtomicBool::new(false),
             backlog: Mutex::default(),
+            continues_until_s: AtomicU64::new(0),
             running: AtomicBool::new(false),
             state: Mutex::new(SinkState::Flowing),
             failure: Mutex::new(None),
@@ -192,6 +195,21 @@ impl PipelineStatus {
         let reads = reads.as_ref().filter(|reads| reads.is_current(now))?;
         let has_lasted = now.min(reads.retry_at) >= reads.since + UNREADABLE_AFTER;
         (reads.is_refused || has_lasted).then(|| reads.reason.clone())
+    }
+
+    /// Sets the number of unfinished events. The time without progress starts with the first one,
+    /// unless a worker has just left some: losing and retaking a lease is not progress.
+    pub(crate) fn set_outstanding(&self, count: u64, now: Duration) {
+        let was_idle = self.outstanding.load(Ordering::Relaxed) == 0;
+        if was_idle && now.as_secs() >= self.continues_until_s.load(Ordering::Relaxed) {
+            self.moved(now);
+        }
+        if count > 0 {
+            self.continues_until_s.store((now + STALL_AFTER).as_secs(), Ordering::Relaxed);
+        } else if !was_idle {
+            self.continues_until_s.store(0, Ordering::Relaxed);
+        }
+        self.outstanding.store(count, Ordering::Relaxed);
     }
 
     fn count_finished(&self) -> u64 {
@@ -324,9 +342,7 @@ impl RelayStatus {
     ) -> Arc<PipelineStatus> {
         let mut pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner);
         let place = pipelines.entry((sink.clone(), partition.clone()));
-        let status = Arc::clone(place.or_insert_with(|| Arc::new(PipelineStatus::new())));
-        status.moved(self.inner.clock.elapsed());
-        status
+        Arc::clone(place.or_insert_with(|| Arc::new(PipelineStatus::new())))
     }
 
     pub(crate) fn set_group_trouble(&self, trouble: Option<String>) {

@@ -231,7 +231,7 @@ impl Pipeline {
             self.dispatch(now);
             self.probe_sink(now);
             self.repay_loan();
-            self.report();
+            self.report(now);
             let wait = self.next_deadline(now).saturating_sub(now);
             let signal = self.signal(stop, wait).await;
             self.handle(signal);
@@ -366,13 +366,9 @@ impl Pipeline {
         self.window.len() + self.window.finished() + self.ops.records()
     }
 
-    fn report(&self) {
+    fn report(&self, now: Duration) {
         let status = &self.set.status;
-        // The time without progress starts when the first event arrives.
-        if status.outstanding.load(Ordering::Relaxed) == 0 {
-            status.moved(self.set.desk.clock.elapsed());
-        }
-        status.outstanding.store(self.lanes.len() as u64, Ordering::Relaxed);
+        status.set_outstanding(self.lanes.len() as u64, now);
         let bytes = self.lanes.bytes() + self.ops.bytes();
         status.in_flight_bytes.store(bytes as u64, Ordering::Relaxed);
         status.has_uncovered.store(self.uncovered() > 0, Ordering::Relaxed);

@@ -230,3 +230,19 @@ async fn relays_of_different_sources_in_one_group_are_not_ready() {
     assert!(relay.status.snapshot().ready);
     relay.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn retaking_a_lease_does_not_hide_a_stall() {
+    let world = World::new(1);
+    let (database, relay) = start_relay(&world, World::options("a"));
+    world.sink.hold();
+    world.append(&[event("k0", 0)]);
+    wait(10).await;
+    database.set(Trouble::Fails(Call::Heartbeat, ErrorKind::Fenced));
+    world.until("the lease is lost", |_| relay.status.snapshot().partitions.is_empty()).await;
+    database.set(Trouble::Absent);
+    wait(12).await;
+    assert_not_ready(&relay, "no progress");
+    world.sink.release();
+    relay.stop().await;
+}
