@@ -53,7 +53,8 @@ BEGIN
     template := replace(template, '-- Adopted tables check row security here.',
         format('PERFORM {%s}.{%s}(session_user);', 'schema', 'outbox_check'));
     template := replace(template, '-- Adopted tables check their name here.',
-        format('PERFORM {%s}.check_table_name({%s});', 'schema', 'outbox_text'));
+        format('PERFORM {%s}.check_table_name({%s}, {%s});', 'schema', 'outbox_text',
+            'outbox_seq_text'));
     template := regexp_replace(template, '^ *--.*', '', 'gn');
     -- Every second piece between dollar quotes is a body.
     EXECUTE (SELECT string_agg(CASE p.n % 2 WHEN 0 THEN quote_literal(f) ELSE f END,

@@ -118,13 +118,19 @@ END
 $body$;
 
 -- Raises PR010 if another table has taken the name of an adopted one. A rename alone is harmless.
-CREATE OR REPLACE FUNCTION {schema}.check_table_name(outbox text) RETURNS void
+-- `numbers` is the sequence that the calling routine was made for.
+CREATE OR REPLACE FUNCTION {schema}.check_table_name(outbox text, numbers text) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a   {schema}.adopted%ROWTYPE;
     old pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
 BEGIN
     SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = check_table_name.outbox;
+    IF a.sequence <> numbers THEN
+        -- The caller waited for adopt_table. A tick with the old sequence would skip the new rows.
+        RAISE EXCEPTION 'outbox "%" moved to another table during this call; retry', a.outbox
+            USING ERRCODE = 'serialization_failure';
+    END IF;
     IF to_regclass(a.source) <> old THEN
         -- A view under the old name is a usual way to keep old writers working.
         IF (SELECT c.relkind FROM pg_class AS c WHERE c.oid = to_regclass(a.source)) <> 'v' THEN

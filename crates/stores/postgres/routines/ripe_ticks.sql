@@ -91,7 +91,7 @@ BEGIN
             USING ERRCODE = 'invalid_transaction_state', HINT = 'Call tick on its own.';
     END IF;
     PERFORM {schema}.{outbox_check}(session_user);
-    PERFORM {schema}.check_table_name({outbox_text});
+    PERFORM {schema}.check_table_name({outbox_text}, {outbox_seq_text});
     wait_ms := 0;
     IF NOT {schema}.try_lock({outbox_text} || '_tick_lock') THEN
         SELECT t.stamp INTO STRICT newest FROM {schema}.{outbox_tick} AS t

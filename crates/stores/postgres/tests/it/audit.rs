@@ -116,6 +116,26 @@ async fn a_swapped_table_stops_the_feed_and_loses_nothing(version: Version) {
     }
 }
 
+#[tokio::test]
+async fn a_tick_that_waits_for_the_adoption_of_a_swapped_table_skips_nothing() {
+    let database = database(Version::V15);
+    let owner = session(&database.url()).await;
+    let relay = session(&database.url()).await;
+    let swap = "ALTER TABLE ob RENAME TO old; CREATE TABLE ob (LIKE old INCLUDING ALL)";
+    run(&owner, &[TABLE, &adopt(true), swap, &insert(4), "BEGIN", &adopt(true)]).await;
+    let commit = async {
+        let is_blocking = "SELECT EXISTS (SELECT FROM pg_locks
+            WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))
+            FROM pg_sleep(0.02)";
+        while !one::<bool>(&owner, is_blocking).await {}
+        run(&owner, &["COMMIT"]).await;
+    };
+    let ((_, message), ()) = tokio::join!(refusal(&relay, TICK), commit);
+    assert!(message.contains("moved to another table"), "{message}");
+    run(&relay, &[TICK]).await;
+    assert_eq!(one::<i64>(&relay, READ).await, 4);
+}
+
 async fn rows_above_the_sequence_are_reported(version: Version) {
     let database = database(version);
     let client = session(&database.url()).await;
