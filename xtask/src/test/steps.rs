@@ -158,8 +158,7 @@ fn sqlserver(workspace: &Workspace) -> Result<Outcome> {
 }
 
 fn fault_smoke(workspace: &Workspace) -> Result<Outcome> {
-    // Schedules mostly wait, and each pair of source and sink has at most four.
-    smoke(workspace, "faults", "postrider-faults", &["--smoke", "--jobs", "4"])
+    smoke(workspace, "faults", "postrider-faults", &["--smoke"])
 }
 
 fn hostile_smoke(workspace: &Workspace) -> Result<Outcome> {
@@ -173,18 +172,8 @@ fn sim_smoke(workspace: &Workspace) -> Result<Outcome> {
     smoke(workspace, "sim", "postrider-simulation", &["--worlds", "100"])
 }
 
-/// Runs two benchmarks at a time, which is fine because no figure is judged.
 fn bench_smoke(workspace: &Workspace) -> Result<Outcome> {
-    std::thread::scope(|scope| {
-        let other = scope.spawn(|| run_benches(workspace, ["postgres-wal", "cosmos", "sinks"]));
-        let own = run_benches(workspace, ["relay", "postgres-feed", "end-to-end"]);
-        let other = other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        if matches!(own, Ok(Outcome::Passed(_))) { other } else { own }
-    })
-}
-
-fn run_benches(workspace: &Workspace, benches: [&str; 3]) -> Result<Outcome> {
-    for bench in benches {
+    for bench in ["relay", "postgres-feed", "postgres-wal", "cosmos", "sinks", "end-to-end"] {
         let ran = smoke(workspace, "bench", "postrider-bench", &[bench, "--smoke"])?;
         if !matches!(ran, Outcome::Passed(_)) {
             return Ok(ran);
