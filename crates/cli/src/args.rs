@@ -23,8 +23,8 @@ Exit codes:
   2    the command line or the configuration is wrong; nothing was started
   3    not ready: the database can't be reached, is locked, full, damaged, not
        initialised, or has another schema version
-  4    run can't start, and a restart will not help: a newer schema, damaged
-       data, an unsupported server, or a foreign replication slot
+  4    run can't start, and a restart will not help: a newer schema, an
+       unsupported server, or a foreign replication slot
   130  stopped by a second signal before the drain was over
 
 Environment:

@@ -54,12 +54,16 @@ impl fmt::Display for NeedsPerson {
     }
 }
 
-/// Gives an error of `run` its own exit code if the source is damaged, newer or foreign.
+/// Gives an error of `run` its own exit code if the source is newer or foreign.
+///
+/// Other `Corrupt` errors keep their code: one garbled answer must not prevent every restart.
 pub(crate) fn mark_if_lasting(error: anyhow::Error) -> anyhow::Error {
-    match error.downcast_ref::<Error>().map(Error::kind) {
-        Some(ErrorKind::Corrupt | ErrorKind::Unsupported) => error.context(NeedsPerson),
-        _ => error,
-    }
+    let is_lasting = error.downcast_ref::<Error>().is_some_and(|cause| match cause.kind() {
+        // The stores have no kind of its own for a newer schema.
+        ErrorKind::Corrupt => cause.chain().contains("newer"),
+        kind => kind == ErrorKind::Unsupported,
+    });
+    if is_lasting { error.context(NeedsPerson) } else { error }
 }
 
 /// Names the call to the source that failed, and marks it as "not ready" where the source is in

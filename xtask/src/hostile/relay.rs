@@ -15,7 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A relay is stopped at this size, so that a missing limit does not exhaust the machine.
 const MAX_MIB: u64 = 400;
 /// The exit codes with which the binary reports a source that it can't use.
-const ORDERLY_CODES: [i32; 3] = [1, 3, 4];
+/// Code 4 is not among them, because it prevents a restart.
+const ORDERLY_CODES: [i32; 2] = [1, 3];
 /// The healthy sink writes to standard output.
 const FIXED_SETTINGS: &str =
     "[admin]\nlisten = 'off'\n[[sink]]\nkind = 'jsonl'\npath = '-'\nfrom = 'oldest'";
