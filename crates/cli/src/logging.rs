@@ -24,10 +24,8 @@ use crate::output::{colors_wanted, escape, escape_json};
 /// Overrides the level that the configuration or the command chose.
 const LEVEL_VARIABLE: &str = "POSTRIDER_LOG";
 
-/// Makers' own libraries that tell of what is their affair: how their names begin, and what is
-/// heard of them. NATS's tells as an error of each attempt at what its caller tries again, and
-/// tells it to its caller as well.
-const OTHERS: [(&str, &str); 3] = [("azure", "warn"), ("typespec", "warn"), ("async_nats", "off")];
+/// Prefixes of libraries that log each request. Only their warnings are of use to an operator.
+const OTHERS: [&str; 2] = ["azure", "typespec"];
 
 /// Keeps the exporter alive; sends what is left when told to.
 pub(crate) struct Tracing {
@@ -62,16 +60,16 @@ pub(crate) fn quiet() -> LogConfig {
     LogConfig { format: LogFormat::Text, level: "warn".to_owned() }
 }
 
-/// The same with others' libraries as in [`OTHERS`], unless it names them.
+/// Limits the libraries in [`OTHERS`] to warnings, unless the directives name them.
 fn with_others(directives: &str) -> String {
     let parts: Vec<&str> = directives.split(',').map(str::trim).collect();
     let told = |part: &&str| ["info", "debug", "trace"].contains(&&*part.to_ascii_lowercase());
     let tells_more = parts.iter().any(told);
     let mut whole = directives.to_owned();
-    for (other, level) in OTHERS {
+    for other in OTHERS {
         let is_named = parts.iter().any(|part| part.starts_with(other));
-        if !is_named && (level == "off" || tells_more) {
-            whole += &format!(",{other}={level}");
+        if !is_named && tells_more {
+            whole += &format!(",{other}=warn");
         }
     }
     whole
@@ -154,13 +152,12 @@ mod tests {
     #[test]
     fn others_are_heard_as_little_as_may_be_unless_they_are_named() {
         for (asked, added) in [
-            ("info", ",azure=warn,typespec=warn,async_nats=off"),
-            ("DEBUG,postrider_relay=trace", ",azure=warn,typespec=warn,async_nats=off"),
-            ("info,azure_data_cosmos=info", ",typespec=warn,async_nats=off"),
-            ("info,async_nats=debug", ",azure=warn,typespec=warn"),
-            ("warn", ",async_nats=off"),
-            ("error", ",async_nats=off"),
-            ("postrider_relay=debug", ",async_nats=off"),
+            ("info", ",azure=warn,typespec=warn"),
+            ("DEBUG,postrider_relay=trace", ",azure=warn,typespec=warn"),
+            ("info,azure_data_cosmos=info", ",typespec=warn"),
+            ("warn", ""),
+            ("error", ""),
+            ("postrider_relay=debug", ""),
         ] {
             assert_eq!(with_others(asked), format!("{asked}{added}"));
             check_level(&with_others(asked)).expect("directives");

@@ -8,7 +8,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_nats::jetstream::{self, stream};
 use bytes::Bytes;
 use postrider_core::{Error, Result};
 use postrider_transport::Liveness;
@@ -21,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use crate::config::is_stream_name;
 use crate::error::RequestError;
 use crate::handshake::connect;
+use crate::jetstream::{ApiError, StreamInfo};
 use crate::login::Login;
 use crate::session::{Pending, Request, Session};
 use crate::wire::MAX_MESSAGE_BYTES;
@@ -52,7 +52,7 @@ pub(crate) struct Outgoing {
 /// The fields of an acknowledgement. Every other answer may have `error` too.
 #[derive(Deserialize)]
 struct Answer {
-    error: Option<jetstream::Error>,
+    error: Option<ApiError>,
     stream: Option<IgnoredAny>,
     seq: Option<u64>,
     #[serde(default)]
@@ -141,7 +141,7 @@ impl Link {
         }
     }
 
-    pub(crate) async fn describe_stream(&self, name: &str) -> Result<stream::Info, RequestError> {
+    pub(crate) async fn describe_stream(&self, name: &str) -> Result<StreamInfo, RequestError> {
         self.ask(&format!("STREAM.INFO.{name}"), Bytes::new()).await
     }
 
@@ -165,7 +165,7 @@ impl Link {
                 Some(name) => name.to_owned(),
                 None => self.find_stream(to).await.ok()??,
             };
-            Some(self.describe_stream(&name).await.ok()?.config.max_message_size)
+            Some(self.describe_stream(&name).await.ok()?.config.max_msg_size)
         };
         let limit = limit.await.filter(|bytes| *bytes > 0);
         self.tells.store(limit.is_some(), Ordering::Relaxed);

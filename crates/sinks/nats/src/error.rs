@@ -17,12 +17,31 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use async_nats::jetstream::{self, ErrorCode};
 use postrider_core::{Error, ErrorKind, Unroutable};
+
+use crate::jetstream::ApiError;
 
 /// From this status on an answer of JetStream is about the broker, and below about the request, as
 /// with HTTP.
-const SERVERS_FAULT: usize = 500;
+const SERVERS_FAULT: u64 = 500;
+
+// From the NATS server's list of errors, `errors.json`.
+const ACCOUNT_RESOURCES_EXCEEDED: u64 = 10_002;
+const INSUFFICIENT_RESOURCES: u64 = 10_023;
+const MEMORY_RESOURCES_EXCEEDED: u64 = 10_028;
+const STORAGE_RESOURCES_EXCEEDED: u64 = 10_047;
+const STREAM_MESSAGE_EXCEEDS_MAXIMUM: u64 = 10_054;
+const STREAM_NOT_MATCH: u64 = 10_060;
+const STREAM_STORE_FAILED: u64 = 10_077;
+const STREAM_HEADER_EXCEEDS_MAXIMUM: u64 = 10_097;
+const STREAM_SEALED: u64 = 10_109;
+const NO_LIMITS: u64 = 10_120;
+const STREAM_DUPLICATE_MESSAGE_CONFLICT: u64 = 10_158;
+const STREAM_TOO_MANY_REQUESTS: u64 = 10_167;
+const MESSAGE_INCR_MISSING: u64 = 10_169;
+const MESSAGE_INCR_PAYLOAD: u64 = 10_170;
+const MESSAGE_INCR_INVALID: u64 = 10_171;
+const MESSAGE_COUNTER_BROKEN: u64 = 10_172;
 
 /// Of a subject that no stream takes.
 pub(crate) fn unroutable(how: Unroutable, text: String) -> Error {
@@ -41,7 +60,7 @@ pub(crate) enum RequestError {
         limit: usize,
     },
     NoResponders,
-    Refused(jetstream::Error),
+    Refused(ApiError),
     Malformed,
     TimedOut,
     Lost,
@@ -63,8 +82,8 @@ impl fmt::Display for RequestError {
 impl std::error::Error for RequestError {}
 
 /// Whether a stream refused an event as larger than it takes.
-pub(crate) fn is_beyond_the_stream(answer: &jetstream::Error) -> bool {
-    answer.error_code() == ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM
+pub(crate) fn is_beyond_the_stream(answer: &ApiError) -> bool {
+    answer.code == STREAM_MESSAGE_EXCEEDS_MAXIMUM
 }
 
 /// The error of an event that is larger than its stream takes: the limit in bytes, if it is known.
@@ -93,37 +112,37 @@ pub(crate) fn no_stream_error(subject: &str, how: Unroutable) -> Error {
 
 /// The error of an answer in which a stream refuses an event. The broker's own text follows: it
 /// holds names and limits, and nothing of the event.
-pub(crate) fn answer_error(answer: &jetstream::Error, how: Unroutable) -> Error {
+pub(crate) fn answer_error(answer: &ApiError, how: Unroutable) -> Error {
     let throttled = ErrorKind::Throttled { retry_after: None };
-    let (kind, meaning) = match answer.error_code() {
-        ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM => {
+    let (kind, meaning) = match answer.code {
+        STREAM_HEADER_EXCEEDS_MAXIMUM => {
             (ErrorKind::Permanent, "the event's headers are larger than the broker takes")
         }
-        ErrorCode::STREAM_NOT_MATCH => {
+        STREAM_NOT_MATCH => {
             let text = "another stream than the one in the settings takes the subject";
             return unroutable(how, text.to_owned()).with_source(answer.to_string());
         }
-        ErrorCode::MESSAGE_INCR_MISSING
-        | ErrorCode::MESSAGE_INCR_INVALID
-        | ErrorCode::MESSAGE_INCR_PAYLOAD
-        | ErrorCode::MESSAGE_COUNTER_BROKEN => {
+        MESSAGE_INCR_MISSING
+        | MESSAGE_INCR_INVALID
+        | MESSAGE_INCR_PAYLOAD
+        | MESSAGE_COUNTER_BROKEN => {
             let text = "the subject's stream is one of counters, which takes no events";
             return unroutable(how, text.to_owned()).with_source(answer.to_string());
         }
-        ErrorCode::STREAM_STORE_FAILED
-        | ErrorCode::STORAGE_RESOURCES_EXCEEDED
-        | ErrorCode::MEMORY_RESOURCES_EXCEEDED
-        | ErrorCode::ACCOUNT_RESOURCES_EXCEEDED
-        | ErrorCode::INSUFFICIENT_RESOURCES
-        | ErrorCode::NO_LIMITS => (throttled, "the stream or its storage is full"),
-        ErrorCode::STREAM_SEALED => (throttled, "the stream takes no events now"),
-        ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT => {
+        STREAM_STORE_FAILED
+        | STORAGE_RESOURCES_EXCEEDED
+        | MEMORY_RESOURCES_EXCEEDED
+        | ACCOUNT_RESOURCES_EXCEEDED
+        | INSUFFICIENT_RESOURCES
+        | NO_LIMITS => (throttled, "the stream or its storage is full"),
+        STREAM_SEALED => (throttled, "the stream takes no events now"),
+        STREAM_DUPLICATE_MESSAGE_CONFLICT => {
             (throttled, "the stream is storing the event already, and has not said how it went")
         }
-        ErrorCode::STREAM_TOO_MANY_REQUESTS => (throttled, "the stream is asked too much"),
+        STREAM_TOO_MANY_REQUESTS => (throttled, "the stream is asked too much"),
         // By the broker's list of answers from here on it is a stream's, an account's or a
         // cluster's trouble, and not the event's: no leader, offline, JetStream turned off.
-        _ if answer.code() >= SERVERS_FAULT => (throttled, "the stream takes no events now"),
+        _ if answer.status >= SERVERS_FAULT => (throttled, "the stream takes no events now"),
         _ => (ErrorKind::Transient, "the stream did not take the event"),
     };
     Error::new(kind, meaning).with_source(answer.to_string())

@@ -6,17 +6,17 @@
 
 use std::io;
 
-use async_nats::{ServerAddr, ServerInfo};
 use postrider_core::{Error, Result};
 use postrider_transport::{
     CutOnDrop, MAX_LOGIN_BYTES, SERVER_HEAD_START, Socket, Stream, connect_tcp, describe_violation,
     race_attempts,
 };
+use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::login::Login;
+use crate::login::{Address, Login};
 use crate::wire::{Frame, MALFORMED, parse_frame};
 
 /// Room for one read, in bytes.
@@ -32,6 +32,19 @@ pub(crate) struct Connection {
     pub(crate) unread: Vec<u8>,
     /// The server's limit for a message with its headers, in bytes.
     pub(crate) max_payload: usize,
+}
+
+/// The fields of a server's `INFO` that the sink reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServerInfo {
+    tls_required: bool,
+    /// The text that a login with an NKEY signs.
+    nonce: String,
+    max_payload: usize,
+    /// Whether the server is about to stop.
+    #[serde(rename = "ldm")]
+    pub(crate) lame_duck_mode: bool,
 }
 
 /// Tries each server once. It starts at a random one, so that relays spread over a cluster.
@@ -53,7 +66,7 @@ pub(crate) async fn connect(login: &Login) -> Result<Connection> {
 }
 
 /// Connects to one server. The inner error is a refused login, after which no other is tried.
-async fn try_server(address: &ServerAddr, login: &Login) -> Result<Result<Connection>> {
+async fn try_server(address: &Address, login: &Login) -> Result<Result<Connection>> {
     match timeout(login.connect_timeout(), connect_to(address, login)).await {
         Ok(Ok(connection)) => Ok(Ok(connection)),
         Ok(Err(Failure::Login(error))) => Ok(Err(error)),
@@ -74,16 +87,16 @@ impl From<io::Error> for Failure {
     }
 }
 
-async fn connect_to(address: &ServerAddr, login: &Login) -> Result<Connection, Failure> {
-    let (mut socket, cutter) = Socket::new(connect_tcp(address.host(), address.port()).await?);
+async fn connect_to(address: &Address, login: &Login) -> Result<Connection, Failure> {
+    let (mut socket, cutter) = Socket::new(connect_tcp(&address.host, address.port).await?);
     let mut unread = Vec::new();
     let info = read_info(&mut socket, &mut unread).await?;
-    let needs_tls = address.tls_required() || info.tls_required;
+    let needs_tls = address.needs_tls || info.tls_required;
     let tls = needs_tls.then(|| login.load_tls()).transpose().map_err(Failure::Server)?;
     if needs_tls {
         unread.clear();
     }
-    let mut stream = socket.into_stream(tls, address.host()).await.map_err(|cause| {
+    let mut stream = socket.into_stream(tls, &address.host).await.map_err(|cause| {
         let error = Error::transient("connect to NATS: no TLS connection could be made");
         Failure::Server(error.with_source(cause))
     })?;

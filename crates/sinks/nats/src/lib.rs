@@ -10,6 +10,7 @@ mod connect;
 mod encode;
 mod error;
 mod handshake;
+mod jetstream;
 mod kind;
 mod login;
 mod look;

@@ -8,7 +8,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::ServerAddr;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
@@ -17,12 +16,34 @@ use postrider_core::{Error, Result, Secret};
 use postrider_transport::tls::{self, ClientConfig, Verify};
 use postrider_transport::{Reload, check_plain_text};
 use serde_json::{Value, json};
+use url::Url;
 
 use crate::config::NatsConfig;
 
+const DEFAULT_PORT: u16 = 4222;
+
+/// One server, without the login that its URL may have.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Address {
+    /// An IPv6 address has no brackets.
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) needs_tls: bool,
+}
+
+impl From<&Url> for Address {
+    fn from(url: &Url) -> Self {
+        Self {
+            host: url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned(),
+            port: url.port().unwrap_or(DEFAULT_PORT),
+            needs_tls: url.scheme() == "tls",
+        }
+    }
+}
+
 /// Where the sink connects to and as whom, checked.
 pub(crate) struct Login {
-    addresses: Vec<ServerAddr>,
+    addresses: Vec<Address>,
     way: Way,
     config: NatsConfig,
 }
@@ -77,7 +98,7 @@ impl Login {
         Ok(Self { addresses, way, config: config.clone() })
     }
 
-    pub(crate) fn addresses(&self) -> &[ServerAddr] {
+    pub(crate) fn addresses(&self) -> &[Address] {
         &self.addresses
     }
 
@@ -127,49 +148,43 @@ impl Way {
 
 /// Host and port of each server that can be read, to tell whether two lists have one in common.
 pub(crate) fn places(servers: &[Secret]) -> Vec<(String, u16)> {
-    let read = servers.iter().filter_map(|server| server.expose().parse::<ServerAddr>().ok());
-    read.map(|address| (address.host().to_ascii_lowercase(), address.port())).collect()
+    let urls = servers.iter().filter_map(|server| parse_url(server.expose()));
+    let addresses = urls.map(|url| Address::from(&url));
+    addresses.map(|address| (address.host.to_ascii_lowercase(), address.port)).collect()
+}
+
+/// Parses a server's URL. One without a scheme has `nats://`.
+fn parse_url(text: &str) -> Option<Url> {
+    let scheme = if text.contains("://") { "" } else { "nats://" };
+    Url::parse(&format!("{scheme}{text}")).ok()
 }
 
 /// One server of the list, and the login that stands in its URL.
-fn address(text: &str, number: usize, config: &NatsConfig) -> Result<(ServerAddr, Option<Way>)> {
+fn address(text: &str, number: usize, config: &NatsConfig) -> Result<(Address, Option<Way>)> {
     let refused =
         |why: &str| Error::permanent(format!("servers: number {number} of the list {why}"));
-    let address: ServerAddr = text
-        .parse()
-        .map_err(|_| refused("is no address; give nats://host:4222 or tls://host:4222"))?;
-    if !matches!(address.scheme(), "nats" | "tls") {
+    let url = parse_url(text)
+        .ok_or_else(|| refused("is no address; give nats://host:4222 or tls://host:4222"))?;
+    if !matches!(url.scheme(), "nats" | "tls") {
         return Err(refused("has another scheme than nats:// and tls://"));
     }
-    if !address.tls_required() {
+    let address = Address::from(&url);
+    if !address.needs_tls {
         let subject = format!("servers: number {number} of the list");
-        check_plain_text(&subject, address.host(), config.tls.allow_plain, "write tls://")?;
+        check_plain_text(&subject, &address.host, config.tls.allow_plain, "write tls://")?;
     }
     let decoded = |part: &str| {
         let text = percent_decode_str(part).decode_utf8();
         text.map(Cow::into_owned).map_err(|_| refused("has a login that is no text once decoded"))
     };
-    let way = match (address.username(), address.password()) {
-        (Some(name), Some(password)) => {
+    let way = match (url.username(), url.password()) {
+        ("", _) => None,
+        (name, Some(password)) => {
             Some(Way::User { name: decoded(name)?, password: decoded(password)? })
         }
-        (Some(token), None) => Some(Way::Token(decoded(token)?)),
-        _ => None,
+        (token, None) => Some(Way::Token(decoded(token)?)),
     };
-    let address = without_login(text).parse().map_err(|_| refused("is no address"))?;
     Ok((address, way))
-}
-
-/// A URL without what stands before its host.
-fn without_login(url: &str) -> String {
-    match url.split_once("://") {
-        Some((scheme, rest)) => {
-            let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-            format!("{scheme}://{host}{path}")
-        }
-        None => url.to_owned(),
-    }
 }
 
 /// The login that the settings name, if they do.
@@ -227,9 +242,20 @@ mod tests {
     }
 
     #[test]
+    fn an_address_is_host_port_and_tls() {
+        for (text, host, port, needs_tls) in [
+            ("nats://u:hunt@r2@h:1/x", "h", 1, false),
+            ("tls://h", "h", 4222, true),
+            ("h:2", "h", 2, false),
+            ("nats://[::1]:3", "::1", 3, false),
+        ] {
+            let address = Address::from(&parse_url(text).expect("valid"));
+            assert_eq!(address, Address { host: host.into(), port, needs_tls }, "{text}");
+        }
+    }
+
+    #[test]
     fn an_address_has_no_login() {
-        assert_eq!(without_login("nats://u:hunt@r2@h:1/x"), "nats://h:1/x");
-        assert_eq!(without_login("tls://h"), "tls://h");
         let login = Login::new(&NatsConfig::new(vec![Secret::new("nats://u:hunter2@127.0.0.1")]));
         let login = login.expect("valid");
         assert!(!format!("{:?}", login.addresses()).contains("hunter2"));

@@ -6,15 +6,13 @@
 
 use std::time::Duration;
 
-use async_nats::jetstream::stream::{
-    Config, DiscardPolicy, Info, PersistenceMode, RetentionPolicy, StorageType,
-};
 use bytes::Bytes;
 use postrider_core::{Error, Result, RetryPolicy};
 use serde::de::IgnoredAny;
 
 use crate::connect::Link;
 use crate::error::RequestError;
+use crate::jetstream::{StreamConfig, StreamInfo};
 
 /// The stream of the settings, or the one that takes a constant subject; none if the subject is
 /// another one for each event, and JetStream answers.
@@ -25,7 +23,7 @@ pub(crate) async fn stream(
     link: &Link,
     name: Option<&str>,
     subject: Option<&str>,
-) -> Result<Option<Info>> {
+) -> Result<Option<StreamInfo>> {
     let name = match (name, subject) {
         (Some(name), _) => name.to_owned(),
         (None, Some(subject)) => {
@@ -60,7 +58,7 @@ async fn answers(link: &Link) -> Result<()> {
 ///
 /// # Errors
 /// Transient, with the remedy.
-pub(crate) fn acknowledges(config: &Config) -> Result<()> {
+pub(crate) fn acknowledges(config: &StreamConfig) -> Result<()> {
     match config.no_ack {
         true => Err(Error::transient(format!(
             "stream: {} has no_ack, so that no event is ever confirmed, and each is sent again and \
@@ -72,9 +70,13 @@ pub(crate) fn acknowledges(config: &Config) -> Result<()> {
 }
 
 /// What confirmed events may not survive in a stream, and what lets events come twice.
-pub(crate) fn advice(config: &Config, consumers: usize, retries_take: Duration) -> Vec<String> {
+pub(crate) fn advice(
+    config: &StreamConfig,
+    consumers: usize,
+    retries_take: Duration,
+) -> Vec<String> {
     let mut advice = Vec::new();
-    if config.retention == RetentionPolicy::Interest && consumers == 0 {
+    if config.retention == "interest" && consumers == 0 {
         advice.push(
             "retention is interest and there is no consumer: events are confirmed and kept for \
              nobody; make the consumers first, or set retention limits"
@@ -82,13 +84,12 @@ pub(crate) fn advice(config: &Config, consumers: usize, retries_take: Duration) 
         );
     }
     let limits = [
-        ("max_msgs", config.max_messages),
+        ("max_msgs", config.max_msgs),
         ("max_bytes", config.max_bytes),
-        ("max_msgs_per_subject", config.max_messages_per_subject),
+        ("max_msgs_per_subject", config.max_msgs_per_subject),
     ];
-    let drops = |name: &str| match config.discard {
-        DiscardPolicy::Old => true,
-        DiscardPolicy::New => name == "max_msgs_per_subject" && !config.discard_new_per_subject,
+    let drops = |name: &str| {
+        config.discard != "new" || name == "max_msgs_per_subject" && !config.discard_new_per_subject
     };
     if let Some((name, limit)) = limits.iter().find(|(name, limit)| *limit > 0 && drops(name)) {
         let remedy = match *name {
@@ -99,20 +100,20 @@ pub(crate) fn advice(config: &Config, consumers: usize, retries_take: Duration) 
             "{name} is {limit}: beyond it the stream drops events that nobody has read; {remedy}"
         ));
     }
-    if config.storage == StorageType::Memory {
+    if config.storage == "memory" {
         advice.push(
             "storage is memory: confirmed events are lost when the server ends; use storage file"
                 .to_owned(),
         );
     }
-    if config.persist_mode == Some(PersistenceMode::Async) {
+    if config.persist_mode == "async" {
         advice.push(
             "persist_mode is async: events are confirmed before they are stored, and the last of \
              them are lost with the server; use the default"
                 .to_owned(),
         );
     }
-    let window = config.duplicate_window;
+    let window = Duration::from_nanos(config.duplicate_window_ns);
     if window < retries_take {
         advice.push(format!(
             "duplicate_window is {} s, and an event may be tried for {} s: a repetition after it \
@@ -139,7 +140,7 @@ pub(crate) fn retries_take(retry: &RetryPolicy, attempt: Duration) -> Duration {
 }
 
 /// Warns of what is in [`advice`].
-pub(crate) fn warn(info: &Info, retries_take: Duration) {
+pub(crate) fn warn(info: &StreamInfo, retries_take: Duration) {
     for text in advice(&info.config, info.state.consumer_count, retries_take) {
         tracing::warn!("NATS: stream {}: {text}", info.config.name);
     }
@@ -147,7 +148,17 @@ pub(crate) fn warn(info: &Info, retries_take: Duration) {
 
 #[cfg(test)]
 mod tests {
+    use async_nats::jetstream::stream::{
+        Config, DiscardPolicy, PersistenceMode, RetentionPolicy, StorageType,
+    };
+
     use super::*;
+
+    /// Goes through the JSON of NATS's own client, which checks our names of the fields.
+    fn convert(config: &Config) -> StreamConfig {
+        let json = serde_json::to_value(config).expect("it can be encoded");
+        serde_json::from_value(json).expect("it can be decoded")
+    }
 
     fn good() -> Config {
         Config {
@@ -160,7 +171,9 @@ mod tests {
 
     #[test]
     fn what_may_be_lost_or_doubled_is_told() {
-        let told = |config: Config, consumers| advice(&config, consumers, Duration::from_secs(170));
+        let told = |config: Config, consumers| {
+            advice(&convert(&config), consumers, Duration::from_secs(170))
+        };
         assert!(told(good(), 0).is_empty());
         assert!(told(Config { max_messages: 9, max_bytes: 9, ..good() }, 0).is_empty());
         let old = Config { discard: DiscardPolicy::Old, ..good() };
@@ -185,8 +198,9 @@ mod tests {
             assert!(found.len() == 1, "{parts:?}: {found:?}");
             assert!(parts.iter().all(|part| found[0].contains(part)), "{found:?}");
         }
-        assert!(acknowledges(&good()).is_ok());
-        let silent = acknowledges(&Config { no_ack: true, ..good() }).expect_err("refused");
+        assert!(acknowledges(&convert(&good())).is_ok());
+        let silent =
+            acknowledges(&convert(&Config { no_ack: true, ..good() })).expect_err("refused");
         assert!(silent.chain().contains("no_ack"));
     }
 

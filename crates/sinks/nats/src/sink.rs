@@ -209,7 +209,7 @@ impl Nats {
         let named = self.stream.as_deref();
         let found = look::stream(link, named, self.subject.constant()).await?;
         let Some(info) = found else { return Ok(()) };
-        let window = u64::try_from(info.config.duplicate_window.as_millis()).unwrap_or(u64::MAX);
+        let window = info.config.duplicate_window_ns / 1_000_000;
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
         look::acknowledges(&info.config)?;
         look::warn(&info, self.retries_take);

@@ -1,0 +1,64 @@
+//! The parts of JetStream's JSON answers that the sink reads.
+//!
+//! What lives here: their fields, named as in NATS's "JetStream wire API reference". What does
+//! not: requests (`connect.rs`) and what an error means (`error.rs`).
+//! Invariant: unknown fields and values are accepted, because newer servers add them.
+
+use std::fmt;
+
+use serde::Deserialize;
+
+/// Why JetStream refused a request.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ApiError {
+    /// As in HTTP: from 500 on, the server is at fault.
+    #[serde(rename = "code")]
+    pub(crate) status: u64,
+    /// The number in the server's list of errors.
+    #[serde(default, rename = "err_code")]
+    pub(crate) code: u64,
+    description: Option<String>,
+}
+
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let description = self.description.as_deref().unwrap_or("unknown");
+        write!(f, "{description} (code {}, error code {})", self.status, self.code)
+    }
+}
+
+/// The answer to `STREAM.INFO`.
+#[derive(Deserialize)]
+pub(crate) struct StreamInfo {
+    pub(crate) config: StreamConfig,
+    pub(crate) state: StreamState,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct StreamState {
+    pub(crate) consumer_count: usize,
+}
+
+/// A stream's settings. A limit of 0 or less is no limit.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StreamConfig {
+    pub(crate) name: String,
+    /// `limits`, `interest` or `workqueue`.
+    pub(crate) retention: String,
+    /// `file` or `memory`.
+    pub(crate) storage: String,
+    /// `default` or `async`; empty before NATS 2.12.
+    pub(crate) persist_mode: String,
+    /// Which messages a full stream drops: `old` or `new`.
+    pub(crate) discard: String,
+    pub(crate) discard_new_per_subject: bool,
+    pub(crate) max_msgs: i64,
+    pub(crate) max_msgs_per_subject: i64,
+    pub(crate) max_bytes: i64,
+    /// In bytes.
+    pub(crate) max_msg_size: i32,
+    #[serde(rename = "duplicate_window")]
+    pub(crate) duplicate_window_ns: u64,
+    pub(crate) no_ack: bool,
+}
