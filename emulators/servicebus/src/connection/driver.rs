@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::broadcast::Receiver;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -81,6 +81,10 @@ async fn run(
                 if read? == 0 {
                     return Ok(());
                 }
+                // A fault holds from the next frame, also if both waited for this task.
+                while !commands.is_empty() {
+                    connection.obey(&receive_command(&mut commands).await);
+                }
                 connection.receive(&mut input);
             }
             changed = changes.changed() => {
@@ -89,12 +93,7 @@ async fn run(
                 }
                 connection.pump();
             }
-            command = commands.recv() => match command {
-                Ok(command) => connection.obey(&command),
-                // Too slow to hear them all: the safe reaction to an unknown wish is to go.
-                Err(RecvError::Lagged(_)) => connection.obey(&Command::Drop),
-                Err(RecvError::Closed) => return Ok(()),
-            },
+            command = receive_command(&mut commands) => connection.obey(&command),
             () = sleep_until(wake) => {
                 if !connection.is_running() && Instant::now() >= opened_by {
                     return Ok(());
@@ -111,6 +110,11 @@ async fn run(
             }
         }
     }
+}
+
+/// Waits for the next command. A connection that has missed some is dropped.
+async fn receive_command(commands: &mut Receiver<Command>) -> Command {
+    commands.recv().await.unwrap_or(Command::Drop)
 }
 
 /// The moment of the connection's next appointment.
@@ -146,4 +150,38 @@ async fn finish(socket: &mut TcpStream, connection: &mut Connection) -> std::io:
     let mut rest = [0; 4096];
     while socket.read(&mut rest).await? > 0 {}
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::wire::frame::AMQP_HEADER;
+
+    /// A late fault can hit a client that is still recovering from the one before. Microsoft's
+    /// client for JavaScript then hangs.
+    #[tokio::test]
+    async fn a_fault_takes_effect_before_bytes_that_arrive_after_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = listener.local_addr().expect("it is bound");
+        // `select!` chooses at random.
+        for _ in 0..32 {
+            let shared = Arc::new(Shared::new(Config::default()));
+            let mut peer = TcpStream::connect(address).await.expect("it listens");
+            let (socket, _) = listener.accept().await.expect("the peer has connected");
+            let mut served = pin!(serve(socket, Arc::clone(&shared), CancellationToken::new()));
+            timeout(Duration::ZERO, &mut served).await.expect_err("it waits for the peer");
+
+            shared.inject().drop_connections();
+            peer.write_all(&AMQP_HEADER).await.expect("the socket is open");
+            // Lets the runtime notice the bytes, so that both are ready at the next poll.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            served.await;
+            assert_eq!(peer.read(&mut [0; 8]).await.unwrap_or_default(), 0, "it answered");
+        }
+    }
 }
