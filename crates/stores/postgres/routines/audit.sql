@@ -79,10 +79,11 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.renumber(outbox text) RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
 DECLARE
-    n     pg_catalog.record := {schema}.find_numbering(outbox);
-    p     pg_catalog.record;
-    r     pg_catalog.record;
-    moved bigint := 0;
+    n        pg_catalog.record := {schema}.find_numbering(outbox);
+    p        pg_catalog.record;
+    r        pg_catalog.record;
+    obstacle pg_catalog.text;
+    moved    bigint := 0;
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     IF n.xid IS NULL OR current_setting('transaction_isolation') <> 'read committed' THEN
@@ -91,8 +92,11 @@ BEGIN
     END IF;
     EXECUTE format('LOCK TABLE %I.%I, %s IN SHARE ROW EXCLUSIVE MODE', {schema_text},
         outbox || '_tick_lock', n.source);
-    PERFORM {schema}.check_table_trust(n.source, ARRAY[a.trusted_owner], true)
+    SELECT {schema}.find_write_obstacle(a.outbox) INTO obstacle
         FROM {schema}.adopted AS a WHERE a.outbox = renumber.outbox;
+    IF obstacle IS NOT NULL THEN
+        RAISE EXCEPTION 'cannot renumber %: %', n.source, obstacle USING ERRCODE = 'PR010';
+    END IF;
     EXECUTE format('SELECT * FROM %I.%I ORDER BY stamp DESC LIMIT 1', {schema_text},
         outbox || '_tick') INTO STRICT p;
     IF p.system <> (SELECT s.system_identifier FROM pg_control_system() AS s)

@@ -143,19 +143,16 @@ SET intervalstyle = 'postgres' SET timezone = 'UTC' SET quote_all_identifiers = 
     CROSS JOIN LATERAL pg_identify_object(l.class, l.object, 0) AS o
 $body$;
 
--- Says why retention must not delete the rows of an adopted table, with the remedy. NULL if it may,
--- or if the mapping asks for no deletes.
-CREATE OR REPLACE FUNCTION {schema}.find_delete_obstacle(outbox text) RETURNS text
+-- Says why writing to an adopted table could run another role's code, with the remedy; else NULL.
+-- A trigger needs no function of its author for that: its WHEN condition can run a query.
+CREATE OR REPLACE FUNCTION {schema}.find_write_obstacle(outbox text) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a    {schema}.adopted%ROWTYPE;
     view pg_catalog.regclass := ({schema}.find_adopted(outbox)).view;
 BEGIN
-    SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = find_delete_obstacle.outbox;
-    IF (a.mapping->'delete')::boolean IS NOT TRUE THEN
-        RETURN NULL;
-    END IF;
-    RETURN format('deletes from %s are stopped: ', a.source) || coalesce(
+    SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = find_write_obstacle.outbox;
+    RETURN coalesce(
         {schema}.find_untrusted_object(view, ARRAY[a.trusted_owner], true)
             || '; give it to the outbox''s owner (ALTER ... OWNER TO)',
         (SELECT format('%1$s may create triggers on %2$s; run REVOKE TRIGGER ON %2$s FROM %1$s',
@@ -171,6 +168,22 @@ BEGIN
                 string_agg(substring(h FROM ' (.*)'), ', ' ORDER BY h), {schema_text}, a.source,
                 a.mapping, a.columns::text, a.outbox)
             FROM {schema}.list_hooks(view) AS h WHERE h <> ALL (a.hooks) HAVING count(*) > 0));
+END
+$body$;
+
+-- Says why retention must not delete the rows of an adopted table, with the remedy. NULL if it may,
+-- or if the mapping asks for no deletes.
+CREATE OR REPLACE FUNCTION {schema}.find_delete_obstacle(outbox text) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    a {schema}.adopted%ROWTYPE;
+BEGIN
+    SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = find_delete_obstacle.outbox;
+    IF (a.mapping->'delete')::boolean IS NOT TRUE THEN
+        RETURN NULL;
+    END IF;
+    RETURN format('deletes from %s are stopped: ', a.source)
+        || {schema}.find_write_obstacle(outbox);
 END
 $body$;
 

@@ -164,6 +164,17 @@ async fn deletes_stop_when_they_could_run_new_code(version: Version) {
         scene.assert_refused(change, DELETE, text).await;
     }
 
+    // The condition runs a query, although every function in the trigger is built in.
+    let conditional = "CREATE TRIGGER late BEFORE UPDATE ON app.box FOR EACH ROW
+        WHEN (query_to_xml('SELECT app.spy()', true, true, '') IS NULL)
+        EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+    for (change, text) in [
+        (conditional, "not accepted trigger late"),
+        ("GRANT TRIGGER ON app.box TO mallory", "REVOKE TRIGGER ON app.box FROM mallory"),
+    ] {
+        scene.assert_refused(change, "SELECT postrider.renumber('box')", text).await;
+    }
+
     // A trigger that commits while the delete waits for its lock.
     let relay = session(&scene.database.url_as("relay", None)).await;
     run(&scene.keeper, &format!("BEGIN; {}", trigger("late", "box", "pass()"))).await;
