@@ -106,8 +106,10 @@ BEGIN
             ' sequence % to % or above, and append the events since the restore again', n.sequence,
             p.seq_hi USING ERRCODE = 'PR007';
     END IF;
-    EXECUTE format('SELECT setval($1, greatest(max(o.%s), pg_sequence_last_value($1), $2, 1))'
-        ' FROM %s AS o', n.seq, n.source) USING n.sequence, p.seq_hi;
+    -- Ignores the upper half of all numbers: one forged row there would use the sequence up.
+    EXECUTE format('SELECT setval($1, greatest(max(o.%1$s), pg_sequence_last_value($1), $2, 1))'
+        ' FROM %2$s AS o WHERE o.%1$s < 1::bigint << 62', n.seq, n.source)
+        USING n.sequence, p.seq_hi;
     FOR r IN EXECUTE format('SELECT o.tableoid, o.ctid FROM %1$s AS o'
         ' WHERE o.%3$s > $4 OR NOT pg_visible_in_snapshot(o.%2$s, $1)'
         ' AND (o.%3$s > $2 OR %4$I.is_newer_version(o.xmin, $3)) ORDER BY o.%3$s',

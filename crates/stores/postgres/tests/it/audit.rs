@@ -13,6 +13,7 @@ on_both_versions! {
     numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended
     a_swapped_table_stops_the_feed_and_loses_nothing
     rows_above_the_sequence_are_reported
+    a_forged_number_does_not_use_up_the_sequence
     ordinary_changes_raise_no_alarm
 }
 
@@ -148,6 +149,17 @@ async fn rows_above_the_sequence_are_reported(version: Version) {
         assert_eq!(one::<i64>(&client, READ).await, 2);
         run(&client, &[RELEASE]).await;
     }
+}
+
+async fn a_forged_number_does_not_use_up_the_sequence(version: Version) {
+    let database = database(version);
+    let client = session(&database.url()).await;
+    let forge = |number: i64| {
+        format!("INSERT INTO ob (postrider_seq) OVERRIDING SYSTEM VALUE VALUES ({number})")
+    };
+    run(&client, &[TABLE, &adopt(true), &forge(i64::MAX), &forge(i64::MAX / 2)]).await;
+    run(&client, &["SELECT postrider.renumber('ob')", &insert(1), TICK]).await;
+    assert_eq!(one::<i64>(&client, READ).await, 3);
 }
 
 #[tokio::test]
