@@ -124,12 +124,13 @@ END
 $body$;
 
 -- Raises PR010 if another table has taken the name of an adopted one. A rename alone is harmless.
--- `numbers` is the sequence that the calling routine was made for.
+-- `numbers` names the sequence that the calling routine was made for; it must still be the table's.
 CREATE OR REPLACE FUNCTION {schema}.check_table_name(outbox text, numbers text) RETURNS void
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     a   {schema}.adopted%ROWTYPE;
     old pg_catalog.regclass := ({schema}.find_adopted(outbox)).source;
+    seq pg_catalog.regclass := to_regclass(numbers);
 BEGIN
     SELECT * INTO STRICT a FROM {schema}.adopted AS k WHERE k.outbox = check_table_name.outbox;
     IF a.sequence <> numbers THEN
@@ -145,6 +146,18 @@ BEGIN
                 ' SELECT %4$I.adopt_table(%1$L, %5$L, %6$L, %2$L)', a.source, a.outbox, old,
                 {schema_text}, a.mapping, a.columns::text);
         END IF;
+    END IF;
+    -- A stranger's sequence under that name would move the head past rows that are yet to come.
+    IF old IS NOT NULL AND NOT EXISTS (
+        SELECT FROM pg_depend AS d WHERE d.classid = 'pg_class'::regclass AND d.objid = seq
+            AND d.refclassid = 'pg_class'::regclass AND d.refobjid = old
+        UNION ALL
+        SELECT FROM pg_attrdef AS e
+        JOIN pg_depend AS d ON d.classid = 'pg_attrdef'::regclass AND d.objid = e.oid
+        WHERE e.adrelid = old AND d.refclassid = 'pg_class'::regclass AND d.refobjid = seq)
+    THEN
+        RAISE EXCEPTION 'outbox "%" needs the sequence %, but % has none of that name; give the'
+            ' sequence its former name and schema', a.outbox, numbers, old USING ERRCODE = 'PR010';
     END IF;
 END
 $body$;

@@ -12,6 +12,7 @@ use crate::support::{on_both_versions, one, session};
 on_both_versions! {
     numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended
     a_swapped_table_stops_the_feed_and_loses_nothing
+    a_sequence_that_takes_the_name_of_the_adopted_one_is_not_believed
     rows_above_the_sequence_are_reported
     a_forged_number_does_not_use_up_the_sequence
     ordinary_changes_raise_no_alarm
@@ -135,6 +136,25 @@ async fn a_tick_that_waits_for_the_adoption_of_a_swapped_table_skips_nothing() {
     assert!(message.contains("moved to another table"), "{message}");
     run(&relay, &[TICK]).await;
     assert_eq!(one::<i64>(&relay, READ).await, 4);
+}
+
+async fn a_sequence_that_takes_the_name_of_the_adopted_one_is_not_believed(version: Version) {
+    let database = database(version);
+    let client = session(&database.url()).await;
+    for (add_columns, name) in [(true, "ob_postrider_seq_seq"), (false, "ob_id_seq")] {
+        let rename = format!("ALTER SEQUENCE {name} RENAME TO former");
+        let impostor = format!("CREATE SEQUENCE {name} START 2000; SELECT nextval('{name}')");
+        run(&client, &[TABLE, &adopt(add_columns), &insert(1), TICK]).await;
+        for change in [rename, impostor] {
+            run(&client, &[&change]).await;
+            assert_eq!(refusal(&client, TICK).await.0, "PR010");
+            assert!(one::<String>(&client, PROBLEM).await.contains("needs the sequence"));
+        }
+        let repair = format!("DROP SEQUENCE {name}; ALTER SEQUENCE former RENAME TO {name}");
+        run(&client, &[&insert(2), &repair, TICK]).await;
+        assert_eq!(one::<i64>(&client, READ).await, 3);
+        run(&client, &[RELEASE]).await;
+    }
 }
 
 async fn rows_above_the_sequence_are_reported(version: Version) {
