@@ -13,6 +13,7 @@
 //! | not permitted to write to the topic | throttled |
 //! | too few in-sync replicas, no leader, no confirmation while brokers answer | throttled |
 //! | the client's queue is full | throttled |
+//! | the record's time is refused: a wrong clock causes this for every event | transient |
 //! | no broker can be reached, login refused, the producer gave up, anything else | transient |
 
 use postrider_core::{Error, ErrorKind, Unroutable};
@@ -75,9 +76,11 @@ pub(crate) fn delivery_error(code: Code, topic: &str, trouble: (bool, Option<Str
         Code::InvalidRecord => {
             Error::permanent(format!("the topic {topic} refuses the record by its own rules"))
         }
-        Code::InvalidTimestamp => Error::permanent(format!(
-            "the topic {topic} refuses the record's time \
-             (message.timestamp.before.max.ms); let record_time = \"sent\""
+        // A wrong clock or a backlog causes this for every event. If other events are confirmed,
+        // the relay parks this one after `max_attempts`.
+        Code::InvalidTimestamp => Error::transient(format!(
+            "the topic {topic} refuses the record's time (message.timestamp.before.max.ms, \
+             message.timestamp.after.max.ms); check the clocks, or set record_time = \"sent\""
         )),
         Code::PolicyViolation => Error::throttled(format!(
             "the topic {topic} refuses the record by a policy of the broker"
@@ -160,7 +163,7 @@ mod tests {
             (Code::InvalidTopic, ErrorKind::Permanent, "orders"),
             (Code::TopicAuthorizationFailed, THROTTLED, "grant it Write"),
             (Code::InvalidRecord, ErrorKind::Permanent, "its own rules"),
-            (Code::InvalidTimestamp, ErrorKind::Permanent, "record_time"),
+            (Code::InvalidTimestamp, ErrorKind::Transient, "record_time"),
             (Code::PolicyViolation, THROTTLED, "policy"),
             (Code::ClusterAuthorizationFailed, ErrorKind::Transient, "IdempotentWrite"),
             (Code::NotEnoughReplicas, THROTTLED, "in-sync"),

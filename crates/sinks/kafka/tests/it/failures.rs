@@ -160,7 +160,7 @@ async fn refusals_are_told_apart_and_events_flow_again_afterwards() {
         (6, THROTTLED, "in time"),
         // INVALID_RECORD, INVALID_TIMESTAMP
         (87, ErrorKind::Permanent, "its own rules"),
-        (32, ErrorKind::Permanent, "record_time"),
+        (32, ErrorKind::Transient, "record_time"),
         // MESSAGE_TOO_LARGE, without a limit that the event passes.
         (10, ErrorKind::Permanent, "max.message.bytes"),
         // CLUSTER_AUTHORIZATION_FAILED
