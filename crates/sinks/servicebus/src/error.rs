@@ -8,14 +8,14 @@
 //! | said | of a delivery | of a link, session or connection |
 //! |---|---|---|
 //! | `amqp:link:message-size-exceeded` | permanent; a batch is split first | transient |
-//! | `amqp:not-allowed`, `amqp:not-implemented` | permanent | transient |
+//! | `amqp:not-allowed` | permanent | transient |
 //! | `amqp:invalid-field`, `amqp:decode-error` | permanent | transient |
-//! | `amqp:precondition-failed` | permanent | transient |
 //! | `com.microsoft:argument-error`, `…:argument-out-of-range` | permanent | transient |
 //! | `com.microsoft:server-busy` | throttled: as long as its text says, or 10 s | the same |
 //! | `amqp:resource-limit-exceeded` (the entity is full) | throttled, 10 s | the same |
 //! | `amqp:unauthorized-access`, `com.microsoft:auth-failed` | transient | transient |
 //! | `amqp:not-found`, `amqp:resource-deleted` | transient | transient |
+//! | `amqp:not-implemented`, `amqp:precondition-failed` | transient | transient |
 //! | `com.microsoft:entity-disabled` | transient | transient |
 //! | `com.microsoft:timeout`, `amqp:internal-error` | transient | transient |
 //! | `amqp:link:detach-forced`, `…:stolen`, `…:redirect` | transient | transient |
@@ -136,10 +136,8 @@ fn kind(condition: &str, description: &str, about: About) -> ErrorKind {
         (
             SIZE_EXCEEDED
             | "amqp:not-allowed"
-            | "amqp:not-implemented"
             | "amqp:invalid-field"
             | "amqp:decode-error"
-            | "amqp:precondition-failed"
             | "com.microsoft:argument-error"
             | "com.microsoft:argument-out-of-range",
             About::Delivery,

@@ -24,10 +24,8 @@ fn every_row_of_the_table() {
     for condition in [
         "amqp:link:message-size-exceeded",
         "amqp:not-allowed",
-        "amqp:not-implemented",
         "amqp:invalid-field",
         "amqp:decode-error",
-        "amqp:precondition-failed",
         "com.microsoft:argument-error",
         "com.microsoft:argument-out-of-range",
     ] {
@@ -39,6 +37,8 @@ fn every_row_of_the_table() {
         "com.microsoft:auth-failed",
         "amqp:not-found",
         "amqp:resource-deleted",
+        "amqp:not-implemented",
+        "amqp:precondition-failed",
         "com.microsoft:entity-disabled",
         "com.microsoft:timeout",
         "amqp:internal-error",

@@ -23,10 +23,10 @@ const AGAIN: ErrorKind = ErrorKind::Transient;
 const CONDITIONS: [(&str, ErrorKind, ErrorKind); 23] = [
     ("amqp:link:message-size-exceeded", REFUSED, AGAIN),
     ("amqp:not-allowed", REFUSED, AGAIN),
-    ("amqp:not-implemented", REFUSED, AGAIN),
+    ("amqp:not-implemented", AGAIN, AGAIN),
     ("amqp:invalid-field", REFUSED, AGAIN),
     ("amqp:decode-error", REFUSED, AGAIN),
-    ("amqp:precondition-failed", REFUSED, AGAIN),
+    ("amqp:precondition-failed", AGAIN, AGAIN),
     ("com.microsoft:argument-error", REFUSED, AGAIN),
     ("com.microsoft:argument-out-of-range", REFUSED, AGAIN),
     ("com.microsoft:server-busy", BUSY, BUSY),
