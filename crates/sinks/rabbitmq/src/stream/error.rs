@@ -214,6 +214,8 @@ mod tests {
         assert_eq!(refused(lost, "s", Doing::Read, park).kind(), ErrorKind::Transient);
         assert_eq!(too_large(2, 1).kind(), ErrorKind::Permanent);
         assert_eq!(overtaken("r").kind(), throttled);
+        let leader = ("rabbit-2".to_owned(), 5552);
+        assert_eq!(leader_out_of_reach("s", &leader).kind(), throttled);
     }
 
     #[test]
