@@ -771,7 +771,7 @@ fn a_checkpoint_that_can_not_be_written_is_told_and_bounded() {
 
 /// Making the slot for a snapshot waits for whoever writes at that moment, without an end.
 #[test]
-fn a_catch_up_that_waits_for_a_writer_says_so() {
+fn a_catch_up_that_waits_for_a_writer_says_so_and_delivers() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let shop = Shop::on(&server);
     shop.append(&[("a", "First")]);
@@ -791,16 +791,15 @@ fn a_catch_up_that_waits_for_a_writer_says_so() {
             where application_name = 'writer' and backend_xid is not null";
         eventually("it writes", || (shop.database.psql(open).ok()? == "1").then_some(()));
         let relay = shop.home.start(&["run"]);
-        let told = relay.line_with("a catch-up waits for the transactions that were writing");
+        let told = relay.line_with("reading the table while a new slot waits for transactions");
         assert!(told.contains("the oldest is that of process"), "{told}");
-        assert!(told.contains("reading the source failed"), "the relay must know: {told}");
-        let end = "select pg_terminate_backend(pid) from pg_stat_activity
-            where application_name = 'writer'";
-        shop.database.psql(end).expect("ended");
         eventually("the second sink has it", || {
             let text = std::fs::read_to_string(shop.home.path("second.jsonl")).ok()?;
             (text.lines().count() == 1).then_some(())
         });
+        let end = "select pg_terminate_backend(pid) from pg_stat_activity
+            where application_name = 'writer'";
+        shop.database.psql(end).expect("ended");
         stop(relay);
     });
     drop(shop);

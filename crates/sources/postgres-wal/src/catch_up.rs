@@ -2,7 +2,7 @@
 //!
 //! What lives here: a snapshot that meets the stream exactly, and the rows that it shows and a
 //! consumer has not had. What does not: when that is needed (`reader.rs`), which rows a consumer
-//! has had (`ledger.rs`).
+//! has had (`ledger.rs`), and reading before there is such a snapshot (`early.rs`).
 //! Invariant: what is read here and what the stream sends from the seam on, together, is everything
 //! once: the snapshot is imported before the slot that exported it sends anything.
 
@@ -29,8 +29,12 @@ use tokio_postgres::{Client, Row, RowStream};
 use crate::hub::Borrowed;
 use crate::ledger::{Base, Delivered};
 use crate::position::WalPlace;
-use crate::shared::Wal;
+use crate::shared::{Books, Wal};
 use crate::{slot, vigil};
+
+mod early;
+
+pub(crate) use early::EARLY_EVERY;
 
 /// Most rows, and bytes of payload, that are handed on at once; two such pages may wait.
 const PAGE_ROWS: usize = 512;
@@ -51,6 +55,7 @@ pub(crate) enum Page {
     /// Why there is no snapshot yet. The catch-up continues.
     Waiting(Error),
     /// The snapshot that is read, and where the stream goes on; the place before the first row.
+    /// Each early pass begins with one, too. Only the last one comes to an end.
     Begun(Base, WalPlace),
     Rows(Vec<Missed>),
     /// All was read.
@@ -68,6 +73,16 @@ pub(crate) enum Wanted {
     Nothing,
 }
 
+/// What a catch-up is asked to do.
+#[derive(Clone, Copy)]
+pub(crate) struct Plan {
+    /// The cluster that answers.
+    pub(crate) system: u64,
+    pub(crate) wanted: Wanted,
+    /// Whether it reads while it waits for a slot. Needs a table that keeps its rows.
+    pub(crate) is_early: bool,
+}
+
 /// A catch-up under way; dropping it ends it.
 pub(crate) struct CatchUp {
     pages: mpsc::Receiver<Result<Page>>,
@@ -75,13 +90,13 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Begins to read what `delivered` leaves out.
-    pub(crate) fn begin(wal: Arc<Wal>, delivered: Delivered, system: u64, wanted: Wanted) -> Self {
+    /// Begins to read what `books` do not count as delivered.
+    pub(crate) fn begin(wal: Arc<Wal>, books: Arc<Books>, plan: Plan) -> Self {
         wal.counts.caught_up();
         let (sender, pages) = mpsc::channel(2);
         let mut task = JoinSet::new();
         task.spawn(async move {
-            if let Err(error) = run(&wal, &delivered, (system, wanted), &sender).await {
+            if let Err(error) = run(&wal, &books, plan, &sender).await {
                 // Nobody listens any more: then nobody needs to know.
                 let _ = sender.send(Err(error)).await;
             }
@@ -114,33 +129,13 @@ impl Exporter<'_> {
     }
 }
 
-async fn exporter<'a>(
-    wal: &'a Wal,
-    delivered: &Delivered,
-    pages: &mpsc::Sender<Result<Page>>,
-) -> Result<Exporter<'a>> {
-    let stands = delivered.place.map(|place| place.lsn);
-    if let Some(borrowed) = wal.hub.borrow_seam()
-        // Otherwise that snapshot was read to its end already, and something came after it.
-        && stands.is_none_or(|stands| stands < borrowed.seam.consistent)
-    {
-        return Ok(Exporter::Main(borrowed));
-    }
-    let mut walsender = Walsender::connect(wal.store.connections().hosts()).await?;
-    let name = format!("{}_{:08x}", &wal.options.slot[..wal.options.slot.len().min(50)], {
-        // Only so that two of them differ.
-        uuid::Uuid::new_v4().as_fields().0
-    });
-    let seam = temporary(wal, &mut walsender, &name, pages).await?;
-    Ok(Exporter::Temporary { _walsender: Box::new(walsender), seam })
-}
-
-/// Makes a slot for its snapshot alone, which waits for every transaction that writes.
+/// Makes a slot for its snapshot alone, which waits for every transaction that writes. `notices`
+/// gets the reason while that lasts.
 async fn temporary(
     wal: &Wal,
     walsender: &mut Walsender,
     name: &str,
-    pages: &mpsc::Sender<Result<Page>>,
+    notices: Option<&mpsc::Sender<Result<Page>>>,
 ) -> Result<Seam> {
     let pid = i32::try_from(walsender.pid()).unwrap_or_default();
     let making = walsender.create_slot(name, SlotKind::Temporary);
@@ -150,7 +145,7 @@ async fn temporary(
             return made;
         }
         // The reader backs off after each notice, so they must not pile up.
-        if pages.capacity() == pages.max_capacity() {
+        if let Some(pages) = notices.filter(|pages| pages.capacity() == pages.max_capacity()) {
             // Without it the sentence still says what is the matter.
             let who = vigil::oldest_writer(wal.store.connections()).await.unwrap_or_default();
             let notice = Error::transient(format!(
@@ -199,61 +194,100 @@ const SINCE: &str = " WHERE l.seq > $1 ORDER BY l.seq";
 /// What has no number comes last.
 const EVERYTHING: &str = " ORDER BY l.seq";
 
+/// The work of one catch-up.
+struct Task<'a> {
+    wal: &'a Wal,
+    books: &'a Books,
+    plan: Plan,
+    pages: &'a mpsc::Sender<Result<Page>>,
+    /// One for all passes, so that all read the same copy of the database.
+    connection: Connection,
+    columns: String,
+    delivered: Delivered,
+    /// The last early pass. All that its snapshot shows is delivered.
+    early: Option<Base>,
+}
+
 async fn run(
     wal: &Wal,
-    delivered: &Delivered,
-    (system, wanted): (u64, Wanted),
+    books: &Books,
+    plan: Plan,
     pages: &mpsc::Sender<Result<Page>>,
 ) -> Result<()> {
-    if delivered.base.as_ref().is_some_and(|base| base.system != system) {
+    let delivered = books.ledger().delivered().clone();
+    if delivered.base.as_ref().is_some_and(|base| base.system != plan.system) {
         // A tick of this cluster tells which rows came with the dump.
         wal.store.tick().await?;
     }
     let columns = select_bounded_event(wal.store.connections(), wal.store.names()).await?;
-    let exporter = exporter(wal, delivered, pages).await?;
-    let seam = exporter.seam().clone();
-    let borrowed = match &exporter {
-        Exporter::Main(borrowed) => Some(borrowed),
-        Exporter::Temporary { .. } => None,
-    };
     let connection = wal.store.connections().alone().await?;
     connection.allow_streaming();
-    let names = wal.store.names();
-    let imported = timeout(IMPORT_WITHIN, async {
-        import(&connection, &seam, borrowed).await?;
-        if wanted != Wanted::Nothing {
-            check_row_security(&connection, wal).await?;
-        }
-        look(&connection, wal).await
-    });
-    let (base, pid) = imported.await.unwrap_or_else(|_| {
-        Err(Error::transient("import the snapshot: no answer in time; connecting again"))
-    })?;
-    let Some(base) = base else {
-        return Err(Error::transient("the publication passes rows over; see the warning about it"));
-    };
-    let base = Base { lsn: seam.consistent, ..base };
+    let mut task = Task { wal, books, plan, pages, connection, columns, delivered, early: None };
+    let exporter = task.find_exporter().await?;
+    let (base, pid) = task.begin_transaction(Some(&exporter)).await?;
+    let base = Base { lsn: exporter.seam().consistent, ..base };
     drop(exporter);
-    let (system, timeline) = (base.system, base.timeline);
-    let place = beginning(delivered, WalPlace { system, timeline, lsn: base.lsn, ordinal: 0 });
-    if pages.send(Ok(Page::Begun(base, place))).await.is_err() {
-        return Ok(());
+    let mut reading = task.begin_reading(base, pid);
+    if reading.announce().await {
+        reading.read_wanted().await?;
+        // Nobody listens any more: then nobody needs to know.
+        let _ = pages.send(Ok(Page::End)).await;
     }
-    let mut reading = Reading { wal, pid, delivered, pages, decoder: Decoder::default(), place };
-    let client = &connection.client;
-    match wanted {
-        Wanted::Missing => reading.missing(client, &columns, system).await?,
-        Wanted::Everything => {
-            let sql = names.fill(&select_events(&columns, EVERYTHING));
-            let all = client.query_typed_raw::<&str, _>(&sql, []).await;
-            reading.read(all.map_err(failed("catch up"))?).await?;
-        }
-        Wanted::Nothing => {}
-    }
-    // Nobody listens any more: then nobody needs to know.
-    let _ = pages.send(Ok(Page::End)).await;
     Ok(())
 }
+
+impl<'a> Task<'a> {
+    async fn find_exporter(&mut self) -> Result<Exporter<'a>> {
+        let wal = self.wal;
+        let slot = &wal.options.slot;
+        self.wait_for_slot(slot, wal.hub.until_formed()).await?;
+        let stands = self.delivered.place.map(|place| place.lsn);
+        if let Some(borrowed) = wal.hub.borrow_seam()
+            // Otherwise that snapshot was read to its end already, and something came after it.
+            && stands.is_none_or(|stands| stands < borrowed.seam.consistent)
+        {
+            return Ok(Exporter::Main(borrowed));
+        }
+        let mut walsender = Walsender::connect(wal.store.connections().hosts()).await?;
+        // The random part is only there so that two of them differ.
+        let name =
+            format!("{}_{:08x}", &slot[..slot.len().min(50)], uuid::Uuid::new_v4().as_fields().0);
+        let notices = (!self.plan.is_early).then_some(self.pages);
+        let making = temporary(wal, &mut walsender, &name, notices);
+        let seam = self.wait_for_slot(&name, making).await??;
+        Ok(Exporter::Temporary { _walsender: Box::new(walsender), seam })
+    }
+
+    /// Returns the transaction's base, and the process of the server that reads it.
+    async fn begin_transaction(&self, exporter: Option<&Exporter<'_>>) -> Result<(Base, i32)> {
+        let Self { wal, connection, .. } = self;
+        let imported = timeout(IMPORT_WITHIN, async {
+            import(connection, exporter).await?;
+            if self.plan.wanted != Wanted::Nothing {
+                check_row_security(connection, wal).await?;
+            }
+            look(connection, wal).await
+        });
+        match imported.await {
+            Ok(Ok((Some(base), pid))) => Ok((base, pid)),
+            Ok(Ok((None, _))) => {
+                Err(Error::transient("the publication passes rows over; see the warning about it"))
+            }
+            Ok(Err(error)) => Err(error),
+            Err(_) => {
+                Err(Error::transient("import the snapshot: no answer in time; connecting again"))
+            }
+        }
+    }
+
+    fn begin_reading(&self, base: Base, pid: i32) -> Reading<'_> {
+        let Base { system, timeline, lsn, .. } = base;
+        let place = beginning(&self.delivered, WalPlace { system, timeline, lsn, ordinal: 0 });
+        let begun = Some(Page::Begun(base, place));
+        Reading { task: self, pid, begun, decoder: Decoder::default(), place }
+    }
+}
+
 /// The place before the first row of a catch-up that ends at `end`. The same snapshot may be read a
 /// second time, after a failure: then the checkpoint stands there already, and goes on from there.
 fn beginning(delivered: &Delivered, end: WalPlace) -> WalPlace {
@@ -263,29 +297,26 @@ fn beginning(delivered: &Delivered, end: WalPlace) -> WalPlace {
     WalPlace { ordinal: stands.map_or(0, |place| place.ordinal), ..start }
 }
 
-/// Begins a transaction that sees what the exporter saw; texts are as the log has them. It may
-/// last: nothing bounds it but its reader, and rows are read in the order of their index, so that
-/// the first ones come at once.
-async fn import(
-    connection: &Connection,
-    seam: &Seam,
-    borrowed: Option<&Borrowed<'_>>,
-) -> Result<()> {
+/// Begins a transaction that sees what the exporter saw, or the present without one. Texts are as
+/// the log has them. It may last: nothing bounds it but its reader, and rows are read in the order
+/// of their index, so that the first ones come at once.
+async fn import(connection: &Connection, exporter: Option<&Exporter<'_>>) -> Result<()> {
+    let snapshot = exporter.map_or_else(String::new, |exporter| {
+        format!("SET TRANSACTION SNAPSHOT {};", literal(&exporter.seam().snapshot))
+    });
     let texts = format_text_settings("SET ", ";");
     let sql = format!(
         "SET statement_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
          {texts} \
          SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_sort = off; \
          SET jit = off; SET enable_memoize = off; SET max_parallel_workers_per_gather = 0; \
-         BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; \
-         {PIN_LOCALLY}",
-        literal(&seam.snapshot)
+         BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {snapshot} {PIN_LOCALLY}"
     );
     let imported = connection.client.batch_execute(&sql).await;
     imported.map_err(|error| match error.code().map(SqlState::code) {
         // It went with the connection that held it: not found, or not there to be found.
         Some("42704" | "22023" | "55000") => {
-            if let Some(borrowed) = borrowed {
+            if let Some(Exporter::Main(borrowed)) = exporter {
                 borrowed.discard();
             }
             let text = "the snapshot to read from is gone with its connection; taking another";
@@ -321,21 +352,47 @@ async fn look(connection: &Connection, wal: &Wal) -> Result<(Option<Base>, i32)>
     Ok((base, pid.ok_or_else(|| Error::corrupt("the server says nothing of itself"))?))
 }
 
+/// One pass over one snapshot.
 struct Reading<'a> {
-    wal: &'a Wal,
+    task: &'a Task<'a>,
     pid: i32,
-    delivered: &'a Delivered,
-    pages: &'a mpsc::Sender<Result<Page>>,
+    /// The page that goes before all rows, until it is sent.
+    begun: Option<Page>,
     decoder: Decoder,
     place: WalPlace,
 }
 
 impl Reading<'_> {
+    /// Sends the first page unless that was done. Returns whether anybody listens.
+    async fn announce(&mut self) -> bool {
+        let Some(begun) = self.begun.take() else { return true };
+        self.task.pages.send(Ok(begun)).await.is_ok()
+    }
+
+    /// Returns whether anybody listens.
+    async fn send(&mut self, rows: Vec<Missed>) -> bool {
+        self.announce().await && self.task.pages.send(Ok(Page::Rows(rows))).await.is_ok()
+    }
+
+    async fn read_wanted(&mut self) -> Result<()> {
+        let Task { wal, plan, connection, columns, .. } = self.task;
+        match plan.wanted {
+            Wanted::Missing => self.missing(&connection.client, columns, plan.system).await,
+            Wanted::Everything => {
+                let sql = wal.store.names().fill(&select_events(columns, EVERYTHING));
+                let all = connection.client.query_typed_raw::<&str, _>(&sql, []).await;
+                self.read(all.map_err(failed("catch up"))?).await
+            }
+            Wanted::Nothing => Ok(()),
+        }
+    }
+
     /// Reads what the consumer has not had; `system` is the cluster that answers.
     async fn missing(&mut self, client: &Client, columns: &str, system: u64) -> Result<()> {
-        let names = self.wal.store.names();
+        let Task { wal, delivered, early, .. } = self.task;
+        let names = wal.store.names();
         let mut floor = i64::MIN;
-        if let Some(base) = self.delivered.base.as_ref() {
+        if let Some(base) = early.as_ref().or(delivered.base.as_ref()) {
             floor = base.seq;
             let ids = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>();
             let (end, open) = (base.snapshot.xmax().to_string(), ids(base.snapshot.open()));
@@ -355,6 +412,7 @@ impl Reading<'_> {
     }
 
     async fn read(&mut self, rows: RowStream) -> Result<()> {
+        let Task { wal, delivered, pages, .. } = self.task;
         let mut rows = pin!(rows);
         let (mut page, mut bytes) = (Vec::new(), 0);
         let mut large = None;
@@ -363,12 +421,12 @@ impl Reading<'_> {
                 Some(row) => row.map_err(failed("catch up"))?,
                 None => {
                     let row = async { rows.try_next().await.map_err(failed("catch up")) };
-                    vigil::over(self.wal, self.pid, row).await?
+                    vigil::over(wal, self.pid, row).await?
                 }
             };
             let Some(row) = row else { break };
             let (xid, seq) = (row.cell::<Option<Xid>>(0)?.map(|xid| xid.0), row.cell(1)?);
-            if self.delivered.has(self.place.system, xid, seq) {
+            if delivered.has(self.place.system, xid, seq) {
                 continue;
             }
             let Some(entry) = self.read_entry(&row, &mut large)? else { continue };
@@ -377,13 +435,13 @@ impl Reading<'_> {
             page.push(Missed { place: self.place, xid, seq, entry });
             if page.len() >= PAGE_ROWS || bytes >= PAGE_BYTES {
                 bytes = 0;
-                if self.pages.send(Ok(Page::Rows(std::mem::take(&mut page)))).await.is_err() {
+                if !self.send(std::mem::take(&mut page)).await {
                     return Ok(());
                 }
             }
             if cost > PAGE_BYTES {
                 // Waits until the channel is empty, so that only one large event is read ahead.
-                drop(self.pages.reserve_many(self.pages.max_capacity()).await);
+                drop(pages.reserve_many(pages.max_capacity()).await);
             }
         }
         if large.is_some() {
@@ -391,7 +449,7 @@ impl Reading<'_> {
         }
         if !page.is_empty() {
             // Nobody listens any more: the next call finds the same.
-            let _ = self.pages.send(Ok(Page::Rows(page))).await;
+            self.send(page).await;
         }
         Ok(())
     }

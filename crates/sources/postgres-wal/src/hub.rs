@@ -16,6 +16,7 @@ use postrider_postgres_replication::{Lsn, Seam, System};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::adopted::Adopted;
 use crate::assembly::Chunk;
 use crate::ledger::Base;
 use crate::position::WalPlace;
@@ -57,6 +58,13 @@ pub(crate) struct Table {
 impl Table {
     /// An outbox of Postrider's own.
     pub(crate) const OWN: Self = Self { exact: true, lasting: true };
+
+    pub(crate) fn of(adopted: Option<&Adopted>) -> Self {
+        adopted.map_or(Self::OWN, |adopted| Self {
+            exact: adopted.columns,
+            lasting: adopted.columns && adopted.keeps_rows(),
+        })
+    }
 }
 
 /// A snapshot that may be imported, for as long as this is held.
@@ -154,6 +162,8 @@ struct Seat {
 struct State {
     seats: HashMap<ConsumerName, Seat>,
     session: Option<Session>,
+    /// The server, while its slot is being made and consumers may read the table meanwhile.
+    forming: Option<System>,
     /// What keeps the stream from flowing, and its number.
     trouble: Option<(u64, ErrorKind, String)>,
     /// Grows when another copy of the database answers.
@@ -264,6 +274,16 @@ impl Hub {
             state.session.as_ref().map(|session| Ok(session.footing.clone()))
         })
         .await
+    }
+
+    /// Waits until the slot is being made and the table may be read meanwhile. Returns the server.
+    pub(crate) async fn until_forming(&self) -> System {
+        self.until(|state| state.forming).await
+    }
+
+    /// Waits until the slot is no longer being made.
+    pub(crate) async fn until_formed(&self) {
+        self.until(|state| state.forming.is_none().then_some(())).await;
     }
 
     /// Waits for the session after `known`, which begins again for this reader.

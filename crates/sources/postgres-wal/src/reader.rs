@@ -13,7 +13,7 @@ use postrider_core::{
 
 use crate::Recover;
 use crate::assembly::Chunk;
-use crate::catch_up::{CatchUp, Missed, Page, Wanted};
+use crate::catch_up::{CatchUp, Missed, Page, Plan, Wanted};
 use crate::hub::{Entrance, Footing, SeatView};
 use crate::ledger::Base;
 use crate::position::WalPlace;
@@ -128,7 +128,17 @@ impl WalReader {
     }
 
     async fn decide(&mut self) -> Result<()> {
-        let footing = self.wal.hub.footing(&mut self.seat).await?;
+        let may_recover = !self.is_known || self.wal.options.recover == Recover::Auto;
+        let footing = tokio::select! {
+            biased;
+            footing = self.wal.hub.footing(&mut self.seat) => footing?,
+            // A new slot begins beyond every checkpoint, so a catch-up is due anyway.
+            server = self.wal.hub.until_forming(), if may_recover => {
+                let plan = Plan { system: server.system, wanted: Wanted::Missing, is_early: true };
+                self.begin_catch_up("the slot is being made", plan).await;
+                return Ok(());
+            }
+        };
         let gap = match self.gap(&footing) {
             Some(gap) => gap,
             None => match self.wal.hub.enter(&self.seat, &self.place, self.may_leave(&footing)) {
@@ -154,7 +164,7 @@ impl WalReader {
                 self.consumer, self.place.lsn
             )));
         }
-        if self.is_known && self.wal.options.recover == Recover::Halt {
+        if !may_recover {
             return Err(Error::unsupported(format!(
                 "the stream can't go on for {}: {gap}; what it has not had is still in the outbox, \
                  and recover = \"halt\" was asked for: set recover = \"auto\" in [source] and \
@@ -163,8 +173,14 @@ impl WalReader {
             )));
         }
         let wanted = self.wanted(&footing);
+        let is_early = wanted == Wanted::Missing && footing.table.lasting;
+        self.begin_catch_up(&gap, Plan { system: footing.system.system, wanted, is_early }).await;
+        Ok(())
+    }
+
+    async fn begin_catch_up(&mut self, gap: &str, plan: Plan) {
         if self.is_known {
-            let what = match wanted {
+            let what = match plan.wanted {
                 Wanted::Missing | Wanted::Nothing => "what the slot can't give",
                 Wanted::Everything => "all rows again, because they have no transaction ids",
             };
@@ -177,11 +193,8 @@ impl WalReader {
         if let Some(place) = self.handed {
             self.books.settled(place).await;
         }
-        let delivered = self.books.ledger().delivered().clone();
-        let wal = Arc::clone(&self.wal);
-        let rows = CatchUp::begin(wal, delivered, footing.system.system, wanted);
+        let rows = CatchUp::begin(Arc::clone(&self.wal), Arc::clone(&self.books), plan);
         self.mode = Mode::CatchUp { rows, page: Vec::new().into_iter(), end: None };
-        Ok(())
     }
 
     /// A batch of the events that `more` gives, in the consumer's books.

@@ -128,19 +128,16 @@ async fn session(
     meet(wal, mirror, &system).await;
     let publication = wal.publication();
     soon(wal, Some(&control), publication.stands()).await?;
-    let (start, seam) = find_slot(wal, &mut walsender, past).await?;
+    // First, because readers of another copy must be fenced before they may read the table.
     soon(wal, Some(&control), expect_consumers(wal)).await?;
+    let (start, seam) = find_slot(wal, &mut walsender, system, past).await?;
     let adopted = soon(wal, Some(&control), wal.adopted()).await?;
     let Seen { base, mapping } = soon(wal, None, seen(wal, &control)).await?;
     let Some(base) = base else {
         return publication.stands().await.and(Err(Error::transient("the publication changes")));
     };
     let publication = base.publication;
-    let table = adopted.as_ref().map_or(Table::OWN, |adopted| Table {
-        exact: adopted.columns,
-        lasting: adopted.columns && adopted.keeps_rows(),
-    });
-    wal.hub.open(system, start, publication.clone(), table, seam);
+    wal.hub.open(system, start, publication.clone(), Table::of(adopted.as_ref()), seam);
     if !is_asked_for(wal, &control).await? {
         return Ok(());
     }

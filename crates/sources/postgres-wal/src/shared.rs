@@ -82,7 +82,7 @@ impl Books {
             tokio::pin!(written);
             written.as_mut().enable();
             let stands = self.ledger().delivered().place;
-            if stands.is_some_and(|stands| stands.key() >= place.key()) {
+            if stands.is_some_and(|at| at.system == place.system && at.key() >= place.key()) {
                 return;
             }
             written.await;

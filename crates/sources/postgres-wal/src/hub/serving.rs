@@ -59,6 +59,7 @@ impl Hub {
             rewind: false,
         });
         state.trouble = None;
+        state.forming = None;
         drop(state);
         self.readers.notify_waiters();
     }
@@ -72,11 +73,18 @@ impl Hub {
             seen.flushed = seen.flushed.max(session.received);
         }
         state.candidate = None;
+        state.forming = None;
         if let Some(error) = trouble {
             // Each failed try is told once.
             state.trouble = Some((state.number(), error.kind(), error.chain()));
         }
         drop(state);
+        self.readers.notify_waiters();
+    }
+
+    /// Lets readers use the table until the session opens or ends.
+    pub(crate) fn set_forming(&self, system: System) {
+        self.state().forming = Some(system);
         self.readers.notify_waiters();
     }
 

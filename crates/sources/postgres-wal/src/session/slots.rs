@@ -4,14 +4,16 @@
 //! (`slot.rs`), and reading.
 //! Invariant: only a slot that can't be read is dropped, and only our own connection is ended.
 
-use std::pin::pin;
+use std::future::Future;
 
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::code_of;
-use postrider_postgres_replication::{Lsn, Seam, SlotKind, Walsender};
-use tokio::time::timeout;
+use postrider_postgres_replication::{Lsn, Seam, SlotKind, System, Walsender};
+use tokio::time::sleep;
 
 use super::undecodable::{Failures, Remedy, choose_remedy};
+use crate::catch_up::EARLY_EVERY;
+use crate::hub::Table;
 use crate::shared::Wal;
 use crate::slot::{self, SlotState};
 use crate::vigil::{self, SILENCE};
@@ -78,11 +80,23 @@ pub(super) fn passing(slot: &str, error: Error) -> Error {
 pub(super) async fn find_slot(
     wal: &Wal,
     walsender: &mut Walsender,
+    system: System,
     past: &mut Past,
 ) -> Result<(Lsn, Option<Seam>)> {
     let connections = wal.store.connections();
     let slot = &wal.options.slot;
-    let found = slot::look(connections, slot).await?;
+    let mut found = slot::look(connections, slot).await?;
+    if found == SlotState::Forming {
+        // The process that makes it can outlive the relay that asked for it.
+        let formed = async {
+            while found == SlotState::Forming {
+                sleep(EARLY_EVERY).await;
+                found = slot::look(connections, slot).await?;
+            }
+            Ok(())
+        };
+        wait_for_slot(wal, system, formed).await?;
+    }
     match found {
         SlotState::Ready { confirmed, reader } if !past.remake => {
             if let Some(reader) = reader.filter(|reader| past.reader == Some(*reader)) {
@@ -104,41 +118,46 @@ pub(super) async fn find_slot(
             dropped.map_err(|error| passing(slot, error))?;
         }
         SlotState::Foreign(text) => return Err(Error::transient(text)),
-        SlotState::Forming => {
-            return Err(Error::transient(format!(
-                "replication slot {slot} is being made; it waits for the transactions that were \
-                 open then"
-            )));
-        }
-        SlotState::Missing => {}
+        SlotState::Missing | SlotState::Forming => {}
     }
-    let seam = make_slot(wal, walsender).await.map_err(|error| passing(slot, error))?;
+    let pid = process(walsender);
+    let failover = walsender.version() >= 170_000;
+    let making =
+        vigil::over(wal, pid, walsender.create_slot(slot, SlotKind::Permanent { failover }));
+    let seam = wait_for_slot(wal, system, making).await.map_err(|error| passing(slot, error))?;
     past.remake = false;
     tracing::info!(slot, from = %seam.consistent, "made the slot");
     Ok((seam.consistent, Some(seam)))
 }
 
-/// Makes the slot, which waits for every transaction that writes: readers are told for which.
-async fn make_slot(wal: &Wal, walsender: &mut Walsender) -> Result<Seam> {
-    let (slot, pid) = (&wal.options.slot, process(walsender));
-    let failover = walsender.version() >= 170_000;
-    let making = walsender.create_slot(slot, SlotKind::Permanent { failover });
-    let mut making = pin!(vigil::over(wal, pid, making));
-    loop {
-        if let Ok(made) = timeout(SILENCE, &mut making).await {
-            return made;
+/// Waits for a new slot, which waits for every transaction that writes. Readers use the table
+/// meanwhile if it keeps its rows. The others are told which transaction is in the way.
+async fn wait_for_slot<T>(
+    wal: &Wal,
+    system: System,
+    making: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let report = async {
+        sleep(EARLY_EVERY).await;
+        let is_lasting = wal.adopted().await.is_ok_and(|found| Table::of(found.as_ref()).lasting);
+        if is_lasting && wal.options.messages.is_none() {
+            wal.hub.set_forming(system);
         }
-        let who = vigil::oldest_writer(wal.store.connections());
-        let who = tokio::select! {
-            biased;
-            made = &mut making => return made,
+        loop {
+            sleep(SILENCE).await;
             // Without it the sentence still says what is the matter.
-            who = who => who.unwrap_or_default(),
-        };
-        wal.hub.tell(&Error::transient(format!(
-            "replication slot {slot} is being made; the server waits for the transactions that \
-             were writing then{who}"
-        )));
+            let who = vigil::oldest_writer(wal.store.connections()).await.unwrap_or_default();
+            wal.hub.tell(&Error::transient(format!(
+                "replication slot {} is being made; the server waits for the transactions that \
+                 were writing then{who}",
+                wal.options.slot
+            )));
+        }
+    };
+    tokio::select! {
+        biased;
+        made = making => made,
+        never = report => never,
     }
 }
 

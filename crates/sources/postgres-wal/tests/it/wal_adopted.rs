@@ -23,6 +23,7 @@ on_both_versions! {
     a_partitioned_table_is_read_as_its_root
     without_the_slot_exactly_what_is_missing_comes
     a_catch_up_waits_while_row_security_hides_rows
+    a_table_whose_rows_may_go_waits_for_the_slot_and_names_the_writer
     without_transaction_ids_all_rows_come_again_with_the_same_ids
     now_is_the_slots_beginning_where_rows_can_not_be_told_apart
     a_renamed_column_is_named_and_nothing_is_lost
@@ -415,6 +416,19 @@ async fn a_catch_up_waits_while_row_security_hides_rows(version: Version) {
     assert_eq!(told(&mut rider, &["row security", "keeper BYPASSRLS"]).await, [""; 0]);
     run(&session, "ALTER ROLE keeper BYPASSRLS").await;
     assert_eq!(rider.take(1).await, ["hidden"]);
+}
+
+async fn a_table_whose_rows_may_go_waits_for_the_slot_and_names_the_writer(version: Version) {
+    let (cluster, session) = adopted(version, COLUMNS).await;
+    let stranger = crate::support::session(&cluster.server.url("postgres", "postgres")).await;
+    let pid: i32 = one(&stranger, "SELECT pg_backend_pid()").await;
+    run(&stranger, "BEGIN; SELECT pg_current_xact_id()").await;
+    run(&session, &insert("1")).await;
+    let mut rider = rider(&cluster).await;
+    let writer = format!("process {pid} in database postgres");
+    assert_eq!(told(&mut rider, &["is being made", &writer]).await, [""; 0]);
+    run(&stranger, "COMMIT").await;
+    assert_eq!(rider.take(1).await, ["1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

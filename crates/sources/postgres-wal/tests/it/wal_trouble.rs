@@ -23,7 +23,7 @@ on_both_versions! {
     a_publication_emptied_while_it_is_read_is_named
     a_publication_dropped_while_it_is_read_is_made_anew
     a_filter_on_the_publication_is_named
-    a_transaction_that_keeps_the_slot_from_being_made_is_named
+    the_table_is_read_while_a_slot_waits_for_a_stranger
     a_role_without_the_privilege_is_told_what_to_run
 }
 
@@ -230,17 +230,47 @@ async fn a_filter_on_the_publication_is_named(version: Version) {
     taker.judge(&session).await;
 }
 
-/// W51: making a slot waits for every transaction that writes, and is not silent about it.
-async fn a_transaction_that_keeps_the_slot_from_being_made_is_named(version: Version) {
-    let cluster = Cluster::new(version).await;
-    let mut session = cluster.session().await;
-    let pid: i32 = one(&session, "SELECT pg_backend_pid()").await;
-    let open = session.transaction().await.expect("begin");
-    open.execute("SELECT postrider.append('k', 't', 'T', '0'::bytea)", &[]).await.expect("append");
-    let mut taker = Taker::new(cluster.database.url());
-    let writer = format!("process {pid} in database {}", cluster.database.name());
-    taker.told(&[SLOT, "is being made", &writer], SOON).await;
-    open.commit().await.expect("commit");
+/// W51: making a slot waits for every transaction that writes, in any database. First the relay
+/// makes its slot, then it finds the one that its predecessor asked for, then it needs a temporary
+/// one.
+async fn the_table_is_read_while_a_slot_waits_for_a_stranger(version: Version) {
+    let (cluster, mut taker, session) = begun(version).await;
+    let stranger = crate::support::session(&cluster.server.url("postgres", "postgres")).await;
+    let hold = "BEGIN; SELECT pg_current_xact_id()";
+    let late = cluster.session().await;
+    let forming = "SELECT count(*) FROM pg_replication_slots WHERE confirmed_flush_lsn IS NULL";
+    taker.end();
+    drop_slot(&session).await;
+    stranger.batch_execute(hold).await.expect("begin");
+    let begin = "BEGIN; SELECT postrider.append('other', 't', 'T', 'late'::bytea)";
+    late.batch_execute(begin).await.expect("append");
+    append(&cluster, 1..4).await;
+    taker.until("3", PATIENCE).await;
+    // Its number lies below those that were read.
+    late.batch_execute("COMMIT").await.expect("commit");
+    taker.until("late", PATIENCE).await;
+    append(&cluster, 4..6).await;
+    taker.comes("5", PATIENCE).await;
+    taker.confirm(1).await;
+    taker.end();
+    append(&cluster, 6..8).await;
+    taker.until("7", PATIENCE).await;
+    assert_eq!(one::<i64>(&session, forming).await, 1);
+    stranger.batch_execute("COMMIT").await.expect("commit");
+    append(&cluster, 8..10).await;
+    taker.streams(&session).await;
+    taker.judge(&session).await;
+
+    stranger.batch_execute(hold).await.expect("begin");
+    let change = "ALTER PUBLICATION postrider_outbox DROP TABLE postrider.outbox;
+        ALTER PUBLICATION postrider_outbox ADD TABLE ONLY postrider.outbox";
+    session.batch_execute(change).await.expect("change the publication");
+    append(&cluster, 10..12).await;
+    taker.until("11", PATIENCE).await;
+    assert_eq!(one::<i64>(&session, forming).await, 1);
+    stranger.batch_execute("COMMIT").await.expect("commit");
+    append(&cluster, 12..14).await;
+    taker.streams(&session).await;
     taker.judge(&session).await;
 }
 

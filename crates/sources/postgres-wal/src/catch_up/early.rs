@@ -1,0 +1,88 @@
+//! Reads the table while a new slot waits for an open transaction.
+//!
+//! What lives here: passes over ordinary snapshots. The ledger keeps each as a catch-up that has
+//! not ended. What does not: the last pass, which meets the stream (`../catch_up.rs`).
+//! Invariant: a snapshot is read only if the slot still waits after it was taken. The slot then
+//! begins later, so its own snapshot shows at least as much, and the stream repeats nothing.
+
+use std::future::Future;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::maybe_done;
+use postrider_core::{Error, Result};
+use postrider_postgres_connect::error::failed;
+use postrider_store_postgres::internal::{Param, query_rows};
+use tokio::time::timeout;
+use tokio_postgres::types::Type;
+
+use super::{IMPORT_WITHIN, Task};
+use crate::vigil;
+
+/// The pause before each pass. A slot that waits for nobody is made sooner.
+pub(crate) const EARLY_EVERY: Duration = Duration::from_millis(500);
+
+/// Returns a row if slot `$1` waits for a transaction that is open now. The lock alone does not
+/// prove that: a transaction releases it after its end. Takes no lock that a writer would meet.
+const SLOT_WAITS: &str = "SELECT FROM pg_replication_slots AS s
+    JOIN pg_locks AS l ON l.pid = s.active_pid AND l.locktype = 'transactionid' AND NOT l.granted
+    CROSS JOIN pg_snapshot_xmax(pg_current_snapshot()) AS x
+    WHERE s.slot_name = $1 AND s.confirmed_flush_lsn IS NULL AND 'in progress' =
+        pg_xact_status((x::text::bigint + age(x::xid) - age(l.transactionid))::text::xid8)";
+
+impl Task<'_> {
+    /// Waits for `making`, which makes the slot of this name. Reads meanwhile if the plan allows.
+    pub(super) async fn wait_for_slot<T>(
+        &mut self,
+        slot: &str,
+        making: impl Future<Output = T>,
+    ) -> Result<T> {
+        if !self.plan.is_early {
+            return Ok(making.await);
+        }
+        let mut making = pin!(maybe_done(making));
+        while timeout(EARLY_EVERY, &mut making).await.is_err() {
+            // `making` must go on meanwhile: it can hold a connection that the checkpoint needs.
+            let mut pass = pin!(self.read_early(slot));
+            tokio::select! {
+                read = &mut pass => read?,
+                () = &mut making => pass.await?,
+            }
+        }
+        Ok(making.take_output().expect("the loop ends when it is done"))
+    }
+
+    /// Reads what was committed since the last pass, and waits until the checkpoint covers it.
+    async fn read_early(&mut self, slot: &str) -> Result<()> {
+        let (base, pid) = self.begin_transaction(None).await?;
+        let params: [Param<'_>; 1] = [(&slot, Type::TEXT)];
+        let client = &self.connection.client;
+        let waits = answer(query_rows(client, SLOT_WAITS, &params)).await?;
+        let stands = self.delivered.place.filter(|place| place.system == base.system);
+        if waits.is_empty() || stands.is_some_and(|place| place.lsn >= base.lsn) {
+            return answer(client.batch_execute("COMMIT")).await;
+        }
+        if self.early.is_none() {
+            let who = vigil::oldest_writer(self.wal.store.connections()).await.unwrap_or_default();
+            tracing::warn!(slot, "reading the table while a new slot waits for transactions{who}");
+        }
+        let mut reading = self.begin_reading(base.clone(), pid);
+        reading.read_wanted().await?;
+        let last = reading.begun.is_none().then_some(reading.place);
+        answer(client.batch_execute("COMMIT")).await?;
+        if let Some(last) = last {
+            self.books.settled(last).await;
+            self.delivered = self.books.ledger().delivered().clone();
+        }
+        self.early = Some(base);
+        Ok(())
+    }
+}
+
+/// Waits for a short statement. The catch-up's connection has no time-out of its own.
+async fn answer<T>(statement: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T> {
+    match timeout(IMPORT_WITHIN, statement).await {
+        Ok(answered) => answered.map_err(failed("catch up")),
+        Err(_) => Err(Error::transient("catch up: no answer in time; connecting again")),
+    }
+}
