@@ -87,19 +87,35 @@ pub(crate) async fn drop_slot(connections: &Connections, slot: &str) -> Result<(
     connections.query("drop the slot", sql, &[(&slot, Type::TEXT)]).await.map(drop)
 }
 
+/// Whether membership `r` shows every row, and every column that events are made of. Only an adopted
+/// table `a` may have a column list.
+macro_rules! shows_all {
+    () => {
+        "to_jsonb(r) ->> 'prqual' IS NULL AND (to_jsonb(r) ->> 'prattrs' IS NULL
+            OR a.outbox IS NOT NULL
+                AND to_jsonb(r) -> 'prattrs' @> ({schema}.find_mapped_columns(a.outbox)).numbers)"
+    };
+}
+
 /// Names the publication and its membership as they are now, or is NULL while rows of the outbox
 /// would be passed over. It changes whenever either is made anew or altered, so that two looks
-/// with the same text mean: nothing was passed over in between.
+/// with the same text mean: nothing was passed over in between. A column list that
+/// `adopt_table` changed keeps the text, because that passes nothing over.
 macro_rules! fingerprint {
     () => {
-        "(SELECT p.oid || ':' || p.xmin || ':' || coalesce(r.oid || ':' || r.xmin, 'all') || ':'
-                || c.oid
+        concat!(
+            "(SELECT p.oid || ':' || p.xmin || ':'
+                || coalesce(a.memberships ->> m.name, m.name, 'all') || ':' || c.oid
             FROM pg_publication AS p
             JOIN pg_class AS c ON c.oid = {schema}.log_table({outbox_text})
             LEFT JOIN pg_publication_rel AS r ON r.prpubid = p.oid AND r.prrelid = c.oid
+            LEFT JOIN {schema}.adopted AS a ON a.outbox = {outbox_text}
+            CROSS JOIN LATERAL (SELECT r.oid || ':' || r.xmin) AS m (name)
             WHERE p.pubname = $1 AND p.pubinsert AND (p.puballtables OR r.oid IS NOT NULL)
-                AND (p.pubviaroot OR c.relkind <> 'p')
-                AND to_jsonb(r) ->> 'prqual' IS NULL AND to_jsonb(r) ->> 'prattrs' IS NULL)"
+                AND (p.pubviaroot OR c.relkind <> 'p') AND ",
+            shows_all!(),
+            ")"
+        )
     };
 }
 
@@ -150,16 +166,28 @@ pub(crate) fn mapping(row: &Row) -> Result<Option<String>> {
     row.cell(7)
 }
 
-/// Why the publication would pass rows of the outbox over, one column for each reason.
-const EXPLAIN: &str = "SELECT p.oid IS NOT NULL, p.pubinsert,
-        p.puballtables OR r.oid IS NOT NULL, p.pubviaroot OR c.relkind <> 'p',
-        to_jsonb(r) ->> 'prqual' IS NULL AND to_jsonb(r) ->> 'prattrs' IS NULL,
-        current_setting('wal_level'), pg_is_in_recovery(), format('%I.%I', n.nspname, c.relname)
+/// Why the publication would pass rows of the outbox over, one column for each reason. Last, the
+/// table's name and its column list. A list would make the application's updates and deletes fail
+/// if the publication has those.
+const EXPLAIN: &str = concat!(
+    "SELECT p.oid IS NOT NULL, p.pubinsert,
+        p.puballtables OR r.oid IS NOT NULL, p.pubviaroot OR c.relkind <> 'p', ",
+    shows_all!(),
+    ", current_setting('wal_level'), pg_is_in_recovery(), format('%I.%I', n.nspname, c.relname),
+        CASE WHEN p.pubupdate OR p.pubdelete THEN ''
+            ELSE ({schema}.find_mapped_columns({outbox_text})).column_list END
     FROM pg_class AS c
     JOIN pg_namespace AS n ON n.oid = c.relnamespace
     LEFT JOIN pg_publication AS p ON p.pubname = $1
     LEFT JOIN pg_publication_rel AS r ON r.prpubid = p.oid AND r.prrelid = c.oid
-    WHERE c.oid = {schema}.log_table({outbox_text})";
+    LEFT JOIN {schema}.adopted AS a ON a.outbox = {outbox_text}
+    WHERE c.oid = {schema}.log_table({outbox_text})"
+);
+
+/// Returns the table of a row of [`EXPLAIN`] as a publication should have it.
+fn format_member(row: &Row) -> Result<String> {
+    Ok(format!("{}{}", row.cell::<&str>(7)?, row.cell::<&str>(8)?))
+}
 
 /// The statement that makes the publication of a table, or of messages alone.
 pub(crate) fn publication_sql(publication: &str, table: Option<&str>) -> String {
@@ -200,7 +228,7 @@ impl Publication<'_> {
                     if found.cell(0)? {
                         return Err(missing);
                     }
-                    let sql = self.create_sql(found.cell(7)?);
+                    let sql = self.create_sql(&format_member(&found)?);
                     match self.connections.query("create the publication", &sql, &[]).await {
                         // Another was quicker.
                         Err(error) if code_of(&error) == Some("42710") => self.check().await,
@@ -246,6 +274,7 @@ impl Publication<'_> {
         let row = self.explain().await?;
         let name = identifier(self.name);
         let table: &str = row.cell(7)?;
+        let member = format_member(&row)?;
         let is = |number| row.cell::<Option<bool>>(number).map(|is| is == Some(true));
         let level: &str = row.cell(5)?;
         let covers = |number| is(number).map(|is| is || self.of_messages);
@@ -261,27 +290,28 @@ impl Publication<'_> {
             format!(
                 "there is no publication {name}; as the outbox's owner run `postrider init`, or: \
                  {}",
-                self.create_sql(table)
-            )
-        } else if !covers(2)? {
-            format!(
-                "publication {name} is without the outbox; run ALTER PUBLICATION {name} ADD TABLE \
-                 ONLY {table}; what it passed over is then read from the table"
-            )
-        } else if !covers(1)? {
-            format!(
-                "publication {name} passes inserts over; run ALTER PUBLICATION {name} SET \
-                 (publish = 'insert')"
+                self.create_sql(&member)
             )
         } else if !covers(3)? {
             format!(
                 "publication {name} names the outbox's parts instead of it; run ALTER PUBLICATION \
                  {name} SET (publish_via_partition_root = true)"
             )
+        } else if !covers(2)? {
+            format!(
+                "publication {name} is without the outbox; run ALTER PUBLICATION {name} ADD TABLE \
+                 ONLY {member}; what it passed over is then read from the table"
+            )
+        } else if !covers(1)? {
+            format!(
+                "publication {name} passes inserts over; run ALTER PUBLICATION {name} SET \
+                 (publish = 'insert')"
+            )
         } else if !covers(4)? {
             format!(
-                "publication {name} shows the outbox through a WHERE or a list of columns; run \
-                 ALTER PUBLICATION {name} DROP TABLE {table}, then ADD TABLE ONLY {table}"
+                "publication {name} hides rows or columns of the outbox by a WHERE or a column \
+                 list; run ALTER PUBLICATION {name} DROP TABLE {table}, then ADD TABLE ONLY \
+                 {member}"
             )
         } else {
             return Ok(());

@@ -305,6 +305,7 @@ DECLARE
     known {schema}.adopted%ROWTYPE;
     name  pg_catalog.name;
     at    pg_catalog.text;
+    read  pg_catalog.jsonb;
     -- The routines that are here before, others' among them.
     there pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}));
@@ -340,6 +341,7 @@ BEGIN
     a.trusted_owner := {schema}.choose_trusted_owner(source, trust_owner, known.trusted_owner);
     PERFORM {schema}.check_table_trust(source, ARRAY[a.trusted_owner], false);
     a.hooks := '{}';
+    a.memberships := '{}';
     a.mapping := coalesce(mapping, '{}');
     PERFORM {schema}.check_mapping(a.mapping);
     a.columns := add_columns;
@@ -372,8 +374,11 @@ BEGIN
         ON CONFLICT ON CONSTRAINT adopted_pkey DO UPDATE SET source = excluded.source,
             sequence = excluded.sequence, number = excluded.number, mapping = excluded.mapping,
             earlier = excluded.earlier, trusted_owner = excluded.trusted_owner;
+    SELECT ({schema}.find_mapped_columns(a.outbox)).numbers INTO read
+        WHERE ({schema}.find_adopted(a.outbox)).source = adopt_table.source;
     EXECUTE format('CREATE OR REPLACE VIEW %s.%I AS SELECT %s FROM %s AS o', {schema_ident_text},
         a.outbox, {schema}.mapped_columns(a), a.source);
+    PERFORM {schema}.publish_mapped_columns(a, read);
     IF known.source IS NULL THEN
         PERFORM {schema}.first_ticks(a);
     END IF;

@@ -16,3 +16,60 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         (SELECT a.sequence FROM {schema}.adopted AS a WHERE a.outbox = log_numbers.outbox),
         format('%I.%I', {schema_text}::text, outbox || '_seq')))), 0)
 $body$;
+
+-- The columns of an adopted table that its view reads: their numbers, and the text that follows the
+-- table's name in a publication. That is empty before version 15, and with a generated column.
+CREATE OR REPLACE FUNCTION {schema}.find_mapped_columns(
+    outbox text, OUT numbers jsonb, OUT column_list text
+) LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT coalesce(jsonb_agg(c.attnum ORDER BY c.attnum), '[]'),
+        CASE WHEN bool_and(c.attgenerated = '')
+                AND current_setting('server_version_num')::integer >= 150000
+            THEN ' (' || string_agg(quote_ident(c.attname), ', ' ORDER BY c.attnum) || ')'
+            ELSE '' END
+    FROM {schema}.find_adopted(outbox) AS t JOIN pg_attribute AS c ON c.attrelid = t.source
+    WHERE EXISTS (SELECT FROM pg_rewrite AS r
+        JOIN pg_depend AS d ON d.classid = r.tableoid AND d.objid = r.oid
+        WHERE r.ev_class = t.view AND d.refclassid = 'pg_class'::regclass
+            AND d.refobjid = t.source AND d.refobjsubid = c.attnum)
+$body$;
+
+-- Changes each publication that lists exactly the columns `before` of the former mapping, so that it
+-- lists those of the present one. No row is passed over in between, so `memberships` tells the relay
+-- that it needs no catch-up: that would lose rows which only the log has. Writers wait meanwhile.
+CREATE OR REPLACE FUNCTION {schema}.publish_mapped_columns(a {schema}.adopted, before jsonb)
+RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    mapped pg_catalog.record := {schema}.find_mapped_columns(a.outbox);
+    m      pg_catalog.record;
+    change pg_catalog.text;
+BEGIN
+    FOR m IN SELECT p.oid, p.pubname, r.oid || ':' || r.xmin AS membership,
+            to_jsonb(r)->'prattrs' AS listed,
+            pg_has_role(p.pubowner, 'USAGE') AND pg_has_role(c.relowner, 'USAGE') AS is_own
+        FROM pg_publication_rel AS r JOIN pg_publication AS p ON p.oid = r.prpubid
+        JOIN pg_class AS c ON c.oid = r.prrelid
+        WHERE c.oid = a.source::regclass AND NOT p.pubupdate AND NOT p.pubdelete
+            AND before NOT IN ('[]', mapped.numbers) AND to_jsonb(r)->'prattrs' @> before
+            AND to_jsonb(r)->>'prqual' IS NULL
+    LOOP
+        change := format('ALTER PUBLICATION %1$I DROP TABLE ONLY %2$s;'
+            ' ALTER PUBLICATION %1$I ADD TABLE ONLY %2$s%3$s', m.pubname, a.source,
+            mapped.column_list);
+        -- With the same columns, it could be the publication of the table's other outbox.
+        IF m.is_own AND m.listed = before AND NOT EXISTS (SELECT FROM {schema}.adopted AS k
+            WHERE k.source = a.source AND ({schema}.find_mapped_columns(k.outbox)).numbers = before)
+        THEN
+            EXECUTE format('LOCK TABLE %s IN SHARE MODE; %s', a.source, change);
+            UPDATE {schema}.adopted AS k SET memberships = (k.memberships - m.membership)
+                    || jsonb_build_object(r.oid || ':' || r.xmin,
+                        coalesce(k.memberships->>m.membership, m.membership))
+                FROM pg_publication_rel AS r
+                WHERE k.outbox = a.outbox AND r.prpubid = m.oid AND r.prrelid = a.source::regclass;
+        ELSIF NOT m.listed @> mapped.numbers THEN
+            RAISE WARNING 'publication % lacks columns of the new mapping', quote_ident(m.pubname)
+                USING HINT = format('If the relay reads it, run this as its owner: %s', change);
+        END IF;
+    END LOOP;
+END
+$body$;

@@ -30,6 +30,8 @@ on_both_versions! {
     a_changed_mapping_counts_for_what_comes_next
     what_can_not_be_read_from_the_log_is_refused_with_the_remedy
     an_undecodable_slot_is_replaced_unless_rows_are_deleted
+    a_publication_has_the_mapped_columns_and_follows_the_mapping
+    a_column_list_set_by_hand_is_checked_and_costs_a_catch_up
 }
 
 /// Debezium's columns, and a number that its event router does not need.
@@ -40,6 +42,15 @@ const TABLE: &str = "CREATE SCHEMA app; CREATE TABLE app.outboxevent (
 const COLUMNS: &str = "SELECT postrider.adopt_table('app.outboxevent', add_columns => true)";
 const NUMBERED: &str =
     "SELECT postrider.adopt_table('app.outboxevent', '{\"number\": \"number\"}')";
+/// A publication without a column list, as older versions made it.
+const PUBLISH_ALL: &str =
+    "CREATE PUBLICATION postrider_outboxevent FOR TABLE app.outboxevent WITH (publish = insert)";
+/// A type whose output fails stands in for a value that is too large to send.
+const BROKEN_COLUMN: &str = "CREATE TYPE broken;
+    CREATE FUNCTION broken_in(cstring) RETURNS broken STRICT LANGUAGE internal AS 'int4in';
+    CREATE FUNCTION broken_out(broken) RETURNS cstring STRICT LANGUAGE internal AS 'enum_out';
+    CREATE TYPE broken (INPUT = broken_in, OUTPUT = broken_out, LIKE = integer);
+    ALTER TABLE app.outboxevent ADD unmapped broken";
 
 /// What only the log keeps.
 fn passing(payload: &str) -> String {
@@ -452,6 +463,7 @@ async fn a_hostile_name_serves_as_table_outbox_and_publication() {
 /// Rows of before have the old name, and no table has them any more.
 async fn a_renamed_column_is_named_and_nothing_is_lost(version: Version) {
     let (cluster, session) = adopted(version, COLUMNS).await;
+    run(&session, PUBLISH_ALL).await;
     let mut rider = streamed(&cluster, &session).await;
     run(&session, &passing("1")).await;
     assert_eq!(rider.take(1).await, ["1"]);
@@ -547,15 +559,51 @@ async fn what_can_not_be_read_from_the_log_is_refused_with_the_remedy(version: V
     wal.ready().await.expect("all is there");
 }
 
-/// A type whose output fails stands in for a value that is too large to send.
+async fn a_publication_has_the_mapped_columns_and_follows_the_mapping(version: Version) {
+    let (cluster, session) = adopted(version, COLUMNS).await;
+    run(&session, BROKEN_COLUMN).await;
+    run(&session, "ALTER TABLE app.outboxevent ALTER unmapped SET DEFAULT '1', ADD body text")
+        .await;
+    let mut rider = streamed(&cluster, &session).await;
+    let published = "SELECT array_to_string(attnames, ' ') FROM pg_publication_tables";
+    let usual = "id aggregatetype aggregateid type payload postrider_xid postrider_seq";
+    assert_eq!(one::<String>(&session, published).await, usual);
+    run(&session, &passing("1")).await;
+    assert_eq!(rider.take(1).await, ["1"]);
+    drop(rider);
+    // Only the log has these rows, so a catch-up would lose them.
+    run(&session, &passing("2")).await;
+    for (column, payload) in [("body", "3"), ("payload", "4"), ("body", "5")] {
+        let mapping = format!("true, mapping => '{{\"payload\": \"{column}\"}}'");
+        run(&session, &COLUMNS.replace("true", &mapping)).await;
+        run(&session, &passing(payload).replace("payload", column)).await;
+    }
+    run(&session, "ALTER TABLE app.outboxevent DROP payload").await;
+    let mut rider = self::rider(&cluster).await;
+    assert_eq!(rider.take(4).await, ["2", "3", "4", "5"]);
+    assert_eq!(rider.wal.counts().catch_ups, 0);
+}
+
+async fn a_column_list_set_by_hand_is_checked_and_costs_a_catch_up(version: Version) {
+    let (cluster, session) = adopted(version, COLUMNS).await;
+    run(&session, PUBLISH_ALL).await;
+    let mut rider = streamed(&cluster, &session).await;
+    let set = "ALTER PUBLICATION postrider_outboxevent SET TABLE ONLY app.outboxevent";
+    run(&session, &format!("{set} (id, aggregatetype, aggregateid, type, payload)")).await;
+    run(&session, &insert("1")).await;
+    let list = "SELECT column_list FROM postrider.find_mapped_columns('outboxevent')";
+    let list: String = one(&session, list).await;
+    assert_eq!(told(&mut rider, &["hides rows or columns", &list]).await, [""; 0]);
+    run(&session, &format!("{set}{list}")).await;
+    assert_eq!(rider.take(1).await, ["1"]);
+    run(&session, &passing("2")).await;
+    assert_eq!(rider.take(1).await, ["2"]);
+}
+
 async fn an_undecodable_slot_is_replaced_unless_rows_are_deleted(version: Version) {
     let (cluster, session) = adopted(version, COLUMNS).await;
-    let column = "CREATE TYPE broken;
-        CREATE FUNCTION broken_in(cstring) RETURNS broken STRICT LANGUAGE internal AS 'int4in';
-        CREATE FUNCTION broken_out(broken) RETURNS cstring STRICT LANGUAGE internal AS 'enum_out';
-        CREATE TYPE broken (INPUT = broken_in, OUTPUT = broken_out, LIKE = integer);
-        ALTER TABLE app.outboxevent ADD unmapped broken";
-    run(&session, column).await;
+    run(&session, PUBLISH_ALL).await;
+    run(&session, BROKEN_COLUMN).await;
     let insert_broken = |payload: &str| {
         format!(
             "INSERT INTO app.outboxevent (aggregatetype, aggregateid, type, payload, unmapped)
