@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::access::{Role, find_role};
-use crate::compose::{Log, STATES};
+use crate::compose::{Log, RowCounter, STATES};
 use crate::config::{AdminConfig, Listen};
 use crate::output::escape;
 
@@ -144,6 +144,8 @@ pub(crate) struct Watched {
     pub(crate) status: RelayStatus,
     /// How the log stands, where the source is read from one.
     pub(crate) log: Option<Arc<dyn Log>>,
+    /// Set if the store can count its table.
+    pub(crate) rows: Option<Arc<dyn RowCounter>>,
 }
 
 /// Keeps the metrics that only the database knows.
@@ -156,6 +158,7 @@ pub(crate) async fn watch_standing(
     let mut standing = tokio::time::interval(STANDING_EVERY);
     standing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut known, mut log_known) = (true, true);
+    let mut unaccounted = 0;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -167,6 +170,9 @@ pub(crate) async fn watch_standing(
                 known = record_standing(&watched, known).await;
                 if let Some(log) = watched.log.as_ref().filter(|_| known) {
                     log_known = record_log(&**log, log_known).await;
+                }
+                if let Some(rows) = &watched.rows {
+                    unaccounted = record_unaccounted(&**rows, unaccounted).await;
                 }
             }
         }
@@ -231,6 +237,16 @@ async fn record_log(log: &dyn Log, known: bool) -> bool {
     metrics::counter!("postrider_wal_reconnects_total").absolute(standing.reconnects);
     metrics::counter!("postrider_wal_unknown_messages_total").absolute(standing.unknown_messages);
     true
+}
+
+/// Returns the new count, or `before` if the database does not answer. The relay logs that itself.
+async fn record_unaccounted(counter: &dyn RowCounter, before: u64) -> u64 {
+    let Ok(rows) = counter.count_unaccounted().await else { return before };
+    if before == 0 && rows > 0 {
+        tracing::warn!(rows, "rows of the outbox cannot be read; postrider status has the remedy");
+    }
+    metrics::gauge!("postrider_rows_unaccounted").set(to_f64(rows));
+    rows
 }
 
 /// Known without the database.

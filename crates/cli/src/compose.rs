@@ -17,7 +17,7 @@ mod sqlite;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;
 
-pub(crate) use adapter::{Adapter, Opened, SinkAdapter, SourceAdapter};
+pub(crate) use adapter::{Adapter, Opened, RowCounter, SinkAdapter, SourceAdapter};
 pub(crate) use log::{Log, LogMirror, LogStanding, MirrorConsumer, STATES};
 
 /// One row: a value of `kind` in the file.

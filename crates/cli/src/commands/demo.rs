@@ -154,7 +154,12 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
         let (_, status) = tokio::sync::watch::channel(Ok(relay.status()));
         admin::spawn(&mut tasks, listener, &config.admin, metrics.clone(), status, over.clone());
     }
-    let watched = admin::Watched { store: opened.store.clone(), status: relay.status(), log: None };
+    let watched = admin::Watched {
+        store: opened.store.clone(),
+        status: relay.status(),
+        log: None,
+        rows: None,
+    };
     tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));
     greet(own, admin_address, folder, temporary, output)?;
     if let Some(bus) = bus.as_ref().filter(|_| !output.json) {

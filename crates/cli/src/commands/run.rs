@@ -100,6 +100,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
         store: opened.store.clone(),
         status: relay.status(),
         log: opened.log.clone(),
+        rows: opened.rows.clone(),
     };
     tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));
     let names: Vec<_> = sinks.iter().map(|(sink, _)| sink.name.as_str()).collect();

@@ -123,8 +123,8 @@ async fn count(opened: &Opened, from: Ulid, to: Option<Ulid>, bar: &ProgressBar)
 }
 
 async fn count_table(opened: &Opened, (from, to): (Ulid, Ulid)) -> Result<Option<u64>> {
-    let Some(count_rows) = &opened.count_rows else { return Ok(None) };
-    count_rows(from.into(), to.into()).await.map(Some).source_context("count the table")
+    let Some(rows) = &opened.rows else { return Ok(None) };
+    rows.count_between(from.into(), to.into()).await.map(Some).source_context("count the table")
 }
 
 /// Reads the partition that is furthest behind first, which keeps all ahead of retention.

@@ -101,9 +101,14 @@ pub(crate) struct Advice {
 /// Asks the source for its advice.
 pub(crate) type Look = Box<dyn Fn() -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
 
-/// Counts the table's rows between two positions, without the source's reader.
-pub(crate) type CountRows =
-    Box<dyn Fn(Position, Position) -> BoxFuture<'static, Result<u64>> + Send + Sync>;
+/// Counts the table's rows without the source's reader.
+pub(crate) trait RowCounter: Send + Sync {
+    /// Counts the rows between two positions.
+    fn count_between(&self, after: Position, to: Position) -> BoxFuture<'_, Result<u64>>;
+
+    /// Estimates how many rows cannot be read until a person acts.
+    fn count_unaccounted(&self) -> BoxFuture<'_, Result<u64>>;
+}
 
 /// An open source and everything kept beside it.
 pub(crate) struct Opened {
@@ -120,7 +125,7 @@ pub(crate) struct Opened {
     /// The database's log, where the source is read from it.
     pub(crate) log: Option<Arc<dyn Log>>,
     /// Set if the store can count its table.
-    pub(crate) count_rows: Option<CountRows>,
+    pub(crate) rows: Option<Arc<dyn RowCounter>>,
     /// Beside what every source has in common.
     pub(super) look: Look,
 }
@@ -147,7 +152,7 @@ impl Opened {
             shown,
             schema_version,
             log: None,
-            count_rows: None,
+            rows: None,
             look: Box::new(move || advise(Arc::clone(&store)).boxed()),
         }
     }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use postrider_core::{PollInterval, Position, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_postgres::{
     PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
-use super::adapter::{AdapterOf, Advice, CountRows, Opened, Opening, SourceAdapter};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, RowCounter, SourceAdapter};
 use crate::output::escape;
 
 impl SourceAdapter for AdapterOf<PostgresConfig> {
@@ -40,19 +40,22 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
             let advise = move |store: Arc<PostgresStore>| async move {
                 collect_advice(&store, store.adopted_warnings().await?, payload).await
             };
-            let count_rows = Some(build_row_counter(store.clone()));
+            let rows = Some(Arc::new(store.clone()) as _);
             let opened =
                 Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise);
-            Ok(Opened { count_rows, ..opened })
+            Ok(Opened { rows, ..opened })
         })
     }
 }
 
-pub(super) fn build_row_counter(store: PostgresStore) -> CountRows {
-    Box::new(move |after: Position, to: Position| {
-        let store = store.clone();
-        async move { store.count_rows(&after, &to).await }.boxed()
-    })
+impl RowCounter for PostgresStore {
+    fn count_between(&self, after: Position, to: Position) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move { self.count_rows(&after, &to).await })
+    }
+
+    fn count_unaccounted(&self) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(self.count_unaccounted_rows())
+    }
 }
 
 pub(super) fn describe_outbox(kind: &str, section: &Section) -> String {

@@ -18,9 +18,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use super::adapter::{AdapterOf, Opened, Opening, SourceAdapter};
 use super::log::{Log, LogConsumer, LogMirror, LogStanding, MirrorConsumer};
-use super::postgres_feed::{
-    build_row_counter, collect_advice, describe_outbox, read_given_payload,
-};
+use super::postgres_feed::{collect_advice, describe_outbox, read_given_payload};
 
 /// How long it is watched, at least, how fast the log grows. What was seen is good for as long.
 const WATCHED: Duration = Duration::from_secs(1);
@@ -105,7 +103,7 @@ async fn open(section: &Section, schema: SchemaOnOpen, shown: String) -> Result<
     let config = WalSource::read(section);
     let store = PostgresStore::open(config.database.on_open(schema)).await?;
     let payload = read_given_payload(section);
-    let count_rows = config.log.messages.is_none().then(|| build_row_counter(store.clone()));
+    let rows = config.log.messages.is_none().then(|| Arc::new(store.clone()) as _);
     let wal = PostgresWal::new(store.clone(), config.log)?;
     if schema == SchemaOnOpen::Migrate {
         wal.prepare().await?;
@@ -119,7 +117,7 @@ async fn open(section: &Section, schema: SchemaOnOpen, shown: String) -> Result<
         shown,
         schema_version: postrider_store_postgres::SCHEMA_VERSION,
         log: Some(log),
-        count_rows,
+        rows,
         look: Box::new(move || {
             let watch = Arc::clone(&watch);
             async move {

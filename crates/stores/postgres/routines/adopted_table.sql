@@ -410,7 +410,7 @@ BEGIN
     FOR name IN SELECT p.oid::regprocedure::text FROM {schema}.own_routines() AS p
         WHERE p.name IN (SELECT release_table.outbox || '_' || x FROM unnest(ARRAY['tick',
                 'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check',
-                'payload', 'problem']) AS x)
+                'payload', 'problem', 'unaccounted']) AS x)
     LOOP
         EXECUTE 'DROP FUNCTION ' || name;
     END LOOP;

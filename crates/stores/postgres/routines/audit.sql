@@ -36,6 +36,23 @@ BEGIN
 END
 $body$;
 
+-- Counts the rows behind a tick that were written after it, and the rows above the sequence. Looks
+-- at 100,000 rows of each kind at most.
+CREATE OR REPLACE FUNCTION {schema}.count_misnumbered(
+    outbox text, head bigint, drawn bigint, own xid8
+) RETURNS bigint LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    n     pg_catalog.record := {schema}.find_numbering(outbox);
+    total bigint;
+BEGIN
+    EXECUTE format('SELECT count(*) FROM ((SELECT %3$I.is_newer_version(o.xmin, $3) FROM %1$s AS o'
+        ' WHERE o.%2$s <= least($1, $2) ORDER BY o.%2$s DESC LIMIT $4) UNION ALL (SELECT true'
+        ' FROM %1$s AS o WHERE o.%2$s > greatest($1, $2) LIMIT $4)) AS r (counts) WHERE r.counts',
+        n.source, n.seq, {schema_text}) INTO total USING head, drawn, own, 100000;
+    RETURN total;
+END
+$body$;
+
 -- Returns the highest number in a range of an adopted table, and a hash of that row's id. Without
 -- a row it returns `least_seq`. Avoids the view, whose cast hides the index of an integer column.
 -- NULL if the number has no index: a scan would cost too much for each tick.

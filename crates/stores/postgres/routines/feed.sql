@@ -140,10 +140,13 @@ BEGIN
     -- Adopted tables check their name here.
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
     PERFORM {schema}.{outbox_audit}(p);
+    IF {schema}.is_log_only({outbox_text}) THEN
+        RETURN NULL;
+    END IF;
     -- The rows first, so that a writer in between raises no alarm.
     SELECT max(l.seq) INTO top FROM {schema}.{outbox} AS l;
     drawn := coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0);
-    IF top > drawn AND NOT {schema}.is_log_only({outbox_text}) THEN
+    IF top > drawn THEN
         RETURN format('outbox "%s" has rows up to number %s, but its sequence is at %s, and the'
             ' feed reads no further; ', {outbox_text}, top, drawn)
             || CASE WHEN ({schema}.find_numbering({outbox_text})).xid IS NULL
@@ -154,6 +157,34 @@ BEGIN
     RETURN NULL;
 EXCEPTION WHEN SQLSTATE 'PR006' OR SQLSTATE 'PR010' THEN
     RETURN SQLERRM;
+END
+$body$;
+
+-- Estimates how many rows cannot be read until a person acts; 0 while no check finds anything.
+-- Hidden rows are counted by the sequence, and those of a swapped table by the server's statistics:
+-- reading that table could run a stranger's code.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_unaccounted}() RETURNS bigint
+LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    p     {schema}.{outbox_tick}%ROWTYPE;
+    drawn bigint;
+BEGIN
+    BEGIN
+        -- Adopted tables check their name here.
+    EXCEPTION WHEN SQLSTATE 'PR010' THEN
+        RETURN (SELECT coalesce(pg_stat_get_live_tuples(to_regclass(a.source)), 0)
+            FROM {schema}.adopted AS a WHERE a.outbox = {outbox_text});
+    END;
+    SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
+    drawn := coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0);
+    BEGIN
+        -- Adopted tables check row security here.
+    EXCEPTION WHEN SQLSTATE 'PR010' THEN
+        RETURN CASE WHEN {schema}.is_log_only({outbox_text}) THEN 0
+            ELSE greatest(drawn - p.seq_hi, 0) END;
+    END;
+    RETURN CASE WHEN {schema}.{outbox_problem}() IS NULL THEN 0
+        ELSE {schema}.count_misnumbered({outbox_text}, p.seq_hi, drawn, p.own) END;
 END
 $body$;
 

@@ -59,7 +59,7 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
         WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing', '_check',
             '_payload', '_problem']
         WHEN 'relay' THEN ARRAY['_passed', '_forgettable', '_leaf', '_occupied', '_settled',
-            '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable']
+            '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable', '_unaccounted']
         ELSE '{}' END
 $body$;
 

@@ -1,6 +1,7 @@
 //! Counts the outbox's rows without the feed's reader, so that the two can be compared.
 //!
-//! What lives here: the count. What does not: the comparison, which `postrider verify` makes.
+//! What lives here: the full count, and that of rows which the feed cannot reach. What does not:
+//! the comparison, which `postrider verify` makes.
 //! Invariant: each statement is short and only reads, so it holds back no writer and no vacuum.
 
 use postrider_core::{Error, Position, Result};
@@ -35,7 +36,21 @@ const COUNT: &str = "WITH a AS MATERIALIZED (
 /// Names rows that the count would miss. Takes no lock that a writer would meet.
 const PROBLEM: &str = "SELECT {schema}.{outbox_problem}()";
 
+/// Takes no lock that a writer would meet.
+const UNACCOUNTED: &str = "SELECT {schema}.{outbox_unaccounted}()";
+
 impl PostgresStore {
+    /// Estimates how many rows cannot be read until a person acts: after a restarted sequence, a
+    /// swapped table or new row security. [`Self::warnings`] has the remedy. Returns 0 otherwise,
+    /// at the cost of a few index look-ups.
+    ///
+    /// # Errors
+    /// `Transient` when the database can't be reached.
+    pub async fn count_unaccounted_rows(&self) -> Result<u64> {
+        let rows = self.query("count unaccounted rows", UNACCOUNTED, &[]).await?;
+        Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
+    }
+
     /// Counts the table's rows that the feed has passed after `after` and up to `to`, in all
     /// partitions and in whole ticks. A reader of that range that got fewer has missed rows.
     ///

@@ -21,6 +21,7 @@ on_both_versions! {
 const TICK: &str = "SELECT postrider.tick('ob', 0)";
 const READ: &str = "SELECT count(id) FROM postrider.ob_read(0, 0, 1000, 1000000)";
 const PROBLEM: &str = "SELECT coalesce(postrider.ob_problem(), '')";
+const UNACCOUNTED: &str = "SELECT postrider.ob_unaccounted()";
 const RELEASE: &str = "SELECT postrider.release_table('ob')";
 /// The rows differ only in their numbers, which is the hardest case.
 const TABLE: &str = "DROP TABLE IF EXISTS ob, old; CREATE TABLE ob (id serial PRIMARY KEY,
@@ -54,13 +55,16 @@ async fn numbers_that_are_drawn_again_stop_the_feed_until_it_is_mended(version: 
     for add_columns in [true, false] {
         let adopt = adopt(add_columns);
         run(&client, &[TABLE, &insert(13), &adopt, TICK]).await;
-        for rows in [40, 100] {
+        for (rows, behind_the_head) in [(40, 13), (100, 40)] {
             run(&client, &["TRUNCATE ob RESTART IDENTITY", &insert(rows)]).await;
             let remedy = expect_alarm(&client, "PR006", "were set back").await;
+            let unaccounted: i64 = one(&client, UNACCOUNTED).await;
+            assert!((behind_the_head..=rows.into()).contains(&unaccounted), "{unaccounted}");
             assert_eq!(refusal(&client, "SELECT postrider.ob_empty(0)").await.0, "PR006");
             let remedy = if add_columns { remedy } else { format!("{RELEASE}; {adopt}") };
             run(&client, &[&remedy, TICK]).await;
             assert_eq!(one::<i64>(&client, READ).await, i64::from(rows));
+            assert_eq!(one::<i64>(&client, UNACCOUNTED).await, 0);
         }
         run(&client, &[RELEASE]).await;
     }
@@ -93,6 +97,7 @@ async fn ordinary_changes_raise_no_alarm(version: Version) {
         ] {
             run(&client, &[change, &insert(2)]).await;
             assert_eq!(one::<String>(&client, PROBLEM).await, "", "{change}");
+            assert_eq!(one::<i64>(&client, UNACCOUNTED).await, 0, "{change}");
             run(&client, &[TICK]).await;
         }
         run(&client, &["ALTER TABLE ob RENAME TO old", TICK, RELEASE]).await;
@@ -109,6 +114,8 @@ async fn a_swapped_table_stops_the_feed_and_loses_nothing(version: Version) {
         let adopt = adopt(add_columns);
         run(&client, &[TABLE, &adopt, &insert(3), TICK, &insert(2), swap, &insert(4)]).await;
         let remedy = expect_alarm(&client, "PR010", "still reads public.old").await;
+        run(&client, &["SELECT pg_stat_force_next_flush()"]).await;
+        assert_eq!(one::<i64>(&client, UNACCOUNTED).await, 4);
         assert!(refusal(&client, &remedy).await.1.contains("has 2 undelivered rows"));
         run(&client, &[copy, "DELETE FROM old WHERE id = 1"]).await;
         assert!(refusal(&client, &remedy).await.1.contains("the feed would skip"));
@@ -165,6 +172,7 @@ async fn rows_above_the_sequence_are_reported(version: Version) {
         run(&client, &[TABLE, &adopt(add_columns), &above, &insert(1), TICK]).await;
         let problem: String = one(&client, PROBLEM).await;
         assert!(problem.contains("up to number 500"), "{problem}");
+        assert_eq!(one::<i64>(&client, UNACCOUNTED).await, 1);
         run(&client, &[problem.rsplit_once(" run ").expect("a remedy").1, TICK]).await;
         assert_eq!(one::<i64>(&client, READ).await, 2);
         run(&client, &[RELEASE]).await;
