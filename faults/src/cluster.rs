@@ -11,7 +11,6 @@ mod slot;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -21,9 +20,8 @@ use anyhow::{Context, Result};
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 use postrider_servers::proxy::{Direction, Proxy};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use crate::disk::fill;
+use crate::disk::Disk;
 use crate::schedule::{PostgresPlan, Schedule, ServerEnd, Side, WireFault};
 use crate::watch::Watch;
 use address::USER;
@@ -43,7 +41,6 @@ const SETTINGS: [&str; 2] =
 const WAL_SETTINGS: [&str; 1] = ["wal_sender_timeout = 4s"];
 /// An idle server takes about 80 MB of it.
 const SMALL_DISK: &std::ffi::CStr = c"size=200m";
-const FILLER: &str = "filler";
 /// Room for all sessions of a schedule, and a fresh try a second after the server was away.
 const POOLER_SETTINGS: [&str; 2] = ["default_pool_size = 30", "server_login_retry = 1"];
 
@@ -90,18 +87,18 @@ fn template(plan: PostgresPlan) -> Result<Server> {
 }
 
 /// Moves a server's data to a disk of its own that can be filled.
-fn onto_small_disk(server: &Server) -> Result<()> {
+fn onto_small_disk(server: &Server) -> Result<Disk> {
     server.stop(Shutdown::Fast).context("stop a server")?;
     let data = server.data();
     let before = data.with_file_name("data-before");
     std::fs::rename(&data, &before).context("move the data")?;
     std::fs::create_dir(&data).context("make the disk's folder")?;
-    mount("tmpfs", &data, "tmpfs", MountFlags::empty(), SMALL_DISK)
-        .context("mount a small disk: run in a mount namespace of one's own")?;
+    let disk = Disk::mount(&data, SMALL_DISK)?;
     let moved = Command::new("cp").arg("-a").arg(before.join(".")).arg(&data).status();
     anyhow::ensure!(moved.context("start cp")?.success(), "the data could not be moved");
     std::fs::remove_dir_all(before).context("remove the data's old place")?;
-    server.start().context("start the server on the small disk")
+    server.start().context("start the server on the small disk")?;
+    Ok(disk)
 }
 
 type Job = JoinHandle<Result<()>>;
@@ -117,8 +114,8 @@ pub struct Cluster {
     restart: Option<Job>,
     jobs: Vec<Job>,
     copy: Option<JoinHandle<Result<Server>>>,
-    /// Where a disk is mounted that must go before the server's folder does.
-    disk: Option<PathBuf>,
+    /// It must go before the server's folder does.
+    disk: Option<Disk>,
 }
 
 fn address(server: &Server) -> SocketAddr {
@@ -133,10 +130,7 @@ impl Cluster {
     pub fn start(schedule: &Schedule, templates: &Templates) -> Result<Self> {
         let plan = schedule.postgres.context("a schedule on PostgreSQL plans its server")?;
         let server = templates.copy(plan)?;
-        let disk = plan.small_disk.then(|| server.data());
-        if plan.small_disk {
-            onto_small_disk(&server)?;
-        }
+        let disk = plan.small_disk.then(|| onto_small_disk(&server)).transpose()?;
         let bouncer = match plan.pooler {
             true => Some(
                 PgBouncer::start(&server.url(USER, DATABASE), &POOLER_SETTINGS)
@@ -285,7 +279,7 @@ impl Cluster {
     /// When it has none of its own.
     pub fn fill_disk(&self) -> Result<()> {
         let disk = self.disk.as_ref().context("this schedule's server has no small disk")?;
-        fill(&disk.join(FILLER))
+        disk.fill()
     }
 
     /// Makes room again, and lets whoever minds servers look after this one.
@@ -294,7 +288,7 @@ impl Cluster {
     /// When the disk was not filled.
     pub fn free_disk(&mut self) -> Result<()> {
         let disk = self.disk.as_ref().context("this schedule's server has no small disk")?;
-        std::fs::remove_file(disk.join(FILLER)).context("free the disk")?;
+        disk.free()?;
         let server = self.server();
         self.jobs.push(std::thread::spawn(move || {
             let until = Instant::now() + PATIENCE;
@@ -388,10 +382,8 @@ impl Drop for Cluster {
             let _ = joined(job);
         }
         let _ = self.copy.take().map(joined);
-        if let Some(disk) = &self.disk {
+        if let Some(_disk) = self.disk.take() {
             let _ = self.server.stop(Shutdown::Immediate);
-            // What can't be unmounted goes with this process's mount namespace.
-            let _ = unmount(disk, UnmountFlags::DETACH);
         }
     }
 }

@@ -230,7 +230,10 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<ExitCode> {
     match cli.command {
-        Some(Command::Field(plan)) => field::run(&plan, &binary(plan.postrider.clone())?),
+        Some(Command::Field(plan)) => {
+            enter_namespace()?;
+            field::run(&plan, &binary(plan.postrider.clone())?)
+        }
         Some(Command::Writer { database, length_ms, largest, name, seed, index }) => {
             let length = Duration::from_millis(length_ms);
             let task = writer::sqlite::Task { database: &database, name: &name, length, largest };
@@ -338,10 +341,7 @@ fn schedules(args: &Schedules) -> Result<ExitCode> {
     let counted = args.events.is_none() || args.source == SourceKind::PostgresWal;
     ensure!(counted, "--events is for --source postgres-wal, not {}", args.source);
     let binary = binary(args.postrider.clone())?;
-    if std::env::var_os(IN_NAMESPACE).is_none() {
-        return Err(again_in_a_namespace());
-    }
-    private_shared_memory()?;
+    enter_namespace()?;
     let mut code = ExitCode::SUCCESS;
     for (source, sink, indices) in runs(args) {
         let (seed, events, jobs, json) = (args.seed, args.events, args.jobs, args.json);
@@ -353,7 +353,8 @@ fn schedules(args: &Schedules) -> Result<ExitCode> {
     }
     if args.smoke {
         let met = outages(&BROKERS, SMOKE_OUTAGE, SMOKE_BACKLOG, false, false, &binary)?;
-        code = if met == ExitCode::SUCCESS { code } else { met };
+        let all = [met, field::run_smoke(&binary)?];
+        code = all.into_iter().find(|one| *one != ExitCode::SUCCESS).unwrap_or(code);
     }
     Ok(code)
 }
@@ -393,6 +394,14 @@ fn smoke() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
     let brokers = BROKERS.map(|sink| (SourceKind::Sqlite, sink, SMOKE_OF_BROKERS.to_vec()));
     let cosmos = (SourceKind::Cosmos, SinkKind::Servicebus, SMOKE_OF_COSMOS.to_vec());
     usual.chain(brokers).chain([cosmos]).collect()
+}
+
+/// Returns in a process that has a mount namespace of its own.
+fn enter_namespace() -> Result<()> {
+    if std::env::var_os(IN_NAMESPACE).is_none() {
+        return Err(again_in_a_namespace());
+    }
+    private_shared_memory()
 }
 
 /// Shared memory of our own: a process that sees a moved clock leaves a piece of it behind when it

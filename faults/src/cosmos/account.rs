@@ -28,8 +28,8 @@ use crate::schedule::generator;
 use crate::verdict::Accounts;
 use crate::world::{Committed, SINK};
 
-pub(super) const DATABASE: &str = "shop";
-pub(super) const CONTAINER: &str = "orders";
+pub(crate) const DATABASE: &str = "shop";
+pub(crate) const CONTAINER: &str = "orders";
 pub(super) const LEASES: &str = "leases";
 /// The topic of events whose documents name none.
 const TOPIC: &str = "events";
@@ -39,15 +39,15 @@ pub(super) const OUT_OF_ORDER: &str = "not in the order of their numbers";
 const AGAIN: Duration = Duration::from_millis(15);
 
 /// An emulated account with its two containers.
-pub(super) struct Account {
-    pub(super) emulator: Cosmos,
+pub(crate) struct Account {
+    pub(crate) emulator: Cosmos,
     store: CosmosStore,
     runtime: Runtime,
 }
 
 impl Account {
     /// With two regions, if one is to go.
-    pub(super) fn start(ranges: u32, regions: &[&str]) -> Result<Self> {
+    pub(crate) fn start(ranges: u32, regions: &[&str]) -> Result<Self> {
         let arguments: Vec<&str> = regions.iter().flat_map(|name| ["--region", *name]).collect();
         let emulator = Cosmos::start_with(&arguments).context("start the Cosmos DB emulator")?;
         emulator.create_container(DATABASE, CONTAINER, ranges).context("make a container")?;
@@ -95,6 +95,15 @@ impl Account {
             }
             Ok(ids)
         })
+    }
+
+    /// Saves `count` events after number `last` of a key, and returns what must arrive.
+    pub(crate) fn append(&self, key: &str, last: u64, count: u64) -> Result<Vec<Delivered>> {
+        let batch = documents(key, last, count, &mut generator(1, last, key));
+        let container = self.store.container();
+        let is_saved = self.runtime.block_on(is_written(&container, key, &batch, last + count))?;
+        ensure!(is_saved, "the account did not take the events of {key}");
+        batch[1..].iter().map(|event| to_message(key, event)).collect()
     }
 
     /// Splits a range or merges two, which takes `locked`; the ranges in their place.
@@ -243,19 +252,23 @@ fn truth(documents: &[Value]) -> Result<(Vec<Committed>, i64, i64)> {
         alone += events.range(last + 1..).count() as i64;
         lacking += (1..=last).filter(|seq| !events.contains_key(seq)).count() as i64;
         for event in events.into_values() {
-            let id: Uuid = event["id"].as_str().context("an event has an id")?.parse()?;
             let place = committed.len() as u128 + 1;
-            let message = Delivered {
-                id: EventId::from_uuid(id),
-                key: key.to_owned(),
-                topic: TOPIC.to_owned(),
-                event_type: "OrderChanged".to_owned(),
-                content_type: "application/json".to_owned(),
-                headers: Vec::new(),
-                payload: event["data"].to_string().into_bytes(),
-            };
+            let message = to_message(key, event)?;
             committed.push(Committed { message, partition: String::new(), place });
         }
     }
     Ok((committed, alone, lacking))
+}
+
+fn to_message(key: &str, event: &Value) -> Result<Delivered> {
+    let id: Uuid = event["id"].as_str().context("an event has an id")?.parse()?;
+    Ok(Delivered {
+        id: EventId::from_uuid(id),
+        key: key.to_owned(),
+        topic: TOPIC.to_owned(),
+        event_type: "OrderChanged".to_owned(),
+        content_type: "application/json".to_owned(),
+        headers: Vec::new(),
+        payload: event["data"].to_string().into_bytes(),
+    })
 }

@@ -7,7 +7,7 @@
 //! Invariant: the account is Microsoft's own emulator, the bus's messages are received by their own
 //! SDK; the bus drops repetitions, so that no event at all may arrive twice.
 
-mod account;
+pub(crate) mod account;
 mod plan;
 mod takeover;
 

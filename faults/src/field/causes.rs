@@ -3,8 +3,10 @@
 //! What lives here: the table. What does not: applying a step (`site.rs`).
 //! Invariant: no cause destroys a committed event, so every event must arrive.
 
-use self::Step::{Heal, Password, Refuse, ReplaceFile, Restart, Sql, Trust};
-use crate::schedule::SourceKind::{self, PostgresFeed, PostgresWal, Sqlite};
+use self::Step::{
+    Answer, FillDisk, FreeDisk, Heal, Password, Refuse, ReplaceFile, Restart, Sql, Trust,
+};
+use crate::schedule::SourceKind::{self, Cosmos, PostgresFeed, PostgresWal, Sqlite};
 
 /// One action of an operator.
 #[derive(Clone, Copy, PartialEq)]
@@ -14,15 +16,22 @@ pub(super) enum Step {
     /// Writes this password into the relay's URL file.
     Password(&'static str),
     /// Writes the right or a wrong certificate into the relay's `ca_file`.
-    Trust { is_right: bool },
+    Trust {
+        is_right: bool,
+    },
     /// The receiver answers every request with one of these statuses.
     Refuse(&'static [u16]),
-    /// The receiver confirms again.
+    /// The account gives this answer, as JSON, to all of the relay's requests.
+    Answer(&'static str),
+    /// The receiver and the account work again.
     Heal,
     /// Starts a new relay, then stops the old one with SIGTERM.
     Restart,
     /// Moves a copy of the SQLite file into its place.
     ReplaceFile,
+    /// Fills the disk of the SQLite file. The application cannot append either.
+    FillDisk,
+    FreeDisk,
 }
 
 pub(super) struct Cause {
@@ -35,16 +44,23 @@ pub(super) struct Cause {
 }
 
 impl Cause {
+    pub(super) fn fills_disk(&self) -> bool {
+        self.fault.contains(&FillDisk)
+    }
+
     /// Returns whether the fault can keep a checkpoint from being saved.
     pub(super) fn can_repeat_events(&self) -> bool {
         !self.fault.iter().all(|step| matches!(step, Refuse(_) | Restart))
     }
 }
 
-const ALL: &[SourceKind] = &[Sqlite, PostgresFeed, PostgresWal];
+const ALL: &[SourceKind] = &[Sqlite, PostgresFeed, PostgresWal, Cosmos];
 const POSTGRES: &[SourceKind] = &[PostgresFeed, PostgresWal];
 const DISCONNECT: Step =
-    Sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'courier'");
+    Sql("SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_activity WHERE usename = 'courier'");
+const NO_REPLICATION: Step = Sql("ALTER ROLE courier NOREPLICATION");
+const REPLICATION: Step = Sql("ALTER ROLE courier REPLICATION");
+const DROP_SLOT: Step = Sql("SELECT pg_drop_replication_slot('postrider_outbox')");
 const PUBLISH: Step = Sql("ALTER PUBLICATION postrider_outbox SET TABLE ONLY postrider.outbox");
 pub(super) const ADOPT: &str = "SELECT postrider.adopt_table('events', add_columns => true)";
 
@@ -69,6 +85,34 @@ pub(super) const CAUSES: &[Cause] = &[
         is_adopted: false,
         fault: &[ReplaceFile],
         repair: &[],
+    },
+    Cause {
+        name: "full-disk",
+        sources: &[Sqlite],
+        is_adopted: false,
+        fault: &[Sql("PRAGMA wal_checkpoint(TRUNCATE)"), FillDisk],
+        repair: &[FreeDisk],
+    },
+    Cause {
+        name: "key",
+        sources: &[Cosmos],
+        is_adopted: false,
+        fault: &[Answer(r#"{"status": 401}"#)],
+        repair: &[Heal],
+    },
+    Cause {
+        name: "rights",
+        sources: &[Cosmos],
+        is_adopted: false,
+        fault: &[Answer(r#"{"status": 403, "subStatus": 5301}"#)],
+        repair: &[Heal],
+    },
+    Cause {
+        name: "time-outs",
+        sources: &[Cosmos],
+        is_adopted: false,
+        fault: &[Answer(r#"{"status": 408}"#)],
+        repair: &[Heal],
     },
     Cause {
         name: "password",
@@ -97,6 +141,31 @@ pub(super) const CAUSES: &[Cause] = &[
         is_adopted: false,
         fault: &[Sql("SELECT postrider.revoke_relay('courier')")],
         repair: &[Sql("SELECT postrider.grant_relay('courier')")],
+    },
+    Cause {
+        name: "connect",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[Sql("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC"), DISCONNECT],
+        repair: &[Sql("GRANT CONNECT ON DATABASE postgres TO courier")],
+    },
+    // What managed services do when the disk is nearly full.
+    Cause {
+        name: "read-only",
+        sources: POSTGRES,
+        is_adopted: false,
+        fault: &[Sql("ALTER ROLE courier SET default_transaction_read_only = on"), DISCONNECT],
+        repair: &[Sql("ALTER ROLE courier RESET ALL")],
+    },
+    // The next row gets an unmapped value that the server cannot turn into text.
+    Cause {
+        name: "huge-value",
+        sources: POSTGRES,
+        is_adopted: true,
+        fault: &[Sql("CREATE SEQUENCE rows; ALTER TABLE events ADD attachment bytea,
+            ALTER attachment SET DEFAULT convert_to(repeat(repeat('x', 1000),
+                CASE nextval('rows') WHEN 1 THEN 540000 ELSE 0 END), 'UTF8')")],
+        repair: &[],
     },
     Cause {
         name: "role-settings",
@@ -156,8 +225,34 @@ pub(super) const CAUSES: &[Cause] = &[
         name: "replication",
         sources: &[PostgresWal],
         is_adopted: false,
-        fault: &[Sql("ALTER ROLE courier NOREPLICATION"), DISCONNECT],
-        repair: &[Sql("ALTER ROLE courier REPLICATION")],
+        fault: &[NO_REPLICATION, DISCONNECT],
+        repair: &[REPLICATION],
+    },
+    Cause {
+        name: "foreign-slot",
+        sources: &[PostgresWal],
+        is_adopted: false,
+        fault: &[
+            NO_REPLICATION,
+            DISCONNECT,
+            DROP_SLOT,
+            Sql("SELECT pg_create_physical_replication_slot('postrider_outbox')"),
+            REPLICATION,
+        ],
+        repair: &[DROP_SLOT],
+    },
+    Cause {
+        name: "waiting-slot",
+        sources: &[PostgresWal],
+        is_adopted: false,
+        fault: &[
+            Sql("BEGIN; CREATE TABLE unrelated (); PREPARE TRANSACTION 'forgotten'"),
+            NO_REPLICATION,
+            DISCONNECT,
+            DROP_SLOT,
+            REPLICATION,
+        ],
+        repair: &[Sql("ROLLBACK PREPARED 'forgotten'")],
     },
     Cause {
         name: "publication",

@@ -30,7 +30,7 @@ const MAX_READY_LIES: Duration = Duration::from_secs(30);
 /// Which schedules to play.
 #[derive(clap::Args)]
 pub struct Plan {
-    /// Where the events come from; not cosmos
+    /// Where the events come from
     #[arg(long, value_enum, default_value_t = SourceKind::Sqlite)]
     source: SourceKind,
     /// Only this cause; all in turn when left out
@@ -97,6 +97,38 @@ pub fn run(plan: &Plan, binary: &Path) -> Result<ExitCode> {
         }
     });
     print_sums(plan, results.try_iter().collect())
+}
+
+/// Plays one short schedule of each source.
+///
+/// # Errors
+/// If a cause is unknown.
+pub fn run_smoke(binary: &Path) -> Result<ExitCode> {
+    let mut code = ExitCode::SUCCESS;
+    for (source, cause) in [
+        (SourceKind::Sqlite, "full-disk"),
+        (SourceKind::PostgresFeed, "password"),
+        (SourceKind::PostgresWal, "waiting-slot"),
+        (SourceKind::Cosmos, "key"),
+    ] {
+        let cause = Some(cause.to_owned());
+        let (schedules, postrider) = (None, None);
+        let plan = Plan {
+            source,
+            cause,
+            schedules,
+            seed: 1,
+            from: 0,
+            seconds: 0,
+            events: 64,
+            jobs: 1,
+            postrider,
+        };
+        if run(&plan, binary)? != ExitCode::SUCCESS {
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
 }
 
 /// Keeps the folder with the relays' logs unless the schedule passes.

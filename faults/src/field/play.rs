@@ -65,7 +65,9 @@ pub(super) fn play(
 
     cause.fault.iter().try_for_each(|step| timeline.site.apply(*step, rng))?;
     for _ in 0..BATCHES {
-        timeline.append(batch)?;
+        if !cause.fills_disk() {
+            timeline.append(batch)?;
+        }
         // So that repairs fall into different phases of the relay's backoff.
         let jitter = Duration::from_millis(rng.random_range(0..1_000));
         timeline.watch(length / BATCHES + jitter, |_| false)?;

@@ -24,6 +24,8 @@ use uuid::Uuid;
 
 use super::causes::{ADOPT, Cause, Step};
 use crate::answer::{Answers, CALM};
+use crate::cosmos::account::{Account, CONTAINER, DATABASE};
+use crate::disk::Disk;
 use crate::receiver::Receiver;
 use crate::relays::{Relay, build_command};
 use crate::request::RELAY_HEADER;
@@ -34,6 +36,10 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(90);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Enough to reach each of the eight partitions.
 const KEYS: usize = 32;
+/// Ranges of a container, and the events of one of its batches, which holds 100 documents.
+const RANGES: u32 = 4;
+const BATCH_EVENTS: usize = 50;
+const SQLITE_FILE: &str = "disk/app.db";
 const TIMEOUTS_MS: RangeInclusive<u32> = 50..=5_000;
 const SIGNING_KEY: &str = "whsec_AAECAwQFBgcICQoLDA0ODxAREhMUFRYX";
 const HBA: &str = "host all courier all scram-sha-256\nhost all all all trust\n";
@@ -47,6 +53,8 @@ pub(super) struct Site {
     relay: Option<(Relay, SocketAddr)>,
     pub receiver: Receiver,
     server: Option<Server>,
+    account: Option<Account>,
+    disk: Option<Disk>,
     source: SourceKind,
     outbox: &'static str,
     binary: PathBuf,
@@ -67,10 +75,17 @@ impl Site {
         let options =
             if needs_tls { Options::new(Version::V15).tls() } else { Options::new(Version::V18) };
         let options = options.setting("synchronous_commit = on");
+        let is_postgres = matches!(source, SourceKind::PostgresFeed | SourceKind::PostgresWal);
+        let disk = folder.join("disk");
+        fs::create_dir(&disk).context("make a folder")?;
         let mut site = Self {
             relay: None,
             receiver: Receiver::start(verifier, Answers::new(CALM, generator(0, 0, "calm")))?,
-            server: (source != SourceKind::Sqlite).then(|| options.launch()).transpose()?,
+            server: is_postgres.then(|| options.launch()).transpose()?,
+            account: (source == SourceKind::Cosmos)
+                .then(|| Account::start(RANGES, &[]))
+                .transpose()?,
+            disk: cause.fills_disk().then(|| Disk::mount(&disk, c"size=48m")).transpose()?,
             source,
             outbox: "outbox",
             binary: binary.to_owned(),
@@ -108,14 +123,28 @@ impl Site {
                 let index: usize = rng.random_range(0..statuses.len());
                 self.receiver.refuse_all(statuses[index]);
             }
-            Step::Heal => self.receiver.heal(),
+            Step::Answer(answer) => {
+                let account = self.account.as_ref().context("only Cosmos DB has an account")?;
+                // The application only sends batches to its own container.
+                for requests in [r#""path": "/leases""#, r#""operation": "changeFeed""#] {
+                    let fault = format!(r#"{{{requests}, "count": 1000000, "answer": {answer}}}"#);
+                    account.emulator.fault(&fault)?;
+                }
+            }
+            Step::Heal => {
+                self.receiver.heal();
+                self.account.iter().try_for_each(|account| account.emulator.clear_faults())?;
+            }
+            Step::FillDisk => self.disk.as_ref().context("no small disk")?.fill()?,
+            Step::FreeDisk => self.disk.as_ref().context("no small disk")?.free()?,
             Step::Restart => self.restart()?,
             Step::ReplaceFile => {
                 let copy = self.folder.join("copy.db");
                 self.run_sql(&format!("VACUUM INTO '{}'", copy.display()))?;
-                fs::rename(copy, self.folder.join("app.db"))?;
-                fs::remove_file(self.folder.join("app.db-wal"))?;
-                fs::remove_file(self.folder.join("app.db-shm"))?;
+                let file = self.folder.join(SQLITE_FILE);
+                fs::rename(copy, &file)?;
+                fs::remove_file(file.with_extension("db-wal"))?;
+                fs::remove_file(file.with_extension("db-shm"))?;
             }
         }
         Ok(())
@@ -123,8 +152,18 @@ impl Site {
 
     /// Commits the events with these numbers, and returns what must arrive.
     pub(super) fn append(&self, numbers: Range<usize>) -> Result<Vec<Delivered>> {
-        let mut sql = "BEGIN;".to_owned();
         let mut messages = Vec::new();
+        if let Some(account) = &self.account {
+            for key in 0..KEYS {
+                let own: Vec<usize> = numbers.clone().filter(|n| n % KEYS == key).collect();
+                for batch in own.chunks(BATCH_EVENTS) {
+                    let (last, count) = ((batch[0] / KEYS) as u64, batch.len() as u64);
+                    messages.extend(account.append(&format!("key-{key}"), last, count)?);
+                }
+            }
+            return Ok(messages);
+        }
+        let mut sql = "BEGIN;".to_owned();
         for number in numbers {
             let id = Uuid::from_u128(number as u128 + 1);
             let key = format!("key-{}", number % KEYS);
@@ -204,15 +243,19 @@ impl Site {
             server.psql("postgres", sql)?;
             return Ok(());
         }
-        let connection = Connection::open(self.folder.join("app.db"))?;
+        let connection = Connection::open(self.folder.join(SQLITE_FILE))?;
         connection.busy_timeout(PATIENCE)?;
         connection.execute_batch(sql).context("write to SQLite")
     }
 
     fn write_config(&self, number: usize, admin: &str) -> Result<PathBuf> {
-        let keys = match self.server {
-            Some(_) => format!("url = 'file:url'\noutbox = '{}'", self.outbox),
-            None => "url = 'app.db'".to_owned(),
+        let keys = match (&self.server, &self.account) {
+            (Some(_), _) => format!("url = 'file:url'\noutbox = '{}'", self.outbox),
+            (_, Some(account)) => format!(
+                "url = '{}'\ndatabase = '{DATABASE}'\ncontainer = '{CONTAINER}'",
+                account.emulator.connection_string()
+            ),
+            _ => format!("url = '{SQLITE_FILE}'"),
         };
         let text = format!(
             "[source]\nkind = '{}'\n{keys}\n[admin]\nlisten = '{admin}'\n\

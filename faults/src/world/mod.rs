@@ -17,11 +17,10 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
 use crate::cluster::Templates;
-use crate::disk::fill;
+use crate::disk::Disk;
 use crate::relays::RelaySource;
 use crate::schedule::{Schedule, SmallDisk, SourceKind};
 pub use history::{BESIDE, Committed, Covered, Past, Place, SINK, Takeover, WRITER_HEADER};
@@ -55,8 +54,8 @@ pub struct World {
     data: Data,
     source: SourceKind,
     consumers: &'static [&'static str],
+    disk: Option<Disk>,
     folder: TempDir,
-    disk: Option<PathBuf>,
     lines: PathBuf,
 }
 
@@ -77,11 +76,7 @@ impl World {
         }
         let text = serde_json::to_string_pretty(schedule).context("write the schedule")?;
         std::fs::write(folder.path().join("schedule.json"), text).context("write the schedule")?;
-        let mounted = schedule.small_disk.is_some();
-        if mounted {
-            mount("tmpfs", &disk, "tmpfs", MountFlags::empty(), SMALL_DISK)
-                .context("mount a small disk: run in a mount namespace of one's own")?;
-        }
+        let mounted = schedule.small_disk.map(|_| Disk::mount(&disk, SMALL_DISK)).transpose()?;
         let on_small = |kind| if schedule.small_disk == Some(kind) { &disk } else { &plain };
         let lines = on_small(SmallDisk::Lines).to_owned();
         let data = match schedule.source {
@@ -94,9 +89,8 @@ impl World {
                 Data::Postgres(Box::new(PostgresData::create(schedule, templates)?))
             }
         };
-        let disk = mounted.then_some(disk);
         let (source, consumers) = (schedule.source, consumers(schedule));
-        Ok(Self { data, source, consumers, folder, disk, lines })
+        Ok(Self { data, source, consumers, disk: mounted, folder, lines })
     }
 
     /// The names of the sinks, the first one first.
@@ -162,8 +156,7 @@ impl World {
         if let Data::Postgres(data) = &self.data {
             return data.cluster().fill_disk();
         }
-        let disk = self.disk.as_ref().context("this schedule has no small disk")?;
-        fill(&disk.join("filler"))
+        self.disk.as_ref().context("this schedule has no small disk")?.fill()
     }
 
     /// Makes room again.
@@ -174,8 +167,7 @@ impl World {
         if let Data::Postgres(data) = &self.data {
             return data.cluster().free_disk();
         }
-        let disk = self.disk.as_ref().context("this schedule has no small disk")?;
-        std::fs::remove_file(disk.join("filler")).context("free the disk")
+        self.disk.as_ref().context("this schedule has no small disk")?.free()
     }
 
     /// Numbers of all take-overs that are committed by now.
@@ -277,15 +269,16 @@ impl World {
     /// # Errors
     /// When copying fails.
     pub fn keep(mut self) -> Result<PathBuf> {
-        if let Some(disk) = self.disk.take() {
+        if let Some(_disk) = self.disk.take() {
             let kept = self.folder.path().join("disk-kept");
             std::fs::create_dir(&kept).context("keep the small disk")?;
-            for entry in std::fs::read_dir(&disk).context("keep the small disk")? {
+            for entry in
+                std::fs::read_dir(self.folder.path().join("disk")).context("keep the small disk")?
+            {
                 let entry = entry.context("keep the small disk")?;
                 std::fs::copy(entry.path(), kept.join(entry.file_name()))
                     .context("keep the small disk")?;
             }
-            detach(&disk);
         }
         if let Data::Postgres(data) = &self.data {
             data.keep(self.folder.path())?;
@@ -295,19 +288,6 @@ impl World {
     }
 }
 
-impl Drop for World {
-    fn drop(&mut self) {
-        if let Some(disk) = &self.disk {
-            detach(disk);
-        }
-    }
-}
-
 fn consumers(schedule: &Schedule) -> &'static [&'static str] {
     if schedule.beside { &[SINK, BESIDE] } else { &[SINK] }
-}
-
-fn detach(disk: &Path) {
-    // What can't be unmounted goes with this process's mount namespace.
-    let _ = unmount(disk, UnmountFlags::DETACH);
 }
