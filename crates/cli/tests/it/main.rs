@@ -17,6 +17,8 @@ mod demo_browser;
 mod escapes;
 mod feed;
 mod harness;
+#[cfg(feature = "postgres")]
+mod health;
 #[cfg(feature = "webhook")]
 #[cfg(feature = "kafka")]
 mod kafka;
