@@ -9,12 +9,15 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $b
         format('%I.%I', {schema_text}::text, outbox)))::oid
 $body$;
 
--- The last number that was drawn for such a row, or 0.
+-- The last number that was drawn for such a row, or 0. An adopted table's sequence is found through
+-- the table, because a stranger can take its name after a rename.
 CREATE OR REPLACE FUNCTION {schema}.log_numbers(outbox text) RETURNS bigint
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-    SELECT coalesce(pg_sequence_last_value(to_regclass(coalesce(
-        (SELECT a.sequence FROM {schema}.adopted AS a WHERE a.outbox = log_numbers.outbox),
-        format('%I.%I', {schema_text}::text, outbox || '_seq')))), 0)
+    SELECT coalesce(pg_sequence_last_value(CASE WHEN a.outbox IS NULL
+            THEN to_regclass(format('%I.%I', {schema_text}::text, $1 || '_seq'))
+            ELSE {schema}.sequence_of(({schema}.find_adopted($1)).source,
+                (parse_ident(a.number))[1]) END), 0)
+    FROM (SELECT) AS one LEFT JOIN {schema}.adopted AS a ON a.outbox = $1
 $body$;
 
 -- The columns of an adopted table that its view reads: their numbers, and the text that follows the

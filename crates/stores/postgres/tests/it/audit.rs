@@ -156,6 +156,7 @@ async fn a_sequence_that_takes_the_name_of_the_adopted_one_is_not_believed(versi
             run(&client, &[&change]).await;
             assert_eq!(refusal(&client, TICK).await.0, "PR010");
             assert!(one::<String>(&client, PROBLEM).await.contains("needs the sequence"));
+            assert_eq!(one::<i64>(&client, "SELECT postrider.log_numbers('ob')").await, 1);
         }
         let repair = format!("DROP SEQUENCE {name}; ALTER SEQUENCE former RENAME TO {name}");
         run(&client, &[&insert(2), &repair, TICK]).await;
