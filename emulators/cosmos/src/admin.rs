@@ -150,6 +150,10 @@ async fn done(
             store.force_session_not_available(&region, &database, &container, &key)?;
             json!({})
         }
+        ("POST", "key") => {
+            *locked(&service.key) = parsed::<String>(content)?.into();
+            json!({})
+        }
         ("POST", "faults") => {
             locked(&service.faults).add(parsed::<Fault>(content)?);
             json!({})

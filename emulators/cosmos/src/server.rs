@@ -79,7 +79,8 @@ impl Service {
         operation: Operation,
         content: &[u8],
     ) -> Outcome {
-        if let Some(why) = signature::refusal(request, &self.key) {
+        let key = locked(&self.key).clone();
+        if let Some(why) = signature::refusal(request, &key) {
             return Outcome::Answer(error(401, None, why));
         }
         let port = base.port().unwrap_or_default();

@@ -29,7 +29,7 @@ pub(crate) const COUNT: &str = "x-ms-item-count";
 /// The account, and what is to go wrong with it.
 pub(crate) struct Service {
     pub emulator: InMemoryEmulatorHttpClient,
-    pub key: Secret,
+    pub key: Mutex<Secret>,
     pub faults: Mutex<Faults>,
     pub counts: Mutex<Counts>,
     /// What became of ranges. Requests share it; a merge has it alone while it gives documents
@@ -58,7 +58,7 @@ pub(crate) enum Outcome {
 
 impl Service {
     pub(crate) fn new(emulator: InMemoryEmulatorHttpClient, key: &str) -> Self {
-        let key = Secret::new(key.to_owned());
+        let key = Mutex::new(Secret::new(key.to_owned()));
         Self {
             emulator,
             key,

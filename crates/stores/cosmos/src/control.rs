@@ -116,6 +116,7 @@ impl Control {
     /// A document, if it is there.
     pub(crate) async fn read<T: DeserializeOwned>(&self, id: &str) -> Result<Option<Kept<T>>> {
         let place = "read the lease container";
+        self.connection.follow_key().await;
         let read = sdk::read_item(&self.container(), &self.partition_key, id, None).await;
         match read {
             Ok(found) => {
@@ -171,6 +172,7 @@ impl Control {
         let mut found = Vec::new();
         let mut documents = self.documents(text, values).await?;
         let place = "query the lease container";
+        self.connection.follow_key().await;
         while let Some(document) = documents.try_next().await.map_err(failed(place))? {
             found.push(kept(document)?);
             if found.len() == most {
@@ -194,6 +196,7 @@ impl Control {
         let mut found = HashSet::new();
         let mut texts = self.documents(text, &of_kind(kind, values)).await?;
         let place = "query the lease container";
+        self.connection.follow_key().await;
         while let Some(text) = texts.try_next().await.map_err(failed(place))? {
             found.insert(parse_value(text)?);
             if found.len() == most {
@@ -223,6 +226,7 @@ impl Control {
         values: &[(&str, Value)],
     ) -> Result<azure_data_cosmos::feed::QueryItemIterator<Value>> {
         let place = "query the lease container";
+        self.connection.follow_key().await;
         let mut query = Query::from(text);
         for (name, value) in values {
             query = query.with_parameter(*name, value).map_err(failed(place))?;

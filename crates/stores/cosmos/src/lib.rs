@@ -109,7 +109,7 @@ impl CosmosStore {
             let health = Arc::default();
             let (containers, properties) = connect::open(&config, &health).await?;
             let connection =
-                Arc::new(connection::Connection::new(config.clone(), health, containers));
+                Arc::new(connection::Connection::new(config.clone(), health, containers)?);
             let kept = format!("{}/{}", config.database, config.container);
             let control = control::Control::new(Arc::clone(&connection), kept);
             let inner = Inner {

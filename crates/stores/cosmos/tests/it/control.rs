@@ -221,3 +221,26 @@ async fn accounts_that_would_break_the_fence_are_refused() {
     world.account.fault(r#"{"operation": "account", "answer": {"status": 403}}"#).expect("a fault");
     CosmosStore::open(config(&world.account)).await.expect("opened");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotated_key_is_used_without_a_restart() {
+    let world = World::new(1).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("url");
+    let url = world.account.connection_string();
+    std::fs::write(&file, url).expect("written");
+    let mut settings = config(&world.account);
+    settings.url = settings.url.with_file(&file);
+    let store = CosmosStore::open(settings).await.expect("the store opens");
+    let group = group("g");
+    world.account.ask("POST", "key", "\"c2Vjb25k\"").expect("another key");
+    let refused = store.leases(&group).await.expect_err("the old key");
+    assert!(refused.chain().contains("the key or token is refused"), "{}", refused.chain());
+    std::fs::write(&file, url.replace(world.account.key(), "c2Vjb25k")).expect("written");
+    let accepted = async {
+        while store.leases(&group).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(2 * TTL, accepted).await.expect("the new key is used");
+}
