@@ -87,8 +87,8 @@ pub(crate) async fn drop_slot(connections: &Connections, slot: &str) -> Result<(
     connections.query("drop the slot", sql, &[(&slot, Type::TEXT)]).await.map(drop)
 }
 
-/// Whether membership `r` shows every row, and every column that events are made of. Only an adopted
-/// table `a` may have a column list.
+/// Whether membership `r` shows every row, and every column that events are made of. Only an
+/// adopted table `a` may have a column list.
 macro_rules! shows_all {
     () => {
         "to_jsonb(r) ->> 'prqual' IS NULL AND (to_jsonb(r) ->> 'prattrs' IS NULL
@@ -292,11 +292,6 @@ impl Publication<'_> {
                  {}",
                 self.create_sql(&member)
             )
-        } else if !covers(3)? {
-            format!(
-                "publication {name} names the outbox's parts instead of it; run ALTER PUBLICATION \
-                 {name} SET (publish_via_partition_root = true)"
-            )
         } else if !covers(2)? {
             format!(
                 "publication {name} is without the outbox; run ALTER PUBLICATION {name} ADD TABLE \
@@ -306,6 +301,11 @@ impl Publication<'_> {
             format!(
                 "publication {name} passes inserts over; run ALTER PUBLICATION {name} SET \
                  (publish = 'insert')"
+            )
+        } else if !covers(3)? {
+            format!(
+                "publication {name} names the outbox's parts instead of it; run ALTER PUBLICATION \
+                 {name} SET (publish_via_partition_root = true)"
             )
         } else if !covers(4)? {
             format!(

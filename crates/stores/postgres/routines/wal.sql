@@ -16,7 +16,7 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
     SELECT coalesce(pg_sequence_last_value(CASE WHEN a.outbox IS NULL
             THEN to_regclass(format('%I.%I', {schema_text}::text, $1 || '_seq'))
             ELSE {schema}.sequence_of(({schema}.find_adopted($1)).source,
-                (parse_ident(a.number))[1]) END), 0)
+                (parse_ident(a.number))[1]::name) END), 0)
     FROM (SELECT) AS one LEFT JOIN {schema}.adopted AS a ON a.outbox = $1
 $body$;
 
@@ -37,9 +37,9 @@ CREATE OR REPLACE FUNCTION {schema}.find_mapped_columns(
             AND d.refobjid = t.source AND d.refobjsubid = c.attnum)
 $body$;
 
--- Changes each publication that lists exactly the columns `before` of the former mapping, so that it
--- lists those of the present one. No row is passed over in between, so `memberships` tells the relay
--- that it needs no catch-up: that would lose rows which only the log has. Writers wait meanwhile.
+-- Gives the present mapping's columns to each publication that lists exactly the former ones,
+-- `before`. Writers wait meanwhile, so no row is passed over. `memberships` tells the relay that it
+-- needs no catch-up, which would lose rows that only the log has.
 CREATE OR REPLACE FUNCTION {schema}.publish_mapped_columns(a {schema}.adopted, before jsonb)
 RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -57,21 +57,23 @@ BEGIN
             AND to_jsonb(r)->>'prqual' IS NULL
     LOOP
         change := format('ALTER PUBLICATION %1$I DROP TABLE ONLY %2$s;'
-            ' ALTER PUBLICATION %1$I ADD TABLE ONLY %2$s%3$s', m.pubname, a.source,
-            mapped.column_list);
+            ' ALTER PUBLICATION %1$I ADD TABLE ONLY %2$s', m.pubname, a.source);
         -- With the same columns, it could be the publication of the table's other outbox.
         IF m.is_own AND m.listed = before AND NOT EXISTS (SELECT FROM {schema}.adopted AS k
             WHERE k.source = a.source AND ({schema}.find_mapped_columns(k.outbox)).numbers = before)
         THEN
-            EXECUTE format('LOCK TABLE %s IN SHARE MODE; %s', a.source, change);
+            EXECUTE format('LOCK TABLE %s IN SHARE MODE; %s%s', a.source, change,
+                mapped.column_list);
             UPDATE {schema}.adopted AS k SET memberships = (k.memberships - m.membership)
                     || jsonb_build_object(r.oid || ':' || r.xmin,
                         coalesce(k.memberships->>m.membership, m.membership))
                 FROM pg_publication_rel AS r
                 WHERE k.outbox = a.outbox AND r.prpubid = m.oid AND r.prrelid = a.source::regclass;
         ELSIF NOT m.listed @> mapped.numbers THEN
-            RAISE WARNING 'publication % lacks columns of the new mapping', quote_ident(m.pubname)
-                USING HINT = format('If the relay reads it, run this as its owner: %s', change);
+            RAISE EXCEPTION 'publication % lacks columns of the new mapping', quote_ident(m.pubname)
+                USING ERRCODE = 'PR007', HINT = format('Call adopt_table as the owner of both the'
+                    ' table and the publication. Or stop the writers, wait until nothing is'
+                    ' pending, and first run: %s', change);
         END IF;
     END LOOP;
 END

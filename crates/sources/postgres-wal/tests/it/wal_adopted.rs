@@ -598,6 +598,12 @@ async fn a_column_list_set_by_hand_is_checked_and_costs_a_catch_up(version: Vers
     assert_eq!(rider.take(1).await, ["1"]);
     run(&session, &passing("2")).await;
     assert_eq!(rider.take(1).await, ["2"]);
+    // With a column more, the list is somebody's own choice. It must not fall behind the mapping.
+    run(&session, "ALTER TABLE app.outboxevent ADD body text").await;
+    run(&session, &format!("{set}{}", list.replace('(', "(number, "))).await;
+    let other = COLUMNS.replace("true", "true, mapping => '{\"payload\": \"body\"}'");
+    let refused = session.batch_execute(&other).await.expect_err("the list lacks the column");
+    assert_eq!(refused.code().map(|code| code.code()), Some("PR007"));
 }
 
 async fn an_undecodable_slot_is_replaced_unless_rows_are_deleted(version: Version) {
