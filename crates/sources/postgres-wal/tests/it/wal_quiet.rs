@@ -18,6 +18,7 @@ on_both_versions! {
     a_blocked_sink_costs_no_connection
     what_others_write_is_not_kept
     an_idle_pair_writes_next_to_nothing
+    an_idle_consumer_moves_its_slot_and_lists_no_transactions
     a_server_stops_while_a_consumer_waits
 }
 
@@ -91,6 +92,23 @@ async fn what_others_write_is_not_kept(version: Version) {
         }
     }
     taker.judge(&session).await;
+}
+
+/// A major upgrade repeats the events of listed transactions. The guide says to wait 30 s for that.
+async fn an_idle_consumer_moves_its_slot_and_lists_no_transactions(version: Version) {
+    let (cluster, mut taker, session) = crate::wal_trouble::begun(version).await;
+    cluster.append(&[("k", "last")]).await;
+    taker.until("last", PATIENCE).await;
+    let end: String = one(&session, "SELECT pg_current_wal_insert_lsn()::text").await;
+    let is_settled = format!(
+        "SELECT confirmed_flush_lsn >= '{end}' AND NOT EXISTS (SELECT FROM postrider.wal_after)
+        FROM pg_replication_slots"
+    );
+    let deadline = Instant::now() + 2 * PATIENCE;
+    while !one::<bool>(&session, &is_settled).await {
+        assert!(Instant::now() < deadline, "the checkpoint stays behind");
+        taker.idle(Duration::from_millis(500)).await;
+    }
 }
 
 /// What is acknowledged must be durable first, which writes log, which has to be acknowledged.
