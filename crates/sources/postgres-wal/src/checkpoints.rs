@@ -60,13 +60,17 @@ const LOAD: &str =
 /// Locks the lease's row against a take-over, then the checkpoint's, which is compared as it is
 /// under its lock; nothing else is written unless that one was. A place of another cluster or
 /// history, or beyond what was ever written here, was read before this database was replaced by
-/// another copy.
+/// another copy. That is also so if the stored place is below `$26`, which was durable before.
 const ADVANCE: &str = concat!(
     "WITH ",
     fence!(),
     ", place AS MATERIALIZED (
         SELECT s.system_identifier = $8 AND $10::text::pg_lsn <= pg_current_wal_insert_lsn()
             AND ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer = $9
+            AND ($26::bytea IS NULL OR EXISTS (SELECT FROM {schema}.checkpoint AS c
+                WHERE c.outbox = {outbox_text} AND c.consumer = $5 AND c.partition = $2
+                    AND substring(c.position FOR 8) = substring($26 FOR 8)
+                    AND substring(c.position FROM 12) >= substring($26 FROM 12)))
             AS known
         FROM pg_control_system() AS s),
     moved AS (
@@ -311,7 +315,7 @@ impl<'a> Values<'a> {
 }
 
 /// Writes a step, whole or not at all, and adds the tally, unless the checkpoint stood there
-/// already.
+/// already. `from` is the place that the step's ledger knows to be in the database.
 ///
 /// # Errors
 /// `Fenced` when the lease was taken over, or the place is of another copy of this database;
@@ -324,15 +328,21 @@ pub(crate) async fn advance(
     store: &Database,
     lease: &HeldLease,
     consumer: &ConsumerName,
+    from: Option<WalPlace>,
     step: &Step,
     tally: Tally,
 ) -> Result<()> {
+    // After a dump, the stored place may be of either cluster: an earlier try may have been done.
+    let from = from.filter(|from| from.system == step.to.system);
+    let from = from.map(|from| from.position()).transpose()?;
+    let from = from.as_ref().map(Position::as_bytes);
     let position = step.to.position()?;
     let (key, name, bytes) = (LeaseKey::of(lease), consumer.as_str(), position.as_bytes());
     let (published, values) = (whole(tally.published), Values::of(step));
     let mut params =
         key.params(&[(&name, Type::TEXT), (&bytes, Type::BYTEA), (&published, Type::INT8)]);
     params.extend(values.params());
+    params.push((&from, Type::BYTEA));
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &params).await?;
     held(&rows, lease)?;
     let row = only_row(&rows)?;

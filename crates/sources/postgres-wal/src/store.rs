@@ -60,7 +60,8 @@ impl Checkpoints for PostgresWal {
         }
         let adoption = books.ledger().adoption();
         for step in &adoption {
-            checkpoints::advance(&self.wal.store, lease, consumer, step, Tally::default()).await?;
+            checkpoints::advance(&self.wal.store, lease, consumer, None, step, Tally::default())
+                .await?;
         }
         if !adoption.is_empty() {
             books.ledger().adopted();
@@ -68,7 +69,7 @@ impl Checkpoints for PostgresWal {
         let stands = books.ledger().delivered().place;
         if adoption.is_empty() || stands.is_none_or(|stands| stands.key() != to.key()) {
             let step = books.ledger().plan(to)?;
-            checkpoints::advance(&self.wal.store, lease, consumer, &step, tally).await?;
+            checkpoints::advance(&self.wal.store, lease, consumer, stands, &step, tally).await?;
             books.ledger().done(step);
         }
         books.written.notify_waiters();

@@ -142,6 +142,8 @@ async fn an_older_copy_that_was_written_to_is_known_by_its_checkpoint(version: V
         number += 1;
     }
     drop(own);
+    place.append(number..number + 1).await;
+    place.taker.comes(&number.to_string(), PATIENCE).await;
     place.stop().await;
     let session = place.session_on(&copy).await;
     let names: Vec<String> = (0..60 + number).map(|n| format!("new {n}")).collect();
@@ -151,6 +153,9 @@ async fn an_older_copy_that_was_written_to_is_known_by_its_checkpoint(version: V
     session.execute("SELECT pg_switch_wal()", &[]).await.expect("switch");
     session.execute("SELECT pg_switch_wal()", &[]).await.expect("switch");
     place.proxy.switch_upstream(address(&copy));
+    // A checkpoint that is still under way must not hide that the copy's own is older.
+    place.taker.confirm_all().await;
+    assert_eq!(place.taker.unconfirmed(), 1, "the copy took it");
     place.fenced().await;
     insert(&session, "last").await;
     let all: Vec<&str> = names.iter().map(String::as_str).chain(["last"]).collect();
