@@ -5,6 +5,7 @@
 //! Invariant: what runs is what users run: the release profile, with failpoints added.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
@@ -20,21 +21,25 @@ pub(crate) struct Args {
     flags: Vec<OsString>,
 }
 
-/// Builds and runs.
-pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+/// Builds the runner, and the relay with every adapter. Returns their folder.
+pub(crate) fn build_release() -> Result<PathBuf> {
     let workspace = Workspace::locate()?;
     // A folder of its own: failpoints must not find their way into a build for users.
     let target = workspace.target()?.join("faults");
     let mut build = workspace.cargo();
     build.args(["build", "--release", "--locked", "-p", "postrider-cli", "-p", "postrider-faults"]);
-    let features = "postrider-cli/failpoints,postrider-cli/cosmos,postrider-cli/kafka";
-    build.args(["--features", features]);
+    build.args(["--features", "postrider-cli/failpoints,postrider-cli/full"]);
     build.arg("--target-dir").arg(&target);
     let built = build.status().context("start cargo build")?;
     if !built.success() {
         bail!("the relay with failpoints could not be built");
     }
-    let runner = target.join("release").join("postrider-faults");
+    Ok(target.join("release"))
+}
+
+/// Builds and runs.
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let runner = build_release()?.join("postrider-faults");
     let status = Command::new(runner).args(&args.flags).status();
     let status = status.context("start the fault runner")?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

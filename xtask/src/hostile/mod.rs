@@ -23,8 +23,7 @@ use serde_json::json;
 use self::case::Runner;
 use self::report::Report;
 use self::target::{Role, TARGETS, Target};
-use crate::process;
-use crate::workspace::Workspace;
+use crate::faults;
 
 /// The attacks of `--smoke`. The adapters' own tests run all of them.
 const SMOKE: [Attack; 3] = [Attack::EndlessFrame, Attack::DeepNesting, Attack::PreLoginFlood];
@@ -66,7 +65,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     ensure!(cfg!(target_os = "linux"), "memory is read from /proc; run this on Linux");
     let cases = choose_cases(args);
     ensure!(!cases.is_empty(), "no chosen attack applies to a chosen target");
-    let binary = args.binary.clone().map_or_else(build_release, Ok)?;
+    let binary = match &args.binary {
+        Some(binary) => binary.clone(),
+        None => faults::build_release()?.join("postrider"),
+    };
     let needs_postgres = cases.iter().any(|(target, _)| target.role == Role::Replication);
     let postgres = Options::new(Version::V15).setting("wal_level = logical");
     let runner = Runner {
@@ -137,12 +139,4 @@ fn run_cases(args: &Args, runner: &Runner, cases: Vec<Case>) -> Vec<Report> {
         report.print(args.json);
     }
     reports
-}
-
-fn build_release() -> Result<PathBuf> {
-    let workspace = Workspace::locate()?;
-    let mut build = workspace.cargo();
-    build.args(["build", "--release", "--locked", "-p", "postrider-cli", "--features", "full"]);
-    process::require("build", &mut build)?;
-    Ok(workspace.target()?.join("release").join("postrider"))
 }
