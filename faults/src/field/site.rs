@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use postrider_conformance::sink::Delivered;
-use postrider_core::{EventId, Secret};
+use postrider_core::{ContentType, EventId, EventType, Key, NewEvent, Secret, Topic};
 use postrider_servers::postgres::{Options, Server, Version};
 use postrider_sink_webhook::verify::Verifier;
-use postrider_store_sqlite::rusqlite::Connection;
+use postrider_store_sqlite::Outbox;
+use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
@@ -168,14 +169,9 @@ impl Site {
             let id = Uuid::from_u128(number as u128 + 1);
             let key = format!("key-{}", number % KEYS);
             let values = format!("'{key}', 'orders', 'Placed', '{number}'");
-            sql += &match (&self.server, self.outbox) {
-                (None, _) => format!(
-                    "INSERT INTO postrider_append (id, key, topic, type, payload, content_type) \
-                     VALUES (x'{}', {values}, 'application/json');",
-                    id.simple()
-                ),
-                (_, "outbox") => format!("SELECT postrider.append({values}::json, id => '{id}');"),
-                (_, table) => format!("INSERT INTO {table} VALUES ('{id}', {values});"),
+            sql += &match self.outbox {
+                "outbox" => format!("SELECT postrider.append({values}::json, id => '{id}');"),
+                table => format!("INSERT INTO {table} VALUES ('{id}', {values});"),
             };
             messages.push(Delivered {
                 id: EventId::from_uuid(id),
@@ -187,8 +183,28 @@ impl Site {
                 payload: number.to_string().into_bytes(),
             });
         }
-        self.run_sql(&(sql + "COMMIT;"))?;
+        match self.server {
+            Some(_) => self.run_sql(&(sql + "COMMIT;"))?,
+            None => self.append_to_sqlite(&messages)?,
+        }
         Ok(messages)
+    }
+
+    /// Uses the library. Appends in SQL take milliseconds each, and would outlast the leases.
+    fn append_to_sqlite(&self, messages: &[Delivered]) -> Result<()> {
+        let mut connection = self.open_sqlite()?;
+        let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        for message in messages {
+            let Delivered { id, key, topic, event_type, content_type, payload, .. } =
+                message.clone();
+            let event =
+                NewEvent::builder(Key::new(key)?, Topic::new(topic)?, EventType::new(event_type)?)
+                    .id(id)
+                    .payload(ContentType::new(content_type)?, payload)
+                    .build()?;
+            Outbox::default().append(&tx, &[event])?;
+        }
+        tx.commit().context("write to SQLite")
     }
 
     /// Asks `/readyz`. A relay that has ended is an error.
@@ -243,9 +259,13 @@ impl Site {
             server.psql("postgres", sql)?;
             return Ok(());
         }
+        self.open_sqlite()?.execute_batch(sql).context("write to SQLite")
+    }
+
+    fn open_sqlite(&self) -> Result<Connection> {
         let connection = Connection::open(self.folder.join(SQLITE_FILE))?;
         connection.busy_timeout(PATIENCE)?;
-        connection.execute_batch(sql).context("write to SQLite")
+        Ok(connection)
     }
 
     fn write_config(&self, number: usize, admin: &str) -> Result<PathBuf> {
