@@ -308,9 +308,17 @@ impl Coordinator {
         self.stops.insert(partition.clone(), stop.clone());
         let (work, store) = (Arc::clone(&self.work), self.store.clone());
         let (book, count) = (Arc::clone(&self.book), self.partitions.len());
+        let status = self.status.clone();
         self.workers.spawn(async move {
             let exit = work.run(held.clone(), count, stop).await;
             book.remove(&partition);
+            if exit == WorkExit::LeaseLost {
+                // A database that hangs gives no error. The next look that succeeds clears this.
+                status.set_group_trouble(Some(format!(
+                    "the lease of partition {partition} was lost, and the database has not \
+                     answered since"
+                )));
+            }
             if exit == WorkExit::Done
                 && let Err(error) = store.release(&held.lease).await
             {

@@ -83,6 +83,34 @@ async fn a_relay_that_has_not_joined_is_not_ready() {
     relay.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_relay_that_loses_its_lease_to_a_hanging_database_is_not_ready() {
+    let world = World::new(1);
+    let hangs = Arc::new(AtomicBool::new(false));
+    let is_hanging = Arc::clone(&hangs);
+    let hook = move |_: Call| {
+        (Duration::from_secs(if is_hanging.load(Ordering::Relaxed) { 30 } else { 0 }), None)
+    };
+    let store =
+        Hooked { inner: world.store.clone(), hook: Arc::new(hook), heartbeats: Heartbeats::Bare };
+    let relay = Relay::builder(world.source(), Arc::new(store), World::options("a"))
+        .clock(Arc::clone(&world.clock))
+        .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
+        .build()
+        .expect("valid options");
+    let relay = start(relay);
+    world.append(&[event("k0", 0)]);
+    world.until_delivered(1).await;
+    hangs.store(true, Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let snapshot = relay.status.snapshot();
+    assert!(snapshot.reasons.concat().contains("was lost"), "{snapshot:?}");
+    hangs.store(false, Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_secs(35)).await;
+    assert!(relay.status.snapshot().ready);
+    relay.stop().await;
+}
+
 /// While no checkpoint can be written, what was delivered comes again after a crash: so much of it
 /// and no more.
 #[tokio::test(start_paused = true)]
