@@ -195,6 +195,9 @@ impl CosmosStore {
         let is_empty = page.documents.is_empty();
         let mut whole = [&page.documents[..], &rest[..]].concat();
         in_order(&mut whole);
+        // What an earlier page left of a batch has scattered numbers, which would look like gaps.
+        let passed = from.passed();
+        whole.retain(|document| !is_event(document) || !passed.has(Passed::mark(document)));
         let now = match looks {
             Looks::Yes => Some(self.now().await?),
             Looks::No => None,

@@ -156,6 +156,19 @@ async fn a_batch_that_a_page_cuts_comes_by_its_numbers() {
     }
 }
 
+#[tokio::test]
+async fn a_reader_that_begins_within_a_cut_batch_reports_no_deleted_events() {
+    let world = World::with(1, |config| config.max_items = 10).await;
+    world.append(&(0..30).map(|number| event("k", number)).collect::<Vec<_>>()).await;
+    let first = Feed::read(&world.store, &whole(), &Position::START, WHOLE).await.expect("read");
+    assert_eq!(first.entries.len(), 30);
+    let other = world.another().await;
+    let (rest, _, _) = read_from(&other, &whole(), &first.position, WHOLE).await;
+    assert_eq!(rest.len(), 0);
+    let told = other.advice().await.expect("advice");
+    assert!(!told.concat().contains("were deleted"), "{told:?}");
+}
+
 /// A range that is split ends for each of its readers just where it stands, also within a page;
 /// its successors go on there: nothing is missing, nothing comes twice, keys keep their order.
 #[tokio::test]
