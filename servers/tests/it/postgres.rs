@@ -81,13 +81,18 @@ fn a_kill_ends_every_process_and_the_drop_removes_the_shared_memory() {
         .args(["-d", &server.url("postgres", "postgres"), "-c", "select pg_sleep(60)"])
         .spawn()
         .unwrap();
-    let backends = "select count(*) from pg_stat_activity where query like '%pg_sleep(60)%' \
+    let backend = "select pid from pg_stat_activity where query like '%pg_sleep(60)%' \
         and pid <> pg_backend_pid()";
-    while server.psql("postgres", backends).unwrap() != "1" {}
+    let sleeper: u32 = loop {
+        if let Ok(pid) = server.psql("postgres", backend).unwrap().parse() {
+            break pid;
+        }
+    };
     let shell = |script: &str| Command::new("sh").args(["-c", script]).output().unwrap().stdout;
     let children = String::from_utf8(shell(&format!("pgrep -P {pid}"))).unwrap();
     let children: Vec<u32> = children.lines().map(|line| line.parse().unwrap()).collect();
-    assert!(children.len() > 3 && children.iter().all(|child| is_running(*child)));
+    // The list may hold the backend of the last query above, which ends at any moment.
+    assert!(children.len() > 3 && children.contains(&sleeper) && is_running(sleeper));
     let lock_file = std::fs::read_to_string(server.data().join("postmaster.pid")).unwrap();
     let segment = lock_file.lines().nth(6).unwrap().split_whitespace().nth(1).unwrap().to_owned();
     // Left behind is one that nobody is attached to; another server may get the same number.
