@@ -60,7 +60,8 @@ impl LineEncoder {
 }
 
 fn write_payload(out: &mut Vec<u8>, record: &Record) {
-    let one_line = |text: &str| !text.bytes().any(|byte| byte == b'\n' || byte == b'\r');
+    // A search for one character reads whole words; one for either of two reads byte by byte.
+    let one_line = |text: &str| !text.contains('\n') && !text.contains('\r');
     match as_json(&record.event).filter(|raw| one_line(raw.get())) {
         Some(raw) => {
             out.extend_from_slice(b",\"data\":");
