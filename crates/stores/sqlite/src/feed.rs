@@ -27,12 +27,13 @@ use crate::row::RowCells;
 ///
 /// `octet_length` does not load a value, so one over its limit (?4, ?5) never enters memory.
 /// `substr` would load it, which is why such a payload is parked without its head.
+/// With a bare parameter as its limit, SQLite would compile the statement again for each page.
 const READ: &str = "SELECT at_ms, seq, id, key, topic, type, content_type,
         CASE WHEN octet_length(headers) <= ?5 THEN headers END,
         CASE WHEN octet_length(payload) <= ?4 THEN payload END,
         CASE WHEN octet_length(payload) > ?4 THEN octet_length(payload)
             WHEN octet_length(headers) > ?5 THEN octet_length(headers) END
-    FROM main.postrider_outbox WHERE partition = ?1 AND seq > ?2 ORDER BY seq LIMIT ?3";
+    FROM main.postrider_outbox WHERE partition = ?1 AND seq > ?2 ORDER BY seq LIMIT +?3";
 
 /// A value above this size (1 MiB) that also exceeds its page is read under [`LARGE_READ`].
 const LARGE_VALUE_BYTES: usize = 1 << 20;
@@ -181,5 +182,27 @@ impl Feed for SqliteStore {
 
     async fn changed(&self) {
         self.inner.wakeup.changed().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::StatementStatus;
+
+    use super::*;
+
+    #[test]
+    fn the_statement_of_a_page_is_compiled_once() -> rusqlite::Result<()> {
+        let connection = Connection::open_in_memory()?;
+        connection.execute_batch(
+            "CREATE TABLE postrider_outbox
+                (seq, partition, at_ms, id, key, topic, type, content_type, headers, payload)",
+        )?;
+        let mut statement = connection.prepare(READ)?;
+        for rows in [1, 2, 3] {
+            assert!(!statement.exists([0, 0, rows, 9, 9])?);
+        }
+        assert_eq!(statement.get_status(StatementStatus::RePrepare), 0);
+        Ok(())
     }
 }
