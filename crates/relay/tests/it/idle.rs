@@ -11,12 +11,11 @@ use postrider_core::{
     ConsumerName, DeadLetterFilter, DeadLetters, ErrorKind, FeedSource, OnFailure, PartitionId,
     Reader, Result, RetryPolicy, Source, StartFrom,
 };
-use postrider_relay::Relay;
 use postrider_sink_memory::Fault;
 use postrider_store_memory::MemoryStore;
 
 use crate::hooked::{Call, Heartbeats, Hooked};
-use crate::world::{KeptOpen, Running, World, start};
+use crate::world::{Running, World};
 
 const REFUSED: Fault = Fault::Refuse(ErrorKind::Permanent);
 
@@ -76,12 +75,8 @@ fn counted(world: &World, name: &str) -> (Running, Calls) {
     let source = Counted { inner: world.source(), calls: Arc::clone(&calls) };
     let mut sink = World::sink_options();
     sink.retry = RetryPolicy::default().on_failure(OnFailure::Skip);
-    let relay = Relay::builder(Arc::new(source), Arc::new(store), World::options(name))
-        .clock(Arc::clone(&world.clock))
-        .sink(sink, Arc::new(KeptOpen(world.sink.clone())))
-        .build()
-        .expect("valid options");
-    (start(relay), calls)
+    let relay = world.relay_on(Arc::new(source), Arc::new(store), World::options(name), sink);
+    (relay, calls)
 }
 
 /// With eight partitions, at rest, one call for each renewal is all but the feed's own poll: two
@@ -137,12 +132,7 @@ async fn a_key_that_waits_keeps_the_relay_looking() {
         hook: Arc::new(|_| (Duration::ZERO, None)),
         heartbeats: Heartbeats::WithNews,
     };
-    let relay = Relay::builder(world.source(), Arc::new(store), World::options("a"))
-        .clock(Arc::clone(&world.clock))
-        .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
-        .build()
-        .expect("valid options");
-    let relay = start(relay);
+    let relay = world.relay_on_store(store);
     world.append(&[event("k0", 0), event("k0", 1)]);
     world.until_letters(2).await;
     tokio::time::sleep(Duration::from_secs(60)).await;

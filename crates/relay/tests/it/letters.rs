@@ -26,12 +26,7 @@ fn hooked(world: &World, hook: Arc<Hook>) -> Running {
     let mut sink = World::sink_options();
     sink.budget_bytes = 4 * 1024 * 1024;
     let store = Arc::new(Hooked { inner: world.store.clone(), hook, heartbeats: Heartbeats::Bare });
-    let relay = Relay::builder(world.source(), store, World::options("a"))
-        .clock(Arc::clone(&world.clock))
-        .sink(sink, Arc::new(KeptOpen(world.sink.clone())))
-        .build()
-        .expect("valid options");
-    start(relay)
+    world.relay_on(world.source(), store, World::options("a"), sink)
 }
 
 /// A sink as brokers' are: the limit that it tells is the one that it was told when it connected.

@@ -10,11 +10,10 @@ use postrider_core::{
     BatchLimit, ConsumerName, Error, ErrorKind, Feed, FeedPage, FeedSource, PartitionId,
     PollInterval, Position, Result, Timestamp,
 };
-use postrider_relay::Relay;
 use postrider_sink_memory::Fault;
 
 use crate::hooked::{Call, Heartbeats, Hooked};
-use crate::world::{KeptOpen, World, start};
+use crate::world::World;
 
 /// W51: a stall shows within 30 seconds, though the process lives and answers.
 #[tokio::test(start_paused = true)]
@@ -93,12 +92,7 @@ async fn a_relay_that_loses_its_lease_to_a_hanging_database_is_not_ready() {
     };
     let store =
         Hooked { inner: world.store.clone(), hook: Arc::new(hook), heartbeats: Heartbeats::Bare };
-    let relay = Relay::builder(world.source(), Arc::new(store), World::options("a"))
-        .clock(Arc::clone(&world.clock))
-        .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
-        .build()
-        .expect("valid options");
-    let relay = start(relay);
+    let relay = world.relay_on_store(store);
     world.append(&[event("k0", 0)]);
     world.until_delivered(1).await;
     hangs.store(true, Ordering::Relaxed);
@@ -125,12 +119,7 @@ async fn a_checkpoint_that_can_not_be_written_is_told_and_what_may_come_again_is
     };
     let store =
         Hooked { inner: world.store.clone(), hook: Arc::new(hook), heartbeats: Heartbeats::Bare };
-    let relay = Relay::builder(world.source(), Arc::new(store), World::options("a"))
-        .clock(Arc::clone(&world.clock))
-        .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
-        .build()
-        .expect("valid options");
-    let relay = start(relay);
+    let relay = world.relay_on_store(store);
     world.append_dealt(EVENTS, 8);
     let window = WINDOW_RECORDS as u64;
     world.until_delivered(window - 1_000).await;
@@ -187,13 +176,12 @@ async fn a_relay_is_not_ready_while_reads_keep_failing() {
     let feed = Arc::new(BlockedFeed(AtomicBool::new(false)));
     let source =
         FeedSource::new(Arc::clone(&feed), Arc::clone(&world.clock), PollInterval::default());
-    let relay =
-        Relay::builder(Arc::new(source), Arc::new(world.store.clone()), World::options("a"))
-            .clock(Arc::clone(&world.clock))
-            .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
-            .build()
-            .expect("valid options");
-    let relay = start(relay);
+    let relay = world.relay_on(
+        Arc::new(source),
+        Arc::new(world.store.clone()),
+        World::options("a"),
+        World::sink_options(),
+    );
     let steps = [
         (false, 30, true),
         (true, 9, true),

@@ -89,12 +89,8 @@ fn start_relay(world: &World, options: RelayOptions) -> (Arc<Database>, Running)
         Hooked { inner: world.store.clone(), hook: Arc::new(hook), heartbeats: Heartbeats::Bare };
     let source =
         FeedSource::new(Arc::clone(&database), Arc::clone(&world.clock), PollInterval::default());
-    let relay = Relay::builder(Arc::new(source), Arc::new(store), options)
-        .clock(Arc::clone(&world.clock))
-        .sink(World::sink_options(), Arc::new(KeptOpen(world.sink.clone())))
-        .build()
-        .expect("valid options");
-    (database, start(relay))
+    let relay = world.relay_on(Arc::new(source), Arc::new(store), options, World::sink_options());
+    (database, relay)
 }
 
 async fn wait(seconds: u64) {

@@ -11,13 +11,15 @@ use postrider_conformance::clock::TokioClock;
 use postrider_conformance::samples::{consumer, event, group, number, relay};
 use postrider_core::{
     Capabilities, Checkpoints, Clock, DeadLetter, DeadLetterFilter, DeadLetters, FeedSource,
-    NewEvent, Outcome, PollInterval, Publish, RetryPolicy, Sink,
+    NewEvent, Outcome, PollInterval, Publish, RelayStore, RetryPolicy, Sink, Source,
 };
 use postrider_relay::{Keeper, Relay, RelayOptions, RelayStatus, SinkOptions};
 use postrider_sink_memory::MemorySink;
 use postrider_store_memory::MemoryStore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+
+use crate::hooked::Hooked;
 
 pub(crate) const SINK: &str = "broker";
 
@@ -100,7 +102,22 @@ impl World {
     }
 
     pub(crate) fn relay_with(&self, options: RelayOptions, sink: SinkOptions) -> Running {
-        let relay = Relay::builder(self.source(), Arc::new(self.store.clone()), options)
+        self.relay_on(self.source(), Arc::new(self.store.clone()), options, sink)
+    }
+
+    /// Starts relay "a" on a store of the test's own.
+    pub(crate) fn relay_on_store(&self, store: Hooked) -> Running {
+        self.relay_on(self.source(), Arc::new(store), Self::options("a"), Self::sink_options())
+    }
+
+    pub(crate) fn relay_on(
+        &self,
+        source: Arc<dyn Source>,
+        store: impl Into<RelayStore>,
+        options: RelayOptions,
+        sink: SinkOptions,
+    ) -> Running {
+        let relay = Relay::builder(source, store, options)
             .clock(Arc::clone(&self.clock))
             .sink(sink, Arc::new(KeptOpen(self.sink.clone())))
             .build()
