@@ -4,8 +4,10 @@
 //! does not: its values and its faults, which are the store's tests.
 //! Invariant: a row that is deleted in the transaction that made it is delivered.
 
+use std::time::Duration;
+
 use postrider_servers::postgres::{Database, Options, Version};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Home, Running, eventually};
 
@@ -118,4 +120,55 @@ fn a_table_whose_columns_changed_is_refused_with_the_remedy() {
     let remedy =
         "adopt_table('app.outboxevent', '{\"payload\":\"a_column\"}', true, 'outboxevent')";
     home.postrider(&["run"]).expect(3).err_has(&["without a column", "payload", remedy]);
+}
+
+/// Returns a relay that reads the slot of an adopted table.
+fn start_streaming(home: &Home, database: &Database) -> Running {
+    configure(home, &database.url(), "");
+    home.postrider(&["init"]).expect(0);
+    database.psql(TABLE).expect("adopted");
+    configure(home, &database.url(), "outbox = \"outboxevent\"");
+    home.postrider(&["init"]).expect(0);
+    let relay = home.start(&["run"]);
+    eventually("the slot is read", || (status(home)["log"]["state"] == "active").then_some(()));
+    pass(database, "First");
+    until(home, &["First"]);
+    relay
+}
+
+#[test]
+fn a_row_without_a_key_is_logged() {
+    let server = Options::new(Version::V18).launch().expect("a server");
+    let (database, home) = (server.create_database().expect("a database"), Home::new());
+    let relay = start_streaming(&home, &database);
+    let keyless = "alter table app.outboxevent alter aggregateid drop not null;
+        insert into app.outboxevent (aggregatetype, type, payload) values ('order', 'T', '{}')";
+    database.psql(keyless).expect("written");
+    let line = relay.line_with("without a valid key becomes a skipped dead letter");
+    assert!(line.contains("position") && line.contains("key is missing"), "{line}");
+    stop(relay);
+}
+
+#[test]
+fn a_stopped_walsender_is_signalled_and_logged_once() {
+    let server = Options::new(Version::V18).launch().expect("a server");
+    let (database, home) = (server.create_database().expect("a database"), Home::new());
+    let relay = start_streaming(&home, &database);
+    let pid = database.psql("select active_pid from pg_replication_slots").expect("a reader");
+    let pid = Pid::from_raw(pid.parse().expect("a number")).expect("a process");
+    kill_process(pid, Signal::STOP).expect("stopped");
+    let lines = ["closing the previous connection", "is read by another process"];
+    for line in lines {
+        relay.line_with(line);
+    }
+    // Time for more attempts, which come at least once in two seconds.
+    std::thread::sleep(Duration::from_secs(5));
+    let seen = relay.seen();
+    kill_process(pid, Signal::CONT).expect("continued");
+    assert_eq!(seen.matches(lines[0]).count(), 1, "{seen}");
+    // Once by the stream and once by the sink's reader.
+    assert!(seen.matches(lines[1]).count() <= 2, "{seen}");
+    pass(&database, "Second");
+    until(&home, &["First", "Second"]);
+    stop(relay);
 }

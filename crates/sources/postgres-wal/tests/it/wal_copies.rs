@@ -152,11 +152,14 @@ async fn an_older_copy_that_was_written_to_is_known_by_its_checkpoint(version: V
     }
     session.execute("SELECT pg_switch_wal()", &[]).await.expect("switch");
     session.execute("SELECT pg_switch_wal()", &[]).await.expect("switch");
+    // The copy has no slot. While a new one waits, the table is read: the fence must come first.
+    session.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.expect("begin");
     place.proxy.switch_upstream(address(&copy));
     // A checkpoint that is still under way must not hide that the copy's own is older.
     place.taker.confirm_all().await;
     assert_eq!(place.taker.unconfirmed(), 1, "the copy took it");
     place.fenced().await;
+    session.batch_execute("COMMIT").await.expect("commit");
     insert(&session, "last").await;
     let all: Vec<&str> = names.iter().map(String::as_str).chain(["last"]).collect();
     judge(&mut place.taker, &session, &all, "last").await;

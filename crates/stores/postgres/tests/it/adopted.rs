@@ -446,6 +446,24 @@ async fn faults_lose_nothing_of_a_debezium_table_as_it_is() {
     under_faults(Version::V18, Mode::Ripe).await;
 }
 
+#[test]
+fn ids_that_need_not_be_uuids_are_adopted_with_a_warning() {
+    for (id, is_warned) in [("text", true), ("uuid", false)] {
+        let database = database(Version::V15);
+        let table = TABLE.replace("id uuid", &format!("id {id}"));
+        let mut psql = Command::new(Version::V15.program("psql").expect("installed"));
+        psql.args(["--no-psqlrc", "-d", &database.url(), "-c", &table, "-c", Mode::Ripe.adopt()]);
+        let done = psql.output().expect("psql runs");
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.success(), "{said}");
+        assert_eq!(
+            said.contains("whose id is not a UUID becomes a dead letter"),
+            is_warned,
+            "{said}"
+        );
+    }
+}
+
 /// Rows that are no events are handed over as such and hold up nobody else.
 #[tokio::test]
 async fn unreadable_rows_become_malformed_entries() {

@@ -96,6 +96,19 @@ async fn changes_are_read_joined_back_to_the_rows_of_now() {
     }
 }
 
+#[tokio::test]
+async fn a_key_does_not_depend_on_the_settings_of_its_writer() {
+    let database = database(Version::V15);
+    let session = session(&database.url()).await;
+    let script = "CREATE TABLE visit (at timestamptz PRIMARY KEY);
+        SELECT postrider.setup_feed('visit');
+        SET timezone = 'Asia/Kolkata';
+        INSERT INTO visit VALUES ('2026-02-03 12:00Z')";
+    run(&session, script).await;
+    let keys = column(&session, "SELECT key::text FROM postrider.outbox").await;
+    assert_eq!(keys, ["2026-02-03T12:00:00+00:00"]);
+}
+
 /// Written through the parent, directly, and in a partition that was attached later.
 #[tokio::test]
 async fn partitioned_tables_and_rows_as_payload() {
