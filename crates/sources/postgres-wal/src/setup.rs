@@ -6,7 +6,7 @@
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Walsender;
-use postrider_store_postgres::internal::{ReadCell, literal, names_of, only_row};
+use postrider_store_postgres::internal::{ReadCell, check_relay_rights, names_of, only_row};
 use postrider_store_postgres::{PostgresConfig, schema_sql};
 
 use crate::shared::Wal;
@@ -22,15 +22,6 @@ pub(crate) const UNLOGGED: &str =
 /// Whether there is room for one more slot.
 const ROOM: &str = "(SELECT count(*) FROM pg_replication_slots)
     < current_setting('max_replication_slots')::integer";
-
-/// Tables in which a relay keeps what it knows, and this role may not.
-const NOT_KEPT: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relname),
-        current_user::text
-    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE n.nspname = {schema_text} AND c.relname IN ('lease', 'relay', 'checkpoint',
-            'dead_letter', 'wal_base', 'wal_after', 'wal_recovery', 'wal_seal')
-        AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
-            AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE'))";
 
 /// All SQL that makes an outbox that is read from the log, for review: [`schema_sql`], and
 /// the publication. It may be run by hand, by the owner.
@@ -92,7 +83,7 @@ impl PostgresWal {
     pub async fn ready(&self) -> Result<()> {
         let Publication { connections, names, .. } = self.wal.publication();
         let room = self.wal.logged().await?;
-        self.wal.keeps().await?;
+        check_relay_rights(connections, names).await?;
         self.wal.publication().check().await?;
         if let Some(adopted) = self.wal.adopted().await? {
             adopted.check(connections, names, self.publication()).await?;
@@ -123,20 +114,6 @@ impl PostgresWal {
 }
 
 impl Wal {
-    /// Refuses a role that may not write a checkpoint: it would deliver all of it again and again.
-    async fn keeps(&self) -> Result<()> {
-        let place = "look at what a relay keeps";
-        let rows = self.store.query(place, NOT_KEPT, &[]).await?;
-        let row = only_row(&rows)?;
-        let Some(tables) = row.cell::<Option<&str>>(0)? else { return Ok(()) };
-        let grant = self.store.names().fill("{schema}.grant_relay");
-        Err(Error::permanent(format!(
-            "the role may not read and write {tables}; as the outbox's owner run SELECT \
-             {grant}({})",
-            literal(row.cell(1)?)
-        )))
-    }
-
     /// Refuses an outbox whose rows are not all in the log; says whether a slot can be made.
     async fn logged(&self) -> Result<bool> {
         let Publication { connections, names, .. } = self.publication();

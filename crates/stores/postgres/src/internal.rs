@@ -1,10 +1,10 @@
-//! What `postrider-source-postgres-wal` needs from the store. Not part of the public API.
+//! What `postrider-source-postgres-wal` and the binary need from the store. Not public API.
 //!
 //! What lives here: access to the store's connections, names and SQL fragments. What does not:
 //! anything for applications; every item here may change in any release.
 //! Invariant: no method of a public type returns one of these items.
 
-use postrider_core::{HeldLease, Result};
+use postrider_core::{Error, HeldLease, Result};
 use postrider_postgres_connect::Address;
 use tokio_postgres::Row;
 
@@ -19,6 +19,15 @@ pub use crate::row::{Columns, Decoder};
 pub use crate::server::Connection;
 pub use crate::statement::{PIN_LOCALLY, Param, ReadCell, only_row, query_pinned, query_rows};
 use crate::{PostgresConfig, PostgresStore};
+
+/// Tables in which a relay keeps what it knows, and this role may not.
+const NOT_KEPT: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relname),
+        current_user::text
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = {schema_text} AND c.relname IN ('lease', 'relay', 'checkpoint',
+            'dead_letter', 'wal_base', 'wal_after', 'wal_recovery', 'wal_seal')
+        AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
+            AND has_table_privilege(c.oid, 'UPDATE') AND has_table_privilege(c.oid, 'DELETE'))";
 
 /// A store, with access to its internals.
 pub struct Database(pub PostgresStore);
@@ -74,4 +83,16 @@ pub fn address_of(options: &PostgresConfig) -> Result<Address> {
 /// Returns the names of the outbox that `options` would create.
 pub fn names_of(options: &PostgresConfig) -> Names {
     Names::new(&options.schema, &options.outbox, options.payload)
+}
+
+/// Refuses a role that may not write a checkpoint: it would deliver everything again and again.
+pub async fn check_relay_rights(connections: &Connections, names: &Names) -> Result<()> {
+    let rows = connections.query("look at what a relay keeps", &names.fill(NOT_KEPT), &[]).await?;
+    let row = only_row(&rows)?;
+    let Some(tables) = row.cell::<Option<&str>>(0)? else { return Ok(()) };
+    let grant = names.fill("{schema}.grant_relay");
+    Err(Error::permanent(format!(
+        "the role may not read and write {tables}; as the outbox's owner run SELECT {grant}({})",
+        literal(row.cell(1)?)
+    )))
 }
