@@ -36,6 +36,7 @@ Examples:
   postrider demo                                 see it work, without any server
   postrider init && postrider run                create the tables, then deliver events
   postrider status                               where everything stands
+  postrider doctor                               what is wrong, and what to do about it
   postrider dead-letters list --state parked     what needs a person";
 
 /// Flags of all commands stand below each command's own.
@@ -116,6 +117,8 @@ pub(crate) enum Command {
     Run(RunArgs),
     /// Show partitions, leases, consumers, lag and what needs attention
     Status(StatusArgs),
+    /// Check the configuration, this host, the source and the sinks; exit code 1 for a problem
+    Doctor(DoctorArgs),
     /// Follow the feed; payloads are shown only with --payload
     Tail(TailArgs),
     /// See and settle events that a sink refused
@@ -186,6 +189,20 @@ pub(crate) struct StatusArgs {
     /// End with exit code 1 if anything needs attention
     #[arg(long)]
     pub(crate) check: bool,
+}
+
+/// `doctor`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+It publishes nothing and changes no data, so it can run beside relays. Run it as the relay's user,
+with the relay's environment.")]
+pub(crate) struct DoctorArgs {
+    /// Check this sink, and neither the source nor other sinks
+    #[arg(long, value_name = "NAME", value_parser = |name: &str| ConsumerName::new(name))]
+    pub(crate) sink: Option<ConsumerName>,
+    /// Report PostgreSQL's transactions from this age on; those with events after 5m at the latest
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    pub(crate) transaction_age: Duration,
 }
 
 /// `tail`.

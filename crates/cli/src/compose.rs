@@ -8,6 +8,9 @@ mod adapter;
 #[cfg(feature = "cosmos")]
 mod cosmos;
 mod log;
+mod passive;
+#[cfg(feature = "postgres")]
+mod postgres_checks;
 #[cfg(feature = "postgres")]
 mod postgres_feed;
 #[cfg(feature = "postgres")]
@@ -17,8 +20,11 @@ mod sqlite;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;
 
-pub(crate) use adapter::{Adapter, Opened, RowCounter, SinkAdapter, SourceAdapter};
+pub(crate) use adapter::{
+    Adapter, Greeting, Opened, RowCounter, SinkAdapter, SourceAdapter, TlsEndpoint,
+};
 pub(crate) use log::{Log, LogMirror, LogStanding, MirrorConsumer, STATES};
+pub(crate) use passive::{CREATING_KEYS, build_passive, list_sink_endpoints};
 
 /// One row: a value of `kind` in the file.
 pub(crate) struct Kind<A: ?Sized + 'static> {

@@ -5,9 +5,11 @@
 
 mod admin;
 mod args;
+mod checks;
 mod commands;
 mod compose;
 mod config;
+mod doctor;
 mod exit;
 mod failpoints;
 mod file_modes;
@@ -15,6 +17,7 @@ mod logging;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod output;
+mod progress;
 mod signals;
 
 use std::io::Write;

@@ -10,6 +10,7 @@ mod consumers;
 mod dead_letters;
 #[cfg(feature = "demo")]
 mod demo;
+mod doctor;
 mod init;
 mod log_standing;
 mod prepare;
@@ -39,6 +40,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Init(args) => init::run(&global, &args, output),
         Command::Run(args) => run::run(&global, &args),
         Command::Status(args) => status::run(&global, &args, output),
+        Command::Doctor(args) => doctor::run(&global, &args, output),
         Command::Tail(args) => tail::run(&global, &args, output),
         Command::DeadLetters(command) => dead_letters::run(&global, command, output),
         Command::Replay(args) => replay::run(&global, &args, output),

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::prepare::{full_config, open_with};
-use super::status;
 use crate::admin;
 use crate::args::{Global, RunArgs};
 use crate::compose::Opened;
@@ -25,6 +24,7 @@ use crate::config::{Config, OpenSink};
 use crate::exit::{NotReady, Usage, mark_if_lasting};
 use crate::failpoints;
 use crate::logging;
+use crate::progress::strays;
 use crate::signals;
 
 /// A sink's check may take this long before it is reported.
@@ -89,7 +89,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
     check_sinks(&sinks, &mut tasks);
     match opened.store.checkpoints.progress().await {
         Ok(progress) => {
-            status::strays(&progress, config).iter().for_each(|text| tracing::warn!("{text}"));
+            strays(&progress, config).iter().for_each(|text| tracing::warn!("{text}"));
         }
         // The relay says the same and goes on trying.
         Err(error) => tracing::warn!(error = error.chain(), "checkpoints can't be read yet"),

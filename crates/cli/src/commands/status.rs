@@ -4,16 +4,11 @@
 //! What does not: the live view of one relay (`/readyz`, `/metrics`).
 //! Invariant: read only; published + parked + dropped + pending = appended since a consumer began.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use postrider_core::{
-    BatchLimit, Clock, ConsumerName, ConsumerProgress, DeadLetterFilter, DeadLetterState, Feed,
-    GroupName, LeaseInfo, Position, Timestamp,
-};
-use postrider_relay::SystemClock;
+use postrider_core::{BatchLimit, ConsumerName, ConsumerProgress, Feed, GroupName, Position};
 use serde_json::{Value as Json, json};
 
 use super::log_standing;
@@ -23,13 +18,8 @@ use crate::compose::{LogMirror, LogStanding, Opened};
 use crate::config::Config;
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Cell, Output, Tone, escape, roughly, time};
+use crate::progress::Progress;
 
-/// A partition is stalled if an event has waited this long and its checkpoint has not moved.
-const STALLED_AFTER: Duration = Duration::from_secs(20);
-/// A consumer with pending events whose checkpoint has not moved for this long is stuck or dead.
-const STALE_AFTER: Duration = Duration::from_secs(60);
-/// The same, when it is rather dead: what it has not passed is kept for ever.
-const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 /// How much of each partition is read to count events for a sink that has not run.
 const COUNTED: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
 /// The longest wait for that count.
@@ -48,7 +38,7 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
     block_on(async {
         let opened = open(&config).await?;
         let picture = Picture::take(&opened, group).await?;
-        let mut warnings = picture.warnings(&config);
+        let mut warnings = picture.progress.warnings(&config);
         warnings.extend(picture.explain_idle_slot(&opened).await);
         warnings.extend(picture.describe_unread(&opened, &config).await);
         let mut advice = opened.advice().await;
@@ -65,15 +55,10 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
 }
 
 struct Picture {
-    group: GroupName,
-    now: Timestamp,
     heads: Vec<Head>,
     log: Option<LogStanding>,
     mirror: Option<LogMirror>,
-    leases: Vec<LeaseInfo>,
-    progress: Vec<ConsumerProgress>,
-    /// Whether a dead letter waits for a person.
-    any_parked: bool,
+    progress: Progress,
 }
 
 /// Where a partition ends now.
@@ -82,62 +67,6 @@ struct Head {
     position: String,
     /// The same for people.
     shown: String,
-}
-
-/// One consumer, its partitions taken together.
-#[derive(Default)]
-struct Total {
-    published: u64,
-    parked: u64,
-    dropped: u64,
-    pending: u64,
-    oldest: Option<Timestamp>,
-    moved: Timestamp,
-}
-
-impl Total {
-    fn appended(&self) -> u64 {
-        self.published + self.parked + self.dropped + self.pending
-    }
-
-    fn lag(&self, now: Timestamp) -> Duration {
-        self.oldest.map_or(Duration::ZERO, |oldest| now.since(oldest))
-    }
-}
-
-fn totals(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName, Total> {
-    let mut totals: BTreeMap<&ConsumerName, Total> = BTreeMap::new();
-    for one in progress {
-        let total = totals.entry(&one.consumer).or_default();
-        total.published += one.checkpoint.published;
-        total.parked += one.parked;
-        total.dropped += one.dropped;
-        total.pending += one.pending;
-        total.moved = total.moved.max(one.checkpoint.updated_at);
-        total.oldest = match (total.oldest, one.oldest_pending_at) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
-    }
-    totals
-}
-
-/// Consumers that no sink of the configuration is: what they have not passed is kept for ever.
-pub(super) fn strays(progress: &[ConsumerProgress], config: &Config) -> Vec<String> {
-    let known = |name: &ConsumerName| config.sinks.iter().any(|sink| sink.options.name == *name);
-    let strays = totals(progress).into_iter().filter(|(name, _)| !known(name));
-    strays
-        .map(|(name, total)| {
-            let shown = name.as_str();
-            format!(
-                "consumer {shown:?} is no sink of {}: its checkpoint keeps events from being \
-                 pruned ({} pending); if nobody reads as it any more: postrider consumers remove \
-                 {shown:?}",
-                config.file.display(),
-                total.pending
-            )
-        })
-        .collect()
 }
 
 /// Counts the events on the first page of each partition.
@@ -173,107 +102,13 @@ impl Picture {
             };
             heads.push(Head { partition: partition.as_str().to_owned(), position, shown });
         }
-        let leases = opened.store.leases.leases(&group).await.source_context("read leases")?;
-        let progress =
-            opened.store.checkpoints.progress().await.source_context("read checkpoints")?;
-        let parked = DeadLetterFilter {
-            state: Some(DeadLetterState::Parked),
-            ..DeadLetterFilter::default()
-        };
-        // One is enough to know: each comes with its payload.
-        let parked = opened
-            .store
-            .dead_letters
-            .list(&parked, None, 1)
-            .await
-            .source_context("read dead letters")?;
-        let any_parked = !parked.is_empty();
-        let now = SystemClock.now();
-        Ok(Self { group, now, heads, log, mirror, leases, progress, any_parked })
-    }
-
-    fn totals(&self) -> BTreeMap<&ConsumerName, Total> {
-        totals(&self.progress)
-    }
-
-    /// What needs attention, a sentence each, with the remedy.
-    fn warnings(&self, config: &Config) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let totals = self.totals();
-        let pending: u64 = totals.values().map(|total| total.pending).sum();
-        let live = self.leases.iter().filter(|lease| !lease.remaining.is_zero()).count();
-        if live == 0 && (pending > 0 || totals.is_empty()) {
-            warnings.push(format!(
-                "no relay of group {:?} is running; start postrider run",
-                self.group.as_str()
-            ));
-        }
-        if !config.sinks.is_empty() {
-            warnings.extend(strays(&self.progress, config));
-        }
-        for (name, total) in &totals {
-            let still = self.now.since(total.moved);
-            if total.pending > 0 && still > STALE_AFTER {
-                let name = name.as_str();
-                let dead = match still > DEAD_AFTER {
-                    true => format!(
-                        "; they are kept until it moves: if nobody reads as it any more, \
-                         postrider consumers remove {name:?}"
-                    ),
-                    false => String::new(),
-                };
-                warnings.push(format!(
-                    "consumer {name:?} has not moved for {} with {} events pending; look at the \
-                     relay's log and /readyz{dead}",
-                    roughly(still),
-                    total.pending
-                ));
-            } else {
-                warnings.extend(self.describe_stall(name, config));
-            }
-        }
-        for sink in &config.sinks {
-            if !totals.contains_key(&sink.options.name) {
-                let name = sink.options.name.as_str();
-                warnings.push(format!("sink {name:?} has no checkpoint yet; it has not run"));
-            }
-        }
-        if self.any_parked {
-            let letters: u64 = totals.values().map(|total| total.parked).sum();
-            warnings.push(format!(
-                "there are {letters} dead letters, and parked ones need a person: postrider \
-                 dead-letters list --state parked"
-            ));
-        }
-        warnings
-    }
-
-    /// Names the consumer's stalled partitions, even if its others move.
-    fn describe_stall(&self, name: &ConsumerName, config: &Config) -> Option<String> {
-        let limit = STALLED_AFTER + config.relay.checkpoint_every;
-        let is_old = |time: Timestamp| self.now.since(time) > limit;
-        let stalled: Vec<&str> = self
-            .progress
-            .iter()
-            .filter(|one| one.consumer == *name && is_old(one.checkpoint.updated_at))
-            .filter(|one| one.pending > 0 && one.oldest_pending_at.is_some_and(is_old))
-            .map(|one| one.partition.as_str())
-            .collect();
-        (!stalled.is_empty()).then(|| {
-            format!(
-                "consumer {:?} has pending events and has not moved for over {} in partition {}; \
-                 look at the relay's log and /readyz",
-                name.as_str(),
-                roughly(limit),
-                stalled.join(", ")
-            )
-        })
+        let progress = Progress::read(opened, group).await?;
+        Ok(Self { heads, log, mirror, progress })
     }
 
     /// Returns why the log can't be read, if a relay is running and nobody reads the slot.
     async fn explain_idle_slot(&self, opened: &Opened) -> Option<String> {
-        let is_held = self.leases.iter().any(|lease| !lease.remaining.is_zero());
-        if !is_held || self.log.as_ref()?.reader.is_some() {
+        if !self.progress.has_relay() || self.log.as_ref()?.reader.is_some() {
             return None;
         }
         let error = opened.log.as_ref()?.ready().await.err()?;
@@ -283,7 +118,7 @@ impl Picture {
     /// Says what waits for a sink that has not run: stores count only from a checkpoint. The sink
     /// has a warning already, so a count that fails is left out.
     async fn describe_unread(&self, opened: &Opened, config: &Config) -> Option<String> {
-        let totals = self.totals();
+        let totals = self.progress.totals();
         let have_all_run = config.sinks.iter().all(|sink| totals.contains_key(&sink.options.name));
         if have_all_run && !totals.is_empty() {
             return None;
@@ -295,7 +130,8 @@ impl Picture {
 
     fn json(&self, opened: &Opened, warnings: &[String], weaker: &[String]) -> Json {
         let partitions = self.heads.iter().map(|Head { partition, position, .. }| {
-            let lease = self.leases.iter().find(|lease| lease.partition.as_str() == partition);
+            let lease =
+                self.progress.leases.iter().find(|lease| lease.partition.as_str() == partition);
             json!({
                 "partition": partition,
                 "head": position,
@@ -306,8 +142,8 @@ impl Picture {
                 })),
             })
         });
-        let consumers = self.totals().into_iter().map(|(name, total)| {
-            let own = self.progress.iter().filter(|one| one.consumer == *name);
+        let consumers = self.progress.totals().into_iter().map(|(name, total)| {
+            let own = self.progress.consumers.iter().filter(|one| one.consumer == *name);
             json!({
                 "consumer": name.as_str(),
                 "published": total.published,
@@ -315,7 +151,7 @@ impl Picture {
                 "dropped": total.dropped,
                 "pending": total.pending,
                 "appended": total.appended(),
-                "lagSeconds": total.lag(self.now).as_secs_f64(),
+                "lagSeconds": total.lag(self.progress.now).as_secs_f64(),
                 "partitions": own.map(progress_json).collect::<Vec<_>>(),
             })
         });
@@ -323,7 +159,7 @@ impl Picture {
             "source": opened.shown,
             "identity": opened.source.identity(),
             "schemaVersion": opened.schema_version,
-            "group": self.group.as_str(),
+            "group": self.progress.group.as_str(),
             "partitions": partitions.collect::<Vec<_>>(),
             "consumers": consumers.collect::<Vec<_>>(),
             "log": self.log.as_ref().map(|log| log_standing::json(log, self.mirror.as_ref())),
@@ -343,11 +179,12 @@ impl Picture {
             "{}, schema version {}, group {}",
             output.paint(Tone::Strong, opened.shown.as_str()),
             opened.schema_version,
-            escape(self.group.as_str())
+            escape(self.progress.group.as_str())
         ))?;
         output.line("")?;
         let rows = self.heads.iter().map(|Head { partition, shown, .. }| {
-            let lease = self.leases.iter().find(|lease| lease.partition.as_str() == partition);
+            let lease =
+                self.progress.leases.iter().find(|lease| lease.partition.as_str() == partition);
             let (holder, left) = match lease {
                 Some(lease) if !lease.remaining.is_zero() => {
                     (lease.holder.as_str().to_owned(), roughly(lease.remaining))
@@ -368,7 +205,7 @@ impl Picture {
             &rows.collect::<Vec<_>>(),
         )?;
         output.line("")?;
-        let totals = self.totals();
+        let totals = self.progress.totals();
         let rows = totals.iter().map(|(name, total)| {
             let tone = if total.parked > 0 { Tone::Bad } else { Tone::Good };
             vec![
@@ -378,7 +215,7 @@ impl Picture {
                 Cell::number(total.dropped),
                 Cell::number(total.pending),
                 Cell::number(total.appended()),
-                Cell::plain(roughly(total.lag(self.now))),
+                Cell::plain(roughly(total.lag(self.progress.now))),
                 Cell::plain(time(total.moved)),
             ]
         });

@@ -2,10 +2,11 @@
 //!
 //! What lives here: the traits behind a row of `compose.rs`, and an open source. What does not: any
 //! concrete store or sink.
-//! Invariant: only `SourceAdapter::open` connects to anything.
+//! Invariant: only `SourceAdapter::open` and `SourceAdapter::examine` connect to anything.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -17,6 +18,7 @@ use postrider_relay::SystemClock;
 use postrider_settings::{Key, Section, Settings, SinkContext, SinkSettings};
 
 use super::log::Log;
+use crate::checks::sheet::Sheet;
 
 /// The adapter whose settings are the struct `C`.
 pub(super) struct AdapterOf<C>(pub(super) PhantomData<C>);
@@ -84,6 +86,39 @@ pub(crate) trait SourceAdapter: Adapter {
 
     /// Connects, and checks or migrates the tables.
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a>;
+
+    /// Makes the checks of `doctor` that only this kind has. Returns whether it can be opened.
+    fn examine<'a>(
+        &'a self,
+        _section: &'a Section,
+        _sheet: &'a mut Sheet,
+        _max_transaction_age: Duration,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async { true })
+    }
+
+    /// Returns the servers whose certificates `doctor` can fetch.
+    fn list_tls_endpoints(&self, _section: &Section) -> Vec<TlsEndpoint> {
+        Vec::new()
+    }
+}
+
+/// A server that is reached over TLS.
+pub(crate) struct TlsEndpoint {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) greeting: Greeting,
+}
+
+/// What a protocol sends before the TLS handshake.
+#[derive(Clone, Copy)]
+pub(crate) enum Greeting {
+    None,
+    /// The server sends one line.
+    Line,
+    /// The client asks for TLS, and the server answers with one byte.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "PostgreSQL's alone"))]
+    Postgres,
 }
 
 /// The result of [`SourceAdapter::open`].
@@ -157,10 +192,18 @@ impl Opened {
         }
     }
 
+    /// Asks the source what a person should look at.
+    ///
+    /// # Errors
+    /// When the database fails.
+    pub(crate) async fn ask_for_advice(&self) -> Result<Advice> {
+        (self.look)().await
+    }
+
     /// What the source asks a person to look at. That it can't be asked is trouble as well, and no
     /// reason to show nothing else.
     pub(crate) async fn advice(&self) -> Advice {
-        (self.look)().await.unwrap_or_else(|error| Advice {
+        self.ask_for_advice().await.unwrap_or_else(|error| Advice {
             attention: vec![format!("the source can't say what is in trouble: {}", error.chain())],
             weaker: Vec::new(),
         })

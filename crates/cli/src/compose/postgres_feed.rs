@@ -4,6 +4,7 @@
 //! Invariant: the URL is never shown, because it may hold a password.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use postrider_core::{PollInterval, Position, Result, SchemaOnOpen};
@@ -12,7 +13,9 @@ use postrider_store_postgres::{
     PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, RowCounter, SourceAdapter};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, RowCounter, SourceAdapter, TlsEndpoint};
+use super::postgres_checks::{examine_database, list_endpoints};
+use crate::checks::sheet::Sheet;
 use crate::output::escape;
 
 impl SourceAdapter for AdapterOf<PostgresConfig> {
@@ -45,6 +48,20 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
                 Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise);
             Ok(Opened { rows, ..opened })
         })
+    }
+
+    fn examine<'a>(
+        &'a self,
+        section: &'a Section,
+        sheet: &'a mut Sheet,
+        max_transaction_age: Duration,
+    ) -> BoxFuture<'a, bool> {
+        let examined = examine_database(PostgresConfig::read(section), sheet, max_transaction_age);
+        Box::pin(async move { examined.await.is_some() })
+    }
+
+    fn list_tls_endpoints(&self, section: &Section) -> Vec<TlsEndpoint> {
+        list_endpoints(&PostgresConfig::read(section))
     }
 }
 

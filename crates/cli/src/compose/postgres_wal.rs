@@ -16,9 +16,13 @@ use postrider_source_postgres_wal::{
 };
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
-use super::adapter::{AdapterOf, Opened, Opening, SourceAdapter};
+use super::adapter::{AdapterOf, Opened, Opening, SourceAdapter, TlsEndpoint};
 use super::log::{Log, LogConsumer, LogMirror, LogStanding, MirrorConsumer};
+use super::postgres_checks::{examine_database, list_endpoints};
 use super::postgres_feed::{collect_advice, describe_outbox, read_given_payload};
+use crate::checks::check::Step;
+use crate::checks::files::{Content, examine_file};
+use crate::checks::sheet::{Sheet, run_bounded};
 
 /// How long it is watched, at least, how fast the log grows. What was seen is good for as long.
 const WATCHED: Duration = Duration::from_secs(1);
@@ -96,6 +100,32 @@ impl SourceAdapter for AdapterOf<WalSource> {
 
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {
         Box::pin(open(section, schema, self.describe(section)))
+    }
+
+    fn examine<'a>(
+        &'a self,
+        section: &'a Section,
+        sheet: &'a mut Sheet,
+        max_transaction_age: Duration,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let WalSource { database, mut log } = WalSource::read(section);
+            // The start check of a mirror writes to it. The advice reads it later.
+            log.mirror_database = None;
+            if let Some(file) = log.mirror_file.take() {
+                examine_file(sheet, file, Content::Plain).await;
+            }
+            let Some(store) = examine_database(database, sheet, max_transaction_age).await else {
+                return false;
+            };
+            let ready = run_bounded(async { PostgresWal::new(store, log)?.ready().await }).await;
+            sheet.record_step(Step::Log, "wal.start", ready);
+            true
+        })
+    }
+
+    fn list_tls_endpoints(&self, section: &Section) -> Vec<TlsEndpoint> {
+        list_endpoints(&WalSource::read(section).database)
     }
 }
 

@@ -1,15 +1,22 @@
 //! `kind = "sqlite"`.
 //!
-//! What lives here: opening it for the commands. What does not: its keys (the store's `config.rs`).
+//! What lives here: opening it for the commands, and its checks for `doctor`. What does not: its
+//! keys (the store's `config.rs`).
 //! Invariant: only `init` creates a missing database.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use postrider_core::{Error, PollInterval, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
-use postrider_store_sqlite::{SCHEMA_VERSION, SqliteConfig, SqliteStore, schema_sql};
+use postrider_store_sqlite::rusqlite::{self, Connection, OpenFlags};
+use postrider_store_sqlite::{SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, schema_sql};
 
 use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use crate::checks::check::Finding;
+use crate::checks::files::{Content, examine_file};
+use crate::checks::sheet::{Sheet, run_bounded};
 use crate::file_modes::describe_if_public;
 use crate::output::escape;
 
@@ -76,4 +83,58 @@ impl SourceAdapter for AdapterOf<SqliteConfig> {
             Ok(Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise))
         })
     }
+
+    fn examine<'a>(
+        &'a self,
+        section: &'a Section,
+        sheet: &'a mut Sheet,
+        _max_transaction_age: Duration,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Ok(config) = read_config(section) else { return true };
+            let finding = (config.synchronous == Synchronous::Normal)
+                .then(|| Finding::new("synchronous is \"normal\"", "set synchronous = \"full\""));
+            sheet.record("file.sync", finding);
+            if is_uri(&config.path.to_string_lossy()) {
+                sheet.skip("file.folder", "url is a URI of SQLite, so no file was checked");
+            } else if !examine_file(sheet, config.path.clone(), Content::Database).await {
+                return false;
+            }
+            examine_journal(sheet, config.path).await
+        })
+    }
+}
+
+/// Returns whether the store can open the database without changing its journal mode.
+async fn examine_journal(sheet: &mut Sheet, path: PathBuf) -> bool {
+    let read = tokio::task::spawn_blocking(move || read_journal_mode(&path));
+    let read =
+        run_bounded(async { read.await.map_err(|_| Error::transient("read the journal mode")) });
+    let mode = match read.await {
+        Ok(Ok(mode)) => mode,
+        Ok(Err(cause)) if cause.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseBusy) => {
+            let error = postrider_store_sqlite::sqlite_error("read the journal mode", cause);
+            sheet.record_error("source.open", &error);
+            return false;
+        }
+        // Opening fails in the same way, and says more.
+        Ok(Err(_)) => return true,
+        Err(error) => {
+            sheet.record_error("source.open", &error);
+            return false;
+        }
+    };
+    let found = format!("the journal mode is {mode}");
+    sheet.record(
+        "sqlite.journal",
+        (mode != "wal").then(|| Finding::new(found, "run postrider init")),
+    );
+    mode == "wal"
+}
+
+fn read_journal_mode(path: &Path) -> rusqlite::Result<String> {
+    // A read-only connection would leave the files `-wal` and `-shm` behind.
+    let flags = OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE);
+    let connection = Connection::open_with_flags(path, flags)?;
+    connection.pragma_query_value(None, "journal_mode", |row| row.get(0))
 }

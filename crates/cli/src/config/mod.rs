@@ -20,7 +20,7 @@ use std::path::Path;
 use postrider_settings::{Lookup, Place, Problem, Problems};
 
 pub(crate) use admin::{AdminConfig, Listen};
-pub(crate) use model::{Config, OpenSink};
+pub(crate) use model::{Config, OpenSink, SinkConfig};
 pub(crate) use parse::Demand;
 pub(crate) use sections::{LogConfig, LogFormat, TraceConfig, check_level, parse_start};
 

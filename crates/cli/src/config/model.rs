@@ -19,7 +19,7 @@ use super::admin::AdminConfig;
 use super::sections::{
     DeliveryConfig, ListenConfig, LogConfig, RelayConfig, TraceConfig, check_level, parse_start,
 };
-use crate::compose::{SinkAdapter, SourceAdapter};
+use crate::compose::{SinkAdapter, SourceAdapter, build_passive};
 
 /// A whole configuration.
 pub(crate) struct Config {
@@ -47,7 +47,23 @@ pub(crate) struct Chosen<A: ?Sized + 'static> {
 pub(crate) struct SinkConfig {
     /// What the relay needs to know of it.
     pub(crate) options: SinkOptions,
-    chosen: Chosen<dyn SinkAdapter>,
+    pub(crate) chosen: Chosen<dyn SinkAdapter>,
+}
+
+impl SinkConfig {
+    /// Builds the sink for `doctor`, without connecting. Its start check creates no destination.
+    ///
+    /// # Errors
+    /// The problem of its settings.
+    pub(crate) fn build_passive(&self) -> Result<Arc<dyn Sink>, Problem> {
+        let Chosen { kind, adapter, section } = &self.chosen;
+        build_passive(kind, *adapter, section, || self.make_context())
+            .map_err(|error| section.locate(&adapter.keys(), &error))
+    }
+
+    fn make_context(&self) -> SinkContext {
+        SinkContext { clock: Arc::new(SystemClock), retry: self.options.retry.clone() }
+    }
 }
 
 /// A sink that was built, with the relay's options for it.
@@ -68,10 +84,9 @@ impl Config {
     pub(crate) fn build_sinks(&self) -> Result<Vec<OpenSink>, Problems> {
         let mut problems = Vec::new();
         let mut sinks = Vec::new();
-        for SinkConfig { options, chosen: Chosen { adapter, section, .. } } in &self.sinks {
-            let context =
-                SinkContext { clock: Arc::new(SystemClock), retry: options.retry.clone() };
-            match adapter.build(section, context) {
+        for config in &self.sinks {
+            let SinkConfig { options, chosen: Chosen { adapter, section, .. } } = config;
+            match adapter.build(section, config.make_context()) {
                 Ok(sink) => sinks.push((options.clone(), sink)),
                 Err(error) => problems.push(section.locate(&adapter.keys(), &error)),
             }

@@ -78,10 +78,15 @@ impl Home {
 
     /// Starts the binary after a command of the shell, such as `ulimit` or `umask`.
     pub(crate) fn start_after(&self, setup: &str, args: &[&str]) -> Running {
+        Running::spawn(self.command_after(setup, args))
+    }
+
+    /// The binary after a command of the shell.
+    pub(crate) fn command_after(&self, setup: &str, args: &[&str]) -> Command {
         let mut shell = Command::new("sh");
         let script = format!("{setup} && exec \"$0\" \"$@\"");
         shell.args(["-c", &script, env!("CARGO_BIN_EXE_postrider")]);
-        Running::spawn(self.prepare(shell, args))
+        self.prepare(shell, args)
     }
 
     fn prepare(&self, mut command: Command, args: &[&str]) -> Command {

@@ -14,6 +14,8 @@ mod cosmos;
 mod demo;
 #[cfg(feature = "demo")]
 mod demo_browser;
+#[cfg(feature = "default")]
+mod doctor;
 mod escapes;
 mod feed;
 mod harness;

@@ -1,0 +1,143 @@
+//! The checks of a file that the relay writes.
+//!
+//! What lives here: its folder, rights, free space and kind of file system. What does not: who else
+//! can read it (`file_modes.rs`).
+//! Invariant: no file is opened or created.
+
+use std::path::{Path, PathBuf};
+
+use postrider_core::Error;
+use rustix::fs::{Access, access, statvfs};
+
+use super::check::Finding;
+use super::sheet::{Sheet, run_bounded};
+use crate::output::size;
+
+/// Room for a few of the largest events, each of which SQLite writes twice.
+const MIN_FREE_BYTES: u64 = 256 * 1024 * 1024;
+/// tmpfs and ramfs, by their numbers in statfs(2).
+const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+/// Network file systems, by their numbers in statfs(2).
+const REMOTE: [(u32, &str); 6] = [
+    (0x6969, "NFS"),
+    (0x517b, "SMB"),
+    (0xff53_4d42, "CIFS"),
+    (0xfe53_4d42, "SMB2"),
+    (0x0102_1997, "9P"),
+    (0x00c3_6400, "Ceph"),
+];
+
+/// What the relay keeps in a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// A SQLite database.
+    #[cfg_attr(not(any(test, feature = "sqlite")), expect(dead_code, reason = "SQLite's alone"))]
+    Database,
+    /// Anything else.
+    Plain,
+}
+
+type Results = Vec<(&'static str, Option<Finding>)>;
+
+/// Records the checks of one file. Returns whether the file can be used.
+pub(crate) async fn examine_file(sheet: &mut Sheet, path: PathBuf, content: Content) -> bool {
+    // A network mount can hang, so the calls get a thread of their own.
+    let inspected = tokio::task::spawn_blocking(move || inspect_file(&path, content));
+    let failed = |cause| Error::transient("inspect the file").with_source(cause);
+    let results = run_bounded(async { inspected.await.map_err(failed) }).await;
+    let results = results.unwrap_or_else(|error| {
+        vec![("file.folder", Some(Finding::new(error.chain(), "check the disk or the mount")))]
+    });
+    let blocks = |id| ["file.folder", "file.rights"].contains(&id);
+    let is_usable = !results.iter().any(|(id, finding)| blocks(*id) && finding.is_some());
+    for (id, finding) in results {
+        sheet.record(id, finding);
+    }
+    is_usable
+}
+
+fn inspect_file(path: &Path, content: Content) -> Results {
+    let parent = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = parent.unwrap_or(Path::new("."));
+    if folder.try_exists().is_ok_and(|exists| !exists) {
+        let found = format!("the folder {folder:?} does not exist");
+        return vec![(
+            "file.folder",
+            Some(Finding::new(found, format!("run mkdir -p {folder:?}"))),
+        )];
+    }
+    let mut results = vec![("file.folder", None), ("file.rights", check_rights(path, folder))];
+    if let Ok(disk) = statvfs(folder) {
+        // A file system without a size reports no blocks at all.
+        let free = (disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize));
+        results.extend(free.map(|free| ("file.space", check_space(folder, free))));
+    }
+    #[cfg(target_os = "linux")]
+    let system = rustix::fs::statfs(folder).ok().map(|facts| i128::from(facts.f_type) as u32);
+    #[cfg(not(target_os = "linux"))]
+    let system = None;
+    results.extend(system.into_iter().flat_map(|number| check_system(folder, number, content)));
+    results
+}
+
+fn check_rights(path: &Path, folder: &Path) -> Option<Finding> {
+    if path.is_dir() {
+        return Some(Finding::new(format!("{path:?} is a folder"), "name a file instead"));
+    }
+    let (target, cause) = match access(folder, Access::WRITE_OK | Access::EXEC_OK) {
+        Err(cause) => (folder, cause),
+        Ok(()) if !path.exists() => return None,
+        Ok(()) => (path, access(path, Access::READ_OK | Access::WRITE_OK).err()?),
+    };
+    let user = rustix::process::getuid().as_raw();
+    Some(Finding::new(
+        format!("user {user} cannot write {target:?}: {cause}"),
+        format!("on a writable mount, run chown {user} {target:?} && chmod u+rwX {target:?}"),
+    ))
+}
+
+fn check_space(folder: &Path, free_bytes: u64) -> Option<Finding> {
+    (free_bytes < MIN_FREE_BYTES).then(|| {
+        Finding::new(
+            format!("the disk of {folder:?} has {} free", size(free_bytes)),
+            format!("free at least {}, or enlarge the disk", size(MIN_FREE_BYTES)),
+        )
+    })
+}
+
+fn check_system(folder: &Path, number: u32, content: Content) -> Results {
+    let describe = |system| {
+        Finding::new(format!("{folder:?} is on {system}"), "move the file to a local disk")
+    };
+    let volatile = IN_MEMORY.contains(&number).then(|| describe("a file system in memory"));
+    let mut results = vec![("file.volatile", volatile)];
+    if content != Content::Plain {
+        let remote = REMOTE.iter().find(|(known, _)| *known == number);
+        results.push(("file.network", remote.map(|(_, name)| describe(name))));
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_database_needs_a_local_file_system() {
+        let found = |number, content| -> Vec<_> {
+            let results = check_system(Path::new("data"), number, content).into_iter();
+            results.filter_map(|(id, finding)| finding.map(|_| id)).collect()
+        };
+        let (nfs, tmpfs, ext4) = (0x6969, 0x0102_1994, 0xef53);
+        assert_eq!(found(nfs, Content::Database), ["file.network"]);
+        assert_eq!(found(tmpfs, Content::Plain), ["file.volatile"]);
+        assert!(found(nfs, Content::Plain).is_empty() && found(ext4, Content::Database).is_empty());
+    }
+
+    #[test]
+    fn a_nearly_full_disk_is_found() {
+        let finding = check_space(Path::new("data"), 20 << 20).expect("found");
+        assert!(finding.found.contains("20 MiB free"), "{finding:?}");
+        assert_eq!(check_space(Path::new("data"), 1 << 30), None);
+    }
+}

@@ -1,0 +1,156 @@
+//! `doctor`: what is wrong, why it matters, and what to do.
+//!
+//! What lives here: the text and the JSON of the results. What does not: the checks (`checks/`,
+//! `doctor/`).
+//! Invariant: the exit code is 1 exactly if a problem is shown.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use postrider_core::ConsumerName;
+use postrider_settings::{Lookup, Problems};
+use serde_json::{Value as Json, json};
+
+use super::prepare::block_on;
+use crate::args::{DoctorArgs, Global};
+use crate::checks::check::{Finding, Level};
+use crate::checks::sheet::{Outcome, Sheet};
+use crate::config::{self as configuration, Config, Demand};
+use crate::doctor::{Scope, examine};
+use crate::exit::Usage;
+use crate::output::{Output, Tone, escape};
+
+/// A longer list of checks that were not made would push the findings off the screen.
+const MAX_LISTED: usize = 12;
+
+/// Makes the checks and prints their results.
+///
+/// # Errors
+/// When `--sink` names no sink, or the output can't be written.
+pub(super) fn run(global: &Global, args: &DoctorArgs, output: Output) -> Result<ExitCode> {
+    let (config, problems) = load_config(global);
+    if let Some((name, config)) = args.sink.as_ref().zip(config.as_ref()) {
+        require_sink(config, name)?;
+    }
+    let scope = Scope { sink: args.sink.as_ref(), max_transaction_age: args.transaction_age };
+    let sheets = block_on(async { Ok(examine(config.as_ref(), problems.as_ref(), &scope).await) })?;
+    let is_ok = count(&sheets, |one| matches!(one, Outcome::Found(Level::Problem, _))) == 0;
+    if output.json {
+        let checks: Vec<_> = sheets.iter().flat_map(format_json).collect();
+        output.json_document(&json!({ "ok": is_ok, "checks": checks }))?;
+    } else {
+        output
+            .line(output.paint(if is_ok { Tone::Good } else { Tone::Bad }, summarise(&sheets)))?;
+        for level in [Level::Problem, Level::Warning, Level::Note] {
+            sheets.iter().try_for_each(|sheet| print_findings(sheet, level, output))?;
+        }
+        sheets.iter().try_for_each(|sheet| print_skipped(sheet, output))?;
+        if config.is_none() {
+            output.line("\nthe process, the source and the sinks were not checked")?;
+        }
+    }
+    Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Loads as much as is usable: a sink's missing secret does not prevent the checks of the source.
+fn load_config(global: &Global) -> (Option<Config>, Option<Problems>) {
+    let load = |demand| match &global.source {
+        Some(path) => configuration::of_source(path),
+        None => configuration::load(&global.config, demand, Lookup::Resolve),
+    };
+    match load(Demand::SourceAndSinks) {
+        Ok(config) => (Some(config), None),
+        Err(problems) => (load(Demand::Source).ok(), Some(problems)),
+    }
+}
+
+fn require_sink(config: &Config, name: &ConsumerName) -> Result<(), Usage> {
+    let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
+    let name = name.as_str();
+    if names.contains(&name) {
+        return Ok(());
+    }
+    Err(Usage(format!("--sink: there is no sink {name:?}; the configuration has {names:?}")))
+}
+
+fn count(sheets: &[Sheet], counts: impl Fn(&Outcome) -> bool) -> usize {
+    sheets.iter().flat_map(Sheet::list_outcomes).filter(|(_, outcome)| counts(outcome)).count()
+}
+
+fn summarise(sheets: &[Sheet]) -> String {
+    let [problems, warnings, notes] = [Level::Problem, Level::Warning, Level::Note].map(|level| {
+        let number = count(sheets, |one| matches!(one, Outcome::Found(of, _) if *of == level));
+        format!("{number} {}{}", level.name(), if number == 1 { "" } else { "s" })
+    });
+    let passed = count(sheets, |one| *one == Outcome::Passed);
+    let skipped = count(sheets, |one| matches!(one, Outcome::Skipped(_)));
+    format!("{problems}, {warnings}, {notes}; checks passed: {passed}, not made: {skipped}")
+}
+
+fn print_findings(sheet: &Sheet, level: Level, output: Output) -> Result<()> {
+    let tone = match level {
+        Level::Problem => Tone::Bad,
+        Level::Warning => Tone::Warn,
+        Level::Note => Tone::Faint,
+    };
+    for (check, outcome) in sheet.list_outcomes() {
+        let findings = match outcome {
+            Outcome::Found(of, findings) if of == level => findings,
+            Outcome::Found(..) | Outcome::Passed | Outcome::Skipped(_) => continue,
+        };
+        for Finding { found, remedy } in &findings {
+            let (word, id) =
+                (output.paint(tone, level.name()), output.paint(Tone::Strong, check.id));
+            output.line(format!("\n{word} {id} ({})", escape(&sheet.subject)))?;
+            output.line(format!("  found:  {}", escape(found)))?;
+            output.line(format!("  why:    {}", check.why))?;
+            output.line(format!("  remedy: {}", escape(remedy)))?;
+        }
+    }
+    Ok(())
+}
+
+fn print_skipped(sheet: &Sheet, output: Output) -> Result<()> {
+    let mut by_reason: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (check, outcome) in sheet.list_outcomes() {
+        if let Outcome::Skipped(reason) = outcome {
+            by_reason.entry(reason).or_default().push(check.id);
+        }
+    }
+    for (reason, ids) in by_reason {
+        let word = output.paint(Tone::Faint, "not made");
+        output.line(format!("\n{word} ({}): {}", escape(&sheet.subject), escape(&reason)))?;
+        if ids.len() > MAX_LISTED {
+            output.line(format!("  {} checks; --json lists them", ids.len()))?;
+            continue;
+        }
+        for line in ids.chunks(4) {
+            output.line(format!("  {}", line.join("  ")))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns one object for each check, or for each of its findings.
+fn format_json(sheet: &Sheet) -> Vec<Json> {
+    let mut objects = Vec::new();
+    for (check, outcome) in sheet.list_outcomes() {
+        let (id, subject, why) = (check.id, &sheet.subject, check.why);
+        match outcome {
+            Outcome::Passed => {
+                objects.push(json!({ "id": id, "subject": subject, "result": "passed" }));
+            }
+            Outcome::Skipped(reason) => objects.push(json!({
+                "id": id, "subject": subject, "result": "not-made", "reason": reason,
+            })),
+            Outcome::Found(level, findings) => objects.extend(findings.iter().map(|one| {
+                json!({
+                    "id": id, "subject": subject, "result": level.name(),
+                    "found": one.found, "why": why, "remedy": one.remedy,
+                })
+            })),
+        }
+    }
+    objects
+}

@@ -1,0 +1,281 @@
+//! The checks of a PostgreSQL server that only `doctor` makes.
+//!
+//! What lives here: the login, the server's settings, its clock and old transactions. What does
+//! not: what `run` and `status` look at, too (the store's and the log's `advice.rs`).
+//! Invariant: every statement only reads, and needs no privilege beyond a relay's.
+
+use std::time::Duration;
+
+use postrider_core::{Clock, Error, Result, SchemaOnOpen};
+use postrider_postgres_connect::TlsMode;
+use postrider_postgres_connect::error::code_of;
+use postrider_relay::SystemClock;
+use postrider_store_postgres::internal::{
+    Connections, Database, Names, Param, ReadCell, address_of, check_relay_rights, identifier,
+    literal, names_of, only_row,
+};
+use postrider_store_postgres::tokio_postgres::config::Host;
+use postrider_store_postgres::tokio_postgres::types::Type;
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
+
+use super::adapter::{Greeting, TlsEndpoint};
+use crate::checks::check::{Finding, Level, Step};
+use crate::checks::sheet::{Sheet, run_bounded};
+use crate::output::roughly;
+
+/// Clocks that are kept by NTP differ by far less.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
+
+/// The role, the time, and how many connections the role may still open, this one included. Takes
+/// no lock. The type of other roles' sessions is hidden, so clients are known by role and database.
+const SESSION: &str = "SELECT current_user::text, r.rolsuper,
+        (extract(epoch FROM clock_timestamp()) * 1000)::bigint,
+        current_setting('max_connections')::bigint + 1
+            - CASE WHEN r.rolsuper THEN 0
+                ELSE current_setting('superuser_reserved_connections')::bigint END
+            - (SELECT count(*) FROM pg_stat_activity WHERE datid IS NOT NULL
+                AND usesysid IS NOT NULL),
+        CASE WHEN NOT r.rolsuper THEN nullif(r.rolconnlimit, -1)::bigint END
+    FROM pg_roles AS r WHERE r.rolname = current_user";
+
+/// A setting that should not be off, and the command that sets it where it comes from. Takes no
+/// lock.
+const SWITCH: &str = "SELECT CASE s.source
+        WHEN 'database' THEN format('ALTER DATABASE %I', current_database())
+        WHEN 'user' THEN format('ALTER ROLE %I', current_user)
+        WHEN 'database user'
+            THEN format('ALTER ROLE %I IN DATABASE %I', current_user, current_database()) END
+    FROM pg_settings AS s WHERE s.name = $1 AND s.setting = 'off'";
+/// Checks, each with the setting that must not be off.
+const SWITCHES: [(&str, &str); 3] = [
+    ("postgres.fsync", "fsync"),
+    ("postgres.synchronous-commit", "synchronous_commit"),
+    ("postgres.autovacuum", "autovacuum"),
+];
+
+/// The feed's functions that the role may not call. Takes no lock.
+const DENIED_FUNCTIONS: &str = "SELECT p.proname::text, current_user::text
+    FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace
+    WHERE n.nspname = $1 AND p.proname IN ($2 || '_read', $2 || '_tick')
+        AND NOT has_function_privilege(p.oid, 'EXECUTE') ORDER BY 1";
+
+/// The adopted table and the owner of its view, if that role may not read it. Takes no lock.
+const UNREADABLE_TABLE: &str = "SELECT format('%I.%I', n.nspname, c.relname),
+        v.relowner::regrole::text
+    FROM {schema}.find_adopted({outbox_text}) AS t
+    JOIN pg_class AS v ON v.oid = t.view JOIN pg_class AS c ON c.oid = t.source
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE NOT has_any_column_privilege(v.relowner, c.oid, 'SELECT')";
+
+/// Prepared transactions of all databases that are older than `$1` milliseconds. Takes no lock.
+const PREPARED: &str = "SELECT gid, database::text FROM pg_prepared_xacts
+    WHERE clock_timestamp() - prepared > $1 * interval '1 millisecond' ORDER BY prepared LIMIT 20";
+
+/// Examines the server and opens the outbox. Returns the store, unless a check prevents that.
+pub(super) async fn examine_database(
+    config: PostgresConfig,
+    sheet: &mut Sheet,
+    max_transaction_age: Duration,
+) -> Option<PostgresStore> {
+    let connected = run_bounded(connect(&config)).await;
+    if let Some(finding) = connected.as_ref().err().and_then(|one| explain_denial(&config, one)) {
+        sheet.record("postgres.connect-right", Some(finding));
+        return None;
+    }
+    let connections = sheet.record_step(Step::Connect, "source.open", connected)?;
+    let names = names_of(&config);
+    let examined = run_bounded(async {
+        examine_session(&connections, &config, sheet).await?;
+        examine_switches(&connections, sheet).await?;
+        examine_rights(&connections, &names, sheet).await
+    });
+    if let Err(error) = examined.await {
+        sheet.record_error("source.health", &error);
+    }
+    // The role may be allowed only a few connections.
+    drop(connections);
+    let opened = run_bounded(PostgresStore::open(config.on_open(SchemaOnOpen::Require))).await;
+    let store = sheet.record_step(Step::Open, "source.open", opened)?;
+    let examined = run_bounded(async {
+        examine_transactions(&store, sheet, max_transaction_age).await?;
+        examine_adopted_table(&store, sheet).await
+    });
+    if let Err(error) = examined.await {
+        sheet.record_error("source.health", &error);
+    }
+    Some(store)
+}
+
+/// Returns the hosts that are reached over TLS.
+pub(super) fn list_endpoints(config: &PostgresConfig) -> Vec<TlsEndpoint> {
+    let places = address_of(config).map(|address| address.places).unwrap_or_default();
+    let encrypted = places.iter().filter(|place| place.tls != TlsMode::Disable);
+    let endpoints = encrypted.filter_map(|place| match place.config.get_hosts().first()? {
+        Host::Tcp(host) => {
+            let port = *place.config.get_ports().first()?;
+            Some(TlsEndpoint { host: host.clone(), port, greeting: Greeting::Postgres })
+        }
+        Host::Unix(_) => None,
+    });
+    endpoints.collect()
+}
+
+async fn connect(config: &PostgresConfig) -> Result<Connections> {
+    let connections = Connections::new(config)?;
+    connections.query("log in", "SELECT 1", &[]).await?;
+    Ok(connections)
+}
+
+/// The only privilege that a login needs is CONNECT, which the store's message does not name.
+fn explain_denial(config: &PostgresConfig, error: &Error) -> Option<Finding> {
+    if code_of(error) != Some("42501") {
+        return None;
+    }
+    let address = address_of(config).ok()?;
+    let login = &address.places.first()?.config;
+    let role = login.get_user()?;
+    let (role, database) = (identifier(role), identifier(login.get_dbname().unwrap_or(role)));
+    Some(Finding::new(
+        format!("role {role} may not connect to database {database}"),
+        format!("as the database's owner run GRANT CONNECT ON DATABASE {database} TO {role}"),
+    ))
+}
+
+async fn examine_session(
+    connections: &Connections,
+    config: &PostgresConfig,
+    sheet: &mut Sheet,
+) -> Result<()> {
+    let before = SystemClock.now().as_millis();
+    let rows = connections.query("read the session's facts", SESSION, &[]).await?;
+    let after = SystemClock.now().as_millis();
+    let row = only_row(&rows)?;
+    let name: &str = row.cell(0)?;
+    let role = identifier(name);
+    sheet.define("ROLE … REPLICATION", format!("ROLE {role} REPLICATION"));
+    sheet.define("ROLE … SET logical", format!("ROLE {role} SET logical"));
+    sheet.define("'its role'", literal(name));
+
+    let finding = row.cell::<bool>(1)?.then(|| {
+        let grant = names_of(config).fill("{schema}.grant_relay('relay')");
+        let remedy = format!(
+            "run CREATE ROLE relay LOGIN; SELECT {grant}, and use that role in url; postgres-wal \
+             also needs REPLICATION"
+        );
+        Finding::new(format!("role {role} is a superuser"), remedy)
+    });
+    sheet.record("postgres.superuser", finding);
+    sheet.record("postgres.clock", check_clock(row.cell::<i64>(2)?.unsigned_abs(), before, after));
+
+    let needed = i64::try_from(config.connections).unwrap_or(i64::MAX);
+    let (free, limit): (i64, Option<i64>) = (row.cell(3)?, row.cell(4)?);
+    let finding = match limit.filter(|limit| *limit < needed) {
+        Some(limit) => Some(Finding::new(
+            format!("role {role} may open {limit} connections, and a relay's pool has {needed}"),
+            format!("lower `connections`, or run ALTER ROLE {role} CONNECTION LIMIT -1"),
+        )),
+        None => (free < needed).then(|| {
+            Finding::new(
+                format!("the server has {free} connections left, and a relay's pool has {needed}"),
+                "lower `connections`, or raise max_connections and restart the server",
+            )
+        }),
+    };
+    sheet.record("postgres.connections", finding);
+    Ok(())
+}
+
+/// Compares the server's time with the span of the call, so a slow answer is no difference.
+fn check_clock(server_ms: u64, before_ms: u64, after_ms: u64) -> Option<Finding> {
+    let difference = server_ms.saturating_sub(after_ms).max(before_ms.saturating_sub(server_ms));
+    let difference = Duration::from_millis(difference);
+    (difference > MAX_CLOCK_DIFFERENCE).then(|| {
+        Finding::new(
+            format!("the clocks of the server and of this host differ by {}", roughly(difference)),
+            "synchronise both clocks, for example with timedatectl set-ntp true",
+        )
+    })
+}
+
+async fn examine_switches(connections: &Connections, sheet: &mut Sheet) -> Result<()> {
+    for (id, name) in SWITCHES {
+        let rows = connections.query("read a setting", SWITCH, &[(&name, Type::TEXT)]).await?;
+        let scope = rows.first().map(|row| row.cell::<Option<&str>>(0)).transpose()?;
+        let remedy = scope.map(|scope| match scope {
+            Some(command) => format!("as a superuser run {command} SET {name} = on"),
+            None => {
+                format!("as a superuser run ALTER SYSTEM SET {name} = on; SELECT pg_reload_conf()")
+            }
+        });
+        sheet.record(id, remedy.map(|remedy| Finding::new(format!("{name} is off"), remedy)));
+    }
+    Ok(())
+}
+
+async fn examine_rights(connections: &Connections, names: &Names, sheet: &mut Sheet) -> Result<()> {
+    check_relay_rights(connections, names).await?;
+    let params: [Param<'_>; 2] = [(&names.schema(), Type::TEXT), (&names.outbox(), Type::TEXT)];
+    let rows = connections.query("check the role's rights", DENIED_FUNCTIONS, &params).await?;
+    if let Some(row) = rows.first() {
+        let found = format!("the role may not call {}", row.cell::<&str>(0)?);
+        let grant = names.fill("{schema}.grant_relay");
+        let remedy = format!("as the outbox's owner run SELECT {grant}({})", literal(row.cell(1)?));
+        sheet.record("postgres.rights", Some(Finding::new(found, remedy)));
+    }
+    Ok(())
+}
+
+/// The store's message would blame the relay's role, but the outbox reads as the view's owner.
+async fn examine_adopted_table(store: &PostgresStore, sheet: &mut Sheet) -> Result<()> {
+    let database = Database(store.clone());
+    for row in database.query("check the adopted table's rights", UNREADABLE_TABLE, &[]).await? {
+        let (table, owner): (&str, &str) = (row.cell(0)?, row.cell(1)?);
+        let found = format!("the outbox reads {table} as role {owner}, which may not read it");
+        let remedy = format!(
+            "run ALTER TABLE {table} OWNER TO {owner}, or grant that role its former rights on the \
+             table and its sequence"
+        );
+        sheet.record("postgres.rights", Some(Finding::new(found, remedy)));
+    }
+    Ok(())
+}
+
+async fn examine_transactions(
+    store: &PostgresStore,
+    sheet: &mut Sheet,
+    max_age: Duration,
+) -> Result<()> {
+    let with_events = store.transactions_left_open(max_age).await?;
+    sheet.record_messages("source.health", &with_events, |level| level == Level::Problem);
+    let ms = i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX);
+    let database = Database(store.clone());
+    for row in database.query("list prepared transactions", PREPARED, &[(&ms, Type::INT8)]).await? {
+        let (gid, database): (&str, &str) = (row.cell(0)?, row.cell(1)?);
+        if with_events.iter().any(|text| text.contains(&format!("transaction {gid:?}"))) {
+            continue;
+        }
+        let found = format!("transaction {gid:?} was prepared over {} ago", roughly(max_age));
+        let gid = literal(gid);
+        let remedy = format!(
+            "ask its coordinator for the outcome; in database {database:?} run COMMIT PREPARED \
+             {gid} or ROLLBACK PREPARED {gid}"
+        );
+        sheet.record("postgres.prepared", Some(Finding::new(found, remedy)));
+    }
+    sheet.record("postgres.prepared", None);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_answer_is_no_difference_of_clocks() {
+        assert_eq!(check_clock(130_000, 100_000, 160_000), None);
+        for server_ms in [90_000, 170_000] {
+            let finding = check_clock(server_ms, 100_000, 160_000).expect("found");
+            assert!(finding.found.ends_with("differ by 10s"), "{finding:?}");
+        }
+    }
+}

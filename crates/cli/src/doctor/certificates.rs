@@ -1,0 +1,141 @@
+//! The checks of how long certificates remain valid.
+//!
+//! What lives here: a TLS handshake that fetches a server's certificate, and the rule for "soon".
+//! What does not: whom to trust (`postrider-transport`).
+//! Invariant: no login and no request follows the handshake.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use postrider_core::{Clock, Error, Result};
+use postrider_relay::SystemClock;
+use postrider_settings::{Section, Settings};
+use postrider_transport::tls::{self, ClientConfig, ServerName, Verify};
+use postrider_transport::{TlsConfig, connect_tcp};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio_rustls::TlsConnector;
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+
+use crate::checks::check::Finding;
+use crate::checks::sheet::{Sheet, run_bounded};
+use crate::compose::{Greeting, TlsEndpoint};
+use crate::output::roughly;
+
+/// Enough time to renew a certificate by hand.
+const NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+/// The longest greeting that is read.
+const MAX_GREETING_BYTES: u64 = 64 * 1024;
+/// PostgreSQL's message SSLRequest.
+const POSTGRES_TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+
+/// The dates of a certificate, as times since 1970.
+#[derive(Clone, Copy)]
+struct Validity {
+    start: Duration,
+    end: Duration,
+}
+
+impl Validity {
+    fn parse(der: &[u8]) -> Option<Self> {
+        let dates = Certificate::from_der(der).ok()?.tbs_certificate.validity;
+        let (start, end) = (dates.not_before, dates.not_after);
+        Some(Self { start: start.to_unix_duration(), end: end.to_unix_duration() })
+    }
+
+    /// Describes the end if it is near. Short-lived certificates are renewed by machines, usually
+    /// when a third of their life is left, so they get a shorter notice.
+    fn describe_end(self) -> Option<String> {
+        let now = Duration::from_millis(SystemClock.now().as_millis());
+        let notice = NOTICE.min(self.end.saturating_sub(self.start) / 4);
+        match self.end.checked_sub(now) {
+            None => Some("has expired".to_owned()),
+            Some(left) => (left < notice).then(|| format!("expires in {}", roughly(left))),
+        }
+    }
+}
+
+/// Checks the dates in `client_certificate_file` and `ca_file`.
+pub(super) fn examine_certificate_files(sheet: &mut Sheet, section: &Section) {
+    // A client's own certificate comes first. A bundle of CAs may well hold expired ones.
+    for (key, count) in [("client_certificate_file", 1), ("ca_file", usize::MAX)] {
+        let Some(file) = section.find::<PathBuf>(key) else { continue };
+        let all = CertificateDer::pem_file_iter(&file).into_iter().flatten().map_while(Result::ok);
+        let dates = all.take(count).filter_map(|der| Validity::parse(&der));
+        let Some(last) = dates.max_by_key(|dates| dates.end) else {
+            sheet.skip("tls.files", &format!("{key} has no certificate that can be read"));
+            continue;
+        };
+        let finding = last.describe_end().map(|end| {
+            let remedy = format!("replace {file:?} with a renewed certificate");
+            Finding::new(format!("the certificate in {key} {end}"), remedy)
+        });
+        sheet.record("tls.files", finding);
+    }
+}
+
+/// Checks the dates of each server's own certificate. Returns the first failed handshake.
+///
+/// # Errors
+/// When a server cannot be reached, or fails the verification that `verify` asks for.
+pub(super) async fn examine_servers(
+    sheet: &mut Sheet,
+    section: &Section,
+    endpoints: &[TlsEndpoint],
+    verify: Verify,
+) -> Result<()> {
+    if endpoints.is_empty() {
+        return Ok(());
+    }
+    let config = tls::load(&TlsConfig::read(section), verify).map(Arc::new);
+    let fetch = async |endpoint: &TlsEndpoint| {
+        let place = format!("connect to {}:{} with TLS", endpoint.host, endpoint.port);
+        let fetched = fetch_dates(endpoint, config.clone()?).await;
+        fetched.map_err(|cause| Error::transient(place).with_source(cause))
+    };
+    let results = join_all(endpoints.iter().map(|one| run_bounded(fetch(one)))).await;
+    // Failures first: one server that was not seen keeps the check from passing.
+    for result in &results {
+        match result {
+            Err(error) => sheet.skip("tls.days-left", &error.chain()),
+            Ok(None) => sheet.skip("tls.days-left", "the certificate's dates cannot be read"),
+            Ok(Some(_)) => {}
+        }
+    }
+    for (TlsEndpoint { host, port, .. }, result) in endpoints.iter().zip(&results) {
+        let Ok(Some(dates)) = result else { continue };
+        let finding = dates.describe_end().map(|end| {
+            let found = format!("the certificate of {host}:{port} {end}");
+            Finding::new(found, "renew the server's certificate")
+        });
+        sheet.record("tls.days-left", finding);
+    }
+    results.into_iter().try_for_each(|result| result.map(drop))
+}
+
+async fn fetch_dates(
+    endpoint: &TlsEndpoint,
+    config: Arc<ClientConfig>,
+) -> io::Result<Option<Validity>> {
+    let mut socket = connect_tcp(&endpoint.host, endpoint.port).await?;
+    match endpoint.greeting {
+        Greeting::None => {}
+        Greeting::Line => {
+            let mut reader = BufReader::new((&mut socket).take(MAX_GREETING_BYTES));
+            reader.read_until(b'\n', &mut Vec::new()).await?;
+        }
+        Greeting::Postgres => {
+            socket.write_all(&POSTGRES_TLS_REQUEST).await?;
+            socket.read_u8().await?;
+        }
+    }
+    let name = ServerName::try_from(endpoint.host.clone()).map_err(io::Error::other)?;
+    let stream = TlsConnector::from(config).connect(name, socket).await?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    Ok(chain.first().and_then(|der| Validity::parse(der)))
+}

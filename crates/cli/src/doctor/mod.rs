@@ -1,0 +1,81 @@
+//! The examination behind `postrider doctor`.
+//!
+//! What lives here: the checks of the configuration, and running all others side by side. What does
+//! not: the list of checks (`checks/`), and printing (`commands/doctor.rs`).
+//! Invariant: it publishes no event, takes no lease and changes no data; every wait has a limit.
+
+mod certificates;
+mod process;
+mod sink;
+mod source;
+
+use std::time::Duration;
+
+use futures_util::future::{OptionFuture, join_all};
+use postrider_core::ConsumerName;
+use postrider_settings::{Problem, Problems};
+
+use crate::checks::catalogue::OF_CONFIG;
+use crate::checks::check::{Level, Step};
+use crate::checks::sheet::{Outcome, Sheet};
+use crate::config::Config;
+
+/// What to examine.
+pub(crate) struct Scope<'a> {
+    /// Only this sink, and not the source.
+    pub(crate) sink: Option<&'a ConsumerName>,
+    /// A transaction that is open for longer is reported.
+    pub(crate) max_transaction_age: Duration,
+}
+
+/// Examines everything in `scope`. With `problems`, `config` is at most good for the source.
+pub(crate) async fn examine(
+    config: Option<&Config>,
+    problems: Option<&Problems>,
+    scope: &Scope<'_>,
+) -> Vec<Sheet> {
+    let mut of_config = Sheet::new(OF_CONFIG, OF_CONFIG);
+    let mut messages: Vec<_> = problems.into_iter().flat_map(describe_problems).collect();
+    let Some(config) = config else {
+        of_config.record_messages("config.valid", &messages, |level| level == Level::Problem);
+        return vec![of_config];
+    };
+    let mut sinks = Vec::new();
+    for one in &config.sinks {
+        if scope.sink.is_some_and(|name| *name != one.options.name) {
+            continue;
+        }
+        if problems.is_some() {
+            // Its secrets were not looked up.
+            sinks.push(sink::examine_sink(one, None));
+            continue;
+        }
+        let built = one.build_passive().map_err(|problem| {
+            messages.extend(describe_problems(&Problems::new(&config.file, vec![problem])));
+        });
+        sinks.push(sink::examine_sink(one, built.ok()));
+    }
+    of_config.record_messages("config.valid", &messages, |level| level == Level::Problem);
+    if problems.is_none() {
+        of_config.finish(Step::Read, &Outcome::Passed);
+    }
+    let weak = config.list_weak_settings();
+    of_config.record_messages("config.weak", &weak, |level| level != Level::Problem);
+    of_config.finish(Step::Advice, &Outcome::Passed);
+
+    let source =
+        scope.sink.is_none().then(|| source::examine_source(config, scope.max_transaction_age));
+    let (source, sinks) = tokio::join!(OptionFuture::from(source), join_all(sinks));
+    let mut sheets = vec![of_config, process::examine_process(config)];
+    sheets.extend(source.into_iter().chain(sinks));
+    sheets
+}
+
+fn describe_problems(problems: &Problems) -> Vec<String> {
+    let describe = |Problem { place, key, text }: &Problem| {
+        let line = place.map_or(String::new(), |place| format!(":{}", place.line));
+        let key = if key.is_empty() { String::new() } else { format!("{key}: ") };
+        format!("{}{line}: {key}{text}", problems.file().display())
+    };
+    problems.list().iter().map(describe).collect()
+}

@@ -1,0 +1,107 @@
+//! The checks of the limits that a process has here.
+//!
+//! What lives here: open files, file size and the memory of the cgroup. What does not: the limits
+//! of a relay that is already running.
+//! Invariant: each limit is compared with what this configuration needs.
+
+use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
+
+use crate::checks::catalogue::OF_PROCESS;
+use crate::checks::check::Finding;
+use crate::checks::sheet::Sheet;
+use crate::config::Config;
+use crate::output::size;
+
+/// The admin listener's 128 connections, and an estimate for the runtime and the source.
+const BASE_FILES: u64 = 192;
+/// An estimate for a sink without the key `concurrency`.
+const FILES_PER_SINK: u64 = 16;
+/// An estimate of the memory beside the budgets.
+const BASE_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Examines this process in place of the relay's.
+pub(super) fn examine_process(config: &Config) -> Sheet {
+    let mut sheet = Sheet::new(OF_PROCESS, OF_PROCESS);
+    let sections = config.sinks.iter().map(|sink| &sink.chosen.section);
+    let of_sinks: u64 = sections.map(|one| one.find("concurrency").unwrap_or(FILES_PER_SINK)).sum();
+    let needed = BASE_FILES + of_sinks;
+    let too_few = getrlimit(Resource::Nofile).current.filter(|limit| *limit < needed);
+    let finding = too_few.map(|limit| {
+        Finding::new(
+            format!("the process may open {limit} files, and can need about {needed}"),
+            format!("run ulimit -S -n {needed} before the relay, or set LimitNOFILE in its unit"),
+        )
+    });
+    sheet.record("process.open-files", finding);
+
+    let finding = getrlimit(Resource::Fsize).current.map(|limit| {
+        Finding::new(
+            format!("the process may write files of at most {}", size(limit)),
+            "run ulimit -f unlimited before the relay, or set LimitFSIZE=infinity in its unit",
+        )
+    });
+    sheet.record("process.file-size", finding);
+
+    let budgets = config.sinks.iter().map(|sink| sink.options.budget_bytes as u64).sum();
+    match std::fs::read_to_string("/proc/self/cgroup") {
+        Ok(groups) => {
+            let limit = read_memory_limit(Path::new("/sys/fs/cgroup"), &groups);
+            sheet.record("process.memory", limit.and_then(|limit| check_memory(limit, budgets)));
+        }
+        Err(_) => sheet.skip("process.memory", "this system shows no cgroups"),
+    }
+    sheet
+}
+
+/// Returns the lowest limit of the process's cgroup and its ancestors, in version 1 or 2.
+fn read_memory_limit(root: &Path, groups: &str) -> Option<u64> {
+    let read_limit = |line: &str| {
+        let (folder, file, group) = match line.split_once(':')?.1.split_once(':')? {
+            ("", group) => (root.to_owned(), "memory.max", group),
+            ("memory", group) => (root.join("memory"), "memory.limit_in_bytes", group),
+            _ => return None,
+        };
+        let groups = Path::new(group.trim_start_matches('/')).ancestors();
+        let texts =
+            groups.filter_map(|one| std::fs::read_to_string(folder.join(one).join(file)).ok());
+        texts.filter_map(|text| text.trim().parse::<u64>().ok()).min()
+    };
+    groups.lines().filter_map(read_limit).min()
+}
+
+fn check_memory(limit: u64, budgets: u64) -> Option<Finding> {
+    // Large events may exceed a budget by half of it.
+    let needed = BASE_BYTES + budgets + budgets / 2;
+    (limit < needed).then(|| {
+        Finding::new(
+            format!("the cgroup allows {}, and the relay can need {}", size(limit), size(needed)),
+            format!("raise the memory limit above {}, or lower the sinks' budget", size(needed)),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_above_the_process_counts() {
+        let root = tempfile::tempdir().expect("a folder");
+        for (file, text) in [
+            ("slice/memory.max", "100000000\n"),
+            ("slice/unit/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "7\n"),
+        ] {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().expect("a folder")).expect("created");
+            std::fs::write(file, text).expect("written");
+        }
+        assert_eq!(read_memory_limit(root.path(), "0::/slice/unit\n"), Some(100_000_000));
+        assert_eq!(read_memory_limit(root.path(), "3:cpu:/\n4:memory:/pod\n"), Some(7));
+        assert_eq!(read_memory_limit(root.path(), "0::/other\n"), None);
+        assert!(check_memory(100_000_000, 32 << 20).is_some());
+        assert!(check_memory(128 << 20, 32 << 20).is_none());
+    }
+}

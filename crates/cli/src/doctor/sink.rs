@@ -1,0 +1,115 @@
+//! The examination of one sink.
+//!
+//! What lives here: running the sink's own start check, and collecting the warnings that it logs.
+//! What does not: what a broker is asked (each sink), and what must not be created (`compose/`).
+//! Invariant: nothing is published, and no destination is created.
+
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use postrider_core::{Result, Secret, Sink};
+use postrider_settings::Section;
+use postrider_transport::tls::Verify;
+use tracing::field::Field;
+use tracing::instrument::WithSubscriber;
+use tracing::{Event, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::{Context, SubscriberExt};
+
+use super::certificates::{examine_certificate_files, examine_servers};
+use crate::checks::check::{Finding, Level, Step};
+use crate::checks::files::{Content, examine_file};
+use crate::checks::sheet::{Outcome, Sheet, run_bounded};
+use crate::compose::{CREATING_KEYS, list_sink_endpoints};
+use crate::config::SinkConfig;
+
+/// Keys that name a sink's destination. The first one with a value counts.
+const DESTINATION_KEYS: [&str; 4] = ["stream", "subject", "topic", "exchange"];
+
+/// Examines a sink. Without `sink`, its configuration is wrong and its checks are not made.
+pub(super) async fn examine_sink(config: &SinkConfig, sink: Option<Arc<dyn Sink>>) -> Sheet {
+    let section = &config.chosen.section;
+    let subject = format!("sink {}", config.options.name.as_str());
+    let mut sheet = Sheet::new(subject, config.chosen.kind);
+    let Some(sink) = sink else {
+        sheet.skip("sink.start", "the configuration is not usable");
+        return sheet;
+    };
+    if let Some(path) = section.find::<PathBuf>("path") {
+        // The start check of a file would create and repair it.
+        examine_output_file(&mut sheet, section, path).await;
+    } else if section.find::<Secret>("proxy").is_some() {
+        let reason = "a proxy is set, and only a request would test the way through it";
+        sheet.finish(Step::Connect, &Outcome::Skipped(reason.to_owned()));
+    } else {
+        examine_server(&mut sheet, config, &*sink).await;
+    }
+    examine_certificate_files(&mut sheet, section);
+    // Nothing was published, so a failure to close loses nothing.
+    let _ = run_bounded(sink.close()).await;
+    sheet
+}
+
+async fn examine_output_file(sheet: &mut Sheet, section: &Section, path: PathBuf) {
+    if path.as_os_str() == "-" {
+        return;
+    }
+    examine_file(sheet, path, Content::Plain).await;
+    let is_off = section.find::<bool>("fsync") == Some(false);
+    sheet.record("file.sync", is_off.then(|| Finding::new("fsync is off", "set fsync = true")));
+}
+
+async fn examine_server(sheet: &mut Sheet, config: &SinkConfig, sink: &dyn Sink) {
+    let section = &config.chosen.section;
+    let (mut result, warnings) = check_with_warnings(sink).await;
+    sheet.record_messages("sink.advice", &warnings, |level| level != Level::Problem);
+    if result.is_ok() {
+        // A webhook's start check opens a socket and makes no handshake; a broker's has made one.
+        let is_webhook = config.chosen.kind == "webhook";
+        let verify = if is_webhook { Verify::Full } else { Verify::Nothing };
+        let shaken = examine_servers(sheet, section, &list_sink_endpoints(section), verify).await;
+        result = if is_webhook { shaken } else { Ok(()) };
+    }
+    let destination = DESTINATION_KEYS.iter().find_map(|key| section.find::<String>(key));
+    if result.is_ok() && destination.is_some_and(|name| name.contains('{')) {
+        let reason = "each event names its own destination";
+        sheet.skip("sink.destination", reason);
+        if config.chosen.kind == "nats" {
+            let reason = "set `stream` to have the stream checked";
+            sheet.skip("nats.no-ack", reason);
+            sheet.finish(Step::Advice, &Outcome::Skipped(reason.to_owned()));
+        }
+    }
+    if sheet.record_step(Step::Connect, "sink.start", result).is_some() {
+        sheet.finish(Step::Advice, &Outcome::Passed);
+    }
+    if let Some(key) = CREATING_KEYS.iter().find(|key| section.find::<bool>(key) == Some(true)) {
+        sheet.excuse("sink.destination", &format!("nothing: with {key} = true, run creates it"));
+    }
+}
+
+/// Runs a sink's start check, and returns what `run` would log as warnings.
+async fn check_with_warnings(sink: &dyn Sink) -> (Result<()>, Vec<String>) {
+    let warnings = Warnings::default();
+    let of_sinks = Targets::new().with_target("postrider_sink", LevelFilter::WARN);
+    let subscriber = tracing_subscriber::registry().with(of_sinks).with(warnings.clone());
+    let result = run_bounded(sink.check().with_subscriber(subscriber)).await;
+    let messages = warnings.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    (result, messages)
+}
+
+/// Collects the messages of log events.
+#[derive(Clone, Default)]
+struct Warnings(Arc<Mutex<Vec<String>>>);
+
+impl<S: Subscriber> Layer<S> for Warnings {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            if field.name() == "message" {
+                self.0.lock().unwrap_or_else(PoisonError::into_inner).push(format!("{value:?}"));
+            }
+        });
+    }
+}

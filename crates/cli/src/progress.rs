@@ -1,0 +1,201 @@
+//! How far relays and consumers are, and what of that needs attention.
+//!
+//! What lives here: leases, checkpoints and dead letters as `status` and `doctor` judge them. What
+//! does not: printing, and what only one kind of source knows (its advice).
+//! Invariant: read only.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_core::{
+    Clock, ConsumerName, ConsumerProgress, DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo,
+    Timestamp,
+};
+use postrider_relay::SystemClock;
+
+use crate::compose::Opened;
+use crate::config::Config;
+use crate::exit::SourceContext;
+use crate::output::roughly;
+
+/// A partition is stalled if an event has waited this long and its checkpoint has not moved.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+/// A consumer with pending events whose checkpoint has not moved for this long is stuck or dead.
+const STALE_AFTER: Duration = Duration::from_secs(60);
+/// The same, when it is rather dead: what it has not passed is kept for ever.
+const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// One consumer, its partitions taken together.
+#[derive(Default)]
+pub(crate) struct Total {
+    pub(crate) published: u64,
+    pub(crate) parked: u64,
+    pub(crate) dropped: u64,
+    pub(crate) pending: u64,
+    oldest: Option<Timestamp>,
+    pub(crate) moved: Timestamp,
+}
+
+impl Total {
+    pub(crate) fn appended(&self) -> u64 {
+        self.published + self.parked + self.dropped + self.pending
+    }
+
+    pub(crate) fn lag(&self, now: Timestamp) -> Duration {
+        self.oldest.map_or(Duration::ZERO, |oldest| now.since(oldest))
+    }
+}
+
+fn totals(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName, Total> {
+    let mut totals: BTreeMap<&ConsumerName, Total> = BTreeMap::new();
+    for one in progress {
+        let total = totals.entry(&one.consumer).or_default();
+        total.published += one.checkpoint.published;
+        total.parked += one.parked;
+        total.dropped += one.dropped;
+        total.pending += one.pending;
+        total.moved = total.moved.max(one.checkpoint.updated_at);
+        total.oldest = match (total.oldest, one.oldest_pending_at) {
+            (Some(a), Some(b)) => Some(a.min(b)),
+            (a, b) => a.or(b),
+        };
+    }
+    totals
+}
+
+/// Consumers that no sink of the configuration is: what they have not passed is kept for ever.
+pub(crate) fn strays(progress: &[ConsumerProgress], config: &Config) -> Vec<String> {
+    let known = |name: &ConsumerName| config.sinks.iter().any(|sink| sink.options.name == *name);
+    let strays = totals(progress).into_iter().filter(|(name, _)| !known(name));
+    strays
+        .map(|(name, total)| {
+            let shown = name.as_str();
+            format!(
+                "consumer {shown:?} is no sink of {}: its checkpoint keeps events from being \
+                 pruned ({} pending); if nobody reads as it any more: postrider consumers remove \
+                 {shown:?}",
+                config.file.display(),
+                total.pending
+            )
+        })
+        .collect()
+}
+
+/// A group's leases and all checkpoints, at one moment.
+pub(crate) struct Progress {
+    pub(crate) group: GroupName,
+    pub(crate) now: Timestamp,
+    pub(crate) leases: Vec<LeaseInfo>,
+    pub(crate) consumers: Vec<ConsumerProgress>,
+    /// Whether a dead letter waits for a person.
+    any_parked: bool,
+}
+
+impl Progress {
+    /// Reads it from the source.
+    ///
+    /// # Errors
+    /// When the database fails.
+    pub(crate) async fn read(opened: &Opened, group: GroupName) -> Result<Self> {
+        let leases = opened.store.leases.leases(&group).await.source_context("read leases")?;
+        let consumers =
+            opened.store.checkpoints.progress().await.source_context("read checkpoints")?;
+        let parked = DeadLetterFilter {
+            state: Some(DeadLetterState::Parked),
+            ..DeadLetterFilter::default()
+        };
+        // One is enough to know: each comes with its payload.
+        let parked = opened
+            .store
+            .dead_letters
+            .list(&parked, None, 1)
+            .await
+            .source_context("read dead letters")?;
+        let any_parked = !parked.is_empty();
+        let now = SystemClock.now();
+        Ok(Self { group, now, leases, consumers, any_parked })
+    }
+
+    /// Returns whether a relay of the group holds a lease.
+    pub(crate) fn has_relay(&self) -> bool {
+        self.leases.iter().any(|lease| !lease.remaining.is_zero())
+    }
+
+    pub(crate) fn totals(&self) -> BTreeMap<&ConsumerName, Total> {
+        totals(&self.consumers)
+    }
+
+    /// What needs attention, a sentence each, with the remedy.
+    pub(crate) fn warnings(&self, config: &Config) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let totals = self.totals();
+        let pending: u64 = totals.values().map(|total| total.pending).sum();
+        if !self.has_relay() && (pending > 0 || totals.is_empty()) {
+            warnings.push(format!(
+                "no relay of group {:?} is running; start postrider run",
+                self.group.as_str()
+            ));
+        }
+        if !config.sinks.is_empty() {
+            warnings.extend(strays(&self.consumers, config));
+        }
+        for (name, total) in &totals {
+            let still = self.now.since(total.moved);
+            if total.pending > 0 && still > STALE_AFTER {
+                let name = name.as_str();
+                let dead = match still > DEAD_AFTER {
+                    true => format!(
+                        "; they are kept until it moves: if nobody reads as it any more, \
+                         postrider consumers remove {name:?}"
+                    ),
+                    false => String::new(),
+                };
+                warnings.push(format!(
+                    "consumer {name:?} has not moved for {} with {} events pending; look at the \
+                     relay's log and /readyz{dead}",
+                    roughly(still),
+                    total.pending
+                ));
+            } else {
+                warnings.extend(self.describe_stall(name, config));
+            }
+        }
+        for sink in &config.sinks {
+            if !totals.contains_key(&sink.options.name) {
+                let name = sink.options.name.as_str();
+                warnings.push(format!("sink {name:?} has no checkpoint yet; it has not run"));
+            }
+        }
+        if self.any_parked {
+            let letters: u64 = totals.values().map(|total| total.parked).sum();
+            warnings.push(format!(
+                "there are {letters} dead letters, and parked ones need a person: postrider \
+                 dead-letters list --state parked"
+            ));
+        }
+        warnings
+    }
+
+    /// Names the consumer's stalled partitions, even if its others move.
+    fn describe_stall(&self, name: &ConsumerName, config: &Config) -> Option<String> {
+        let limit = STALLED_AFTER + config.relay.checkpoint_every;
+        let is_old = |time: Timestamp| self.now.since(time) > limit;
+        let stalled: Vec<&str> = self
+            .consumers
+            .iter()
+            .filter(|one| one.consumer == *name && is_old(one.checkpoint.updated_at))
+            .filter(|one| one.pending > 0 && one.oldest_pending_at.is_some_and(is_old))
+            .map(|one| one.partition.as_str())
+            .collect();
+        (!stalled.is_empty()).then(|| {
+            format!(
+                "consumer {:?} has pending events and has not moved for over {} in partition {}; \
+                 look at the relay's log and /readyz",
+                name.as_str(),
+                roughly(limit),
+                stalled.join(", ")
+            )
+        })
+    }
+}

@@ -1,0 +1,346 @@
+//! Causes in PostgreSQL, read as a feed and from its log.
+//!
+//! What lives here: these causes, seen by a role with no more than a relay's rights. What does not:
+//! sinks. Invariant: each test has a server of its own, because it changes the server's settings.
+
+use postrider_servers::pgbouncer::PgBouncer;
+use postrider_servers::postgres::{Options, Server, Shutdown, Version};
+
+use super::patient::{Patient, SECRET, TO_FILE, cut, format_config, stop};
+use crate::harness::{Home, eventually};
+
+/// A server as the guides describe it.
+const SETTINGS: [&str; 8] = [
+    "fsync = on",
+    "synchronous_commit = on",
+    "idle_in_transaction_session_timeout = 60s",
+    "tcp_user_timeout = 60s",
+    "tcp_keepalives_idle = 30",
+    "client_connection_check_interval = 10s",
+    "max_slot_wal_keep_size = 1TB",
+    "max_replication_slots = 2",
+];
+const FEED: &str = "kind = 'postgres-feed'";
+const WAL: &str = "kind = 'postgres-wal'";
+const APPEND: &str = "SELECT postrider.append('k', 'orders', 'Placed', '{}')";
+const ADOPT: &str = "CREATE ROLE keeper IN ROLE postgres; SET ROLE keeper;
+    CREATE TABLE events (id uuid DEFAULT gen_random_uuid(), key text DEFAULT 'k',
+        topic text DEFAULT 't', type text DEFAULT 'T', payload text DEFAULT '');
+    SELECT postrider.adopt_table('events', add_columns => true)";
+const NUMBERED: &str = "CREATE TABLE numbered (number serial PRIMARY KEY, id uuid, key text,
+        topic text, type text, payload text);
+    SELECT postrider.adopt_table('numbered', '{\"number\": \"number\"}')";
+
+struct Site {
+    patient: Patient,
+    server: Server,
+}
+
+impl Site {
+    /// A server with the relay's role, and without an outbox.
+    fn launch(options: Options, source: &str) -> Self {
+        let server =
+            SETTINGS.into_iter().fold(options, Options::setting).launch().expect("a server");
+        let site = Self { patient: Patient::new(Home::new()), server };
+        site.run(&format!("CREATE ROLE courier LOGIN REPLICATION PASSWORD '{SECRET}'"));
+        site.configure(source);
+        site
+    }
+
+    fn start(version: Version, source: &str) -> Self {
+        let site = Self::launch(Options::new(version), source);
+        site.init();
+        site.run("SELECT postrider.grant_relay('courier')");
+        site
+    }
+
+    fn configure(&self, source: &str) {
+        let owner = format!("{source}\nurl = '{}'", self.server.url("postgres", "postgres"));
+        self.patient.home.write("owner.toml", format_config(&owner, TO_FILE));
+        self.connect_to(source, &self.server.url("courier", "postgres"));
+    }
+
+    fn connect_to(&self, source: &str, url: &str) {
+        self.patient.write_with_mode("url", url, 0o600);
+        self.patient.configure(&format!("{source}\nurl = 'file:url'"), TO_FILE);
+    }
+
+    fn init(&self) {
+        self.patient.home.postrider(&["init", "--config", "owner.toml"]).expect(0);
+    }
+
+    /// Runs SQL as the superuser. If it reloads the settings, waits until they apply.
+    #[track_caller]
+    fn run(&self, sql: &str) -> String {
+        let Some(change) = sql.strip_suffix("; SELECT pg_reload_conf()") else {
+            return self.server.psql("postgres", sql).expect(sql);
+        };
+        self.run(change);
+        let loaded = self.run("SELECT pg_conf_load_time()");
+        self.run("SELECT pg_reload_conf()");
+        eventually("the reload", || {
+            Some(self.run("SELECT pg_conf_load_time()")).filter(|at| *at != loaded)
+        })
+    }
+
+    /// Seeds a cause, expects `id`, runs the remedy from `start` to `end`, and expects health.
+    #[track_caller]
+    fn cure(&self, seed: &str, id: &str, start: &str, end: &str) {
+        self.run(seed);
+        self.run(cut(&self.patient.expect(id), start, end));
+        self.patient.expect_healthy();
+    }
+
+    /// The same for a remedy in words, which `undo` follows.
+    #[track_caller]
+    fn undo(&self, seed: &str, id: &str, undo: &str) {
+        self.run(seed);
+        self.patient.expect(id);
+        self.run(undo);
+        self.patient.expect_healthy();
+    }
+
+    fn restart_after(&self, sql: &str) {
+        self.run(sql);
+        self.server.restart(Shutdown::Fast).expect("restarted");
+    }
+}
+
+#[test]
+fn causes_in_roles_and_the_schema_are_named() {
+    let site = Site::launch(Options::new(Version::V15), FEED);
+    let patient = &site.patient;
+    assert!(patient.expect("source.schema").contains("postrider init"));
+    site.init();
+    let grant = "SELECT \"postrider\".grant_relay";
+    for seed in [
+        "SELECT 'the role has no rights yet'",
+        "REVOKE UPDATE ON postrider.checkpoint FROM courier",
+        "REVOKE EXECUTE ON FUNCTION postrider.outbox_read FROM courier",
+    ] {
+        site.cure(seed, "postgres.rights", grant, "");
+    }
+    site.cure("REVOKE USAGE ON SCHEMA postrider FROM courier", "postgres.rights", "SELECT", "`");
+    site.cure("REVOKE ALL ON DATABASE postgres FROM PUBLIC", "postgres.connect-right", "GRANT", "");
+    site.undo("ALTER ROLE courier NOLOGIN", "net.login", "ALTER ROLE courier LOGIN");
+    let read_only = "ALTER ROLE courier SET default_transaction_read_only = on";
+    site.undo(read_only, "postgres.read-only", "ALTER ROLE courier RESET ALL");
+    site.cure(
+        "GRANT CREATE ON SCHEMA postrider TO courier",
+        "postgres.schema-rights",
+        "REVOKE",
+        "",
+    );
+    site.cure("ALTER SEQUENCE postrider.outbox_seq CACHE 20", "postgres.sequence", "ALTER", "");
+    let newer = "INSERT INTO postrider.migration (part, version) VALUES ('', 999)";
+    site.undo(newer, "source.newer-schema", "DELETE FROM postrider.migration WHERE version = 999");
+    site.configure(&format!("{FEED}\nconnections = 30"));
+    site.cure("ALTER ROLE courier CONNECTION LIMIT 20", "postgres.connections", "ALTER", "");
+
+    site.connect_to(FEED, &site.server.url("courier", "shop"));
+    assert_eq!(
+        patient.expect_all(&["postgres.database"]).get("postgres.fsync", "result"),
+        "not-made"
+    );
+    site.run("CREATE DATABASE shop ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0");
+    patient.expect("postgres.encoding");
+    site.connect_to(FEED, "postgres://courier@127.0.0.1:1/postgres");
+    patient.expect("net.connect");
+    // A label of this length fails without a question to any name server.
+    site.connect_to(FEED, &format!("postgres://courier@{}.invalid/postgres", "a".repeat(70)));
+    patient.expect("net.name");
+}
+
+#[test]
+fn causes_in_settings_and_transactions_are_named() {
+    let mut site = Site::start(Version::V18, FEED);
+    for (id, name) in [("postgres.fsync", "fsync"), ("postgres.autovacuum", "autovacuum")] {
+        site.cure(
+            &format!("ALTER SYSTEM SET {name} = off; SELECT pg_reload_conf()"),
+            id,
+            "ALTER",
+            "",
+        );
+    }
+    let lazy = "ALTER DATABASE postgres SET synchronous_commit = off";
+    site.cure(lazy, "postgres.synchronous-commit", "ALTER", "");
+    let bound = "ALTER ROLE postgres SET idle_in_transaction_session_timeout";
+    site.undo(&format!("{bound} = 0"), "postgres.timeouts", &format!("{bound} = '30s'"));
+
+    site.patient.args = vec!["--transaction-age", "0s"];
+    site.cure("BEGIN; PREPARE TRANSACTION 'it''s'", "postgres.prepared", "ROLLBACK", "");
+    let with_event = format!("BEGIN; {APPEND}; PREPARE TRANSACTION 'left'");
+    site.undo(&with_event, "postgres.open-transaction", "COMMIT PREPARED 'left'");
+    site.patient.args.clear();
+
+    let restart = format!("{APPEND}; {APPEND}; SELECT setval('postrider.outbox_seq', 1)");
+    site.cure(&restart, "postgres.numbers", "SELECT", "");
+    site.run(
+        "CREATE TABLE orders (id integer PRIMARY KEY);
+        SELECT postrider.setup_feed('orders', outbox => 'outbox')",
+    );
+    let disable = "ALTER TABLE orders DISABLE TRIGGER postrider_inserted";
+    site.cure(disable, "postgres.triggers", "SELECT", "");
+}
+
+#[test]
+fn causes_in_an_adopted_table_are_named() {
+    let site = Site::start(Version::V15, FEED);
+    site.run(ADOPT);
+    site.configure(&format!("{FEED}\noutbox = 'events'"));
+    assert_eq!(site.patient.expect_healthy().get("adopted.limits", "result"), "note");
+    let hide = "ALTER TABLE events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    site.cure(hide, "adopted.row-security", "ALTER ROLE", ", or");
+    let column = "ALTER TABLE events ALTER postrider_xid";
+    site.undo(
+        &format!("{column} DROP NOT NULL"),
+        "adopted.columns",
+        &format!("{column} SET NOT NULL"),
+    );
+    let give = "ALTER TABLE events OWNER TO";
+    site.cure(&format!("{give} courier"), "postgres.rights", "ALTER", ",");
+    let share = format!("{give} courier; GRANT ALL ON events, events_postrider_seq_seq TO keeper");
+    site.undo(&share, "adopted.owner", &format!("{give} keeper"));
+
+    site.configure(&format!("{WAL}\noutbox = 'events'"));
+    site.init();
+    site.patient.expect_healthy();
+    let rename = |from, to| format!("ALTER TABLE events RENAME {from} TO {to}");
+    site.undo(&rename("type", "kind"), "wal.columns", &rename("kind", "type"));
+
+    site.configure(&format!("{FEED}\noutbox = 'events'"));
+    let swap = "CREATE TABLE fresh (LIKE events INCLUDING ALL); ALTER TABLE events RENAME TO old;
+        ALTER TABLE fresh RENAME TO events";
+    site.cure(swap, "adopted.replaced", "SELECT", "");
+
+    site.run(NUMBERED);
+    site.configure(&format!("{FEED}\noutbox = 'numbered'"));
+    site.run(cut(&site.patient.expect("adopted.index"), "CREATE INDEX", ""));
+    site.patient.expect_healthy();
+}
+
+#[test]
+fn causes_in_the_publication_and_the_slot_are_named() {
+    let site = Site::start(Version::V15, WAL);
+    site.patient.expect_healthy();
+    let alter = "ALTER PUBLICATION postrider_outbox";
+    site.cure("DROP PUBLICATION postrider_outbox", "publication.missing", "CREATE", "");
+    for (change, id) in [
+        ("DROP TABLE postrider.outbox", "publication.table"),
+        ("SET (publish = 'delete')", "publication.inserts"),
+        ("SET (publish_via_partition_root = false)", "publication.root"),
+    ] {
+        site.cure(&format!("{alter} {change}"), id, "ALTER", ";");
+    }
+    site.run(&format!("{alter} SET TABLE postrider.outbox WHERE (seq > 5)"));
+    let remedy = site.patient.expect("publication.filter");
+    site.run(&cut(&remedy, "ALTER", "").replace(", then", &format!("; {alter}")));
+    site.cure("ALTER ROLE courier NOREPLICATION", "wal.replication-right", "ALTER", "`");
+
+    let segment =
+        site.run("SELECT relid FROM pg_partition_tree('postrider.outbox') WHERE isleaf LIMIT 1");
+    let set = format!("ALTER TABLE {segment} SET");
+    site.undo(&format!("{set} UNLOGGED"), "wal.unlogged", &format!("{set} LOGGED"));
+
+    let create = |name| format!("SELECT pg_create_physical_replication_slot('{name}')");
+    site.cure(&create("postrider_outbox"), "slot.foreign", "SELECT", "");
+    let fill = format!("{}; {}", create("one"), create("two"));
+    site.undo(&fill, "slot.room", "SELECT pg_drop_replication_slot('one')");
+
+    let pooler = PgBouncer::start(&site.server.url("postgres", "postgres"), &[]).expect("a pooler");
+    site.connect_to(WAL, &pooler.url("postgres"));
+    site.patient.expect("wal.pooler");
+}
+
+#[test]
+fn causes_in_the_settings_of_the_log_are_named() {
+    let site = Site::start(Version::V18, WAL);
+    site.patient.expect_healthy();
+    for (setting, id) in [
+        ("max_slot_wal_keep_size = -1", "wal.keep-size"),
+        ("wal_sender_timeout = 0", "wal.sender-timeout"),
+        ("idle_replication_slot_timeout = '1h'", "slot.idle-timeout"),
+    ] {
+        site.cure(&format!("ALTER SYSTEM SET {setting}; SELECT pg_reload_conf()"), id, "ALTER", "");
+    }
+    site.restart_after("ALTER SYSTEM SET wal_level = replica");
+    site.restart_after(cut(&site.patient.expect("wal.level"), "ALTER", " and restart"));
+    site.patient.expect_healthy();
+
+    site.configure(&format!("{WAL}\nmirror_file = 'mirror.json'"));
+    site.patient.expect_healthy();
+    site.patient.write_with_mode("mirror.json", "torn", 0o600);
+    site.patient.expect("wal.mirror");
+
+    site.configure(&format!("{WAL}\nmessages = 'events'"));
+    site.run(cut(&site.patient.expect("wal.forged-messages"), "GRANT", ""));
+    site.patient.expect_healthy();
+    site.restart_after("ALTER SYSTEM SET max_wal_senders = 0");
+    site.patient.expect("wal.senders");
+}
+
+#[test]
+fn causes_around_a_relay_of_the_log_are_named() {
+    let site = Site::start(Version::V18, WAL);
+    let patient = &site.patient;
+    site.run(APPEND);
+    // The lease must not run out on a busy host.
+    let with_relay = |keys| format!("{WAL}\nurl = 'file:url'\n[relay]\n{keys}");
+    patient.configure(&with_relay("lease_ttl = '60s'\nprune_every = '1s'"), TO_FILE);
+    let relay = patient.deliver(1);
+    eventually("the relay also leads retention", || {
+        (site.run("SELECT count(*) FROM postrider.lease") == "2").then_some(())
+    });
+    patient.await_clean();
+    site.configure(FEED);
+    patient.expect("relays.kind");
+    patient.configure(&with_relay("group = 'other'"), TO_FILE);
+    eventually("the slot is read", || {
+        (site.run("SELECT count(active_pid) FROM pg_replication_slots") == "1").then_some(())
+    });
+    patient.expect("slot.reader");
+    stop(relay);
+
+    site.configure(WAL);
+    let drop_slot = "SELECT pg_drop_replication_slot('postrider_outbox')";
+    eventually("the slot is free", || site.server.psql("postgres", drop_slot).ok());
+    assert!(patient.expect("slot.lost").starts_with("start postrider run"));
+    site.run("BEGIN; CREATE TABLE slow (); PREPARE TRANSACTION 'slow'");
+    let _relay = patient.home.start(&["run"]);
+    eventually("the slot is being made", || {
+        (patient.examine().get("slot.forming", "result") == "problem").then_some(())
+    });
+    site.run("COMMIT PREPARED 'slow'");
+    patient.await_clean();
+}
+
+#[test]
+fn the_doctor_writes_nothing() {
+    for source in [FEED, WAL] {
+        let site = Site::start(Version::V15, source);
+        site.run(APPEND);
+        stop(site.patient.deliver(1));
+        site.run(APPEND);
+        // Every write gets a transaction id; without autovacuum, nobody else draws one.
+        site.restart_after("ALTER SYSTEM SET autovacuum = off");
+        let facts = "SELECT pg_current_snapshot(), array_agg(confirmed_flush_lsn)
+            FROM pg_replication_slots";
+        let before = site.run(facts);
+        assert_eq!(site.patient.examine().get("letters.parked", "result"), "passed");
+        assert_eq!(site.run(facts), before, "{source}");
+    }
+}
+
+#[test]
+fn causes_in_the_login_over_tls_are_named() {
+    let site = Site::launch(Options::new(Version::V15).tls().password(SECRET), FEED);
+    let authority = site.server.certificate_authority().expect("TLS");
+    let trusting = format!("{FEED}\nca_file = '{}'", authority.display());
+    let url = format!("{}?sslmode=verify-full", site.server.url("courier", "postgres"));
+    site.init();
+    site.run("SELECT postrider.grant_relay('courier')");
+    site.connect_to(&trusting, &url.replace(SECRET, &SECRET.repeat(2)));
+    site.patient.expect("net.login");
+    site.connect_to(&trusting, &url);
+    assert_eq!(site.patient.expect_healthy().get("tls.days-left", "result"), "passed");
+}

@@ -1,0 +1,224 @@
+//! Causes at brokers, and in certificates.
+//!
+//! What lives here: these causes, with SQLite as the source. What does not: the rules behind a
+//! sink's advice, which its own crate tests.
+//! Invariant: the doctor leaves no destination and no message behind.
+
+use std::time::Duration;
+
+use async_nats::jetstream::stream::{Config, DiscardPolicy, RetentionPolicy, StorageType};
+use postrider_core::Clock;
+use postrider_relay::SystemClock;
+use postrider_servers::nats::{self, Nats};
+use postrider_servers::redis::{Redis, Tls};
+
+use super::patient::{Patient, SECRET, SQLITE, cut};
+use crate::harness::{Home, eventually};
+
+fn start(sink: &str) -> Patient {
+    let patient = Patient::new(Home::with_outbox());
+    patient.configure(SQLITE, sink);
+    patient.write_with_mode("password", SECRET, 0o600);
+    patient
+}
+
+#[test]
+fn causes_at_redis_are_named() {
+    let server = Redis::start("").expect("a server");
+    let sink = format!("kind = 'redis'\nurl = '{}'\nstream = 'events'", server.url());
+    let patient = start(&sink);
+    let client = redis::Client::open(server.url()).expect("an address");
+    let run = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        let mut connection = client.get_connection().expect("connected");
+        redis::cmd(words[0]).arg(&words[1..]).query::<redis::Value>(&mut connection).expect(line)
+    };
+    patient.expect_healthy();
+    assert_eq!(run("DBSIZE"), redis::Value::Int(0));
+    for (setting, id) in [
+        ("appendfsync everysec", "redis.fsync"),
+        ("no-appendfsync-on-rewrite yes", "redis.rewrite"),
+        ("maxmemory 1gb maxmemory-policy allkeys-lru", "redis.eviction"),
+        ("appendonly no", "redis.persistence"),
+    ] {
+        run(&format!("CONFIG SET {setting}"));
+        run(cut(&patient.expect(id), "CONFIG SET", ","));
+        patient.expect_healthy();
+    }
+    patient.configure(SQLITE, &format!("{sink}\nuser = 'relay'\npassword = 'file:password'"));
+    let may_all = format!("ACL SETUSER relay on >{SECRET} ~* +@all");
+    for (seed, id, undo) in [
+        ("PING", "net.login", may_all.as_str()),
+        ("ACL SETUSER relay -evalsha -eval", "sink.rights", &may_all),
+        ("SET events text", "redis.key-type", "DEL events"),
+        ("REPLICAOF 127.0.0.1 1", "redis.role", "REPLICAOF NO ONE"),
+    ] {
+        run(seed);
+        patient.expect(id);
+        run(undo);
+        patient.expect_healthy();
+    }
+    patient.configure(SQLITE, &format!("{sink}\ncreate_streams = false"));
+    patient.expect("sink.destination");
+    run("XADD events * a b");
+    patient.expect_healthy();
+    patient.configure(SQLITE, "kind = 'redis'\nurl = 'redis://127.0.0.1:1'");
+    assert_eq!(patient.expect_all(&["net.connect"]).get("redis.fsync", "result"), "not-made");
+}
+
+#[test]
+fn causes_at_nats_are_named() {
+    let login = format!("authorization {{ user: relay, password: {SECRET} }}");
+    let server = Nats::start(nats::Version::New, &login).expect("a server");
+    let anonymous = format!("kind = 'nats'\nservers = ['{}']", server.url());
+    let sink = format!("{anonymous}\nuser = 'relay'\npassword = 'file:password'");
+    let patient = start(&anonymous);
+    patient.expect("net.login");
+    patient.configure(SQLITE, &sink);
+    assert_eq!(patient.expect_clean().get("nats.storage", "result"), "not-made");
+    patient.configure(SQLITE, &format!("{sink}\nstream = 'EVENTS'"));
+    patient.expect("sink.destination");
+
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let options = async_nats::ConnectOptions::with_user_and_password("relay".into(), SECRET.into());
+    let context = runtime.block_on(async {
+        let mut context =
+            async_nats::jetstream::new(options.connect(server.url()).await.expect("connected"));
+        context.set_timeout(crate::harness::DEADLINE);
+        context
+    });
+    let good = || Config {
+        name: "EVENTS".into(),
+        subjects: vec!["orders".into()],
+        discard: DiscardPolicy::New,
+        duplicate_window: Duration::from_secs(600),
+        ..Config::default()
+    };
+    runtime.block_on(context.create_stream(good())).expect("created");
+    let replace = |config: Config| {
+        runtime.block_on(context.delete_stream("EVENTS")).expect("deleted");
+        runtime.block_on(context.create_stream(config)).expect("created");
+    };
+    for (config, id) in [
+        (Config { storage: StorageType::Memory, ..good() }, "nats.storage"),
+        (Config { discard: DiscardPolicy::Old, max_messages: 9, ..good() }, "nats.discard"),
+        (Config { retention: RetentionPolicy::Interest, ..good() }, "nats.retention"),
+        (Config { duplicate_window: Duration::from_secs(5), ..good() }, "nats.duplicate-window"),
+        (Config { no_ack: true, ..good() }, "nats.no-ack"),
+    ] {
+        replace(config);
+        patient.expect(id);
+    }
+    replace(good());
+    assert_eq!(patient.expect_clean().get("nats.storage", "result"), "passed");
+}
+
+#[test]
+fn the_certificate_of_nats_is_seen_after_its_greeting() {
+    let server = Nats::start_with(nats::Version::New, "", nats::Tls::On).expect("a server");
+    let (url, authority) = (server.url(), server.authority());
+    let patient = start(&format!("kind = 'nats'\nservers = ['{url}']\nca_file = {authority:?}"));
+    assert_eq!(patient.expect_clean().get("tls.days-left", "result"), "passed");
+}
+
+/// Writes `NAME.crt` for `host`, valid between these days from now. All have one key and subject,
+/// so each of them verifies the others.
+fn issue(patient: &Patient, name: &str, host: &str, days: [i64; 2]) -> String {
+    let now = i64::try_from(SystemClock.now().as_millis() / 1000).expect("a time");
+    let [start, end] = days.map(|days| {
+        let time = jiff::Timestamp::from_second(now + days * 86_400).expect("a time");
+        time.strftime("%Y%m%d%H%M%SZ").to_string()
+    });
+    let settings = format!(
+        "[ca]\ndefault_ca = own\n[own]\ndatabase = index\nnew_certs_dir = .\nrand_serial = yes\n\
+         default_md = sha256\npolicy = policy\nx509_extensions = names\n[policy]\n\
+         commonName = supplied\n[names]\nsubjectAltName = {host}\n"
+    );
+    patient.home.write("openssl.cnf", settings);
+    patient.run_shell(&format!(
+        "{{ test -f tls.key || openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 \
+         -nodes -subj /CN=test -keyout tls.key -out tls.csr; }} && chmod 600 tls.key && \
+         : > index && openssl ca -batch -notext -config openssl.cnf -selfsign -keyfile tls.key \
+         -in tls.csr -startdate {start} -enddate {end} -out {name}.crt"
+    ));
+    std::fs::read_to_string(patient.home.path(&format!("{name}.crt"))).expect("issued")
+}
+
+#[test]
+fn causes_in_certificates_are_named() {
+    const HERE: &str = "IP:127.0.0.1";
+    let mut server = Redis::start_with("", Tls::On).expect("a server");
+    let patient = start("");
+    patient.write_with_mode("key", &format!("whsec_{}", "QUJD".repeat(11)), 0o600);
+    let address = server.address();
+    // The doctor sends a webhook no request, so any server with TLS can be its endpoint.
+    let sinks = [
+        format!("kind = 'redis'\nurl = 'rediss://{address}'\nstream = 'events'"),
+        format!(
+            "kind = 'webhook'\nurl = 'https://{address}/'\nallow_private = true\n\
+             signing_keys = ['file:key']"
+        ),
+    ];
+    let expect = |keys: &str, ids: &[&str]| {
+        for sink in &sinks {
+            patient.configure(SQLITE, &format!("{sink}\n{keys}"));
+            patient.expect_all(ids);
+        }
+    };
+    let good = issue(&patient, "good", HERE, [-10, 80]);
+    let trusting = "ca_file = 'good.crt'";
+    expect(trusting, &["tls.trust"]);
+    expect(&format!("ca_file = {:?}", server.authority()), &[]);
+    for (certificate, ids) in [
+        (issue(&patient, "other", "DNS:other.example", [-10, 80]), &["tls.name"][..]),
+        (issue(&patient, "expired", HERE, [-90, -1]), &["tls.expired"]),
+        (issue(&patient, "ending", HERE, [-85, 5]), &["tls.days-left"]),
+        (good, &[]),
+    ] {
+        let (certificate_file, key_file) = server.certificate();
+        std::fs::write(certificate_file, certificate).expect("written");
+        let key = std::fs::read(patient.home.path("tls.key")).expect("a key");
+        std::fs::write(key_file, key).expect("written");
+        server.kill().expect("stopped");
+        eventually("the server has its port again", || server.start_again().ok());
+        expect(trusting, ids);
+    }
+    expect("ca_file = 'ending.crt'", &["tls.files"]);
+    let client = "client_certificate_file = 'expired.crt'\nclient_key_file = 'tls.key'";
+    expect(&format!("{trusting}\n{client}"), &["tls.files"]);
+}
+
+/// Expects that the doctor does not create the destination, although the key `creates` is set.
+fn check_creating_sink(patient: &Patient, sink: &str, creates: &str) {
+    let creating = format!("{sink}\n{creates} = true");
+    patient.configure(SQLITE, &creating);
+    assert_eq!(patient.expect_clean().get("sink.destination", "result"), "note");
+    patient.configure(SQLITE, sink);
+    patient.expect("sink.destination");
+    patient.configure(SQLITE, &creating);
+    patient.home.append(&[("a", "First")]);
+    let _relay = patient.deliver(1);
+    patient.configure(SQLITE, sink);
+    patient.expect_healthy();
+}
+
+#[test]
+fn a_missing_exchange_is_named_and_not_declared() {
+    let patient = start("");
+    let url = postrider_servers::rabbitmq::shared().expect("a server");
+    patient.write_with_mode("url", &url, 0o600);
+    let name = format!("doctor-{}", uuid::Uuid::new_v4());
+    let sink = format!(
+        "kind = 'rabbitmq'\nservers = ['file:url']\nexchange = '{name}'\nqueue = '{name}'\n\
+         queue_type = 'classic'\ntimeout = '20s'\nconnect_timeout = '20s'"
+    );
+    check_creating_sink(&patient, &sink, "declare");
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn a_missing_topic_is_named_and_not_created() {
+    let server = postrider_servers::kafka::Kafka::start().expect("a server");
+    let sink = format!("kind = 'kafka'\nbrokers = '{}'\ntopic = 'orders'", server.address());
+    check_creating_sink(&start(""), &sink, "create_topics");
+}
