@@ -1,0 +1,8 @@
+apiVersion: v2
+name: postrider
+description: Reliable, ordered events out of your database
+type: application
+version: 0.1.0
+appVersion: 0.1.0
+kubeVersion: ">=1.27.0-0"
+home: https://github.com/postrider/postrider

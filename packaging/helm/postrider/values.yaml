@@ -1,0 +1,83 @@
+image:
+  # The registry and name to which you have pushed the image.
+  repository: postrider
+  # By default the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The relays share the partitions. When one stops, the others take over.
+replicas: 2
+
+# postrider.toml without [admin], which the chart adds. It goes into a ConfigMap: name secrets by
+# file:, and never write them here.
+config: |
+  [source]
+  kind = "postgres-feed"
+  url  = "file:/run/secrets/postrider/database-url"
+
+  [[sink]]
+  kind = "webhook"
+  url  = "file:/run/secrets/postrider/webhook-url"
+  signing_keys = ["file:/run/secrets/postrider/webhook-key"]
+
+  [log]
+  format = "json"
+
+# A Secret that you create. Each of its keys is a file in /run/secrets/postrider. "" mounts none.
+secretName: postrider
+
+# Creates or upgrades the schema at each start. The database role then needs the right to do that.
+init: false
+
+# Keep it longer than drain_timeout in [relay], which is 10 s by default.
+terminationGracePeriodSeconds: 30
+
+metrics:
+  # The key in the Secret that holds the token for /metrics: 32 or more characters.
+  tokenKey: ""
+  # Serves /metrics without a token.
+  public: false
+  # Needs the Prometheus Operator, and tokenKey or public.
+  serviceMonitor:
+    enabled: false
+    interval: 30s
+    labels: {}
+
+# Only made for two or more replicas.
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+networkPolicy:
+  enabled: true
+  # The peers that may reach the admin port. The kubelet's probes need no entry.
+  ingressFrom: []
+  # Egress rules for the database and the sinks; the chart adds DNS. [] allows all egress.
+  egress: []
+
+serviceAccount:
+  annotations: {}
+
+resources:
+  requests:
+    cpu: 100m
+    memory: 128Mi
+  limits:
+    memory: 512Mi
+
+# Set runAsUser, runAsGroup and fsGroup to null where the cluster assigns them.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  seccompProfile:
+    type: RuntimeDefault
+
+env: []
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}
