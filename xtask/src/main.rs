@@ -7,6 +7,7 @@ mod api;
 mod bench;
 mod checkout;
 mod contacts;
+mod dist;
 mod faults;
 mod fuzz;
 mod hostile;
@@ -45,6 +46,8 @@ enum Command {
     Sim(release::Args),
     /// Measures figures and judges them by their goals.
     Bench(release::Args),
+    /// Makes what users install: archive, Debian package, image, wheel, npm package, chart.
+    Dist(dist::Args),
     /// Rewrites the lists of the public API in docs/api.
     Api,
     /// Installs the servers that tests need, or runs a command beside them.
@@ -63,6 +66,7 @@ fn main() -> ExitCode {
         Command::Contacts(args) => contacts::run(&args),
         Command::Sim(args) => release::run("postrider-simulation", &args),
         Command::Bench(args) => bench::run(&args),
+        Command::Dist(args) => dist::run(&args),
         Command::Api => api::run(),
         Command::Services(command) => services::run(&command),
         Command::Tidy(args) => tidy::run(&args),

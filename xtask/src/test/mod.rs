@@ -9,6 +9,7 @@ mod blocks;
 mod contacts;
 pub(crate) mod excluded;
 mod outcome;
+pub(crate) mod packagers;
 mod quick;
 mod sdks;
 mod sql_pages;

@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::outcome::{Outcome, judged, test_binaries};
 use super::tally::Tally;
-use super::{blocks, contacts, excluded, tools};
+use super::{blocks, contacts, excluded, packagers, tools};
 use crate::workspace::Workspace;
 use crate::{api, tidy};
 
@@ -68,12 +68,14 @@ pub(super) const STEPS: &[Step] = &[
         fault_smoke,
     ),
     check("hostile", "peers that misbehave: memory, aborts, the other sinks", hostile_smoke),
+    check("dist", "the packages are made of the tests' binary, and tried", dist_smoke),
     tests("sim", "a hundred seeded worlds", sim_smoke),
     check("bench", "every benchmark runs (nothing is judged)", bench_smoke),
 ];
 
 fn setup(workspace: &Workspace) -> Result<Outcome> {
     let done = tools::install(workspace)?;
+    packagers::install()?;
     excluded::build(workspace)?;
     eprintln!("    {done}");
     Ok(Outcome::Passed(Tally::default()))
@@ -166,6 +168,16 @@ fn hostile_smoke(workspace: &Workspace) -> Result<Outcome> {
     let mut command = Command::new(binaries.join("xtask"));
     command.args(["hostile", "--smoke", "--binary"]).arg(binaries.join("postrider"));
     judged("hostile", &mut command)
+}
+
+fn dist_smoke(workspace: &Workspace) -> Result<Outcome> {
+    if let Some(reason) = packagers::explain_missing().or_else(packagers::explain_no_sandbox) {
+        return Ok(Outcome::NotRun(reason));
+    }
+    let binaries = test_binaries(workspace)?;
+    let mut command = Command::new(binaries.join("xtask"));
+    command.args(["dist", "--smoke", "--binary"]).arg(binaries.join("postrider"));
+    judged("dist", &mut command)
 }
 
 fn sim_smoke(workspace: &Workspace) -> Result<Outcome> {

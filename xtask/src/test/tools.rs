@@ -6,7 +6,7 @@
 //! Invariant: what is there is used as it is; what is missing is installed or named, with the
 //! command that installs it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -42,7 +42,7 @@ pub(crate) fn install(workspace: &Workspace) -> Result<String> {
     let mut done = install_cargo_commands(workspace)?;
     done.extend(install_packages()?);
     if python::program().is_err() {
-        install_python_packages()?;
+        install_python_packages(&python::folder(), python::REQUIREMENTS, &python::receipt())?;
         done.push("servers/requirements.txt");
     }
     done.extend(sdks::install()?);
@@ -81,8 +81,14 @@ fn install_packages() -> Result<Vec<&'static str>> {
     if python::program().is_err() && !has_virtual_environments() {
         missing.push("python3-venv");
     }
+    install_debian_packages(&missing)?;
+    Ok(missing)
+}
+
+/// Installs these packages with apt-get.
+pub(super) fn install_debian_packages(missing: &[&str]) -> Result<()> {
     if missing.is_empty() {
-        return Ok(missing);
+        return Ok(());
     }
     let by_hand = format!("install by hand: sudo apt-get install {}", missing.join(" "));
     if on_path("apt-get").is_none() {
@@ -90,9 +96,8 @@ fn install_packages() -> Result<Vec<&'static str>> {
     }
     apt(&["update"], &by_hand)?;
     let mut arguments = vec!["install", "--yes", "--no-install-recommends"];
-    arguments.extend(&missing);
-    apt(&arguments, &by_hand)?;
-    Ok(missing)
+    arguments.extend(missing);
+    apt(&arguments, &by_hand)
 }
 
 /// Whether what Kafka's client library is built against is there.
@@ -101,21 +106,21 @@ fn has_openssl_headers() -> bool {
     probe.is_ok_and(|probe| probe.success())
 }
 
-fn has_virtual_environments() -> bool {
+pub(super) fn has_virtual_environments() -> bool {
     let python = Command::new("python3").args(["-c", "import venv, ensurepip"]).output();
     python.is_ok_and(|python| python.status.success())
 }
 
-fn install_python_packages() -> Result<()> {
-    let folder = python::folder();
+/// Makes a virtual environment with exactly these packages, then writes their list to `receipt`.
+pub(super) fn install_python_packages(folder: &Path, packages: &str, receipt: &Path) -> Result<()> {
     let mut make = Command::new("python3");
-    process::require("python3 -m venv", make.args(["-m", "venv", "--clear"]).arg(&folder))?;
+    process::require("python3 -m venv", make.args(["-m", "venv", "--clear"]).arg(folder))?;
     let list = folder.join("requirements.txt");
-    std::fs::write(&list, python::REQUIREMENTS).context("write the list of Python packages")?;
+    std::fs::write(&list, packages).context("write the list of Python packages")?;
     let mut pip = Command::new(folder.join("bin/pip"));
     pip.args(["install", "--disable-pip-version-check", "--no-deps", "--only-binary", ":all:"]);
     process::require("pip install", pip.arg("--requirement").arg(&list))?;
-    std::fs::rename(list, python::receipt()).context("record the installed Python packages")
+    std::fs::rename(list, receipt).context("record the installed Python packages")
 }
 
 fn apt(arguments: &[&str], by_hand: &str) -> Result<()> {

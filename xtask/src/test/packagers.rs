@@ -1,0 +1,103 @@
+//! The programs that make and try the packages, and how they are installed.
+//!
+//! What lives here: their list, their folder, and what is missing. What does not: using them
+//! (`dist/`).
+//! Invariant: a system that can't have them still runs all other steps, and this one says why not.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::tools::{
+    has_virtual_environments, install_debian_packages, install_python_packages, on_path,
+};
+use crate::process;
+
+/// A file and the Debian package that has it. A name without a folder is a program.
+const DEBIAN: [(&str, &str); 9] = [
+    ("/usr/share/ca-certificates/mozilla", "ca-certificates"),
+    ("curl", "curl"),
+    ("dpkg-shlibdeps", "dpkg-dev"),
+    ("help2man", "help2man"),
+    ("ip", "iproute2"),
+    ("npx", "npm"),
+    ("strip", "binutils"),
+    ("systemd-sysusers", "systemd-standalone-sysusers"),
+    ("umoci", "umoci"),
+];
+
+/// A program and the package of conda-forge that has it.
+const CONDA: [(&str, &str); 2] =
+    [("actionlint", "actionlint=1.7.12"), ("helm", "kubernetes-helm=4.2.0")];
+
+const PYTHON: &str = include_str!("packagers.txt");
+
+fn folder(name: &str) -> PathBuf {
+    postrider_servers::cache_folder("packagers").join(name)
+}
+
+/// Returns the search path that has all of these programs.
+pub(crate) fn search_path() -> Result<OsString> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let own = [folder("python/bin"), folder("conda/bin")];
+    std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)))
+        .context("extend the search path")
+}
+
+/// Installs what is missing and can be had here.
+pub(crate) fn install() -> Result<()> {
+    if on_path("apt-get").is_none() {
+        return Ok(());
+    }
+    install_debian_packages(&list_missing_from_debian())?;
+    if !has_python_packages() {
+        if !has_virtual_environments() {
+            install_debian_packages(&["python3-venv"])?;
+        }
+        install_python_packages(&folder("python"), PYTHON, &folder("python/installed.txt"))?;
+    }
+    if !list_missing_from_conda().is_empty() && on_path("micromamba").is_some() {
+        let mut fetch = Command::new("micromamba");
+        fetch.args(["create", "--yes", "--override-channels", "--channel", "conda-forge"]);
+        fetch.arg("--prefix").arg(folder("conda")).args(CONDA.map(|(_, package)| package));
+        if let Err(error) = process::require("micromamba create", &mut fetch) {
+            eprintln!("{error:#}");
+        }
+    }
+    Ok(())
+}
+
+/// Says which programs are missing, if any are.
+pub(crate) fn explain_missing() -> Option<String> {
+    let mut missing = list_missing_from_debian();
+    missing.extend(list_missing_from_conda());
+    if !has_python_packages() {
+        missing.push("xtask/src/test/packagers.txt");
+    }
+    let remedy = "on Debian with micromamba, run `cargo xtask services install`";
+    (!missing.is_empty()).then(|| format!("{} not installed; {remedy}", missing.join(", ")))
+}
+
+/// Says why the packages can't be tried here, if they can't.
+pub(crate) fn explain_no_sandbox() -> Option<String> {
+    let probe = Command::new("unshare").args(["--mount", "--net", "true"]).output();
+    let reason = "the packages are tried in mount and network namespaces; run as root on Linux";
+    (!probe.is_ok_and(|probe| probe.status.success())).then(|| reason.to_owned())
+}
+
+fn list_missing_from_debian() -> Vec<&'static str> {
+    let is_missing = |name: &str| on_path(name).is_none() && !PathBuf::from(name).is_dir();
+    DEBIAN.iter().filter(|(name, _)| is_missing(name)).map(|(_, package)| *package).collect()
+}
+
+fn list_missing_from_conda() -> Vec<&'static str> {
+    let is_missing =
+        |name: &&str| on_path(name).is_none() && !folder("conda/bin").join(name).is_file();
+    CONDA.iter().map(|(name, _)| *name).filter(is_missing).collect()
+}
+
+fn has_python_packages() -> bool {
+    std::fs::read_to_string(folder("python/installed.txt")).is_ok_and(|text| text == PYTHON)
+}
