@@ -46,7 +46,7 @@ done
 pub(crate) enum EndBy {
     /// PostgreSQL's immediate shutdown.
     Quit,
-    /// PgBouncer's.
+    /// An ordinary stop.
     Term,
     /// It ends by itself within seconds. Half of an initialisation would leave shared memory.
     Waiting,

@@ -1,5 +1,5 @@
 //! Real servers for tests: PostgreSQL, PgBouncer, NATS, RabbitMQ, Redis, a broker that speaks
-//! Kafka's protocol, a TCP proxy that misbehaves on demand, and hostile peers.
+//! Kafka's protocol, Prometheus, a TCP proxy that misbehaves on demand, and hostile peers.
 //!
 //! What lives here: finding a server's programs, starting it on a free port in a folder of its own,
 //! ending it. What does not: installing anything (`cargo xtask services install`), and the tests.
@@ -21,6 +21,7 @@ pub mod nats;
 pub mod pgbouncer;
 pub mod postgres;
 mod programs;
+pub mod prometheus;
 #[cfg(feature = "proxy")]
 pub mod proxy;
 pub mod python;

@@ -34,11 +34,13 @@ use crate::output::escape;
 const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9180);
 /// How often the database is asked for lag; counting a long backlog is not free.
 const STANDING_EVERY: Duration = Duration::from_secs(10);
-/// How often the metrics' own housekeeping runs.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
-/// Buckets for every duration in seconds: 1 ms to 1 minute.
+/// How often a histogram's values go into its buckets. Until then each takes 16 bytes.
+const UPKEEP_EVERY: Duration = Duration::from_secs(1);
+/// Buckets for every duration in seconds: 1 ms to 1 hour.
 const SECONDS: &[f64] =
-    &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];
+    &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 300.0, 3_600.0];
+/// Buckets for the events in one call.
+const EVENTS: &[f64] = &[1.0, 4.0, 16.0, 64.0, 256.0, 1_024.0, 4_096.0];
 
 /// Binds as configured: an address that was asked for or an error; else the usual one, or a free
 /// port beside it. None when the listener is off.
@@ -75,11 +77,24 @@ pub(crate) async fn bind(config: &AdminConfig) -> Result<Option<TcpListener>> {
 ///
 /// # Errors
 /// When a recorder is installed already.
-pub(crate) fn record_metrics() -> Result<PrometheusHandle> {
+pub(crate) fn record_metrics(tasks: &mut JoinSet<()>) -> Result<PrometheusHandle> {
     let builder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS)
+        .and_then(|builder| {
+            builder.set_buckets_for_metric(Matcher::Suffix("_events".to_owned()), EVENTS)
+        })
         .context("set the histogram buckets")?;
-    builder.install_recorder().context("record metrics")
+    let handle = builder.install_recorder().context("record metrics")?;
+    metrics::gauge!("postrider_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    metrics::gauge!("postrider_ready").set(0.0);
+    let kept = handle.clone();
+    tasks.spawn(async move {
+        loop {
+            tokio::time::sleep(UPKEEP_EVERY).await;
+            kept.run_upkeep();
+        }
+    });
+    Ok(handle)
 }
 
 /// The relay, or why there is none yet.
@@ -149,12 +164,7 @@ pub(crate) struct Watched {
 }
 
 /// Keeps the metrics that only the database knows.
-pub(crate) async fn watch_standing(
-    watched: Watched,
-    metrics: PrometheusHandle,
-    stop: CancellationToken,
-) {
-    let mut upkeep = tokio::time::interval(UPKEEP_EVERY);
+pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
     let mut standing = tokio::time::interval(STANDING_EVERY);
     standing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut known, mut log_known) = (true, true);
@@ -162,7 +172,6 @@ pub(crate) async fn watch_standing(
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = upkeep.tick() => metrics.run_upkeep(),
             _ = standing.tick() => {
                 if let Some(log) = &watched.log {
                     record_mirror(&**log);

@@ -1,10 +1,13 @@
 //! Names and values of the relay's metrics.
 //!
-//! What lives here: handing a snapshot to whatever recorder the process installed. What does not:
-//! an exporter.
+//! What lives here: handing a snapshot, and the figures of each call, to whatever recorder the
+//! process installed. What does not: an exporter.
 //! Invariant: labels are sinks, of which there are few; never keys, topics or positions.
 
-use metrics::{counter, gauge};
+use std::time::Duration;
+
+use metrics::{Histogram, counter, gauge, histogram};
+use postrider_core::{ConsumerName, ErrorKind, Outcome, Record, Timestamp};
 
 use crate::status::{SinkState, Snapshot};
 
@@ -15,7 +18,6 @@ pub(crate) fn export(snapshot: &Snapshot) {
         counter!("postrider_published_total", &label).absolute(sink.published);
         counter!("postrider_duplicates_total", &label).absolute(sink.duplicates);
         counter!("postrider_parked_total", &label).absolute(sink.parked);
-        counter!("postrider_failures_total", &label).absolute(sink.failures);
         counter!("postrider_publish_calls_total", &label).absolute(sink.calls);
         gauge!("postrider_outstanding_events", &label).set(as_f64(sink.outstanding));
         gauge!("postrider_in_flight_bytes", &label).set(as_f64(sink.in_flight_bytes));
@@ -32,6 +34,59 @@ pub(crate) fn export(snapshot: &Snapshot) {
     }
     gauge!("postrider_partitions_held").set(as_f64(snapshot.partitions.len() as u64));
     gauge!("postrider_ready").set(if snapshot.ready { 1.0 } else { 0.0 });
+}
+
+/// The histograms of one sink's calls.
+///
+/// A call adds one value to each. A recorder keeps every value until it is read, so one for each
+/// event would cost memory and time in proportion to the rate.
+#[derive(Clone)]
+pub(crate) struct CallHistograms {
+    publish_seconds: Histogram,
+    batch_events: Histogram,
+    delivery_seconds: Histogram,
+}
+
+impl CallHistograms {
+    /// Also shows each kind of failure as zero, so that `rate` sees the first one.
+    pub(crate) fn register(sink: &ConsumerName) -> Self {
+        use ErrorKind::{Corrupt, Fenced, Permanent, Throttled, Transient, Unsupported};
+        let throttled = Throttled { retry_after: None };
+        for kind in [Transient, throttled, Permanent, Fenced, Unsupported, Corrupt] {
+            count_failures(sink, kind, 0);
+        }
+        let label = [("sink", sink.to_string())];
+        Self {
+            publish_seconds: histogram!("postrider_publish_seconds", &label),
+            batch_events: histogram!("postrider_batch_events", &label),
+            delivery_seconds: histogram!("postrider_delivery_seconds", &label),
+        }
+    }
+
+    /// Records a call that ended at `now`.
+    pub(crate) fn record(
+        &self,
+        records: &[Record],
+        outcomes: &[Outcome],
+        took: Duration,
+        now: Timestamp,
+    ) {
+        self.publish_seconds.record(took);
+        self.batch_events.record(as_f64(records.len() as u64));
+        let confirmed = records
+            .iter()
+            .zip(outcomes)
+            .filter(|(_, outcome)| matches!(outcome, Outcome::Confirmed | Outcome::Duplicate));
+        if let Some(oldest) = confirmed.map(|(record, _)| record.appended_at).min() {
+            self.delivery_seconds.record(now.since(oldest));
+        }
+    }
+}
+
+/// Adds to the failed attempts of a sink.
+pub(crate) fn count_failures(sink: &ConsumerName, kind: ErrorKind, count: u64) {
+    let labels = [("sink", sink.to_string()), ("kind", kind.to_string())];
+    counter!("postrider_failures_total", &labels).increment(count);
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a gauge above 2^53 may be off by one")]

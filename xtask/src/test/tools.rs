@@ -28,6 +28,7 @@ const PROGRAMS: &[(&[&str], &str)] = &[
     (&["npm"], "npm"),
     (&["openssl"], "openssl"),
     (&["pkg-config"], "pkg-config"),
+    (&["prometheus"], "prometheus"),
     (&["ps"], "procps"),
 ];
 

@@ -146,13 +146,13 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let config = relay_config(&database, own, &key, bus.as_ref())?;
     let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
     let sinks = config.build_sinks()?;
-    let metrics = admin::record_metrics()?;
+    let metrics = admin::record_metrics(&mut tasks)?;
     let relay = build(&config, &opened, &sinks, false)?;
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().and_then(|bound| bound.local_addr().ok());
     if let Some(listener) = admin_listener {
         let (_, status) = tokio::sync::watch::channel(Ok(relay.status()));
-        admin::spawn(&mut tasks, listener, &config.admin, metrics.clone(), status, over.clone());
+        admin::spawn(&mut tasks, listener, &config.admin, metrics, status, over.clone());
     }
     let watched = admin::Watched {
         store: opened.store.clone(),
@@ -160,7 +160,7 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
         log: None,
         rows: None,
     };
-    tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));
+    tasks.spawn(admin::watch_standing(watched, stop.clone()));
     greet(own, admin_address, folder, temporary, output)?;
     if let Some(bus) = bus.as_ref().filter(|_| !output.json) {
         output.line(format!("  bus      {}", bus.connection_string()))?;

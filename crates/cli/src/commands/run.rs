@@ -69,13 +69,12 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
     let stop = signals::stop_token(&mut tasks)?;
     config.list_weak_settings().iter().for_each(|text| tracing::warn!("{text}"));
     let opened = if args.wait { None } else { Some(open_source(config, args).await?) };
-    let metrics = admin::record_metrics()?;
-    metrics::gauge!("postrider_ready").set(0.0);
+    let metrics = admin::record_metrics(&mut tasks)?;
     let (started, status) = watch::channel(Err("the source is not open yet".to_owned()));
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();
     if let Some(listener) = admin::bind(&config.admin).await? {
-        admin::spawn(&mut tasks, listener, &config.admin, metrics.clone(), status, over.clone());
+        admin::spawn(&mut tasks, listener, &config.admin, metrics, status, over.clone());
     }
     let opened = match opened {
         Some(opened) => opened,
@@ -102,7 +101,7 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
         log: opened.log.clone(),
         rows: opened.rows.clone(),
     };
-    tasks.spawn(admin::watch_standing(watched, metrics, stop.clone()));
+    tasks.spawn(admin::watch_standing(watched, stop.clone()));
     let names: Vec<_> = sinks.iter().map(|(sink, _)| sink.name.as_str()).collect();
     tracing::info!(
         source = opened.shown,

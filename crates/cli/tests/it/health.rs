@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use postrider_servers::postgres::{Options, Server, Version};
 
 use crate::harness::{DEADLINE, Home, Running, address_in, eventually, http};
+use crate::prometheus::Monitor;
 
 const PAGE: &str = include_str!("../../../../docs/operations.md");
 const TO_FILE: &str = "kind = 'jsonl'\npath = 'events.jsonl'";
@@ -81,14 +82,16 @@ impl Site {
         (signs, [reasons, told, metrics].join("\n"))
     }
 
-    /// Checks the page's row for `cause` before and after `fault`.
-    fn check<T>(&self, cause: &str, fault: impl FnOnce() -> T) {
+    /// Checks the page's row for `cause` before and after `fault`, which must also raise `alert`.
+    fn check<T>(&self, cause: &str, alert: &str, fault: impl FnOnce() -> T) {
+        let monitor = Monitor::start(self.admin);
         let row = PAGE.lines().find(|line| line.starts_with(&format!("| {cause}")));
         let cells = row.expect("a row of the page").split('|').skip(3).take(4);
         let cells: Vec<&str> = cells.map(|cell| cell.trim().trim_matches('`')).collect();
         self.wait_for(&cells, [false; 4]);
         let _kept = fault();
         self.wait_for(&cells, [true; 4]);
+        monitor.wait_for_alert(&format!("Postrider{alert}"));
     }
 
     fn wait_for(&self, cells: &[&str], expected: [bool; 4]) {
@@ -117,53 +120,55 @@ fn is_firing(alert: &str, metrics: &str) -> bool {
 }
 
 /// Checks a cause that one script of the superuser makes. An event follows it.
-fn check_after(cause: &str, kind: &str, sql: &str) {
+fn check_after(cause: &str, alert: &str, kind: &str, sql: &str) {
     let site = Site::start(kind, TO_FILE);
-    site.check(cause, || [sql, APPEND].map(|sql| site.run(sql)));
+    site.check(cause, alert, || [sql, APPEND].map(|sql| site.run(sql)));
 }
 
 #[test]
 fn a_refused_login_shows_everywhere() {
     let sql = "ALTER ROLE courier NOLOGIN; COMMIT;
         SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'courier'";
-    check_after("the database refuses the login", "postgres-feed", sql);
+    check_after("the database refuses the login", "NotReady", "postgres-feed", sql);
 }
 
 #[test]
 fn refused_reads_show_everywhere() {
     let sql = "REVOKE EXECUTE ON FUNCTION postrider.events_read FROM courier";
-    check_after("reads are refused", "postgres-feed", sql);
+    check_after("reads are refused", "SourceStalled", "postgres-feed", sql);
 }
 
 #[test]
 fn an_emptied_publication_shows_everywhere() {
     let sql = "ALTER PUBLICATION postrider_events DROP TABLE events";
-    check_after("PostgreSQL's log can't be read", "postgres-wal", sql);
+    check_after("PostgreSQL's log can't be read", "SourceStalled", "postgres-wal", sql);
 }
 
 #[test]
 fn row_security_shows_everywhere() {
     let sql = "ALTER TABLE events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
-    check_after("row security hides events", "postgres-feed", sql);
+    check_after("row security hides events", "RowsUnaccounted", "postgres-feed", sql);
 }
 
 #[test]
 fn an_unread_row_without_a_time_shows_everywhere() {
     let sql = "INSERT INTO events (postrider_seq, created_at) OVERRIDING SYSTEM VALUE
         VALUES (500, NULL)";
-    check_after("pending events do not arrive", "postgres-feed", sql);
+    check_after("pending events do not arrive", "SourceStalled", "postgres-feed", sql);
 }
 
 #[test]
 fn failing_checkpoints_show_everywhere() {
     let sql = "REVOKE UPDATE ON postrider.checkpoint FROM courier";
-    check_after("checkpoints fail", "postgres-feed", sql);
+    check_after("checkpoints fail", "CheckpointsFailing", "postgres-feed", sql);
 }
 
 #[test]
 fn a_halted_sink_shows_everywhere() {
     let site = Site::start("postgres-feed", &format!("{TO_FILE}\non_failure = 'halt'"));
-    site.check("a sink is halted", || site.run("INSERT INTO events (id) VALUES (NULL)"));
+    site.check("a sink is halted", "SinkHalted", || {
+        site.run("INSERT INTO events (id) VALUES (NULL)")
+    });
 }
 
 #[test]
@@ -172,7 +177,7 @@ fn a_sink_that_confirms_nothing_shows_everywhere() {
     let path = folder.path().join("events.jsonl");
     let sink = format!("kind = 'jsonl'\npath = '{}'", path.display());
     let site = Site::start("postgres-feed", &sink);
-    site.check("the sink confirms nothing", || {
+    site.check("the sink confirms nothing", "NoProgress", || {
         drop(folder);
         site.run(APPEND)
     });
@@ -184,7 +189,7 @@ fn a_relay_of_another_kind_in_the_group_shows_everywhere() {
     site.run("CREATE PUBLICATION postrider_events FOR TABLE events");
     let sink = format!("{TO_FILE}\nname = 'other'");
     let other = configure(&site.server, "courier", &describe_source("postgres-wal"), &sink);
-    site.check("relays of one group", || {
+    site.check("relays of one group", "NotReady", || {
         let relay = other.start(&["run"]);
         site.relay.line_with("worker ended");
         site.run("INSERT INTO events (key) SELECT generate_series(1, 100)");

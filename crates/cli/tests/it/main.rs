@@ -25,6 +25,8 @@ mod health;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod letters;
+#[cfg(all(feature = "postgres", feature = "webhook"))]
+mod monitoring;
 #[cfg(feature = "nats")]
 mod nats;
 #[cfg(feature = "postgres")]
@@ -33,6 +35,8 @@ mod postgres;
 mod postgres_wal;
 #[cfg(feature = "postgres")]
 mod postgres_wal_adopted;
+#[cfg(feature = "postgres")]
+mod prometheus;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 #[cfg(feature = "redis")]

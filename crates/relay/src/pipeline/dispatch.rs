@@ -73,13 +73,17 @@ impl Pipeline {
         let partition = self.partition().clone();
         let timeout = self.set.options.publish_timeout;
         let clock = Arc::clone(&self.set.desk.clock);
+        let histograms = self.histograms.clone();
         self.publishes.spawn(async move {
             let timeout_after = async {
                 clock.sleep(timeout).await;
                 timeout
             };
             let publish = Publish::new(&partition, &records).within(timeout / SENDING_SHARE);
+            let began = clock.elapsed();
             let outcomes = publish_within(&*sink, publish, timeout_after).await;
+            let took = clock.elapsed().saturating_sub(began);
+            histograms.record(&records, &outcomes, took, clock.now());
             Published { turn, chains, outcomes }
         });
         true

@@ -35,6 +35,7 @@ use crate::health::Health;
 use crate::keeper::LatestNews;
 use crate::lanes::{Chains, LaneId, Lanes, Turn};
 use crate::log_limit::LogLimit;
+use crate::metrics::CallHistograms;
 use crate::options::SinkOptions;
 use crate::outage::SharedOutage;
 use crate::overdraft::Overdraft;
@@ -111,6 +112,7 @@ struct Pipeline {
     // From the lanes to the sink.
     limits: Capabilities,
     calls: Calls,
+    histograms: CallHistograms,
     publishes: JoinSet<Published>,
 
     // Events that fail.
@@ -195,6 +197,7 @@ impl Pipeline {
             reading: Some(reading),
             publishes: JoinSet::new(),
             calls: Calls::default(),
+            histograms: CallHistograms::register(&set.desk.consumer),
             retries: BinaryHeap::new(),
             large: None,
             lookup: None,

@@ -15,6 +15,7 @@ use postrider_core::{
 use super::{Exit, Pipeline, Published};
 use crate::health::Failure;
 use crate::lanes::{Item, LaneId, Origin, Turn};
+use crate::metrics::count_failures;
 use crate::pause::describe_pause;
 use crate::status::SinkState;
 use crate::store_ops::StoreOp;
@@ -62,6 +63,7 @@ impl Pipeline {
         }
         for (lane, error) in failures {
             self.set.status.failures.fetch_add(1, Ordering::Relaxed);
+            count_failures(&self.set.desk.consumer, error.kind(), 1);
             self.failed(lane, error, began);
         }
     }
