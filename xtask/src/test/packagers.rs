@@ -82,8 +82,11 @@ pub(crate) fn explain_missing() -> Option<String> {
 
 /// Says why the packages can't be tried here, if they can't.
 pub(crate) fn explain_no_sandbox() -> Option<String> {
-    let probe = Command::new("unshare").args(["--mount", "--net", "true"]).output();
-    let reason = "the packages are tried in mount and network namespaces; run as root on Linux";
+    let mount = "mount -t tmpfs probe /run && cd /run && mkdir upper scratch root \
+        && mknod null c 1 3 \
+        && mount -t overlay -o lowerdir=/,upperdir=upper,workdir=scratch probe root";
+    let probe = Command::new("unshare").args(["--mount", "--net", "sh", "-c", mount]).output();
+    let reason = "the packages are tried in namespaces with an overlay; run as root on Linux";
     (!probe.is_ok_and(|probe| probe.status.success())).then(|| reason.to_owned())
 }
 
