@@ -19,6 +19,7 @@ mod otlp;
 mod output;
 mod progress;
 mod signals;
+mod systemd;
 
 use std::io::Write;
 use std::process::ExitCode;

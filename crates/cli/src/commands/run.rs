@@ -26,6 +26,7 @@ use crate::failpoints;
 use crate::logging;
 use crate::progress::strays;
 use crate::signals;
+use crate::systemd;
 
 /// A sink's check may take this long before it is reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,8 +75,9 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();
     if let Some(listener) = admin::bind(&config.admin).await? {
-        admin::spawn(&mut tasks, listener, &config.admin, metrics, status, over.clone());
+        admin::spawn(&mut tasks, listener, &config.admin, metrics, status.clone(), over.clone());
     }
+    tasks.spawn(systemd::report(status, stop.clone()));
     let opened = match opened {
         Some(opened) => opened,
         None => tokio::select! {

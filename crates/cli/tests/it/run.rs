@@ -1,8 +1,10 @@
 //! run: deliver, drain, replay, and who reads.
 
+use std::os::unix::net::UnixDatagram;
+
 use rustix::process::Signal;
 
-use crate::harness::{Home, eventually};
+use crate::harness::{DEADLINE, Home, Running, eventually};
 
 const CONFIG: &str = "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n\
                       [[sink]]\nkind = \"jsonl\"\npath = \"events.jsonl\"\n\n\
@@ -237,4 +239,25 @@ fn what_everyone_has_passed_can_be_pruned_and_the_start_still_works() {
     assert_eq!(dry["events"], done["events"]);
     assert!(done["events"].as_u64().is_some_and(|events| events >= 2), "{done}");
     home.postrider(&["tail", "--from", "oldest", "--no-follow"]).expect(0);
+}
+
+#[test]
+fn systemd_hears_of_a_relay_that_waits_and_then_delivers() {
+    let home = Home::new();
+    home.write("postrider.toml", CONFIG);
+    let socket = UnixDatagram::bind(home.path("notify")).expect("bound");
+    socket.set_read_timeout(Some(DEADLINE)).expect("a time-out");
+    let receive = || {
+        let mut bytes = [0; 256];
+        let length = socket.recv(&mut bytes).expect("a message");
+        String::from_utf8_lossy(&bytes[..length]).into_owned()
+    };
+    let mut command = home.command(&["run", "--wait"]);
+    command.env("NOTIFY_SOCKET", home.path("notify"));
+    let relay = Running::spawn(command);
+    assert!(receive().starts_with("READY=1\nWATCHDOG=1\nSTATUS=not ready;"));
+    home.postrider(&["init"]).expect(0);
+    eventually("it is ready", || receive().ends_with("WATCHDOG=1\nSTATUS=ready\n").then_some(()));
+    relay.signal(Signal::TERM);
+    assert_eq!(relay.ended(), Some(0));
 }
