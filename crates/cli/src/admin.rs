@@ -6,6 +6,7 @@
 
 mod access;
 
+use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,6 +169,7 @@ pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
     let mut standing = tokio::time::interval(STANDING_EVERY);
     standing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut known, mut log_known) = (true, true);
+    let (mut shown, mut log_shown) = (Gauges::new(), Gauges::new());
     let mut unaccounted = 0;
     loop {
         tokio::select! {
@@ -176,9 +178,9 @@ pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
                 if let Some(log) = &watched.log {
                     record_mirror(&**log);
                 }
-                known = record_standing(&watched, known).await;
+                known = record_standing(&watched, known, &mut shown).await;
                 if let Some(log) = watched.log.as_ref().filter(|_| known) {
-                    log_known = record_log(&**log, log_known).await;
+                    log_known = record_log(&**log, log_known, &mut log_shown).await;
                 }
                 if let Some(rows) = &watched.rows {
                     unaccounted = record_unaccounted(&**rows, unaccounted).await;
@@ -190,7 +192,7 @@ pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
 
 /// Whether the database answered. `known`: whether it did so last time; the relay itself says how
 /// long a trouble lasts, so its begin is enough here.
-async fn record_standing(watched: &Watched, known: bool) -> bool {
+async fn record_standing(watched: &Watched, known: bool, shown: &mut Gauges) -> bool {
     let progress = match watched.store.checkpoints.progress().await {
         Ok(progress) => progress,
         Err(error) => {
@@ -201,8 +203,9 @@ async fn record_standing(watched: &Watched, known: bool) -> bool {
         }
     };
     let now = SystemClock.now();
+    let mut gauges = Gauges::new();
     for one in progress {
-        let labels = [
+        let labels = vec![
             ("sink", one.consumer.as_str().to_owned()),
             ("partition", one.partition.as_str().to_owned()),
         ];
@@ -210,17 +213,21 @@ async fn record_standing(watched: &Watched, known: bool) -> bool {
         // An adopted table may have no times. Its events are at least as old as the stall.
         let stall = watched.status.record_progress(&one);
         let lag = if one.pending > 0 { age.max(stall) } else { age }.as_secs_f64();
-        gauge("postrider_pending_events", &labels, to_f64(one.pending));
-        gauge("postrider_dead_letters", &labels, to_f64(one.parked));
-        gauge("postrider_dropped_events", &labels, to_f64(one.dropped));
-        gauge("postrider_confirmed_events", &labels, to_f64(one.checkpoint.published));
-        gauge("postrider_lag_seconds", &labels, lag);
+        let values = [
+            ("postrider_pending_events", to_f64(one.pending)),
+            ("postrider_dead_letters", to_f64(one.parked)),
+            ("postrider_dropped_events", to_f64(one.dropped)),
+            ("postrider_confirmed_events", to_f64(one.checkpoint.published)),
+            ("postrider_lag_seconds", lag),
+        ];
+        gauges.extend(values.map(|(name, value)| ((name, labels.clone()), value)));
     }
+    replace_gauges(shown, gauges);
     true
 }
 
 /// As [`record_standing`].
-async fn record_log(log: &dyn Log, known: bool) -> bool {
+async fn record_log(log: &dyn Log, known: bool, shown: &mut Gauges) -> bool {
     let standing = match log.standing().await {
         Ok(standing) => standing,
         Err(error) => {
@@ -238,10 +245,10 @@ async fn record_log(log: &dyn Log, known: bool) -> bool {
     metrics::gauge!("postrider_wal_safe_bytes").set(bytes(standing.safe_bytes));
     let lost_in = standing.lost_in.map_or(f64::NAN, |left| left.as_secs_f64());
     metrics::gauge!("postrider_wal_lost_in_seconds").set(lost_in);
-    for one in &standing.consumers {
-        let label = [("sink", one.name.clone())];
-        metrics::gauge!("postrider_wal_lag_bytes", &label).set(bytes(one.lag_bytes));
-    }
+    let lags = standing.consumers.iter().map(|one| {
+        (("postrider_wal_lag_bytes", vec![("sink", one.name.clone())]), bytes(one.lag_bytes))
+    });
+    replace_gauges(shown, lags.collect());
     metrics::counter!("postrider_wal_catch_ups_total").absolute(standing.catch_ups);
     metrics::counter!("postrider_wal_reconnects_total").absolute(standing.reconnects);
     metrics::counter!("postrider_wal_unknown_messages_total").absolute(standing.unknown_messages);
@@ -266,8 +273,17 @@ fn record_mirror(log: &dyn Log) {
     }
 }
 
-fn gauge(name: &'static str, labels: &[(&'static str, String); 2], value: f64) {
-    metrics::gauge!(name, labels).set(value);
+/// The values of gauges, by name and labels.
+type Gauges = HashMap<(&'static str, Vec<(&'static str, String)>), f64>;
+
+/// Shows `new`, and zero for what it no longer has. The recorder cannot forget a gauge, so the last
+/// lag of a removed consumer would raise an alert for ever.
+fn replace_gauges(shown: &mut Gauges, new: Gauges) {
+    let gone = shown.keys().filter(|key| !new.contains_key(*key)).map(|key| (key, &0.0));
+    for ((name, labels), value) in gone.chain(&new) {
+        metrics::gauge!(*name, labels).set(*value);
+    }
+    *shown = new;
 }
 
 /// Counts beyond 2^53 lose their last digits; a metric may.

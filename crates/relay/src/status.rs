@@ -467,7 +467,10 @@ fn sum(name: &ConsumerName, pipelines: &Pipelines, now: Duration) -> SinkSnapsho
             || (stall >= STALL_AFTER && status.is_waiting_for_source());
         let worse = match (&total.state, status.state()) {
             (_, halted @ SinkState::Halted { .. }) => Some(halted),
-            (SinkState::Flowing, outage @ SinkState::Outage { .. }) => Some(outage),
+            // A partition that went to another relay never hears that the outage is over.
+            (SinkState::Flowing, outage @ SinkState::Outage { .. }) => {
+                status.running.load(Ordering::Relaxed).then_some(outage)
+            }
             (_, SinkState::Flowing | SinkState::Outage { .. }) => None,
         };
         total.state = worse.unwrap_or(total.state);

@@ -192,3 +192,28 @@ fn run_with_wait_is_not_ready_until_the_source_can_be_used() {
         assert_eq!(relay.ended(), Some(0));
     }
 }
+
+#[test]
+fn the_gauges_of_a_removed_consumer_return_to_zero() {
+    let home = Home::with_outbox();
+    let old = config(&format!("{JSONL}\nname = 'old'"), "off");
+    // A consumer can be removed only while no relay of its own group runs.
+    home.write("postrider.toml", old + "[relay]\ngroup = 'old'\n");
+    home.append(&[("a", "First")]);
+    let relay = home.start(&["run"]);
+    eventually("it delivers", || home.path("events.jsonl").metadata().ok().filter(|m| m.len() > 0));
+    relay.signal(Signal::TERM);
+    assert_eq!(relay.ended(), Some(0));
+    home.append(&[("a", "Second")]);
+    home.write("postrider.toml", config(JSONL, "127.0.0.1:0"));
+    let relay = home.start(&["run"]);
+    let address = address_in(&relay.line_with("/metrics"));
+    let is_pending = || {
+        let metrics = http(address, "GET /metrics", "").1;
+        let series = "postrider_pending_events{sink=\"old\"";
+        metrics.lines().any(|line| line.starts_with(series) && line.ends_with(" 1"))
+    };
+    eventually("an event is pending", || is_pending().then_some(()));
+    home.postrider(&["consumers", "remove", "old", "--yes"]).expect(0);
+    eventually("nothing is pending", || (!is_pending()).then_some(()));
+}

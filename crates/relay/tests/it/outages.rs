@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use postrider_conformance::samples::{event, key};
 use postrider_core::{Capabilities, ErrorKind, Sink};
+use postrider_relay::SinkState;
 use postrider_sink_memory::Fault;
 use tokio::time::sleep;
 
@@ -36,6 +37,24 @@ async fn a_sink_is_probed_once_a_second_and_all_partitions_resume_together() {
         assert_eq!(world.sink.delivered(), keys, "{case:?}");
         relay.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_that_moved_during_an_outage_leaves_no_outage_behind() {
+    let world = create_outage(4, 100, 1);
+    let first = world.relay("a");
+    sleep(Duration::from_secs(30)).await;
+    assert!(matches!(first.status.snapshot().sinks[0].state, SinkState::Outage { .. }));
+    let second = world.relay("b");
+    world.until("partitions move", |_| second.status.snapshot().partitions.len() == 2).await;
+    world.sink.set_outage(None);
+    world.until_delivered(100).await;
+    sleep(Duration::from_secs(5)).await;
+    let sink = &first.status.snapshot().sinks[0];
+    assert!(matches!(sink.state, SinkState::Flowing), "{sink:?}");
+    assert_eq!((sink.outstanding, sink.in_flight_bytes), (0, 0));
+    first.stop().await;
+    second.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
