@@ -11,9 +11,11 @@ groups:
           summary: Prometheus cannot read the metrics of relay {{ $labels.instance }}.
           runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderrelaydown
       - alert: PostriderNobodyDelivers
+        # The last part is for a job whose targets have all disappeared, as deleted pods do.
         expr: >-
           sum by (job) (postrider_partitions_held) == 0
           or max by (job) (up{job=~".*postrider.*"}) == 0
+          or max by (job) (last_over_time(up{job=~".*postrider.*"}[1d])) unless max by (job) (up)
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -97,11 +99,12 @@ groups:
           summary: Nobody reads the replication slot of {{ $labels.job }}.
           runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderslotunusable
       - alert: PostriderSlotNearlyLost
-        expr: min by (job) (postrider_wal_lost_in_seconds) < 3600
+        expr: >-
+          max by (job) (postrider_wal_retained_bytes) > 3 * min by (job) (postrider_wal_safe_bytes)
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The replication slot of {{ $labels.job }} will be lost within an hour.
+          summary: The replication slot of {{ $labels.job }} has used three quarters of its budget.
           runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderslotnearlylost
       - alert: PostriderMirrorBehind
         expr: postrider_wal_mirror_behind_seconds > 300

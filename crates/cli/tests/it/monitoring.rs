@@ -16,10 +16,10 @@ use crate::prometheus::{Monitor, RULES, eventually_slowly};
 const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
 const RUNBOOK: &str = include_str!("../../../../docs/runbook.md");
 
-/// An alert, a series, its value in health (`_` for none), and a value that raises the alert.
+/// An alert, a series, its value in health, and a value that raises the alert. `_` is no value.
 const CASES: [(&str, &str, &str, &str); 18] = [
     ("RelayDown", "up{job='postrider', instance='b'}", "1", "0"),
-    ("NobodyDelivers", "postrider_partitions_held", "8", "0"),
+    ("NobodyDelivers", "up{job='other-postrider'}", "1", "_"),
     ("NotReady", "postrider_ready", "1", "0"),
     ("SourceStalled", "postrider_source_state", "0", "1"),
     ("NoProgress", "postrider_seconds_since_progress", "20", "21"),
@@ -31,7 +31,7 @@ const CASES: [(&str, &str, &str, &str); 18] = [
     ("DeadLetters", "postrider_dead_letters", "0", "1"),
     ("ManyParked", "postrider_parked_alarm", "0", "1"),
     ("SlotUnusable", "postrider_wal_slot_state", "0", "1"),
-    ("SlotNearlyLost", "postrider_wal_lost_in_seconds", "3600", "3599"),
+    ("SlotNearlyLost", "postrider_wal_retained_bytes", "300", "301"),
     ("MirrorBehind", "postrider_wal_mirror_behind_seconds", "300", "301"),
     ("EventsExpireSoon", "postrider_seconds_until_unsent_event_expires", "86400", "86399"),
     ("EventsExpired", "postrider_cosmos_events_expired_total", "_", "1"),
@@ -47,6 +47,7 @@ fn describe_case((alert, series, healthy, faulty): (&str, &str, &str, &str)) -> 
         "interval": "1m",
         "input_series": [
             {"series": series, "values": values},
+            {"series": "postrider_wal_safe_bytes", "values": "100+0x130"},
             {"series": "up{job='postrider', instance='a'}", "values": "1+0x130"},
             {"series": "postrider_build_info{job='postrider', version='1'}", "values": "1+0x130"},
         ],

@@ -20,6 +20,11 @@ spec:
     - port: admin
       path: /metrics
       interval: {{ .Values.metrics.serviceMonitor.interval }}
+      # The alerts take one job for one outbox. The Service's name alone repeats across namespaces.
+      relabelings:
+        - sourceLabels: [namespace, service]
+          separator: /
+          targetLabel: job
       {{- with .Values.metrics.tokenKey }}
       authorization:
         credentials:
