@@ -4,6 +4,7 @@
 //! What does not: the live view of one relay (`/readyz`, `/metrics`).
 //! Invariant: read only; published + parked + dropped + pending = appended since a consumer began.
 
+use std::collections::HashSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -47,6 +48,7 @@ pub(super) fn run(global: &Global, args: &StatusArgs, output: Output) -> Result<
         if output.json {
             output.json_document(&picture.json(&opened, &warnings, &advice.weaker))?;
         } else {
+            picture.print_summary(warnings.len(), output)?;
             picture.print(&opened, &warnings, &advice.weaker, output)?;
         }
         let attention = args.check && !warnings.is_empty();
@@ -166,6 +168,25 @@ impl Picture {
             "warnings": warnings,
             "advice": weaker,
         })
+    }
+
+    /// Prints the verdict and the figures of all consumers in one line.
+    fn print_summary(&self, warnings: usize, output: Output) -> Result<()> {
+        let verdict = match warnings {
+            0 => output.paint(Tone::Good, "no warnings"),
+            1 => output.paint(Tone::Warn, "1 warning below"),
+            _ => output.paint(Tone::Warn, format!("{warnings} warnings below")),
+        };
+        let held = self.progress.leases.iter().filter(|lease| !lease.remaining.is_zero());
+        let relays: HashSet<_> = held.map(|lease| &lease.holder).collect();
+        let totals = self.progress.totals();
+        let lag = totals.values().map(|total| total.lag(self.progress.now)).max();
+        let events = lag.map_or("no sink has run yet".to_owned(), |lag| {
+            let pending: u64 = totals.values().map(|total| total.pending).sum();
+            let parked: u64 = totals.values().map(|total| total.parked).sum();
+            format!("pending {pending}, lag {}, dead letters {parked}", roughly(lag))
+        });
+        Ok(output.line(format!("{verdict}: relays at work {}, {events}", relays.len()))?)
     }
 
     fn print(

@@ -37,6 +37,9 @@ fn sigterm_drains_and_a_second_run_repeats_nothing() {
     assert_eq!(lines.len(), 501, "a drained relay repeats nothing");
     assert!(lines[500].contains("Last"), "{}", lines[500]);
 
+    let text = home.postrider(&["status"]).expect(0).out;
+    let summary = text.lines().next().expect("a line");
+    assert!(summary.starts_with("no warnings: relays at work 0, pending 0, lag "), "{text}");
     let status = home.postrider(&["status", "--json"]).expect(0).json();
     let sink = &status["consumers"][0];
     assert_eq!((&sink["published"], &sink["pending"]), (&501.into(), &0.into()));
