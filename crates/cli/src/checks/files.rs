@@ -63,7 +63,7 @@ fn inspect_file(path: &Path, content: Content) -> Results {
         let found = format!("the folder {folder:?} does not exist");
         return vec![(
             "file.folder",
-            Some(Finding::new(found, format!("run mkdir -p {folder:?}"))),
+            Some(Finding::new(found, format!("run mkdir -p -- {}", quote_for_shell(folder)))),
         )];
     }
     let mut results = vec![("file.folder", None), ("file.rights", check_rights(path, folder))];
@@ -84,16 +84,22 @@ fn check_rights(path: &Path, folder: &Path) -> Option<Finding> {
     if path.is_dir() {
         return Some(Finding::new(format!("{path:?} is a folder"), "name a file instead"));
     }
-    let (target, cause) = match access(folder, Access::WRITE_OK | Access::EXEC_OK) {
-        Err(cause) => (folder, cause),
-        Ok(()) if !path.exists() => return None,
-        Ok(()) => (path, access(path, Access::READ_OK | Access::WRITE_OK).err()?),
-    };
     let user = rustix::process::getuid().as_raw();
-    Some(Finding::new(
-        format!("user {user} cannot write {target:?}: {cause}"),
-        format!("on a writable mount, run chown {user} {target:?} && chmod u+rwX {target:?}"),
-    ))
+    let (target, cause, remedy) = match access(folder, Access::WRITE_OK | Access::EXEC_OK) {
+        // The folder may be a shared one, such as /var/log, which must keep its owner.
+        Err(cause) => (folder, cause, format!("use a folder that user {user} can write")),
+        Ok(()) if !path.exists() => return None,
+        Ok(()) => {
+            let file = quote_for_shell(path);
+            let remedy = format!("run chown -- {user} {file} && chmod -- u+rw {file}");
+            (path, access(path, Access::READ_OK | Access::WRITE_OK).err()?, remedy)
+        }
+    };
+    Some(Finding::new(format!("user {user} cannot write {target:?}: {cause}"), remedy))
+}
+
+fn quote_for_shell(path: &Path) -> String {
+    format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
 }
 
 fn check_space(folder: &Path, free_bytes: u64) -> Option<Finding> {

@@ -63,7 +63,7 @@ impl Sheet {
             .map(move |(check, state)| (*check, state.clone().unwrap_or_else(undecided)))
     }
 
-    /// Replaces `placeholder` in the remedies of later findings.
+    /// Replaces `placeholder` in the remedies of later messages.
     #[cfg(feature = "postgres")]
     pub(crate) fn define(&mut self, placeholder: &'static str, value: String) {
         self.values.push((placeholder, value));
@@ -71,14 +71,12 @@ impl Sheet {
 
     /// Decides one check. A finding is never overwritten.
     pub(crate) fn record(&mut self, id: &str, finding: Option<Finding>) {
-        let Some(mut finding) = finding else {
+        let Some(finding) = finding else {
             self.find_state(id).get_or_insert(Outcome::Passed);
             return;
         };
-        for (placeholder, value) in &self.values {
-            finding.remedy = finding.remedy.replace(placeholder, value);
-        }
         match self.find_state(id) {
+            Some(Outcome::Found(_, findings)) if findings.contains(&finding) => {}
             Some(Outcome::Found(_, findings)) => findings.push(finding),
             state => *state = Some(Outcome::Found(find_check(id).level, vec![finding])),
         }
@@ -121,10 +119,10 @@ impl Sheet {
     pub(crate) fn record_error(&mut self, general: &str, error: &Error) {
         let chain = error.chain();
         let check = self.identify(&chain, general, |level| level == Level::Problem);
-        if !self.has_finding(check) {
+        if self.is_new(check, general) {
             let top = error.to_string();
             let causes = chain.strip_prefix(&top).unwrap_or_default();
-            self.record(check.id, Some(split_message(check, &top, causes)));
+            self.record_message(check, &top, causes);
         }
     }
 
@@ -139,9 +137,9 @@ impl Sheet {
         fits: fn(Level) -> bool,
     ) {
         let assigned = messages.iter().map(|text| (self.identify(text, general, fits), text));
-        let new: Vec<_> = assigned.filter(|(check, _)| !self.has_finding(check)).collect();
+        let new: Vec<_> = assigned.filter(|(check, _)| self.is_new(check, general)).collect();
         for (check, text) in new {
-            self.record(check.id, Some(split_message(check, text, "")));
+            self.record_message(check, text, "");
         }
     }
 
@@ -155,9 +153,20 @@ impl Sheet {
             .map_or_else(|| find_check(general), |(check, _)| check)
     }
 
-    fn has_finding(&self, check: &Check) -> bool {
-        let mut rows = self.rows.iter();
-        rows.any(|(one, state)| one.id == check.id && matches!(state, Some(Outcome::Found(..))))
+    /// A named check stands for one cause. The general one takes any number of them.
+    fn is_new(&self, check: &Check, general: &str) -> bool {
+        let mut own = self.rows.iter().filter(|(one, _)| one.id == check.id);
+        check.id == general || !own.any(|(_, state)| matches!(state, Some(Outcome::Found(..))))
+    }
+
+    fn record_message(&mut self, check: &Check, text: &str, causes: &str) {
+        let (found, remedy) = match check.remedy {
+            Some(remedy) => (text, remedy),
+            None => split_message(text).unwrap_or((text, GENERAL_REMEDY)),
+        };
+        let fill = |text: String, (name, value): &(&str, String)| text.replace(name, value);
+        let remedy = self.values.iter().fold(remedy.to_owned(), fill);
+        self.record(check.id, Some(Finding::new(format!("{found}{causes}"), remedy)));
     }
 
     fn find_state(&mut self, id: &str) -> &mut Option<Outcome> {
@@ -170,12 +179,14 @@ impl Sheet {
 }
 
 /// Splits a message of the usual form, "what is wrong; what to do".
-fn split_message(check: &Check, text: &str, causes: &str) -> Finding {
-    let (found, remedy) = match check.remedy {
-        Some(remedy) => (text, remedy),
-        None => text.split_once("; ").unwrap_or((text, GENERAL_REMEDY)),
-    };
-    Finding::new(format!("{found}{causes}"), remedy)
+///
+/// A stranger may have chosen a name in it, so it never splits within double quotes. After a
+/// backslash it cannot tell where those end.
+fn split_message(text: &str) -> Option<(&str, &str)> {
+    let mut parts =
+        text.match_indices("; ").map(|(at, mark)| (&text[..at], &text[at + mark.len()..]));
+    let outside = parts.find(|(head, _)| head.matches('"').count().is_multiple_of(2));
+    outside.filter(|(head, _)| !head.contains('\\'))
 }
 
 #[cfg(test)]
@@ -195,6 +206,24 @@ mod tests {
         let found = Outcome::Found(Level::Problem, vec![finding]);
         assert_eq!(find_outcome(&sheet, "source.open"), found);
         assert!(sheet.list_outcomes().all(|(_, outcome)| outcome != Outcome::Passed));
+    }
+
+    #[test]
+    fn a_name_cannot_write_the_remedy() {
+        for name in ["x; DROP TABLE t", "x\"; DROP TABLE t; \""] {
+            let message = format!("process {name:?} holds a lock; end it");
+            assert!(split_message(&message).is_none_or(|(_, remedy)| remedy == "end it"), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_unknown_message_is_kept_once() {
+        let mut sheet = Sheet::new("source", "sqlite");
+        for text in ["one", "two", "one"] {
+            sheet.record_error("source.health", &Error::permanent(text));
+        }
+        let findings = ["one", "two"].map(|text| Finding::new(text, GENERAL_REMEDY)).to_vec();
+        assert_eq!(find_outcome(&sheet, "source.health"), Outcome::Found(Level::Problem, findings));
     }
 
     #[test]

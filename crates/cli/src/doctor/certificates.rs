@@ -92,7 +92,12 @@ pub(super) async fn examine_servers(
     if endpoints.is_empty() {
         return Ok(());
     }
-    let config = tls::load(&TlsConfig::read(section), verify).map(Arc::new);
+    let mut files = TlsConfig::read(section);
+    if verify != Verify::Full {
+        // A peer that is not verified must not learn who this client is.
+        (files.client_certificate_file, files.client_key_file) = (None, None);
+    }
+    let config = tls::load(&files, verify).map(Arc::new);
     let fetch = async |endpoint: &TlsEndpoint| {
         let place = format!("connect to {}:{} with TLS", endpoint.host, endpoint.port);
         let fetched = fetch_dates(endpoint, config.clone()?).await;

@@ -86,7 +86,8 @@ async fn examine_server(sheet: &mut Sheet, config: &SinkConfig, sink: &dyn Sink)
         sheet.finish(Step::Advice, &Outcome::Passed);
     }
     if let Some(key) = CREATING_KEYS.iter().find(|key| section.find::<bool>(key) == Some(true)) {
-        sheet.excuse("sink.destination", &format!("nothing: with {key} = true, run creates it"));
+        let remedy = format!("with {key} = true, run creates it; the broker must allow that");
+        sheet.excuse("sink.destination", &remedy);
     }
 }
 

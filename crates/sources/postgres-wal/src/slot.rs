@@ -44,7 +44,7 @@ fn state(name: &str, row: &Row) -> Result<SlotState> {
     let foreign = |why: String| {
         SlotState::Foreign(format!(
             "replication slot {name} is not Postrider's: {why}; give `slot` another name, or drop \
-             that one: SELECT pg_drop_replication_slot('{name}')"
+             that one if nobody needs it: SELECT pg_drop_replication_slot('{name}')"
         ))
     };
     if kind != "logical" {
