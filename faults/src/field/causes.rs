@@ -63,6 +63,13 @@ const REPLICATION: Step = Sql("ALTER ROLE courier REPLICATION");
 const DROP_SLOT: Step = Sql("SELECT pg_drop_replication_slot('postrider_outbox')");
 const PUBLISH: Step = Sql("ALTER PUBLICATION postrider_outbox SET TABLE ONLY postrider.outbox");
 pub(super) const ADOPT: &str = "SELECT postrider.adopt_table('events', add_columns => true)";
+/// If the swap came before a checkpoint, `adopt_table` refuses until the old rows are copied.
+const ADOPT_REPLACEMENT: &str = "DO $$ BEGIN
+        PERFORM postrider.adopt_table('events', add_columns => true);
+    EXCEPTION WHEN SQLSTATE 'PR007' THEN
+        INSERT INTO events OVERRIDING SYSTEM VALUE SELECT * FROM former;
+        PERFORM postrider.adopt_table('events', add_columns => true);
+    END $$";
 
 pub(super) const CAUSES: &[Cause] = &[
     Cause {
@@ -212,7 +219,7 @@ pub(super) const CAUSES: &[Cause] = &[
             Sql("ALTER TABLE copied ALTER postrider_seq RESTART WITH 1000000000"),
             Sql("ALTER TABLE events RENAME TO former; ALTER TABLE copied RENAME TO events"),
         ],
-        repair: &[Sql(ADOPT)],
+        repair: &[Sql(ADOPT_REPLACEMENT)],
     },
     Cause {
         name: "sequence-set-back",
