@@ -202,6 +202,18 @@ pub trait DeadLetters: Send + Sync {
         limit: usize,
     ) -> Result<Vec<DeadLetter>>;
 
+    /// Counts the letters that match. The default reads them all; a database does better.
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        let (mut count, mut after) = (0, None);
+        loop {
+            // Letters come with their payloads, so a page is small.
+            let page = self.list(filter, after, 16).await?;
+            let Some(last) = page.last() else { return Ok(count) };
+            after = Some(last.id);
+            count += page.len() as u64;
+        }
+    }
+
     /// Marks `Parked` and `Skipped` letters that match as `Requeued`. Returns how many changed.
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64>;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{GroupName, PartitionId, RelayId, Result};
+use crate::{Error, GroupName, PartitionId, RelayId, Result};
 
 /// A fencing number; grows with each new holder of one lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -98,6 +98,8 @@ pub struct News {
     pub relays: Vec<RelayId>,
     /// Whether there is any `Requeued` dead letter, of whatever consumer.
     pub requeued: bool,
+    /// The number of the history's newest entry, or 0. `None` if it would cost another request.
+    pub history: Option<u64>,
 }
 
 /// The answer to a heartbeat.
@@ -129,6 +131,14 @@ pub trait Leases: Send + Sync {
     /// a stable order, itself included. Relays share partitions evenly by this list.
     async fn join(&self, group: &GroupName, relay: &RelayId, ttl: Duration)
     -> Result<Vec<RelayId>>;
+
+    /// Returns the live relays of the group in the order of [`join`](Self::join), without joining.
+    ///
+    /// # Errors
+    /// `Unsupported` if the store can't list them.
+    async fn relays(&self, _group: &GroupName) -> Result<Vec<RelayId>> {
+        Err(Error::unsupported("this store can't list its relays"))
+    }
 
     /// Takes `relay` off the list of live ones. Idempotent.
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()>;

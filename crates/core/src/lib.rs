@@ -7,6 +7,7 @@
 mod backoff;
 mod checkpoint;
 mod clock;
+mod control;
 mod dead_letter;
 mod document;
 mod entra;
@@ -14,6 +15,7 @@ mod error;
 mod event;
 mod feed;
 mod feed_source;
+mod history;
 mod inbox;
 mod key;
 mod lease;
@@ -38,6 +40,7 @@ mod unroutable;
 pub use backoff::{Backoff, Retry};
 pub use checkpoint::{Checkpoint, Checkpoints, ConsumerProgress, Tally};
 pub use clock::Clock;
+pub use control::{ActiveControl, Control};
 pub use dead_letter::{
     DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, NewDeadLetter,
 };
@@ -50,6 +53,7 @@ pub use error::{Error, ErrorKind, Result};
 pub use event::{Event, EventId, Headers, NewEvent, NewEventBuilder, OnDuplicate};
 pub use feed::{Feed, FeedPage};
 pub use feed_source::{FeedSource, PollInterval};
+pub use history::{Action, History, HistoryEntry, HistoryRow};
 pub use inbox::{Handled, InboxOptions};
 pub use key::Key;
 pub use lease::{Acquired, Epoch, Heartbeat, HeldLease, LeaseInfo, Leases, News, Renewal};

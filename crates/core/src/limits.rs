@@ -46,3 +46,12 @@ const _: () = assert!(
     MAX_PAYLOAD_BYTES * 2 <= BUDGET_BYTES,
     "one event of the largest size must fit the relay's budget with room to spare"
 );
+
+/// Entries that the history keeps; older ones are deleted.
+pub const HISTORY_ENTRIES: u64 = 10_000;
+
+/// Longest entry of the history with all controls in force, in bytes: some hundred paused keys.
+pub const MAX_HISTORY_ENTRY_BYTES: usize = 128 * 1024;
+
+/// Longest actor, detail or reason in the history, in bytes of UTF-8.
+pub const MAX_HISTORY_TEXT_BYTES: usize = 2_000;

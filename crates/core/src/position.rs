@@ -102,6 +102,18 @@ impl std::str::FromStr for Position {
     }
 }
 
+impl serde::Serialize for Position {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(self)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Position {
+    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::parse(&String::deserialize(from)?).map_err(serde::de::Error::custom)
+    }
+}
+
 impl From<Ulid> for Position {
     fn from(ulid: Ulid) -> Self {
         Self::from_bytes(&ulid.to_bytes()).expect("16 bytes are a short position")

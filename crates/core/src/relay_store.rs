@@ -1,11 +1,11 @@
-//! Everything that a relay keeps beside the events, as four parts.
+//! Everything that a relay keeps beside the events, as five parts.
 //!
 //! What lives here: the bundle. What does not: the parts' contracts, each in its own file.
-//! Invariant: all parts use one database, because a lease fences the writes of the other three.
+//! Invariant: all parts use one database, because a lease fences the writes of the others.
 
 use std::sync::Arc;
 
-use crate::{Checkpoints, DeadLetters, HeldLease, Leases, Result, Retention};
+use crate::{Checkpoints, DeadLetters, HeldLease, History, Leases, Result, Retention};
 
 /// The state of a relay, kept in the source's own database. Cloning shares the parts.
 ///
@@ -22,6 +22,8 @@ pub struct RelayStore {
     pub dead_letters: Arc<dyn DeadLetters>,
     /// Deletes old events.
     pub retention: Arc<dyn Retention>,
+    /// Holds the operators' controls, and who did what.
+    pub history: Arc<dyn History>,
 }
 
 impl RelayStore {
@@ -35,13 +37,17 @@ impl RelayStore {
     }
 }
 
-impl<S: Leases + Checkpoints + DeadLetters + Retention + 'static> From<Arc<S>> for RelayStore {
+impl<S> From<Arc<S>> for RelayStore
+where
+    S: Leases + Checkpoints + DeadLetters + Retention + History + 'static,
+{
     fn from(store: Arc<S>) -> Self {
         Self {
             leases: store.clone(),
             checkpoints: store.clone(),
             dead_letters: store.clone(),
-            retention: store,
+            retention: store.clone(),
+            history: store,
         }
     }
 }

@@ -17,9 +17,11 @@ use postrider_core::{
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::controls::ControlReader;
 use crate::keeper::{Book, Held, Keeping, LatestNews};
 use crate::options::RelayOptions;
 use crate::parked_alarm::ParkedAlarm;
+use crate::shares::{Share, find_drain};
 use crate::status::RelayStatus;
 use crate::trust::Trust;
 use crate::vacancy::Vacancy;
@@ -54,6 +56,11 @@ pub(crate) trait Work: Send + Sync + 'static {
     /// the database does not know of all of them, and pruning could pass one.
     async fn has_begun(&self) -> Result<bool>;
 
+    /// Returns a number that changes when [`partitions`](Self::partitions) may list others.
+    fn revision(&self) -> u64 {
+        0
+    }
+
     /// Works on one partition, out of `partitions` in all, until `stop` or the end of its lease.
     async fn run(&self, held: Held, partitions: usize, stop: CancellationToken) -> WorkExit;
 }
@@ -70,6 +77,10 @@ pub(crate) struct Coordinator {
     stops: HashMap<PartitionId, CancellationToken>,
     members: Vec<RelayId>,
     partitions: Vec<PartitionId>,
+    /// The work's revision when the partitions were listed.
+    revision: u64,
+    controls: ControlReader,
+    share: Share,
     joined_at: Option<Duration>,
     /// When the last `join` was answered. An earlier heartbeat may list a relay that has left.
     members_read_at: Duration,
@@ -92,6 +103,9 @@ impl Coordinator {
     ) -> Self {
         let news = Arc::new(LatestNews::new(&options));
         Self {
+            controls: ControlReader::new(Arc::clone(&store.history), status.controls().clone()),
+            share: Share::default(),
+            revision: 0,
             store,
             clock,
             options,
@@ -134,7 +148,7 @@ impl Coordinator {
             let wait = match self.look_around(&stop).await {
                 Ok(wait) => {
                     self.retry.record_success();
-                    self.status.set_group_trouble(self.vacancy.reason.clone());
+                    self.status.set_group_trouble(self.explain_unready());
                     wait
                 }
                 Err(error) => self.trouble(error)?,
@@ -158,6 +172,15 @@ impl Coordinator {
         self.hand_over().await;
         crate::metrics::export(&self.status.snapshot());
         Ok(())
+    }
+
+    fn explain_unready(&self) -> Option<String> {
+        let (controls, relay) = (self.controls.get(), &self.options.relay);
+        let drain = find_drain(&controls, relay).map(|drain| {
+            let origin = drain.describe_origin();
+            format!("the relay was drained {origin}; stop it, or postrider resume --relay {relay}")
+        });
+        drain.or_else(|| self.controls.trouble.clone()).or_else(|| self.vacancy.reason.clone())
     }
 
     /// An error before the first success that no waiting can mend ends the relay.
@@ -196,6 +219,9 @@ impl Coordinator {
     /// Brings what this relay holds closer to its share. Returns when to look again.
     async fn look_around(&mut self, stop: &CancellationToken) -> Result<Duration> {
         let now = self.clock.elapsed();
+        if self.controls.is_due(self.news.get(now).and_then(|news| news.history), now) {
+            self.read_controls(now).await?;
+        }
         let due = self.joined_at.is_none_or(|at| now >= at + self.options.renew_every());
         let heard = self.heard(now);
         if let Some(members) = heard.filter(|members| due || *members != self.members) {
@@ -210,19 +236,29 @@ impl Coordinator {
         let leases = self.store.leases.leases(&self.options.group).await?;
         let mut free = self.free(&leases);
         let may_join = self.joined_at.is_none_or(|at| now >= at + JOIN_AT_MOST_EVERY);
-        if !free.is_empty() && self.stops.len() >= self.share() && may_join {
+        if !free.is_empty() && self.find_wanted(&free).is_none() && may_join {
             // Whoever left them free may be gone: then the share has grown.
             self.join(now).await?;
             free = self.free(&leases);
         }
-        while self.stops.len() < self.share() && !stop.is_cancelled() {
-            let Some(partition) = free.pop() else { break };
-            self.acquire(partition, stop).await?;
+        if self.find_wanted(&free).is_some() {
+            // The last holder may have obeyed a control that this relay has not seen yet.
+            self.read_controls(now).await?;
+        }
+        while let Some(at) = self.find_wanted(&free).filter(|_| !stop.is_cancelled()) {
+            self.acquire(free.remove(at), stop).await?;
         }
         self.give_back();
         self.vacancy.record(&free, &self.options, now);
         // A planned hand-over takes twice this at most.
         Ok(self.store.leases.poll_interval())
+    }
+
+    async fn read_controls(&mut self, now: Duration) -> Result<()> {
+        if self.controls.read(now).await? {
+            self.update_share();
+        }
+        Ok(())
     }
 
     /// The live relays as the keeper has heard, if that was lately and this one is among them.
@@ -242,13 +278,15 @@ impl Coordinator {
     async fn meet(&mut self, members: Vec<RelayId>, now: Duration) -> Result<()> {
         self.members = members;
         let settled = self.joined_at.is_some() && self.stops.len() >= self.partitions.len();
-        if !settled || now >= self.listed_at + LIST_AT_LEAST_EVERY {
+        let revision = self.work.revision();
+        if !settled || revision != self.revision || now >= self.listed_at + LIST_AT_LEAST_EVERY {
             self.partitions = self.work.partitions().await?;
+            self.revision = revision;
             self.listed_at = now;
         }
         self.joined_at = Some(now);
         self.has_started = true;
-        self.give_back();
+        self.update_share();
         Ok(())
     }
 
@@ -270,19 +308,21 @@ impl Coordinator {
         wanted.filter(free).cloned().collect()
     }
 
-    /// This relay's even share: the first relays of the list take one of what is left over.
-    fn share(&self) -> usize {
-        let (all, relays) = (self.partitions.len(), self.members.len().max(1));
-        let place = self.members.iter().position(|member| *member == self.options.relay);
-        all / relays + usize::from(place.is_some_and(|place| place < all % relays))
+    /// Returns the place of the next free partition that this relay should acquire.
+    fn find_wanted(&self, free: &[PartitionId]) -> Option<usize> {
+        free.iter().rposition(|partition| self.share.is_wanted(partition, self.stops.keys()))
+    }
+
+    fn update_share(&mut self) {
+        let controls = self.controls.get();
+        self.share =
+            Share::compute(&self.options.relay, &self.members, &self.partitions, &controls);
+        self.give_back();
     }
 
     /// Asks workers beyond the share to hand over.
-    fn give_back(&mut self) {
-        let extra = self.stops.len().saturating_sub(self.share());
-        let mut partitions: Vec<&PartitionId> = self.stops.keys().collect();
-        partitions.sort();
-        for partition in partitions.into_iter().rev().take(extra) {
+    fn give_back(&self) {
+        for partition in self.share.list_extra(self.stops.keys()) {
             self.stops[partition].cancel();
         }
     }

@@ -30,8 +30,16 @@ pub(crate) struct Item {
     /// Attempts before this relay took it up: a released letter's.
     pub(crate) earlier_attempts: u32,
     /// Whether the sink can take it at all: readable, and not too large.
-    pub(crate) sendable: bool,
+    sendable: bool,
+    /// Whether a control keeps it from the sink.
+    withheld: bool,
     next: Option<usize>,
+}
+
+impl Item {
+    fn may_be_sent(&self) -> bool {
+        self.sendable && !self.withheld
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +133,7 @@ pub(crate) struct NewItem {
     pub(crate) origin: Origin,
     pub(crate) earlier_attempts: u32,
     pub(crate) sendable: bool,
+    pub(crate) withheld: bool,
 }
 
 impl Lanes {
@@ -133,14 +142,14 @@ impl Lanes {
     /// # Panics
     /// If the entry has no key.
     pub(crate) fn push(&mut self, new: NewItem) {
-        let NewItem { entry, origin, earlier_attempts, sendable } = new;
+        let NewItem { entry, origin, earlier_attempts, sendable, withheld } = new;
         let key = entry.key().expect("what enters a lane has a key");
         let hash = self.hasher.hash_one(key);
         let found = self.find(hash, key);
         self.bytes += entry.cost_bytes();
         self.dead_letters += usize::from(matches!(origin, Origin::DeadLetter(_)));
-        self.unsendable += usize::from(!sendable);
-        let item = Item { entry, origin, earlier_attempts, sendable, next: None };
+        let item = Item { entry, origin, earlier_attempts, sendable, withheld, next: None };
+        self.unsendable += usize::from(!item.may_be_sent());
         let item = self.items.insert(item);
         if let Some(lane) = found {
             let tail = std::mem::replace(&mut self.lanes[lane].tail, item);
@@ -215,7 +224,7 @@ impl Lanes {
             while let Some(index) = at.filter(|_| taken < most) {
                 let item = &self.items[index];
                 let Entry::Record(record) = &item.entry else { break };
-                if !item.sendable {
+                if !item.may_be_sent() {
                     break;
                 }
                 let cost = item.entry.cost_bytes();
@@ -238,12 +247,21 @@ impl Lanes {
         chains
     }
 
+    /// Marks exactly the entries that `is_withheld` selects, and ends the wait of such a head.
+    pub(crate) fn withhold(&mut self, is_withheld: impl Fn(&Entry) -> bool) {
+        self.items.iter_mut().for_each(|(_, item)| item.withheld = is_withheld(&item.entry));
+        self.unsendable = self.items.iter().filter(|(_, item)| !item.may_be_sent()).count();
+        for lane in self.waiting(|item| item.withheld) {
+            self.make_ready(lane);
+        }
+    }
+
     /// A ready lane whose head can't be sent at all; it counts as in flight from now on.
     pub(crate) fn take_unsendable(&mut self) -> Option<LaneId> {
         if self.unsendable == 0 {
             return None;
         }
-        let unsendable = |&lane: &usize| !self.items[self.lanes[lane].head].sendable;
+        let unsendable = |&lane: &usize| !self.items[self.lanes[lane].head].may_be_sent();
         let found = |queue: &VecDeque<usize>| queue.iter().position(unsendable);
         let (turn, at) = found(&self.ready)
             .map(|at| (Turn::First, at))
@@ -261,7 +279,7 @@ impl Lanes {
         state.tries = Tries::default();
         self.bytes -= item.entry.cost_bytes();
         self.dead_letters -= usize::from(matches!(item.origin, Origin::DeadLetter(_)));
-        self.unsendable -= usize::from(!item.sendable);
+        self.unsendable -= usize::from(!item.may_be_sent());
         match item.next {
             Some(next) => state.head = next,
             None => {
@@ -451,7 +469,7 @@ mod tests {
             event: event(&key),
         });
         let origin = Origin::Feed(seq);
-        lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable: true });
+        lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable: true, withheld: false });
     }
 
     #[test]

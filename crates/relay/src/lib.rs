@@ -12,6 +12,7 @@
 
 mod backlog;
 mod clock;
+mod controls;
 mod coordinator;
 mod failpoint;
 mod health;
@@ -29,16 +30,22 @@ mod reading;
 mod relay;
 mod replay;
 mod retaining;
+mod shares;
+mod sinks;
 mod status;
 mod store_ops;
 mod subscription;
 mod trust;
 mod vacancy;
 mod window;
+mod withheld;
+mod worker;
 
 pub use clock::SystemClock;
 pub use options::{Keeper, RelayOptions, Retain, SinkOptions};
 pub use relay::{Relay, RelayBuilder};
 pub use replay::{Replay, ReplayProgress, ReplayReport};
+pub use retaining::RETENTION_LEASE;
+pub use sinks::RelaySinks;
 pub use status::{RelayStatus, SinkSnapshot, SinkState, Snapshot};
 pub use subscription::{Delivery, Subscription, SubscriptionOptions};

@@ -25,6 +25,7 @@ pub(crate) fn export(snapshot: &Snapshot) {
         gauge!("postrider_checkpoint_failing_seconds", &label).set(unwritten);
         gauge!("postrider_seconds_since_progress", &label).set(sink.since_progress.as_secs_f64());
         gauge!("postrider_source_state", &label).set(f64::from(sink.is_source_stalled));
+        gauge!("postrider_pauses", &label).set(as_f64(sink.pauses));
         let state = match sink.state {
             SinkState::Flowing => 0.0,
             SinkState::Outage { .. } => 1.0,

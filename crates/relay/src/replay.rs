@@ -269,7 +269,13 @@ impl Replay {
         let mut lanes = Lanes::default();
         for (seq, record) in records.into_iter().enumerate() {
             let (entry, origin) = (Entry::Record(record), Origin::Feed(seq as u64));
-            lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable: true });
+            lanes.push(NewItem {
+                entry,
+                origin,
+                earlier_attempts: 0,
+                sendable: true,
+                withheld: false,
+            });
         }
         // Rounds in a row in which the sink did not take something.
         let mut troubled = 0u32;

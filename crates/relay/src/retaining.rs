@@ -15,8 +15,8 @@ use crate::keeper::{Held, Keeping};
 use crate::options::{RelayOptions, Retain};
 use crate::trust::Trust;
 
-/// The leader's lease stands among the partitions' under this name.
-const LEADER: &str = "retention";
+/// The name under which the lease of the relay that prunes stands among those of the partitions.
+pub const RETENTION_LEASE: &str = "retention";
 /// For each second that a batch takes, so many pass before the next one: less than one event in a
 /// hundred then meets a batch, and writers' 99th percentile is what it is without.
 const PAUSE_FOR_EACH: u32 = 149;
@@ -31,7 +31,7 @@ pub(crate) async fn run(
     work: Arc<dyn Work>,
     stop: CancellationToken,
 ) {
-    let leader = PartitionId::new(LEADER).expect("a short name");
+    let leader = PartitionId::new(RETENTION_LEASE).expect("a short name");
     let mut held: Option<Held> = None;
     while !stop.is_cancelled() {
         let pruned = match work.has_begun().await {

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use postrider_core::{
-    Backoff, Clock, ConsumerName, DeadLetterId, DeadLetterState, Error, ErrorKind, HeldLease, Key,
-    NewDeadLetter, Position, RelayStore, Result, Retry, Successor, Tally,
+    Backoff, Clock, ConsumerName, Control, DeadLetterFilter, DeadLetterId, DeadLetterState, Error,
+    ErrorKind, HeldLease, Key, NewDeadLetter, Position, RelayStore, Result, Retry, Successor,
+    Tally,
 };
 
 use crate::failpoint::failpoint;
@@ -54,6 +55,11 @@ pub(crate) enum StoreOp {
         reason: String,
         attempts: u32,
     },
+    /// Follows the parking of a paused key. `resume` ends the pause and then requeues; this parks
+    /// and then looks at the pause. So one of the two always sees the other.
+    RequeueIfResumed {
+        key: Key,
+    },
     Advance {
         to: Position,
         tally: Tally,
@@ -89,6 +95,20 @@ impl Desk {
             }
             StoreOp::Refuse { id, state, reason, attempts } => {
                 self.store.dead_letters.refuse(lease, *id, *state, reason, *attempts).await
+            }
+            StoreOp::RequeueIfResumed { key } => {
+                let pause = Control::PauseKey { sink: consumer.clone(), key: key.clone() };
+                let (_, controls) = self.store.history.latest().await?;
+                if controls.iter().any(|active| active.control == pause) {
+                    return Ok(());
+                }
+                let filter = DeadLetterFilter {
+                    ids: Vec::new(),
+                    consumer: Some(consumer.clone()),
+                    key: Some(key.clone()),
+                    state: Some(DeadLetterState::Parked),
+                };
+                self.store.dead_letters.requeue(&filter).await.map(drop)
             }
             StoreOp::Advance { to, tally } => {
                 failpoint!("relay::before_checkpoint");
@@ -154,6 +174,7 @@ fn cost_bytes(op: &StoreOp) -> usize {
         }
         StoreOp::Resolve { .. }
         | StoreOp::Refuse { .. }
+        | StoreOp::RequeueIfResumed { .. }
         | StoreOp::Advance { .. }
         | StoreOp::Finish { .. } => 0,
     }
@@ -166,6 +187,7 @@ fn passed(op: &StoreOp) -> u64 {
         StoreOp::Park { .. }
         | StoreOp::Resolve { .. }
         | StoreOp::Refuse { .. }
+        | StoreOp::RequeueIfResumed { .. }
         | StoreOp::Finish { .. } => 0,
     }
 }

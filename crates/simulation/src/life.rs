@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use postrider_conformance::faulty::FaultRates;
 use postrider_conformance::oracle::Verdict;
-use postrider_conformance::samples::{event, key};
+use postrider_conformance::samples::{consumer, event, group, key};
 use postrider_core::{
-    Checkpoints, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Event,
+    Action, Checkpoints, Control, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Event,
+    Feed, History, Leases,
 };
 use postrider_sink_memory::{Fault, MemorySink};
 use postrider_store_memory::MemoryTransaction;
@@ -17,7 +18,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::checks::{Watch, judge};
-use crate::world::{Running, World};
+use crate::world::{GROUP, Running, SINKS, World};
 
 const STEPS: u32 = 150;
 const KEYS: u64 = 12;
@@ -72,6 +73,8 @@ struct Life {
     next: u64,
     /// A calm world has planned stops and refusals alone: nothing explains a repetition.
     calm: bool,
+    /// Whether somebody pauses, drains and pins. That explains no repetition either.
+    has_operator: bool,
     raises: u32,
 }
 
@@ -85,6 +88,7 @@ impl Life {
             committed: Vec::new(),
             next: 0,
             calm: seed.is_multiple_of(4),
+            has_operator: seed % 8 >= 4,
             raises: 0,
         }
     }
@@ -123,8 +127,42 @@ impl Life {
             }
             90..94 => self.requeue().await,
             94 if self.raises < 2 => self.raise(),
+            95.. if self.has_operator => self.operate().await,
             _ => {}
         }
+    }
+
+    /// Sets a control, or removes all.
+    async fn operate(&mut self) {
+        let relays = self.world.store.relays(&group(GROUP)).await.expect("the memory store lists");
+        let rng = &mut self.world.rng;
+        let sink = consumer(SINKS.choose(rng).expect("there are sinks"));
+        let partitions = self.world.store.partitions(&sink).await.expect("the memory store lists");
+        let (relay, partition) = (relays.choose(rng).cloned(), partitions.choose(rng).cloned());
+        let control = match rng.random_range(0..7u32) {
+            0 => Some(Control::Pause { sink, partition: None }),
+            1 => Some(Control::Pause { sink, partition }),
+            2 => Some(Control::PauseKey {
+                sink,
+                key: key(&format!("k{}", rng.random_range(0..KEYS))),
+            }),
+            3 => relay.map(|relay| Control::Drain { group: group(GROUP), relay }),
+            4 => partition.zip(relay).map(|(partition, relay)| Control::Pin {
+                group: group(GROUP),
+                partition,
+                relay,
+            }),
+            _ => None,
+        };
+        self.set_control(control).await;
+    }
+
+    async fn set_control(&self, control: Option<Control>) {
+        let [actor, verb, detail, reason] = ["operator", "change", "", ""].map(str::to_owned);
+        let (history, action): (&dyn History, _) =
+            (&self.world.store, Action { actor, verb, detail, reason });
+        let recorded = history.record(action, &|_| control.is_none(), control.as_slice()).await;
+        recorded.expect("the memory store records");
     }
 
     /// Appends to a transaction, which commits now or stays open for a while.
@@ -250,6 +288,7 @@ impl Life {
                 broker.mend_key(&key(&format!("k{at}")));
             }
         }
+        self.set_control(None).await;
         while !self.open.is_empty() {
             self.commit_or_roll_back();
         }

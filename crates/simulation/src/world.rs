@@ -22,6 +22,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+/// The group of all relays.
+pub(crate) const GROUP: &str = "relays";
 /// The relay's sinks; each has checkpoints of its own.
 pub(crate) const SINKS: [&str; 2] = ["broker", "second"];
 
@@ -89,7 +91,7 @@ impl World {
         let feed = Arc::new(self.store.clone());
         let poll = PollInterval::default();
         let source = Arc::new(FeedSource::new(feed, Arc::clone(&self.clock), poll));
-        let mut options = RelayOptions::new(group("relays"), relay_id(&format!("r{}", self.lives)));
+        let mut options = RelayOptions::new(group(GROUP), relay_id(&format!("r{}", self.lives)));
         options.keeper = Keeper::SameRuntime;
         options.seed = Some(self.rng.random());
         options.lease_ttl = Duration::from_millis(600);

@@ -1,6 +1,6 @@
 //! A relay's store under the dice: leases, checkpoints, dead letters, retention.
 //!
-//! What lives here: the four seams, call by call. What does not: the dice.
+//! What lives here: the five seams, call by call. What does not: the dice.
 //! Invariant: a write whose answer is lost was made; the relay has to live with not knowing.
 
 use std::time::Duration;
@@ -8,9 +8,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::{
     Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
-    DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, GroupName, HeldLease, Key,
-    LeaseInfo, Leases, NewDeadLetter, PartitionId, Position, Pruned, RelayId, Renewal, Result,
-    Retention, RetentionPolicy, Successor, Tally,
+    DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, GroupName, HeldLease, History,
+    HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, PartitionId, Position, Pruned, RelayId,
+    Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
 };
 
 use super::Faulty;
@@ -189,5 +189,16 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
 impl<S: Retention + ?Sized> Retention for Faulty<S> {
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
         self.struck("pruning", self.inner.prune(lease, policy)).await
+    }
+}
+
+#[async_trait]
+impl<S: History + ?Sized> History for Faulty<S> {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        self.struck("writing the history", self.inner.insert_row(number, text)).await
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        self.struck("reading the history", self.inner.read_rows(before, limit)).await
     }
 }

@@ -27,8 +27,10 @@ impl Pipeline {
             return;
         }
         while let Some(lane) = self.lanes.take_unsendable() {
-            let error = self.why_unsendable(lane);
-            self.failed(lane, error, None);
+            if !self.withhold_head(lane) {
+                let error = self.why_unsendable(lane);
+                self.failed(lane, error, None);
+            }
         }
         if self.phase.is_halting() {
             return;

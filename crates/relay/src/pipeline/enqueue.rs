@@ -71,7 +71,8 @@ impl Pipeline {
             }
             let sendable = self.is_sendable(&entry);
             let origin = Origin::Feed(seq);
-            self.lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable });
+            let withheld = self.withheld.find(&entry).is_some();
+            self.lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable, withheld });
         }
         self.window.pass(batch.position);
     }
@@ -176,7 +177,9 @@ impl Pipeline {
             let sendable = matches!(letter.entry, Entry::Record(_));
             let origin = Origin::DeadLetter(letter.id);
             let earlier_attempts = letter.attempts;
-            let new = NewItem { entry: letter.entry, origin, earlier_attempts, sendable };
+            self.withheld.note_released(&letter);
+            let withheld = self.withheld.find(&letter.entry).is_some();
+            let new = NewItem { entry: letter.entry, origin, earlier_attempts, sendable, withheld };
             self.lanes.push(new);
         }
     }
@@ -202,6 +205,10 @@ impl Pipeline {
             // How many still hold keys back is told by the next look: among these may be some that
             // were never counted, because a person released them.
             StoreOp::Resolve { .. } | StoreOp::Refuse { .. } => {}
+            // Until this relay sees the resume, it would park and requeue the key without a break.
+            StoreOp::RequeueIfResumed { .. } => {
+                self.letters.postpone(self.set.desk.clock.elapsed())
+            }
             StoreOp::Advance { to, .. } => {
                 if let Some(reading) = &self.reading {
                     reading.confirm(to);

@@ -13,6 +13,7 @@ mod phase;
 mod probe;
 mod released;
 mod settle;
+mod withhold;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -28,9 +29,11 @@ use postrider_core::{
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::controls::Controls;
 use crate::health::Health;
 use crate::keeper::LatestNews;
 use crate::lanes::{Chains, LaneId, Lanes, Turn};
@@ -44,6 +47,7 @@ use crate::status::{PipelineStatus, SinkState};
 use crate::store_ops::{Desk, StoreOp, StoreOps};
 use crate::trust::Trust;
 use crate::window::{Seq, Window};
+use crate::withheld::Withheld;
 use calls::Calls;
 use phase::Phase;
 use released::{RELEASE_EVERY, ReleasedLetters};
@@ -60,6 +64,7 @@ pub(crate) struct Setting {
     pub(crate) desk: Desk,
     pub(crate) trust: Arc<Trust>,
     pub(crate) news: Arc<LatestNews>,
+    pub(crate) controls: watch::Receiver<Controls>,
     pub(crate) options: SinkOptions,
     /// This partition's share of the sink's budget.
     pub(crate) budget_bytes: usize,
@@ -90,6 +95,7 @@ type Release = BoxFuture<'static, Result<(Vec<DeadLetter>, u64)>>;
 
 enum Signal {
     Stop,
+    ControlsChanged,
     Written(StoreOp, Result<()>),
     Published(Published),
     SinkPanicked,
@@ -108,6 +114,7 @@ struct Pipeline {
     large: Option<LargeHold>,
     lookup: Option<Lookup>,
     lanes: Lanes,
+    withheld: Withheld,
 
     // From the lanes to the sink.
     limits: Capabilities,
@@ -163,7 +170,7 @@ pub(crate) async fn run(set: Setting, stop: CancellationToken) -> Exit {
     if let Exit::Halted(error) = &exit {
         tracing::error!(
             %partition, sink = %consumer, error = %error.chain(),
-            "the sink is halted in this partition until the relay is restarted"
+            "the sink is halted in this partition until it is restarted"
         );
         status.set_state(SinkState::Halted { reason: error.chain() });
     }
@@ -189,6 +196,7 @@ impl Pipeline {
         Ok(Self {
             limits: set.sink.capabilities(),
             lanes: Lanes::default(),
+            withheld: Withheld::default(),
             window: Window::default(),
             health: Health::default(),
             outage_end: None,
@@ -217,6 +225,7 @@ impl Pipeline {
     }
 
     async fn run(mut self, stop: &CancellationToken) -> Exit {
+        self.apply_controls();
         loop {
             let now = self.set.desk.clock.elapsed();
             if self.set.trust.remaining(now).is_none() {
@@ -253,6 +262,7 @@ impl Pipeline {
             () = stop.cancelled(), if running => Signal::Stop,
             // The head of the loop sees that no trust is left.
             () = trust.lost() => Signal::Timer,
+            Ok(()) = self.set.controls.changed() => Signal::ControlsChanged,
             (op, result) = self.ops.done() => Signal::Written(op, result),
             Some(done) = self.publishes.join_next(), if !self.publishes.is_empty() => {
                 done.map_or(Signal::SinkPanicked, Signal::Published)
@@ -272,6 +282,7 @@ impl Pipeline {
     fn handle(&mut self, signal: Signal) {
         match signal {
             Signal::Stop => self.begin_drain(None),
+            Signal::ControlsChanged => self.apply_controls(),
             Signal::Written(op, result) => self.written(op, result),
             Signal::Published(published) => self.settle(published),
             Signal::SinkPanicked => {

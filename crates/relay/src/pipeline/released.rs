@@ -98,6 +98,11 @@ impl ReleasedLetters {
         page
     }
 
+    /// Lets the next read wait for the usual interval.
+    pub(super) fn postpone(&mut self, now: Duration) {
+        self.schedule(now + RELEASE_EVERY);
+    }
+
     fn schedule(&mut self, at: Duration) {
         self.due_when_empty = at;
         self.due_when_busy = at;

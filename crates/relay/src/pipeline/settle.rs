@@ -131,6 +131,9 @@ impl Pipeline {
         let policy = self.set.options.retry.clone();
         self.update_health(lane, &error, began, jitter, now);
         self.report_failure(&error, now);
+        if self.withhold_head(lane) {
+            return;
+        }
         let successes = self.health.successes();
         let tries = self.lanes.tries(lane);
         tries.asked = matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
@@ -273,7 +276,7 @@ impl Pipeline {
     }
 
     /// The head is given up and the lane goes on.
-    fn skip_head(&mut self, lane: LaneId, reason: String, attempts: u32) {
+    pub(super) fn skip_head(&mut self, lane: LaneId, reason: String, attempts: u32) {
         let (item, left) = self.lanes.pop(lane);
         let state = DeadLetterState::Skipped;
         match item.origin {

@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use postrider_core::{
     Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
     DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, Error, GroupName, Heartbeat,
-    HeldLease, Key, LeaseInfo, Leases, NewDeadLetter, News, PartitionId, Position, Pruned, RelayId,
-    Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
+    HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, News, PartitionId,
+    Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
 };
 use postrider_store_memory::MemoryStore;
 
@@ -102,7 +102,9 @@ impl Leases for Hooked {
         let requeued =
             DeadLetterFilter { state: Some(DeadLetterState::Requeued), ..Default::default() };
         let requeued = !self.inner.list(&requeued, None, 1).await?.is_empty();
-        Ok(Heartbeat { renewals, news: Some(News { relays, requeued }) })
+        let newest = self.inner.read_rows(None, 1).await?.pop();
+        let history = Some(newest.map_or(0, |row| row.number));
+        Ok(Heartbeat { renewals, news: Some(News { relays, requeued, history }) })
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
@@ -264,5 +266,17 @@ impl Retention for Hooked {
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
         self.meet(Call::Other("prune")).await?;
         self.inner.prune(lease, policy).await
+    }
+}
+
+#[async_trait]
+impl History for Hooked {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        self.inner.insert_row(number, text).await
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        self.meet(Call::Other("read_rows")).await?;
+        self.inner.read_rows(before, limit).await
     }
 }

@@ -2,6 +2,7 @@
 
 mod beginning;
 mod cases;
+mod controls;
 mod delivery;
 mod destinations;
 mod failures;

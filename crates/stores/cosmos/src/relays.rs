@@ -150,6 +150,8 @@ impl CosmosStore {
             self.say_still_alive(group, holder, ttl).await?;
         }
         let relays = self.live_relays(group, None).await?;
-        Ok(News { relays, requeued: is_any_requeued(&self.inner.control).await? })
+        Ok(News { relays, requeued: is_any_requeued(&self.inner.control).await?, history: None })
     }
 }
+
+impl postrider_core::History for CosmosStore {}

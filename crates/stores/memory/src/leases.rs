@@ -29,6 +29,13 @@ impl Leases for MemoryStore {
         Ok(members.keys().cloned().collect())
     }
 
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        let now = self.inner.clock.elapsed();
+        let ledger = self.inner.ledger();
+        let members = ledger.members.get(group).into_iter().flatten();
+        Ok(members.filter(|(_, until)| **until > now).map(|(relay, _)| relay.clone()).collect())
+    }
+
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
         if let Some(members) = self.inner.ledger().members.get_mut(group) {
             members.remove(relay);

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    ConsumerName, Epoch, Error, GroupName, HeldLease, PartitionId, RelayId, Result, Timestamp,
+    ConsumerName, Epoch, Error, GroupName, HeldLease, HistoryRow, PartitionId, RelayId, Result,
+    Timestamp,
 };
 
 use crate::letters::Letters;
@@ -33,6 +34,7 @@ pub(crate) struct Ledger {
     pub(crate) members: BTreeMap<GroupName, BTreeMap<RelayId, Duration>>,
     pub(crate) standings: BTreeMap<ConsumerName, BTreeMap<PartitionId, Standing>>,
     pub(crate) letters: Letters,
+    pub(crate) history: BTreeMap<u64, HistoryRow>,
 }
 
 impl Ledger {

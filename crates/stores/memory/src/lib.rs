@@ -11,6 +11,7 @@ mod dead_letters;
 mod document_table;
 mod documents;
 mod feed;
+mod history;
 mod leases;
 mod ledger;
 mod letters;

@@ -98,6 +98,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'relay'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'checkpoint'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'dead_letter'),
+            ('{relay}', 'SELECT, INSERT, DELETE', 'history'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_base'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_after'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_recovery'),

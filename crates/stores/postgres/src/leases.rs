@@ -82,7 +82,9 @@ const RENEW: &str = "WITH asked AS (
                 AND (r.expires_at > clock_timestamp() OR r.relay IN (SELECT holder FROM renewed))
             ORDER BY r.relay),
         EXISTS (SELECT FROM {schema}.dead_letter AS d
-            WHERE d.outbox = {outbox_text} AND d.state = 'requeued')";
+            WHERE d.outbox = {outbox_text} AND d.state = 'requeued'),
+        (SELECT coalesce(max(h.number), 0) FROM {schema}.history AS h
+            WHERE h.outbox = {outbox_text})";
 
 /// Writes only when less than half of the relay's time is left: a relay that renews leases keeps
 /// its row alive by that. Whoever writes also removes the rows that have run out.
@@ -102,6 +104,9 @@ const JOIN: &str = "WITH due AS MATERIALIZED (
     WHERE outbox = {outbox_text} AND group_name = $1 AND expires_at > clock_timestamp()
     UNION SELECT $2 COLLATE \"C\"
     ORDER BY 1";
+
+const RELAYS: &str = "SELECT relay FROM {schema}.relay
+    WHERE outbox = {outbox_text} AND group_name = $1 AND expires_at > clock_timestamp() ORDER BY 1";
 
 const LEAVE: &str = "DELETE FROM {schema}.relay
     WHERE outbox = {outbox_text} AND group_name = $1 AND relay = $2";
@@ -193,6 +198,11 @@ impl Leases for PostgresStore {
         rows.iter().map(|row| RelayId::new(row.cell::<&str>(0)?)).collect()
     }
 
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        let rows = self.query("list the relays", RELAYS, &[(&group.as_str(), Type::TEXT)]).await?;
+        rows.iter().map(|row| RelayId::new(row.cell::<&str>(0)?)).collect()
+    }
+
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
         let params: [Param<'_>; 2] = [(&group.as_str(), Type::TEXT), (&relay.as_str(), Type::TEXT)];
         self.query("leave the group", LEAVE, &params).await.map(drop)
@@ -273,7 +283,8 @@ impl Leases for PostgresStore {
         };
         let renewals = (1..).zip(leases).map(answer).collect();
         let relays = row.cell::<Vec<&str>>(1)?.into_iter().map(RelayId::new);
-        let news = News { relays: relays.collect::<Result<_>>()?, requeued: row.cell(2)? };
+        let history = Some(row.cell::<i64>(3)?.unsigned_abs());
+        let news = News { relays: relays.collect::<Result<_>>()?, requeued: row.cell(2)?, history };
         Ok(Heartbeat { renewals, news: Some(news) })
     }
 

@@ -20,6 +20,7 @@ mod driver;
 mod error;
 mod feed;
 mod head;
+mod history;
 mod inbox;
 #[doc(hidden)]
 pub mod internal;

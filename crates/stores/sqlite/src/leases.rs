@@ -191,6 +191,26 @@ impl Leases for SqliteStore {
         .await
     }
 
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        let (group, time) = (group.clone(), self.inner.clock.lease_time());
+        self.read_tx(move |tx| {
+            let place = "list the relays";
+            let mut statement = tx
+                .prepare_cached(
+                    "SELECT relay FROM main.postrider_relay
+                     WHERE group_name = ?1 AND expires_ms > ?2 AND boot_id = ?3 ORDER BY relay",
+                )
+                .map_err(failed(place))?;
+            let rows = statement
+                .query_map((group.as_str(), time.now_ms, &*time.boot_id), |row| {
+                    row.get::<_, String>(0)
+                })
+                .map_err(failed(place))?;
+            rows.map(|row| RelayId::new(row.map_err(failed(place))?)).collect()
+        })
+        .await
+    }
+
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
         let (group, relay) = (group.clone(), relay.clone());
         self.write_tx(move |tx| {

@@ -15,6 +15,7 @@ mod documents;
 mod error;
 mod feed;
 mod file_watch;
+mod history;
 mod inbox;
 mod leases;
 mod migrate;

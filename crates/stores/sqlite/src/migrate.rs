@@ -16,6 +16,7 @@ use crate::partitions;
 const MIGRATIONS: &[&str] = &[
     include_str!("../migrations/0001_outbox.sql"),
     include_str!("../migrations/0002_append_by_sql.sql"),
+    include_str!("../migrations/0003_history.sql"),
 ];
 
 /// The version that this program writes and reads.

@@ -100,7 +100,10 @@ impl SqlServerStore {
         }
         let requeued = requeued.first().ok_or_else(|| short_answer(place))?;
         let requeued = number(requeued, 0, "requeued")? != 0;
-        Ok(Heartbeat { renewals, news: Some(News { relays: relays(live)?, requeued }) })
+        Ok(Heartbeat {
+            renewals,
+            news: Some(News { relays: relays(live)?, requeued, history: None }),
+        })
     }
 }
 
@@ -189,3 +192,5 @@ impl Leases for SqlServerStore {
             .collect()
     }
 }
+
+impl postrider_core::History for SqlServerStore {}

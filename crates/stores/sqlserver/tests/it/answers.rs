@@ -376,7 +376,7 @@ async fn a_heartbeat_answers_for_each_lease_and_tells_the_news() {
     let beat = store.heartbeat(&group(), &[&one, &two], TTL).await.expect("renewed");
     assert_eq!(beat.renewals, [Renewal::Lost, Renewal::Renewed]);
     let relays = vec![relay_id("relay-1"), relay_id("relay-2")];
-    assert_eq!(beat.news, Some(News { relays, requeued: true }));
+    assert_eq!(beat.news, Some(News { relays, requeued: true, history: None }));
     let request = asked(&mock, "lease_heartbeat");
     assert_eq!(
         json_of(&request, 0)[1],

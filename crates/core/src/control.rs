@@ -1,0 +1,114 @@
+//! Controls: what an operator has told all relays to do.
+//!
+//! What lives here: their kinds, and what each applies to. What does not: keeping them
+//! (`history.rs`) and obeying them (the relay).
+//! Invariant: no control deletes an event. A withheld event stays pending or becomes a dead letter.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ConsumerName, GroupName, Key, PartitionId, Position, RelayId};
+
+/// One instruction that stays in force until it is removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Control {
+    /// The sink drains and reads nothing more. Its events stay pending.
+    Pause {
+        /// The sink.
+        sink: ConsumerName,
+        /// `None` means every partition.
+        partition: Option<PartitionId>,
+    },
+    /// The key's events wait among the sink's dead letters, in order. Other keys flow.
+    PauseKey {
+        /// The sink.
+        sink: ConsumerName,
+        /// The key.
+        key: Key,
+    },
+    /// One event becomes a skipped dead letter instead of being published.
+    Skip {
+        /// The sink.
+        sink: ConsumerName,
+        /// The event's partition.
+        partition: PartitionId,
+        /// The event's position.
+        position: Position,
+    },
+    /// The relay hands over its partitions and takes no others.
+    Drain {
+        /// The group of relays.
+        group: GroupName,
+        /// The relay.
+        relay: RelayId,
+    },
+    /// The partition belongs to this relay while that is alive and not drained.
+    Pin {
+        /// The group of relays.
+        group: GroupName,
+        /// The partition.
+        partition: PartitionId,
+        /// The relay.
+        relay: RelayId,
+    },
+    /// Each process reads its configuration again, once for each [`ActiveControl::number`].
+    Reload {
+        /// The group of relays.
+        group: GroupName,
+    },
+}
+
+impl Control {
+    /// Returns whether this control pauses `sink` in `partition`.
+    pub fn is_pause_of(&self, sink: &ConsumerName, partition: &PartitionId) -> bool {
+        matches!(self, Self::Pause { sink: paused, partition: only }
+            if paused == sink && only.as_ref().is_none_or(|only| only == partition))
+    }
+}
+
+impl fmt::Display for Control {
+    /// Names what the control applies to, such as `sink orders, partition 3/8`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pause { sink, partition: None } => write!(f, "sink {sink}"),
+            Self::Pause { sink, partition: Some(partition) } => {
+                write!(f, "sink {sink}, partition {partition}")
+            }
+            Self::PauseKey { sink, key } => write!(f, "sink {sink}, key {key:?}"),
+            Self::Skip { sink, partition, position } => {
+                write!(f, "sink {sink}, partition {partition}, position {position}")
+            }
+            Self::Drain { relay, .. } => write!(f, "relay {relay}"),
+            Self::Pin { partition, relay, .. } => {
+                write!(f, "partition {partition} to relay {relay}")
+            }
+            Self::Reload { group } => write!(f, "group {group}"),
+        }
+    }
+}
+
+/// A control in force, with its origin.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActiveControl {
+    /// The instruction.
+    pub control: Control,
+    /// The number of the history entry that set it.
+    pub number: u64,
+    /// Who set it.
+    pub actor: String,
+    /// Why, cut to 200 bytes; may be empty.
+    pub reason: String,
+}
+
+impl ActiveControl {
+    /// Returns `by ACTOR`, followed by the reason in brackets if there is one.
+    pub fn describe_origin(&self) -> String {
+        match self.reason.as_str() {
+            "" => format!("by {}", self.actor),
+            reason => format!("by {} ({reason})", self.actor),
+        }
+    }
+}

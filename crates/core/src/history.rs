@@ -1,0 +1,173 @@
+//! The history: who did what and when, and the controls in force after each entry.
+//!
+//! What lives here: the seam, and the format of an entry. What does not: what a control means.
+//! Invariant: entries have consecutive numbers, and the newest one lists every control in force. So
+//! one insert changes the controls and records the change, and no concurrent change is lost.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{MAX_HISTORY_ENTRY_BYTES, MAX_HISTORY_TEXT_BYTES};
+use crate::{ActiveControl, Control, Error, Result, Timestamp};
+
+/// Each failed attempt means that another writer succeeded, so this many may write at once.
+const MAX_ATTEMPTS: usize = 100;
+/// Every later entry repeats a control, so it keeps only this much of its actor and reason.
+const ORIGIN_BYTES: usize = 200;
+
+/// An entry as a store keeps it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryRow {
+    /// Counts from 1.
+    pub number: u64,
+    /// When it was written, in the database's time.
+    pub at: Timestamp,
+    /// JSON, which the store does not look into.
+    pub text: String,
+}
+
+/// Numbered entries of one outbox, in the source's own database.
+///
+/// Stores implement the methods below. Everybody else uses `record`, `list` and `latest`.
+#[async_trait]
+pub trait History: Send + Sync {
+    /// Writes the entry unless its number is taken, and returns whether it did. It also deletes all
+    /// but the newest [`HISTORY_ENTRIES`](crate::limits::HISTORY_ENTRIES).
+    ///
+    /// # Errors
+    /// `Unsupported` if the store keeps no history.
+    async fn insert_row(&self, _number: u64, _text: &str) -> Result<bool> {
+        Err(Error::unsupported("this store keeps no history"))
+    }
+
+    /// Returns at most `limit` rows with numbers below `before`, newest first.
+    async fn read_rows(&self, _before: Option<u64>, _limit: usize) -> Result<Vec<HistoryRow>> {
+        Ok(Vec::new())
+    }
+
+    /// Returns how often a relay reads the newest entry when no heartbeat reports its number.
+    fn history_poll_interval(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+}
+
+/// Something that a person or a relay did.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Action {
+    /// Who did it, as the writer says. Nothing checks this.
+    pub actor: String,
+    /// What was done, such as `pause`.
+    pub verb: String,
+    /// What it was done to, or its result.
+    pub detail: String,
+    /// Why; may be empty.
+    pub reason: String,
+}
+
+/// One entry of the history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HistoryEntry {
+    /// Counts from 1.
+    pub number: u64,
+    /// When it was written, in the database's time.
+    pub at: Timestamp,
+    /// What was done.
+    pub action: Action,
+    /// The controls in force after it, oldest first.
+    pub controls: Vec<ActiveControl>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Body {
+    #[serde(flatten)]
+    action: Action,
+    controls: Vec<ActiveControl>,
+}
+
+impl dyn History {
+    /// Returns at most `limit` entries with numbers below `before`, newest first.
+    ///
+    /// # Errors
+    /// The store's; `Corrupt` for an entry that can't be read.
+    pub async fn list(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryEntry>> {
+        self.read_rows(before, limit).await?.into_iter().map(parse_row).collect()
+    }
+
+    /// Returns the newest number, or 0, and the controls in force.
+    ///
+    /// # Errors
+    /// As `list`.
+    pub async fn latest(&self) -> Result<(u64, Vec<ActiveControl>)> {
+        let entry = self.list(None, 1).await?.pop();
+        Ok(entry.map(|entry| (entry.number, entry.controls)).unwrap_or_default())
+    }
+
+    /// Records `action`, removes the controls that `remove` selects, and then sets those of `add`
+    /// that are not in force. Returns the entry's number. Each text of `action` is cut to
+    /// [`MAX_HISTORY_TEXT_BYTES`].
+    ///
+    /// # Errors
+    /// As `list`; `Permanent` if the controls would exceed [`MAX_HISTORY_ENTRY_BYTES`].
+    ///
+    /// # Cancellation
+    /// The entry may or may not be written. Repeating the call gives the same controls.
+    pub async fn record(
+        &self,
+        mut action: Action,
+        remove: &(dyn Fn(&Control) -> bool + Sync),
+        add: &[Control],
+    ) -> Result<u64> {
+        let Action { actor, verb, detail, reason } = &mut action;
+        for text in [actor, verb, detail, reason] {
+            text.truncate(text.floor_char_boundary(MAX_HISTORY_TEXT_BYTES));
+        }
+        for _ in 0..MAX_ATTEMPTS {
+            let (newest, mut controls) = self.latest().await?;
+            let number = newest.saturating_add(1);
+            controls.retain(|active| !remove(&active.control));
+            for control in add {
+                if !controls.iter().any(|active| active.control == *control) {
+                    let cut =
+                        |text: &str| text[..text.floor_char_boundary(ORIGIN_BYTES)].to_owned();
+                    let (actor, reason) = (cut(&action.actor), cut(&action.reason));
+                    controls.push(ActiveControl {
+                        control: control.clone(),
+                        number,
+                        actor,
+                        reason,
+                    });
+                }
+            }
+            let text = format_body(action.clone(), controls, !add.is_empty())?;
+            if self.insert_row(number, &text).await? {
+                return Ok(number);
+            }
+        }
+        Err(Error::transient("write the history: too many others write at once; try again"))
+    }
+}
+
+/// New controls may fill only half of an entry, so that a later action always has room.
+fn format_body(action: Action, controls: Vec<ActiveControl>, is_growing: bool) -> Result<String> {
+    let count = controls.len();
+    let text = serde_json::to_string(&Body { action, controls }).expect("texts serialise");
+    if text.len() > MAX_HISTORY_ENTRY_BYTES / if is_growing { 2 } else { 1 } {
+        return Err(Error::permanent(format!(
+            "{count} controls are too many; resume some keys, or pause the whole sink"
+        )));
+    }
+    Ok(text)
+}
+
+fn parse_row(HistoryRow { number, at, text }: HistoryRow) -> Result<HistoryEntry> {
+    let Body { action, controls } = serde_json::from_str(&text).map_err(|_| {
+        Error::corrupt(format!(
+            "entry {number} of the history can't be read; use the version that wrote it, or delete \
+             the entry"
+        ))
+    })?;
+    Ok(HistoryEntry { number, at, action, controls })
+}

@@ -1,0 +1,90 @@
+//! Follows the operators' controls in the source's database.
+//!
+//! What lives here: when the history is read, and the latest controls. What does not: obeying them
+//! (`shares.rs`, `worker.rs`, `pipeline/withhold.rs`).
+//! Invariant: no partition is acquired before the controls were read. After that, a failed read
+//! leaves the known controls in force, and the relay is not ready.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::{ActiveControl, Backoff, Control, History, Result, Retry};
+use tokio::sync::watch;
+
+/// The controls in force, oldest first.
+pub(crate) type Controls = Arc<[ActiveControl]>;
+
+pub(crate) struct ControlReader {
+    history: Arc<dyn History>,
+    controls: watch::Sender<Controls>,
+    /// The newest entry that was read, and when it was last asked for.
+    known: Option<(u64, Duration)>,
+    retry: Retry,
+    /// Why the last read failed, if it did.
+    pub(crate) trouble: Option<String>,
+}
+
+impl ControlReader {
+    pub(crate) fn new(history: Arc<dyn History>, controls: watch::Sender<Controls>) -> Self {
+        let retry = Retry::new("reading the controls", Backoff::fixed(Duration::ZERO));
+        Self { history, controls, known: None, retry, trouble: None }
+    }
+
+    pub(crate) fn get(&self) -> Controls {
+        self.controls.borrow().clone()
+    }
+
+    /// Returns whether the controls may have changed. `reported` is a fresh heartbeat's number.
+    pub(crate) fn is_due(&self, reported: Option<u64>, now: Duration) -> bool {
+        let Some((number, asked_at)) = self.known else { return true };
+        let has_waited = now >= asked_at + self.history.history_poll_interval();
+        match reported.filter(|_| self.trouble.is_none()) {
+            // A lower number is an older heartbeat's, or a restored database's.
+            Some(reported) => reported > number || (reported < number && has_waited),
+            None => has_waited,
+        }
+    }
+
+    /// Reads the controls, and returns whether they have changed. Only the first read can fail.
+    pub(crate) async fn read(&mut self, now: Duration) -> Result<bool> {
+        let (number, controls) = match (self.history.latest().await, &mut self.known) {
+            (Ok(latest), _) => latest,
+            (Err(error), None) => return Err(error),
+            (Err(error), Some((_, asked_at))) => {
+                *asked_at = now;
+                self.retry.record_failure(&error, now);
+                self.trouble = Some(format!("the controls can't be read: {}", error.chain()));
+                return Ok(false);
+            }
+        };
+        self.retry.record_success();
+        self.trouble = None;
+        self.known = Some((number, now));
+        Ok(self.controls.send_if_modified(|known| {
+            let has_changed = **known != *controls;
+            log_missing(&controls, known, "control set");
+            log_missing(known, &controls, "control removed");
+            *known = controls.into();
+            has_changed
+        }))
+    }
+}
+
+/// Logs each pause, drain and pin of `controls` that `others` does not have.
+fn log_missing(controls: &[ActiveControl], others: &[ActiveControl], message: &str) {
+    for active in controls.iter().filter(|active| !others.contains(active)) {
+        let kind = match active.control {
+            Control::Pause { .. } | Control::PauseKey { .. } => "pause",
+            Control::Drain { .. } => "drain",
+            Control::Pin { .. } => "pin",
+            // These are logged when they take effect.
+            _ => continue,
+        };
+        // Logs name no keys; the history does.
+        let scope = match &active.control {
+            Control::PauseKey { sink, .. } => format!("sink {sink}, one key"),
+            other => other.to_string(),
+        };
+        tracing::info!(kind, scope, entry = active.number, "{message}");
+    }
+}

@@ -1,0 +1,159 @@
+//! The sinks of a relay, which can be replaced while it runs.
+//!
+//! What lives here: the list, and the order of a replacement. What does not: starting and draining
+//! pipelines (`worker.rs`).
+//! Invariant: a replaced sink is drained and closed before its successor gets a call, because both
+//! may claim the same file or producer name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::{Clock, Error, Result, Sink};
+use tokio::sync::{Mutex, watch};
+
+use crate::options::SinkOptions;
+use crate::outage::SharedOutage;
+use crate::overdraft::Overdraft;
+use crate::status::RelayStatus;
+
+/// A drained sink has nothing left to send. If closing it hangs, its successor must still start.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// One sink, with what its pipelines share.
+pub(crate) struct SinkEntry {
+    pub(crate) options: SinkOptions,
+    pub(crate) sink: Arc<dyn Sink>,
+    pub(crate) overdraft: Overdraft,
+    pub(crate) outage: SharedOutage,
+    /// Each pipeline holds a receiver.
+    pub(crate) users: watch::Sender<()>,
+}
+
+impl SinkEntry {
+    fn new((options, sink): (SinkOptions, Arc<dyn Sink>)) -> Arc<Self> {
+        let overdraft = Overdraft::new(options.budget_bytes);
+        let (outage, users) = (SharedOutage::default(), watch::Sender::new(()));
+        Arc::new(Self { options, sink, overdraft, outage, users })
+    }
+
+    async fn close(&self) {
+        if let Err(error) = self.sink.close().await {
+            tracing::warn!(sink = %self.options.name, error = %error.chain(), "closing failed");
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct SinkList {
+    pub(crate) entries: Vec<Arc<SinkEntry>>,
+    /// Entries that wait until the sinks before them are closed.
+    waiting: Vec<Arc<SinkEntry>>,
+    pub(crate) revision: u64,
+}
+
+impl SinkList {
+    /// Returns whether pipelines may use `entry`.
+    pub(crate) fn is_usable(&self, entry: &Arc<SinkEntry>) -> bool {
+        contains(&self.entries, entry) && !contains(&self.waiting, entry)
+    }
+}
+
+fn contains(entries: &[Arc<SinkEntry>], entry: &Arc<SinkEntry>) -> bool {
+    entries.iter().any(|other| Arc::ptr_eq(other, entry))
+}
+
+/// Changes the sinks of a running relay. Clones share one list.
+#[derive(Clone)]
+pub struct RelaySinks {
+    list: watch::Sender<SinkList>,
+    /// Held during a replacement. Holds the removed sinks that are not closed yet.
+    closing: Arc<Mutex<Vec<Arc<SinkEntry>>>>,
+    status: RelayStatus,
+    clock: Arc<dyn Clock>,
+}
+
+impl RelaySinks {
+    pub(crate) fn new(
+        sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
+        status: RelayStatus,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let entries = sinks.into_iter().map(SinkEntry::new).collect();
+        let list = watch::Sender::new(SinkList { entries, waiting: Vec::new(), revision: 0 });
+        Self { list, closing: Arc::default(), status, clock }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<SinkList> {
+        self.list.subscribe()
+    }
+
+    /// Makes `sinks` the relay's sinks, and returns when the others are drained and closed.
+    ///
+    /// A sink with the same name and the same `Arc` keeps running with its old options. A new sink
+    /// continues at the checkpoint of its name. The relay keeps its leases throughout.
+    ///
+    /// # Errors
+    /// As [`RelayBuilder::build`](crate::RelayBuilder::build); then nothing has changed.
+    ///
+    /// # Cancellation
+    /// The new sinks wait until the next call completes.
+    pub async fn replace(&self, sinks: Vec<(SinkOptions, Arc<dyn Sink>)>) -> Result<()> {
+        check_sinks(&sinks)?;
+        let mut closing = self.closing.lock().await;
+        let old = self.list.borrow().clone();
+        let keep_or_make = |(options, sink): (SinkOptions, Arc<dyn Sink>)| {
+            let is_same = |entry: &&Arc<SinkEntry>| {
+                entry.options.name == options.name && Arc::ptr_eq(&entry.sink, &sink)
+            };
+            old.entries
+                .iter()
+                .find(is_same)
+                .cloned()
+                .unwrap_or_else(|| SinkEntry::new((options, sink)))
+        };
+        let entries: Vec<_> = sinks.into_iter().map(keep_or_make).collect();
+        let names = entries.iter().map(|entry| entry.options.name.clone()).collect();
+        let waiting = entries.iter().filter(|entry| !old.is_usable(entry)).cloned().collect();
+        closing.extend(old.entries.iter().filter(|entry| !contains(&entries, entry)).cloned());
+        self.list.send_replace(SinkList { entries, waiting, revision: old.revision + 1 });
+        while let Some(entry) = closing.last() {
+            entry.users.closed().await;
+            tokio::select! {
+                () = entry.close() => {}
+                () = self.clock.sleep(CLOSE_TIMEOUT) => {
+                    tracing::warn!(sink = %entry.options.name, "closing timed out");
+                }
+            }
+            self.status.clear_states(&entry.options.name);
+            closing.pop();
+        }
+        // A recorder never forgets a gauge, so a removed sink must end with harmless values.
+        crate::metrics::export(&self.status.snapshot());
+        self.status.set_sinks(names);
+        self.list.send_modify(|list| list.waiting.clear());
+        Ok(())
+    }
+
+    /// Closes every sink. Call it when no pipeline runs any more.
+    pub(crate) async fn close(&self) {
+        let mut entries = std::mem::take(&mut *self.closing.lock().await);
+        entries.extend(self.list.borrow().entries.iter().cloned());
+        for entry in entries {
+            entry.close().await;
+        }
+    }
+}
+
+pub(crate) fn check_sinks(sinks: &[(SinkOptions, Arc<dyn Sink>)]) -> Result<()> {
+    if sinks.is_empty() {
+        return Err(Error::permanent("the relay has no sink; give it at least one"));
+    }
+    for (at, (options, _)) in sinks.iter().enumerate() {
+        options.check()?;
+        let name = &options.name;
+        if sinks[..at].iter().any(|(other, _)| other.name == *name) {
+            return Err(Error::permanent(format!("two sinks are named {name}; rename one")));
+        }
+    }
+    Ok(())
+}

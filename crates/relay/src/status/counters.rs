@@ -1,0 +1,265 @@
+//! What one sink is doing in one partition.
+//!
+//! What lives here: counters that a pipeline writes, and how long it has stalled. What does not:
+//! the view of a whole relay (`mod.rs`).
+//! Invariant: losing and retaking a lease does not count as progress.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::backlog::Backlog;
+
+/// Outstanding work without any progress for this long is a stall.
+pub(crate) const STALL_AFTER: Duration = Duration::from_secs(20);
+
+/// Reads that keep failing for this long are a stall. PostgreSQL's feed starts to fail after 10 s
+/// without a tick, so missing ticks show after 20 s.
+const UNREADABLE_AFTER: Duration = Duration::from_secs(10);
+
+/// A read that has not failed after this long counts as working: a quiet source does not answer.
+const READ_WORKS_AFTER: Duration = Duration::from_secs(5);
+
+/// The longest attempt that continues a series of slow failures, such as time-outs.
+const SLOWEST_READ: Duration = Duration::from_secs(120);
+
+/// A series of failed reads. Times are the clock's `elapsed`.
+#[derive(Debug)]
+struct FailedReads {
+    since: Duration,
+    /// When the last failed read is retried.
+    retry_at: Duration,
+    /// Whether the last attempt failed only after [`READ_WORKS_AFTER`].
+    was_slow: bool,
+    /// How much longer the next attempt may take to fail.
+    patience: Duration,
+    /// A refusal is a stall at once.
+    is_refused: bool,
+    reason: String,
+}
+
+impl FailedReads {
+    fn is_current(&self, now: Duration) -> bool {
+        now < self.retry_at + self.patience + READ_WORKS_AFTER
+    }
+}
+
+/// What one sink is doing in one partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SinkState {
+    /// Events flow, or there are none.
+    Flowing,
+    /// The sink as a whole fails; one call at a time tries whether it is back.
+    Outage {
+        /// The last error.
+        reason: String,
+    },
+    /// Stopped until a restart or a resume, because the policy or damaged data asks for a person.
+    Halted {
+        /// Why.
+        reason: String,
+    },
+}
+
+/// Counters of one sink in one partition.
+#[derive(Debug)]
+pub(crate) struct PipelineStatus {
+    pub(crate) published: AtomicU64,
+    pub(crate) duplicates: AtomicU64,
+    pub(crate) parked: AtomicU64,
+    pub(crate) failures: AtomicU64,
+    pub(crate) calls: AtomicU64,
+    pub(crate) outstanding: AtomicU64,
+    pub(crate) in_flight_bytes: AtomicU64,
+    /// `elapsed` of the clock, in milliseconds, when something last moved.
+    pub(crate) progress_ms: AtomicU64,
+    /// Append time of the last record read.
+    pub(crate) read_up_to_ms: AtomicU64,
+    /// Whether records were read that no checkpoint covers yet.
+    pub(crate) has_uncovered: AtomicBool,
+    pub(super) backlog: Mutex<Backlog>,
+    /// Until this second of the clock, a new worker continues the stall of the one before it.
+    continues_until_s: AtomicU64,
+    pub(super) running: AtomicBool,
+    pub(super) paused: AtomicBool,
+    state: Mutex<SinkState>,
+    /// The last failure's reason, and when it was, as `progress_ms`.
+    failure: Mutex<Option<(u64, String)>>,
+    /// Since when a checkpoint or a letter can't be written to the source's database, as
+    /// `progress_ms`, and why.
+    unwritten: Mutex<Option<(u64, String)>>,
+    failed_reads: Mutex<Option<FailedReads>>,
+}
+
+impl PipelineStatus {
+    pub(super) fn new() -> Self {
+        Self {
+            published: AtomicU64::new(0),
+            duplicates: AtomicU64::new(0),
+            parked: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+            calls: AtomicU64::new(0),
+            outstanding: AtomicU64::new(0),
+            in_flight_bytes: AtomicU64::new(0),
+            progress_ms: AtomicU64::new(0),
+            read_up_to_ms: AtomicU64::new(0),
+            has_uncovered: AtomicBool::new(false),
+            backlog: Mutex::default(),
+            continues_until_s: AtomicU64::new(0),
+            running: AtomicBool::new(false),
+            paused: AtomicBool::new(false),
+            state: Mutex::new(SinkState::Flowing),
+            failure: Mutex::new(None),
+            unwritten: Mutex::new(None),
+            failed_reads: Mutex::new(None),
+        }
+    }
+
+    /// Remembers why something was not taken, for whoever asks why nothing moves.
+    pub(crate) fn failed(&self, now: Duration, reason: String) {
+        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, reason));
+    }
+
+    /// The last failure's reason, if nothing moved after it.
+    pub(super) fn failure_since(&self, moved_ms: u64) -> Option<String> {
+        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        failure.as_ref().filter(|(at, _)| *at >= moved_ms).map(|(_, reason)| reason.clone())
+    }
+
+    /// Says that a write to the source's database has failed and is tried again.
+    pub(crate) fn unwritten(&self, now: Duration, reason: &str) {
+        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let mut unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = unwritten.as_ref().map_or(now, |(since, _)| *since);
+        *unwritten = Some((since, reason.to_owned()));
+    }
+
+    /// Says that the last write is done, or is tried no more.
+    pub(crate) fn written(&self) {
+        *self.unwritten.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// For how long no write to the source's database was done, and why.
+    pub(super) fn unwritten_for(&self, now: Duration) -> Option<(Duration, String)> {
+        let unwritten = self.unwritten.lock().unwrap_or_else(PoisonError::into_inner);
+        let (since, reason) = unwritten.as_ref()?;
+        Some((now.saturating_sub(Duration::from_millis(*since)), reason.clone()))
+    }
+
+    /// Records a failed read of the source, which is retried after `wait`.
+    pub(crate) fn record_failed_read(&self, now: Duration, wait: Duration, reason: String) {
+        let mut reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut new = FailedReads {
+            since: now,
+            retry_at: now + wait,
+            was_slow: false,
+            is_refused: false,
+            patience: Duration::ZERO,
+            reason,
+        };
+        if let Some(old) = reads.take() {
+            let took = now.saturating_sub(old.retry_at);
+            new.was_slow = (READ_WORKS_AFTER..=SLOWEST_READ).contains(&took);
+            // One late failure may follow a quiet time in which reads worked. Two are a series.
+            if new.was_slow && old.was_slow {
+                new.patience = took;
+            }
+            if old.is_current(now) || !new.patience.is_zero() {
+                new.since = old.since;
+            }
+        }
+        *reads = Some(new);
+    }
+
+    /// Marks the last failed read as a refusal.
+    pub(crate) fn mark_reads_refused(&self) {
+        let mut reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(reads) = reads.as_mut() {
+            reads.is_refused = true;
+        }
+    }
+
+    pub(crate) fn clear_failed_reads(&self) {
+        *self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Returns the last error if reads are refused, or have been failing for [`UNREADABLE_AFTER`].
+    pub(super) fn find_read_stall(&self, now: Duration) -> Option<String> {
+        let reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let reads = reads.as_ref().filter(|reads| reads.is_current(now))?;
+        let has_lasted = now.min(reads.retry_at) >= reads.since + UNREADABLE_AFTER;
+        (reads.is_refused || has_lasted).then(|| reads.reason.clone())
+    }
+
+    /// Sets the number of unfinished events. The time without progress starts with the first one,
+    /// unless a worker has just left some: losing and retaking a lease is not progress.
+    pub(crate) fn set_outstanding(&self, count: u64, now: Duration) {
+        let was_idle = self.outstanding.load(Ordering::Relaxed) == 0;
+        if was_idle && now.as_secs() >= self.continues_until_s.load(Ordering::Relaxed) {
+            self.moved(now);
+        }
+        if count > 0 {
+            self.continues_until_s.store((now + STALL_AFTER).as_secs(), Ordering::Relaxed);
+        } else if !was_idle {
+            self.continues_until_s.store(0, Ordering::Relaxed);
+        }
+        self.outstanding.store(count, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_finished(&self) -> u64 {
+        self.published.load(Ordering::Relaxed) + self.parked.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_waiting_for_source(&self) -> bool {
+        self.running.load(Ordering::Relaxed)
+            && !self.has_uncovered.load(Ordering::Relaxed)
+            && self.outstanding.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns for how long events, read or not, have been pending without progress.
+    pub(super) fn measure_stall(&self, now: Duration) -> Duration {
+        if self.outstanding.load(Ordering::Relaxed) > 0 {
+            now.saturating_sub(Duration::from_millis(self.progress_ms.load(Ordering::Relaxed)))
+        } else if self.is_waiting_for_source() {
+            let backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+            backlog.measure_stall(self.count_finished())
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(crate) fn set_state(&self, state: SinkState) {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+
+    pub(super) fn state(&self) -> SinkState {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_running(&self, running: bool) {
+        self.running.store(running, Ordering::Relaxed);
+        if !running {
+            self.written();
+            self.has_uncovered.store(false, Ordering::Relaxed);
+            self.clear_failed_reads();
+            self.outstanding.store(0, Ordering::Relaxed);
+            self.in_flight_bytes.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// A pause also ends a halt: the sink starts again when it is resumed.
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Ordering::Relaxed);
+        if paused {
+            self.set_state(SinkState::Flowing);
+            self.continues_until_s.store(0, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn moved(&self, now: Duration) {
+        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        self.progress_ms.store(now, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,309 @@
+//! What a relay is doing, for `/readyz`, `/metrics` and people.
+//!
+//! What lives here: the sum over all pipelines. What does not: exporting them.
+//! Invariant: ready means that events can flow: nothing is pending without progress for 20 s,
+//! and reads of the source do not keep failing.
+
+mod counters;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use postrider_core::{ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, PartitionId};
+use tokio::sync::watch;
+
+use crate::controls::Controls;
+
+pub use counters::SinkState;
+pub(crate) use counters::{PipelineStatus, STALL_AFTER};
+
+/// The reason for a stall without an error.
+const UNREAD: &str = "the source does not return its pending events; see postrider status";
+
+type Pipelines = BTreeMap<(ConsumerName, PartitionId), Arc<PipelineStatus>>;
+
+/// A view of a relay that can be cloned and read at any time, also while it runs.
+#[derive(Clone)]
+pub struct RelayStatus {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    clock: Arc<dyn Clock>,
+    pipelines: Mutex<Pipelines>,
+    sinks: Mutex<Vec<ConsumerName>>,
+    controls: watch::Sender<Controls>,
+    /// Why the relay can't reach its database or share the partitions, while it can't.
+    group_trouble: Mutex<Option<String>>,
+    started: AtomicBool,
+}
+
+/// One moment of a relay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// Partitions that this relay works on.
+    pub partitions: Vec<PartitionId>,
+    /// Each sink, its partitions taken together.
+    pub sinks: Vec<SinkSnapshot>,
+    /// Whether events can flow.
+    pub ready: bool,
+    /// Why not, one sentence for each reason.
+    pub reasons: Vec<String>,
+}
+
+/// One moment of one sink, since the relay started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SinkSnapshot {
+    /// The sink.
+    pub name: ConsumerName,
+    /// Events confirmed.
+    pub published: u64,
+    /// Confirmed events that the broker already had.
+    pub duplicates: u64,
+    /// Events written to the dead letters.
+    pub parked: u64,
+    /// Failed attempts.
+    pub failures: u64,
+    /// Calls made.
+    pub calls: u64,
+    /// Events read and not yet finished.
+    pub outstanding: u64,
+    /// Bytes read and not yet finished.
+    pub in_flight_bytes: u64,
+    /// For how long checkpoints and dead letters can't be written to the source's database, in
+    /// the partition where that has lasted longest; zero while they can. Meanwhile what is
+    /// confirmed and unwritten is bounded, and comes again after a crash.
+    pub unwritten: Duration,
+    /// For how long events have been pending without progress, in the worst partition.
+    pub since_progress: Duration,
+    /// Whether reads of a partition keep failing, or do not return its pending events.
+    pub is_source_stalled: bool,
+    /// How many controls pause it: as a whole, in one partition, or for one key.
+    pub pauses: u64,
+    /// The worst state over its partitions.
+    pub state: SinkState,
+}
+
+impl RelayStatus {
+    pub(crate) fn new(clock: Arc<dyn Clock>, sinks: Vec<ConsumerName>) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                clock,
+                pipelines: Mutex::new(Pipelines::new()),
+                sinks: Mutex::new(sinks),
+                controls: watch::Sender::default(),
+                group_trouble: Mutex::new(None),
+                started: AtomicBool::new(false),
+            }),
+        }
+    }
+
+    pub(crate) fn pipeline(
+        &self,
+        sink: &ConsumerName,
+        partition: &PartitionId,
+    ) -> Arc<PipelineStatus> {
+        let mut pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner);
+        let place = pipelines.entry((sink.clone(), partition.clone()));
+        Arc::clone(place.or_insert_with(|| Arc::new(PipelineStatus::new())))
+    }
+
+    pub(crate) fn controls(&self) -> &watch::Sender<Controls> {
+        &self.inner.controls
+    }
+
+    /// Follows the controls as this relay has read them from the database. It costs no request.
+    pub fn watch_controls(&self) -> watch::Receiver<Arc<[ActiveControl]>> {
+        self.inner.controls.subscribe()
+    }
+
+    pub(crate) fn set_sinks(&self, sinks: Vec<ConsumerName>) {
+        *self.inner.sinks.lock().unwrap_or_else(PoisonError::into_inner) = sinks;
+    }
+
+    /// Forgets the halts and outages of a sink that was closed.
+    pub(crate) fn clear_states(&self, sink: &ConsumerName) {
+        let pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = pipelines.iter().filter(|((name, _), _)| name == sink);
+        own.for_each(|(_, status)| status.set_state(SinkState::Flowing));
+    }
+
+    pub(crate) fn set_group_trouble(&self, trouble: Option<String>) {
+        if trouble.is_none() {
+            self.inner.started.store(true, Ordering::Relaxed);
+        }
+        *self.inner.group_trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    }
+
+    /// Takes a row of [`postrider_core::Checkpoints::progress`], and returns for how long this
+    /// relay has made no progress there. Call it about every ten seconds: the relay is then not
+    /// ready if pending events never arrive, even though no read fails.
+    pub fn record_progress(&self, progress: &ConsumerProgress) -> Duration {
+        let now = self.inner.clock.elapsed();
+        let key = (progress.consumer.clone(), progress.partition.clone());
+        let pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(status) = pipelines.get(&key) else { return Duration::ZERO };
+        let pending = if status.is_waiting_for_source() { progress.pending } else { 0 };
+        let before = status.measure_stall(now);
+        let mut backlog = status.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        backlog.record(pending, status.count_finished(), now);
+        drop(backlog);
+        let stall = status.measure_stall(now);
+        if before < STALL_AFTER && stall >= STALL_AFTER {
+            tracing::warn!(partition = %key.1, sink = %key.0, pending, "{UNREAD}");
+        }
+        stall
+    }
+
+    /// What the relay is doing now. Cheap.
+    pub fn snapshot(&self) -> Snapshot {
+        let now = self.inner.clock.elapsed();
+        let pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let trouble =
+            self.inner.group_trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut reasons: Vec<String> = trouble.into_iter().collect();
+        if !self.inner.started.load(Ordering::Relaxed) && reasons.is_empty() {
+            reasons.push("the relay has not joined its group yet".into());
+        }
+        let mut partitions: Vec<PartitionId> = Vec::new();
+        for ((sink, partition), status) in &pipelines {
+            let is_held = [&status.running, &status.paused].map(|on| on.load(Ordering::Relaxed));
+            if is_held.contains(&true) && !partitions.contains(partition) {
+                partitions.push(partition.clone());
+            }
+            reasons.extend(trouble_of(sink, partition, status, now));
+            let unwritten = status.unwritten_for(now);
+            reasons
+                .extend(unwritten.filter(|(time, _)| *time >= STALL_AFTER).map(|(time, why)| {
+                format!(
+                    "the checkpoint of sink {sink} in partition {partition} can't be written for \
+                     {} s: {why}",
+                    time.as_secs()
+                )
+            }));
+        }
+        let names = self.inner.sinks.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let controls = self.inner.controls.borrow().clone();
+        let sinks = names.iter().map(|name| sum(name, &pipelines, &controls, now)).collect();
+        Snapshot { partitions, sinks, ready: reasons.is_empty(), reasons }
+    }
+}
+
+fn trouble_of(
+    sink: &ConsumerName,
+    partition: &PartitionId,
+    status: &PipelineStatus,
+    now: Duration,
+) -> Option<String> {
+    match status.state() {
+        SinkState::Halted { reason } => {
+            return Some(format!("sink {sink} is halted in partition {partition}: {reason}"));
+        }
+        SinkState::Flowing | SinkState::Outage { .. } => {}
+    }
+    if let Some(reason) = status.find_read_stall(now) {
+        return Some(format!("sink {sink} can't read partition {partition}: {reason}"));
+    }
+    let moved_ms = status.progress_ms.load(Ordering::Relaxed);
+    let stall = status.measure_stall(now);
+    (stall >= STALL_AFTER).then(|| {
+        let reason = match status.state() {
+            _ if status.is_waiting_for_source() => format!(": {UNREAD}"),
+            SinkState::Outage { reason } => format!(": {reason}"),
+            SinkState::Flowing | SinkState::Halted { .. } => {
+                status.failure_since(moved_ms).map(|text| format!(": {text}")).unwrap_or_default()
+            }
+        };
+        format!(
+            "sink {sink} made no progress in partition {partition} for {} s{reason}",
+            stall.as_secs()
+        )
+    })
+}
+
+fn sum(
+    name: &ConsumerName,
+    pipelines: &Pipelines,
+    controls: &Controls,
+    now: Duration,
+) -> SinkSnapshot {
+    let pauses = controls.iter().filter(|active| {
+        matches!(&active.control, Control::Pause { sink, .. } | Control::PauseKey { sink, .. }
+            if sink == name)
+    });
+    let mut total = SinkSnapshot {
+        name: name.clone(),
+        published: 0,
+        duplicates: 0,
+        parked: 0,
+        failures: 0,
+        calls: 0,
+        outstanding: 0,
+        in_flight_bytes: 0,
+        unwritten: Duration::ZERO,
+        since_progress: Duration::ZERO,
+        is_source_stalled: false,
+        pauses: pauses.count() as u64,
+        state: SinkState::Flowing,
+    };
+    for (_, status) in pipelines.iter().filter(|((sink, _), _)| sink == name) {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        total.published += read(&status.published);
+        total.duplicates += read(&status.duplicates);
+        total.parked += read(&status.parked);
+        total.failures += read(&status.failures);
+        total.calls += read(&status.calls);
+        total.outstanding += read(&status.outstanding);
+        total.in_flight_bytes += read(&status.in_flight_bytes);
+        let unwritten = status.unwritten_for(now).unwrap_or_default().0;
+        total.unwritten = total.unwritten.max(unwritten);
+        let stall = status.measure_stall(now);
+        total.since_progress = total.since_progress.max(stall);
+        total.is_source_stalled |= status.find_read_stall(now).is_some()
+            || (stall >= STALL_AFTER && status.is_waiting_for_source());
+        let worse = match (&total.state, status.state()) {
+            (_, halted @ SinkState::Halted { .. }) => Some(halted),
+            // A partition that went to another relay never hears that the outage is over.
+            (SinkState::Flowing, outage @ SinkState::Outage { .. }) => {
+                status.running.load(Ordering::Relaxed).then_some(outage)
+            }
+            (_, SinkState::Flowing | SinkState::Outage { .. }) => None,
+        };
+        total.state = worse.unwrap_or(total.state);
+    }
+    total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_that_keep_timing_out_are_a_stall() {
+        let at = Duration::from_secs;
+        let status = PipelineStatus::new();
+        for (second, is_stalled) in [(30, false), (61, false), (92, true), (123, true)] {
+            status.record_failed_read(at(second), at(1), "time-out".to_owned());
+            for later in [0, 30] {
+                assert_eq!(status.find_read_stall(at(second + later)).is_some(), is_stalled);
+            }
+        }
+        assert_eq!(status.find_read_stall(at(160)), None);
+    }
+
+    #[test]
+    fn a_write_that_fails_counts_from_its_first_failure_until_it_is_done() {
+        let at = Duration::from_secs;
+        let status = PipelineStatus::new();
+        assert_eq!(status.unwritten_for(at(9)), None);
+        status.unwritten(at(1), "locked");
+        status.unwritten(at(5), "gone");
+        assert_eq!(status.unwritten_for(at(31)), Some((at(30), "gone".to_owned())));
+        status.written();
+        assert_eq!(status.unwritten_for(at(32)), None);
+    }
+}

@@ -1,0 +1,300 @@
+//! The work on one partition: a pipeline for each sink.
+//!
+//! What lives here: which pipelines run, as sinks are paused, resumed and replaced. What does not:
+//! how a pipeline works.
+//! Invariant: a sink's next pipeline starts only after its last one has ended, so it continues at
+//! that one's checkpoint.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use postrider_core::{Clock, ConsumerName, Control, PartitionId, RelayStore, Result, Source};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::controls::Controls;
+use crate::coordinator::{Work, WorkExit};
+use crate::keeper::Held;
+use crate::options::RelayOptions;
+use crate::overdraft::Overdraft;
+use crate::pipeline::{self, Exit, Setting};
+use crate::sinks::{SinkEntry, SinkList};
+use crate::status::RelayStatus;
+use crate::store_ops::Desk;
+
+/// A partition's share of a sink's budget is never below this.
+const MIN_SHARE_BYTES: usize = 1024 * 1024;
+/// How often a worker looks whether a sink that lagged behind has reached its partition: soon
+/// beside the time it was behind, and each look is one small query.
+const LOOK_FOR_ABSENT_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) struct RelayWork {
+    pub(crate) source: Arc<dyn Source>,
+    pub(crate) store: RelayStore,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) options: RelayOptions,
+    pub(crate) sinks: watch::Receiver<SinkList>,
+    pub(crate) status: RelayStatus,
+    pub(crate) seeds: AtomicU64,
+    /// How many pipelines have finished their partition. Each may have made successors.
+    pub(crate) finished: AtomicU64,
+}
+
+impl RelayWork {
+    fn list_sinks(&self) -> Vec<Arc<SinkEntry>> {
+        self.sinks.borrow().entries.clone()
+    }
+
+    fn setting(&self, held: &Held, partitions: usize, entry: &SinkEntry) -> Setting {
+        let options = &entry.options;
+        // A sole partition never waits for a loan, so its reader is never reopened. That matters
+        // for a log, which can only be opened at its checkpoint.
+        let overdraft = if partitions > 1 {
+            entry.overdraft.clone()
+        } else {
+            Overdraft::new(options.budget_bytes)
+        };
+        let share = options.budget_bytes / partitions.max(1);
+        let status = self.status.pipeline(&options.name, held.lease.partition());
+        Setting {
+            source: Arc::clone(&self.source),
+            sink: Arc::clone(&entry.sink),
+            desk: Desk {
+                store: self.store.clone(),
+                clock: Arc::clone(&self.clock),
+                lease: Arc::clone(&held.lease),
+                consumer: options.name.clone(),
+                status: Arc::clone(&status),
+            },
+            trust: Arc::clone(&held.trust),
+            news: Arc::clone(&held.news),
+            controls: self.status.controls().subscribe(),
+            options: options.clone(),
+            budget_bytes: share.max(MIN_SHARE_BYTES.min(options.budget_bytes)),
+            overdraft,
+            outage: entry.outage.clone(),
+            drain_timeout: self.options.drain_timeout,
+            checkpoint_every: self.options.checkpoint_every,
+            status,
+            seed: self.seeds.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+}
+
+#[async_trait]
+impl Work for RelayWork {
+    async fn partitions(&self) -> Result<Vec<PartitionId>> {
+        let mut all = Vec::new();
+        for entry in self.list_sinks() {
+            for partition in self.source.partitions(&entry.options.name).await? {
+                if !all.contains(&partition) {
+                    all.push(partition);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    async fn has_begun(&self) -> Result<bool> {
+        for entry in self.list_sinks() {
+            let name = &entry.options.name;
+            for partition in self.source.partitions(name).await? {
+                if self.store.checkpoints.checkpoint(name, &partition).await?.is_none() {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn revision(&self) -> u64 {
+        self.sinks.borrow().revision + self.finished.load(Ordering::Relaxed)
+    }
+
+    async fn run(&self, held: Held, partitions: usize, stop: CancellationToken) -> WorkExit {
+        let mut worker = Worker {
+            work: self,
+            held,
+            partitions,
+            stop,
+            sinks: self.sinks.clone(),
+            controls: self.status.controls().subscribe(),
+            slots: BTreeMap::new(),
+            running: JoinSet::new(),
+        };
+        let exit = worker.run().await;
+        worker.slots.keys().for_each(|sink| worker.set_paused(sink, false));
+        exit
+    }
+}
+
+/// What a sink does in a worker's partition. A sink without a slot has not reached it yet.
+enum Slot {
+    Running(Arc<SinkEntry>, CancellationToken),
+    /// Paused, or waiting for the sink that it replaces.
+    Paused,
+    /// With the number of the newest skip that it knew. A newer one may remove the cause.
+    Halted(Arc<SinkEntry>, u64),
+    Finished,
+}
+
+struct Worker<'a> {
+    work: &'a RelayWork,
+    held: Held,
+    partitions: usize,
+    stop: CancellationToken,
+    sinks: watch::Receiver<SinkList>,
+    controls: watch::Receiver<Controls>,
+    slots: BTreeMap<ConsumerName, Slot>,
+    running: JoinSet<(Arc<SinkEntry>, Exit)>,
+}
+
+impl Worker<'_> {
+    async fn run(&mut self) -> WorkExit {
+        let (stop, clock) = (self.stop.clone(), Arc::clone(&self.work.clock));
+        let mut exit = WorkExit::Done;
+        loop {
+            let left = self.held.trust.remaining(clock.elapsed());
+            let goes_on = exit == WorkExit::Done && left.is_some() && !stop.is_cancelled();
+            self.sinks.mark_unchanged();
+            self.controls.mark_unchanged();
+            let mut has_absent = false;
+            if goes_on {
+                self.free_slots();
+                tokio::select! {
+                    biased;
+                    () = stop.cancelled() => continue,
+                    absent = self.fill_slots() => has_absent = absent,
+                }
+            }
+            // The partition is kept after a halt or a pause: another relay would only do the same.
+            let is_kept = |slot: &Slot| matches!(slot, Slot::Paused | Slot::Halted(..));
+            let is_kept = self.slots.values().any(is_kept);
+            if self.running.is_empty() && !(is_kept && goes_on) {
+                return if left.is_none() && is_kept { WorkExit::LeaseLost } else { exit };
+            }
+            let wait = left.unwrap_or(LOOK_FOR_ABSENT_EVERY);
+            let wait = if has_absent { wait.min(LOOK_FOR_ABSENT_EVERY) } else { wait };
+            tokio::select! {
+                biased;
+                Some(ended) = self.running.join_next(), if !self.running.is_empty() => match ended {
+                    Ok((_, Exit::LeaseLost)) => exit = WorkExit::LeaseLost,
+                    Ok((entry, ended)) => self.note_end(entry, &ended),
+                    Err(error) if error.is_panic() => {
+                        std::panic::resume_unwind(error.into_panic());
+                    }
+                    Err(_) => exit = WorkExit::LeaseLost,
+                },
+                () = stop.cancelled(), if !stop.is_cancelled() => {}
+                Ok(()) = self.sinks.changed() => {}
+                Ok(()) = self.controls.changed() => {}
+                () = clock.sleep(wait) => {}
+            }
+        }
+    }
+
+    fn note_end(&mut self, entry: Arc<SinkEntry>, exit: &Exit) {
+        let name = entry.options.name.clone();
+        match exit {
+            Exit::Drained | Exit::LeaseLost => self.slots.remove(&name),
+            Exit::Finished => {
+                self.work.finished.fetch_add(1, Ordering::Relaxed);
+                self.slots.insert(name, Slot::Finished)
+            }
+            Exit::Halted(_) => {
+                let slot = Slot::Halted(entry, self.find_newest_skip(&name));
+                self.slots.insert(name, slot)
+            }
+        };
+    }
+
+    /// Drains the pipelines that may no longer run, and frees the slots that may start again.
+    fn free_slots(&mut self) {
+        let sinks = self.work.list_sinks();
+        let mut slots = std::mem::take(&mut self.slots);
+        slots.retain(|name, slot| match slot {
+            Slot::Running(entry, drain) => {
+                if !self.may_run(entry) {
+                    drain.cancel();
+                }
+                true
+            }
+            Slot::Paused => {
+                let entry = sinks.iter().find(|entry| entry.options.name == *name);
+                let is_paused = entry.is_some_and(|entry| !self.may_run(entry));
+                self.set_paused(name, is_paused);
+                is_paused
+            }
+            Slot::Halted(entry, skip) => {
+                self.may_run(entry) && self.find_newest_skip(name) <= *skip
+            }
+            Slot::Finished => true,
+        });
+        self.slots = slots;
+    }
+
+    /// Starts the sinks that have to read this partition by now, and returns whether one is still
+    /// absent. A sink that is at work on the predecessor would overtake itself here.
+    async fn fill_slots(&mut self) -> bool {
+        let partition = self.held.lease.partition().clone();
+        let mut has_absent = false;
+        for entry in self.work.list_sinks() {
+            let name = &entry.options.name;
+            if self.slots.contains_key(name) {
+                continue;
+            }
+            match self.work.source.partitions(name).await {
+                Ok(partitions) if partitions.contains(&partition) => self.start(entry),
+                Ok(_) => has_absent = true,
+                Err(error) => {
+                    tracing::warn!(%partition, sink = %name, error = %error.chain(),
+                        "listing the source's partitions failed; retrying");
+                    has_absent = true;
+                }
+            }
+        }
+        has_absent
+    }
+
+    fn start(&mut self, entry: Arc<SinkEntry>) {
+        let name = entry.options.name.clone();
+        // Taken before the check: a replacement then waits for this pipeline, or prevents it.
+        let user = entry.users.subscribe();
+        if !self.may_run(&entry) {
+            self.set_paused(&name, true);
+            self.slots.insert(name, Slot::Paused);
+            return;
+        }
+        let drain = self.stop.child_token();
+        let setting = self.work.setting(&self.held, self.partitions, &entry);
+        self.slots.insert(name, Slot::Running(Arc::clone(&entry), drain.clone()));
+        self.running.spawn(async move {
+            let exit = pipeline::run(setting, drain).await;
+            drop(user);
+            (entry, exit)
+        });
+    }
+
+    fn may_run(&self, entry: &Arc<SinkEntry>) -> bool {
+        let (name, partition) = (&entry.options.name, self.held.lease.partition());
+        self.sinks.borrow().is_usable(entry)
+            && !self.controls.borrow().iter().any(|one| one.control.is_pause_of(name, partition))
+    }
+
+    fn find_newest_skip(&self, name: &ConsumerName) -> u64 {
+        let controls = self.controls.borrow();
+        let skips = controls.iter().filter(|active| {
+            matches!(&active.control, Control::Skip { sink, partition, .. }
+                if sink == name && partition == self.held.lease.partition())
+        });
+        skips.map(|active| active.number).max().unwrap_or(0)
+    }
+
+    fn set_paused(&self, sink: &ConsumerName, is_paused: bool) {
+        self.work.status.pipeline(sink, self.held.lease.partition()).set_paused(is_paused);
+    }
+}

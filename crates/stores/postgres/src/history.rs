@@ -1,0 +1,50 @@
+//! The history of operators' actions.
+//!
+//! What lives here: the seam over the table `history`. What does not: what an entry means.
+//! Invariant: a number is written once; the primary key decides between two writers.
+
+use async_trait::async_trait;
+use postrider_core::limits::HISTORY_ENTRIES;
+use postrider_core::{History, HistoryRow, Result, Timestamp};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use crate::PostgresStore;
+use crate::statement::{Param, ReadCell};
+
+/// Waits for another writer of the same number, and then writes nothing.
+const INSERT: &str = "WITH expired AS (
+        DELETE FROM {schema}.history WHERE outbox = {outbox_text} AND number <= $3)
+    INSERT INTO {schema}.history (outbox, number, entry) VALUES ({outbox_text}, $1, $2)
+    ON CONFLICT DO NOTHING RETURNING 1";
+
+const READ: &str = "SELECT number, (extract(epoch FROM at) * 1000)::bigint, entry
+    FROM {schema}.history WHERE outbox = {outbox_text} AND number < $1
+    ORDER BY number DESC LIMIT $2";
+
+fn to_i64(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+#[async_trait]
+impl History for PostgresStore {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        let (expired, number) = (to_i64(number.saturating_sub(HISTORY_ENTRIES)), to_i64(number));
+        let params: [Param<'_>; 3] =
+            [(&number, Type::INT8), (&text, Type::TEXT), (&expired, Type::INT8)];
+        Ok(!self.query("write the history", INSERT, &params).await?.is_empty())
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        let (before, limit) = (before.map_or(i64::MAX, to_i64), to_i64(limit as u64));
+        let params: [Param<'_>; 2] = [(&before, Type::INT8), (&limit, Type::INT8)];
+        let read_row = |row: &Row| {
+            Ok(HistoryRow {
+                number: row.cell::<i64>(0)?.unsigned_abs(),
+                at: Timestamp::from_millis(row.cell::<i64>(1)?.unsigned_abs()),
+                text: row.cell(2)?,
+            })
+        };
+        self.query("read the history", READ, &params).await?.iter().map(read_row).collect()
+    }
+}

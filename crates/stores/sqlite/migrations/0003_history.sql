@@ -1,0 +1,6 @@
+-- Who did what and when. The newest entry lists the controls that relays obey.
+CREATE TABLE postrider_history (
+    number INTEGER PRIMARY KEY CHECK (number > 0),
+    at_ms  INTEGER NOT NULL,
+    entry  TEXT    NOT NULL CHECK (length(CAST(entry AS BLOB)) <= 131072)
+) STRICT;

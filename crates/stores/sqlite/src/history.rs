@@ -1,0 +1,58 @@
+//! The history of operators' actions.
+//!
+//! What lives here: the seam over `postrider_history`. What does not: what an entry means.
+//! Invariant: a number is written once; the primary key decides between two writers.
+
+use async_trait::async_trait;
+use postrider_core::limits::HISTORY_ENTRIES;
+use postrider_core::{History, HistoryRow, Result, Timestamp};
+
+use crate::SqliteStore;
+use crate::error::failed;
+
+fn to_i64(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+#[async_trait]
+impl History for SqliteStore {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        let (text, clock) = (text.to_owned(), self.inner.clock.clone());
+        self.write_tx(move |tx| {
+            let place = "write the history";
+            let inserted = tx.execute(
+                "INSERT INTO main.postrider_history (number, at_ms, entry) VALUES (?1, ?2, ?3)
+                 ON CONFLICT DO NOTHING",
+                (to_i64(number), clock.wall_ms(), text),
+            );
+            let is_inserted = inserted.map_err(failed(place))? > 0;
+            let expired = to_i64(number.saturating_sub(HISTORY_ENTRIES));
+            tx.execute("DELETE FROM main.postrider_history WHERE number <= ?1", [expired])
+                .map_err(failed(place))?;
+            Ok(is_inserted)
+        })
+        .await
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        let params = (before.map_or(i64::MAX, to_i64), to_i64(limit as u64));
+        self.read_tx(move |tx| {
+            let place = "read the history";
+            let mut statement = tx
+                .prepare_cached(
+                    "SELECT number, at_ms, entry FROM main.postrider_history
+                     WHERE number < ?1 ORDER BY number DESC LIMIT ?2",
+                )
+                .map_err(failed(place))?;
+            let rows = statement.query_map(params, |row| {
+                Ok(HistoryRow {
+                    number: row.get::<_, i64>(0)?.unsigned_abs(),
+                    at: Timestamp::from_millis(row.get::<_, i64>(1)?.unsigned_abs()),
+                    text: row.get(2)?,
+                })
+            });
+            rows.and_then(Iterator::collect).map_err(failed(place))
+        })
+        .await
+    }
+}
