@@ -18,7 +18,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use postrider_core::{Clock, RelayStore};
+use postrider_core::Clock;
 use postrider_http::ServerOptions;
 use postrider_relay::{RelayStatus, SystemClock};
 use tokio::net::TcpListener;
@@ -27,8 +27,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::access::{Role, find_role};
-use crate::compose::{Log, RowCounter, STATES};
-use crate::config::{AdminConfig, Listen};
+use crate::compose::{Log, Opened, RowCounter, STATES};
+use crate::config::{AdminConfig, Config, Listen};
 use crate::output::escape;
 
 /// Where the listener is when nothing is said.
@@ -98,11 +98,19 @@ pub(crate) fn record_metrics(tasks: &mut JoinSet<()>) -> Result<PrometheusHandle
     Ok(handle)
 }
 
+/// A relay and its source.
+#[derive(Clone)]
+pub(crate) struct Running {
+    pub(crate) status: RelayStatus,
+    pub(crate) opened: Arc<Opened>,
+}
+
 /// The relay, or why there is none yet.
-pub(crate) type Started = Result<RelayStatus, String>;
+pub(crate) type Started = Result<Running, String>;
 
 struct Admin {
-    config: AdminConfig,
+    /// Changes at a reload.
+    config: watch::Receiver<Arc<Config>>,
     metrics: PrometheusHandle,
     status: watch::Receiver<Started>,
 }
@@ -111,23 +119,24 @@ struct Admin {
 pub(crate) fn spawn(
     tasks: &mut JoinSet<()>,
     listener: TcpListener,
-    config: &AdminConfig,
+    config: watch::Receiver<Arc<Config>>,
     metrics: PrometheusHandle,
     status: watch::Receiver<Started>,
     stop: CancellationToken,
 ) {
+    let mut options = ServerOptions::default();
+    options.hosts.clone_from(&config.borrow().admin.keys.hosts);
     let router = Router::new()
         .route("/metrics", get(render))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready))
-        .with_state(Arc::new(Admin { config: config.clone(), metrics, status }));
-    let mut options = ServerOptions::default();
-    options.hosts.clone_from(&config.keys.hosts);
+        .with_state(Arc::new(Admin { config, metrics, status }));
     tasks.spawn(postrider_http::serve(listener, router, options, stop));
 }
 
 async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
-    if !admin.config.keys.public_metrics && find_role(&admin.config, &headers) < Role::Viewer {
+    let config = admin.config.borrow().clone();
+    if !config.admin.keys.public_metrics && find_role(&config.admin, &headers) < Role::Viewer {
         let text = "send [admin] viewer_token as a bearer token, or set public_metrics = true\n";
         let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
         return (StatusCode::UNAUTHORIZED, challenge, text).into_response();
@@ -139,33 +148,21 @@ async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response
 /// 200 when events can flow; else 503. A viewer also gets the reasons, a line each.
 async fn ready(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
     let reasons = match &*admin.status.borrow() {
-        Ok(status) => status.snapshot().reasons,
+        Ok(running) => running.status.snapshot().reasons,
         Err(reason) => vec![reason.clone()],
     };
     if reasons.is_empty() {
         return (StatusCode::OK, "ready\n").into_response();
     }
     let mut text = String::from("not ready\n");
-    if find_role(&admin.config, &headers) >= Role::Viewer {
+    if find_role(&admin.config.borrow().admin, &headers) >= Role::Viewer {
         text.extend(reasons.iter().map(|reason| format!("{}\n", escape(reason))));
     }
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-/// What only the database knows.
-pub(crate) struct Watched {
-    /// What is pending, and for how long.
-    pub(crate) store: RelayStore,
-    /// Gets the counts, to notice events that never arrive.
-    pub(crate) status: RelayStatus,
-    /// How the log stands, where the source is read from one.
-    pub(crate) log: Option<Arc<dyn Log>>,
-    /// Set if the store can count its table.
-    pub(crate) rows: Option<Arc<dyn RowCounter>>,
-}
-
 /// Keeps the metrics that only the database knows.
-pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
+pub(crate) async fn watch_standing(watched: Running, stop: CancellationToken) {
     let mut standing = tokio::time::interval(STANDING_EVERY);
     standing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut known, mut log_known) = (true, true);
@@ -175,14 +172,14 @@ pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             _ = standing.tick() => {
-                if let Some(log) = &watched.log {
+                if let Some(log) = &watched.opened.log {
                     record_mirror(&**log);
                 }
                 known = record_standing(&watched, known, &mut shown).await;
-                if let Some(log) = watched.log.as_ref().filter(|_| known) {
+                if let Some(log) = watched.opened.log.as_ref().filter(|_| known) {
                     log_known = record_log(&**log, log_known, &mut log_shown).await;
                 }
-                if let Some(rows) = &watched.rows {
+                if let Some(rows) = &watched.opened.rows {
                     unaccounted = record_unaccounted(&**rows, unaccounted).await;
                 }
             }
@@ -192,8 +189,8 @@ pub(crate) async fn watch_standing(watched: Watched, stop: CancellationToken) {
 
 /// Whether the database answered. `known`: whether it did so last time; the relay itself says how
 /// long a trouble lasts, so its begin is enough here.
-async fn record_standing(watched: &Watched, known: bool, shown: &mut Gauges) -> bool {
-    let progress = match watched.store.checkpoints.progress().await {
+async fn record_standing(watched: &Running, known: bool, shown: &mut Gauges) -> bool {
+    let progress = match watched.opened.store.checkpoints.progress().await {
         Ok(progress) => progress,
         Err(error) => {
             if known {

@@ -13,7 +13,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, Registry};
+use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 use crate::config::{LogConfig, LogFormat, TraceConfig, check_level};
 use crate::exit::Usage;
@@ -29,6 +29,7 @@ const OTHERS: [&str; 2] = ["azure", "typespec"];
 
 /// Keeps the exporter alive; sends what is left when told to.
 pub(crate) struct Tracing {
+    filter: reload::Handle<EnvFilter, Registry>,
     #[cfg(feature = "otlp")]
     provider: Option<opentelemetry_sdk::trace::SdkTracerProvider>,
 }
@@ -44,10 +45,17 @@ impl Tracing {
         sink
     }
 
+    /// Changes the log level, unless `POSTRIDER_LOG` overrides it.
+    pub(crate) fn set_level(&self, level: &str) {
+        if let Err(error) = build_filter(level).and_then(|new| Ok(self.filter.reload(new)?)) {
+            tracing::warn!(%error, "the log level was not changed");
+        }
+    }
+
     /// Sends the spans that are still here. Blocks for a few seconds at most.
-    pub(crate) fn finish(self) {
+    pub(crate) fn finish(&self) {
         #[cfg(feature = "otlp")]
-        if let Some(provider) = self.provider
+        if let Some(provider) = &self.provider
             && let Err(error) = provider.shutdown()
         {
             tracing::warn!(%error, "the last traces may be lost");
@@ -100,18 +108,22 @@ impl Write for EscapedJson {
     }
 }
 
+fn build_filter(level: &str) -> Result<EnvFilter> {
+    let directives = match std::env::var(LEVEL_VARIABLE) {
+        Ok(text) if !text.is_empty() => text,
+        Ok(_) | Err(_) => level.to_owned(),
+    };
+    check_level(&directives).map_err(|text| Usage(format!("{LEVEL_VARIABLE}: {text}")))?;
+    let directives = with_others(&directives);
+    EnvFilter::builder().parse(&directives).context("read the log level")
+}
+
 /// Sets the process up to log and trace. Call once.
 ///
 /// # Errors
 /// When `POSTRIDER_LOG` is no level, or the exporter can't be made.
 pub(crate) fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Tracing> {
-    let directives = match std::env::var(LEVEL_VARIABLE) {
-        Ok(text) if !text.is_empty() => text,
-        Ok(_) | Err(_) => log.level.clone(),
-    };
-    check_level(&directives).map_err(|text| Usage(format!("{LEVEL_VARIABLE}: {text}")))?;
-    let directives = with_others(&directives);
-    let filter = EnvFilter::builder().parse(&directives).context("read the log level")?;
+    let (filter, handle) = reload::Layer::new(build_filter(&log.level)?);
     let lines = tracing_subscriber::fmt::layer();
     let lines: Box<dyn Layer<Registry> + Send + Sync> = if log.format == LogFormat::Json {
         let lines = lines.with_writer(|| EscapedJson);
@@ -135,13 +147,13 @@ pub(crate) fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Trac
             layer.with_filter(LevelFilter::INFO)
         });
         registry.with(layer).try_init().context("set up logging")?;
-        Ok(Tracing { provider })
+        Ok(Tracing { filter: handle, provider })
     }
     #[cfg(not(feature = "otlp"))]
     {
         let _ = trace;
         registry.try_init().context("set up logging")?;
-        Ok(Tracing {})
+        Ok(Tracing { filter: handle })
     }
 }
 

@@ -9,6 +9,7 @@ mod checks;
 mod commands;
 mod compose;
 mod config;
+mod control;
 mod doctor;
 mod exit;
 mod failpoints;
@@ -18,6 +19,7 @@ mod logging;
 mod otlp;
 mod output;
 mod progress;
+mod reload;
 mod signals;
 mod systemd;
 

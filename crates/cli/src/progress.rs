@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_core::{
-    Clock, ConsumerName, ConsumerProgress, DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo,
-    Timestamp,
+    ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
+    DeadLetterState, GroupName, LeaseInfo, RelayId, Timestamp,
 };
 use postrider_relay::SystemClock;
 
 use crate::compose::Opened;
 use crate::config::Config;
+use crate::control::describe_control;
 use crate::exit::SourceContext;
 use crate::output::roughly;
 
@@ -88,6 +89,9 @@ pub(crate) struct Progress {
     pub(crate) now: Timestamp,
     pub(crate) leases: Vec<LeaseInfo>,
     pub(crate) consumers: Vec<ConsumerProgress>,
+    pub(crate) controls: Vec<ActiveControl>,
+    /// The group's live relays, also those without a lease.
+    pub(crate) relays: Vec<RelayId>,
     /// Whether a dead letter waits for a person.
     any_parked: bool,
 }
@@ -113,8 +117,10 @@ impl Progress {
             .await
             .source_context("read dead letters")?;
         let any_parked = !parked.is_empty();
+        let (_, controls) = opened.store.history.latest().await.source_context("read controls")?;
+        let relays = opened.store.leases.relays(&group).await.source_context("list relays")?;
         let now = SystemClock.now();
-        Ok(Self { group, now, leases, consumers, any_parked })
+        Ok(Self { group, now, leases, consumers, controls, relays, any_parked })
     }
 
     /// Returns whether a relay of the group holds a lease.
@@ -128,7 +134,8 @@ impl Progress {
 
     /// What needs attention, a sentence each, with the remedy.
     pub(crate) fn warnings(&self, config: &Config) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings: Vec<_> = self.controls.iter().filter_map(describe_control).collect();
+        warnings.extend(self.controls.iter().filter_map(|active| self.describe_drain(active)));
         let totals = self.totals();
         let pending: u64 = totals.values().map(|total| total.pending).sum();
         if !self.has_relay() && (pending > 0 || totals.is_empty()) {
@@ -140,7 +147,7 @@ impl Progress {
         if !config.sinks.is_empty() {
             warnings.extend(strays(&self.consumers, config));
         }
-        for (name, total) in &totals {
+        for (name, total) in totals.iter().filter(|(name, _)| !self.is_paused_where_pending(name)) {
             let still = self.now.since(total.moved);
             if total.pending > 0 && still > STALE_AFTER {
                 let name = name.as_str();
@@ -175,6 +182,23 @@ impl Progress {
             ));
         }
         warnings
+    }
+
+    fn describe_drain(&self, active: &ActiveControl) -> Option<String> {
+        let Control::Drain { relay, .. } = &active.control else { return None };
+        let origin = active.describe_origin();
+        self.relays.contains(relay).then(|| {
+            format!(
+                "relay {relay} was drained {origin}; stop it, or postrider resume --relay {relay}"
+            )
+        })
+    }
+
+    /// Returns whether pauses explain all pending events of the consumer.
+    fn is_paused_where_pending(&self, name: &ConsumerName) -> bool {
+        let mut pending =
+            self.consumers.iter().filter(|one| one.consumer == *name && one.pending > 0);
+        pending.all(|one| self.controls.iter().any(|a| a.control.is_pause_of(name, &one.partition)))
     }
 
     /// Names the consumer's stalled partitions, even if its others move.

@@ -25,7 +25,8 @@ pub(crate) async fn report(status: watch::Receiver<Started>, stop: CancellationT
     let mut has_failed = false;
     loop {
         let is_stopping = stop.is_cancelled();
-        let is_ready = status.borrow().as_ref().is_ok_and(|status| status.snapshot().ready);
+        let is_ready =
+            status.borrow().as_ref().is_ok_and(|running| running.status.snapshot().ready);
         // Every user can read this text, so it has no reasons.
         let (state, text) = match (is_stopping, is_ready) {
             (true, _) => (NotifyState::Stopping, "draining"),

@@ -45,7 +45,7 @@ pub enum Shape {
 }
 
 /// A value that fits its key. It may hold secrets, so it has no `Debug`.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub enum Value {
     /// No value: left out without a default, or `"off"`.
     Absent,

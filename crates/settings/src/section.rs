@@ -44,6 +44,11 @@ impl Section {
         self.get(self.keys.iter().find(|key| key.name == name)?)
     }
 
+    /// Returns every key with its value or default. The values may hold secrets.
+    pub fn list_values(&self) -> impl Iterator<Item = (&'static Key, Value)> {
+        self.keys.iter().map(|key| (*key, self.get_value(key)))
+    }
+
     /// Returns where the file gives a value for the key, if it does.
     pub fn place_of(&self, key: &str) -> Option<Place> {
         self.values.iter().find(|(name, ..)| *name == key).map(|(.., place)| *place)

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::dead_letters::confirm;
 use super::prepare::{block_on, open, source_config};
 use crate::args::{ConsumersCommand, Global};
+use crate::control::Operator;
 use crate::exit::SourceContext;
 use crate::output::{Cell, Output, escape, time};
 
@@ -37,7 +38,7 @@ pub(super) fn run(global: &Global, command: ConsumersCommand, output: Output) ->
                 );
                 confirm(&question, yes)?;
                 let opened = open(&config).await?;
-                remove(&opened.store, &name, output).await
+                remove(&Operator::local(&opened, &config, None), &name, output).await
             }
         }
     })
@@ -70,14 +71,12 @@ fn list(progress: &[ConsumerProgress], feed: &dyn Feed, output: Output) -> Resul
     Ok(ExitCode::SUCCESS)
 }
 
-async fn remove(
-    store: &postrider_core::RelayStore,
-    name: &ConsumerName,
-    output: Output,
-) -> Result<ExitCode> {
-    if !store.checkpoints.remove_consumer(name).await.source_context("remove the consumer")? {
+async fn remove(operator: &Operator<'_>, name: &ConsumerName, output: Output) -> Result<ExitCode> {
+    let removed = operator.opened.store.checkpoints.remove_consumer(name).await;
+    if !removed.source_context("remove the consumer")? {
         bail!("there is no consumer {}; see postrider consumers list", escape(name.as_str()));
     }
+    operator.record_done("remove", format!("consumer {name}")).await;
     if output.json {
         output.json_line(&json!({ "removed": name.as_str() }))?;
     } else {

@@ -15,6 +15,7 @@ use serde_json::{Value as Json, json};
 use super::prepare::{block_on, open, source_config};
 use super::tail::{headers_json, insert_payload};
 use crate::args::{DeadLettersCommand, Global, SettleArgs};
+use crate::control::{Operator, Settle};
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Cell, Output, Tone, escape, is_interactive, time};
 
@@ -35,7 +36,10 @@ pub(super) fn run(
         match prepared {
             Prepared::List(filter, limit) => list(store, &filter, limit, output).await,
             Prepared::Show(id, payload) => show(store, id, payload, output).await,
-            Prepared::Settle(verb, filter) => settle(store, verb, &filter, output).await,
+            Prepared::Settle(verb, filter, reason) => {
+                let operator = Operator::local(&opened, &config, reason.as_deref());
+                settle(&operator, verb, &filter, output).await
+            }
         }
     })
 }
@@ -44,14 +48,7 @@ pub(super) fn run(
 enum Prepared {
     List(DeadLetterFilter, usize),
     Show(DeadLetterId, bool),
-    Settle(Verb, DeadLetterFilter),
-}
-
-#[derive(Clone, Copy)]
-enum Verb {
-    Requeue,
-    Skip,
-    Drop,
+    Settle(Settle, DeadLetterFilter, Option<String>),
 }
 
 impl Prepared {
@@ -61,27 +58,27 @@ impl Prepared {
             DeadLettersCommand::Show { id, payload } => {
                 Ok(Self::Show(DeadLetterId::new(id), payload))
             }
-            DeadLettersCommand::Requeue(args) => Self::settle(Verb::Requeue, &args),
+            DeadLettersCommand::Requeue(args) => Self::settle(Settle::Requeue, &args),
             DeadLettersCommand::Skip(args) => {
-                Self::settle_asked(Verb::Skip, &args, "give up what matches?")
+                Self::settle_asked(Settle::Skip, &args, "give up what matches?")
             }
             DeadLettersCommand::Drop(args) => {
-                Self::settle_asked(Verb::Drop, &args, "delete what matches, for good?")
+                Self::settle_asked(Settle::Drop, &args, "delete what matches, for good?")
             }
         }
     }
 
-    fn settle(verb: Verb, args: &SettleArgs) -> Result<Self> {
+    fn settle(verb: Settle, args: &SettleArgs) -> Result<Self> {
         let filter = args.filter.filter();
         if filter == DeadLetterFilter::default() && !args.all {
             let text = "this would mean every dead letter; give a filter (--id, --sink, --key, \
                         --state), or --all";
             return Err(Usage(text.to_owned()).into());
         }
-        Ok(Self::Settle(verb, filter))
+        Ok(Self::Settle(verb, filter, args.reason.clone()))
     }
 
-    fn settle_asked(verb: Verb, args: &SettleArgs, question: &str) -> Result<Self> {
+    fn settle_asked(verb: Settle, args: &SettleArgs, question: &str) -> Result<Self> {
         let prepared = Self::settle(verb, args)?;
         confirm(question, args.yes)?;
         Ok(prepared)
@@ -169,7 +166,7 @@ fn row(letter: &DeadLetter) -> Vec<Cell> {
     };
     vec![
         Cell::number(letter.id.get()),
-        Cell::toned(state_name(letter.state), tone(letter.state)),
+        Cell::toned(letter.state.as_str(), tone(letter.state)),
         Cell::plain(letter.consumer.as_str()),
         Cell::plain(key),
         Cell::plain(event_type),
@@ -209,25 +206,24 @@ async fn show(
 }
 
 async fn settle(
-    store: &RelayStore,
-    verb: Verb,
+    operator: &Operator<'_>,
+    verb: Settle,
     filter: &DeadLetterFilter,
     output: Output,
 ) -> Result<ExitCode> {
-    let (count, name) = match verb {
-        Verb::Requeue => {
-            (store.dead_letters.requeue(filter).await.source_context("requeue")?, "requeued")
-        }
-        Verb::Skip => (store.dead_letters.skip(filter).await.source_context("skip")?, "skipped"),
-        Verb::Drop => (store.dead_letters.discard(filter).await.source_context("drop")?, "dropped"),
+    let count = operator.settle(verb, filter).await?;
+    let name = match verb {
+        Settle::Requeue => "requeued",
+        Settle::Skip => "skipped",
+        Settle::Drop => "dropped",
     };
     if output.json {
         output.json_line(&json!({ name: count }))?;
     } else if count == 0 {
         let which = match verb {
-            Verb::Requeue => "is parked or skipped",
-            Verb::Skip => "is parked or requeued",
-            Verb::Drop => "is there",
+            Settle::Requeue => "is parked or skipped",
+            Settle::Skip => "is parked or requeued",
+            Settle::Drop => "is there",
         };
         output.line(format!("0 {name}: nothing that matches {which}"))?;
     } else {
@@ -241,7 +237,7 @@ async fn settle(
 fn letter_json(letter: &DeadLetter, payload: bool) -> Json {
     let mut document = json!({
         "id": letter.id.get(),
-        "state": state_name(letter.state),
+        "state": letter.state.as_str(),
         "sink": letter.consumer.as_str(),
         "partition": letter.partition.as_str(),
         "position": letter.entry.position().to_string(),
@@ -275,15 +271,6 @@ fn letter_json(letter: &DeadLetter, payload: bool) -> Json {
         }
     }
     document
-}
-
-fn state_name(state: DeadLetterState) -> &'static str {
-    match state {
-        DeadLetterState::Parked => "parked",
-        DeadLetterState::Waiting => "waiting",
-        DeadLetterState::Requeued => "requeued",
-        DeadLetterState::Skipped => "skipped",
-    }
 }
 
 fn tone(state: DeadLetterState) -> Tone {

@@ -12,6 +12,7 @@ use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -143,24 +144,20 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
         true => Some(Bus::start(&over).await?),
         false => None,
     };
-    let config = relay_config(&database, own, &key, bus.as_ref())?;
-    let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
+    let config = Arc::new(relay_config(&database, own, &key, bus.as_ref())?);
+    let opened = Arc::new(open_with(&config, SchemaOnOpen::Migrate).await?);
     let sinks = config.build_sinks()?;
     let metrics = admin::record_metrics(&mut tasks)?;
     let relay = build(&config, &opened, &sinks, false)?;
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().and_then(|bound| bound.local_addr().ok());
+    let running = admin::Running { status: relay.status(), opened: Arc::clone(&opened) };
     if let Some(listener) = admin_listener {
-        let (_, status) = tokio::sync::watch::channel(Ok(relay.status()));
-        admin::spawn(&mut tasks, listener, &config.admin, metrics, status, over.clone());
+        let (_, status) = tokio::sync::watch::channel(Ok(running.clone()));
+        let (_, config) = tokio::sync::watch::channel(config);
+        admin::spawn(&mut tasks, listener, config, metrics, status, over.clone());
     }
-    let watched = admin::Watched {
-        store: opened.store.clone(),
-        status: relay.status(),
-        log: None,
-        rows: None,
-    };
-    tasks.spawn(admin::watch_standing(watched, stop.clone()));
+    tasks.spawn(admin::watch_standing(running, stop.clone()));
     greet(own, admin_address, folder, temporary, output)?;
     if let Some(bus) = bus.as_ref().filter(|_| !output.json) {
         output.line(format!("  bus      {}", bus.connection_string()))?;

@@ -7,6 +7,7 @@
 mod completions;
 mod config;
 mod consumers;
+mod control;
 mod dead_letters;
 #[cfg(feature = "demo")]
 mod demo;
@@ -43,6 +44,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Doctor(args) => doctor::run(&global, &args, output),
         Command::Tail(args) => tail::run(&global, &args, output),
         Command::DeadLetters(command) => dead_letters::run(&global, command, output),
+        Command::Control(command) => control::run(&global, command, output),
         Command::Replay(args) => replay::run(&global, &args, output),
         Command::Verify(args) => verify::run(&global, &args, output),
         Command::Consumers(command) => consumers::run(&global, command, output),

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::prepare::{block_on, open, source_config};
 use crate::args::{Global, PruneArgs};
+use crate::control::Operator;
 use crate::exit::{SourceContext, Usage};
 use crate::output::Output;
 
@@ -46,6 +47,10 @@ pub(super) fn run(global: &Global, args: &PruneArgs, output: Output) -> Result<E
             }
         }
         progress.finish_and_clear();
+        if events > 0 && !args.dry_run {
+            let detail = format!("{events} events older than {}", format_duration(keep));
+            Operator::local(&opened, &config, None).record_done("prune", detail).await;
+        }
         let horizon = horizon.map(|position| position.to_string());
         if output.json {
             output.json_line(

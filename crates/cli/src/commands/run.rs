@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use postrider_core::{Backoff, Clock, Error, RelayId, RetentionPolicy, Retry, SchemaOnOpen};
 use postrider_relay::{Relay, RelayOptions, Retain, SystemClock};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -21,10 +22,12 @@ use crate::admin;
 use crate::args::{Global, RunArgs};
 use crate::compose::Opened;
 use crate::config::{Config, OpenSink};
+use crate::control::read_host_name;
 use crate::exit::{NotReady, Usage, mark_if_lasting};
 use crate::failpoints;
-use crate::logging;
+use crate::logging::{self, Tracing};
 use crate::progress::strays;
+use crate::reload::{Reloader, find_request};
 use crate::signals;
 use crate::systemd;
 
@@ -51,13 +54,14 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
         .context("start the runtime")?;
     let result = runtime.block_on(async {
         // Within the runtime: the exporter may need it.
-        let tracing = logging::start(&config.log, Some(&config.trace))?;
+        let tracing = Arc::new(logging::start(&config.log, Some(&config.trace))?);
         let traced = |(config, sink): OpenSink| {
             let sink = tracing.traced(config.name.as_str(), sink);
             (config, sink)
         };
         let sinks = sinks.into_iter().map(traced).collect();
-        let result = deliver(&config, sinks, args).await.map_err(mark_if_lasting);
+        let result =
+            deliver(Arc::new(config), sinks, args, &tracing).await.map_err(mark_if_lasting);
         let _ = tokio::task::spawn_blocking(move || tracing.finish()).await;
         result
     });
@@ -65,8 +69,15 @@ pub(super) fn run(global: &Global, args: &RunArgs) -> Result<ExitCode> {
     result.map(|()| ExitCode::SUCCESS)
 }
 
-async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Result<()> {
+async fn deliver(
+    config: Arc<Config>,
+    sinks: Vec<OpenSink>,
+    args: &RunArgs,
+    tracing: &Arc<Tracing>,
+) -> Result<()> {
+    let (current, config) = (watch::Sender::new(Arc::clone(&config)), &*config);
     let mut tasks = JoinSet::new();
+    let hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
     let stop = signals::stop_token(&mut tasks)?;
     config.list_weak_settings().iter().for_each(|text| tracing::warn!("{text}"));
     let opened = if args.wait { None } else { Some(open_source(config, args).await?) };
@@ -75,7 +86,14 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();
     if let Some(listener) = admin::bind(&config.admin).await? {
-        admin::spawn(&mut tasks, listener, &config.admin, metrics, status.clone(), over.clone());
+        admin::spawn(
+            &mut tasks,
+            listener,
+            current.subscribe(),
+            metrics,
+            status.clone(),
+            over.clone(),
+        );
     }
     tasks.spawn(systemd::report(status, stop.clone()));
     let opened = match opened {
@@ -86,8 +104,34 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
         },
     };
     let relay = build(config, &opened, &sinks, args.wait)?;
-    started.send_modify(|started| *started = Ok(relay.status()));
+    let running = admin::Running { status: relay.status(), opened: Arc::new(opened) };
+    started.send_modify(|started| *started = Ok(running.clone()));
     check_sinks(&sinks, &mut tasks);
+    // If this read fails, an old request causes one needless reload.
+    let (_, controls) = running.opened.store.history.latest().await.unwrap_or_default();
+    log_start(config, &running.opened, relay.id()).await;
+    tasks.spawn(admin::watch_standing(running.clone(), stop.clone()));
+    let reloader = Reloader {
+        relay: relay.id().clone(),
+        running,
+        config: current,
+        admin: args.admin,
+        handle: relay.sinks(),
+        sinks,
+        tracing: Arc::clone(tracing),
+    };
+    tasks.spawn(reloader.run(hangup, find_request(&controls, &config.group).unwrap_or(0)));
+    let result = relay.run(stop).await.context("deliver");
+    over.cancel();
+    tasks.shutdown().await;
+    if result.is_ok() {
+        tracing::info!("drained and stopped");
+    }
+    result
+}
+
+/// Logs what needs attention, and then what the relay delivers.
+async fn log_start(config: &Config, opened: &Opened, relay: &RelayId) {
     match opened.store.checkpoints.progress().await {
         Ok(progress) => {
             strays(&progress, config).iter().for_each(|text| tracing::warn!("{text}"));
@@ -97,27 +141,14 @@ async fn deliver(config: &Config, sinks: Vec<OpenSink>, args: &RunArgs) -> Resul
     }
     let advice = opened.advice().await;
     advice.attention.iter().chain(&advice.weaker).for_each(|text| tracing::warn!("{text}"));
-    let watched = admin::Watched {
-        store: opened.store.clone(),
-        status: relay.status(),
-        log: opened.log.clone(),
-        rows: opened.rows.clone(),
-    };
-    tasks.spawn(admin::watch_standing(watched, stop.clone()));
-    let names: Vec<_> = sinks.iter().map(|(sink, _)| sink.name.as_str()).collect();
+    let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
     tracing::info!(
         source = opened.shown,
         sinks = names.join(","),
         group = config.group.as_str(),
+        relay = relay.as_str(),
         "delivering"
     );
-    let result = relay.run(stop).await.context("deliver");
-    over.cancel();
-    tasks.shutdown().await;
-    if result.is_ok() {
-        tracing::info!("drained and stopped");
-    }
-    result
 }
 
 /// Opens the source and checks that a relay can read it.
@@ -176,9 +207,7 @@ pub(super) fn build(
 
 /// Host, process and a random part: unique for each start, and readable in `status`.
 fn relay_id() -> Result<RelayId> {
-    let system = rustix::system::uname();
-    let host: String =
-        system.nodename().to_string_lossy().chars().filter(|c| !c.is_control()).take(64).collect();
+    let host = read_host_name();
     let random = uuid::Uuid::new_v4().simple().to_string();
     let id = format!("{host}-{}-{}", std::process::id(), &random[..8]);
     RelayId::new(id).context("name this relay")

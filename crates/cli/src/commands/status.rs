@@ -165,6 +165,8 @@ impl Picture {
             "partitions": partitions.collect::<Vec<_>>(),
             "consumers": consumers.collect::<Vec<_>>(),
             "log": self.log.as_ref().map(|log| log_standing::json(log, self.mirror.as_ref())),
+            "relays": self.progress.relays,
+            "controls": self.progress.controls,
             "warnings": warnings,
             "advice": weaker,
         })

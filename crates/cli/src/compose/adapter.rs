@@ -145,6 +145,19 @@ pub(crate) trait RowCounter: Send + Sync {
     fn count_unaccounted(&self) -> BoxFuture<'_, Result<u64>>;
 }
 
+/// Raises the number of partitions to the given one.
+pub(crate) type Raise = Box<dyn Fn(u32) -> BoxFuture<'static, Result<()>> + Send + Sync>;
+
+/// Makes a [`Raise`] of a store's own method.
+pub(super) fn wrap_raise<S, F>(store: &S, raise: fn(S, u32) -> F) -> Option<Raise>
+where
+    S: Clone + Send + Sync + 'static,
+    F: Future<Output = Result<()>> + Send + 'static,
+{
+    let store = store.clone();
+    Some(Box::new(move |count| raise(store.clone(), count).boxed()))
+}
+
 /// An open source and everything kept beside it.
 pub(crate) struct Opened {
     /// What a relay reads.
@@ -161,6 +174,8 @@ pub(crate) struct Opened {
     pub(crate) log: Option<Arc<dyn Log>>,
     /// Set if the store can count its table.
     pub(crate) rows: Option<Arc<dyn RowCounter>>,
+    /// Set if an operator can raise the number of partitions.
+    pub(crate) raise: Option<Raise>,
     /// Beside what every source has in common.
     pub(super) look: Look,
 }
@@ -188,6 +203,7 @@ impl Opened {
             schema_version,
             log: None,
             rows: None,
+            raise: None,
             look: Box::new(move || advise(Arc::clone(&store)).boxed()),
         }
     }

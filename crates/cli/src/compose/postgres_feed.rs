@@ -13,7 +13,9 @@ use postrider_store_postgres::{
     PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, RowCounter, SourceAdapter, TlsEndpoint};
+use super::adapter::{
+    AdapterOf, Advice, Opened, Opening, RowCounter, SourceAdapter, TlsEndpoint, wrap_raise,
+};
 use super::postgres_checks::{examine_database, list_endpoints};
 use crate::checks::sheet::Sheet;
 use crate::output::escape;
@@ -44,9 +46,14 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
                 collect_advice(&store, store.adopted_warnings().await?, payload).await
             };
             let rows = Some(Arc::new(store.clone()) as _);
+            let raise =
+                wrap_raise(
+                    &store,
+                    |store, count| async move { store.raise_partitions(count).await },
+                );
             let opened =
                 Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise);
-            Ok(Opened { rows, ..opened })
+            Ok(Opened { rows, raise, ..opened })
         })
     }
 

@@ -148,6 +148,7 @@ async fn open(section: &Section, schema: SchemaOnOpen, shown: String) -> Result<
         schema_version: postrider_store_postgres::SCHEMA_VERSION,
         log: Some(log),
         rows,
+        raise: None,
         look: Box::new(move || {
             let watch = Arc::clone(&watch);
             async move {

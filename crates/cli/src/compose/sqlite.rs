@@ -13,7 +13,7 @@ use postrider_settings::{Section, Settings};
 use postrider_store_sqlite::rusqlite::{self, Connection, OpenFlags};
 use postrider_store_sqlite::{SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, schema_sql};
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter, wrap_raise};
 use crate::checks::check::Finding;
 use crate::checks::files::{Content, examine_file};
 use crate::checks::sheet::{Sheet, run_bounded};
@@ -80,7 +80,14 @@ impl SourceAdapter for AdapterOf<SqliteConfig> {
             let store = SqliteStore::open(config).await?;
             let shown = self.describe(section);
             let advise = |_| std::future::ready(Ok(Advice::default()));
-            Ok(Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise))
+            let raise =
+                wrap_raise(
+                    &store,
+                    |store, count| async move { store.raise_partitions(count).await },
+                );
+            let opened =
+                Opened::from_feed(store, PollInterval::default(), shown, SCHEMA_VERSION, advise);
+            Ok(Opened { raise, ..opened })
         })
     }
 

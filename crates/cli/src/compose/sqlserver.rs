@@ -7,7 +7,7 @@ use postrider_core::{Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_sqlserver::{SCHEMA_VERSION, SqlServerConfig, SqlServerStore, schema_sql};
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter, wrap_raise};
 use crate::output::escape;
 
 impl SourceAdapter for AdapterOf<SqlServerConfig> {
@@ -33,9 +33,16 @@ impl SourceAdapter for AdapterOf<SqlServerConfig> {
             let poll = config.to_poll_interval();
             let store = SqlServerStore::open(config).await?;
             let shown = self.describe(section);
-            Ok(Opened::from_feed(store, poll, shown, SCHEMA_VERSION, |store| async move {
-                Ok(Advice { attention: store.warnings().await?, weaker: store.weaker().await? })
-            }))
+            let raise =
+                wrap_raise(
+                    &store,
+                    |store, count| async move { store.raise_partitions(count).await },
+                );
+            let opened =
+                Opened::from_feed(store, poll, shown, SCHEMA_VERSION, |store| async move {
+                    Ok(Advice { attention: store.warnings().await?, weaker: store.weaker().await? })
+                });
+            Ok(Opened { raise, ..opened })
         })
     }
 }

@@ -5,6 +5,7 @@
 //! Invariant: a `Config` exists only if every value in it is possible; nothing was connected to.
 
 mod admin;
+mod changes;
 #[cfg(test)]
 mod declarations;
 mod model;

@@ -22,6 +22,7 @@ use super::sections::{
 use crate::compose::{SinkAdapter, SourceAdapter, build_passive};
 
 /// A whole configuration.
+#[derive(Clone)]
 pub(crate) struct Config {
     /// The file it came from, for messages.
     pub(crate) file: PathBuf,
@@ -32,8 +33,10 @@ pub(crate) struct Config {
     pub(crate) admin: AdminConfig,
     pub(crate) log: LogConfig,
     pub(crate) trace: TraceConfig,
+    /// The sections that the four fields above were read from, in that order.
+    pub(crate) fixed: [Section; 4],
     /// The findings of `weak.rs`.
-    weak: Vec<String>,
+    pub(super) weak: Vec<String>,
 }
 
 /// A section, and the adapter that its `kind` selects.
@@ -43,7 +46,14 @@ pub(crate) struct Chosen<A: ?Sized + 'static> {
     pub(crate) section: Section,
 }
 
+impl<A: ?Sized> Clone for Chosen<A> {
+    fn clone(&self) -> Self {
+        Self { section: self.section.clone(), ..*self }
+    }
+}
+
 /// One `[[sink]]`.
+#[derive(Clone)]
 pub(crate) struct SinkConfig {
     /// What the relay needs to know of it.
     pub(crate) options: SinkOptions,
@@ -154,8 +164,8 @@ pub(super) fn build(parts: Parts, file: &Path, problems: &mut Vec<Problem>) -> O
     }
     let file = file.to_owned();
     let source = parts.source?;
-    let weak = parts.weak;
-    Some(Config { file, source, sinks, group: group?, relay, admin: admin?, log, trace, weak })
+    let (fixed, weak, group, admin) = (parts.fixed, parts.weak, group?, admin?);
+    Some(Config { file, source, sinks, group, relay, admin, log, trace, fixed, weak })
 }
 
 fn check_collector(url: &str, allow_plain: bool) -> Result<(), Error> {

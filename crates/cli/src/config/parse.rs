@@ -138,7 +138,11 @@ impl<'a> Document<'a> {
     }
 
     fn read_fixed(&mut self, name: &str, keys: Vec<&'static Key>) -> Section {
-        let Some((place, value)) = self.take(name) else { return Section::default() };
+        let Some((place, value)) = self.take(name) else {
+            let mut section = self.read_section(name, Place::START, &DeTable::default(), keys);
+            section.place = None;
+            return section;
+        };
         let table = self.expect_table(name, place, value, &format!("[{name}]"));
         self.read_section(name, place, &table.unwrap_or_default(), keys)
     }

@@ -58,7 +58,7 @@ pub(super) struct DeliveryConfig {
 }
 
 /// The engine: leases, checkpoints, retention.
-#[derive(Settings)]
+#[derive(Clone, Settings)]
 pub(crate) struct RelayConfig {
     /// Relays of one group share the partitions between them.
     #[setting(default = "default")]
@@ -103,7 +103,7 @@ pub(crate) struct ListenConfig {
 }
 
 /// How a log line is written.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) enum LogFormat {
     Text,
     Json,
@@ -112,7 +112,7 @@ pub(crate) enum LogFormat {
 choices!(LogFormat { Text = "text", Json = "json" });
 
 /// Log lines on standard error.
-#[derive(Settings)]
+#[derive(Clone, Settings)]
 pub(crate) struct LogConfig {
     /// Text for people or JSON for programs.
     pub(crate) format: LogFormat,
@@ -122,7 +122,7 @@ pub(crate) struct LogConfig {
 }
 
 /// OpenTelemetry traces by OTLP over HTTP (needs the cargo feature `otlp`).
-#[derive(Settings)]
+#[derive(Clone, Settings)]
 #[cfg_attr(not(feature = "otlp"), expect(dead_code, reason = "only the exporter reads them all"))]
 pub(crate) struct TraceConfig {
     /// The collector's address for traces, such as `http://127.0.0.1:4318/v1/traces`.

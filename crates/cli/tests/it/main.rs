@@ -8,6 +8,8 @@ mod admin;
 #[cfg(all(feature = "nats", feature = "rabbitmq", feature = "redis"))]
 mod brokers;
 mod config;
+#[cfg(feature = "default")]
+mod control;
 #[cfg(all(feature = "cosmos", feature = "servicebus"))]
 mod cosmos;
 #[cfg(feature = "demo")]

@@ -4,6 +4,8 @@
 //! Invariant: a value that clap accepted is well-formed; what is impossible was refused with exit
 //! code 2 before anything was opened.
 
+pub(crate) mod control;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use postrider_core::{
 };
 use postrider_settings::units::parse_duration;
 
+use self::control::ControlCommand;
 use crate::config::parse_start;
 
 const EXIT_CODES: &str = "\
@@ -113,7 +116,7 @@ pub(crate) enum Command {
     Demo(DemoArgs),
     /// Create the outbox and everything beside it in the source's database
     Init(InitArgs),
-    /// Deliver events until SIGTERM or SIGINT; a second signal stops at once
+    /// Deliver events until SIGTERM or SIGINT; SIGHUP reloads the configuration
     Run(RunArgs),
     /// Show partitions, leases, consumers, lag and what needs attention
     Status(StatusArgs),
@@ -124,6 +127,9 @@ pub(crate) enum Command {
     /// See and settle events that a sink refused
     #[command(subcommand)]
     DeadLetters(DeadLettersCommand),
+    /// The commands that change what running relays do.
+    #[command(flatten)]
+    Control(ControlCommand),
     /// Publish a part of the feed to one sink again, outside its checkpoint
     Replay(ReplayArgs),
     /// Compare the outbox with checkpoints and dead letters; exit code 1 if events are missing
@@ -276,6 +282,9 @@ pub(crate) struct SettleArgs {
     /// Mean all of them when no filter is given
     #[arg(long)]
     pub(crate) all: bool,
+    /// Why, for the history
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) reason: Option<String>,
     /// Do not ask
     #[arg(long, short)]
     pub(crate) yes: bool,

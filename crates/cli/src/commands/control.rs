@@ -1,0 +1,255 @@
+//! `pause`, `resume`, `skip`, `drain`, `partitions`, `reload` and `history`.
+//!
+//! What lives here: waiting for the relays, and printing. What does not: the changes themselves
+//! (`control.rs`).
+//! Invariant: a change is durable before anything is waited for, so Ctrl-C does not undo it.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId};
+use postrider_relay::RETENTION_LEASE;
+use serde_json::{Value as Json, json};
+use tokio::time::Instant;
+
+use super::dead_letters::confirm;
+use super::prepare::{block_on, open, source_config};
+use crate::args::Global;
+use crate::args::control::{ControlCommand, PartitionsCommand};
+use crate::control::{Operator, Scope, describe_control};
+use crate::exit::SourceContext;
+use crate::output::{Cell, Output, Tone, escape, roughly, time};
+use crate::reload::{RELOADED, name_request};
+
+/// The time between two looks while a command waits for the relays.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// Entries in one read; each carries the controls of its time.
+const PAGE: usize = 50;
+
+/// Runs the command.
+///
+/// # Errors
+/// When the database fails, a name is unknown, or the relays do not obey in time.
+pub(super) fn run(global: &Global, command: ControlCommand, output: Output) -> Result<ExitCode> {
+    let config = source_config(global)?;
+    block_on(async {
+        let opened = open(&config).await?;
+        let by = |reason: Option<String>| Operator::local(&opened, &config, reason.as_deref());
+        match command {
+            ControlCommand::Pause { scope, why } => {
+                print_controls("paused", &by(why.reason).pause(&scope.into()).await?, output)?;
+            }
+            ControlCommand::Resume { relay: Some(relay), why, .. } => {
+                let was_drained = by(why.reason).resume_relay(&relay).await?;
+                let ended =
+                    was_drained.then_some(Control::Drain { group: config.group.clone(), relay });
+                print_controls("resumed", ended.as_slice(), output)?;
+            }
+            ControlCommand::Resume { scope, why, .. } => {
+                resume(&by(why.reason), &scope.into(), output).await?;
+            }
+            ControlCommand::Skip { sink, partition, position, reason } => {
+                let skip = by(Some(reason)).skip(sink.as_ref(), &partition, &position).await?;
+                print_controls("skipping", &[skip], output)?;
+            }
+            ControlCommand::Drain { relay, wait, why } => {
+                drain(&by(why.reason), relay, wait.timeout, output).await?;
+            }
+            ControlCommand::Partitions(command) => change_partitions(by, command, output).await?,
+            ControlCommand::Reload { wait, why } => {
+                return reload(&by(why.reason), wait.timeout, output).await;
+            }
+            ControlCommand::History { limit } => print_history(&by(None), limit, output).await?,
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn print_controls(verb: &str, controls: &[Control], output: Output) -> Result<()> {
+    if output.json {
+        return Ok(output.json_line(&json!({ verb: controls }))?);
+    }
+    if controls.is_empty() {
+        output.line(format!("nothing {verb}: no control matches; see postrider status"))?;
+    }
+    for control in controls {
+        output.line(format!("{verb}: {}", escape(&control.to_string())))?;
+    }
+    Ok(())
+}
+
+async fn resume(operator: &Operator<'_>, scope: &Scope, output: Output) -> Result<()> {
+    print_controls("resumed", &operator.resume(scope).await?, output)?;
+    if output.json {
+        return Ok(());
+    }
+    let left: Vec<_> =
+        operator.list_controls().await?.iter().filter_map(describe_control).collect();
+    super::status::print_advice(&left, &[], output)
+}
+
+async fn drain(
+    operator: &Operator<'_>,
+    relay: RelayId,
+    timeout: Duration,
+    output: Output,
+) -> Result<()> {
+    if operator.drain(&relay).await? == 0 {
+        tracing::warn!("no other relay is running; events wait until one starts");
+    }
+    let is_done = |leases: &[LeaseInfo]| leases.iter().all(|lease| lease.holder != relay);
+    wait_for_leases(operator, timeout, is_done, output).await?;
+    print_controls(
+        "drained",
+        &[Control::Drain { group: operator.config.group.clone(), relay }],
+        output,
+    )
+}
+
+async fn change_partitions<'a>(
+    by: impl Fn(Option<String>) -> Operator<'a>,
+    command: PartitionsCommand,
+    output: Output,
+) -> Result<()> {
+    match command {
+        PartitionsCommand::Move { partition, to: relay, wait, why } => {
+            let operator = by(why.reason);
+            operator.pin(&partition, &relay).await?;
+            let is_moved =
+                |lease: &LeaseInfo| lease.partition == partition && lease.holder == relay;
+            wait_for_leases(&operator, wait.timeout, |all| all.iter().any(is_moved), output)
+                .await?;
+            print_controls(
+                "moved",
+                &[Control::Pin { group: operator.config.group.clone(), partition, relay }],
+                output,
+            )
+        }
+        PartitionsCommand::Unpin { partition, why } => {
+            let was_pinned = by(why.reason).unpin(&partition).await?;
+            let text = if was_pinned { "is no longer pinned" } else { "was not pinned" };
+            let text = format!("partition {} {text}", escape(partition.as_str()));
+            print_result(&json!({ "unpinned": was_pinned }), &text, output)
+        }
+        PartitionsCommand::Raise { count, yes, why } => {
+            confirm(&format!("raise the number of partitions to {count}, for good?"), yes)?;
+            by(why.reason).raise(count).await?;
+            let text = format!("there are {count} partitions; sinks finish the old ones first");
+            print_result(&json!({ "partitions": count }), &text, output)
+        }
+    }
+}
+
+fn print_result(document: &Json, text: &str, output: Output) -> Result<()> {
+    Ok(if output.json { output.json_line(document) } else { output.line(text) }?)
+}
+
+/// Waits until the running leases of the group's partitions satisfy `is_done`.
+async fn wait_for_leases(
+    operator: &Operator<'_>,
+    timeout: Duration,
+    is_done: impl Fn(&[LeaseInfo]) -> bool,
+    output: Output,
+) -> Result<()> {
+    let (until, progress) = (Instant::now() + timeout, output.progress("looks at the leases"));
+    loop {
+        let leases = operator.opened.store.leases.leases(&operator.config.group).await;
+        let mut leases = leases.source_context("read leases")?;
+        leases.retain(|one| !one.remaining.is_zero() && one.partition.as_str() != RETENTION_LEASE);
+        if is_done(&leases) {
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            bail!(
+                "the relays have not obeyed within {}; the request stays in force, see their logs",
+                roughly(timeout)
+            );
+        }
+        progress.tick();
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+/// Asks for a reload, and prints each relay's answer.
+async fn reload(operator: &Operator<'_>, timeout: Duration, output: Output) -> Result<ExitCode> {
+    let (store, group) = (&operator.opened.store, &operator.config.group);
+    let mut relays = store.leases.relays(group).await.context("list the relays")?;
+    if relays.is_empty() {
+        bail!("no relay of group {:?} is running; start postrider run", group.as_str());
+    }
+    let (request, until) = (operator.request_reload().await?, Instant::now() + timeout);
+    let mut answers = BTreeMap::new();
+    while relays.iter().any(|id| !answers.contains_key(id.as_str())) && Instant::now() < until {
+        tokio::time::sleep(POLL_EVERY).await;
+        for entry in read_history(operator, request, usize::MAX).await? {
+            if entry.action.reason == name_request(request) {
+                answers.insert(entry.action.actor.clone(), entry.action);
+            }
+        }
+        // A relay that has stopped will not answer, and needs no reload.
+        let live = store.leases.relays(group).await.context("list the relays")?;
+        relays.retain(|id| live.contains(id) || answers.contains_key(id.as_str()));
+    }
+    let mut code = ExitCode::SUCCESS;
+    for relay in &relays {
+        let (result, detail) = match answers.get(relay.as_str()) {
+            Some(answer) => (answer.verb.as_str(), answer.detail.as_str()),
+            None => ("no answer", "see its log, and postrider history later"),
+        };
+        if result != RELOADED {
+            code = ExitCode::FAILURE;
+        }
+        let tone = if result == RELOADED { Tone::Good } else { Tone::Bad };
+        let painted = output.paint(tone, escape(result));
+        let text = format!("{}: {painted}: {}", escape(relay.as_str()), escape(detail));
+        print_result(
+            &json!({ "relay": relay, "result": result, "detail": detail }),
+            &text,
+            output,
+        )?;
+    }
+    Ok(code)
+}
+
+/// Returns at most `limit` entries after number `after`, newest first, without their controls.
+async fn read_history(
+    operator: &Operator<'_>,
+    after: u64,
+    limit: usize,
+) -> Result<Vec<HistoryEntry>> {
+    let mut entries: Vec<HistoryEntry> = Vec::new();
+    loop {
+        let before = entries.last().map(|entry| entry.number);
+        let page = operator.opened.store.history.list(before, PAGE).await;
+        let mut page = page.source_context("read the history")?;
+        page.retain(|entry| entry.number > after);
+        page.iter_mut().for_each(|entry| entry.controls = Vec::new());
+        let is_last = page.len() < PAGE;
+        entries.extend(page);
+        if is_last || entries.len() >= limit {
+            entries.truncate(limit);
+            return Ok(entries);
+        }
+    }
+}
+
+async fn print_history(operator: &Operator<'_>, limit: usize, output: Output) -> Result<()> {
+    let entries = read_history(operator, 0, limit).await?;
+    let mut rows = Vec::new();
+    for HistoryEntry { number, at, action, .. } in &entries {
+        if output.json {
+            let mut document = json!(action);
+            (document["number"], document["at"]) = (json!(number), json!(time(*at)));
+            output.json_line(&document)?;
+        }
+        let texts = [&time(*at), &action.actor, &action.verb, &action.detail, &action.reason];
+        rows.push([Cell::number(*number)].into_iter().chain(texts.map(Cell::plain)).collect());
+    }
+    match (output.json, rows.is_empty()) {
+        (true, _) => Ok(()),
+        (false, true) => Ok(output.line("the history is empty")?),
+        (false, false) => Ok(output.table(&["NO", "WHEN", "WHO", "WHAT", "DETAIL", "WHY"], &rows)?),
+    }
+}

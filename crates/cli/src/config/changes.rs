@@ -1,0 +1,103 @@
+//! How two configurations differ.
+//!
+//! What lives here: what a running relay can take from a changed file, and a fingerprint by which
+//! relays are compared. What does not: applying a change (`reload.rs`).
+//! Invariant: neither a fingerprint nor a description of a change depends on a secret's text.
+
+use std::path::Path;
+
+use postrider_settings::{Section, Value};
+use sha2::{Digest, Sha256};
+
+use super::model::{Config, SinkConfig};
+
+/// Returns the names of the keys that differ, if the two sections have the same keys.
+fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
+    let pairs = old.list_values().zip(new.list_values());
+    let changed = pairs.filter(|((_, old), (_, new))| match (old, new) {
+        // Adapters read a rotated file by themselves.
+        (Value::Secret(old), Value::Secret(new)) if old.file().is_some() => {
+            old.file() != new.file()
+        }
+        _ => old != new,
+    });
+    changed.map(|((key, _), _)| key.name).collect()
+}
+
+impl SinkConfig {
+    /// Returns whether both have the same kind and the same values, secrets included.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        // A sink watches the files of its secrets, so another file is a change, too.
+        let add_files = |value: Value| {
+            let secrets = match &value {
+                Value::Secret(secret) => vec![secret],
+                Value::List(secrets) => secrets.iter().collect(),
+                Value::Table(pairs) => pairs.iter().map(|(_, secret)| secret).collect(),
+                _ => Vec::new(),
+            };
+            let files: Vec<_> = secrets.iter().map(|one| one.file().map(Path::to_owned)).collect();
+            (value, files)
+        };
+        let list = |sink: &Self| -> Vec<_> {
+            sink.chosen.section.list_values().map(|(_, value)| add_files(value)).collect()
+        };
+        self.chosen.kind == other.chosen.kind && list(self) == list(other)
+    }
+}
+
+impl Config {
+    /// Returns what is in force after a reload of `new`, and the changed keys that need a restart.
+    pub(crate) fn merge(&self, new: Self) -> (Self, Vec<String>) {
+        let mut restart = Vec::new();
+        let mut compare = |old: &Section, new: &Section, needs_restart: fn(&str) -> bool| {
+            let keys = list_changed_keys(old, new).into_iter().filter(|key| needs_restart(key));
+            let before = restart.len();
+            restart.extend(keys.map(|key| format!("{}.{key}", old.name)));
+            restart.len() == before
+        };
+        let ([relay, admin, log, trace], [new_relay, new_admin, new_log, new_trace]) =
+            (&self.fixed, new.fixed);
+        if self.source.kind == new.source.kind {
+            compare(&self.source.section, &new.source.section, |_| true);
+        }
+        compare(relay, &new_relay, |_| true);
+        compare(trace, &new_trace, |_| true);
+        let mut merged = Self { sinks: new.sinks, weak: new.weak, ..self.clone() };
+        // Tokens were checked against their own address, so neither is taken without the other.
+        if compare(admin, &new_admin, |key| !key.ends_with("_token") && key != "public_metrics") {
+            (merged.admin, merged.fixed[1]) = (new.admin, new_admin);
+        }
+        if compare(log, &new_log, |key| key != "level") {
+            (merged.log, merged.fixed[2]) = (new.log, new_log);
+        }
+        if self.source.kind != new.source.kind {
+            restart.push("source.kind".to_owned());
+        }
+        (merged, restart)
+    }
+
+    /// Returns eight hexadecimal digits that are equal for relays that deliver in the same way. It
+    /// covers the source, the sinks and `[relay]`, without secrets and paths.
+    pub(crate) fn compute_fingerprint(&self) -> String {
+        let mut sinks: Vec<_> = self.sinks.iter().collect();
+        sinks.sort_by_key(|sink| &sink.options.name);
+        let sinks = sinks.iter().map(|sink| (sink.chosen.kind, &sink.chosen.section));
+        let fixed = [(self.source.kind, &self.source.section), ("relay", &self.fixed[0])];
+        let mut digest = Sha256::new();
+        for (kind, section) in fixed.into_iter().chain(sinks) {
+            for (key, value) in section.list_values() {
+                // Defaults are left out, so that a new key of a later version changes nothing.
+                let text = match value {
+                    _ if section.place_of(key.name).is_none() => continue,
+                    Value::Text(text) => text,
+                    Value::Number(number) => number.to_string(),
+                    Value::Fraction(number) => number.to_string(),
+                    Value::Switch(is_on) => is_on.to_string(),
+                    _ => String::new(),
+                };
+                digest.update(format!("{kind}.{}={text}\n", key.name));
+            }
+        }
+        digest.finalize()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}

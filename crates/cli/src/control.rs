@@ -1,0 +1,356 @@
+//! An operator's changes: pause, resume, skip, drain, pin, raise, reload, and settling letters.
+//!
+//! What lives here: checking each change and recording it, for the commands and the console alike.
+//! What does not: obeying it (the relay), and printing.
+//! Invariant: every change leaves an entry in the history, and repeating a change is harmless.
+
+use anyhow::{Context, Result};
+use postrider_core::{
+    Action, ActiveControl, ConsumerName, Control, DeadLetterFilter, DeadLetterState, Key,
+    PartitionId, Position, RelayId,
+};
+
+use crate::compose::Opened;
+use crate::config::Config;
+use crate::exit::{SourceContext, Usage};
+
+/// Skips that stay in force until their event arrives. A further one replaces the oldest.
+const MAX_SKIPS: usize = 20;
+
+/// What `pause` and `resume` apply to. All given parts must match.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Scope {
+    /// `None` means every sink.
+    pub(crate) sink: Option<ConsumerName>,
+    pub(crate) partition: Option<PartitionId>,
+    pub(crate) key: Option<Key>,
+}
+
+impl Scope {
+    fn is_match(&self, control: &Control) -> bool {
+        let (sink, partition, key) = match control {
+            Control::Pause { sink, partition } => (sink, partition.as_ref(), None),
+            Control::PauseKey { sink, key } => (sink, None, Some(key)),
+            _ => return false,
+        };
+        self.sink.as_ref().is_none_or(|own| own == sink)
+            && self.partition.as_ref().is_none_or(|own| Some(own) == partition)
+            && self.key.as_ref().is_none_or(|own| Some(own) == key)
+    }
+}
+
+/// What to do with dead letters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Settle {
+    Requeue,
+    Skip,
+    Drop,
+}
+
+/// One operator at one source. A change that makes no sense fails with [`Usage`].
+pub(crate) struct Operator<'a> {
+    pub(crate) opened: &'a Opened,
+    pub(crate) config: &'a Config,
+    /// Who acts, for the history.
+    pub(crate) actor: String,
+    /// Why, for the history; may be empty.
+    pub(crate) reason: String,
+}
+
+impl<'a> Operator<'a> {
+    /// Returns the user of this process, named `USER@HOST`.
+    pub(crate) fn local(opened: &'a Opened, config: &'a Config, reason: Option<&str>) -> Self {
+        let user = ["SUDO_USER", "USER"].into_iter().find_map(|name| std::env::var(name).ok());
+        let user = user.unwrap_or_else(|| format!("uid{}", rustix::process::getuid().as_raw()));
+        let actor = format!("{user}@{}", read_host_name());
+        Self { opened, config, actor, reason: reason.unwrap_or_default().to_owned() }
+    }
+
+    /// Pauses, and returns the controls that do so.
+    pub(crate) async fn pause(&self, scope: &Scope) -> Result<Vec<Control>> {
+        let mut controls = Vec::new();
+        for sink in self.select_sinks(scope.sink.as_ref()).await? {
+            controls.push(match (scope.key.clone(), scope.partition.clone()) {
+                (Some(_), Some(_)) => return refuse("give a key or a partition, not both"),
+                (Some(key), None) => Control::PauseKey { sink, key },
+                (None, partition) => Control::Pause { sink, partition },
+            });
+        }
+        if let Some(partition) = &scope.partition {
+            self.check_partition(scope.sink.as_ref(), partition).await?;
+        }
+        self.change("pause", describe_all(&controls), &|_| false, &controls).await?;
+        Ok(controls)
+    }
+
+    /// Removes the pauses that match, requeues what they parked, and returns them.
+    pub(crate) async fn resume(&self, scope: &Scope) -> Result<Vec<Control>> {
+        let mut ended: Vec<_> =
+            self.list_controls().await?.into_iter().map(|a| a.control).collect();
+        ended.retain(|control| scope.is_match(control));
+        if !ended.is_empty() {
+            self.change("resume", describe_all(&ended), &|one| ended.contains(one), &[]).await?;
+        }
+        let keys = ended.iter().filter_map(|control| match control {
+            Control::PauseKey { sink, key } => Some((Some(sink.clone()), key.clone())),
+            _ => None,
+        });
+        // A relay that crashed during an earlier resume may have left this key parked.
+        let named = scope.key.clone().filter(|_| ended.is_empty());
+        for (consumer, key) in keys.chain(named.map(|key| (scope.sink.clone(), key))) {
+            let state = Some(DeadLetterState::Parked);
+            let filter = DeadLetterFilter { ids: Vec::new(), consumer, key: Some(key), state };
+            let requeued = self.opened.store.dead_letters.requeue(&filter).await;
+            let count = requeued.source_context("requeue the key's events")?;
+            if ended.is_empty() && count > 0 {
+                self.record("requeue", describe_letters(count, &filter)).await?;
+            }
+        }
+        Ok(ended)
+    }
+
+    /// Makes the event at a position a skipped dead letter, now or when a relay reaches it.
+    pub(crate) async fn skip(
+        &self,
+        sink: Option<&ConsumerName>,
+        partition: &PartitionId,
+        position: &Position,
+    ) -> Result<Control> {
+        let [sink] = &self.select_sinks(sink).await?[..] else {
+            return refuse("there are several sinks; name one");
+        };
+        if self.reason.trim().is_empty() {
+            return refuse("a skip needs a reason");
+        }
+        let letters = &self.opened.store.dead_letters;
+        let letter = letters.at(sink, partition, position).await.source_context("read letters")?;
+        if letter.is_none() {
+            self.check_partition(Some(sink), partition).await?;
+        }
+        let (sink, partition, position) = (sink.clone(), partition.clone(), position.clone());
+        let skip = Control::Skip { sink, partition, position };
+        let mut old = self.list_controls().await?;
+        old.retain(|active| matches!(active.control, Control::Skip { .. }));
+        old.truncate(old.len().saturating_sub(MAX_SKIPS - 1));
+        // Setting it again gives it a new number, which a relay takes as a new request.
+        let is_old = |one: &Control| *one == skip || old.iter().any(|old| old.control == *one);
+        self.change("skip", skip.to_string(), &is_old, std::slice::from_ref(&skip)).await?;
+        if let Some(letter) = letter {
+            let filter = DeadLetterFilter { ids: vec![letter.id], ..DeadLetterFilter::default() };
+            letters.skip(&filter).await.source_context("skip the dead letter")?;
+        }
+        Ok(skip)
+    }
+
+    /// Makes a relay hand over its partitions. Returns how many relays remain to take them.
+    pub(crate) async fn drain(&self, relay: &RelayId) -> Result<usize> {
+        let live = self.check_relay(relay).await?;
+        let drain = self.build_drain(relay);
+        let is_stale = |control: &Control| self.is_of_dead_relay(control, &live);
+        self.change("drain", drain.to_string(), &is_stale, std::slice::from_ref(&drain)).await?;
+        let controls = self.list_controls().await?;
+        let is_drained = |relay: &&RelayId| {
+            let drain = self.build_drain(relay);
+            controls.iter().any(|active| active.control == drain)
+        };
+        Ok(live.len() - live.iter().filter(is_drained).count())
+    }
+
+    /// Lets a drained relay work again. Returns whether it was drained.
+    pub(crate) async fn resume_relay(&self, relay: &RelayId) -> Result<bool> {
+        let drain = self.build_drain(relay);
+        self.remove("resume", &|control| *control == drain).await
+    }
+
+    /// Moves a partition to a relay, and keeps it there while that relay lives.
+    pub(crate) async fn pin(&self, partition: &PartitionId, relay: &RelayId) -> Result<()> {
+        self.check_partition(None, partition).await?;
+        let live = self.check_relay(relay).await?;
+        let pin = Control::Pin {
+            group: self.config.group.clone(),
+            partition: partition.clone(),
+            relay: relay.clone(),
+        };
+        let is_old =
+            |one: &Control| self.is_pin_of(one, partition) || self.is_of_dead_relay(one, &live);
+        self.change("move", pin.to_string(), &is_old, std::slice::from_ref(&pin)).await.map(drop)
+    }
+
+    /// Lets relays share a partition again. Returns whether it was pinned.
+    pub(crate) async fn unpin(&self, partition: &PartitionId) -> Result<bool> {
+        self.remove("unpin", &|control| self.is_pin_of(control, partition)).await
+    }
+
+    /// Raises the number of partitions.
+    pub(crate) async fn raise(&self, count: u32) -> Result<()> {
+        let Some(raise) = &self.opened.raise else {
+            return refuse(format!("the partitions of {} can't be raised", self.opened.shown));
+        };
+        let partitions = self.config.sinks.iter().map(|sink| sink.chosen.adapter);
+        for adapter in partitions {
+            adapter.check_partitions(count.into()).map_err(|error| Usage(error.chain()))?;
+        }
+        raise(count).await.source_context("raise the partitions")?;
+        self.record("raise", format!("to {count} partitions")).await.map(drop)
+    }
+
+    /// Asks every relay to read its file again. Returns the number of the request.
+    pub(crate) async fn request_reload(&self) -> Result<u64> {
+        let reload = Control::Reload { group: self.config.group.clone() };
+        let is_old = |control: &Control| *control == reload;
+        self.change("reload", reload.to_string(), &is_old, std::slice::from_ref(&reload)).await
+    }
+
+    /// Requeues, skips or drops the dead letters that match. Returns how many changed.
+    pub(crate) async fn settle(&self, settle: Settle, filter: &DeadLetterFilter) -> Result<u64> {
+        let letters = &self.opened.store.dead_letters;
+        let (verb, count) = match settle {
+            Settle::Requeue => ("requeue", letters.requeue(filter).await),
+            Settle::Skip => ("skip", letters.skip(filter).await),
+            Settle::Drop => ("drop", letters.discard(filter).await),
+        };
+        let count = count.source_context(verb)?;
+        if count > 0 {
+            self.record_done(verb, describe_letters(count, filter)).await;
+        }
+        Ok(count)
+    }
+
+    /// Records something that has happened already. A failure can't undo it, so it is only logged.
+    pub(crate) async fn record_done(&self, verb: &str, detail: String) {
+        if let Err(error) = self.record(verb, detail).await {
+            tracing::warn!(verb, error = format!("{error:#}"), "the history misses an action");
+        }
+    }
+
+    /// Returns the controls in force.
+    pub(crate) async fn list_controls(&self) -> Result<Vec<ActiveControl>> {
+        Ok(self.opened.store.history.latest().await.source_context("read the controls")?.1)
+    }
+
+    fn build_drain(&self, relay: &RelayId) -> Control {
+        Control::Drain { group: self.config.group.clone(), relay: relay.clone() }
+    }
+
+    fn is_pin_of(&self, control: &Control, id: &PartitionId) -> bool {
+        let own = &self.config.group;
+        matches!(control, Control::Pin { group, partition, .. } if group == own && partition == id)
+    }
+
+    fn is_of_dead_relay(&self, control: &Control, live: &[RelayId]) -> bool {
+        match control {
+            Control::Drain { group, relay } | Control::Pin { group, relay, .. } => {
+                *group == self.config.group && !live.contains(relay)
+            }
+            _ => false,
+        }
+    }
+
+    async fn record(&self, verb: &str, detail: String) -> Result<u64> {
+        self.change(verb, detail, &|_| false, &[]).await
+    }
+
+    async fn remove(&self, verb: &str, select: &(dyn Fn(&Control) -> bool + Sync)) -> Result<bool> {
+        let controls = self.list_controls().await?;
+        let Some(found) = controls.iter().find(|active| select(&active.control)) else {
+            return Ok(false);
+        };
+        self.change(verb, found.control.to_string(), select, &[]).await.map(|_| true)
+    }
+
+    async fn change(
+        &self,
+        verb: &str,
+        detail: String,
+        remove: &(dyn Fn(&Control) -> bool + Sync),
+        add: &[Control],
+    ) -> Result<u64> {
+        let (actor, reason) = (self.actor.clone(), self.reason.clone());
+        let action = Action { actor, verb: verb.to_owned(), detail, reason };
+        let recorded = self.opened.store.history.record(action, remove, add).await;
+        recorded.source_context("write the history")
+    }
+
+    /// Returns the named sink or all: those of the file, or without a file the known consumers.
+    async fn select_sinks(&self, named: Option<&ConsumerName>) -> Result<Vec<ConsumerName>> {
+        let mut all: Vec<_> = self.config.sinks.iter().map(|s| s.options.name.clone()).collect();
+        if all.is_empty() {
+            let progress = self.opened.store.checkpoints.progress().await;
+            all.extend(
+                progress.source_context("read checkpoints")?.into_iter().map(|p| p.consumer),
+            );
+            all.sort();
+            all.dedup();
+        }
+        match named {
+            _ if all.is_empty() => refuse("there is no sink; use the relay's configuration file"),
+            Some(name) if !all.contains(name) => refuse_unknown("sink", name, &all),
+            Some(name) => Ok(vec![name.clone()]),
+            None => Ok(all),
+        }
+    }
+
+    async fn check_partition(&self, sink: Option<&ConsumerName>, id: &PartitionId) -> Result<()> {
+        let mut all = Vec::new();
+        for sink in self.select_sinks(sink).await? {
+            let listed = self.opened.source.partitions(&sink).await;
+            all.extend(listed.source_context("list partitions")?);
+        }
+        all.sort();
+        all.dedup();
+        if all.contains(id) { Ok(()) } else { refuse_unknown("partition", id, &all) }
+    }
+
+    /// Returns the live relays, if `relay` is one of them.
+    async fn check_relay(&self, relay: &RelayId) -> Result<Vec<RelayId>> {
+        let live = self.opened.store.leases.relays(&self.config.group).await;
+        let live = live.context("list the relays")?;
+        if live.contains(relay) { Ok(live) } else { refuse_unknown("running relay", relay, &live) }
+    }
+}
+
+/// Returns this host's name, without control characters.
+pub(crate) fn read_host_name() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().chars().filter(|c| !c.is_control()).take(64).collect()
+}
+
+/// Returns what a person should know of a control in force, with the way to end it.
+pub(crate) fn describe_control(active: &ActiveControl) -> Option<String> {
+    let (control, origin) = (&active.control, active.describe_origin());
+    match control {
+        Control::Pause { .. } | Control::PauseKey { .. } => {
+            Some(format!("{control} was paused {origin}; postrider resume ends the pause"))
+        }
+        _ => None,
+    }
+}
+
+fn describe_all(controls: &[Control]) -> String {
+    controls.iter().map(Control::to_string).collect::<Vec<_>>().join("; ")
+}
+
+fn describe_letters(count: u64, filter: &DeadLetterFilter) -> String {
+    let ids = filter.ids.iter().map(|id| id.get().to_string()).collect::<Vec<_>>();
+    let parts = [
+        Some(format!("{count} dead letters")),
+        filter.consumer.as_ref().map(|sink| format!("sink {sink}")),
+        filter.key.as_ref().map(|key| format!("key {key:?}")),
+        filter.state.map(|state| format!("state {}", state.as_str())),
+        (!ids.is_empty()).then(|| format!("id {}", ids.join(" "))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn refuse<T>(text: impl Into<String>) -> Result<T> {
+    Err(Usage(text.into()).into())
+}
+
+fn refuse_unknown<T, N: AsRef<str>>(what: &str, name: &N, known: &[N]) -> Result<T> {
+    let mut names: Vec<_> = known.iter().take(10).map(AsRef::as_ref).collect();
+    if known.len() > names.len() {
+        names.push("...");
+    }
+    let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    refuse(format!("there is no {what} {:?}; known: {known}", name.as_ref()))
+}

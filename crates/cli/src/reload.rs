@@ -1,0 +1,167 @@
+//! Applies a changed configuration file to the running relay.
+//!
+//! What lives here: when the file is read again, and what the history says of it. What does not:
+//! comparing files (`config/changes.rs`), and draining a sink (the relay).
+//! Invariant: a file with any problem changes nothing, and an unchanged sink is never stopped.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use postrider_core::{ActiveControl, Control, GroupName, HistoryEntry, RelayId};
+use postrider_relay::RelaySinks;
+use postrider_settings::Lookup;
+use tokio::signal::unix::Signal;
+use tokio::sync::watch;
+
+use crate::admin::Running;
+use crate::config::{self, Config, Demand, OpenSink};
+use crate::control::Operator;
+use crate::exit::Usage;
+use crate::logging::Tracing;
+
+/// The verb of a relay's first entry in the history.
+pub(crate) const STARTED: &str = "start";
+/// The verb of a reload that applied the whole file.
+pub(crate) const RELOADED: &str = "reloaded";
+/// The verb of a reload that left changes for the next start.
+pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
+/// The verb of a reload that changed nothing.
+pub(crate) const RELOAD_FAILED: &str = "reload failed";
+
+/// A database that hangs must not keep the next reload waiting.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns `version V, configuration C` from an entry in which a relay says what it runs.
+pub(crate) fn find_setup(entry: &HistoryEntry) -> Option<&str> {
+    let action = &entry.action;
+    let is_of_relay = [STARTED, RELOADED, RELOADED_PARTLY].contains(&action.verb.as_str());
+    action.detail.split(';').next().filter(|_| is_of_relay)
+}
+
+/// Everything that a reload changes.
+pub(crate) struct Reloader {
+    pub(crate) relay: RelayId,
+    pub(crate) running: Running,
+    pub(crate) config: watch::Sender<Arc<Config>>,
+    /// The address of `--admin`, which stays in force.
+    pub(crate) admin: Option<SocketAddr>,
+    pub(crate) handle: RelaySinks,
+    /// In the order of the configuration's sinks.
+    pub(crate) sinks: Vec<OpenSink>,
+    pub(crate) tracing: Arc<Tracing>,
+}
+
+impl Reloader {
+    /// Reloads at each SIGHUP, and at each request that is newer than this relay's start.
+    pub(crate) async fn run(mut self, mut hangup: Signal, mut handled: u64) {
+        let group = self.config.borrow().group.clone();
+        let mut controls = self.running.status.watch_controls();
+        self.record(STARTED, self.describe_setup(), String::new()).await;
+        loop {
+            let is_new = |all: &Arc<[ActiveControl]>| {
+                find_request(all, &group).is_some_and(|n| n != handled)
+            };
+            let request = tokio::select! {
+                _ = hangup.recv() => None,
+                Ok(all) = controls.wait_for(is_new) => find_request(&all, &group),
+            };
+            handled = request.unwrap_or(handled);
+            let (verb, detail) = match self.reload().await {
+                Ok(done) => done,
+                Err(error) => {
+                    tracing::error!(error = format!("{error:#}"), "reload failed; nothing changed");
+                    (RELOAD_FAILED, format!("{error:#}"))
+                }
+            };
+            self.record(verb, detail, request.map_or("SIGHUP".to_owned(), name_request)).await;
+        }
+    }
+
+    /// Returns the verb and the detail for the history.
+    async fn reload(&mut self) -> Result<(&'static str, String)> {
+        let (old, began) = (self.config.borrow().clone(), tokio::time::Instant::now());
+        let (file, admin) = (old.file.clone(), self.admin);
+        // Reading files and building sinks may block.
+        let (new, built) = tokio::task::spawn_blocking(move || -> Result<_> {
+            let mut new = config::load(&file, Demand::SourceAndSinks, Lookup::Resolve)?;
+            if let Some(address) = admin {
+                new.admin
+                    .set_address(address)
+                    .map_err(|error| Usage(format!("--admin: {error}")))?;
+            }
+            let built = new.build_sinks()?;
+            Ok((new, built))
+        })
+        .await
+        .context("read the file")??;
+        let (merged, restart) = old.merge(new);
+        let (sinks, mut changes) = self.select_sinks(&old, &merged, built);
+        self.handle.replace(sinks.clone()).await.context("replace the sinks")?;
+        self.sinks = sinks;
+        if merged.log.level != old.log.level {
+            self.tracing.set_level(&merged.log.level);
+            changes.push("log level changed".to_owned());
+        }
+        self.config.send_replace(Arc::new(merged));
+        let changes =
+            if changes.is_empty() { "no sink changed".into() } else { changes.join(", ") };
+        tracing::info!(changes, took = ?began.elapsed(), "configuration reloaded");
+        let detail = format!("{}; {changes}", self.describe_setup());
+        if restart.is_empty() {
+            return Ok((RELOADED, detail));
+        }
+        let keys = restart.join(", ");
+        tracing::warn!(keys, "these changed settings need a restart");
+        Ok((RELOADED_PARTLY, format!("{detail}; a restart is needed for {keys}")))
+    }
+
+    /// Keeps each running sink whose settings are the same. Returns the sinks, and what changed.
+    fn select_sinks(
+        &self,
+        old: &Config,
+        new: &Config,
+        built: Vec<OpenSink>,
+    ) -> (Vec<OpenSink>, Vec<String>) {
+        let (mut sinks, mut changes) = (Vec::new(), Vec::new());
+        for (config, (options, sink)) in new.sinks.iter().zip(built) {
+            let name = options.name.clone();
+            let before =
+                old.sinks.iter().zip(&self.sinks).find(|(one, _)| one.options.name == name);
+            if let Some((_, running)) = before.filter(|(before, _)| before.is_same(config)) {
+                sinks.push(running.clone());
+                continue;
+            }
+            sinks.push((options, self.tracing.traced(name.as_str(), sink)));
+            changes.push(format!("sink {name} {}", before.map_or("added", |_| "changed")));
+        }
+        let names = self.sinks.iter().map(|(options, _)| &options.name);
+        let gone = names.filter(|name| sinks.iter().all(|(options, _)| options.name != **name));
+        changes.extend(gone.map(|name| format!("sink {name} removed")));
+        (sinks, changes)
+    }
+
+    fn describe_setup(&self) -> String {
+        let fingerprint = self.config.borrow().compute_fingerprint();
+        format!("version {}, configuration {fingerprint}", env!("CARGO_PKG_VERSION"))
+    }
+
+    async fn record(&self, verb: &str, detail: String, reason: String) {
+        let (config, actor) = (self.config.borrow().clone(), self.relay.to_string());
+        let operator = Operator { opened: &self.running.opened, config: &config, actor, reason };
+        // The relay reports a database that does not answer.
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, operator.record_done(verb, detail)).await;
+    }
+}
+
+/// Returns the number of the latest request to reload.
+pub(crate) fn find_request(controls: &[ActiveControl], group: &GroupName) -> Option<u64> {
+    let reload = Control::Reload { group: group.clone() };
+    controls.iter().find(|active| active.control == reload).map(|active| active.number)
+}
+
+/// Returns the reason under which relays answer a request.
+pub(crate) fn name_request(number: u64) -> String {
+    format!("entry {number}")
+}

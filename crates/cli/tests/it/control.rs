@@ -1,0 +1,272 @@
+//! Pause, resume, skip, drain, move, raise, reload and the history, with running relays.
+
+use postrider_servers::postgres::{Database, Options, Version, shared};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::harness::{Home, Receiver, Running, address_in, eventually, http_with};
+
+const SQLITE: &str = "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\npartitions = 2\n";
+const QUIET: &str = "[admin]\nlisten = \"off\"\n";
+
+fn file_sink(name: &str, file: &str) -> String {
+    format!("[[sink]]\nname = \"{name}\"\nkind = \"jsonl\"\npath = \"{file}\"\nfrom = \"oldest\"\n")
+}
+
+fn configure(parts: &[&str]) -> Home {
+    let home = Home::new();
+    home.write("postrider.toml", parts.concat());
+    home.postrider(&["init"]).expect(0);
+    home
+}
+
+/// Starts a relay, and returns it with its name.
+fn start(home: &Home) -> (Running, String) {
+    let relay = home.start(&["run"]);
+    let line = relay.line_with("delivering");
+    let name = line.split("relay=\"").nth(1).and_then(|rest| rest.split('"').next());
+    let name = name.expect("the relay's name").to_owned();
+    (relay, name)
+}
+
+fn read_types(home: &Home, file: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(home.path(file)).unwrap_or_default();
+    let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    events.map(|event| event["type"].as_str().expect("a type").to_owned()).collect()
+}
+
+#[track_caller]
+fn wait_for(home: &Home, file: &str, types: &[&str]) {
+    eventually("the events arrive", || (read_types(home, file).len() >= types.len()).then_some(()));
+    assert_eq!(read_types(home, file), types);
+}
+
+fn list_verbs(home: &Home) -> Vec<String> {
+    let entries = home.postrider(&["history", "--json"]).expect(0).json_lines();
+    let verbs =
+        entries.iter().rev().map(|entry| entry["verb"].as_str().expect("a verb").to_owned());
+    verbs.filter(|verb| verb != "start").collect()
+}
+
+fn stop(relay: Running) {
+    relay.signal(Signal::TERM);
+    assert_eq!(relay.ended(), Some(0));
+}
+
+/// Pauses one of two sinks and then a key, with `append` writing to the source.
+fn pause_and_resume(source: &str, append: impl Fn(&Home, &str, &str)) {
+    let home = configure(&[source, &file_sink("a", "a.jsonl"), &file_sink("b", "b.jsonl"), QUIET]);
+    let (relay, _) = start(&home);
+    append(&home, "k", "One");
+    wait_for(&home, "a.jsonl", &["One"]);
+    let paused = home.postrider(&["pause", "--sink", "a", "--reason", "upgrade"]).expect(0);
+    assert_eq!(paused.out, "paused: sink a\n");
+    relay.line_with("control set");
+    stop(relay);
+
+    let (relay, _) = start(&home);
+    append(&home, "k", "Two");
+    wait_for(&home, "b.jsonl", &["One", "Two"]);
+    let status = home.postrider(&["status", "--check"]).expect(1).out;
+    assert!(status.contains("sink a was paused by ") && status.contains("(upgrade)"), "{status}");
+    assert_eq!(read_types(&home, "a.jsonl"), ["One"]);
+    home.postrider(&["resume"]).expect(0);
+    wait_for(&home, "a.jsonl", &["One", "Two"]);
+    stop(relay);
+
+    home.postrider(&["pause", "--sink", "b", "--key", "k"]).expect(0);
+    let (relay, _) = start(&home);
+    append(&home, "k", "Three");
+    append(&home, "other", "Four");
+    wait_for(&home, "b.jsonl", &["One", "Two", "Four"]);
+    eventually("the key waits", || {
+        let letters = home.postrider(&["dead-letters", "list"]).expect(0).out;
+        letters.contains("the key was paused by ").then_some(())
+    });
+    stop(relay);
+    // No relay sees this pause end.
+    home.postrider(&["resume", "--key", "k"]).expect(0);
+    let (relay, _) = start(&home);
+    wait_for(&home, "b.jsonl", &["One", "Two", "Four", "Three"]);
+    stop(relay);
+    assert_eq!(list_verbs(&home), ["pause", "resume", "pause", "resume"]);
+}
+
+fn append_to(database: &Database, key: &str, event_type: &str) {
+    let sql = format!("select postrider.append('{key}', 'orders', '{event_type}', '{{}}')");
+    database.psql(&sql).expect("appended");
+}
+
+#[test]
+fn sinks_and_keys_are_paused_on_sqlite() {
+    pause_and_resume(SQLITE, |home, key, event_type| home.append(&[(key, event_type)]));
+}
+
+#[test]
+fn sinks_and_keys_are_paused_on_the_feed_of_postgres() {
+    let database = shared(Version::V15).expect("a server");
+    let source = format!("[source]\nkind = \"postgres-feed\"\nurl = \"{}\"\n", database.url());
+    pause_and_resume(&source, |_, key, event_type| append_to(&database, key, event_type));
+}
+
+#[test]
+fn sinks_and_keys_are_paused_on_the_log_of_postgres() {
+    let server = Options::new(Version::V15).setting("wal_level = logical").launch();
+    let server = server.expect("a server");
+    let database = server.create_database().expect("a database");
+    let source = format!("[source]\nkind = \"postgres-wal\"\nurl = \"{}\"\n", database.url());
+    pause_and_resume(&source, |_, key, event_type| append_to(&database, key, event_type));
+}
+
+#[test]
+fn unknown_names_are_refused_with_the_known_ones() {
+    let home = configure(&[SQLITE, &file_sink("a", "a.jsonl"), QUIET]);
+    let refuse = |args: &[&str], text| drop(home.postrider(args).expect(2).err_has(&[text]));
+    refuse(&["pause", "--sink", "b"], "there is no sink \"b\"; known: a");
+    refuse(&["pause", "--partition", "3"], "there is no partition \"3\"; known: 0/2, 1/2");
+    refuse(&["drain", "nobody"], "there is no running relay \"nobody\"; known: none");
+    refuse(&["partitions", "raise", "4"], "add --yes");
+    home.postrider(&["reload"]).expect(1).err_has(&["no relay of group"]);
+    assert!(home.postrider(&["resume"]).expect(0).out.starts_with("nothing resumed"));
+    assert_eq!(home.postrider(&["history"]).expect(0).out, "the history is empty\n");
+    home.postrider(&["pause", "--reason", "line\nbreak \u{1b}[2J"]).expect(0);
+    for command in ["history", "status"] {
+        let shown = home.postrider(&[command]).expect(0).out;
+        assert!(shown.contains("break") && !shown.contains('\u{1b}'), "{shown}");
+    }
+}
+
+#[test]
+fn a_position_is_skipped_before_and_after_it_is_parked() {
+    let receiver = Receiver::start();
+    receiver.refuse_bodies_with(Some("Refused"));
+    let sink = format!(
+        "[[sink]]\nkind = \"webhook\"\nurl = \"http://{}/\"\nallow_private = true\nunsigned = true\n",
+        receiver.address
+    );
+    let home = configure(&[SQLITE, &sink, QUIET]);
+    home.append(&[("k", "Unwanted"), ("k", "Refused"), ("k", "Last")]);
+    let events = home.postrider(&["tail", "--from=oldest", "--no-follow", "--json"]).json_lines();
+    let skip = |event: &Value| {
+        let [partition, position] = ["partition", "position"].map(|name| event[name].as_str());
+        let (partition, position) = partition.zip(position).expect("a place");
+        let args = ["skip", "--partition", partition, "--position", position, "--reason", "ticket"];
+        home.postrider(&args).expect(0);
+    };
+    skip(&events[0]);
+    let (relay, _) = start(&home);
+    let list = |state| home.postrider(&["dead-letters", "list", "--json", "--state", state]);
+    eventually("one is parked", || list("parked").json_lines().pop());
+    skip(&events[1]);
+    let last = eventually("the key goes on", || receiver.accepted().pop());
+    stop(relay);
+    assert!(last.body.contains("Last") && receiver.accepted().len() == 1);
+    let skipped = list("skipped").json_lines();
+    assert_eq!(skipped.len(), 2);
+    assert!(skipped[0]["reason"].as_str().is_some_and(|reason| reason.contains("(ticket)")));
+}
+
+#[test]
+fn relays_are_drained_and_partitions_are_moved_and_raised() {
+    let home = configure(&[SQLITE, &file_sink("a", "a.jsonl"), QUIET]);
+    let ((first, first_name), (second, second_name)) = (start(&home), start(&home));
+    let list_holders = || -> Vec<String> {
+        let status = home.postrider(&["status", "--json"]).expect(0).json();
+        let partitions = status["partitions"].as_array().expect("partitions").iter();
+        let held = partitions.filter(|one| one["lease"]["remainingMs"].as_u64() > Some(0));
+        held.filter_map(|one| one["lease"]["holder"].as_str().map(str::to_owned)).collect()
+    };
+    let wait_for_holders = |names: [&str; 2]| {
+        eventually("the leases move", || (list_holders() == names).then_some(()));
+    };
+    eventually("both work", || {
+        let holders = list_holders();
+        (holders.contains(&first_name) && holders.contains(&second_name)).then_some(())
+    });
+    home.postrider(&["drain", &first_name]).expect(0);
+    assert!(!list_holders().contains(&first_name));
+    wait_for_holders([&second_name, &second_name]);
+    assert!(home.postrider(&["status"]).out.contains(&format!("{first_name} was drained by")));
+    home.postrider(&["resume", "--relay", &first_name]).expect(0);
+    for partition in ["0/2", "1/2"] {
+        home.postrider(&["partitions", "move", partition, "--to", &first_name]).expect(0);
+    }
+    wait_for_holders([&first_name, &first_name]);
+    stop(first);
+    wait_for_holders([&second_name, &second_name]);
+
+    home.append(&[("k", "Before")]);
+    home.postrider(&["partitions", "raise", "4", "--yes"]).expect(0);
+    home.append(&[("k", "After")]);
+    wait_for(&home, "a.jsonl", &["Before", "After"]);
+    stop(second);
+    assert_eq!(list_verbs(&home), ["drain", "resume", "move", "move", "raise"]);
+}
+
+#[test]
+fn a_reload_changes_adds_and_removes_sinks_and_a_broken_file_changes_nothing() {
+    let (kept, changed) = (file_sink("kept", "kept.jsonl"), file_sink("changed", "old.jsonl"));
+    let home = configure(&[SQLITE, &kept, &changed, &file_sink("gone", "gone.jsonl"), QUIET]);
+    let (relay, name) = start(&home);
+    home.append(&[("k", "One")]);
+    for file in ["old.jsonl", "gone.jsonl"] {
+        wait_for(&home, file, &["One"]);
+    }
+
+    home.write("postrider.toml", [SQLITE, &kept, "[[sink]]\nkind = \"pigeon\"\n", QUIET].concat());
+    relay.signal(Signal::HUP);
+    assert!(relay.line_with("reload failed; nothing changed").contains("pigeon"));
+    home.append(&[("k", "Two")]);
+    wait_for(&home, "old.jsonl", &["One", "Two"]);
+    wait_for(&home, "gone.jsonl", &["One", "Two"]);
+
+    let sinks =
+        [kept, file_sink("changed", "new.jsonl"), file_sink("added", "added.jsonl")].concat();
+    home.write("postrider.toml", [SQLITE, &sinks, QUIET].concat());
+    let answer = home.postrider(&["reload"]).expect(0).out;
+    assert!(answer.starts_with(&format!("{name}: reloaded: version ")), "{answer}");
+    assert!(answer.ends_with("; sink changed changed, sink added added, sink gone removed\n"));
+    home.append(&[("k", "Three")]);
+    wait_for(&home, "new.jsonl", &["Three"]);
+    wait_for(&home, "added.jsonl", &["One", "Two", "Three"]);
+    wait_for(&home, "kept.jsonl", &["One", "Two", "Three"]);
+
+    home.write("postrider.toml", [SQLITE, &sinks, QUIET, "[relay]\nlease_ttl = \"9s\"\n"].concat());
+    let answer = home.postrider(&["reload"]).expect(1).out;
+    assert!(answer.ends_with("no sink changed; a restart is needed for relay.lease_ttl\n"));
+    stop(relay);
+    assert_eq!(
+        [read_types(&home, "old.jsonl"), read_types(&home, "gone.jsonl")],
+        [["One", "Two"]; 2]
+    );
+    let verbs = ["reload failed", "reload", "reloaded", "reload", "reloaded partly"];
+    assert_eq!(list_verbs(&home), verbs);
+}
+
+#[test]
+fn a_reload_replaces_tokens_and_the_log_level() {
+    let write_rest = |token: &str, level: &str| {
+        format!(
+            "[admin]\nlisten = \"127.0.0.1:0\"\nviewer_token = \"{token}\"\n\
+             [log]\nlevel = \"{level}\"\n"
+        )
+    };
+    let (old, new, sink) = ("0".repeat(32), "1".repeat(32), file_sink("a", "a.jsonl"));
+    let home = configure(&[SQLITE, &sink, &write_rest(&old, "info")]);
+    let relay = home.start(&["run"]);
+    let address = address_in(&relay.line_with("/metrics"));
+    relay.line_with("delivering");
+    let ask = |token: &str| {
+        let headers = format!("host: {address}\r\nauthorization: Bearer {token}");
+        http_with(address, "GET /metrics", &headers, "").0
+    };
+    assert_eq!((ask(&old), ask(&new)), (200, 401));
+    home.write("postrider.toml", [SQLITE, &sink, &write_rest(&new, "error")].concat());
+    relay.signal(Signal::HUP);
+    eventually("it is reloaded", || (list_verbs(&home) == ["reloaded"]).then_some(()));
+    assert_eq!((ask(&old), ask(&new)), (401, 200));
+    assert!(!relay.seen().contains("configuration reloaded"));
+    let history = home.postrider(&["history"]).expect(0).out;
+    assert!(history.contains("log level changed") && !history.contains(&new), "{history}");
+    stop(relay);
+}
