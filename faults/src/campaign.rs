@@ -4,6 +4,7 @@
 //! Invariant: the exit code is success only if every schedule passed; a failed one prints what it
 //! takes to replay it.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -30,6 +31,8 @@ pub struct Campaign {
     pub indices: Vec<u64>,
     /// How many events each of them appends at least, if not as many as come.
     pub events: Option<u64>,
+    /// Whether an operator pauses, resumes, reloads and drains meanwhile.
+    pub control: bool,
     /// How many at once.
     pub jobs: usize,
     /// Whether the closing line is printed.
@@ -39,10 +42,22 @@ pub struct Campaign {
 impl Campaign {
     fn schedule(&self, index: u64) -> Schedule {
         let Self { seed, source, sink, events, .. } = *self;
-        match events {
+        let mut schedule = match events {
             Some(events) => Schedule::with_events(seed, index, sink, events),
             None => Schedule::derive(seed, index, source, sink),
+        };
+        // A relay needs up to a second to see a control. A small disk has no room for more events.
+        if self.control && schedule.small_disk.is_none() {
+            schedule.writing *= 2;
+            schedule.steps.iter_mut().for_each(|step| step.at *= 2);
+            // Without faults, no crash can hide a duplicate that a control has caused.
+            if index.is_multiple_of(5) && schedule.postgres.is_none_or(|plan| !plan.replaced) {
+                schedule.steps.clear();
+                (schedule.moods.lost_confirm, schedule.moods.cut, schedule.moods.closed) =
+                    (0, 0, 0);
+            }
         }
+        schedule
     }
 }
 
@@ -52,6 +67,7 @@ pub struct Sum {
     run: Run,
     verdict: Verdict,
     failed: Vec<u64>,
+    controls: BTreeMap<&'static str, usize>,
 }
 
 impl Sum {
@@ -62,6 +78,9 @@ impl Sum {
         if let Some(played) = played {
             self.verdict = self.verdict.plus(played.judgement.verdict);
             self.run.duplicates_allowed += played.judgement.duplicates_allowed;
+            for (kind, count) in &played.controls {
+                *self.controls.entry(kind).or_default() += count;
+            }
         }
         if !passed {
             self.failed.push(index);
@@ -70,7 +89,9 @@ impl Sum {
 
     /// Success only if every schedule passed and the sums agree.
     pub fn exit_code(&self) -> ExitCode {
-        let passed = self.failed.is_empty() && self.verdict.holds(&self.run);
+        // An operator whom nobody obeyed proves nothing.
+        let has_obeyed = self.controls.is_empty() || self.controls.values().sum::<usize>() > 0;
+        let passed = self.failed.is_empty() && self.verdict.holds(&self.run) && has_obeyed;
         if passed && self.run.schedules > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 }
@@ -98,10 +119,10 @@ pub fn run(campaign: &Campaign, binary: &Path) -> Sum {
                     let played = if schedule.source == SourceKind::Cosmos {
                         crate::cosmos::play(&schedule, binary)
                     } else {
-                        play(&schedule, &templates, binary)
+                        play(&schedule, &templates, binary, campaign.control)
                     };
                     let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
-                    report(&schedule, &played);
+                    report(&schedule, &played, campaign.control);
                     sum.add(*index, played.ok().as_ref());
                 }
             });
@@ -112,9 +133,10 @@ pub fn run(campaign: &Campaign, binary: &Path) -> Sum {
     sum
 }
 
-fn report(schedule: &Schedule, played: &anyhow::Result<Played>) {
+fn report(schedule: &Schedule, played: &anyhow::Result<Played>, control: bool) {
     let Schedule { source, sink, index, seed, .. } = schedule;
     let events = schedule.events.map(|events| format!(" --events {events}")).unwrap_or_default();
+    let events = if control { events + " --control" } else { events };
     let replay = format!(
         "cargo xtask faults --source {source} --sink {sink}{events} --seed {seed} --only {index}"
     );
@@ -155,6 +177,9 @@ fn close(sum: &Sum, campaign: &Campaign, begun: Instant) {
         sum.failed,
         begun.elapsed().as_secs_f64()
     );
+    if campaign.control {
+        eprintln!("controls that relays obeyed: {:?}", sum.controls);
+    }
     let line = sum.verdict.to_json_line(&sum.run);
     if campaign.json {
         println!("{line}");
@@ -173,7 +198,7 @@ mod tests {
     fn played(verdict: Verdict, findings: &[&str]) -> Played {
         let findings = findings.iter().map(|text| (*text).to_owned()).collect();
         let judgement = Judgement { verdict, duplicates_allowed: 2, findings };
-        Played { judgement, took: Duration::ZERO, faults: 0, kept: None }
+        Played { judgement, took: Duration::ZERO, faults: 0, controls: BTreeMap::new(), kept: None }
     }
 
     fn code(all: &[Option<Played>]) -> bool {

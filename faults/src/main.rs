@@ -25,6 +25,9 @@ const SMOKE_OF_BROKERS: [u64; 3] = [1, 9, 10];
 /// Schedules from Cosmos DB in the smoke test: relays that are killed, a split, lost answers, a
 /// merge.
 const SMOKE_OF_COSMOS: [u64; 4] = [0, 3, 6, 11];
+/// Sources and sinks with `--control` in the smoke test.
+const SMOKE_OF_CONTROL: [(SourceKind, SinkKind); 2] =
+    [(SourceKind::Sqlite, SinkKind::Jsonl), (SourceKind::PostgresWal, SinkKind::Webhook)];
 /// Schedules per source and sink in the smoke test, evenly spread: with each sink other themes.
 const SMOKE_SCHEDULES: u64 = 4;
 
@@ -45,6 +48,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults --source postgres-wal --sink nats --schedules 100       against a real server,
                                                              also rabbitmq, kafka and redis
   cargo xtask faults --source cosmos --sink servicebus --schedules 100       between two emulators
+  cargo xtask faults --source postgres-feed --schedules 60 --control         with an operator
   cargo xtask faults field --source postgres-wal --cause password --schedules 10
   cargo xtask faults takeover
   cargo xtask faults takeover --source cosmos
@@ -88,6 +92,9 @@ struct Schedules {
     /// How many events each schedule appends at least, by 16 writers; only from postgres-wal
     #[arg(long, conflicts_with = "smoke")]
     events: Option<u64>,
+    /// Also pause, resume, reload, drain and move all the while; not from cosmos
+    #[arg(long, conflicts_with = "smoke")]
+    control: bool,
     /// How many schedules at once
     #[arg(long, default_value_t = 2)]
     jobs: usize,
@@ -340,12 +347,16 @@ fn schedules(args: &Schedules) -> Result<ExitCode> {
     ensure!(args.jobs > 0, "--jobs is 0; run at least one schedule at a time");
     let counted = args.events.is_none() || args.source == SourceKind::PostgresWal;
     ensure!(counted, "--events is for --source postgres-wal, not {}", args.source);
+    ensure!(!args.control || args.source != SourceKind::Cosmos, "--control is not for cosmos");
     let binary = binary(args.postrider.clone())?;
     enter_namespace()?;
     let mut code = ExitCode::SUCCESS;
-    for (source, sink, indices) in runs(args) {
+    let usual = runs(args).into_iter().map(|run| (run, args.control));
+    let controlled = SMOKE_OF_CONTROL.into_iter().filter(|_| args.smoke);
+    let controlled = controlled.map(|(source, sink)| ((source, sink, vec![0, 4]), true));
+    for ((source, sink, indices), control) in usual.chain(controlled) {
         let (seed, events, jobs, json) = (args.seed, args.events, args.jobs, args.json);
-        let campaign = Campaign { source, sink, seed, indices, events, jobs, json };
+        let campaign = Campaign { source, sink, seed, indices, events, control, jobs, json };
         let sum = campaign::run(&campaign, &binary);
         if sum.exit_code() != ExitCode::SUCCESS {
             code = ExitCode::FAILURE;

@@ -9,6 +9,7 @@
 //! world made ▸ relays and writers start ▸ faults ▸ healed ▸ settled ▸ SIGTERM ▸ judged
 //! ```
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,7 @@ use crate::broker::Broker;
 use crate::bus::Bus;
 use crate::clock::MovedClock;
 use crate::cluster::Templates;
+use crate::control::{Operator, count_effects};
 use crate::deliveries::{Arrived, Mark};
 use crate::ending::Ending;
 use crate::lines;
@@ -53,15 +55,23 @@ pub struct Played {
     pub took: Duration,
     /// How many faults were really made.
     pub faults: usize,
+    /// How often relays obeyed each kind of control.
+    pub controls: BTreeMap<&'static str, usize>,
     /// Where everything about it was left, if it failed.
     pub kept: Option<PathBuf>,
 }
 
-/// Plays a schedule of SQLite or PostgreSQL with the relay `binary`.
+/// Plays a schedule of SQLite or PostgreSQL with the relay `binary`; with an [`Operator`] if
+/// `control` is set.
 ///
 /// # Errors
 /// When the machine refuses what the schedule needs; never for what the relay does.
-pub fn play(schedule: &Schedule, templates: &Templates, binary: &Path) -> Result<Played> {
+pub fn play(
+    schedule: &Schedule,
+    templates: &Templates,
+    binary: &Path,
+    control: bool,
+) -> Result<Played> {
     let begun = Instant::now();
     let world = World::create(schedule, templates)?;
     let clock = schedule.movable_clock.then(|| MovedClock::new(world.folder())).transpose()?;
@@ -71,8 +81,9 @@ pub fn play(schedule: &Schedule, templates: &Templates, binary: &Path) -> Result
         .map(|sink| ending(schedule, sink, &world))
         .collect::<Result<_>>()?;
     let setup = setup(schedule, binary, &world, &endings, clock);
+    let operator = control.then(|| Operator::new(schedule, &setup)).transpose()?;
     let mut stage = Stage::new(schedule, &world, endings, setup);
-    let acted = act(&mut stage, schedule);
+    let acted = act(&mut stage, schedule, operator);
     let mut judgement = Judgement::default();
     let mut evidence = Vec::new();
     for (sink, consumer) in world.consumers().iter().enumerate() {
@@ -87,11 +98,12 @@ pub fn play(schedule: &Schedule, templates: &Templates, binary: &Path) -> Result
     judgement.findings.extend(world.watched());
     let faults = stage.faults();
     drop(stage);
+    let controls = if control { count_effects(world.folder()) } else { BTreeMap::new() };
     let kept = match judgement.passed() {
         true => None,
         false => Some(keep(world, &judgement, &evidence)?),
     };
-    Ok(Played { judgement, took: begun.elapsed(), faults, kept })
+    Ok(Played { judgement, took: begun.elapsed(), faults, controls, kept })
 }
 
 /// What a judgement was made of.
@@ -151,13 +163,17 @@ fn setup(
 }
 
 /// From the first process to the last.
-fn act(stage: &mut Stage<'_>, schedule: &Schedule) -> Result<()> {
+fn act(stage: &mut Stage<'_>, schedule: &Schedule, mut operator: Option<Operator>) -> Result<()> {
     stage.open(schedule.relays, schedule.writers)?;
     while stage.faults_are_left() || stage.writers_are_left()? {
         stage.tick()?;
+        if let Some(operator) = &mut operator {
+            operator.tick(&stage.list_relays())?;
+        }
         std::thread::sleep(TICK);
     }
     stage.heal()?;
+    operator.map(Operator::heal).transpose()?;
     settle(stage)?;
     stage.close(STOP_WITHIN)
 }

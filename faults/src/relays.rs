@@ -140,7 +140,7 @@ pub struct Relay {
 
 impl Setup {
     /// The configuration of start `number`, in `slot`.
-    fn configuration(&self, number: usize, slot: usize) -> String {
+    pub(crate) fn configuration(&self, number: usize, slot: usize) -> String {
         let mut text = self.source.section(slot);
         for (name, target) in &self.targets {
             text.push_str(&self.sink(number, name, target));
@@ -277,6 +277,17 @@ impl Relay {
     pub fn listens(&self) -> Result<bool> {
         let log = std::fs::read(&self.log).context("read a relay's log")?;
         Ok(log.windows(DELIVERING.len()).any(|window| window == DELIVERING))
+    }
+
+    /// Returns the name under which it holds leases, once it has logged that.
+    ///
+    /// # Errors
+    /// When its log can't be read.
+    pub fn read_name(&self) -> Result<Option<String>> {
+        let log = std::fs::read(&self.log).context("read a relay's log")?;
+        let log = String::from_utf8_lossy(&log);
+        let quoted = log.split_once(" relay=\"").and_then(|(_, rest)| rest.split_once('"'));
+        Ok(quoted.map(|(name, _)| name.to_owned()))
     }
 
     /// Sends it a signal.

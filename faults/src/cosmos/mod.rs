@@ -117,7 +117,7 @@ pub fn play(schedule: &Schedule, binary: &Path) -> Result<Played> {
         anyhow::Ok(kept)
     });
     let kept = kept.transpose()?;
-    Ok(Played { judgement, took: begun.elapsed(), faults, kept })
+    Ok(Played { judgement, took: begun.elapsed(), faults, controls: Default::default(), kept })
 }
 
 /// A line for each message in the order of arrival: its key, the number of its event, its place.

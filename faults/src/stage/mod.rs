@@ -132,6 +132,14 @@ impl<'a> Stage<'a> {
         self.endings.iter().map(Ending::mark).collect()
     }
 
+    /// The relays that are running.
+    pub fn list_relays(&self) -> Vec<&Relay> {
+        self.slots
+            .iter()
+            .filter_map(|slot| if let Slot::Up(up) = slot { Some(up) } else { None })
+            .collect()
+    }
+
     /// How many faults were made.
     pub fn faults(&self) -> usize {
         self.faults
