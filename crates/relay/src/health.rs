@@ -54,6 +54,8 @@ pub(crate) struct Health {
     /// The one call of an open circuit is under way.
     trying: bool,
     told: bool,
+    /// When the first event failed after the last success.
+    failing_since: Option<Duration>,
 }
 
 /// The last time without a success in which `OUTAGE_KEYS` failed first.
@@ -97,10 +99,16 @@ impl Health {
         }
         self.successes += events;
         self.succeeded_at = Some(now);
+        self.failing_since = None;
         self.failed.clear();
         self.open_failures = 0;
         self.trying = false;
         std::mem::take(&mut self.told)
+    }
+
+    /// Returns for how long events have failed without a success between them.
+    pub(crate) fn measure_outage(&self, now: Duration) -> Duration {
+        self.failing_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     /// How long nothing has been confirmed.
@@ -131,6 +139,7 @@ impl Health {
             | ErrorKind::Unsupported
             | ErrorKind::Corrupt => return false,
         };
+        self.failing_since.get_or_insert(now);
         // It fails whether or not the sink takes others; but where none got through for long, that
         // is an outage, whenever it began to fail.
         let own = failure.began != Some(self.successes) && self.silence(now) < LONGEST_SILENCE;

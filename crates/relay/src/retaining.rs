@@ -100,6 +100,7 @@ async fn prune(
     stop: &CancellationToken,
 ) -> Result<()> {
     let mut events = 0;
+    let started = keeping.clock.elapsed();
     loop {
         let began = keeping.clock.elapsed();
         let pruned = keeping.store.retention.prune(Some(lease), &retain.policy).await?;
@@ -114,7 +115,8 @@ async fn prune(
         }
         if !pruned.more || stop.is_cancelled() {
             if events > 0 {
-                tracing::info!(events, "pruned");
+                let took = keeping.clock.elapsed().saturating_sub(started);
+                tracing::info!(events, ?took, "pruned");
             }
             return Ok(());
         }

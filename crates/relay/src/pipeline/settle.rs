@@ -50,10 +50,11 @@ impl Pipeline {
                 // It is over: who waited for it need not wait for the end of a long back-off.
                 self.lanes.make_waiting_ready(|tries| !tries.asked);
             }
+            let after = self.health.measure_outage(now);
             if self.health.succeeded(confirmed, now) {
                 tracing::info!(
                     partition = %self.partition(), sink = %self.set.desk.consumer,
-                    "the sink takes events again"
+                    ?after, "the sink takes events again"
                 );
             }
             let status = &self.set.status;

@@ -5,6 +5,7 @@
 //! hands out is in the consumer's books before.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use postrider_core::{
@@ -19,6 +20,31 @@ use crate::ledger::Base;
 use crate::position::WalPlace;
 use crate::shared::{Books, Wal};
 use crate::start::StartPlace;
+
+/// How often a long catch-up logs how far it is.
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+
+/// How far a catch-up is, for the log.
+struct Tally {
+    began: Instant,
+    reported: Instant,
+    events: usize,
+}
+
+impl Tally {
+    fn start() -> Self {
+        Self { began: Instant::now(), reported: Instant::now(), events: 0 }
+    }
+
+    fn add(&mut self, events: usize, sink: &ConsumerName) {
+        self.events += events;
+        if self.reported.elapsed() >= REPORT_EVERY {
+            self.reported = Instant::now();
+            let elapsed = self.began.elapsed();
+            tracing::info!(%sink, events = self.events, ?elapsed, "catching up from the table");
+        }
+    }
+}
 
 enum Mode {
     /// Which one, is to be seen.
@@ -57,6 +83,8 @@ pub(crate) struct WalReader {
     handed: Option<WalPlace>,
     /// Whether everything below the place was handed out: not so within a catch-up.
     whole: bool,
+    /// Of the latest catch-up.
+    tally: Tally,
 }
 
 impl WalReader {
@@ -83,6 +111,7 @@ impl WalReader {
             candidate: 0,
             handed: None,
             whole,
+            tally: Tally::start(),
         }
     }
 
@@ -194,6 +223,7 @@ impl WalReader {
             self.books.settled(place).await;
         }
         let rows = CatchUp::begin(Arc::clone(&self.wal), Arc::clone(&self.books), plan);
+        self.tally = Tally::start();
         self.mode = Mode::CatchUp { rows, page: Vec::new().into_iter(), end: None };
     }
 
@@ -248,6 +278,7 @@ impl WalReader {
                 taken.events.push((row.place, row.xid, row.seq, row.entry));
             }
         }
+        self.tally.add(taken.events.len(), &self.consumer);
         self.batch(taken.events).map(Some)
     }
 
@@ -258,7 +289,10 @@ impl WalReader {
         self.place = end;
         self.whole = true;
         self.is_known = true;
-        tracing::info!(sink = %self.consumer, position = %end.lsn, "caught up; on with the log");
+        tracing::info!(
+            sink = %self.consumer, position = %end.lsn, events = self.tally.events,
+            took = ?self.tally.began.elapsed(), "caught up; on with the log"
+        );
         Ok(ReadOutcome::Batch(Batch { entries: Vec::new(), position: end.position()? }))
     }
 
