@@ -212,10 +212,18 @@ impl StdError for Raised {}
 pub fn connect_error(name: &str, error: tokio_postgres::Error) -> Error {
     let place = format!("connect to {name}");
     if error.as_db_error().is_some() {
-        return own_error(&place, error);
+        return driver_error_as(classify_login, &place, error);
     }
     let (kind, remedy) = before_the_server(&error);
     Error::new(kind, format!("{place}: {remedy}")).with_source(error)
+}
+
+/// [`classify`] for a login, which needs no privilege but CONNECT.
+fn classify_login(code: &str) -> (ErrorKind, &'static str) {
+    let (kind, remedy) = classify(code);
+    let denied = "the role may not connect to this database; as its owner run GRANT CONNECT ON \
+                  DATABASE … TO the role";
+    (kind, if code == "42501" { denied } else { remedy })
 }
 
 /// [`connect_error`] for a connection that the driver does not make.
