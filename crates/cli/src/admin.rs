@@ -32,7 +32,8 @@ use crate::config::{AdminConfig, Config, Listen};
 use crate::output::escape;
 
 /// Where the listener is when nothing is said.
-const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9180);
+pub(crate) const USUAL: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9180);
 /// How often the database is asked for lag; counting a long backlog is not free.
 const STANDING_EVERY: Duration = Duration::from_secs(10);
 /// How often a histogram's values go into its buckets. Until then each takes 16 bytes.

@@ -15,6 +15,8 @@ mod postgres_checks;
 mod postgres_feed;
 #[cfg(feature = "postgres")]
 mod postgres_wal;
+pub(crate) mod scratch_sink;
+pub(crate) mod scratch_source;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 #[cfg(feature = "sqlserver")]
@@ -24,7 +26,7 @@ pub(crate) use adapter::{
     Adapter, Greeting, Opened, RowCounter, SinkAdapter, SourceAdapter, TlsEndpoint,
 };
 pub(crate) use log::{Log, LogMirror, LogStanding, MirrorConsumer, STATES};
-pub(crate) use passive::{CREATING_KEYS, build_passive, list_sink_endpoints};
+pub(crate) use passive::{CREATING_KEYS, build_passive, is_permitted, list_sink_endpoints};
 
 /// One row: a value of `kind` in the file.
 pub(crate) struct Kind<A: ?Sized + 'static> {

@@ -18,6 +18,7 @@ mod logging;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod output;
+mod probe;
 mod progress;
 mod reload;
 mod signals;

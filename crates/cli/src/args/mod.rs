@@ -5,6 +5,7 @@
 //! code 2 before anything was opened.
 
 pub(crate) mod control;
+pub(crate) mod probe;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -122,6 +123,8 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// Check the configuration, this host, the source and the sinks; exit code 1 for a problem
     Doctor(DoctorArgs),
+    /// Send test events through the source and the sinks, measure, and write a report
+    Probe(probe::ProbeArgs),
     /// Follow the feed; payloads are shown only with --payload
     Tail(TailArgs),
     /// See and settle events that a sink refused
@@ -200,8 +203,8 @@ pub(crate) struct StatusArgs {
 /// `doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-It publishes nothing and changes no data, so it can run beside relays. Run it as the relay's user,
-with the relay's environment.")]
+It publishes nothing and, without --fix, changes nothing, so it can run beside relays. Run it as the
+relay's user, with the relay's environment.")]
 pub(crate) struct DoctorArgs {
     /// Check this sink, and neither the source nor other sinks
     #[arg(long, value_name = "NAME", value_parser = |name: &str| ConsumerName::new(name))]
@@ -209,6 +212,12 @@ pub(crate) struct DoctorArgs {
     /// Report PostgreSQL's transactions from this age on; those with events after 5m at the latest
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     pub(crate) transaction_age: Duration,
+    /// Apply the remedies that are safe, after asking, and check again
+    #[arg(long)]
+    pub(crate) fix: bool,
+    /// Do not ask
+    #[arg(long, short, requires = "fix")]
+    pub(crate) yes: bool,
 }
 
 /// `tail`.

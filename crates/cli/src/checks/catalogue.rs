@@ -18,14 +18,31 @@ const SOURCES: Kinds = &["sqlite", "postgres-feed", "postgres-wal", "sqlserver",
 const POSTGRES: Kinds = &["postgres-feed", "postgres-wal"];
 const WAL: Kinds = &["postgres-wal"];
 const SQLITE: Kinds = &["sqlite"];
-const BROKERS: Kinds = &["nats", "redis", "rabbitmq", "rabbitmq-stream", "kafka"];
+const BROKERS: Kinds = &["nats", "redis", "rabbitmq", "rabbitmq-stream", "kafka", "servicebus"];
+const SERVICE_BUS: Kinds = &["servicebus"];
 const REMOTE_SINKS: Kinds =
     &["nats", "redis", "rabbitmq", "rabbitmq-stream", "kafka", "servicebus", "webhook"];
-const NETWORK: Kinds =
-    &["postgres-feed", "postgres-wal", "nats", "redis", "rabbitmq", "rabbitmq-stream", "webhook"];
-const LOGINS: Kinds =
-    &["postgres-feed", "postgres-wal", "nats", "redis", "rabbitmq", "rabbitmq-stream"];
+const NETWORK: Kinds = &[
+    "postgres-feed",
+    "postgres-wal",
+    "nats",
+    "redis",
+    "rabbitmq",
+    "rabbitmq-stream",
+    "kafka",
+    "webhook",
+];
+const LOGINS: Kinds = &[
+    "postgres-feed",
+    "postgres-wal",
+    "nats",
+    "redis",
+    "rabbitmq",
+    "rabbitmq-stream",
+    "servicebus",
+];
 const NATS: Kinds = &["nats"];
+const KAFKA: Kinds = &["kafka"];
 const REDIS: Kinds = &["redis"];
 const ANY: Kinds = &[];
 
@@ -102,7 +119,7 @@ pub(crate) static CHECKS: &[Check] = checks! {
     Connect of LOGINS {
         Problem "net.login"
             ["the login is refused", "refused the password", "refused the role",
-                "the login can't be done as asked"]
+                "the login can't be done as asked", "the credentials are refused"]
             "no event flows while the server refuses the login"
             => "correct the user and password in the configuration, or let that user log in";
     }
@@ -114,7 +131,8 @@ pub(crate) static CHECKS: &[Check] = checks! {
         Problem "postgres.database" ["there is no database of that name"]
             "the outbox lives in the application's database"
             => "correct the database's name in url, or create the database";
-        Problem "postgres.connect-right" [] "the role cannot open a connection";
+        Problem "postgres.connect-right" ["may not connect to this database"]
+            "the role cannot open a connection";
         Problem "postgres.read-only" ["the server is read-only", "the server is a standby"]
             "the relay writes leases and checkpoints"
             => "name the primary in url; if this is the primary, turn off \
@@ -260,6 +278,30 @@ pub(crate) static CHECKS: &[Check] = checks! {
         Problem "letters.parked" ["parked ones need a person"] "later events of their keys wait"
             => "read the reasons with postrider dead-letters list --state parked, correct the \
                 cause, and run postrider dead-letters requeue --state parked";
+        Warning "controls.paused" ["postrider resume ends the pause"]
+            "paused events wait, and are kept" => "when the reason is gone, run postrider resume";
+        Problem "controls.read" ["the controls can't be read", "of the history can't be read"]
+            "a relay cannot know what is paused"
+            => "use the version that wrote the history, or delete the entry that is named";
+    }
+    Optional of ANY {
+        Warning "relays.versions" [] "a partition's behaviour depends on which relay holds it"
+            => "finish the upgrade, so that all relays run the same version";
+        Warning "relays.configurations" [] "a sink gets only the partitions of relays that have it"
+            => "give all relays the same file, then run postrider reload";
+        Note "relays.reload" [] "the doctor has checked a file that the relays do not run"
+            => "run postrider reload, and restart the relays if it asks for that";
+        Problem "relay.halted" ["is halted in partition"] "the sink gets nothing until a restart"
+            => "correct the cause that is named, then restart the relay";
+        Problem "relay.retry-after" ["paused for "] "events wait as long as the sink has asked"
+            => "correct the receiver; to end the pause early, restart the relay";
+        Problem "relay.reading" ["can't read partition"] "no event of that partition flows"
+            => "correct the cause that is named; the relay then resumes by itself";
+        Problem "relay.checkpoints" ["can't be written for"]
+            "events are repeated after a crash, and reading stops soon"
+            => "correct the cause that is named; the relay then resumes by itself";
+        Problem "relay.ready" [] "the relay reports trouble that no other check names"
+            => "correct the cause that is named, or read /readyz with the viewer's token";
     }
     Progress of POSTGRES {
         Problem "relays.kind" [] "relays of the feed and of the log cannot share a group";
@@ -270,12 +312,16 @@ pub(crate) static CHECKS: &[Check] = checks! {
     Connect of BROKERS {
         Problem "sink.destination"
             ["no stream takes", "cannot be looked at; does it exist?", " does not exist",
-                "NOT_FOUND"]
+                "NOT_FOUND", "there is no such queue or topic"]
             "events wait or are parked while their destination is missing"
             => "create the destination at the broker, or correct its name in the configuration";
         Problem "sink.rights" ["lacks a permission", "the login may not", "the user may not"]
             "the broker refuses what the relay needs to do"
             => "give the relay's user the rights that the sink's guide in docs/sinks lists";
+    }
+    Connect of SERVICE_BUS {
+        Problem "servicebus.disabled" ["the entity is disabled"] "a disabled entity takes no events"
+            => "set the status of the queue or topic to Active";
     }
     Connect of NATS {
         Problem "nats.jetstream" ["JetStream does not answer", "JetStream refuses"]
@@ -289,6 +335,12 @@ pub(crate) static CHECKS: &[Check] = checks! {
             "a full stream loses events instead of making the relay wait";
         Warning "nats.retention" ["retention is interest"] "the stream drops every event";
         Warning "nats.duplicate-window" ["duplicate_window is"] "a late retry is stored twice";
+        Warning "nats.replicas" ["num_replicas is 1"] "the loss of one server loses events";
+    }
+    Advice of KAFKA {
+        Warning "kafka.replicas" ["has only one replica"] "the loss of one broker loses events";
+        Warning "kafka.min-in-sync" ["min.insync.replicas is 1"]
+            "one broker alone can confirm events while the others lag";
     }
     Connect of REDIS {
         Problem "redis.role" ["the server is a replica", "a node of a Redis Cluster"]
@@ -308,6 +360,8 @@ pub(crate) static CHECKS: &[Check] = checks! {
             => "run CONFIG SET maxmemory-policy noeviction, and put the same in redis.conf";
     }
     Optional of ANY {
+        Note "rabbitmq.queue-type" [] "a classic queue lives on one node";
+        Warning "servicebus.duplicate-window" [] "a late retry reaches receivers twice";
         Warning "sink.advice" [] "the sink reports a weakness that no other check names";
     }
 };

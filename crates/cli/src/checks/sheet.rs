@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use postrider_core::{Error, Result};
 
-use super::catalogue::{CHECKS, find_check};
+use super::catalogue::{CHECKS, OF_CONFIG, find_check};
 use super::check::{Check, Finding, Level, Step};
 
 /// The longest wait for one step. The default time-outs of stores and sinks are shorter, and their
@@ -17,6 +17,8 @@ use super::check::{Check, Finding, Level, Step};
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The remedy for a message that has none.
 const GENERAL_REMEDY: &str = "correct this, then run postrider doctor again";
+/// Takes a message that no check names, where only the name is wanted.
+const UNNAMED: &str = "source.health";
 
 /// Runs a step for at most [`STEP_TIMEOUT`].
 ///
@@ -176,6 +178,29 @@ impl Sheet {
         });
         &mut self.rows[at].1
     }
+}
+
+/// Returns the check that names an error of this kind of source or sink, and its finding.
+pub(crate) fn diagnose(kind: &str, error: &Error) -> (Option<&'static str>, Finding) {
+    let mut sheet = Sheet::new("", kind);
+    sheet.record_error(UNNAMED, error);
+    let found = sheet.list_outcomes().find_map(|(check, outcome)| match outcome {
+        Outcome::Found(_, mut findings) => Some((check.id, findings.pop()?)),
+        Outcome::Passed | Outcome::Skipped(_) => None,
+    });
+    let (id, finding) = found.expect("no message is dropped");
+    ((id != UNNAMED).then_some(id), finding)
+}
+
+/// Appends the id of the check that names a message of this kind of source or sink, if one does.
+pub(crate) fn append_id(kind: &str, text: &str) -> String {
+    let id = find_id(kind, text).or_else(|| find_id(OF_CONFIG, text));
+    id.map_or(text.to_owned(), |id| format!("{text} [{id}]"))
+}
+
+/// Returns the id of the check that names a message of this kind of subject, if one does.
+pub(crate) fn find_id(kind: &str, text: &str) -> Option<&'static str> {
+    Some(Sheet::new("", kind).identify(text, UNNAMED, |_| true).id).filter(|id| *id != UNNAMED)
 }
 
 /// Splits a message of the usual form, "what is wrong; what to do".

@@ -12,11 +12,14 @@ use postrider_core::ConsumerName;
 use postrider_settings::{Lookup, Problems};
 use serde_json::{Value as Json, json};
 
-use super::prepare::block_on;
+use super::dead_letters::confirm;
+use super::prepare::{block_on, open};
 use crate::args::{DoctorArgs, Global};
 use crate::checks::check::{Finding, Level};
 use crate::checks::sheet::{Outcome, Sheet};
 use crate::config::{self as configuration, Config, Demand};
+use crate::control::Operator;
+use crate::doctor::fix::list_fixes;
 use crate::doctor::{Scope, examine};
 use crate::exit::Usage;
 use crate::output::{Output, Tone, escape};
@@ -34,11 +37,22 @@ pub(super) fn run(global: &Global, args: &DoctorArgs, output: Output) -> Result<
         require_sink(config, name)?;
     }
     let scope = Scope { sink: args.sink.as_ref(), max_transaction_age: args.transaction_age };
-    let sheets = block_on(async { Ok(examine(config.as_ref(), problems.as_ref(), &scope).await) })?;
+    let (sheets, fixed) = block_on(async {
+        let sheets = examine(config.as_ref(), problems.as_ref(), &scope).await;
+        let Some(config) = config.as_ref().filter(|_| args.fix) else {
+            return Ok((sheets, Vec::new()));
+        };
+        let fixed = apply_fixes(config, &sheets, args.yes, output).await?;
+        if fixed.is_empty() {
+            return Ok((sheets, fixed));
+        }
+        let (config, problems) = load_config(global);
+        Ok((examine(config.as_ref(), problems.as_ref(), &scope).await, fixed))
+    })?;
     let is_ok = count(&sheets, |one| matches!(one, Outcome::Found(Level::Problem, _))) == 0;
     if output.json {
         let checks: Vec<_> = sheets.iter().flat_map(format_json).collect();
-        output.json_document(&json!({ "ok": is_ok, "checks": checks }))?;
+        output.json_document(&json!({ "ok": is_ok, "fixed": fixed, "checks": checks }))?;
     } else {
         output
             .line(output.paint(if is_ok { Tone::Good } else { Tone::Bad }, summarise(&sheets)))?;
@@ -51,6 +65,40 @@ pub(super) fn run(global: &Global, args: &DoctorArgs, output: Output) -> Result<
         }
     }
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Asks, applies the safe remedies, and returns those that worked.
+async fn apply_fixes(
+    config: &Config,
+    sheets: &[Sheet],
+    yes: bool,
+    output: Output,
+) -> Result<Vec<String>> {
+    let print = |text: &str| if output.json { Ok(()) } else { output.line(escape(text)) };
+    let fixes = list_fixes(config, sheets);
+    if fixes.is_empty() {
+        print("no finding has a remedy that --fix applies")?;
+        return Ok(Vec::new());
+    }
+    let all: Vec<_> = fixes.iter().map(ToString::to_string).collect();
+    confirm(&format!("The doctor will {}. Go on?", escape(&all.join("; "))), yes)?;
+    let mut fixed = Vec::new();
+    for fix in &fixes {
+        match fix.apply(config).await {
+            Ok(()) => fixed.push(fix.to_string()),
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "could not {fix}"),
+        }
+    }
+    if !fixed.is_empty() {
+        match open(config).await {
+            Ok(opened) => {
+                Operator::local(&opened, config, None).record_done("fix", fixed.join(", ")).await;
+            }
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "the history misses a fix"),
+        }
+    }
+    fixed.iter().try_for_each(|text| print(&format!("fixed: {text}")))?;
+    Ok(fixed)
 }
 
 /// Loads as much as is usable: a sink's missing secret does not prevent the checks of the source.

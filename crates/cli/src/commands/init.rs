@@ -12,6 +12,7 @@ use serde_json::json;
 use super::prepare::{block_on, open_with, source_config};
 use super::status::print_advice;
 use crate::args::{Global, InitArgs};
+use crate::checks::sheet::append_id;
 use crate::exit::SourceContext;
 use crate::output::{Output, Tone};
 
@@ -59,7 +60,10 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
                 );
                 output.line(output.paint(Tone::Warn, text))?;
             }
-            print_advice(&advice.attention, &advice.weaker, output)?;
+            let name = |text: &String| append_id(config.source.kind, text);
+            let [attention, weaker] =
+                [advice.attention, advice.weaker].map(|all| Vec::from_iter(all.iter().map(name)));
+            print_advice(&attention, &weaker, output)?;
         }
         Ok(ExitCode::SUCCESS)
     })

@@ -15,6 +15,7 @@ mod doctor;
 mod init;
 mod log_standing;
 mod prepare;
+mod probe;
 mod prune;
 mod replay;
 mod run;
@@ -42,6 +43,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Run(args) => run::run(&global, &args),
         Command::Status(args) => status::run(&global, &args, output),
         Command::Doctor(args) => doctor::run(&global, &args, output),
+        Command::Probe(args) => probe::run(&global, &args, output),
         Command::Tail(args) => tail::run(&global, &args, output),
         Command::DeadLetters(command) => dead_letters::run(&global, command, output),
         Command::Control(command) => control::run(&global, command, output),

@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 use super::prepare::{full_config, open_with};
 use crate::admin;
 use crate::args::{Global, RunArgs};
+use crate::checks::catalogue::OF_CONFIG;
+use crate::checks::sheet::find_id;
 use crate::compose::Opened;
 use crate::config::{Config, OpenSink};
 use crate::control::read_host_name;
@@ -79,7 +81,7 @@ async fn deliver(
     let mut tasks = JoinSet::new();
     let hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
     let stop = signals::stop_token(&mut tasks)?;
-    config.list_weak_settings().iter().for_each(|text| tracing::warn!("{text}"));
+    config.list_weak_settings().iter().for_each(|text| log_finding(OF_CONFIG, text));
     let opened = if args.wait { None } else { Some(open_source(config, args).await?) };
     let metrics = admin::record_metrics(&mut tasks)?;
     let (started, status) = watch::channel(Err("the source is not open yet".to_owned()));
@@ -121,26 +123,41 @@ async fn deliver(
         tracing: Arc::clone(tracing),
     };
     tasks.spawn(reloader.run(hangup, find_request(&controls, &config.group).unwrap_or(0)));
+    let asked_to_stop = Arc::new(std::sync::OnceLock::new());
+    let (asked, token) = (Arc::clone(&asked_to_stop), stop.clone());
+    tasks.spawn(async move {
+        token.cancelled().await;
+        asked.get_or_init(std::time::Instant::now);
+    });
+    let status = relay.status();
     let result = relay.run(stop).await.context("deliver");
     over.cancel();
     tasks.shutdown().await;
     if result.is_ok() {
-        tracing::info!("drained and stopped");
+        let took = asked_to_stop.get().map(std::time::Instant::elapsed).unwrap_or_default();
+        let published: u64 = status.snapshot().sinks.iter().map(|sink| sink.published).sum();
+        tracing::info!(?took, published, "drained and stopped");
     }
     result
+}
+
+/// Logs a finding with the id that `doctor` gives it.
+fn log_finding(kind: &str, text: &str) {
+    tracing::warn!(check = find_id(kind, text), "{text}");
 }
 
 /// Logs what needs attention, and then what the relay delivers.
 async fn log_start(config: &Config, opened: &Opened, relay: &RelayId) {
     match opened.store.checkpoints.progress().await {
         Ok(progress) => {
-            strays(&progress, config).iter().for_each(|text| tracing::warn!("{text}"));
+            strays(&progress, config).iter().for_each(|text| log_finding(config.source.kind, text));
         }
         // The relay says the same and goes on trying.
         Err(error) => tracing::warn!(error = error.chain(), "checkpoints can't be read yet"),
     }
     let advice = opened.advice().await;
-    advice.attention.iter().chain(&advice.weaker).for_each(|text| tracing::warn!("{text}"));
+    let findings = advice.attention.iter().chain(&advice.weaker);
+    findings.for_each(|text| log_finding(config.source.kind, text));
     let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
     tracing::info!(
         source = opened.shown,

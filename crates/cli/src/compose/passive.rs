@@ -59,6 +59,16 @@ pub(crate) fn list_sink_endpoints(section: &Section) -> Vec<TlsEndpoint> {
     urls.iter().filter_map(|url| parse_endpoint(url.expose())).collect()
 }
 
+/// Returns whether a sink may connect to this address. Only a webhook has such a rule.
+pub(crate) fn is_permitted(section: &Section, address: std::net::IpAddr) -> bool {
+    #[cfg(feature = "webhook")]
+    if section.find::<bool>("allow_private") == Some(false) {
+        return postrider_sink_webhook::is_public(address);
+    }
+    let _ = (section, address);
+    true
+}
+
 fn parse_endpoint(url: &str) -> Option<TlsEndpoint> {
     let (scheme, rest) = url.split_once("://")?;
     let &(_, port, greeting) = TLS_SCHEMES.iter().find(|(name, ..)| *name == scheme)?;

@@ -21,7 +21,7 @@ use crate::file_modes::describe_if_public;
 use crate::output::escape;
 
 /// Reads the settings, and turns `url` into a path.
-fn read_config(section: &Section) -> Result<SqliteConfig> {
+pub(super) fn read_config(section: &Section) -> Result<SqliteConfig> {
     let config = SqliteConfig::read(section);
     let url = config.path.to_string_lossy();
     // Another database's URL may hold a password, so no error repeats it.

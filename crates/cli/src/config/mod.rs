@@ -78,9 +78,8 @@ pub(crate) fn of_source(path: &str) -> Result<Config, Problems> {
 ///
 /// # Errors
 /// As [`load`].
-#[cfg(feature = "demo")]
-pub(crate) fn of_text(text: &str, name: &str) -> Result<Config, Problems> {
-    parse::parse(text, Path::new(name), Demand::SourceAndSinks, Lookup::Resolve)
+pub(crate) fn of_text(text: &str, name: impl AsRef<Path>) -> Result<Config, Problems> {
+    parse::parse(text, name.as_ref(), Demand::SourceAndSinks, Lookup::Resolve)
 }
 
 /// Reads the whole file, or refuses one that can't be meant, such as a database.

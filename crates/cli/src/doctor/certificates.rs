@@ -14,7 +14,7 @@ use postrider_core::{Clock, Error, Result};
 use postrider_relay::SystemClock;
 use postrider_settings::{Section, Settings};
 use postrider_transport::tls::{self, ClientConfig, ServerName, Verify};
-use postrider_transport::{TlsConfig, connect_tcp};
+use postrider_transport::{TlsConfig, connect_to_any};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -24,7 +24,7 @@ use x509_cert::der::Decode;
 
 use crate::checks::check::Finding;
 use crate::checks::sheet::{Sheet, run_bounded};
-use crate::compose::{Greeting, TlsEndpoint};
+use crate::compose::{Greeting, TlsEndpoint, is_permitted};
 use crate::output::roughly;
 
 /// Enough time to renew a certificate by hand.
@@ -100,7 +100,7 @@ pub(super) async fn examine_servers(
     let config = tls::load(&files, verify).map(Arc::new);
     let fetch = async |endpoint: &TlsEndpoint| {
         let place = format!("connect to {}:{} with TLS", endpoint.host, endpoint.port);
-        let fetched = fetch_dates(endpoint, config.clone()?).await;
+        let fetched = fetch_dates(endpoint, section, config.clone()?).await;
         fetched.map_err(|cause| Error::transient(place).with_source(cause))
     };
     let results = join_all(endpoints.iter().map(|one| run_bounded(fetch(one)))).await;
@@ -125,9 +125,15 @@ pub(super) async fn examine_servers(
 
 async fn fetch_dates(
     endpoint: &TlsEndpoint,
+    section: &Section,
     config: Arc<ClientConfig>,
 ) -> io::Result<Option<Validity>> {
-    let mut socket = connect_tcp(&endpoint.host, endpoint.port).await?;
+    let found = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
+    let permitted: Vec<_> = found.filter(|address| is_permitted(section, address.ip())).collect();
+    if permitted.is_empty() {
+        return Err(io::Error::other("the host has no public address, and allow_private is off"));
+    }
+    let mut socket = connect_to_any(permitted).await?;
     match endpoint.greeting {
         Greeting::None => {}
         Greeting::Line => {

@@ -5,7 +5,9 @@
 //! Invariant: it publishes no event, takes no lease and changes no data; every wait has a limit.
 
 mod certificates;
+pub(crate) mod fix;
 mod process;
+mod relays;
 mod sink;
 mod source;
 

@@ -7,9 +7,11 @@
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use postrider_core::{Result, Secret, Sink};
 use postrider_settings::Section;
+use postrider_settings::units::format_duration;
 use postrider_transport::tls::Verify;
 use tracing::field::Field;
 use tracing::instrument::WithSubscriber;
@@ -47,9 +49,37 @@ pub(super) async fn examine_sink(config: &SinkConfig, sink: Option<Arc<dyn Sink>
         examine_server(&mut sheet, config, &*sink).await;
     }
     examine_certificate_files(&mut sheet, section);
+    examine_settings(&mut sheet, config);
     // Nothing was published, so a failure to close loses nothing.
     let _ = run_bounded(sink.close()).await;
     sheet
+}
+
+/// Judges what a broker does not tell a sender, as far as the configuration says it.
+fn examine_settings(sheet: &mut Sheet, config: &SinkConfig) {
+    let section = &config.chosen.section;
+    if config.chosen.kind == "servicebus" {
+        let retry = config.options.publish_timeout + config.options.retry.max_delay;
+        let Some(window) = section.find::<Duration>("dedup_window") else {
+            let reason = "set dedup_window to the entity's window; a sender cannot read it";
+            return sheet.skip("servicebus.duplicate-window", reason);
+        };
+        let finding = (window < retry).then(|| {
+            let [window, retry] = [window, retry].map(format_duration);
+            Finding::new(
+                format!("dedup_window is {window}, and one retry can come {retry} later"),
+                format!("lengthen the entity's window, then set dedup_window = {retry:?} or more"),
+            )
+        });
+        sheet.record("servicebus.duplicate-window", finding);
+    }
+    let declares = section.find::<bool>("declare") == Some(true);
+    if declares && section.find::<String>("queue").is_some() {
+        let is_classic = section.find::<String>("queue_type").as_deref() == Some("classic");
+        let remedy = "in a cluster, declare a new queue with queue_type = \"quorum\"";
+        let finding = is_classic.then(|| Finding::new("queue_type is classic", remedy));
+        sheet.record("rabbitmq.queue-type", finding);
+    }
 }
 
 async fn examine_output_file(sheet: &mut Sheet, section: &Section, path: PathBuf) {
@@ -76,6 +106,9 @@ async fn examine_server(sheet: &mut Sheet, config: &SinkConfig, sink: &dyn Sink)
     if result.is_ok() && destination.is_some_and(|name| name.contains('{')) {
         let reason = "each event names its own destination";
         sheet.skip("sink.destination", reason);
+        if config.chosen.kind == "kafka" {
+            sheet.finish(Step::Advice, &Outcome::Skipped(reason.to_owned()));
+        }
         if config.chosen.kind == "nats" {
             let reason = "set `stream` to have the stream checked";
             sheet.skip("nats.no-ack", reason);

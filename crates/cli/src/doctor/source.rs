@@ -6,10 +6,12 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use postrider_core::{Error, PartitionId, Result, SchemaOnOpen};
 use postrider_transport::tls::Verify;
 
 use super::certificates::{examine_certificate_files, examine_servers};
+use super::relays::examine_relays;
 use crate::checks::check::{Finding, Level, Step};
 use crate::checks::sheet::{Outcome, Sheet, run_bounded};
 use crate::compose::Opened;
@@ -44,7 +46,14 @@ pub(super) async fn examine_source(config: &Config, max_transaction_age: Duratio
     sheet.record_step(Step::Advice, "source.health", advice);
     match run_bounded(examine_progress(&mut sheet, &opened, config)).await {
         Ok(()) => sheet.finish(Step::Progress, &Outcome::Passed),
-        Err(error) => sheet.record_error("source.health", &error),
+        Err(error) => {
+            sheet.record_error("source.health", &error);
+            return sheet;
+        }
+    }
+    let examined = run_bounded(examine_relays(&mut sheet, &opened, config).map(Ok)).await;
+    if let Err(error) = examined {
+        sheet.skip("relays.versions", &error.chain());
     }
     sheet
 }

@@ -37,6 +37,8 @@ mod postgres;
 mod postgres_wal;
 #[cfg(feature = "postgres")]
 mod postgres_wal_adopted;
+#[cfg(feature = "default")]
+mod probe;
 #[cfg(feature = "postgres")]
 mod prometheus;
 #[cfg(feature = "rabbitmq")]

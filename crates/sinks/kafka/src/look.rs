@@ -25,6 +25,7 @@ use crate::login::Login;
 const POLL: Duration = Duration::from_millis(50);
 const LIMIT: &str = "max.message.bytes";
 const POLICY: &str = "cleanup.policy";
+const MIN_IN_SYNC: &str = "min.insync.replicas";
 
 /// Whether a topic takes events.
 #[derive(Debug)]
@@ -83,6 +84,31 @@ fn permitted(login: &Login, metadata: &Metadata) -> Result<()> {
     metadata.brokers().iter().try_for_each(|broker| login.check_broker(broker.host()))
 }
 
+/// Logs a warning if the loss of one broker can lose confirmed events of a topic.
+pub(crate) async fn warn_of_replicas(link: &Arc<Link>, login: &Login, topic: &str) {
+    let (link, name, patience) = (Arc::clone(link), topic.to_owned(), login.patience());
+    let counted = tokio::task::spawn_blocking(move || {
+        let metadata = link.producer().client().fetch_metadata(Some(&name), patience).ok()?;
+        let partitions = metadata.topics().first()?.partitions();
+        Some((metadata.brokers().len(), partitions.iter().map(|one| one.replicas().len()).min()?))
+    });
+    // A single broker can't do better.
+    let Ok(Some((2.., replicas))) = counted.await else { return };
+    let min_in_sync = setting(login.admin(), topic, MIN_IN_SYNC, patience).await;
+    if let Some(text) = advise_on_replicas(replicas, min_in_sync.as_deref()) {
+        tracing::warn!("Kafka: topic {topic}: {text}");
+    }
+}
+
+fn advise_on_replicas(replicas: usize, min_in_sync: Option<&str>) -> Option<&'static str> {
+    match (replicas, min_in_sync) {
+        (1, _) => Some("a partition has only one replica; reassign the topic to three brokers"),
+        // With two replicas, a higher minimum would stop delivery at each restart of a broker.
+        (3.., Some("1")) => Some("min.insync.replicas is 1; set min.insync.replicas=2"),
+        _ => None,
+    }
+}
+
 /// The largest record that a topic takes, in the broker's own words, if it tells.
 pub(crate) async fn limit(config: ClientConfig, topic: &str, patience: Duration) -> Option<String> {
     setting(config, topic, LIMIT, patience).await
@@ -120,4 +146,18 @@ async fn setting(
     tokio::task::spawn_blocking(move || drop(admin));
     let told = answer.ok()?.into_iter().next()?.ok()?;
     told.get(name)?.value.clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_that_one_broker_can_lose_is_reported() {
+        assert!(advise_on_replicas(1, None).is_some_and(|text| text.contains("one replica")));
+        assert!(advise_on_replicas(3, Some("1")).is_some_and(|text| text.contains(MIN_IN_SYNC)));
+        for (replicas, min_in_sync) in [(3, Some("2")), (3, None), (2, Some("1"))] {
+            assert_eq!(advise_on_replicas(replicas, min_in_sync), None);
+        }
+    }
 }

@@ -79,10 +79,13 @@ impl Sink for Kafka {
         }
         let topic = self.topic.constant();
         let found = look::look(&link, &self.login, topic).await?;
-        match self.refusal(&link, topic.unwrap_or_default(), &found) {
-            Some(error) => Err(Error::transient(error.chain())),
-            None => Ok(()),
+        if let Some(error) = self.refusal(&link, topic.unwrap_or_default(), &found) {
+            return Err(Error::transient(error.chain()));
         }
+        if let Some(topic) = topic {
+            look::warn_of_replicas(&link, &self.login, topic).await;
+        }
+        Ok(())
     }
 
     /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.

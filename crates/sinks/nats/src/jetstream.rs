@@ -32,6 +32,13 @@ impl fmt::Display for ApiError {
 pub(crate) struct StreamInfo {
     pub(crate) config: StreamConfig,
     pub(crate) state: StreamState,
+    pub(crate) cluster: Option<Cluster>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Cluster {
+    /// Missing for a server that is in no cluster.
+    pub(crate) name: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -61,4 +68,5 @@ pub(crate) struct StreamConfig {
     #[serde(rename = "duplicate_window")]
     pub(crate) duplicate_window_ns: u64,
     pub(crate) no_ack: bool,
+    pub(crate) num_replicas: u32,
 }

@@ -141,7 +141,12 @@ pub(crate) fn retries_take(retry: &RetryPolicy, attempt: Duration) -> Duration {
 
 /// Warns of what is in [`advice`].
 pub(crate) fn warn(info: &StreamInfo, retries_take: Duration) {
-    for text in advice(&info.config, info.state.consumer_count, retries_take) {
+    let mut advice = advice(&info.config, info.state.consumer_count, retries_take);
+    let is_clustered = info.cluster.as_ref().is_some_and(|cluster| cluster.name.is_some());
+    if is_clustered && info.config.num_replicas == 1 {
+        advice.push("num_replicas is 1, so one server holds all events; set num_replicas 3".into());
+    }
+    for text in advice {
         tracing::warn!("NATS: stream {}: {text}", info.config.name);
     }
 }

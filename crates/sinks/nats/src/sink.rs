@@ -79,6 +79,26 @@ impl Nats {
         })
     }
 
+    /// Creates a stream for one subject, for `postrider probe`. Not public API.
+    #[doc(hidden)]
+    pub async fn create_stream(&self, name: &str, subject: &str) -> Result<()> {
+        let config = serde_json::json!({ "name": name, "subjects": [subject] }).to_string();
+        let (link, operation) = (self.link().await?, format!("STREAM.CREATE.{name}"));
+        let answer = link.ask::<serde::de::IgnoredAny>(&operation, config.into()).await;
+        answer.map(drop).map_err(|cause| Error::transient("create a stream").with_source(cause))
+    }
+
+    /// Deletes a stream if it exists, for `postrider probe`. Not public API.
+    #[doc(hidden)]
+    pub async fn delete_stream(&self, name: &str) -> Result<()> {
+        let (link, operation) = (self.link().await?, format!("STREAM.DELETE.{name}"));
+        match link.ask::<serde::de::IgnoredAny>(&operation, bytes::Bytes::new()).await {
+            Ok(_) => Ok(()),
+            Err(crate::error::RequestError::Refused(error)) if error.status == 404 => Ok(()),
+            Err(cause) => Err(Error::transient("delete the stream").with_source(cause)),
+        }
+    }
+
     /// Returns the connection, and opens a new one if it is not up.
     pub(crate) async fn link(&self) -> Result<Arc<Link>> {
         self.link.get(|| self.open_link()).await

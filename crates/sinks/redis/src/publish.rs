@@ -88,6 +88,14 @@ impl Redis {
         })
     }
 
+    /// Deletes a stream if it exists, for `postrider probe`. Not public API.
+    #[doc(hidden)]
+    pub async fn delete_stream(&self, name: &str) -> Result<()> {
+        let mut connection = self.link().await?.connection();
+        let deleted = redis::cmd("DEL").arg(name).exec_async(&mut connection).await;
+        deleted.map_err(|error| crate::error::redis_error("delete the stream", &error))
+    }
+
     /// Returns the connection, and opens a new one if it is not up.
     async fn link(&self) -> Result<Arc<Link>> {
         let open = || async {

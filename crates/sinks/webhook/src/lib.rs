@@ -18,6 +18,8 @@ mod signature;
 mod target;
 pub mod verify;
 
+#[doc(hidden)]
+pub use address::is_public;
 pub use config::WebhookConfig;
 pub use postrider_transport::TlsConfig;
 pub use publish::Webhook;

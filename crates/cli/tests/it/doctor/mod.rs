@@ -7,4 +7,27 @@
 mod local;
 mod patient;
 mod postgres;
+mod relays;
 mod sinks;
+
+/// Prints the counts of docs/design/doctor-causes.md.
+#[test]
+fn the_list_of_causes_names_only_checks_that_tests_expect() {
+    let tests = [
+        include_str!("local.rs"),
+        include_str!("postgres.rs"),
+        include_str!("relays.rs"),
+        include_str!("sinks.rs"),
+    ];
+    let page = include_str!("../../../../../docs/design/doctor-causes.md");
+    let (_, table) = page.split_once("| from | cause | check | result |\n").expect("a table");
+    let mut counts = std::collections::BTreeMap::<_, usize>::new();
+    for row in table.lines().skip(1) {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        let (id, result) = (cells[3].replace('`', "\""), cells[4]);
+        let is_seeded = ["cured", "named"].contains(&result);
+        assert!(!is_seeded || tests.iter().any(|text| text.contains(&id)), "{row}");
+        *counts.entry(result).or_default() += 1;
+    }
+    println!("{} causes: {counts:?}", counts.values().sum::<usize>());
+}

@@ -344,3 +344,56 @@ fn causes_in_the_login_over_tls_are_named() {
     site.connect_to(&trusting, &url);
     assert_eq!(site.patient.expect_healthy().get("tls.days-left", "result"), "passed");
 }
+
+#[test]
+fn fix_creates_a_missing_publication() {
+    let site = Site::start(Version::V15, WAL);
+    site.run("DROP PUBLICATION postrider_outbox");
+    let home = &site.patient.home;
+    let fix = |file| home.postrider(&["doctor", "--fix", "--yes", "--config", file]);
+    fix("postrider.toml").expect(1).err_has(&["could not create the publication"]);
+    assert!(fix("owner.toml").expect(0).out.contains("fixed: create the publication"));
+    site.patient.expect_healthy();
+
+    site.run("REVOKE ALL ON DATABASE postgres FROM PUBLIC");
+    home.postrider(&["status"]).expect(3).err_has(&["GRANT CONNECT"]);
+}
+
+/// Field reports 11 and 16. The relay now survives both, so the doctor must fall silent.
+#[test]
+fn causes_under_a_running_relay_are_named_only_while_they_last() {
+    let site = Site::start(Version::V15, WAL);
+    site.run("ALTER ROLE courier SET idle_session_timeout = '200ms'");
+    site.run(APPEND);
+    let _relay = site.patient.deliver(1);
+    site.patient.await_clean();
+
+    let alter = "ALTER PUBLICATION postrider_outbox";
+    site.run(&format!("{alter} SET TABLE postrider.outbox (xid, seq)"));
+    site.run(APPEND);
+    let report = site.patient.examine();
+    let remedy = cut(report.get("publication.filter", "remedy"), "ALTER", "");
+    site.run(&remedy.replace(", then", &format!("; {alter}")));
+    let events = site.patient.home.path("events.jsonl");
+    eventually("the event arrives", || {
+        (std::fs::read_to_string(&events).ok()?.lines().count() >= 2).then_some(())
+    });
+    site.patient.await_clean();
+}
+
+#[test]
+fn a_relay_that_cannot_read_is_named_beside_its_cause() {
+    let site = Site::start(Version::V15, FEED);
+    let config = format_config(&format!("{FEED}\nurl = 'file:url'"), TO_FILE);
+    let listen = |at: &str| site.patient.home.write("postrider.toml", config.replace("off", at));
+    listen("127.0.0.1:0");
+    let relay = site.patient.home.start(&["run"]);
+    listen(&crate::harness::address_in(&relay.line_with("metrics and health at")).to_string());
+    site.patient.await_clean();
+    site.run(&format!("REVOKE EXECUTE ON FUNCTION postrider.outbox_read FROM courier; {APPEND}"));
+    let report = eventually("the relay is not ready", || {
+        Some(site.patient.examine()).filter(|one| one.get("relay.reading", "result") == "problem")
+    });
+    site.run(cut(report.get("postgres.rights", "remedy"), "SELECT", ""));
+    site.patient.await_clean();
+}

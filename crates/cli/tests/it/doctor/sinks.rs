@@ -222,3 +222,83 @@ fn a_missing_topic_is_named_and_not_created() {
     let sink = format!("kind = 'kafka'\nbrokers = '{}'\ntopic = 'orders'", server.address());
     check_creating_sink(&start(""), &sink, "create_topics");
 }
+
+#[test]
+fn causes_at_service_bus_are_named() {
+    use postrider_servicebus_emulator::{Config, Emulator, Entity, Status};
+
+    let (patient, runtime) = (start(""), tokio::runtime::Runtime::new().expect("a runtime"));
+    let config = Config::default().with_queue("orders", Entity::default());
+    let bus = runtime.block_on(Emulator::start(config)).expect("started");
+    patient.write_with_mode("login", &bus.connection_string(), 0o600);
+    let sink = "kind = 'servicebus'\nconnection_string = 'file:login'\nentity = 'orders'";
+    patient.configure(SQLITE, &sink.replace("orders", "absent"));
+    patient.expect("sink.destination");
+    patient.configure(SQLITE, &format!("{sink}\ndedup_window = '20s'"));
+    let remedy = patient.expect("servicebus.duplicate-window");
+    patient.configure(SQLITE, &format!("{sink}\n{}", cut(&remedy, "dedup_window", " or more")));
+    patient.expect_healthy();
+    bus.faults().set_status("orders", Status::Disabled);
+    patient.expect("servicebus.disabled");
+    bus.faults().set_status("orders", Status::Active);
+    patient.expect_healthy();
+    let wrong = bus.connection_string().replace("SAS_KEY_VALUE", SECRET);
+    patient.write_with_mode("login", &wrong, 0o600);
+    patient.expect("net.login");
+}
+
+#[test]
+fn a_server_that_is_away_or_refuses_the_login_is_named() {
+    let patient = start("");
+    patient.write_with_mode("key", &format!("whsec_{}", "QUJD".repeat(11)), 0o600);
+    let keys = "kind = 'webhook'\nallow_private = true\nsigning_keys = ['file:key']";
+    patient.configure(SQLITE, &format!("{keys}\nurl = 'http://127.0.0.1:1/'"));
+    patient.expect("net.connect");
+    if cfg!(feature = "kafka") {
+        patient.configure(SQLITE, "kind = 'kafka'\nbrokers = '127.0.0.1:1'");
+        patient.expect("net.connect");
+    }
+    let url = postrider_servers::rabbitmq::shared().expect("a server");
+    let server = url.rsplit(['@']).next().expect("a host").trim_start_matches("amqp://");
+    patient.write_with_mode("url", &format!("amqp://nobody:{SECRET}@{server}"), 0o600);
+    let sink = "kind = 'rabbitmq'\nservers = ['file:url']\nexchange = ''\nconnect_timeout = '20s'";
+    patient.configure(SQLITE, sink);
+    patient.expect("net.login");
+}
+
+#[test]
+fn an_account_without_jetstream_is_named() {
+    let account = format!("accounts {{ A: {{ users: [{{ user: a, password: {SECRET} }}] }} }}");
+    let server = Nats::start(nats::Version::New, &account).expect("a server");
+    let login = "user = 'a'\npassword = 'file:password'";
+    start(&format!("kind = 'nats'\nservers = ['{}']\n{login}", server.url()))
+        .expect("nats.jetstream");
+}
+
+#[test]
+fn one_replica_in_a_cluster_of_nats_is_named() {
+    let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
+    let ports = listeners.map(|one| one.local_addr().expect("bound").port());
+    let servers = [0, 1].map(|own| {
+        let (port, other) = (ports[own], ports[1 - own]);
+        let routes = format!("listen: '127.0.0.1:{port}', routes: ['nats://127.0.0.1:{other}']");
+        let settings = format!("server_name: n{own}\ncluster {{ name: test, {routes} }}");
+        Nats::start(nats::Version::New, &settings).expect("a server")
+    });
+    let url = servers[0].url();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let create = |name: &str, num_replicas| {
+        let duplicate_window = Duration::from_secs(600);
+        let config =
+            Config { name: name.into(), num_replicas, duplicate_window, ..Config::default() };
+        eventually("the cluster has a leader", || {
+            runtime.block_on(async {
+                let context = async_nats::jetstream::new(async_nats::connect(&url).await.ok()?);
+                context.create_stream(config.clone()).await.ok()
+            })
+        });
+        start(&format!("kind = 'nats'\nservers = ['{url}']\nstream = '{name}'"))
+    };
+    create("ONE", 1).expect("nats.replicas");
+    create("TWO", 2).await_clean();
+}

@@ -1,0 +1,56 @@
+//! The flags of `probe`.
+//!
+//! What lives here: what can be typed, and its help. What does not: what it means (`probe/`).
+//! Invariant: `--remove` accepts only a name that a probe can have made.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use postrider_settings::units::parse_duration;
+
+/// The start of every probe's name. Eight hexadecimal digits follow.
+pub(crate) const NAME_PREFIX: &str = "pr_probe_";
+
+/// `probe`.
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "\
+It creates an outbox of its own and removes it afterwards. It creates its own destination for
+nats, redis and jsonl. Other sinks get events only where --to names a test destination.
+
+Examples:
+  postrider probe
+  postrider probe --to servicebus=probe-queue
+  postrider probe --container probe --lease-container probe-leases --to servicebus=probe-queue")]
+pub(crate) struct ProbeArgs {
+    /// Send this sink's test events to this queue, topic, subject, stream or URL; may be repeated
+    #[arg(long, value_name = "SINK=DESTINATION")]
+    pub(crate) to: Vec<String>,
+    /// Cosmos DB: an empty container for the test events
+    #[arg(long, value_name = "NAME", requires = "lease_container")]
+    pub(crate) container: Option<String>,
+    /// Cosmos DB: an empty container for the probe's leases and checkpoints
+    #[arg(long, value_name = "NAME", requires = "container")]
+    pub(crate) lease_container: Option<String>,
+    /// How many events the rate is measured with
+    #[arg(long, value_name = "N", default_value_t = 2_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(2..=1_000_000))]
+    pub(crate) events: u64,
+    /// A step fails when no event is confirmed for this long
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub(crate) timeout: Duration,
+    /// Where to write the report
+    #[arg(long, value_name = "FILE", default_value = "postrider-probe.json")]
+    pub(crate) report: PathBuf,
+    /// Only remove what a killed probe of this name has left
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    pub(crate) remove: Option<String>,
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    let is_digit = |c: char| matches!(c, '0'..='9' | 'a'..='f');
+    match text.strip_prefix(NAME_PREFIX) {
+        Some(rest) if rest.len() == 8 && rest.chars().all(is_digit) => Ok(text.to_owned()),
+        _ => Err(format!("a probe's name is {NAME_PREFIX} and eight hexadecimal digits")),
+    }
+}

@@ -1,0 +1,117 @@
+//! `probe`: send test events through the real source and sinks, and write a report.
+//!
+//! What lives here: signals, printing, and the report's file. What does not: the steps (`probe/`).
+//! Invariant: the clean-up runs after a failure, a first signal and a closed pipe, and only when no
+//! task of the steps is left.
+
+use std::io::Write;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::prepare::{block_on, full_config};
+use crate::args::Global;
+use crate::args::probe::{NAME_PREFIX, ProbeArgs};
+use crate::output::{Output, Tone, escape, escape_json};
+use crate::probe::plan::Plan;
+use crate::probe::report::{Entry, Report, Verdict};
+use crate::probe::steps::{self, BuildRelay};
+use crate::signals;
+
+/// Runs the probe. Exit code 1 if a step fails.
+///
+/// # Errors
+/// When the flags do not fit the configuration, or the report can't be written.
+pub(super) fn run(global: &Global, args: &ProbeArgs, output: Output) -> Result<ExitCode> {
+    let random = uuid::Uuid::new_v4().simple().to_string();
+    let name = args.remove.clone().unwrap_or(format!("{NAME_PREFIX}{}", &random[..8]));
+    let plan = Arc::new(Plan::new(&full_config(global)?, args, name.clone())?);
+    let path = &args.report;
+    let file = args.remove.is_none().then(|| std::fs::File::create(path)).transpose();
+    let file = file.with_context(|| format!("create the report {path:?}"))?;
+    // Nobody may be reading, and the clean-up must run all the same.
+    let print = move |text: String| drop((!output.json).then(|| output.line(text)));
+    if file.is_some() {
+        print(format!("probe {name}; if it is killed, run postrider probe --remove {name}"));
+    }
+    let mut report = Report::new(Box::new(move |entry| print(format_entry(entry, output))));
+    let report = block_on(async {
+        let mut tasks = JoinSet::new();
+        let interrupted = signals::stop_token(&mut tasks)?;
+        let (mut hangup, token) = (signal(SignalKind::hangup())?, interrupted.clone());
+        tasks.spawn(async move {
+            hangup.recv().await;
+            token.cancel();
+        });
+        if args.remove.is_none() {
+            let plan = Arc::clone(&plan);
+            let ran = tokio::task::spawn_blocking(move || run_steps(&plan, report, interrupted));
+            report = ran.await.context("run the probe")??;
+        }
+        plan.clean_up(&mut report).await;
+        Ok(report)
+    })?;
+    let json = report.to_json(&name);
+    if let Some(mut file) = file {
+        let written = writeln!(file, "{}", escape_json(&format!("{json:#}")));
+        written.with_context(|| format!("write the report {path:?}"))?;
+        summarise(&report, output).into_iter().for_each(print);
+        print(format!("the report is in {path:?}"));
+    }
+    if output.json {
+        output.json_document(&json)?;
+    }
+    Ok(if report.find_failure().is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Runs the steps on a runtime of their own. Its end closes every connection, so that no task
+/// creates a slot again after the clean-up.
+fn run_steps(plan: &Plan, mut report: Report, interrupted: CancellationToken) -> Result<Report> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.context("start the runtime")?;
+    let build: BuildRelay = |config, opened, sinks| super::run::build(config, opened, sinks, true);
+    runtime.block_on(steps::run(plan, &mut report, build, interrupted));
+    runtime.shutdown_timeout(Duration::from_secs(5));
+    Ok(report)
+}
+
+fn format_entry(Entry { step, subject, result, text }: &Entry, output: Output) -> String {
+    let (tone, remedy) = match result {
+        Verdict::Passed => (Tone::Good, String::new()),
+        Verdict::NotMade => (Tone::Warn, String::new()),
+        Verdict::Failed(remedy) => (Tone::Bad, format!("\n  remedy: {}", escape(remedy))),
+    };
+    let word = output.paint(tone, format!("{:8}", result.name().replace('-', " ")));
+    format!("{word} {step} ({}): {}{remedy}", escape(subject), escape(text))
+}
+
+fn summarise(report: &Report, output: Output) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    lines.extend(report.remains.iter().map(|text| format!("not removed: {}", escape(text))));
+    let assumptions = report.list_assumptions();
+    let select = |result| assumptions.iter().filter(move |one| one["result"] == result);
+    for one in select("otherwise") {
+        let text = format!("observed otherwise: {}: {}", one["id"], one["detail"]);
+        lines.push(output.paint(Tone::Warn, escape(&text)));
+    }
+    if !assumptions.is_empty() {
+        let [same, other, unseen] =
+            ["as-assumed", "otherwise", "not-observed"].map(|result| select(result).count());
+        lines.push(format!(
+            "assumptions: {same} observed as assumed, {other} otherwise, {unseen} not observed"
+        ));
+    }
+    let not_made = report.entries.iter().filter(|one| one.result == Verdict::NotMade).count();
+    lines.push(match report.find_failure() {
+        Some(Entry { step, subject, .. }) => {
+            output.paint(Tone::Bad, format!("failed at step {step} ({})", escape(subject)))
+        }
+        None => output.paint(Tone::Good, format!("no step failed; not made: {not_made}")),
+    });
+    lines
+}

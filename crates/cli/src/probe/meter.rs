@@ -1,0 +1,142 @@
+//! The probe's events, and a sink that notes when each is confirmed.
+//!
+//! What lives here: making numbered events, and the tally of one sink. What does not: judging it
+//! (`steps.rs`).
+//! Invariant: only events of this probe reach the real sink.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use async_trait::async_trait;
+use postrider_core::{
+    Capabilities, ContentType, Error, Event, EventType, Key, NewEvent, Outcome, Publish, Record,
+    Result, Sink, Topic,
+};
+use serde_json::{Value as Json, json};
+
+/// The type of every test event.
+pub(super) const EVENT_TYPE: &str = "PostriderProbe";
+/// The number of the event that is rolled back. Committed events count from 1.
+pub(super) const ROLLED_BACK: u64 = 0;
+
+/// Builds event `number` of the probe called `name`, with a payload of about `bytes`.
+pub(super) fn build_event(name: &str, key: u64, number: u64, bytes: usize) -> Result<NewEvent> {
+    let payload = json!({ "number": number, "padding": "x".repeat(bytes.saturating_sub(32)) });
+    let key = Key::new(format!("{name}-{key}"))?;
+    NewEvent::builder(key, Topic::new(name)?, EventType::new(EVENT_TYPE)?)
+        .payload(ContentType::new("application/json")?, payload.to_string())
+        .build()
+}
+
+fn read_number(event: &Event) -> Option<u64> {
+    serde_json::from_slice::<Json>(event.payload()).ok()?["number"].as_u64()
+}
+
+/// What one sink has confirmed.
+#[derive(Default)]
+pub(super) struct Tally {
+    /// When each event was confirmed first.
+    pub(super) confirmed: HashMap<u64, Instant>,
+    pub(super) repeated: u64,
+    /// Events that came after a later one of their key.
+    pub(super) overtaken: u64,
+    /// When the first call began, since this was last cleared.
+    pub(super) first_call: Option<Instant>,
+    /// The latest failure, unless a call has succeeded since.
+    pub(super) error: Option<Error>,
+    newest_of_key: HashMap<Key, u64>,
+}
+
+impl Tally {
+    fn confirm(&mut self, event: &Event, now: Instant) {
+        let Some(number) = read_number(event) else { return };
+        if self.confirmed.contains_key(&number) {
+            self.repeated += 1;
+            return;
+        }
+        self.confirmed.insert(number, now);
+        let newest = self.newest_of_key.entry(event.key().clone()).or_default();
+        self.overtaken += u64::from(number < *newest);
+        *newest = number.max(*newest);
+    }
+}
+
+/// A tally that a [`Meter`] and the steps share.
+#[derive(Clone, Default)]
+pub(super) struct SharedTally(Arc<Mutex<Tally>>);
+
+impl SharedTally {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Tally> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Passes the events of one probe to a sink.
+pub(super) struct Meter {
+    pub(super) name: String,
+    pub(super) sink: Arc<dyn Sink>,
+    pub(super) tally: SharedTally,
+}
+
+#[async_trait]
+impl Sink for Meter {
+    fn capabilities(&self) -> Capabilities {
+        self.sink.capabilities()
+    }
+
+    async fn publish(&self, batch: Publish<'_>) -> Vec<Outcome> {
+        // A container of Cosmos DB may still hold the events of an earlier probe.
+        let is_own = |record: &Record| record.event.key().as_str().starts_with(&self.name);
+        let own: Vec<_> = batch.records().iter().filter(|one| is_own(one)).cloned().collect();
+        let mut outcomes = Vec::new();
+        if !own.is_empty() {
+            self.tally.lock().first_call.get_or_insert_with(Instant::now);
+            let call = Publish::new(batch.partition(), &own).within(batch.sending_time());
+            outcomes = self.sink.publish(call).await;
+            let (now, mut tally) = (Instant::now(), self.tally.lock());
+            tally.error.take_if(|error| error.is_retryable());
+            for (record, outcome) in own.iter().zip(&outcomes) {
+                match outcome {
+                    Outcome::Confirmed | Outcome::Duplicate => tally.confirm(&record.event, now),
+                    Outcome::Failed(error) => {
+                        tally.error = Some(Error::new(error.kind(), error.chain()));
+                    }
+                    Outcome::HeldBack => {}
+                }
+            }
+        }
+        let mut outcomes = outcomes.into_iter();
+        let answer = |record| match is_own(record) {
+            true => outcomes.next().unwrap_or(Outcome::HeldBack),
+            false => Outcome::Confirmed,
+        };
+        batch.records().iter().map(answer).collect()
+    }
+
+    async fn check(&self) -> Result<()> {
+        self.sink.check().await
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.sink.close().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::EventId;
+
+    use super::*;
+
+    #[test]
+    fn a_repetition_and_an_overtaken_event_are_counted_apart() {
+        let mut tally = Tally::default();
+        for (key, number) in [(0, 2), (1, 1), (0, 4), (0, 2), (0, 3)] {
+            let event = build_event("p", key, number, 0).expect("valid");
+            let event = event.identified(|| EventId::from_uuid(uuid::Uuid::now_v7()));
+            tally.confirm(&event, Instant::now());
+        }
+        assert_eq!((tally.confirmed.len(), tally.repeated, tally.overtaken), (4, 1, 1));
+    }
+}

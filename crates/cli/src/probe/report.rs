@@ -1,0 +1,170 @@
+//! What a probe has found.
+//!
+//! What lives here: steps, figures and observations, and their JSON. What does not: printing.
+//! Invariant: it holds no setting's value but the names of test destinations, and no payload.
+
+use std::time::Duration;
+
+use postrider_core::{Clock, Error};
+use postrider_relay::SystemClock;
+use serde_json::{Value as Json, json};
+
+use super::assumptions::{Observation, list_assumptions};
+use crate::checks::check::Finding;
+use crate::checks::sheet::diagnose;
+use crate::output::time;
+
+/// The result of one step at the source or at one sink.
+pub(crate) struct Entry {
+    pub(crate) step: &'static str,
+    pub(crate) subject: String,
+    pub(crate) result: Verdict,
+    pub(crate) text: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Passed,
+    NotMade,
+    /// With what to do.
+    Failed(String),
+}
+
+impl Verdict {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Passed => "passed",
+            Self::NotMade => "not-made",
+            Self::Failed(_) => "failed",
+        }
+    }
+}
+
+/// Is told of each entry at once.
+type Listener = Box<dyn Fn(&Entry) + Send + Sync>;
+
+/// Everything that a probe has found so far.
+pub(crate) struct Report {
+    pub(crate) entries: Vec<Entry>,
+    /// What the probe can't remove.
+    pub(crate) remains: Vec<String>,
+    /// The subjects at which the probe may have made something.
+    pub(super) touched: Vec<String>,
+    /// The subjects, each with its kind.
+    pub(super) kinds: Vec<(String, &'static str)>,
+    figures: Vec<Json>,
+    observations: Vec<(String, &'static str, Observation)>,
+    listener: Listener,
+}
+
+impl Report {
+    pub(crate) fn new(listener: Listener) -> Self {
+        Self {
+            entries: Vec::new(),
+            remains: Vec::new(),
+            touched: Vec::new(),
+            kinds: Vec::new(),
+            figures: Vec::new(),
+            observations: Vec::new(),
+            listener,
+        }
+    }
+
+    pub(super) fn add(&mut self, step: &'static str, subject: &str, result: Verdict, text: String) {
+        let entry = Entry { step, subject: subject.to_owned(), result, text };
+        (self.listener)(&entry);
+        self.entries.push(entry);
+    }
+
+    pub(super) fn pass(&mut self, step: &'static str, subject: &str, text: impl Into<String>) {
+        self.add(step, subject, Verdict::Passed, text.into());
+    }
+
+    pub(crate) fn fail(&mut self, step: &'static str, subject: &str, text: String, remedy: String) {
+        self.add(step, subject, Verdict::Failed(remedy), text);
+    }
+
+    /// Records a failed step with the doctor's remedy for the error.
+    pub(super) fn fail_with(&mut self, step: &'static str, subject: &str, error: &Error) {
+        let kind = self.kinds.iter().find(|(one, _)| one == subject).map_or("", |(_, kind)| kind);
+        let (id, Finding { found, remedy }) = diagnose(kind, error);
+        let found = id.map_or(found.clone(), |id| format!("{found} [{id}]"));
+        self.fail(step, subject, found, remedy.replace("doctor again", "probe again"));
+    }
+
+    pub(super) fn record_figure(&mut self, subject: &str, name: &str, value: f64) {
+        let value = (value * 1000.0).round() / 1000.0;
+        self.figures.push(json!({ "subject": subject, "name": name, "value": value }));
+    }
+
+    /// Records the median and the longest of some times, and returns them as text.
+    pub(super) fn record_times(
+        &mut self,
+        subject: &str,
+        name: &str,
+        mut times: Vec<Duration>,
+    ) -> String {
+        times.sort();
+        let [median, longest] = [times.get(times.len() / 2), times.last()]
+            .map(|time| time.map_or(0.0, |time| time.as_secs_f64() * 1000.0));
+        self.record_figure(subject, &format!("{name}MedianMs"), median);
+        self.record_figure(subject, &format!("{name}MaxMs"), longest);
+        format!("median {median:.1} ms, longest {longest:.1} ms")
+    }
+
+    /// Records what was seen of a fact. The first observation counts, unless a later contradicts.
+    pub(super) fn observe(&mut self, subject: &str, fact: &'static str, seen: Observation) {
+        let at =
+            if matches!(seen, Observation::Otherwise(_)) { 0 } else { self.observations.len() };
+        self.observations.insert(at, (subject.to_owned(), fact, seen));
+    }
+
+    /// Returns the first step that failed.
+    pub(crate) fn find_failure(&self) -> Option<&Entry> {
+        self.entries.iter().find(|entry| matches!(entry.result, Verdict::Failed(_)))
+    }
+
+    /// Returns what the stand-ins of the subjects assume, each with what was seen.
+    pub(crate) fn list_assumptions(&self) -> Vec<Json> {
+        let mut all = Vec::new();
+        for (subject, kind) in &self.kinds {
+            for (fact, assumed) in list_assumptions(kind) {
+                let mut seen = self.observations.iter();
+                let seen = seen.find(|(of, about, _)| of == subject && about == fact);
+                let (result, detail) = match seen.map(|(.., seen)| seen) {
+                    Some(Observation::AsAssumed(detail)) => ("as-assumed", &**detail),
+                    Some(Observation::Otherwise(detail)) => ("otherwise", &**detail),
+                    Some(Observation::NotSeen(detail)) => ("not-observed", &**detail),
+                    None => ("not-observed", "this run did not test it"),
+                };
+                all.push(json!({
+                    "id": format!("{kind}.{fact}"), "subject": subject, "assumed": assumed,
+                    "result": result, "detail": detail,
+                }));
+            }
+        }
+        all
+    }
+
+    pub(crate) fn to_json(&self, name: &str) -> Json {
+        let steps = self.entries.iter().map(|Entry { step, subject, result, text }| {
+            let remedy = if let Verdict::Failed(remedy) = result { Some(remedy) } else { None };
+            json!({
+                "step": step, "subject": subject, "result": result.name(), "text": text,
+                "remedy": remedy,
+            })
+        });
+        let kinds = self.kinds.iter().map(|(of, kind)| json!({ "subject": of, "kind": kind }));
+        json!({
+            "ok": self.find_failure().is_none(),
+            "name": name,
+            "version": env!("CARGO_PKG_VERSION"),
+            "at": time(SystemClock.now()),
+            "subjects": kinds.collect::<Vec<_>>(),
+            "steps": steps.collect::<Vec<_>>(),
+            "figures": self.figures,
+            "assumptions": self.list_assumptions(),
+            "remains": self.remains,
+        })
+    }
+}

@@ -1,0 +1,64 @@
+//! Cuts the probe's own TCP connections, so that every client must reconnect.
+//!
+//! What lives here: finding this process's sockets. What does not: what follows (`steps.rs`).
+//! Invariant: a socket that the process inherited is never touched.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::PathBuf;
+
+/// The sockets that were open before the probe connected to anything.
+pub(super) struct Inherited(HashSet<PathBuf>);
+
+/// Returns each socket's descriptor and identity.
+fn list_sockets() -> Vec<(i32, PathBuf)> {
+    let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let read = |entry: std::fs::DirEntry| {
+        Some((entry.file_name().to_str()?.parse().ok()?, std::fs::read_link(entry.path()).ok()?))
+    };
+    let all = entries.filter_map(read);
+    all.filter(|(_, target)| target.to_string_lossy().starts_with("socket:")).collect()
+}
+
+impl Inherited {
+    pub(super) fn list() -> Self {
+        Self(list_sockets().into_iter().map(|(_, identity)| identity).collect())
+    }
+
+    /// Shuts down every other TCP connection, and returns how many there were.
+    ///
+    /// # Errors
+    /// When the system does not allow it.
+    pub(super) fn cut_others(&self) -> io::Result<usize> {
+        let mut count = 0;
+        for (number, _) in list_sockets().iter().filter(|(_, one)| !self.0.contains(one)) {
+            match duplicate(*number) {
+                // Only a connected TCP socket has such an address.
+                Ok(socket) if socket.peer_addr().is_ok() => {
+                    count += usize::from(socket.shutdown(std::net::Shutdown::Both).is_ok());
+                }
+                // It may have been closed meanwhile.
+                Err(error)
+                    if error.raw_os_error() != Some(rustix::io::Errno::BADF.raw_os_error()) =>
+                {
+                    return Err(error);
+                }
+                _ => {}
+            }
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn duplicate(number: i32) -> io::Result<std::net::TcpStream> {
+    use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
+
+    let process = pidfd_open(getpid(), PidfdFlags::empty())?;
+    Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn duplicate(_number: i32) -> io::Result<std::net::TcpStream> {
+    Err(io::ErrorKind::Unsupported.into())
+}

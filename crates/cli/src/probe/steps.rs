@@ -1,0 +1,487 @@
+//! The steps of a probe, in their order.
+//!
+//! What lives here: setting up, delivering through a real relay, and judging the result. What does
+//! not: removing what was made (`plan.rs`).
+//! Invariant: the first failure ends the steps, and a signal never interrupts the creation of
+//! something, so the clean-up cannot overtake it.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use postrider_core::{Acquired, BatchLimit, Entry, Error, GroupName, PartitionId, Position};
+use postrider_core::{ConsumerName, RelayId, SchemaOnOpen, Sink};
+use postrider_relay::{Relay, RelayStatus};
+use postrider_settings::Section;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::assumptions::Observation::{AsAssumed, Otherwise};
+use super::meter::{EVENT_TYPE, Meter, ROLLED_BACK, SharedTally, build_event};
+use super::plan::{Place, Plan, describe_problems, explain_left_out};
+use super::report::{Report, Verdict};
+use super::servicebus;
+use super::sockets::Inherited;
+use crate::checks::sheet::{diagnose, run_bounded};
+use crate::compose::Opened;
+use crate::compose::scratch_sink::create_destination;
+use crate::compose::scratch_source::{Ending, Writer, open_writer};
+use crate::config::{Config, OpenSink};
+use crate::output::roughly;
+
+const SOURCE: &str = "source";
+/// The size of a typical event.
+const PAYLOAD_BYTES: usize = 256;
+/// Enough keys to reach every partition of the default eight.
+const KEYS: u64 = 32;
+/// Single events for append cost and latency, and the pause that keeps them from queueing.
+const SAMPLES: u64 = 40;
+const SAMPLE_PAUSE: Duration = Duration::from_millis(50);
+/// Events in one transaction of the backlog. Cosmos DB allows 100.
+const BATCH: u64 = 20;
+const POLL: Duration = Duration::from_millis(10);
+const INSTALL_REMEDY: &str = "the probe needs the rights of postrider init; run it with the login \
+                              of the outbox's owner";
+
+/// Builds the relay of a configuration, as `run` does.
+pub(crate) type BuildRelay = fn(&Config, &Opened, &[OpenSink]) -> anyhow::Result<Relay>;
+
+/// A step has failed, and the report says so.
+struct Failed;
+type Step<T = ()> = Result<T, Failed>;
+
+struct Probe<'a> {
+    plan: &'a Plan,
+    report: &'a mut Report,
+    build: BuildRelay,
+    interrupted: CancellationToken,
+    step: &'static str,
+    tallies: Vec<SharedTally>,
+    /// The number of the next event.
+    next: u64,
+    relay: Option<(RelayStatus, CancellationToken)>,
+    tasks: JoinSet<postrider_core::Result<()>>,
+}
+
+/// Runs the steps until one fails.
+pub(crate) async fn run(
+    plan: &Plan,
+    report: &mut Report,
+    build: BuildRelay,
+    interrupted: CancellationToken,
+) {
+    report.kinds.push((SOURCE.to_owned(), plan.config.source.kind));
+    let kinds = plan.sinks.iter().zip(&plan.config.sinks);
+    report.kinds.extend(kinds.map(|(place, sink)| (place.subject.clone(), sink.chosen.kind)));
+    for (sink, kind) in &plan.left_out {
+        let subject = format!("sink {sink}");
+        report.add("destination", &subject, Verdict::NotMade, explain_left_out(sink, kind));
+        report.kinds.push((subject, kind));
+    }
+    let tallies = plan.sinks.iter().map(|_| SharedTally::default()).collect();
+    let (relay, tasks) = (None, JoinSet::new());
+    let mut probe =
+        Probe { plan, report, build, interrupted, step: "", tallies, next: 1, relay, tasks };
+    if probe.run_all().await.is_err() {
+        probe.tasks.shutdown().await;
+    }
+}
+
+impl Probe<'_> {
+    async fn run_all(&mut self) -> Step {
+        let inherited = Inherited::list();
+        let opened = self.create_outbox().await?;
+        self.create_destinations().await?;
+        self.check_leases(&opened).await?;
+        drop(opened);
+
+        self.begin("deliver")?;
+        let writer = self.open_writer().await?;
+        let event = build_event(&self.plan.name, 0, ROLLED_BACK, PAYLOAD_BYTES);
+        let event = self.accept(SOURCE, event)?;
+        self.accept(SOURCE, run_bounded(writer(vec![event], Ending::Rollback)).await)?;
+        self.start_relay().await?;
+        self.deliver_to_every_key(&writer).await?;
+        for Place { subject, .. } in &self.plan.sinks {
+            let text = format!("the sink confirmed {KEYS} events");
+            self.report.observe(subject, "accepted", AsAssumed(text.clone()));
+            self.report.pass(self.step, subject, text);
+        }
+        self.measure_latency(&writer).await?;
+        self.measure_rate(&writer).await?;
+        drop(writer);
+        self.reconnect(&inherited).await?;
+        self.begin("verify")?;
+        self.stop_relay().await?;
+        self.verify()
+    }
+
+    fn begin(&mut self, step: &'static str) -> Step {
+        self.step = step;
+        self.check_interrupted()
+    }
+
+    fn check_interrupted(&mut self) -> Step {
+        if !self.interrupted.is_cancelled() {
+            return Ok(());
+        }
+        Err(self.fail("probe", "a signal interrupted the probe".to_owned(), "run it again"))
+    }
+
+    fn fail(&mut self, subject: &str, text: String, remedy: &str) -> Failed {
+        self.report.fail(self.step, subject, text, remedy.to_owned());
+        Failed
+    }
+
+    fn accept<T>(&mut self, subject: &str, result: postrider_core::Result<T>) -> Step<T> {
+        result.map_err(|error| {
+            self.report.fail_with(self.step, subject, &error);
+            Failed
+        })
+    }
+
+    /// Records that a fact is not as assumed, which also fails the step.
+    fn contradict(&mut self, subject: &str, fact: &'static str, text: String) -> Failed {
+        self.report.observe(SOURCE, fact, Otherwise(text.clone()));
+        self.fail(subject, text, "this breaks a guarantee; send the report to Postrider's authors")
+    }
+
+    fn observe_login(&mut self, subject: &str, section: &Section) {
+        self.report.observe(subject, "login", AsAssumed("the probe logged in".to_owned()));
+        if section.find::<String>("auth").as_deref() == Some("entra") {
+            self.report.observe(subject, "entra", AsAssumed("auth is entra".to_owned()));
+        }
+    }
+
+    /// Notes that the clean-up must look at this place, and creates its folder if it has one.
+    fn touch(&mut self, place: &Place) -> Step {
+        if let Some(folder) = &place.folder {
+            std::fs::create_dir(folder).map_err(|cause| {
+                let text = format!("create the folder {folder:?}: {cause}");
+                self.fail(&place.subject, text, "run the probe as a user who may write there")
+            })?;
+        }
+        self.report.touched.push(place.subject.clone());
+        Ok(())
+    }
+
+    async fn open_source(&self, schema: SchemaOnOpen) -> postrider_core::Result<Opened> {
+        let source = &self.plan.config.source;
+        run_bounded(source.adapter.open(&source.section, schema)).await
+    }
+
+    async fn open_writer(&mut self) -> Step<Writer> {
+        let source = &self.plan.config.source;
+        self.accept(SOURCE, run_bounded(open_writer(source.kind, &source.section)).await)
+    }
+
+    async fn create_outbox(&mut self) -> Step<Opened> {
+        self.begin("connect")?;
+        let (source, place) = (&self.plan.config.source, &self.plan.source);
+        match self.open_source(SchemaOnOpen::Require).await {
+            Ok(opened) => self.accept(SOURCE, run_bounded(refuse_real_events(&opened)).await)?,
+            // The server has answered that the probe's outbox is not there yet.
+            Err(error) if diagnose(source.kind, &error).0 == Some("source.schema") => {}
+            Err(error) => return self.accept(SOURCE, Err(error)),
+        }
+        self.observe_login(SOURCE, &source.section);
+        self.report.pass(self.step, SOURCE, format!("reached {}", source.kind));
+
+        self.begin("outbox")?;
+        self.touch(place)?;
+        let opened = match self.open_source(SchemaOnOpen::Migrate).await {
+            Err(error) if diagnose(source.kind, &error).0 == Some("postgres.rights") => {
+                let text = "the role may not create a schema or a publication".to_owned();
+                return Err(self.fail(SOURCE, text, INSTALL_REMEDY));
+            }
+            opened => self.accept(SOURCE, opened)?,
+        };
+        if let Some(log) = &opened.log {
+            self.accept(SOURCE, run_bounded(log.ready()).await)?;
+        }
+        let text = format!("{} is ready", opened.shown);
+        self.report.observe(SOURCE, "install", AsAssumed(text.clone()));
+        self.report.pass(self.step, SOURCE, text);
+        Ok(opened)
+    }
+
+    fn build_sinks(&mut self) -> Step<Vec<OpenSink>> {
+        self.plan.config.build_sinks().map_err(|problems| {
+            let text = describe_problems(problems).to_string();
+            self.fail("probe", text, "correct --to or the sink's settings")
+        })
+    }
+
+    async fn create_destinations(&mut self) -> Step {
+        self.begin("destination")?;
+        let plan = self.plan;
+        for (index, (options, sink)) in self.build_sinks()?.into_iter().enumerate() {
+            let (place, chosen) = (&plan.sinks[index], &plan.config.sinks[index].chosen);
+            let (subject, name) = (&place.subject, options.name.as_str());
+            let is_missing =
+                |error: &Error| diagnose(chosen.kind, error).0 == Some("sink.destination");
+            if place.folder.is_none() {
+                let checked = run_bounded(sink.check()).await;
+                let excuse =
+                    |error| if place.is_own && is_missing(&error) { Ok(()) } else { Err(error) };
+                self.accept(subject, checked.or_else(excuse))?;
+            }
+            self.touch(place)?;
+            if place.is_own
+                && let Err(error) =
+                    run_bounded(create_destination(chosen.kind, &chosen.section, name)).await
+            {
+                let remedy = "allow the login to create streams, or name a subject with --to";
+                return Err(self.fail(subject, error.chain(), remedy));
+            }
+            self.observe_login(subject, &chosen.section);
+            if chosen.kind == "servicebus" {
+                let seen = servicebus::experiment(plan, index, &*sink).await;
+                for (fact, seen) in self.accept(subject, seen)? {
+                    self.report.observe(subject, fact, seen);
+                }
+            }
+            let _ = run_bounded(sink.close()).await;
+            let text = if place.is_own { name } else { "the destination of --to" };
+            self.report.pass(self.step, subject, format!("{text} is ready"));
+            self.check_interrupted()?;
+        }
+        Ok(())
+    }
+
+    async fn check_leases(&mut self, opened: &Opened) -> Step {
+        self.begin("lease")?;
+        let contest = run_bounded(async {
+            let group = GroupName::new(format!("{}_lease", self.plan.name))?;
+            let partition = PartitionId::new("probe")?;
+            let acquire = async |relay: &str| {
+                let (relay, ttl) = (RelayId::new(relay)?, Duration::from_secs(600));
+                opened.store.leases.acquire(&group, &partition, &relay, ttl).await
+            };
+            Ok((acquire("first").await?, acquire("second").await?))
+        });
+        let contest = contest.await;
+        let (Acquired::Held(_), Acquired::Busy { .. }) = self.accept(SOURCE, contest)? else {
+            let text = "of two relays, not exactly the first got a free lease".to_owned();
+            return Err(self.contradict(SOURCE, "lease", text));
+        };
+        let text = "a second relay was refused a lease that the first holds";
+        self.report.observe(SOURCE, "lease", AsAssumed(text.to_owned()));
+        self.report.pass(self.step, SOURCE, text);
+        Ok(())
+    }
+
+    /// Starts a relay with connections of its own.
+    async fn start_relay(&mut self) -> Step {
+        let opened = self.open_source(SchemaOnOpen::Require).await;
+        let opened = self.accept(SOURCE, opened)?;
+        let mut sinks = self.build_sinks()?;
+        for ((_, sink), tally) in sinks.iter_mut().zip(&self.tallies) {
+            let (name, tally) = (self.plan.name.clone(), tally.clone());
+            *sink = Arc::new(Meter { name, sink: Arc::clone(sink), tally }) as Arc<dyn Sink>;
+        }
+        let relay = (self.build)(&self.plan.config, &opened, &sinks);
+        let relay = relay.map_err(|error| Error::permanent(format!("{error:#}")));
+        let relay = self.accept(SOURCE, relay)?;
+        let stop = CancellationToken::new();
+        self.relay = Some((relay.status(), stop.clone()));
+        self.tasks.spawn(relay.run(stop));
+        Ok(())
+    }
+
+    async fn stop_relay(&mut self) -> Step {
+        if let Some((_, stop)) = self.relay.take() {
+            stop.cancel();
+        }
+        let Some(ended) = self.tasks.join_next().await else { return Ok(()) };
+        self.accept(SOURCE, ended.unwrap_or_else(|_| Err(Error::permanent("the relay crashed"))))
+    }
+
+    /// Appends events of one key in one transaction, and returns how long that took.
+    async fn append(&mut self, writer: &Writer, key: u64, count: u64) -> Step<Duration> {
+        self.check_interrupted()?;
+        let numbers = self.next..self.next + count;
+        self.next = numbers.end;
+        let build = |number| build_event(&self.plan.name, key % KEYS, number, PAYLOAD_BYTES);
+        let events = numbers.map(build).collect();
+        let events = self.accept(SOURCE, events)?;
+        let began = Instant::now();
+        self.accept(SOURCE, run_bounded(writer(events, Ending::Commit)).await)?;
+        Ok(began.elapsed())
+    }
+
+    async fn deliver_to_every_key(&mut self, writer: &Writer) -> Step {
+        for key in 0..KEYS {
+            self.append(writer, key, 1).await?;
+        }
+        self.await_confirmations().await
+    }
+
+    /// Waits until every sink has confirmed every event.
+    async fn await_confirmations(&mut self) -> Step {
+        let appended = self.next - 1;
+        for (place, tally) in self.plan.sinks.iter().zip(self.tallies.clone()) {
+            let (mut known, mut moved) = (0, Instant::now());
+            while known < appended {
+                self.check_interrupted()?;
+                tokio::time::sleep(POLL).await;
+                let tally = tally.lock();
+                let extra = usize::from(tally.confirmed.contains_key(&ROLLED_BACK));
+                let confirmed = (tally.confirmed.len() - extra) as u64;
+                if confirmed > known {
+                    (known, moved) = (confirmed, Instant::now());
+                }
+                let is_late = moved.elapsed() > self.plan.args.timeout;
+                match tally.error.clone() {
+                    Some(error) if is_late || !error.is_retryable() => {
+                        return self.accept(&place.subject, Err(error));
+                    }
+                    None if is_late => return Err(self.explain_silence(place, known)),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn explain_silence(&mut self, place: &Place, confirmed: u64) -> Failed {
+        let reasons = self.relay.iter().flat_map(|(status, _)| status.snapshot().reasons);
+        let reason = reasons.take(1).map(|reason| format!(": {reason}")).collect::<String>();
+        let (appended, waited) = (self.next - 1, roughly(self.plan.args.timeout));
+        let text = format!("{confirmed} of {appended} events arrived, none for {waited}{reason}");
+        let remedy = "run postrider doctor; if it finds nothing, raise --timeout";
+        self.fail(&place.subject, text, remedy)
+    }
+
+    /// Returns when a sink confirmed each of these events.
+    fn list_confirmations(tally: &SharedTally, numbers: Range<u64>) -> Vec<Instant> {
+        let tally = tally.lock();
+        numbers.filter_map(|number| tally.confirmed.get(&number).copied()).collect()
+    }
+
+    async fn measure_latency(&mut self, writer: &Writer) -> Step {
+        self.begin("append")?;
+        let (first, mut costs, mut commits) = (self.next, Vec::new(), Vec::new());
+        for key in 0..SAMPLES {
+            costs.push(self.append(writer, key, 1).await?);
+            commits.push(Instant::now());
+            tokio::time::sleep(SAMPLE_PAUSE).await;
+        }
+        let times = self.report.record_times(SOURCE, "append", costs);
+        self.report.pass(self.step, SOURCE, format!("a transaction with one event: {times}"));
+
+        self.begin("latency")?;
+        self.await_confirmations().await?;
+        for (Place { subject, .. }, tally) in self.plan.sinks.iter().zip(&self.tallies) {
+            let confirmations = Self::list_confirmations(tally, first..self.next);
+            let times = confirmations.iter().zip(&commits).map(|(end, start)| *end - *start);
+            let times = self.report.record_times(subject, "latency", times.collect());
+            self.report.pass(self.step, subject, format!("from commit to confirmation: {times}"));
+        }
+        Ok(())
+    }
+
+    /// Appends a backlog while no relay runs. A new relay then resumes at the checkpoints.
+    async fn measure_rate(&mut self, writer: &Writer) -> Step {
+        self.begin("rate")?;
+        self.stop_relay().await?;
+        let (first, count) = (self.next, self.plan.args.events);
+        for key in 0..count.div_ceil(BATCH) {
+            self.append(writer, key, BATCH.min(first + count - self.next)).await?;
+        }
+        let mut repeated = 0;
+        for tally in &self.tallies {
+            let mut tally = tally.lock();
+            tally.first_call = None;
+            repeated += tally.repeated;
+        }
+        self.start_relay().await?;
+        self.await_confirmations().await?;
+        for (Place { subject, .. }, tally) in self.plan.sinks.iter().zip(&self.tallies) {
+            let last = Self::list_confirmations(tally, first..self.next).into_iter().max();
+            let took = last.zip(tally.lock().first_call).map(|(last, first)| last - first);
+            let rate = count as f64 / took.unwrap_or_default().as_secs_f64().max(1e-6);
+            self.report.record_figure(subject, "eventsPerSecond", rate);
+            let text = format!("a backlog of {count} events: {rate:.0} events a second");
+            self.report.pass(self.step, subject, text);
+        }
+
+        self.begin("restart")?;
+        let repeated = self.tallies.iter().map(|one| one.lock().repeated).sum::<u64>() - repeated;
+        let text =
+            format!("a new relay resumed at the checkpoints, and repeated {repeated} events");
+        // A repetition is allowed, and a slow drain causes some, so it contradicts nothing.
+        if repeated == 0 {
+            self.report.observe(SOURCE, "resume", AsAssumed(text.clone()));
+        }
+        self.report.pass(self.step, SOURCE, text);
+        Ok(())
+    }
+
+    async fn reconnect(&mut self, inherited: &Inherited) -> Step {
+        self.begin("reconnect")?;
+        let cut = match inherited.cut_others() {
+            Ok(0) => Err("the probe found no TCP connection to cut".to_owned()),
+            Err(error) => Err(format!("this system lets the probe cut no connection: {error}")),
+            Ok(count) => Ok(count),
+        };
+        let count = match cut {
+            Ok(count) => count,
+            Err(reason) => {
+                self.report.add(self.step, "probe", Verdict::NotMade, reason);
+                return Ok(());
+            }
+        };
+        let began = Instant::now();
+        let writer = self.open_writer().await?;
+        self.deliver_to_every_key(&writer).await?;
+        let took = began.elapsed();
+        self.report.record_figure("probe", "reconnectMs", took.as_secs_f64() * 1000.0);
+        let text =
+            format!("{count} connections were cut; new events arrived within {}", roughly(took));
+        for subject in self.plan.sinks.iter().map(|place| &*place.subject).chain([SOURCE]) {
+            self.report.observe(subject, "reconnect", AsAssumed(text.clone()));
+        }
+        self.report.pass(self.step, "probe", text);
+        Ok(())
+    }
+
+    fn verify(&mut self) -> Step {
+        for (Place { subject, .. }, tally) in self.plan.sinks.iter().zip(self.tallies.clone()) {
+            let tally = tally.lock();
+            if tally.confirmed.contains_key(&ROLLED_BACK) {
+                let text = "an event arrived although its transaction failed".to_owned();
+                return Err(self.contradict(subject, "rollback", text));
+            }
+            if tally.overtaken > 0 {
+                let text =
+                    format!("{} events came after a later one of their key", tally.overtaken);
+                return Err(self.contradict(subject, "order", text));
+            }
+        }
+        let count = self.next - 1;
+        let text = format!("all {count} events arrived in order, and the rolled-back one did not");
+        for fact in ["complete", "order", "rollback"] {
+            self.report.observe(SOURCE, fact, AsAssumed(text.clone()));
+        }
+        self.report.pass(self.step, "probe", text);
+        Ok(())
+    }
+}
+
+/// Refuses an outbox that exists already and begins with an application's events.
+async fn refuse_real_events(opened: &Opened) -> postrider_core::Result<()> {
+    let limit = BatchLimit { records: 10, bytes: 1024 * 1024 };
+    let is_test = |entry: &Entry| match entry {
+        Entry::Record(record) => record.event.event_type().as_str() == EVENT_TYPE,
+        Entry::Malformed(_) => false,
+    };
+    for partition in opened.feed.partitions(&ConsumerName::new("postrider-probe")?).await? {
+        let page = opened.feed.read(&partition, &Position::START, limit).await?;
+        if !page.entries.iter().all(is_test) {
+            let text = format!("{} holds real events; name an empty container", opened.shown);
+            return Err(Error::permanent(text));
+        }
+    }
+    Ok(())
+}
