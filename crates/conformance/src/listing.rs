@@ -51,6 +51,7 @@ mod tests {
             ("append", include_str!("store/append.rs")),
             ("feed", include_str!("store/feed.rs")),
             ("leases", include_str!("store/leases.rs")),
+            ("history", include_str!("store/history.rs")),
             ("fencing", include_str!("store/fencing.rs")),
             ("checkpoints", include_str!("store/checkpoints.rs")),
             ("dead_letters", include_str!("store/dead_letters.rs")),

@@ -150,6 +150,22 @@ pub async fn live_relays_are_listed_until_they_leave_or_expire<H: StoreHarness>(
     assert_eq!(store.join(&relays, &relay("c"), TTL).await.expect("joined"), [relay("c")]);
 }
 
+/// `relays` shows what `join` shows, and adds nobody.
+pub async fn relays_are_listed_without_joining<H: StoreHarness>() {
+    let harness = H::fresh(1).await;
+    let store = harness.store();
+    let relays = group("relays");
+    assert_eq!(store.relays(&relays).await.expect("listed"), []);
+    store.join(&group("others"), &relay("other"), TTL).await.expect("joined");
+    store.join(&relays, &relay("b"), TTL).await.expect("joined");
+    let joined = store.join(&relays, &relay("a"), TTL).await.expect("joined");
+    store.join(&relays, &relay("dead"), SHORT_TTL).await.expect("joined");
+    harness.pass_time(PAST_SHORT_TTL).await;
+    assert_eq!(store.relays(&relays).await.expect("listed"), joined);
+    store.leave(&relays, &relay("a")).await.expect("left");
+    assert_eq!(store.relays(&relays).await.expect("listed"), [relay("b")]);
+}
+
 /// `leases` shows every lease of the group by partition: holder, epoch, and what is left of it.
 pub async fn every_lease_is_listed<H: StoreHarness>() {
     let harness = H::fresh(2).await;

@@ -10,6 +10,7 @@ pub mod dead_letters;
 pub mod documents;
 pub mod feed;
 pub mod fencing;
+pub mod history;
 pub mod leases;
 pub mod partitions;
 pub mod retention;
@@ -20,7 +21,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::{
     Acquired, BatchLimit, Checkpoints, ConsumerName, DeadLetters, DocumentStore, Entry, EventId,
-    Feed, HeldLease, Leases, NewEvent, PartitionId, Position, Record, Result, Retention, Tally,
+    Feed, HeldLease, History, Leases, NewEvent, PartitionId, Position, Record, Result, Retention,
+    Tally,
 };
 
 use crate::samples::{WHOLE, group, relay};
@@ -82,7 +84,14 @@ pub enum Supports {
 #[async_trait]
 pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// The store under test.
-    type Store: Feed + Leases + Checkpoints + DeadLetters + Retention + DocumentStore + 'static;
+    type Store: Feed
+        + Leases
+        + Checkpoints
+        + DeadLetters
+        + Retention
+        + History
+        + DocumentStore
+        + 'static;
     /// An open transaction of the application. Dropping it rolls it back.
     type Transaction: Send;
 
@@ -273,7 +282,15 @@ macro_rules! store_suite {
                 releasing_a_lost_lease_does_nothing
                 groups_do_not_meet
                 live_relays_are_listed_until_they_leave_or_expire
+                relays_are_listed_without_joining
                 every_lease_is_listed;
+            history:
+                a_number_is_written_once
+                entries_come_newest_first_and_by_page
+                only_the_newest_entries_are_kept
+                concurrent_records_lose_no_control
+                the_largest_entry_comes_back_whole
+                a_heartbeat_reports_no_stale_number;
             fencing:
                 a_stale_lease_cannot_move_a_checkpoint
                 a_stale_lease_cannot_finish_a_partition

@@ -190,7 +190,11 @@ impl Leases for CosmosStore {
         ttl: Duration,
     ) -> Result<Vec<RelayId>> {
         self.say_alive(group, relay, ttl).await?;
-        self.live_relays(group, Some(relay)).await
+        self.live_relays(group, relay).await
+    }
+
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        self.list_recent_relays(group).await
     }
 
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {

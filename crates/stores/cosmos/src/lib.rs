@@ -27,6 +27,7 @@ mod event_document;
 mod expired;
 mod feed;
 mod health;
+mod history;
 mod inbox;
 mod lease_documents;
 mod leases;

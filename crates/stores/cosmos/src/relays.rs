@@ -12,12 +12,15 @@ use serde_json::{Value, json};
 
 use crate::CosmosStore;
 use crate::control::{Kept, Write, Written, id, read_as};
+use crate::history::{NEWEST, Number};
 use crate::lease_documents::{LEASE, Lease, RELAY, Relay, ms};
 use crate::leases::{TRIES, busy};
 use crate::letters::is_any_requeued;
 
 /// How long a relay's document outlives its last word, by the database's own time to live.
 const RELAY_TTL_SECONDS: u64 = 3_600;
+/// The database tells a document's time and its own only to the second.
+const CLOCK_STEP: Duration = Duration::from_secs(1);
 
 fn relay_id(group: &str, relay: &str) -> String {
     id(RELAY, &[group.as_bytes(), relay.as_bytes()])
@@ -28,7 +31,18 @@ fn relay_id(group: &str, relay: &str) -> String {
 pub(crate) struct Group {
     pub(crate) leases: Vec<Kept<Lease>>,
     /// Those that are alive.
-    relays: Vec<String>,
+    relays: Vec<Kept<Relay>>,
+    /// The number of the history's newest entry, if it was asked for; else 0.
+    history: u64,
+}
+
+impl Group {
+    fn list_relays(&self) -> Result<Vec<RelayId>> {
+        let ids = self.relays.iter().map(|kept| RelayId::new(kept.body.relay.as_str()));
+        let mut ids = ids.collect::<Result<Vec<_>>>()?;
+        ids.sort_unstable();
+        Ok(ids)
+    }
 }
 
 impl CosmosStore {
@@ -103,19 +117,28 @@ impl CosmosStore {
 
     /// One look at a group's leases and relays, from which on their times to live run.
     pub(crate) async fn look_at(&self, group: &GroupName, kinds: &[&str]) -> Result<Group> {
-        let values = [("@group", json!(group.as_str())), ("@kinds", json!(kinds))];
-        let clause = "ARRAY_CONTAINS(@kinds, c.kind) AND c.leaseGroup = @group";
+        let values = [
+            ("@group", json!(group.as_str())),
+            ("@kinds", json!(kinds)),
+            ("@newest", json!(NEWEST)),
+        ];
+        let clause =
+            "ARRAY_CONTAINS(@kinds, c.kind) AND (c.leaseGroup = @group OR c.kind = @newest)";
         let mut found = Group::default();
         for kept in self.inner.control.find::<Value>(clause, &values, usize::MAX).await? {
             if kept.body["kind"] == LEASE {
                 found.leases.push(read_as(kept)?);
                 continue;
             }
+            if kept.body["kind"] == NEWEST {
+                found.history = read_as::<Number>(kept)?.body.number;
+                continue;
+            }
             let kept: Kept<Relay> = read_as(kept)?;
             let of = relay_id(&kept.body.group, &kept.body.relay);
             let ttl = Duration::from_millis(kept.body.ttl_ms);
             if !self.inner.seen.remaining(&of, &kept.etag, ttl).is_zero() {
-                found.relays.push(kept.body.relay);
+                found.relays.push(kept);
             }
         }
         Ok(found)
@@ -125,15 +148,24 @@ impl CosmosStore {
     pub(crate) async fn live_relays(
         &self,
         group: &GroupName,
-        own: Option<&RelayId>,
+        own: &RelayId,
     ) -> Result<Vec<RelayId>> {
-        let relays = self.look_at(group, &[RELAY]).await?.relays;
-        let mut live = relays.into_iter().map(RelayId::new).collect::<Result<Vec<_>>>()?;
-        if let Some(own) = own.filter(|own| !live.contains(own)) {
-            live.push(own.clone());
+        let mut live = self.look_at(group, &[RELAY]).await?.list_relays()?;
+        if let Err(place) = live.binary_search(own) {
+            live.insert(place, own.clone());
         }
-        live.sort_unstable();
         Ok(live)
+    }
+
+    /// Returns the live relays for a caller that looks only once. It has not watched them fall
+    /// silent, so this also compares each one's last write with the database's time.
+    pub(crate) async fn list_recent_relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        let mut found = self.look_at(group, &[RELAY]).await?;
+        let now = self.now().await?;
+        found.relays.retain(|kept| {
+            now.since(kept.written_at) <= Duration::from_millis(kept.body.ttl_ms) + CLOCK_STEP
+        });
+        found.list_relays()
     }
 
     /// What a relay at rest has to know; its leases' holders stay on the list.
@@ -149,9 +181,8 @@ impl CosmosStore {
         for holder in holders {
             self.say_still_alive(group, holder, ttl).await?;
         }
-        let relays = self.live_relays(group, None).await?;
-        Ok(News { relays, requeued: is_any_requeued(&self.inner.control).await?, history: None })
+        let found = self.look_at(group, &[RELAY, NEWEST]).await?;
+        let requeued = is_any_requeued(&self.inner.control).await?;
+        Ok(News { relays: found.list_relays()?, requeued, history: Some(found.history) })
     }
 }
-
-impl postrider_core::History for CosmosStore {}

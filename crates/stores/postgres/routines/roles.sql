@@ -92,6 +92,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{reader,relay}'::text[], 'SELECT', 'feed'),
             ('{reader,relay}', 'SELECT', 'generation'),
             ('{reader,relay}', 'SELECT', 'migration'),
+            ('{reader,relay}', 'SELECT', 'compatibility'),
             ('{reader,relay}', 'SELECT', 'adopted'),
             ('{reader,relay}', 'SELECT', 'table_feed'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'lease'),

@@ -3,7 +3,7 @@
 //! What lives here: which versions a database has, and the transaction that upgrades them. What
 //! does not: the SQL and its order (`scripts.rs`).
 //! Invariant: each transaction upgrades a schema with all its outboxes, and tables of a newer
-//! version are never touched.
+//! version are never migrated.
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
@@ -85,19 +85,35 @@ async fn adopted(tx: &Transaction<'_>, names: &Names) -> Result<Option<String>> 
     rows.first().map(|row| row.cell(0)).transpose()
 }
 
-fn check_versions(found: &Found) -> Result<()> {
+/// Refuses newer tables that this program may not run on, or would have to add an outbox to.
+async fn check_versions(tx: &Transaction<'_>, names: &Names, found: &Found) -> Result<()> {
     let version = found.of_schema.max(found.of_outbox);
-    if version > VERSION {
+    if version <= VERSION {
+        return Ok(());
+    }
+    let sql = names.fill("SELECT compatible_from FROM {schema}.compatibility WHERE version = $1");
+    let rows = query_rows(tx.client(), &sql, &[(&version, Type::INT4)]).await;
+    let rows = rows.map_err(failed("read the schema version"))?;
+    let oldest: i32 = rows.first().map_or(Ok(version), |row| row.cell(0))?;
+    if oldest > VERSION {
         return Err(Error::corrupt(format!(
-            "Postrider's tables have version {version}, this program knows {VERSION}; install the \
-             newer program, never the older one over newer tables"
+            "Postrider's tables have version {version} and are compatible from version {oldest}, \
+             but this program knows {VERSION}; install the newer program"
+        )));
+    }
+    if !is_current(found) {
+        return Err(Error::corrupt(format!(
+            "outbox {:?} is missing, and this program knows {VERSION} and can't add it to tables \
+             of version {version}; install the newer program",
+            names.outbox()
         )));
     }
     Ok(())
 }
 
+/// Returns whether there is nothing to migrate.
 fn is_current(found: &Found) -> bool {
-    found.of_schema == VERSION && found.of_outbox == VERSION
+    found.of_schema >= VERSION && found.of_outbox >= VERSION
 }
 
 /// Refuses a server on which the feed would lose events or could not be made.
@@ -171,7 +187,7 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option
         tx.batch_execute(&names.fill(scripts::CHECK_OWNERS)).await.map_err(failed(place))?;
     }
     let mut present = found(tx, &names).await?;
-    check_versions(&present)?;
+    check_versions(tx, &names, &present).await?;
     if !is_current(&present) {
         match options.on_open {
             Require => {
@@ -184,9 +200,11 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option
             Migrate => {
                 tx.batch_execute(&names.fill(scripts::BEGIN)).await.map_err(failed(place))?;
                 present = found(tx, &names).await?;
-                check_versions(&present)?;
+                check_versions(tx, &names, &present).await?;
                 names = names_of(&options, &present);
-                if apply(tx, &names, &present, options.partitions).await? < VERSION {
+                if !is_current(&present)
+                    && apply(tx, &names, &present, options.partitions).await? < VERSION
+                {
                     return Ok(None);
                 }
             }

@@ -2,8 +2,8 @@
 //!
 //! What lives here: the embedded migrations and their versions. What does not: the SQL itself,
 //! which stands in `migrations/`.
-//! Invariant: migrations only ever grow, run under the write lock, and a database of a newer
-//! version is never touched.
+//! Invariant: migrations only ever grow, run under the write lock, and tables of a newer
+//! version are never migrated.
 
 use postrider_core::{Error, Result};
 use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior};
@@ -63,10 +63,9 @@ pub(crate) fn version(connection: &Connection) -> Result<i64> {
         .map_err(failed(place))
 }
 
-/// Refuses a database of another version than this program's.
+/// Refuses older tables, and newer ones that this program may not run on.
 pub(crate) fn require(connection: &Connection) -> Result<()> {
-    let found = version(connection)?;
-    refuse_newer(found)?;
+    let found = read_usable_version(connection)?;
     if found < VERSION {
         return Err(Error::permanent(format!(
             "Postrider's tables have version {found}, this program needs {VERSION}; run \
@@ -76,30 +75,35 @@ pub(crate) fn require(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-fn refuse_newer(found: i64) -> Result<()> {
-    if found > VERSION {
+/// Returns the tables' version. Refuses newer tables that this program may not run on.
+fn read_usable_version(connection: &Connection) -> Result<i64> {
+    let found = version(connection)?;
+    if found <= VERSION {
+        return Ok(found);
+    }
+    let sql = "SELECT compatible_from FROM main.postrider_compatibility WHERE version = ?1";
+    let oldest = connection.query_row(sql, [found], |row| row.get(0)).optional();
+    let oldest = oldest.map_err(failed("read the schema version"))?.unwrap_or(found);
+    if oldest > VERSION {
         return Err(Error::corrupt(format!(
-            "Postrider's tables have version {found}, this program knows {VERSION}; install the \
-             newer program, never the older one over newer tables"
+            "Postrider's tables have version {found} and are compatible from version {oldest}, but \
+             this program knows {VERSION}; install the newer program"
         )));
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Brings the tables to [`VERSION`]. Idempotent; several processes may call it at once.
 pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Result<()> {
     // Looked at without the write lock first: opening a finished database waits for no writer.
-    let found = version(connection)?;
-    refuse_newer(found)?;
-    if found == VERSION {
+    if read_usable_version(connection)? >= VERSION {
         return Ok(());
     }
     let place = "create Postrider's tables";
     let tx = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
         .map_err(failed(place))?;
-    let found = version(&tx)?;
-    refuse_newer(found)?;
+    let found = read_usable_version(&tx)?;
     apply(&tx, found, partition_count)?;
     tx.commit().map_err(failed(place))
 }

@@ -31,6 +31,14 @@ if object_id(N'[changefeed].[migration]', N'U') is null
     );
 go
 
+-- For each version, the oldest version that a program may know and still run on these tables.
+if object_id(N'[changefeed].[compatibility]', N'U') is null
+    create table [changefeed].[compatibility] (
+        version         int not null primary key,
+        compatible_from int not null
+    );
+go
+
 if object_id(N'[changefeed].[outbox]', N'U') is null
 begin
     create table [changefeed].[outbox] (
@@ -177,6 +185,15 @@ begin
         on [changefeed].[dead_letter] (consumer, [partition], key_hash, number);
     create index dead_letter_state on [changefeed].[dead_letter] (state, consumer, [partition]);
 end;
+go
+
+-- Who did what and when. The newest entry lists the controls that relays obey.
+if object_id(N'[changefeed].[history]', N'U') is null
+    create table [changefeed].[history] (
+        number     bigint        not null primary key check (number > 0),
+        written_at datetime2(3)  not null default (sysutcdatetime()),
+        entry      nvarchar(max) not null
+    );
 go
 
 -- Pages follow number, the order of creation. On Babelfish a rowversion needs
@@ -893,22 +910,27 @@ insert into @grants (n, role, what, object) values
     (26, N'inbox', N'select', N'migration'),
     (27, N'inbox', N'select', N'store'),
     (28, N'documents', N'execute', N'lock_document'),
-    -- From 29 on: what the procedures do for a role. Granted on Babelfish, which has no ownership
+    (29, N'relay', N'select, insert, delete', N'history'),
+    (30, N'relay', N'select', N'compatibility'),
+    (31, N'writers:outbox', N'select', N'compatibility'),
+    (32, N'documents', N'select', N'compatibility'),
+    (33, N'inbox', N'select', N'compatibility'),
+    -- From 34 on: what the procedures do for a role. Granted on Babelfish, which has no ownership
     -- chaining. Revoked elsewhere, because version 2 granted it.
-    (29, N'writers:outbox', N'insert', N'outbox'),
-    (30, N'writers:outbox', N'insert', N'event_id'),
-    (31, N'writers:outbox', N'execute', N'begin_append'),
-    (32, N'relay', N'select, delete', N'event_id'),
-    (33, N'relay', N'insert, delete', N'lease'),
-    (34, N'relay', N'select, delete', N'document'),
-    (35, N'relay', N'select, delete', N'inbox');
+    (34, N'writers:outbox', N'insert', N'outbox'),
+    (35, N'writers:outbox', N'insert', N'event_id'),
+    (36, N'writers:outbox', N'execute', N'begin_append'),
+    (37, N'relay', N'select, delete', N'event_id'),
+    (38, N'relay', N'insert, delete', N'lease'),
+    (39, N'relay', N'select, delete', N'document'),
+    (40, N'relay', N'select, delete', N'inbox');
 while @i <= (select count(*) from @grants)
 begin
     set @sql = null;
     select @sql = N'grant ' + g.what + N' on [changefeed].' + quotename(g.object) + N' to '
         + quotename(@schema + N'.' + g.role)
     from @grants as g where g.n = @i;
-    if @i >= 29 and serverproperty(N'BabelfishVersion') is null
+    if @i >= 34 and serverproperty(N'BabelfishVersion') is null
         select @sql = N'revoke ' + g.what + N' on [changefeed].' + quotename(g.object) + N' from '
             + quotename(@schema + N'.' + g.role)
         from @grants as g where g.n = @i;
@@ -917,6 +939,8 @@ begin
 end;
 go
 
-if not exists (select 1 from [changefeed].[migration] where version = 3)
-    insert into [changefeed].[migration] (version) values (3);
+if not exists (select 1 from [changefeed].[compatibility] where version = 4)
+    insert into [changefeed].[compatibility] (version, compatible_from) values (4, 4);
+if not exists (select 1 from [changefeed].[migration] where version = 4)
+    insert into [changefeed].[migration] (version) values (4);
 go

@@ -91,19 +91,17 @@ impl SqlServerStore {
         let params: [Param<'_>; 3] = [&held, &ttl, &group];
         let place = "renew the leases";
         let sets = self.run(place, sql::LEASE_HEARTBEAT, &params).await?;
-        let [renewed, live, requeued] = &sets[..] else { return Err(short_answer(place)) };
+        let [renewed, live, news] = &sets[..] else { return Err(short_answer(place)) };
         let mut renewals = vec![Renewal::Lost; leases.len()];
         for row in renewed {
             let n = usize::try_from(number(row, 0, "n")?).ok();
             let renewal = n.and_then(|n| renewals.get_mut(n)).ok_or_else(|| short_answer(place))?;
             *renewal = Renewal::Renewed;
         }
-        let requeued = requeued.first().ok_or_else(|| short_answer(place))?;
-        let requeued = number(requeued, 0, "requeued")? != 0;
-        Ok(Heartbeat {
-            renewals,
-            news: Some(News { relays: relays(live)?, requeued, history: None }),
-        })
+        let news = news.first().ok_or_else(|| short_answer(place))?;
+        let requeued = number(news, 0, "requeued")? != 0;
+        let history = Some(number(news, 1, "history")?.unsigned_abs());
+        Ok(Heartbeat { renewals, news: Some(News { relays: relays(live)?, requeued, history }) })
     }
 }
 
@@ -120,6 +118,11 @@ impl Leases for SqlServerStore {
         let ttl = ttl_ms(ttl);
         let params: [Param<'_>; 3] = [&group.as_str(), &relay.as_str(), &ttl];
         let sets = self.run("join the group", sql::LEASE_JOIN, &params).await?;
+        relays(sets.first().map_or(&[], Vec::as_slice))
+    }
+
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        let sets = self.run("list the relays", sql::LEASE_RELAYS, &[&group.as_str()]).await?;
         relays(sets.first().map_or(&[], Vec::as_slice))
     }
 
@@ -192,5 +195,3 @@ impl Leases for SqlServerStore {
             .collect()
     }
 }
-
-impl postrider_core::History for SqlServerStore {}

@@ -18,6 +18,7 @@ mod documents;
 mod entra;
 mod error;
 mod feed;
+mod history;
 mod inbox;
 mod leases;
 mod letters;
@@ -80,7 +81,7 @@ impl SqlServerStore {
     /// Connects, and brings the tables to this program's version or refuses, as the options ask.
     ///
     /// # Errors
-    /// `Corrupt` for tables of a newer version; `Permanent` for impossible options, missing tables
+    /// `Corrupt` for newer, incompatible tables; `Permanent` for impossible options, missing tables
     /// or a refused login; `Transient` when the server can't be reached.
     #[inline(never)]
     pub fn open(options: SqlServerConfig) -> BoxFuture<'static, Result<Self>> {

@@ -3,7 +3,7 @@
 //! What lives here: the embedded scripts, cut into batches, and when they run. What does not: the
 //! SQL itself, which stands in `migrations/`.
 //! Invariant: the scripts can be run again at any time; several processes that do so at once wait
-//! for each other; a database of a newer version is never touched.
+//! for each other; tables of a newer version are never migrated.
 
 use postrider_core::{Error, Result, SchemaOnOpen};
 use uuid::Uuid;
@@ -22,7 +22,7 @@ const SCRIPTS: [&str; 2] = [
 ];
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = 3;
+pub const SCHEMA_VERSION: i64 = 4;
 
 /// All SQL that [`SqlServerStore::open`](crate::SqlServerStore::open) runs on a new database, for
 /// review: for `sqlcmd`, or any tool that ends a batch at a line `go`.
@@ -62,13 +62,18 @@ fn cut(script: &str) -> (&str, &str) {
     (script, "")
 }
 
+/// Returns the tables' version. Refuses newer tables that this program may not run on.
 fn version(sets: &Sets) -> Result<i64> {
     let row = sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer(LOOK))?;
     let found = number(row, 0, "version")?;
-    if found > SCHEMA_VERSION {
+    if found <= SCHEMA_VERSION {
+        return Ok(found);
+    }
+    let oldest = number(row, 1, "compatible_from")?;
+    if oldest > SCHEMA_VERSION {
         return Err(Error::corrupt(format!(
-            "Postrider's tables have version {found}, this program knows {SCHEMA_VERSION}; install \
-             the newer program, never the older one over newer tables"
+            "Postrider's tables have version {found} and are compatible from version {oldest}, but \
+             this program knows {SCHEMA_VERSION}; install the newer program"
         )));
     }
     Ok(found)
@@ -85,7 +90,7 @@ async fn make(connections: &Connections, names: &Names) -> Result<()> {
     let work = connections.once(MAKE, move |once| {
         Box::pin(async move {
             once.say(&lock).await?;
-            if version(&once.ask(&look).await?)? == SCHEMA_VERSION {
+            if version(&once.ask(&look).await?)? >= SCHEMA_VERSION {
                 return Ok(());
             }
             for batch in scripts.iter().flat_map(|script| batches(script)) {

@@ -43,6 +43,8 @@ texts! {
     FEED_POSITION = "feed_position";
     FEED_QUIET = "feed_quiet";
     FEED_READ = "feed_read";
+    HISTORY_INSERT = "history_insert";
+    HISTORY_READ = "history_read";
     IDENTITY = "identity";
     INBOX_FIRST_TIME = "inbox_first_time";
     INBOX_PRUNE = "inbox_prune";
@@ -52,6 +54,7 @@ texts! {
     LEASE_JOIN = "lease_join";
     LEASE_LEAVE = "lease_leave";
     LEASE_LIST = "lease_list";
+    LEASE_RELAYS = "lease_relays";
     LEASE_RELEASE = "lease_release";
     PARTITION_FIRST = "partition_first";
     PARTITION_RAISE = "partition_raise";

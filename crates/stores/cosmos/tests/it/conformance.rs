@@ -17,9 +17,10 @@ use postrider_core::{
     Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
     DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, DocumentBatch, DocumentError,
     DocumentOperation, DocumentPage, DocumentRead, DocumentStore, ETag, Error, EventId, Feed,
-    FeedPage, FeedSource, GroupName, Heartbeat, HeldLease, Key, LeaseInfo, Leases, NewDeadLetter,
-    NewEvent, PageRequest, PartitionId, PollInterval, Position, Pruned, RelayId, Renewal, Result,
-    Retention, RetentionPolicy, SavedDocument, Source, Successor, Tally, Timestamp,
+    FeedPage, FeedSource, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo,
+    Leases, NewDeadLetter, NewEvent, PageRequest, PartitionId, PollInterval, Position, Pruned,
+    RelayId, Renewal, Result, Retention, RetentionPolicy, SavedDocument, Source, Successor, Tally,
+    Timestamp,
 };
 use postrider_store_cosmos::{CosmosStore, azure_data_cosmos};
 use serde_json::Value;
@@ -103,7 +104,22 @@ impl Feed for Numbered {
 }
 
 #[async_trait]
+impl History for Numbered {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        self.0.insert_row(number, text).await
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        self.0.read_rows(before, limit).await
+    }
+}
+
+#[async_trait]
 impl Leases for Numbered {
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        self.0.relays(group).await
+    }
+
     async fn join(
         &self,
         group: &GroupName,
@@ -485,7 +501,15 @@ postrider_conformance::listed_tests! { suite, store, CosmosHarness;
         releasing_a_lost_lease_does_nothing
         groups_do_not_meet
         live_relays_are_listed_until_they_leave_or_expire
+        relays_are_listed_without_joining
         every_lease_is_listed;
+    history:
+        a_number_is_written_once
+        entries_come_newest_first_and_by_page
+        only_the_newest_entries_are_kept
+        concurrent_records_lose_no_control
+        the_largest_entry_comes_back_whole
+        a_heartbeat_reports_no_stale_number;
     fencing:
         a_stale_lease_cannot_move_a_checkpoint
         a_stale_lease_cannot_finish_a_partition

@@ -11,8 +11,8 @@ use futures_util::TryStreamExt;
 use postrider_conformance::samples::{consumer, event, group, relay};
 use postrider_core::{
     Acquired, Checkpoints, ContentType, DeadLetterFilter, DeadLetterState, DeadLetters, Entry,
-    ErrorKind, EventType, Feed, HeldLease, Key, Leases, Malformed, NewDeadLetter, NewEvent,
-    PartitionId, Position, Successor, Tally, Timestamp, Topic,
+    ErrorKind, EventType, Feed, HeldLease, History, Key, Leases, Malformed, NewDeadLetter,
+    NewEvent, PartitionId, Position, Successor, Tally, Timestamp, Topic,
 };
 use postrider_store_cosmos::CosmosStore;
 use postrider_store_cosmos::azure_data_cosmos::feed::FeedScope;
@@ -243,4 +243,27 @@ async fn a_rotated_key_is_used_without_a_restart() {
         }
     };
     tokio::time::timeout(2 * TTL, accepted).await.expect("the new key is used");
+}
+
+#[tokio::test]
+async fn a_heartbeat_reports_the_newest_number_that_another_process_wrote() {
+    let world = World::new(1).await;
+    let other = world.another().await;
+    let ttl = Duration::from_secs(600);
+    for number in 0..3 {
+        let news = world.store.heartbeat(&group("relays"), &[], ttl).await.expect("answered").news;
+        assert_eq!(news.expect("news").history, Some(number));
+        assert!(other.insert_row(number + 1, "{}").await.expect("written"));
+    }
+}
+
+#[tokio::test]
+async fn a_first_look_leaves_out_a_relay_that_died_long_ago() {
+    let world = World::new(1).await;
+    let relays = group("relays");
+    world.store.join(&relays, &relay("dead"), Duration::from_millis(100)).await.expect("joined");
+    world.store.join(&relays, &relay("live"), Duration::from_secs(600)).await.expect("joined");
+    // The database's time moves in whole seconds.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(world.another().await.relays(&relays).await.expect("listed"), [relay("live")]);
 }

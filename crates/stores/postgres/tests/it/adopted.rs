@@ -577,6 +577,7 @@ async fn a_released_table_leaves_nothing_behind() {
     session
         .batch_execute(
             "INSERT INTO postrider.wal_seal VALUES ('outboxevent', 'c', ARRAY[gen_random_uuid()]);
+            INSERT INTO postrider.history (outbox, number, entry) VALUES ('outboxevent', 1, '');
             INSERT INTO postrider.wal_recovery
                 SELECT 'outboxevent', 'c', 0, pg_current_snapshot(), 0, 0;
             INSERT INTO postrider.checkpoint (outbox, consumer, partition)

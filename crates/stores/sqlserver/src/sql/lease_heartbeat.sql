@@ -1,7 +1,7 @@
 -- Renews the leases of @P1 (JSON) for @P2 ms, and the places of their holders on the list of live
--- relays; returns which leases were renewed, the live relays of group @P3, and whether any dead
--- letter waits to be sent again. Locks the rows of the leases until the transaction ends: nobody
--- takes one over in between.
+-- relays; returns which leases were renewed, the live relays of group @P3, whether any dead letter
+-- waits to be sent again, and the history's newest number. Locks the rows of the leases until the
+-- transaction ends: nobody takes one over in between.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 declare @until datetime2(3) = dateadd(millisecond, @P2, @now);
@@ -36,5 +36,6 @@ join [changefeed].[lease] as l on h.group_name = l.group_name and h.[partition] 
 where l.released = 0;
 select relay from [changefeed].[relay] where group_name = @P3 and expires_at > @now order by relay;
 select case when exists (select 1 from [changefeed].[dead_letter] where state = 'requeued')
-    then 1 else 0 end as requeued;
+    then 1 else 0 end as requeued,
+    (select isnull(max(number), 0) from [changefeed].[history]) as history;
 commit transaction;

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_core::{Handled, InboxOptions, OnDuplicate};
-use postrider_store_sqlserver::{SchemaOnOpen, SqlServerInbox, SqlServerStore, schema_sql};
+use postrider_store_sqlserver::{
+    SCHEMA_VERSION, SchemaOnOpen, SqlServerInbox, SqlServerStore, schema_sql,
+};
 use serde_json::{Value as Json, json};
 use uuid::Uuid;
 
@@ -369,14 +371,14 @@ fn names(names: &[&str]) -> Set {
 async fn a_heartbeat_answers_for_each_lease_and_tells_the_news() {
     let renewed = Set::of(&[("n", Type::Int)]).row([int(1)]);
     let live = names(&["relay-1", "relay-2"]);
-    let sets = vec![renewed, live, Set::numbers(&[1])];
+    let sets = vec![renewed, live, Set::numbers(&[1, 12])];
     let (mock, store) = scripted(vec![Answer::Sets(sets)]).await;
     let (one, two) =
         (lease(), HeldLease::granted(group(), p(1, 8), relay_id("relay-1"), Epoch::new(9)));
     let beat = store.heartbeat(&group(), &[&one, &two], TTL).await.expect("renewed");
     assert_eq!(beat.renewals, [Renewal::Lost, Renewal::Renewed]);
     let relays = vec![relay_id("relay-1"), relay_id("relay-2")];
-    assert_eq!(beat.news, Some(News { relays, requeued: true, history: None }));
+    assert_eq!(beat.news, Some(News { relays, requeued: true, history: Some(12) }));
     let request = asked(&mock, "lease_heartbeat");
     assert_eq!(
         json_of(&request, 0)[1],
@@ -896,8 +898,8 @@ async fn empty_database(cut: Option<&'static str>) -> Mock {
             cut = None;
             return Answer::Close;
         }
-        if sql.contains("(version) values (3)") {
-            version = 3;
+        if sql.contains("(version) values (4)") {
+            version = SCHEMA_VERSION;
         }
         partitions |= sql.contains("create_partitions] @P1");
         opening(request).unwrap_or_else(Answer::nothing)
@@ -946,7 +948,7 @@ async fn tables_that_another_program_has_made_meanwhile_are_left_alone() {
     let mock = Mock::start(move |request| {
         if request.sql().contains("as version") {
             looks += 1;
-            return Answer::set(Set::numbers(&[if looks == 1 { 0 } else { 3 }]));
+            return Answer::set(Set::numbers(&[if looks == 1 { 0 } else { SCHEMA_VERSION }]));
         }
         opening(request).unwrap_or_else(Answer::nothing)
     })

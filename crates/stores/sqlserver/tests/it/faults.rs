@@ -253,9 +253,10 @@ async fn tables_of_another_version_are_refused_before_anything_is_done() {
         (0, ErrorKind::Permanent, "run `postrider init` first"),
         (1, ErrorKind::Permanent, "run `postrider init` first"),
         (2, ErrorKind::Permanent, "run `postrider init` first"),
-        (4, ErrorKind::Corrupt, "install the newer program"),
+        (3, ErrorKind::Permanent, "run `postrider init` first"),
+        (5, ErrorKind::Corrupt, "install the newer program"),
     ] {
-        let mock = Mock::start(move |_| Answer::set(Set::numbers(&[version]))).await;
+        let mock = Mock::start(move |_| Answer::set(Set::numbers(&[version, version]))).await;
         let error = SqlServerStore::open(options(&mock)).await.expect_err("another version");
         assert_tells(&error, kind, says);
         assert_eq!(mock.seen().len(), 1);

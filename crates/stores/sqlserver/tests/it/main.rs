@@ -7,6 +7,7 @@
 mod answers;
 mod encryption;
 mod faults;
+mod history;
 mod hostile;
 mod others;
 mod server;

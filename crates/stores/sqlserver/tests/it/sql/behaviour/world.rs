@@ -219,6 +219,8 @@ impl World {
             "template",
             "feed",
             "migration",
+            "compatibility",
+            "history",
             "outbox",
             "event_id",
             "store",

@@ -1,0 +1,97 @@
+//! The history of operators' actions.
+//!
+//! What lives here: one document for each entry, and one with the newest number. What does not:
+//! what an entry means, and the heartbeat that reports the number (`relays.rs`).
+//! Invariant: an entry and the newest number are written in one batch; a number is written once.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use postrider_core::limits::HISTORY_ENTRIES;
+use postrider_core::{History, HistoryRow, Result};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::CosmosStore;
+use crate::control::{Kept, MAX_BATCH_OPERATIONS, Write, Written, id};
+use crate::leases::{TRIES, busy};
+
+const ENTRY: &str = "history";
+/// The kind of the one document that holds the newest number.
+pub(crate) const NEWEST: &str = "history-newest";
+
+/// Only a relay without a lease polls, and each poll costs request units.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The service reads JSON numbers as doubles.
+const MAX_NUMBER: u64 = 1 << 53;
+
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    number: u64,
+    text: String,
+}
+
+/// A document's number, without its other properties.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Number {
+    pub(crate) number: u64,
+}
+
+fn entry_id(number: u64) -> String {
+    id(ENTRY, &[&number.to_be_bytes()])
+}
+
+impl CosmosStore {
+    /// Returns the deletes of the entries that entry `number` pushes out; usually one or none.
+    async fn list_expired_entries(&self, number: u64) -> Result<Vec<Write>> {
+        let Some(expired) = number.checked_sub(HISTORY_ENTRIES) else { return Ok(Vec::new()) };
+        let values = [("@expired", json!(expired))];
+        let clause = "AND c.number <= @expired";
+        let most = MAX_BATCH_OPERATIONS - 2;
+        let ids = self.inner.control.texts(ENTRY, "c.id", clause, &values, most).await?;
+        Ok(ids.into_iter().map(Write::Drop).collect())
+    }
+}
+
+#[async_trait]
+impl History for CosmosStore {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        let control = &self.inner.control;
+        let (entry_id, newest_id) = (entry_id(number), id(NEWEST, &[]));
+        let entry = control.document(ENTRY, &entry_id, &Entry { number, text: text.to_owned() })?;
+        let newest = control.document(NEWEST, &newest_id, &Number { number })?;
+        for _ in 0..TRIES {
+            let etag = control.read::<Number>(&newest_id).await?.map(|found| found.etag);
+            let mut writes = vec![Write::Create(entry.clone()), Write::put(newest.clone(), etag)];
+            writes.extend(self.list_expired_entries(number).await?);
+            if let Written::All(_) = control.write(&writes).await? {
+                return Ok(true);
+            }
+            if control.read::<Number>(&entry_id).await?.is_some() {
+                return Ok(false);
+            }
+        }
+        Err(busy("write the history"))
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        if limit == 0 {
+            return Ok(Vec::new());
+        }
+        // Without TOP, the service would send and charge for a whole page of entries.
+        let top = format!("TOP {} *", HISTORY_ENTRIES.min(limit as u64));
+        let values = [("@before", json!(before.unwrap_or(u64::MAX).min(MAX_NUMBER)))];
+        let clause = "AND c.number < @before ORDER BY c.number DESC";
+        let found = self.inner.control.heads(ENTRY, &top, clause, &values, limit).await?;
+        let to_row = |Kept { body: Entry { number, text }, written_at, .. }| HistoryRow {
+            number,
+            at: written_at,
+            text,
+        };
+        Ok(found.into_iter().map(to_row).collect())
+    }
+
+    fn history_poll_interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+}

@@ -1,0 +1,41 @@
+//! The history of operators' actions.
+//!
+//! What lives here: the seam over `[history]`. What does not: what an entry means.
+//! Invariant: a number is written once; the primary key decides between two writers.
+
+use async_trait::async_trait;
+use postrider_core::limits::HISTORY_ENTRIES;
+use postrider_core::{History, HistoryRow, Result};
+use tiberius::Row;
+
+use crate::SqlServerStore;
+use crate::connections::Param;
+use crate::error::short_answer;
+use crate::row::{self, timestamp, whole};
+use crate::sql;
+
+fn read_row(found: &Row) -> Result<HistoryRow> {
+    Ok(HistoryRow {
+        number: row::number(found, 0, "number")?.unsigned_abs(),
+        at: timestamp(row::number(found, 1, "at_ms")?),
+        text: row::text(found, 2, "entry")?.to_owned(),
+    })
+}
+
+#[async_trait]
+impl History for SqlServerStore {
+    async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
+        let place = "write the history";
+        let expired = whole(number.saturating_sub(HISTORY_ENTRIES));
+        let params: [Param<'_>; 3] = [&whole(number), &text, &expired];
+        let sets = self.run(place, sql::HISTORY_INSERT, &params).await?;
+        let answer = sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer(place))?;
+        Ok(row::number(answer, 0, "inserted")? > 0)
+    }
+
+    async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {
+        let params: [Param<'_>; 2] = [&before.map_or(i64::MAX, whole), &whole(limit as u64)];
+        let sets = self.run("read the history", sql::HISTORY_READ, &params).await?;
+        sets.first().into_iter().flatten().map(read_row).collect()
+    }
+}

@@ -1,0 +1,7 @@
+-- At most @P2 entries with numbers below @P1, newest first. Takes no lock that lasts.
+select top (@P2) number,
+    datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), written_at) as at_ms,
+    entry
+from [changefeed].[history]
+where number < @P1
+order by number desc;
