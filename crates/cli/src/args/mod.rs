@@ -6,6 +6,7 @@
 
 pub(crate) mod control;
 pub(crate) mod probe;
+mod remove;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -173,6 +174,8 @@ pub(crate) struct InitArgs {
     /// Print the SQL for review, and do nothing
     #[arg(long)]
     pub(crate) sql: bool,
+    #[command(flatten)]
+    pub(crate) removal: remove::RemoveArgs,
 }
 
 /// `run`.

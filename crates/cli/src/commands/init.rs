@@ -24,13 +24,7 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
     let config = source_config(global)?;
     let section = &config.source.section;
     if args.sql {
-        let sql = config.source.adapter.schema_sql(section)?;
-        if output.json {
-            output.json_line(&json!({ "sql": sql }))?;
-        } else {
-            output.line(sql.trim_end())?;
-        }
-        return Ok(ExitCode::SUCCESS);
+        return print_sql(&config.source.adapter.schema_sql(section)?, output);
     }
     block_on(async {
         let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
@@ -67,4 +61,17 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Prints a script for review.
+///
+/// # Errors
+/// When standard output is closed.
+pub(super) fn print_sql(sql: &str, output: Output) -> Result<ExitCode> {
+    if output.json {
+        output.json_line(&json!({ "sql": sql }))?;
+    } else {
+        output.line(sql.trim_end())?;
+    }
+    Ok(ExitCode::SUCCESS)
 }

@@ -17,6 +17,7 @@ mod log_standing;
 mod prepare;
 mod probe;
 mod prune;
+mod remove;
 mod replay;
 mod run;
 mod status;
@@ -39,6 +40,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
     match cli.command {
         #[cfg(feature = "demo")]
         Command::Demo(args) => demo::run(&args, output),
+        Command::Init(args) if args.removal.remove => remove::run(&global, &args, output),
         Command::Init(args) => init::run(&global, &args, output),
         Command::Run(args) => run::run(&global, &args),
         Command::Status(args) => status::run(&global, &args, output),

@@ -2,7 +2,7 @@
 //!
 //! What lives here: the traits behind a row of `compose.rs`, and an open source. What does not: any
 //! concrete store or sink.
-//! Invariant: only `SourceAdapter::open` and `SourceAdapter::examine` connect to anything.
+//! Invariant: only `SourceAdapter::open`, `SourceAdapter::examine` and a `Remover` connect.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -84,6 +84,9 @@ pub(crate) trait SourceAdapter: Adapter {
     /// Returns the SQL that `init` would run.
     fn schema_sql(&self, section: &Section) -> Result<String>;
 
+    /// Returns how `init --remove` removes the outbox. An error says how to do it by hand.
+    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>>;
+
     /// Connects, and checks or migrates the tables.
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a>;
 
@@ -101,6 +104,18 @@ pub(crate) trait SourceAdapter: Adapter {
     fn list_tls_endpoints(&self, _section: &Section) -> Vec<TlsEndpoint> {
         Vec::new()
     }
+}
+
+/// Removes an outbox and everything kept beside it.
+pub(crate) trait Remover: Send + Sync {
+    /// Returns the SQL for review.
+    fn format_sql(&self) -> String;
+
+    /// Returns whether the outbox exists, in whatever version.
+    fn is_installed(&self) -> BoxFuture<'_, Result<bool>>;
+
+    /// Removes all of it or nothing. Returns a warning for each thing that is left and can do harm.
+    fn remove(&self) -> BoxFuture<'_, Result<Vec<String>>>;
 }
 
 /// A server that is reached over TLS.

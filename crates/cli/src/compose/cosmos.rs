@@ -7,7 +7,7 @@ use postrider_core::{Error, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_cosmos::{CosmosConfig, CosmosStore};
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, Remover, SourceAdapter};
 use crate::output::escape;
 
 /// The documents of the lease container have had one layout so far.
@@ -27,6 +27,13 @@ impl SourceAdapter for AdapterOf<CosmosConfig> {
         Err(Error::permanent(
             "a container has no tables; docs/stores/cosmos.md shows how to make both containers, \
              for example with Bicep",
+        ))
+    }
+
+    fn prepare_removal(&self, _section: &Section) -> Result<Box<dyn Remover>> {
+        Err(Error::unsupported(
+            "Postrider deletes no container; stop the relays and delete the lease container: \
+             Remove Postrider in docs/upgrade.md",
         ))
     }
 

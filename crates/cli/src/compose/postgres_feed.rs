@@ -9,12 +9,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use postrider_core::{PollInterval, Position, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
+use postrider_store_postgres::internal::Removal;
 use postrider_store_postgres::{
     PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, schema_sql,
 };
 
 use super::adapter::{
-    AdapterOf, Advice, Opened, Opening, RowCounter, SourceAdapter, TlsEndpoint, wrap_raise,
+    AdapterOf, Advice, Opened, Opening, Remover, RowCounter, SourceAdapter, TlsEndpoint, wrap_raise,
 };
 use super::postgres_checks::{examine_database, list_endpoints};
 use crate::checks::sheet::Sheet;
@@ -35,6 +36,10 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
 
     fn schema_sql(&self, section: &Section) -> Result<String> {
         Ok(schema_sql(&PostgresConfig::read(section)))
+    }
+
+    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
+        Ok(Box::new(Removal::new(&PostgresConfig::read(section), "", "")))
     }
 
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {
@@ -69,6 +74,26 @@ impl SourceAdapter for AdapterOf<PostgresConfig> {
 
     fn list_tls_endpoints(&self, section: &Section) -> Vec<TlsEndpoint> {
         list_endpoints(&PostgresConfig::read(section))
+    }
+}
+
+impl Remover for Removal {
+    fn format_sql(&self) -> String {
+        self.to_sql()
+    }
+
+    fn is_installed(&self) -> BoxFuture<'_, Result<bool>> {
+        self.has_outbox()
+    }
+
+    fn remove(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        let warn = |slot: String| {
+            format!(
+                "replication slot {slot} has no reader and keeps the server's log from being \
+                 deleted; if nobody needs it, run SELECT pg_drop_replication_slot('{slot}')"
+            )
+        };
+        Box::pin(async move { Ok(self.run().await?.into_iter().map(warn).collect()) })
     }
 }
 

@@ -12,11 +12,11 @@ use futures_util::future::BoxFuture;
 use postrider_core::{ConsumerName, Result, SchemaOnOpen, StartFrom};
 use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_wal::{
-    MirrorReport, PostgresWal, SlotStanding, WalConfig, WalReport, wal_schema_sql,
+    MirrorReport, PostgresWal, SlotStanding, WalConfig, WalReport, prepare_removal, wal_schema_sql,
 };
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
-use super::adapter::{AdapterOf, Opened, Opening, SourceAdapter, TlsEndpoint};
+use super::adapter::{AdapterOf, Opened, Opening, Remover, SourceAdapter, TlsEndpoint};
 use super::log::{Log, LogConsumer, LogMirror, LogStanding, MirrorConsumer};
 use super::postgres_checks::{examine_database, list_endpoints};
 use super::postgres_feed::{collect_advice, describe_outbox, read_given_payload};
@@ -96,6 +96,11 @@ impl SourceAdapter for AdapterOf<WalSource> {
     fn schema_sql(&self, section: &Section) -> Result<String> {
         let config = WalSource::read(section);
         wal_schema_sql(&config.database, &config.log)
+    }
+
+    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
+        let config = WalSource::read(section);
+        Ok(Box::new(prepare_removal(&config.database, &config.log)?))
     }
 
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {

@@ -11,9 +11,11 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Error, PollInterval, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_sqlite::rusqlite::{self, Connection, OpenFlags};
-use postrider_store_sqlite::{SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, schema_sql};
+use postrider_store_sqlite::{
+    SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, removal_sql, schema_sql, sqlite_error,
+};
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter, wrap_raise};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, Remover, SourceAdapter, wrap_raise};
 use crate::checks::check::Finding;
 use crate::checks::files::{Content, examine_file};
 use crate::checks::sheet::{Sheet, run_bounded};
@@ -45,6 +47,10 @@ fn is_uri(path: &str) -> bool {
     path.starts_with("file:")
 }
 
+fn is_missing(path: &Path) -> bool {
+    !is_uri(&path.to_string_lossy()) && !path.exists()
+}
+
 impl SourceAdapter for AdapterOf<SqliteConfig> {
     fn describe(&self, section: &Section) -> String {
         let path = read_config(section).map(|config| config.path).unwrap_or_default();
@@ -69,11 +75,14 @@ impl SourceAdapter for AdapterOf<SqliteConfig> {
         Ok(schema_sql())
     }
 
+    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
+        Ok(Box::new(read_config(section)?.on_open(SchemaOnOpen::Require)))
+    }
+
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {
         Box::pin(async move {
             let config = read_config(section)?.on_open(schema);
-            let is_missing = !is_uri(&config.path.to_string_lossy()) && !config.path.exists();
-            if schema == SchemaOnOpen::Require && is_missing {
+            if schema == SchemaOnOpen::Require && is_missing(&config.path) {
                 let text = "there is no such file; run postrider init, or correct the path";
                 return Err(Error::permanent(text));
             }
@@ -112,6 +121,32 @@ impl SourceAdapter for AdapterOf<SqliteConfig> {
     }
 }
 
+impl Remover for SqliteConfig {
+    fn format_sql(&self) -> String {
+        format!("BEGIN IMMEDIATE;\n{}COMMIT;\n", removal_sql())
+    }
+
+    fn is_installed(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            if is_missing(&self.path) {
+                return Ok(false);
+            }
+            let found = open_existing(&self.path)
+                .and_then(|connection| connection.table_exists(None, "postrider_migration"));
+            found.map_err(|cause| sqlite_error("look for the outbox", cause))
+        })
+    }
+
+    fn remove(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        Box::pin(async move {
+            if self.is_installed().await? {
+                SqliteStore::open(self.clone()).await?.remove().await?;
+            }
+            Ok(Vec::new())
+        })
+    }
+}
+
 /// Returns whether the store can open the database without changing its journal mode.
 async fn examine_journal(sheet: &mut Sheet, path: PathBuf) -> bool {
     let read = tokio::task::spawn_blocking(move || read_journal_mode(&path));
@@ -120,7 +155,7 @@ async fn examine_journal(sheet: &mut Sheet, path: PathBuf) -> bool {
     let mode = match read.await {
         Ok(Ok(mode)) => mode,
         Ok(Err(cause)) if cause.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseBusy) => {
-            let error = postrider_store_sqlite::sqlite_error("read the journal mode", cause);
+            let error = sqlite_error("read the journal mode", cause);
             sheet.record_error("source.open", &error);
             return false;
         }
@@ -140,8 +175,11 @@ async fn examine_journal(sheet: &mut Sheet, path: PathBuf) -> bool {
 }
 
 fn read_journal_mode(path: &Path) -> rusqlite::Result<String> {
+    open_existing(path)?.pragma_query_value(None, "journal_mode", |row| row.get(0))
+}
+
+fn open_existing(path: &Path) -> rusqlite::Result<Connection> {
     // A read-only connection would leave the files `-wal` and `-shm` behind.
     let flags = OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE);
-    let connection = Connection::open_with_flags(path, flags)?;
-    connection.pragma_query_value(None, "journal_mode", |row| row.get(0))
+    Connection::open_with_flags(path, flags)
 }

@@ -3,11 +3,11 @@
 //! What lives here: opening it for the commands. What does not: its keys (the store's `config.rs`).
 //! Invariant: the connection string is never shown, because it may hold a password.
 
-use postrider_core::{Result, SchemaOnOpen};
+use postrider_core::{Error, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
 use postrider_store_sqlserver::{SCHEMA_VERSION, SqlServerConfig, SqlServerStore, schema_sql};
 
-use super::adapter::{AdapterOf, Advice, Opened, Opening, SourceAdapter, wrap_raise};
+use super::adapter::{AdapterOf, Advice, Opened, Opening, Remover, SourceAdapter, wrap_raise};
 use crate::output::escape;
 
 impl SourceAdapter for AdapterOf<SqlServerConfig> {
@@ -25,6 +25,13 @@ impl SourceAdapter for AdapterOf<SqlServerConfig> {
 
     fn schema_sql(&self, section: &Section) -> Result<String> {
         Ok(schema_sql(&SqlServerConfig::read(section)))
+    }
+
+    fn prepare_removal(&self, _section: &Section) -> Result<Box<dyn Remover>> {
+        Err(Error::unsupported(
+            "Postrider can't remove its schema from SQL Server; stop the relays and drop it by \
+             hand: Remove Postrider in docs/upgrade.md",
+        ))
     }
 
     fn open<'a>(&'a self, section: &'a Section, schema: SchemaOnOpen) -> Opening<'a> {

@@ -45,6 +45,10 @@ mod prometheus;
 mod rabbitmq;
 #[cfg(feature = "redis")]
 mod redis;
+#[cfg(feature = "postgres")]
+mod remove;
+#[cfg(all(feature = "postgres", feature = "webhook"))]
+mod rolling_upgrade;
 mod run;
 #[cfg(feature = "servicebus")]
 mod servicebus;

@@ -15,6 +15,7 @@ pub use crate::large::{
 };
 pub use crate::leases::{LeaseKey, fence, held};
 pub use crate::names::{Names, identifier, literal};
+pub use crate::remove::Removal;
 pub use crate::row::{Columns, Decoder};
 pub use crate::server::Connection;
 pub use crate::statement::{PIN_LOCALLY, Param, ReadCell, only_row, query_pinned, query_rows};

@@ -32,6 +32,7 @@ mod names;
 mod outbox;
 mod partitions;
 mod positions;
+mod remove;
 mod retention;
 mod row;
 mod scripts;
@@ -68,9 +69,9 @@ impl PostgresStore {
     /// Connects, and brings the tables to this program's version or refuses, as the options ask.
     ///
     /// # Errors
-    /// `Corrupt` for tables of a newer version; `Permanent` for impossible options, missing tables,
-    /// a refused login, a server older than 14, or a sequence that would lose events; `Transient`
-    /// when the server can't be reached.
+    /// `Corrupt` for newer, incompatible tables; `Permanent` for impossible options, missing
+    /// tables, a refused login, a server older than 14, or a sequence that would lose events;
+    /// `Transient` when the server can't be reached.
     #[inline(never)]
     pub fn open(options: PostgresConfig) -> BoxFuture<'static, Result<Self>> {
         // Boxed, so that it is compiled here and not in each caller.

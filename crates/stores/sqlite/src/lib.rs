@@ -23,6 +23,7 @@ mod outbox;
 mod partitions;
 mod place;
 mod positions;
+mod remove;
 mod replacement;
 mod retention;
 mod row;
@@ -42,6 +43,7 @@ pub use inbox::SqliteInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use outbox::Outbox;
 pub use postrider_core::SchemaOnOpen;
+pub use remove::removal_sql;
 pub use rusqlite;
 #[cfg(feature = "sqlx")]
 pub use sqlx;
@@ -74,7 +76,7 @@ impl SqliteStore {
     /// missing. Several processes may do so at once.
     ///
     /// # Errors
-    /// `Corrupt` for tables of a newer version, a damaged file or another kind of file;
+    /// `Corrupt` for newer, incompatible tables, a damaged file or another kind of file;
     /// `Permanent` for impossible options or a file that cannot be opened or written;
     /// `Transient` when the database stays locked or the disk is full.
     #[inline(never)]

@@ -1,0 +1,144 @@
+//! `init --remove`: delete the outbox and everything beside it.
+//!
+//! What lives here: what would be lost, and the question. What does not: the SQL (each store).
+//! Invariant: without `--force`, it removes no event or dead letter that it found undelivered.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use postrider_core::{
+    BatchLimit, ConsumerName, ConsumerProgress, DeadLetterFilter, Feed, Position, RelayId,
+};
+use serde_json::json;
+
+use super::dead_letters::confirm;
+use super::init::print_sql;
+use super::prepare::{block_on, open, source_config};
+use crate::args::{Global, InitArgs};
+use crate::config::Config;
+use crate::exit::SourceContext;
+use crate::output::{Output, Tone, escape};
+
+/// How much of each partition is read to count undelivered events.
+const COUNTED: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
+
+/// Removes the outbox, or prints the SQL that would.
+///
+/// # Errors
+/// When a relay runs, something would be lost, or the database refuses.
+pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<ExitCode> {
+    let config = source_config(global)?;
+    let source = &config.source;
+    let remover = source.adapter.prepare_removal(&source.section)?;
+    if args.sql {
+        return print_sql(&remover.format_sql(), output);
+    }
+    let shown = source.adapter.describe(&source.section);
+    block_on(async {
+        let is_installed = remover.is_installed().await.source_context(format!("open {shown}"))?;
+        let check = async || match is_installed {
+            true => check_losses(&config, args.removal.force).await,
+            false => Ok(Vec::new()),
+        };
+        let mut lost = check().await?;
+        if !args.removal.yes {
+            confirm(&format_question(&shown, &lost), false)?;
+            // The application may have appended while the question was open.
+            lost = check().await?;
+        }
+        // Also without an outbox: its slot may still be there.
+        let warnings = remover.remove().await.source_context("nothing was removed")?;
+        if output.json {
+            output.json_line(&json!({
+                "source": shown,
+                "removed": is_installed,
+                "lost": lost,
+                "warnings": warnings,
+            }))?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let state = if is_installed { "is removed" } else { "does not exist" };
+        output.line(output.paint(Tone::Good, format!("{shown} {state}")))?;
+        for text in lost.iter().map(|lost| format!("lost: {lost}")).chain(warnings) {
+            output.line(output.paint(Tone::Warn, escape(&text)))?;
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn format_question(shown: &str, lost: &[String]) -> String {
+    let question = format!("Delete {shown} with its events, checkpoints and history?");
+    match lost {
+        [] => question,
+        lost => format!("You will lose {}. {question}", lost.join(", ")),
+    }
+}
+
+/// Returns what a removal loses. Refuses while a relay runs, and any loss unless `is_forced`.
+async fn check_losses(config: &Config, is_forced: bool) -> Result<Vec<String>> {
+    let opened = open(config).await?;
+    let relays = opened.store.leases.relays(&config.group).await.source_context("list relays")?;
+    if !relays.is_empty() {
+        let names: Vec<&str> = relays.iter().map(RelayId::as_str).collect();
+        bail!("relays are running: {}; stop them first", names.join(", "));
+    }
+    let progress = opened.store.checkpoints.progress().await.source_context("read progress")?;
+    let mut consumers: BTreeSet<_> = progress.iter().map(|one| one.consumer.clone()).collect();
+    consumers.extend(config.sinks.iter().map(|sink| sink.options.name.clone()));
+    if consumers.is_empty() {
+        consumers.insert(ConsumerName::new("any consumer")?);
+    }
+    let mut lost = Vec::new();
+    for consumer in consumers {
+        let own: Vec<_> = progress.iter().filter(|one| one.consumer == consumer).collect();
+        // A checkpoint of the log is no position of the feed.
+        let pending = if opened.log.is_some() && !own.is_empty() {
+            own.iter().map(|one| one.pending).sum()
+        } else {
+            count_unread(&*opened.feed, &consumer, &own).await.source_context("read the feed")?
+        };
+        if pending > 0 {
+            lost.push(format!("undelivered events of {consumer}: at least {pending}"));
+        }
+    }
+    let filter = DeadLetterFilter::default();
+    let letters = opened.store.dead_letters.count(&filter).await;
+    match letters.source_context("count dead letters")? {
+        0 => {}
+        count => lost.push(format!("dead letters: {count}")),
+    }
+    if opened.log.is_some() && opened.rows.is_none() {
+        lost.push("any unread log messages, which can't be counted".to_owned());
+    }
+    if !lost.is_empty() && !is_forced {
+        bail!(
+            "the removal would lose {}; let a relay deliver them, or add --force to lose them",
+            lost.join(", ")
+        );
+    }
+    Ok(lost)
+}
+
+/// Counts one page beyond each checkpoint. A store's own count leaves out the partitions in which
+/// the consumer has no checkpoint yet.
+async fn count_unread(
+    feed: &dyn Feed,
+    consumer: &ConsumerName,
+    own: &[&ConsumerProgress],
+) -> postrider_core::Result<u64> {
+    let mut seen = BTreeSet::new();
+    let mut waiting = feed.partitions(consumer).await?;
+    let mut count = 0;
+    while let Some(partition) = waiting.pop() {
+        if !seen.insert(partition.clone()) {
+            continue;
+        }
+        let checkpoint = own.iter().find(|one| one.partition == partition);
+        let after = checkpoint.map_or(Position::START, |one| one.checkpoint.position.clone());
+        let page = feed.read(&partition, &after, COUNTED).await?;
+        count += page.entries.len() as u64;
+        waiting.extend(page.ended.into_iter().flatten().map(|successor| successor.partition));
+    }
+    Ok(count)
+}

@@ -1,0 +1,332 @@
+//! Upgrade and downgrade on one database, with two relays and writers that never stop.
+//!
+//! `POSTRIDER_OLD_BINARY` names the build to upgrade from; without it, this build plays that part.
+//! `POSTRIDER_UPGRADE_EVENTS` is the least number of events between two steps.
+//! No later build exists, so the test itself applies a later, additive migration.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsString;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use postrider_core::{ContentType, EventId, EventType, Key, NewEvent, Topic};
+use postrider_servers::postgres::{Database, Options, Version};
+use postrider_store_postgres::tokio_postgres::{NoTls, connect};
+use postrider_store_sqlite::Outbox;
+use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
+use rustix::process::Signal;
+use serde_json::{Value as Json, json};
+use uuid::Uuid;
+
+use crate::harness::{Home, Receiver, Running, eventually};
+
+const WRITERS: usize = 2;
+const KEYS_OF_A_WRITER: usize = 16;
+const APPEND_EVERY: Duration = Duration::from_millis(10);
+
+/// The bodies of the committed events, by id.
+type Appended = Arc<Mutex<HashMap<Uuid, String>>>;
+
+/// A binary and the file that it reads.
+struct Build {
+    program: OsString,
+    config: &'static str,
+}
+
+struct Site {
+    home: Home,
+    /// `None` for SQLite.
+    database: Option<Database>,
+    receiver: Receiver,
+    appended: Appended,
+    is_writing: Arc<AtomicBool>,
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        self.is_writing.store(false, Ordering::Relaxed);
+    }
+}
+
+fn open_sqlite(home: &Home) -> Connection {
+    let connection = Connection::open(home.path("app.db")).expect("opened");
+    connection.busy_timeout(Duration::from_secs(30)).expect("set");
+    connection.pragma_update(None, "synchronous", "normal").expect("set");
+    connection
+}
+
+/// An append by SQL would hold the write lock for milliseconds, and starve the relays.
+fn append_to_sqlite(connection: &mut Connection, id: Uuid, key: &str, body: &str) {
+    let (topic, event_type) =
+        (Topic::new("t").expect("valid"), EventType::new("T").expect("valid"));
+    let event = NewEvent::builder(Key::new(key).expect("valid"), topic, event_type)
+        .id(EventId::from_uuid(id))
+        .payload(ContentType::new("application/json").expect("valid"), body.to_owned());
+    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
+    Outbox::default().append(&tx, &[event.build().expect("valid")]).expect("appended");
+    tx.commit().expect("committed");
+}
+
+impl Site {
+    /// Relays have only a relay's rights, and `init` has the owner's.
+    fn command(&self, build: &Build, args: &[&str]) -> Command {
+        let url = self.database.as_ref().map_or("app.db".to_owned(), |database| match args {
+            ["run"] => database.url_as("courier", None),
+            _ => database.url(),
+        });
+        let mut command = Command::new(&build.program);
+        command.args(args).args(["--config", build.config]).current_dir(self.home.path(""));
+        command.env_clear().env("URL", url);
+        command
+    }
+
+    fn run(&self, build: &Build, args: &[&str]) -> String {
+        let output = self.command(build, args).output().expect("started");
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).expect("UTF-8")
+    }
+
+    /// Runs the statements for this kind of database. Returns PostgreSQL's rows.
+    fn execute(&self, postgres: &str, sqlite: &str) -> String {
+        let Some(database) = &self.database else {
+            open_sqlite(&self.home).execute_batch(sqlite).expect("executed");
+            return String::new();
+        };
+        database.psql(postgres).expect("executed")
+    }
+
+    /// Starts a writer with keys of its own. Any failed append fails the test.
+    fn start_writer(&self, writer: usize) -> JoinHandle<()> {
+        let (appended, is_writing) = (Arc::clone(&self.appended), Arc::clone(&self.is_writing));
+        let url = self.database.as_ref().map(Database::url);
+        let mut sqlite = url.is_none().then(|| open_sqlite(&self.home));
+        std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.expect("a runtime");
+            let postgres =
+                url.map(|url| runtime.block_on(connect(&url, NoTls)).expect("connected"));
+            let (client, connection) = postgres.unzip();
+            let _driver = connection.map(|connection| runtime.spawn(connection));
+            for number in (0..).take_while(|_| is_writing.load(Ordering::Relaxed)) {
+                let key = format!("key-{writer}-{}", number % KEYS_OF_A_WRITER);
+                let (id, body) = (Uuid::now_v7(), json!({ "key": key, "n": number }).to_string());
+                if let Some(client) = &client {
+                    let sql = format!(
+                        "SELECT postrider.append('{key}', 't', 'T', '{body}', id => '{id}')"
+                    );
+                    runtime.block_on(client.batch_execute(&sql)).expect("appended");
+                }
+                if let Some(sqlite) = &mut sqlite {
+                    append_to_sqlite(sqlite, id, &key, &body);
+                }
+                appended.lock().expect("not poisoned").insert(id, body);
+                std::thread::sleep(APPEND_EVERY);
+            }
+        })
+    }
+
+    /// Waits for more appends, and returns the ids of all so far.
+    fn await_appends(&self) -> Vec<Uuid> {
+        let events = std::env::var("POSTRIDER_UPGRADE_EVENTS");
+        let events: usize = events.map_or(40, |text| text.parse().expect("a number"));
+        let count = || self.appended.lock().expect("not poisoned").len();
+        let before = count();
+        for goal in before..before + events {
+            eventually("the writers append", || (count() > goal).then_some(()));
+        }
+        self.appended.lock().expect("not poisoned").keys().copied().collect()
+    }
+
+    fn await_delivery(&self, step: &str, ids: &[Uuid]) {
+        eventually(step, || {
+            let arrived: HashSet<_> =
+                self.receiver.accepted().into_iter().map(|one| one.id).collect();
+            ids.iter().all(|id| arrived.contains(&id.to_string())).then_some(())
+        });
+    }
+
+    /// Waits until `holders` relays hold partitions, and new events of every key have arrived.
+    fn await_flow(&self, step: &str, build: &Build, holders: usize) {
+        eventually("the relays share the partitions", || {
+            let status: Json =
+                serde_json::from_str(&self.run(build, &["status", "--json"])).ok()?;
+            let leases = status["partitions"].as_array()?.iter().map(|one| &one["lease"]);
+            let held = leases.filter(|lease| lease["remainingMs"].as_u64() > Some(0));
+            let found: HashSet<_> = held.map(|lease| lease["holder"].as_str()).collect();
+            std::thread::sleep(Duration::from_millis(100));
+            (found.len() == holders).then_some(())
+        });
+        self.await_delivery(step, &self.await_appends());
+    }
+
+    /// Replaces the relays by new processes of `build`, one after the other.
+    fn roll(&self, step: &str, relays: &mut Vec<Running>, build: &Build, holders: usize) {
+        for _ in 0..relays.len() {
+            stop(relays.remove(0));
+            relays.push(Running::spawn(self.command(build, &["run"])));
+            self.await_flow(step, build, holders);
+        }
+    }
+
+    /// Returns the exit code of a relay that names the newer tables and stops.
+    fn expect_refusal(&self, build: &Build) -> Option<i32> {
+        let init = self.command(build, &["init"]).output().expect("started");
+        assert!(!init.status.success(), "{init:?}");
+        let relay = Running::spawn(self.command(build, &["run"]));
+        let line = relay.line_with("install the newer program");
+        assert!(line.contains("tables have version") && line.contains("knows"), "{line}");
+        relay.ended()
+    }
+
+    /// Compares what arrived with what was committed, and returns the figures.
+    fn judge(&self) -> String {
+        let appended = self.appended.lock().expect("not poisoned");
+        let (mut seen, mut last) = (HashSet::new(), HashMap::new());
+        let (mut duplicates, mut altered, mut reordered) = (0, 0, 0);
+        for delivery in self.receiver.accepted() {
+            let id: Uuid = delivery.id.parse().expect("an id");
+            altered += usize::from(appended.get(&id) != Some(&delivery.body));
+            if !seen.insert(id) {
+                duplicates += 1;
+                continue;
+            }
+            let body: Json = serde_json::from_str(&delivery.body).expect("JSON");
+            let before = last.insert(body["key"].to_string(), body["n"].as_u64());
+            reordered += usize::from(before > Some(body["n"].as_u64()));
+        }
+        let lost = appended.keys().filter(|id| !seen.contains(id)).count();
+        let figures = format!(
+            "appended {}, lost {lost}, reordered {reordered}, altered {altered}, duplicates \
+             {duplicates}",
+            appended.len()
+        );
+        assert_eq!([lost, reordered, altered], [0; 3], "{figures}");
+        figures
+    }
+}
+
+fn stop(relay: Running) {
+    relay.signal(Signal::TERM);
+    assert_eq!(relay.ended(), Some(0));
+}
+
+/// Applies what a later, compatible version could: a column, and on PostgreSQL a changed function.
+fn migrate_further(site: &Site, current: &Build) {
+    site.execute(
+        "ALTER TABLE postrider.history ADD COLUMN later text;
+        ALTER FUNCTION postrider.uuid7 COST 77;
+        ALTER FUNCTION postrider.outbox_lock_all COST 77;
+        INSERT INTO postrider.migration (part, version)
+            SELECT part, max(version) + 1 FROM postrider.migration GROUP BY part;
+        INSERT INTO postrider.compatibility
+            SELECT max(version) + 1, max(compatible_from) FROM postrider.compatibility",
+        "BEGIN IMMEDIATE;
+        ALTER TABLE postrider_history ADD COLUMN later TEXT;
+        INSERT INTO postrider_migration SELECT max(version) + 1, 0 FROM postrider_migration;
+        INSERT INTO postrider_compatibility
+            SELECT max(version) + 1, max(compatible_from) FROM postrider_compatibility;
+        COMMIT",
+    );
+    site.run(current, &["init"]);
+    let changed = site.execute("SELECT count(*) FROM pg_proc WHERE procost = 77", "");
+    assert!(site.database.is_none() || changed == "2", "init put its older functions back");
+}
+
+fn shift_compatible_from(site: &Site, by: i32) {
+    let set = format!("compatibility SET compatible_from = compatible_from + {by}");
+    site.execute(&format!("UPDATE postrider.{set}"), &format!("UPDATE postrider_{set}"));
+}
+
+fn upgrade_and_downgrade(kind: &str, database: Option<Database>) {
+    let holders = if kind == "postgres-wal" { 1 } else { 2 };
+    let site = Site {
+        home: Home::new(),
+        database,
+        receiver: Receiver::start(),
+        appended: Appended::default(),
+        is_writing: Arc::new(AtomicBool::new(true)),
+    };
+    let current = Build { program: env!("CARGO_BIN_EXE_postrider").into(), config: "new.toml" };
+    let old = std::env::var_os("POSTRIDER_OLD_BINARY");
+    let old = old.map(|program| Build { program, config: "old.toml" });
+    let config = format!(
+        "[source]\nkind = '{kind}'\nurl = 'env:URL'\n[admin]\nlisten = 'off'\n[[sink]]\n\
+         kind = 'webhook'\nurl = 'http://{}/'\nallow_private = true\nunsigned = true\n\
+         from = 'oldest'\ntimeout_ms = 15000\n",
+        site.receiver.address
+    );
+    site.home.write("old.toml", &config);
+    site.home.write("new.toml", &config);
+    site.run(&current, &["config", "upgrade"]);
+
+    let first = old.as_ref().unwrap_or(&current);
+    let start = |build| Vec::from([(); 2].map(|()| Running::spawn(site.command(build, &["run"]))));
+    site.run(first, &["init"]);
+    site.execute(
+        "CREATE ROLE courier LOGIN REPLICATION; SELECT postrider.grant_relay('courier')",
+        "",
+    );
+    let mut relays = start(first);
+    let writers: Vec<_> = (0..WRITERS).map(|writer| site.start_writer(writer)).collect();
+    site.await_flow("the old relays deliver", first, holders);
+    site.run(&current, &["init"]);
+    site.await_flow("the old relays deliver from the new tables", &current, holders);
+    site.roll("old and new relays deliver", &mut relays, &current, holders);
+
+    migrate_further(&site, &current);
+    site.roll("relays start on later, compatible tables", &mut relays, &current, holders);
+
+    relays.into_iter().for_each(stop);
+    let old_code = old.as_ref().and_then(|old| site.expect_refusal(old));
+    shift_compatible_from(&site, 1);
+    assert_eq!(site.expect_refusal(&current), Some(4));
+    shift_compatible_from(&site, -1);
+    site.await_appends();
+    let relays = start(&current);
+    site.await_flow("the backlog is delivered", &current, holders);
+
+    site.is_writing.store(false, Ordering::Relaxed);
+    writers.into_iter().for_each(|writer| writer.join().expect("no append failed"));
+    let ids: Vec<_> = site.appended.lock().expect("not poisoned").keys().copied().collect();
+    site.await_delivery("everything is delivered", &ids);
+    relays.into_iter().for_each(stop);
+    eprintln!("{kind}: {}; exit code of the old binary: {old_code:?}", site.judge());
+    remove_upgraded(&site, &current);
+}
+
+/// An upgraded schema may hold objects that a new one lacks.
+fn remove_upgraded(site: &Site, current: &Build) {
+    let undo =
+        |table| format!("DELETE FROM {table} WHERE version = (SELECT max(version) FROM {table})");
+    site.execute(&undo("postrider.migration"), &undo("postrider_migration"));
+    let read_slots = "SELECT slot_name FROM pg_replication_slots WHERE active";
+    eventually("no slot is read", || site.execute(read_slots, "").is_empty().then_some(()));
+    site.run(current, &["init", "--remove", "--yes"]);
+    let left = "SELECT to_regnamespace('postrider')::text
+        UNION SELECT slot_name FROM pg_replication_slots";
+    assert_eq!(site.execute(left, ""), "");
+}
+
+fn upgrade_and_downgrade_postgres(kind: &str) {
+    // A server of its own, because roles and slots belong to the server.
+    let server = Options::new(Version::V15).launch().expect("a server");
+    upgrade_and_downgrade(kind, Some(server.create_database().expect("a database")));
+}
+
+#[test]
+fn nothing_is_lost_on_sqlite() {
+    upgrade_and_downgrade("sqlite", None);
+}
+
+#[test]
+fn nothing_is_lost_on_the_feed_of_postgres() {
+    upgrade_and_downgrade_postgres("postgres-feed");
+}
+
+#[test]
+fn nothing_is_lost_on_the_log_of_postgres() {
+    upgrade_and_downgrade_postgres("postgres-wal");
+}

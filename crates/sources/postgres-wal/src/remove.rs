@@ -1,0 +1,70 @@
+//! Removing the slot and the publication together with their outbox.
+//!
+//! What lives here: the statements around the store's own removal. What does not: that removal.
+//! Invariant: the slot goes last, because a rollback does not bring it back.
+
+use postrider_core::Result;
+use postrider_store_postgres::PostgresConfig;
+use postrider_store_postgres::internal::{Removal, literal, names_of};
+
+use crate::WalConfig;
+
+/// Drops the publication unless it lists other tables. If it lists only others, the two names
+/// belong to another outbox, and the slot stays too.
+const DROP_PUBLICATION: &str = "DO $do$
+DECLARE
+    found_one  pg_publication;
+    own_table  oid;
+    has_own    boolean;
+    has_others boolean;
+BEGIN
+    SELECT * INTO found_one FROM pg_publication
+        WHERE pubname = current_setting('postrider.publication');
+    IF NOT FOUND OR found_one.puballtables THEN
+        RETURN;
+    END IF;
+    IF EXISTS (SELECT FROM pg_proc
+        WHERE pronamespace = to_regnamespace({schema_ident_text}) AND proname = 'log_table')
+    THEN
+        SELECT {schema}.log_table(outbox) INTO own_table FROM {schema}.feed
+            WHERE outbox = {outbox_text};
+    END IF;
+    SELECT coalesce(bool_or(is_own), false), coalesce(bool_or(NOT is_own), false)
+    INTO has_own, has_others
+    FROM pg_publication_tables AS t
+    JOIN pg_namespace AS n ON n.nspname = t.schemaname
+    JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = t.tablename,
+    LATERAL (SELECT coalesce(own_table IN (c.oid, pg_partition_root(c.oid)::oid), false))
+        AS o (is_own)
+    WHERE t.pubname = found_one.pubname;
+    IF NOT has_others THEN
+        EXECUTE format('DROP PUBLICATION %I', found_one.pubname);
+    ELSIF NOT has_own THEN
+        PERFORM set_config('postrider.slot', '', true);
+    END IF;
+END
+$do$;
+";
+
+/// Leaves a slot that a relay would refuse as somebody else's.
+const DROP_SLOT: &str = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+WHERE slot_name = current_setting('postrider.slot') AND plugin = 'pgoutput'
+    AND database = current_database() AND NOT temporary;
+";
+
+/// Prepares the removal of an outbox with its slot and its publication. Not public API.
+///
+/// # Errors
+/// `Permanent` for impossible options.
+#[doc(hidden)]
+pub fn prepare_removal(options: &PostgresConfig, wal: &WalConfig) -> Result<Removal> {
+    let names = names_of(options);
+    let wal = wal.clone().checked(names.outbox())?;
+    let before = format!(
+        "SET LOCAL postrider.slot = {};\nSET LOCAL postrider.publication = {};\n{}",
+        literal(&wal.slot),
+        literal(&wal.publication),
+        names.fill(DROP_PUBLICATION)
+    );
+    Ok(Removal::new(options, &before, DROP_SLOT))
+}

@@ -1,0 +1,85 @@
+//! Removing an outbox, for `postrider init --remove`.
+//!
+//! What lives here: the script and its transaction. What does not: the slot and the publication
+//! (the log source), and the question whether events are still undelivered (the binary).
+//! Invariant: a removal that fails changes nothing.
+
+use futures_util::future::BoxFuture;
+use postrider_core::Result;
+use tokio_postgres::types::Type;
+
+use crate::config::PostgresConfig;
+use crate::connections::Connections;
+use crate::error::failed;
+use crate::names::Names;
+use crate::scripts::VERSION;
+use crate::statement::{ReadCell, only_row};
+
+/// A waiting `DROP` blocks every later statement on its table, so it must not wait for long.
+const SETTINGS: &str =
+    "SET LOCAL search_path = pg_catalog, pg_temp;\nSET LOCAL lock_timeout = '5s';\n";
+
+const HAS_SCHEMA: &str = "SELECT count(*) = 2 FROM pg_class
+    WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname IN ('feed', 'migration')";
+
+const HAS_OUTBOX: &str = "SELECT EXISTS (SELECT FROM {schema}.feed WHERE outbox = $1)";
+
+const IDLE_SLOTS: &str = "SELECT slot_name::text FROM pg_replication_slots
+    WHERE database = current_database() AND NOT active ORDER BY 1";
+
+/// The statements that remove one outbox.
+pub struct Removal {
+    options: PostgresConfig,
+    names: Names,
+    steps: String,
+}
+
+impl Removal {
+    /// Prepares the removal of the outbox that `options` name. `before` and `after` are further
+    /// statements of the same transaction, with their names filled in.
+    pub fn new(options: &PostgresConfig, before: &str, after: &str) -> Self {
+        let names = Names::new(&options.schema, &options.outbox, options.payload);
+        let own =
+            include_str!("../migrations/remove.sql").replace("{version}", &VERSION.to_string());
+        let steps = [SETTINGS, before, &names.fill(&own), after].concat();
+        Self { options: options.clone(), names, steps }
+    }
+
+    /// Returns the script, which may be run by hand.
+    pub fn to_sql(&self) -> String {
+        format!("BEGIN;\n{}COMMIT;\n", self.steps)
+    }
+
+    /// Returns whether the outbox exists, in whatever version.
+    #[inline(never)]
+    pub fn has_outbox(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let place = "look for the outbox";
+            let connections = Connections::new(&self.options)?;
+            let rows = connections.query(place, &self.names.fill(HAS_SCHEMA), &[]).await?;
+            if !only_row(&rows)?.cell::<bool>(0)? {
+                return Ok(false);
+            }
+            let sql = self.names.fill(HAS_OUTBOX);
+            let rows =
+                connections.query(place, &sql, &[(&self.names.outbox(), Type::TEXT)]).await?;
+            only_row(&rows)?.cell(0)
+        })
+    }
+
+    /// Runs the script. Returns the database's replication slots that nobody reads afterwards.
+    #[inline(never)]
+    pub fn run(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        Box::pin(async move {
+            let place = "remove the outbox";
+            let connections = Connections::new(&self.options)?;
+            let steps = self.steps.clone();
+            let removed = connections.transaction(place, |tx| {
+                Box::pin(async move { tx.batch_execute(&steps).await.map_err(failed(place)) })
+            });
+            removed.await?;
+            let rows = connections.query("list the slots", IDLE_SLOTS, &[]).await?;
+            rows.iter().map(|row| row.cell(0)).collect()
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! Removing Postrider's tables, for `postrider init --remove`.
+//!
+//! What lives here: the statements, and what forbids them. What does not: the question whether
+//! events are still undelivered (the binary).
+//! Invariant: a removal that fails changes nothing, and no object of the application breaks.
+
+use postrider_core::{Error, Result};
+use rusqlite::{OptionalExtension, Transaction};
+
+use crate::SqliteStore;
+use crate::error::failed;
+use crate::migrate::{self, VERSION, schema_sql};
+
+const PLACE: &str = "remove Postrider's tables";
+
+/// Returns the kind and name of everything that `schema` creates, newest first.
+fn list_objects(schema: &str) -> Vec<(&str, &str)> {
+    let heads = schema.lines().rev().filter_map(|line| line.strip_prefix("CREATE "));
+    let objects = heads.filter_map(|head| {
+        let mut words = head.split_whitespace();
+        Some((words.next()?, words.find(|word| word.starts_with("postrider_"))?))
+    });
+    objects.collect()
+}
+
+/// Returns the statements that drop Postrider's tables, views and triggers. Not public API.
+#[doc(hidden)]
+pub fn removal_sql() -> String {
+    let schema = schema_sql();
+    let objects = list_objects(&schema).into_iter();
+    let drops = objects.map(|(kind, name)| format!("DROP {kind} IF EXISTS main.{name};\n"));
+    drops.collect::<Vec<_>>().concat()
+}
+
+/// Refuses a view, trigger, index or table of the application that names one of our objects. SQLite
+/// would drop ours without a word, and the application's statements would fail later.
+fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
+    let schema = schema_sql();
+    let objects = list_objects(&schema);
+    let is_ours = |word: &str| objects.iter().any(|(_, name)| name.eq_ignore_ascii_case(word));
+    let sql = "SELECT type, name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL";
+    let mut statement = tx.prepare(sql).map_err(failed(PLACE))?;
+    for row in statement.query_map([], |row| row.try_into()).map_err(failed(PLACE))? {
+        let (kind, name, sql): (String, String, String) = row.map_err(failed(PLACE))?;
+        let mut words = sql.split(|c: char| !c.is_alphanumeric() && c != '_');
+        if let Some(used) = words.find(|word| is_ours(word)).filter(|_| !is_ours(&name)) {
+            return Err(Error::permanent(format!(
+                "{kind} {name:?} depends on {used}; drop or change that object first"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> {
+    let sql = "SELECT relay FROM main.postrider_relay WHERE expires_ms > ?1 AND boot_id = ?2";
+    let relay = tx.query_row(sql, (now_ms, boot_id), |row| row.get::<_, String>(0)).optional();
+    if let Some(relay) = relay.map_err(failed(PLACE))? {
+        return Err(Error::permanent(format!("relays are running: {relay}; stop them first")));
+    }
+    for table in ["postrider_document", "postrider_inbox"] {
+        let sql = format!("SELECT EXISTS (SELECT 1 FROM main.{table})");
+        if tx.query_row(&sql, [], |row| row.get(0)).map_err(failed(PLACE))? {
+            return Err(Error::permanent(format!(
+                "table {table} holds data of the application; save what you need, then run DELETE \
+                 FROM {table}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl SqliteStore {
+    /// Drops Postrider's tables with all events. The store is useless afterwards. Not public API.
+    ///
+    /// # Errors
+    /// `Permanent` while a relay runs, the tables are newer, or the application has data in them or
+    /// an object that depends on them.
+    #[doc(hidden)]
+    pub async fn remove(&self) -> Result<()> {
+        let time = self.inner.clock.lease_time();
+        self.write_tx(move |tx| {
+            let found = migrate::version(tx)?;
+            if found > VERSION {
+                return Err(Error::permanent(format!(
+                    "Postrider's tables have version {found}, and this removal is for version \
+                     {VERSION}; install the newer program"
+                )));
+            }
+            check_unused(tx, time.now_ms, &time.boot_id)?;
+            check_dependants(tx)?;
+            tx.execute_batch(&removal_sql()).map_err(failed(PLACE))
+        })
+        .await
+    }
+}
