@@ -143,6 +143,7 @@ impl Coordinator {
     /// Works until `stop`, then hands everything over.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<()> {
         let mut exported_at = Duration::ZERO;
+        let mut exported = self.status.snapshot();
         let mut parked_alarm = ParkedAlarm::default();
         while !stop.is_cancelled() {
             let wait = match self.look_around(&stop).await {
@@ -157,8 +158,13 @@ impl Coordinator {
             if now.saturating_sub(exported_at) >= Duration::from_secs(1) {
                 exported_at = now;
                 let snapshot = self.status.snapshot();
+                let controls = self.controls.get();
+                let drain = find_drain(&controls, &self.options.relay);
+                crate::metrics::export_group(self.members.len(), self.partitions.len(), drain);
                 crate::metrics::export(&snapshot);
+                crate::metrics::clear_removed_sinks(&exported, &snapshot);
                 parked_alarm.check(&snapshot, now);
+                exported = snapshot;
             }
             tokio::select! {
                 biased;

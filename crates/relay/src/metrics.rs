@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use metrics::{Histogram, counter, gauge, histogram};
-use postrider_core::{ConsumerName, ErrorKind, Outcome, Record, Timestamp};
+use postrider_core::{ActiveControl, ConsumerName, ErrorKind, Outcome, Record, Timestamp};
 
 use crate::status::{SinkState, Snapshot};
 
@@ -35,6 +35,33 @@ pub(crate) fn export(snapshot: &Snapshot) {
     }
     gauge!("postrider_partitions_held").set(as_f64(snapshot.partitions.len() as u64));
     gauge!("postrider_ready").set(if snapshot.ready { 1.0 } else { 0.0 });
+}
+
+/// Sets the gauges of sinks that `now` no longer has to zero. A recorder cannot forget a gauge, so
+/// the last state of a removed sink would raise an alert for ever.
+pub(crate) fn clear_removed_sinks(before: &Snapshot, now: &Snapshot) {
+    let is_removed = |name: &ConsumerName| now.sinks.iter().all(|sink| sink.name != *name);
+    for sink in before.sinks.iter().filter(|sink| is_removed(&sink.name)) {
+        for name in [
+            "postrider_outstanding_events",
+            "postrider_in_flight_bytes",
+            "postrider_checkpoint_failing_seconds",
+            "postrider_seconds_since_progress",
+            "postrider_source_state",
+            "postrider_pauses",
+            "postrider_sink_state",
+            "postrider_parked_alarm",
+        ] {
+            gauge!(name, "sink" => sink.name.to_string()).set(0.0);
+        }
+    }
+}
+
+/// Shows the group as this relay last saw it.
+pub(crate) fn export_group(relays: usize, partitions: usize, drain: Option<&ActiveControl>) {
+    gauge!("postrider_relays").set(as_f64(relays as u64));
+    gauge!("postrider_partitions").set(as_f64(partitions as u64));
+    gauge!("postrider_drained").set(f64::from(drain.is_some()));
 }
 
 /// The histograms of one sink's calls.

@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, DeadLetterState, Error, ErrorKind, Jitter, NewDeadLetter, Outcome, Reaction, react,
+    Attempt, DeadLetterState, Entry, Error, ErrorKind, Jitter, NewDeadLetter, Outcome, Reaction,
+    react,
 };
 
 use super::{Exit, Pipeline, Published};
@@ -28,6 +29,11 @@ const HOLD_BACK_AT_MOST: Duration = Duration::from_secs(5);
 const ROOM_EVERY: Duration = Duration::from_millis(100);
 /// The first attempts of an event may fail without a word: most troubles pass within a second.
 const TOLD_FROM_ATTEMPT: u32 = 4;
+
+/// Returns the id of the trace in which an event was appended: 32 hexadecimal digits.
+fn find_trace_id(entry: &Entry) -> Option<String> {
+    entry.event()?.trace()?.traceparent.split('-').nth(1).map(str::to_owned)
+}
 
 impl Pipeline {
     /// Applies the outcomes of one call.
@@ -253,6 +259,7 @@ impl Pipeline {
             partition = %self.partition(), sink = %self.set.desk.consumer,
             position = %self.lanes.head(lane).entry.position(), attempt, error = %error.chain(),
             keys_waiting = self.lanes.waiting_count() + 1,
+            trace_id = find_trace_id(&self.lanes.head(lane).entry),
             "event delivery failed; later events of this key wait while it is retried"
         );
     }
@@ -266,6 +273,7 @@ impl Pipeline {
             partition = %self.partition(), sink = %self.set.desk.consumer,
             position = %item.entry.position(), error = %reason,
             attempt = item.earlier_attempts.saturating_add(attempts),
+            trace_id = find_trace_id(&item.entry),
             "an event can't be delivered and becomes a dead letter"
         );
         match state {
