@@ -17,7 +17,6 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use postrider_core::Clock;
 use postrider_http::ServerOptions;
 use postrider_relay::{RelayStatus, SystemClock};
@@ -29,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::access::{Role, find_role};
 use crate::compose::{Log, Opened, RowCounter, STATES};
 use crate::config::{AdminConfig, Config, Listen};
+use crate::metrics::Metrics;
 use crate::output::escape;
 
 /// Where the listener is when nothing is said.
@@ -36,13 +36,6 @@ pub(crate) const USUAL: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9180);
 /// How often the database is asked for lag; counting a long backlog is not free.
 const STANDING_EVERY: Duration = Duration::from_secs(10);
-/// How often a histogram's values go into its buckets. Until then each takes 16 bytes.
-const UPKEEP_EVERY: Duration = Duration::from_secs(1);
-/// Buckets for every duration in seconds: 1 ms to 1 hour.
-const SECONDS: &[f64] =
-    &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 300.0, 3_600.0];
-/// Buckets for the events in one call.
-const EVENTS: &[f64] = &[1.0, 4.0, 16.0, 64.0, 256.0, 1_024.0, 4_096.0];
 
 /// Binds as configured: an address that was asked for or an error; else the usual one, or a free
 /// port beside it. None when the listener is off.
@@ -75,30 +68,6 @@ pub(crate) async fn bind(config: &AdminConfig) -> Result<Option<TcpListener>> {
     Ok(Some(listener))
 }
 
-/// Makes this process record metrics. Call once, before the relay is made.
-///
-/// # Errors
-/// When a recorder is installed already.
-pub(crate) fn record_metrics(tasks: &mut JoinSet<()>) -> Result<PrometheusHandle> {
-    let builder = PrometheusBuilder::new()
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS)
-        .and_then(|builder| {
-            builder.set_buckets_for_metric(Matcher::Suffix("_events".to_owned()), EVENTS)
-        })
-        .context("set the histogram buckets")?;
-    let handle = builder.install_recorder().context("record metrics")?;
-    metrics::gauge!("postrider_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    metrics::gauge!("postrider_ready").set(0.0);
-    let kept = handle.clone();
-    tasks.spawn(async move {
-        loop {
-            tokio::time::sleep(UPKEEP_EVERY).await;
-            kept.run_upkeep();
-        }
-    });
-    Ok(handle)
-}
-
 /// A relay and its source.
 #[derive(Clone)]
 pub(crate) struct Running {
@@ -112,7 +81,7 @@ pub(crate) type Started = Result<Running, String>;
 struct Admin {
     /// Changes at a reload.
     config: watch::Receiver<Arc<Config>>,
-    metrics: PrometheusHandle,
+    metrics: Metrics,
     status: watch::Receiver<Started>,
 }
 
@@ -121,7 +90,7 @@ pub(crate) fn spawn(
     tasks: &mut JoinSet<()>,
     listener: TcpListener,
     config: watch::Receiver<Arc<Config>>,
-    metrics: PrometheusHandle,
+    metrics: Metrics,
     status: watch::Receiver<Started>,
     stop: CancellationToken,
 ) {
@@ -142,8 +111,7 @@ async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response
         let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
         return (StatusCode::UNAUTHORIZED, challenge, text).into_response();
     }
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, admin.metrics.render()).into_response()
+    crate::metrics::answer_scrape(&admin.metrics, &headers)
 }
 
 /// 200 when events can flow; else 503. A viewer also gets the reasons, a line each.

@@ -1,4 +1,4 @@
-//! Log lines on standard error, and traces to a collector.
+//! Log lines on standard error, and the exports to a collector.
 //!
 //! What lives here: the subscriber, made once. What does not: what is logged.
 //! Invariant: logs never go to standard output, which belongs to the command's answer. One event
@@ -17,8 +17,9 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 use crate::config::{LogConfig, LogFormat, TraceConfig, check_level};
 use crate::exit::Usage;
+use crate::metrics::Metrics;
 #[cfg(feature = "otlp")]
-use crate::otlp;
+use crate::otlp::Exporters;
 use crate::output::{colors_wanted, escape, escape_json};
 
 /// Overrides the level that the configuration or the command chose.
@@ -31,18 +32,23 @@ const OTHERS: [&str; 2] = ["azure", "typespec"];
 pub(crate) struct Tracing {
     filter: reload::Handle<EnvFilter, Registry>,
     #[cfg(feature = "otlp")]
-    provider: Option<opentelemetry_sdk::trace::SdkTracerProvider>,
+    exporters: Exporters,
 }
 
 impl Tracing {
     /// The sink itself, or one that records its deliveries when traces are exported.
     pub(crate) fn traced(&self, name: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
         #[cfg(feature = "otlp")]
-        if let Some(provider) = &self.provider {
-            return Arc::new(otlp::Traced::new(sink, name, provider));
-        }
+        let sink = self.exporters.trace_sink(name, sink);
         let _ = name;
         sink
+    }
+
+    /// Starts sending `metrics`, if the configuration names a collector for them.
+    pub(crate) fn export_metrics(&self, metrics: &Metrics) {
+        #[cfg(feature = "otlp")]
+        self.exporters.set_metrics(metrics.clone());
+        let _ = metrics;
     }
 
     /// Changes the log level, unless `POSTRIDER_LOG` overrides it.
@@ -52,14 +58,10 @@ impl Tracing {
         }
     }
 
-    /// Sends the spans that are still here. Blocks for a few seconds at most.
+    /// Sends what is still here. Blocks for a few seconds at most.
     pub(crate) fn finish(&self) {
         #[cfg(feature = "otlp")]
-        if let Some(provider) = &self.provider
-            && let Err(error) = provider.shutdown()
-        {
-            tracing::warn!(%error, "the last traces may be lost");
-        }
+        self.exporters.finish();
     }
 }
 
@@ -133,26 +135,24 @@ pub(crate) fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Trac
         let lines = lines.with_writer(io::stderr).fmt_fields(EscapedFields);
         lines.with_ansi(color).with_target(false).boxed()
     };
-    let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
+    let registry = tracing_subscriber::registry();
     #[cfg(feature = "otlp")]
     {
-        use opentelemetry::trace::TracerProvider as _;
         use tracing_subscriber::filter::LevelFilter;
 
-        let export = trace.and_then(|trace| Some((trace, trace.otlp.as_ref()?)));
-        let provider = export.map(|(trace, url)| otlp::provider(trace, url)).transpose()?;
-        let layer = provider.as_ref().map(|provider| {
-            let tracer = provider.tracer("postrider");
-            let layer = tracing_opentelemetry::layer().with_tracer(tracer);
-            layer.with_filter(LevelFilter::INFO)
+        let (exporters, logs) = trace.map(Exporters::start).transpose()?.unwrap_or_default();
+        let lines = if let Some(logs) = logs { lines.and_then(logs).boxed() } else { lines };
+        let spans = exporters.find_tracer().map(|tracer| {
+            tracing_opentelemetry::layer().with_tracer(tracer).with_filter(LevelFilter::INFO)
         });
-        registry.with(layer).try_init().context("set up logging")?;
-        Ok(Tracing { filter: handle, provider })
+        let registry = registry.with(lines.with_filter(filter)).with(spans);
+        registry.try_init().context("set up logging")?;
+        Ok(Tracing { filter: handle, exporters })
     }
     #[cfg(not(feature = "otlp"))]
     {
         let _ = trace;
-        registry.try_init().context("set up logging")?;
+        registry.with(lines.with_filter(filter)).try_init().context("set up logging")?;
         Ok(Tracing { filter: handle })
     }
 }

@@ -15,6 +15,7 @@ mod exit;
 mod failpoints;
 mod file_modes;
 mod logging;
+mod metrics;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod output;

@@ -147,7 +147,7 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let config = Arc::new(relay_config(&database, own, &key, bus.as_ref())?);
     let opened = Arc::new(open_with(&config, SchemaOnOpen::Migrate).await?);
     let sinks = config.build_sinks()?;
-    let metrics = admin::record_metrics(&mut tasks)?;
+    let metrics = crate::metrics::Metrics::install()?;
     let relay = build(&config, &opened, &sinks, false)?;
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().and_then(|bound| bound.local_addr().ok());

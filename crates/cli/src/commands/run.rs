@@ -28,6 +28,7 @@ use crate::control::read_host_name;
 use crate::exit::{NotReady, Usage, mark_if_lasting};
 use crate::failpoints;
 use crate::logging::{self, Tracing};
+use crate::metrics::Metrics;
 use crate::progress::strays;
 use crate::reload::{Reloader, find_request};
 use crate::signals;
@@ -83,7 +84,8 @@ async fn deliver(
     let stop = signals::stop_token(&mut tasks)?;
     config.list_weak_settings().iter().for_each(|text| log_finding(OF_CONFIG, text));
     let opened = if args.wait { None } else { Some(open_source(config, args).await?) };
-    let metrics = admin::record_metrics(&mut tasks)?;
+    let metrics = Metrics::install()?;
+    tracing.export_metrics(&metrics);
     let (started, status) = watch::channel(Err("the source is not open yet".to_owned()));
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();

@@ -11,14 +11,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Feed, FeedSource, PollInterval, Position, RelayStore, Result, SchemaOnOpen, Sink, Source,
-    StartFrom,
+    Feed, PollInterval, Position, RelayStore, Result, SchemaOnOpen, Sink, Source, StartFrom,
 };
-use postrider_relay::SystemClock;
 use postrider_settings::{Key, Section, Settings, SinkContext, SinkSettings};
 
 use super::log::Log;
 use crate::checks::sheet::Sheet;
+use crate::metrics::TimedSource;
 
 /// The adapter whose settings are the struct `C`.
 pub(super) struct AdapterOf<C>(pub(super) PhantomData<C>);
@@ -211,7 +210,7 @@ impl Opened {
     {
         let store = Arc::new(store);
         Self {
-            source: Arc::new(FeedSource::new(Arc::clone(&store), Arc::new(SystemClock), poll)),
+            source: Arc::new(TimedSource::new(Arc::clone(&store) as _, poll)),
             feed: Arc::clone(&store) as _,
             store: Arc::clone(&store).into(),
             shown,

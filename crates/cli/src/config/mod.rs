@@ -23,6 +23,8 @@ use postrider_settings::{Lookup, Place, Problem, Problems};
 pub(crate) use admin::{AdminConfig, Listen};
 pub(crate) use model::{Config, OpenSink, SinkConfig};
 pub(crate) use parse::Demand;
+#[cfg(feature = "otlp")]
+pub(crate) use sections::SpanRelation;
 pub(crate) use sections::{LogConfig, LogFormat, TraceConfig, check_level, parse_start};
 
 /// Longest configuration: more than anybody writes, and little to hold.

@@ -168,16 +168,19 @@ pub(super) fn build(parts: Parts, file: &Path, problems: &mut Vec<Problem>) -> O
     Some(Config { file, source, sinks, group, relay, admin, log, trace, fixed, weak })
 }
 
-fn check_collector(url: &str, allow_plain: bool) -> Result<(), Error> {
+fn check_collector(key: &str, url: &str, allow_plain: bool) -> Result<(), Error> {
     if cfg!(not(feature = "otlp")) {
-        let text = "otlp: OTLP is not in this build; build with --features otlp";
+        let text = format!("{key}: OTLP is not in this build; build with --features otlp");
         return Err(Error::permanent(text));
     }
     let url: Uri = url.parse().unwrap_or_default();
+    let path = key.strip_prefix("otlp_").unwrap_or("traces");
     match url.scheme_str().zip(url.host()) {
         Some(("https", _)) => Ok(()),
-        Some(("http", host)) => check_plain_text("otlp", host, allow_plain, "use https://"),
-        _ => Err(Error::permanent("otlp: is no web address; write https://HOST:4318/v1/traces")),
+        Some(("http", host)) => check_plain_text(key, host, allow_plain, "use https://"),
+        _ => Err(Error::permanent(format!(
+            "{key}: is no web address; write https://HOST:4318/v1/{path}"
+        ))),
     }
 }
 
@@ -220,10 +223,16 @@ impl Rules<'_> {
 
     fn read_trace(&mut self, section: &Section) -> TraceConfig {
         let trace = TraceConfig::read(section);
-        if let Some(url) = &trace.otlp
-            && let Err(error) = check_collector(url, trace.allow_plain)
-        {
-            self.problems.push(section.locate(&TraceConfig::keys(), &error));
+        for (key, url) in [
+            ("otlp", &trace.otlp),
+            ("otlp_metrics", &trace.otlp_metrics),
+            ("otlp_logs", &trace.otlp_logs),
+        ] {
+            if let Some(url) = url
+                && let Err(error) = check_collector(key, url, trace.allow_plain)
+            {
+                self.problems.push(section.locate(&TraceConfig::keys(), &error));
+            }
         }
         trace
     }

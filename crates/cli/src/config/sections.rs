@@ -121,15 +121,34 @@ pub(crate) struct LogConfig {
     pub(crate) level: String,
 }
 
-/// OpenTelemetry traces by OTLP over HTTP (needs the cargo feature `otlp`).
+/// How the span of a delivery relates to the span in which its event was appended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SpanRelation {
+    Link,
+    Child,
+}
+
+choices!(SpanRelation { Link = "link", Child = "child" });
+
+/// OpenTelemetry traces, metrics and logs by OTLP over HTTP (needs the cargo feature `otlp`).
 #[derive(Clone, Settings)]
 #[cfg_attr(not(feature = "otlp"), expect(dead_code, reason = "only the exporter reads them all"))]
 pub(crate) struct TraceConfig {
     /// The collector's address for traces, such as `http://127.0.0.1:4318/v1/traces`.
     pub(crate) otlp: Option<String>,
+    /// The collector's address for metrics, such as `http://127.0.0.1:4318/v1/metrics`.
+    pub(crate) otlp_metrics: Option<String>,
+    /// The collector's address for log lines, such as `http://127.0.0.1:4318/v1/logs`.
+    pub(crate) otlp_logs: Option<String>,
+    /// How often metrics are sent.
+    #[setting(default = "15s", range = 100 * MS..=HOUR)]
+    pub(crate) metrics_every: Duration,
+    /// With `link`, a delivery starts a trace that links to the producer's span. With `child`, it
+    /// joins the producer's trace.
+    pub(crate) relation: SpanRelation,
     /// Allows `http://` to a collector on a host other than loopback.
     pub(super) allow_plain: bool,
-    /// The service's name in the traces.
+    /// The service's name in traces, metrics and logs.
     #[setting(default = "postrider")]
     pub(crate) service_name: String,
     /// The share of the traces that start here which is recorded.

@@ -1,0 +1,122 @@
+//! The recorder behind the `metrics` macros.
+//!
+//! What lives here: the current value of each series. What does not: any format.
+//! Invariant: the list of series is locked only to find or copy them, never during I/O.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Result, anyhow};
+use metrics::atomics::AtomicU64;
+use metrics::{
+    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+};
+
+use super::distribution::Distribution;
+
+/// The names and values of a series' labels.
+type Labels = Vec<(String, String)>;
+
+/// All series of a process. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Metrics(Arc<Mutex<BTreeMap<(String, Labels), Cell>>>);
+
+#[derive(Clone)]
+enum Cell {
+    Counter(Arc<AtomicU64>),
+    /// Holds the bits of a float.
+    Gauge(Arc<AtomicU64>),
+    Histogram(Arc<SharedDistribution>),
+}
+
+struct SharedDistribution(Mutex<Distribution>);
+
+/// One series at one moment.
+pub(crate) struct Series {
+    pub(crate) name: String,
+    pub(crate) labels: Labels,
+    pub(crate) value: Value,
+}
+
+/// The value of a series.
+pub(crate) enum Value {
+    Counter(f64),
+    Gauge(f64),
+    Histogram(Distribution),
+}
+
+impl Metrics {
+    /// Makes this process record metrics. Call once, before the relay is made.
+    ///
+    /// # Errors
+    /// When a recorder is installed already.
+    pub(crate) fn install() -> Result<Self> {
+        let all = Self::default();
+        metrics::set_global_recorder(all.clone())
+            .map_err(|error| anyhow!("record metrics: {error}"))?;
+        metrics::gauge!("postrider_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+        metrics::gauge!("postrider_ready").set(0.0);
+        Ok(all)
+    }
+
+    /// Returns every series, ordered by name.
+    #[expect(clippy::cast_precision_loss, reason = "a counter above 2^53 may be off by one")]
+    pub(crate) fn list_series(&self) -> Vec<Series> {
+        let cells = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let read = |((name, labels), cell)| {
+            let value = match cell {
+                Cell::Counter(count) => Value::Counter(count.load(Ordering::Relaxed) as f64),
+                Cell::Gauge(bits) => Value::Gauge(f64::from_bits(bits.load(Ordering::Relaxed))),
+                Cell::Histogram(shared) => Value::Histogram(
+                    shared.0.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+                ),
+            };
+            Series { name, labels, value }
+        };
+        cells.into_iter().map(read).collect()
+    }
+
+    fn find_or_add(&self, key: &Key, create: &dyn Fn() -> Cell) -> Cell {
+        let labels = key.labels().map(|label| (label.key().to_owned(), label.value().to_owned()));
+        let key = (key.name().to_owned(), labels.collect());
+        let mut cells = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        cells.entry(key).or_insert_with(create).clone()
+    }
+}
+
+impl HistogramFn for SharedDistribution {
+    fn record(&self, value: f64) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).record(value);
+    }
+}
+
+impl Recorder for Metrics {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        match self.find_or_add(key, &|| Cell::Counter(Arc::default())) {
+            Cell::Counter(count) => Counter::from_arc(count),
+            Cell::Gauge(_) | Cell::Histogram(_) => Counter::noop(),
+        }
+    }
+
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        match self.find_or_add(key, &|| Cell::Gauge(Arc::default())) {
+            Cell::Gauge(bits) => Gauge::from_arc(bits),
+            Cell::Counter(_) | Cell::Histogram(_) => Gauge::noop(),
+        }
+    }
+
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+        let create = || Arc::new(SharedDistribution(Mutex::new(Distribution::new(key.name()))));
+        match self.find_or_add(key, &|| Cell::Histogram(create())) {
+            Cell::Histogram(shared) => Histogram::from_arc(shared),
+            Cell::Counter(_) | Cell::Gauge(_) => Histogram::noop(),
+        }
+    }
+}

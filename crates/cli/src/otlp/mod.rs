@@ -1,0 +1,100 @@
+//! Traces, metrics and logs to an OpenTelemetry collector, by OTLP over HTTP.
+//!
+//! What lives here: starting and ending the three exporters. What does not: what each one sends.
+//! Invariant: a collector that is slow or gone costs telemetry, never a delivery.
+
+mod logs;
+mod metrics;
+mod post;
+mod traces;
+
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
+
+use anyhow::Result;
+use opentelemetry::KeyValue;
+use opentelemetry::trace::TracerProvider as _;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use postrider_core::Sink;
+
+use self::logs::LogLayer;
+use self::post::Poster;
+use self::traces::Traced;
+use crate::config::{SpanRelation, TraceConfig};
+use crate::control::read_host_name;
+use crate::metrics::Metrics;
+
+/// How long the end of the process waits for the last metrics and log lines.
+const FINISH_WITHIN: Duration = Duration::from_secs(2);
+
+/// The exporters that the configuration asks for.
+#[derive(Default)]
+pub(crate) struct Exporters {
+    traces: Option<(SdkTracerProvider, SpanRelation)>,
+    metrics: Arc<OnceLock<Metrics>>,
+    posters: Vec<Poster>,
+}
+
+impl Exporters {
+    /// Starts them. Also returns the layer that collects log lines, if they are exported.
+    ///
+    /// # Errors
+    /// When an address or a header is not usable.
+    pub(crate) fn start(trace: &TraceConfig) -> Result<(Self, Option<LogLayer>)> {
+        let mut exporters = Self::default();
+        let resource = describe_process(trace);
+        if let Some(url) = &trace.otlp {
+            let provider = traces::provider(trace, url, resource.clone())?;
+            exporters.traces = Some((provider, trace.relation));
+        }
+        if let Some(url) = &trace.otlp_metrics {
+            let all = Arc::clone(&exporters.metrics);
+            exporters.posters.push(metrics::start(url, trace.metrics_every, &resource, all)?);
+        }
+        let logs = trace.otlp_logs.as_ref().map(|url| logs::start(url, &resource)).transpose()?;
+        let (poster, layer) = logs.unzip();
+        exporters.posters.extend(poster);
+        Ok((exporters, layer))
+    }
+
+    pub(crate) fn find_tracer(&self) -> Option<SdkTracer> {
+        self.traces.as_ref().map(|(provider, _)| provider.tracer("postrider"))
+    }
+
+    /// Returns `sink`, wrapped so that its deliveries are spans if traces are exported.
+    pub(crate) fn trace_sink(&self, name: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
+        let Some((tracer, (_, relation))) = self.find_tracer().zip(self.traces.as_ref()) else {
+            return sink;
+        };
+        Arc::new(Traced { sink, name: name.to_owned(), tracer, relation: *relation })
+    }
+
+    /// Gives the exporter its metrics. It sends nothing before.
+    pub(crate) fn set_metrics(&self, metrics: Metrics) {
+        self.metrics.get_or_init(|| metrics);
+    }
+
+    /// Sends what is left. Blocks for a few seconds at most.
+    pub(crate) fn finish(&self) {
+        let (running, ended) = mpsc::channel();
+        self.posters.iter().for_each(|poster| poster.stop(running.clone()));
+        drop(running);
+        if let Some((provider, _)) = &self.traces
+            && let Err(error) = provider.shutdown()
+        {
+            tracing::warn!(%error, "the last traces may be lost");
+        }
+        let _ = ended.recv_timeout(FINISH_WITHIN);
+    }
+}
+
+/// The instance id keeps the series of several relays apart.
+fn describe_process(trace: &TraceConfig) -> Resource {
+    let instance = format!("{}-{}", read_host_name(), std::process::id());
+    Resource::builder()
+        .with_service_name(trace.service_name.clone())
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attribute(KeyValue::new("service.instance.id", instance))
+        .build()
+}
