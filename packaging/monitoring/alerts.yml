@@ -22,7 +22,7 @@ groups:
           summary: No relay of {{ $labels.job }} is known to hold a partition.
           runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postridernobodydelivers
       - alert: PostriderNotReady
-        expr: postrider_ready == 0
+        expr: postrider_ready == 0 unless postrider_drained == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -71,7 +71,9 @@ groups:
           summary: The outbox of {{ $labels.job }} has rows that cannot be read.
           runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderrowsunaccounted
       - alert: PostriderLagHigh
-        expr: max by (job, sink) (postrider_lag_seconds) > 300
+        expr: >-
+          max by (job, sink) (postrider_lag_seconds) > 300
+          unless max by (job, sink) (postrider_pauses) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -134,3 +136,17 @@ groups:
         annotations:
           summary: The relays of {{ $labels.job }} run different versions.
           runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderversionsdiffer
+      - alert: PostriderPaused
+        expr: max by (job, sink) (postrider_pauses) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Sink {{ $labels.sink }} has been paused, wholly or in part, for an hour.
+          runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderpaused
+      - alert: PostriderDrained
+        expr: postrider_drained == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Relay {{ $labels.instance }} was drained an hour ago, and still runs.
+          runbook_url: https://github.com/postrider/postrider/blob/main/docs/runbook.md#postriderdrained

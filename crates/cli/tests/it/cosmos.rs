@@ -217,6 +217,30 @@ fn unsent_events_that_may_expire_are_told() {
     });
 }
 
+#[cfg(all(feature = "postgres", feature = "webhook"))]
+#[test]
+fn waiting_and_deleted_events_raise_alerts() {
+    let world = World::new(1);
+    // The alert warns a day ahead, so these events raise it after five seconds.
+    let config = format!(
+        "[source]\nkind = 'cosmos'\nurl = '{}'\ndatabase = 'shop'\ncontainer = 'orders'\n\
+         event_ttl = '86405s'\n[admin]\nlisten = '127.0.0.1:0'\n[[sink]]\nkind = 'webhook'\n\
+         url = 'http://127.0.0.1:1/'\nallow_private = true\nunsigned = true\nfrom = 'oldest'",
+        world.account.connection_string()
+    );
+    world.home.write("postrider.toml", config);
+    let relay = world.home.start(&["run"]);
+    let admin = address_in(&relay.line_with("metrics and health at"));
+    let monitor = crate::prometheus::Monitor::start(admin);
+    monitor.wait_for_quiet();
+    world.write(0, 0);
+    // The emulator lets nothing expire. Leaving out a round makes the same gap.
+    world.write(0, 2);
+    monitor.wait_for_alert("PostriderEventsExpired");
+    monitor.wait_for_alert("PostriderEventsExpireSoon");
+    crate::names::check_metrics(admin, &["_wal_", "_rows_", "_servicebus_"]);
+}
+
 #[test]
 fn settings_are_told_at_the_key_that_they_name() {
     let home = Home::new();

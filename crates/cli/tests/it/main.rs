@@ -5,6 +5,8 @@
 
 #[cfg(feature = "webhook")]
 mod admin;
+#[cfg(feature = "default")]
+mod alerts;
 #[cfg(all(feature = "nats", feature = "rabbitmq", feature = "redis"))]
 mod brokers;
 mod config;
@@ -29,6 +31,8 @@ mod kafka;
 mod letters;
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 mod monitoring;
+#[cfg(all(feature = "postgres", feature = "webhook"))]
+mod names;
 #[cfg(feature = "nats")]
 mod nats;
 #[cfg(feature = "postgres")]

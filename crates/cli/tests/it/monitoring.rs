@@ -1,7 +1,7 @@
 //! The shipped alert rules and dashboard, with Prometheus' own programs.
 //!
 //! What lives here: each rule on made-up series; the dashboard and some rules on a real relay.
-//! What does not: the alerts of the table of causes (`health.rs`).
+//! What does not: the other faults (`health.rs`, `alerts.rs`, `cosmos.rs`).
 //! Invariant: every rule is seen both silent and firing.
 
 use std::process::Command;
@@ -11,13 +11,13 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::{Home, Receiver, address_in};
-use crate::prometheus::{Monitor, RULES, eventually_slowly};
+use crate::prometheus::{Monitor, RULES, SQLITE_TO_FILE, build_options, eventually_slowly};
 
 const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard.json");
 const RUNBOOK: &str = include_str!("../../../../docs/runbook.md");
 
 /// An alert, a series, its value in health, and a value that raises the alert. `_` is no value.
-const CASES: [(&str, &str, &str, &str); 18] = [
+const CASES: [(&str, &str, &str, &str); 20] = [
     ("RelayDown", "up{job='postrider', instance='b'}", "1", "0"),
     ("NobodyDelivers", "up{job='other-postrider'}", "1", "_"),
     ("NotReady", "postrider_ready", "1", "0"),
@@ -36,6 +36,8 @@ const CASES: [(&str, &str, &str, &str); 18] = [
     ("EventsExpireSoon", "postrider_seconds_until_unsent_event_expires", "86400", "86399"),
     ("EventsExpired", "postrider_cosmos_events_expired_total", "_", "1"),
     ("VersionsDiffer", "postrider_build_info{job='postrider', version='2'}", "_", "1"),
+    ("Paused", "postrider_pauses", "0", "1"),
+    ("Drained", "postrider_drained", "0", "1"),
 ];
 
 fn describe_case((alert, series, healthy, faulty): (&str, &str, &str, &str)) -> Value {
@@ -80,6 +82,16 @@ fn each_rule_fires_alone_on_its_cause_and_has_a_section_in_the_runbook() {
     }
 }
 
+#[test]
+fn each_rule_has_a_test_with_a_real_fault() {
+    let tests =
+        [include_str!("alerts.rs"), include_str!("cosmos.rs"), include_str!("monitoring.rs")];
+    for (name, ..) in CASES {
+        let is_awaited = tests.concat().contains(&format!("_alert(\"Postrider{name}\""));
+        assert!(is_awaited || include_str!("health.rs").contains(&format!("\"{name}\"")), "{name}");
+    }
+}
+
 /// Returns the queries of all panels, as Grafana would send them.
 fn list_queries() -> Vec<String> {
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
@@ -90,6 +102,17 @@ fn list_queries() -> Vec<String> {
         query.replace("$job", "postrider").replace("$sink", ".*").replace("$__rate_interval", "1m")
     };
     targets.map(fill).collect()
+}
+
+/// Appends events until every query of the dashboard has returned a number.
+fn check_dashboard(monitor: &Monitor, append: impl Fn()) {
+    let mut queries = list_queries();
+    assert!(queries.len() >= 30);
+    eventually_slowly("every query returns data", || {
+        append();
+        queries.retain(|query| monitor.query(query).iter().all(|one| one["value"][1] == "NaN"));
+        queries.is_empty()
+    });
 }
 
 #[test]
@@ -108,37 +131,53 @@ fn a_relay_fills_the_dashboard_and_its_faults_raise_alerts() {
     );
     home.write("postrider.toml", config);
     let relay = home.start(&["run", "--init"]);
-    let monitor = Monitor::start(address_in(&relay.line_with("metrics and health at")));
+    // The log has no reads to measure, so a relay of a feed runs beside it.
+    let feed = Home::with_outbox();
+    feed.write("postrider.toml", SQLITE_TO_FILE);
+    let feed_relay = feed.start(&["run"]);
+    let admins = [&relay, &feed_relay].map(|one| address_in(&one.line_with("metrics and health")));
+    let mut options = build_options(&admins);
+    let monitor = Monitor::start_with(&options);
+    options.native_histograms = true;
+    let native = Monitor::start_with(&options);
     let append = |text: &str, count: u32| {
         let call = format!("postrider.append('k', 't', 'T', '{text}')");
-        run(&format!("SELECT {call} FROM generate_series(1, {count})"))
+        run(&format!("SELECT {call} FROM generate_series(1, {count})"));
     };
-    let queries = list_queries();
-    assert!(queries.len() > 20);
-    for query in queries {
-        let has_value = || monitor.query(&query).iter().any(|sample| sample["value"][1] != "NaN");
-        eventually_slowly(&query, || {
+    for monitor in [&monitor, &native] {
+        check_dashboard(monitor, || {
             append("Good", 1);
-            has_value()
+            feed.append(&[("k", "Good")]);
         });
     }
+    for name in ["delivery_seconds", "publish_seconds", "read_seconds", "batch_events"] {
+        let name = format!("postrider_{name}");
+        monitor.wait_for(&format!("{name}_bucket"));
+        // The mean lies between the lowest and the highest native bucket.
+        native.wait_for(&format!(
+            "histogram_quantile(0, {name}) <= (histogram_sum({name}) / histogram_count({name}) \
+             <= 1.001 * histogram_quantile(1, {name}))"
+        ));
+    }
+    drop(native);
     monitor.wait_for_quiet();
 
     receiver.refuse_bodies_with(Some("Bad"));
     // Over 1 % of a minute's events, however many good ones came before.
-    append("Bad", 10);
-    monitor.wait_for_alert("PostriderManyParked");
+    monitor.repeat_until_alert("PostriderManyParked", || append("Bad", 10));
     monitor.wait_for_alert("PostriderDeadLetters");
     for query in [
         "postrider_failures_total{kind='permanent'} == 1",
         // The refused call delivered nothing.
         "postrider_publish_seconds_count > postrider_delivery_seconds_count",
     ] {
-        assert_eq!(monitor.query(query).len(), 1, "{query}");
+        monitor.wait_for(query);
     }
 
     relay.signal(Signal::TERM);
     assert_eq!(relay.ended(), Some(0));
     monitor.wait_for_alert("PostriderRelayDown");
+    assert!(monitor.query("ALERTS{alertname='PostriderNobodyDelivers'}").is_empty());
+    drop(feed_relay);
     monitor.wait_for_alert("PostriderNobodyDelivers");
 }

@@ -1,26 +1,61 @@
-//! A real Prometheus that scrapes one relay and evaluates the shipped alert rules.
+//! A real Prometheus that scrapes relays and evaluates the shipped alert rules.
 //!
 //! What lives here: queries, and waiting for alerts. What does not: starting it (`servers/`).
-//! Invariant: the rules are the shipped ones, unchanged.
+//! Invariant: the rules are the shipped ones, changed by nothing but [`shorten_rules`].
 
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
-use postrider_servers::prometheus::Prometheus;
+use postrider_servers::prometheus::{Options, Prometheus};
 use serde_json::Value;
 
-use crate::harness::{eventually, http};
+use crate::harness::{DEADLINE, eventually, http};
 
 pub(crate) const RULES: &str = include_str!("../../../../packaging/monitoring/alerts.yml");
+/// The configuration of the cheapest relay that can be scraped.
+pub(crate) const SQLITE_TO_FILE: &str = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\n\
+    listen = '127.0.0.1:0'\n[[sink]]\nkind = 'jsonl'\npath = 'events.jsonl'\n";
 
 pub(crate) struct Monitor {
     _server: Prometheus,
     address: SocketAddr,
+    interval: Duration,
+}
+
+/// Returns whether faults must last as long as the shipped rules demand.
+fn has_shipped_rules() -> bool {
+    std::env::var_os("POSTRIDER_SHIPPED_RULES").is_some()
+}
+
+/// Returns the rules with each `for` as 2 s, and each limit of 300 s as 3 s.
+fn shorten_rules() -> String {
+    let shorten = |line: &str| match line.split_once(" for: ") {
+        Some((indent, _)) => format!("{indent} for: 2s\n"),
+        None => line.replace("> 300", "> 3") + "\n",
+    };
+    RULES.lines().map(shorten).collect()
+}
+
+/// Returns the options for a fault run with these relays in the job `postrider`.
+pub(crate) fn build_options(relays: &[SocketAddr]) -> Options {
+    let (rules, seconds) =
+        if has_shipped_rules() { (RULES.to_owned(), 5) } else { (shorten_rules(), 1) };
+    Options {
+        targets: relays.iter().map(|admin| ("postrider".to_owned(), *admin)).collect(),
+        rules,
+        interval: Duration::from_secs(seconds),
+        native_histograms: false,
+    }
 }
 
 impl Monitor {
     pub(crate) fn start(admin: SocketAddr) -> Self {
-        let (_server, address) = Prometheus::start(admin, RULES).expect("Prometheus");
-        Self { _server, address }
+        Self::start_with(&build_options(&[admin]))
+    }
+
+    pub(crate) fn start_with(options: &Options) -> Self {
+        let (_server, address) = Prometheus::start(options).expect("Prometheus");
+        Self { _server, address, interval: options.interval }
     }
 
     /// Returns the samples of an instant query.
@@ -35,11 +70,27 @@ impl Monitor {
         answer["data"]["result"].as_array().expect("a vector").clone()
     }
 
-    /// Waits until the condition of an alert holds. It fires once its `for` has passed.
+    /// Waits until a query has a result.
+    pub(crate) fn wait_for(&self, query: &str) {
+        eventually_slowly(query, || !self.query(query).is_empty());
+    }
+
+    /// Waits until an alert fires.
     pub(crate) fn wait_for_alert(&self, name: &str) {
-        eventually_slowly(name, || {
-            !self.query(&format!("ALERTS{{alertname='{name}'}}")).is_empty()
-        });
+        self.repeat_until_alert(name, || ());
+    }
+
+    /// Repeats `fault` until an alert fires.
+    pub(crate) fn repeat_until_alert(&self, name: &str, mut fault: impl FnMut()) {
+        let began = Instant::now();
+        // The longest `for` is an hour.
+        let patience = if has_shipped_rules() { Duration::from_secs(4_000) } else { 2 * DEADLINE };
+        while self.query(&format!("ALERTS{{alertname='{name}', alertstate='firing'}}")).is_empty() {
+            assert!(began.elapsed() < patience, "{name} is not in {:?}", self.query("ALERTS"));
+            fault();
+            std::thread::sleep(self.interval);
+        }
+        eprintln!("{name} fired after {} s", began.elapsed().as_secs());
     }
 
     /// Waits until the relay was scraped, the rules were evaluated, and no condition holds.

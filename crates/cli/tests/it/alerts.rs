@@ -1,0 +1,205 @@
+//! Alerts on real faults, and their silence in health, with the real binary and a real Prometheus.
+//!
+//! What lives here: the faults that `health.rs`, `monitoring.rs` and `cosmos.rs` do not have. What
+//! does not: the commands of the long runs (CONTRIBUTING.md).
+//! Invariant: no alert is active before its fault.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use postrider_servers::postgres::{Options, Server, Shutdown, Version};
+
+use crate::harness::{Home, Running, address_in};
+use crate::names::check_metrics;
+use crate::prometheus::{Monitor, RULES, SQLITE_TO_FILE, build_options};
+
+/// The events that a normal load appends to each outbox in a second.
+const LOAD_RATE: u64 = 100;
+
+fn find_admin(relay: &Running) -> SocketAddr {
+    address_in(&relay.line_with("metrics and health at"))
+}
+
+/// Starts a relay and a Prometheus that has seen it healthy.
+fn start_watched(home: &Home) -> (Running, SocketAddr, Monitor) {
+    let relay = home.start(&["run", "--init"]);
+    let admin = find_admin(&relay);
+    let monitor = Monitor::start(admin);
+    monitor.wait_for_quiet();
+    (relay, admin, monitor)
+}
+
+/// Makes a database, and the configuration of a relay from its outbox to a file.
+fn create_outbox(server: &Server, database: &str, source: &str) -> Home {
+    server.psql("postgres", &format!("CREATE DATABASE {database}")).expect("a database");
+    let home = Home::new();
+    let source = format!("url = '{}'\n{source}", server.url("postgres", database));
+    let config = SQLITE_TO_FILE.replace("kind = 'sqlite'\nurl = 'app.db'", &source);
+    home.write("postrider.toml", config + "from = 'oldest'");
+    home.postrider(&["init"]).expect(0);
+    home
+}
+
+fn append(server: &Server, database: &str, count: u64) {
+    let call = "postrider.append('k' || n, 't', 'T', repeat('x', 500))";
+    let sql = format!("SELECT count({call}) FROM generate_series(1, {count}) AS n");
+    server.psql(database, &sql).expect("appended");
+}
+
+#[test]
+fn a_dead_receiver_raises_outage_and_lag_and_a_pause_ends_the_lag_alert() {
+    let home = Home::with_outbox();
+    let sink = "'webhook'\nurl = 'http://127.0.0.1:1/'\nallow_private = true\nunsigned = true";
+    home.write("postrider.toml", SQLITE_TO_FILE.replace("'jsonl'\npath = 'events.jsonl'", sink));
+    let (_relay, _, monitor) = start_watched(&home);
+    home.append(&["a", "b", "c", "d", "e"].map(|key| (key, "First")));
+    monitor.wait_for_alert("PostriderSinkOutage");
+    monitor.wait_for_alert("PostriderLagHigh");
+    home.postrider(&["pause", "--sink", "webhook"]).expect(0);
+    monitor.wait_for(
+        "postrider_lag_seconds > 3 and on () postrider_ready == 1 \
+         unless on () ALERTS{alertname!='PostriderPaused'}",
+    );
+}
+
+#[test]
+fn a_forgotten_pause_and_drain_raise_their_own_alerts() {
+    let home = Home::with_outbox();
+    home.write("postrider.toml", SQLITE_TO_FILE);
+    let (_relay, _, monitor) = start_watched(&home);
+    let status = home.postrider(&["status", "--json"]).expect(0).json();
+    let relay = status["partitions"][0]["lease"]["holder"].as_str().expect("a holder");
+    home.postrider(&["pause", "--sink", "jsonl"]).expect(0);
+    // Without another relay, the drain would leave nobody to deliver.
+    let other = home.start(&["run"]);
+    monitor.wait_for("postrider_relays == 2 and postrider_partitions == 8");
+    home.postrider(&["drain", relay]).expect(0);
+    monitor.wait_for_alert("PostriderPaused");
+    monitor.wait_for_alert("PostriderDrained");
+    assert_eq!(monitor.query("postrider_ready == 0").len(), 1);
+    assert!(monitor.query("ALERTS{alertname='PostriderNotReady'}").is_empty());
+    home.postrider(&["resume"]).expect(0);
+    home.postrider(&["resume", "--relay", relay]).expect(0);
+    other.signal(rustix::process::Signal::TERM);
+    monitor.wait_for_quiet();
+}
+
+#[test]
+fn a_relay_of_another_version_raises_an_alert() {
+    let home = Home::with_outbox();
+    home.write("postrider.toml", SQLITE_TO_FILE);
+    // A copy of the binary in which the last digit of the version is another one.
+    let version = env!("CARGO_PKG_VERSION");
+    let (start, digit) = version.split_at(version.len() - 1);
+    let other = format!("{start}{}", if digit == "9" { 8 } else { 9 });
+    let script = format!(
+        "LC_ALL=C sed 's/{}/{other}/g' \"$0\" > other && chmod +x other && exec ./other run",
+        version.replace('.', "\\.")
+    );
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, env!("CARGO_BIN_EXE_postrider")]).current_dir(home.path(""));
+    let relays = [home.start(&["run"]), Running::spawn(command)];
+    let monitor = Monitor::start_with(&build_options(&relays.each_ref().map(find_admin)));
+    monitor.wait_for_alert("PostriderVersionsDiffer");
+}
+
+#[test]
+fn a_lost_mirror_and_an_unread_slot_raise_alerts() {
+    let options = Options::new(Version::V18).setting("max_slot_wal_keep_size = '16MB'");
+    let server = options.launch().expect("a server");
+    let run = |sql: &str| server.psql("shop", sql).expect(sql);
+    let folder = tempfile::tempdir().expect("a folder");
+    let mirror = folder.path().join("checkpoints.json");
+    let source = format!("kind = 'postgres-wal'\nmirror_file = '{}'", mirror.display());
+    let home = create_outbox(&server, "shop", &source);
+    let (_relay, admin, monitor) = start_watched(&home);
+    append(&server, "shop", 1);
+    monitor
+        .wait_for("postrider_confirmed_events == 1 and on () postrider_wal_mirror_behind_seconds");
+    check_metrics(admin, &["_read_", "_cosmos_", "_expires", "_servicebus_"]);
+
+    std::fs::rename(folder.path(), home.path("moved")).expect("moved");
+    append(&server, "shop", 1);
+    monitor.wait_for_alert("PostriderMirrorBehind");
+
+    run("ALTER SYSTEM SET max_wal_senders = 0");
+    server.restart(Shutdown::Immediate).expect("restarted");
+    let is_nearly_lost = "SELECT pg_current_wal_lsn() - restart_lsn > 4 * safe_wal_size
+        FROM pg_replication_slots";
+    while run(is_nearly_lost) == "f" {
+        run("SELECT pg_logical_emit_message(true, 'other', repeat('x', 2000000))");
+    }
+    monitor.wait_for_alert("PostriderSlotNearlyLost");
+    monitor.wait_for_alert("PostriderSlotUnusable");
+}
+
+fn read_seconds(variable: &str) -> u64 {
+    std::env::var(variable).map_or(3, |text| text.parse().expect("a number of seconds"))
+}
+
+/// Four outboxes share a server: feed and log, each idle and under load. Two relays share each of
+/// the loaded ones. All processes start at once, so a later build does not disturb a long run.
+#[test]
+fn no_alert_fires_when_idle_or_under_normal_load() {
+    let [idle, load] = ["POSTRIDER_IDLE_SECONDS", "POSTRIDER_LOAD_SECONDS"].map(read_seconds);
+    let options = Options::new(Version::V18).setting("max_slot_wal_keep_size = '1GB'");
+    let server = options.launch().expect("a server");
+    let mut options = build_options(&[]);
+    options.rules = RULES.to_owned();
+    options.interval = Duration::from_secs(if idle < 60 { 1 } else { 5 });
+    let (mut homes, mut relays) = (Vec::new(), Vec::new());
+    for (name, count) in [("idle_feed", 1), ("idle_wal", 1), ("load_feed", 2), ("load_wal", 2)] {
+        let wal = format!("kind = 'postgres-wal'\nslot = '{name}'");
+        let source = if name.ends_with("wal") { &wal } else { "kind = 'postgres-feed'" };
+        let home = create_outbox(&server, name, source);
+        for _ in 0..count {
+            let relay = home.start(&["run"]);
+            options.targets.push((format!("postrider_{name}"), find_admin(&relay)));
+            relays.push(relay);
+        }
+        homes.push(home);
+    }
+    let monitor = Monitor::start_with(&options);
+    monitor.wait_for_quiet();
+
+    let began = Instant::now();
+    let sleep_until = |second| {
+        std::thread::sleep(Duration::from_secs(second).saturating_sub(began.elapsed()));
+    };
+    for second in 1..=load {
+        append(&server, "load_feed", LOAD_RATE);
+        append(&server, "load_wal", LOAD_RATE);
+        sleep_until(second);
+    }
+    let loaded = began.elapsed().as_secs();
+    sleep_until(idle);
+    let events = 2 * load * LOAD_RATE;
+    monitor.wait_for(&format!("sum(postrider_published_total) >= {events}"));
+    monitor.wait_for_quiet();
+
+    let seconds = began.elapsed().as_secs();
+    eprintln!("{seconds} s in all; {events} events appended in the first {loaded} s");
+    let active = print_figures(&monitor, seconds);
+    assert!(!active.contains("firing"), "{active}");
+    // The silence counts only if the rules were still being evaluated.
+    relays.clear();
+    monitor.wait_for("ALERTS{alertname='PostriderRelayDown'}");
+}
+
+/// Prints what Prometheus saw in the last `seconds`. Returns the alerts that were pending or fired.
+fn print_figures(monitor: &Monitor, seconds: u64) -> String {
+    let show = |title: &str, query: &str| {
+        let samples = monitor.query(&query.replace("[]", &format!("[{seconds}s]")));
+        let lines = samples.iter().map(|one| format!("\n  {} {}", one["metric"], one["value"][1]));
+        let text = lines.collect::<Vec<_>>().concat();
+        eprintln!("{title}:{}", if text.is_empty() { " none" } else { &text });
+        text
+    };
+    show("scrapes", "sum(count_over_time(up[]))");
+    show("failed scrapes", "sum(count_over_time(up[]) - sum_over_time(up[]))");
+    show("events confirmed", "sum by (job) (postrider_published_total)");
+    show("highest lag in seconds", "max by (job) (max_over_time(postrider_lag_seconds[]))");
+    let active = "sum by (job, alertname, alertstate) (count_over_time(ALERTS[]))";
+    show("evaluations with a pending or firing alert", active)
+}

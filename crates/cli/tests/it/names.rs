@@ -1,0 +1,134 @@
+//! The stable names of docs/telemetry.md, compared with a running relay.
+//!
+//! What lives here: the tables of metrics and log events. What does not: spans (`traces.rs`).
+//! Invariant: what is expected is read from the page.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use postrider_core::TraceContext;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::harness::{Home, Receiver, address_in, append_traced, eventually, http};
+
+const PAGE: &str = include_str!("../../../../docs/telemetry.md");
+const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+
+/// Returns the cells of the table that has this first heading.
+fn read_table(heading: &str) -> Vec<Vec<&'static str>> {
+    let table = PAGE.lines().skip_while(|line| !line.starts_with(&format!("| {heading} |")));
+    let rows = table.skip(2).take_while(|line| line.starts_with('|'));
+    let split =
+        |row: &'static str| row.split('|').skip(1).map(|cell| cell.trim_matches([' ', '`']));
+    let rows: Vec<Vec<_>> = rows.map(|row| split(row).collect()).collect();
+    assert!(rows.len() > 10);
+    rows
+}
+
+/// Waits until a relay has exactly the page's metrics, with their types and labels. Names with a
+/// part in `absent` belong to other sources or sinks.
+pub(crate) fn check_metrics(admin: SocketAddr, absent: &[&str]) {
+    let describe = |row: &Vec<&str>| {
+        let kind = match row[0].ends_with("_total") {
+            true => "counter",
+            false if row[2].starts_with("histogram") => "histogram",
+            false => "gauge",
+        };
+        format!("{} {kind} {}", row[0], row[1])
+    };
+    let mut rows = read_table("metric");
+    rows.retain(|row| !absent.iter().any(|part| row[0].contains(part)));
+    let listed: BTreeSet<String> = rows.iter().map(describe).collect();
+    let mut last = Vec::new();
+    eventually("the page and the relay agree", || {
+        let served = list_metrics(&http(admin, "GET /metrics", "").1);
+        let differences: Vec<String> = listed.symmetric_difference(&served).cloned().collect();
+        if differences != last {
+            eprintln!("only on the page or only in the relay: {differences:?}");
+            last = differences;
+        }
+        last.is_empty().then_some(())
+    });
+}
+
+/// Returns the name, the type and the labels of each metric in Prometheus' text.
+fn list_metrics(text: &str) -> BTreeSet<String> {
+    let describe = |family: &str| {
+        let mut lines = family.lines();
+        let name_and_kind = lines.next().expect("a name");
+        let labels = lines.next().expect("a sample").split(['{', ',']);
+        let names = labels.filter_map(|label| Some(label.split_once('=')?.0));
+        let names: Vec<&str> = names.filter(|name| *name != "le").collect();
+        format!("{name_and_kind} {}", names.join(", "))
+    };
+    text.split("# TYPE ").skip(1).map(describe).collect()
+}
+
+#[test]
+fn the_page_has_the_metrics_and_log_events_of_a_running_relay() {
+    let (home, receiver) = (Home::with_outbox(), Receiver::start());
+    receiver.refuse_bodies_with(Some("Bad"));
+    let webhook = |name: &str| {
+        format!(
+            "[[sink]]\nname = '{name}'\nkind = 'webhook'\nurl = 'http://{}/{name}'\n\
+             allow_private = true\nunsigned = true\non_failure = '{name}'\n",
+            receiver.address
+        )
+    };
+    let config = format!(
+        "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = '127.0.0.1:0'\n[log]\n\
+         format = 'json'\n[[sink]]\nkind = 'jsonl'\npath = 'out/events.jsonl'\n{}",
+        webhook("park")
+    );
+    home.write("postrider.toml", config.clone() + &webhook("halt"));
+    std::fs::create_dir(home.path("out")).expect("a folder");
+    let relay = home.start(&["run"]);
+    let admin = address_in(&relay.line_with("metrics and health at"));
+    let wait_for_line = |part: &str| eventually(part, || relay.seen().contains(part).then_some(()));
+    let wait_for_sample = |line: &str| {
+        eventually(line, || http(admin, "GET /metrics", "").1.contains(line).then_some(()));
+    };
+    let trace = TraceContext::new(format!("00-{TRACE_ID}-00f067aa0ba902b7-01"), None);
+    let trace = trace.expect("valid");
+    let append =
+        |events: &[(&str, &str)]| append_traced(&home.path("app.db"), events, Some(&trace));
+
+    append(&[("bad", "Bad")]);
+    wait_for_sample("postrider_published_total{sink=\"jsonl\"} 1\n");
+    wait_for_sample("postrider_sink_state{sink=\"halt\"} 2\n");
+    check_metrics(admin, &["_wal_", "_rows_", "_cosmos_", "_expires", "_servicebus_"]);
+    // Waiting for events is no read.
+    wait_for_sample("postrider_read_seconds_count{sink=\"jsonl\"} 1\n");
+
+    std::fs::remove_dir_all(home.path("out")).expect("removed");
+    append(&[("a", "Good")]);
+    wait_for_line("event delivery failed");
+    append(&["b", "c", "d", "e"].map(|key| (key, "Good")));
+    wait_for_line("the sink has an outage");
+    std::fs::create_dir(home.path("out")).expect("a folder");
+    wait_for_line("the sink takes events again");
+
+    home.write("postrider.toml", config);
+    relay.signal(Signal::HUP);
+    wait_for_line("configuration reloaded");
+    // A removed sink must not keep its alert.
+    wait_for_sample("postrider_sink_state{sink=\"halt\"} 0\n");
+    relay.signal(Signal::TERM);
+    wait_for_line("drained and stopped");
+    check_log_events(&relay.seen());
+}
+
+fn check_log_events(log: &str) {
+    let lines: Vec<Value> =
+        log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    for row in read_table("message") {
+        let line = lines.iter().find(|line| line["message"] == row[0]).expect(row[0]);
+        let fields = line.as_object().expect("an object").keys().map(String::as_str);
+        let listed =
+            row[2].split_terminator(", ").chain(["timestamp", "level", "target", "message"]);
+        assert_eq!(BTreeSet::from_iter(fields), BTreeSet::from_iter(listed), "{line}");
+        assert_eq!(line["level"], row[1]);
+        assert!(line.get("trace_id").is_none_or(|id| id == TRACE_ID), "{line}");
+    }
+}
