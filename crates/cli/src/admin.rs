@@ -1,10 +1,12 @@
 //! The admin listener: `/metrics`, `/healthz`, `/readyz`.
 //!
 //! What lives here: HTTP for machines that watch a relay. What does not: what ready means, which is
-//! the relay's status.
-//! Invariant: read only, and never waits for the relay: a stalled one still answers.
+//! the relay's status, and the other routes of this listener (`console/`).
+//! Invariant: these routes never wait for the relay: a stalled one still answers.
 
-mod access;
+pub(crate) mod access;
+mod running;
+mod tls;
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,15 +20,16 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use postrider_core::Clock;
-use postrider_http::ServerOptions;
-use postrider_relay::{RelayStatus, SystemClock};
+use postrider_http::{Handshake, ServerOptions};
+use postrider_relay::SystemClock;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::access::{Role, find_role};
-use crate::compose::{Log, Opened, RowCounter, STATES};
+pub(crate) use self::running::{Running, Standing, Started};
+use crate::compose::{Log, RowCounter, STATES};
 use crate::config::{AdminConfig, Config, Listen};
 use crate::metrics::Metrics;
 use crate::output::escape;
@@ -37,12 +40,20 @@ pub(crate) const USUAL: SocketAddr =
 /// How often the database is asked for lag; counting a long backlog is not free.
 const STANDING_EVERY: Duration = Duration::from_secs(10);
 
+/// A bound admin listener.
+pub(crate) struct Listener {
+    socket: TcpListener,
+    handshake: Option<Handshake>,
+    /// Scheme and address, without a path.
+    pub(crate) url: String,
+}
+
 /// Binds as configured: an address that was asked for or an error; else the usual one, or a free
 /// port beside it. None when the listener is off.
 ///
 /// # Errors
-/// When the address can't be bound.
-pub(crate) async fn bind(config: &AdminConfig) -> Result<Option<TcpListener>> {
+/// When the address can't be bound, or the certificate can't be used.
+pub(crate) async fn bind(config: &AdminConfig) -> Result<Option<Listener>> {
     let listener = match config.listen {
         Listen::Off => return Ok(None),
         Listen::At(address) => TcpListener::bind(address).await.with_context(|| {
@@ -64,19 +75,11 @@ pub(crate) async fn bind(config: &AdminConfig) -> Result<Option<TcpListener>> {
              set [admin] viewer_token or public_metrics"
         );
     }
-    tracing::info!("metrics and health at http://{address}/metrics, /healthz, /readyz");
-    Ok(Some(listener))
+    let handshake = tls::load_handshake(config)?;
+    let url = format!("{}://{address}", if config.has_tls() { "https" } else { "http" });
+    tracing::info!("metrics and health at {url}/metrics, /healthz, /readyz");
+    Ok(Some(Listener { socket: listener, handshake, url }))
 }
-
-/// A relay and its source.
-#[derive(Clone)]
-pub(crate) struct Running {
-    pub(crate) status: RelayStatus,
-    pub(crate) opened: Arc<Opened>,
-}
-
-/// The relay, or why there is none yet.
-pub(crate) type Started = Result<Running, String>;
 
 struct Admin {
     /// Changes at a reload.
@@ -85,10 +88,11 @@ struct Admin {
     status: watch::Receiver<Started>,
 }
 
-/// Serves beside the relay, until `stop`.
+/// Serves beside the relay, until `stop`. `others` answers all other paths.
 pub(crate) fn spawn(
     tasks: &mut JoinSet<()>,
-    listener: TcpListener,
+    Listener { socket, handshake, .. }: Listener,
+    others: Router,
     config: watch::Receiver<Arc<Config>>,
     metrics: Metrics,
     status: watch::Receiver<Started>,
@@ -100,8 +104,9 @@ pub(crate) fn spawn(
         .route("/metrics", get(render))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready))
-        .with_state(Arc::new(Admin { config, metrics, status }));
-    tasks.spawn(postrider_http::serve(listener, router, options, stop));
+        .with_state(Arc::new(Admin { config, metrics, status }))
+        .merge(others);
+    tasks.spawn(postrider_http::serve_with_handshake(socket, handshake, router, options, stop));
 }
 
 async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
@@ -159,7 +164,7 @@ pub(crate) async fn watch_standing(watched: Running, stop: CancellationToken) {
 /// Whether the database answered. `known`: whether it did so last time; the relay itself says how
 /// long a trouble lasts, so its begin is enough here.
 async fn record_standing(watched: &Running, known: bool, shown: &mut Gauges) -> bool {
-    let progress = match watched.opened.store.checkpoints.progress().await {
+    let progress = match watched.read_progress().await {
         Ok(progress) => progress,
         Err(error) => {
             if known {
@@ -254,6 +259,6 @@ fn replace_gauges(shown: &mut Gauges, new: Gauges) {
 
 /// Counts beyond 2^53 lose their last digits; a metric may.
 #[expect(clippy::cast_precision_loss, reason = "a metric is a float")]
-fn to_f64(count: u64) -> f64 {
+pub(crate) fn to_f64(count: u64) -> f64 {
     count as f64
 }

@@ -23,7 +23,7 @@ mod sqlite;
 mod sqlserver;
 
 pub(crate) use adapter::{
-    Adapter, Greeting, Opened, RowCounter, SinkAdapter, SourceAdapter, TlsEndpoint,
+    Adapter, Advice, Greeting, Opened, RowCounter, SinkAdapter, SourceAdapter, TlsEndpoint,
 };
 pub(crate) use log::{Log, LogMirror, LogStanding, MirrorConsumer, STATES};
 pub(crate) use passive::{CREATING_KEYS, build_passive, is_permitted, list_sink_endpoints};

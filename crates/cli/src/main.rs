@@ -9,6 +9,7 @@ mod checks;
 mod commands;
 mod compose;
 mod config;
+mod console;
 mod control;
 mod doctor;
 mod exit;
@@ -22,6 +23,7 @@ mod output;
 mod probe;
 mod progress;
 mod reload;
+mod replay;
 mod signals;
 mod systemd;
 

@@ -48,7 +48,7 @@ impl Total {
     }
 }
 
-fn totals(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName, Total> {
+pub(crate) fn totals(progress: &[ConsumerProgress]) -> BTreeMap<&ConsumerName, Total> {
     let mut totals: BTreeMap<&ConsumerName, Total> = BTreeMap::new();
     for one in progress {
         let total = totals.entry(&one.consumer).or_default();
@@ -93,7 +93,7 @@ pub(crate) struct Progress {
     /// The group's live relays, also those without a lease.
     pub(crate) relays: Vec<RelayId>,
     /// Whether a dead letter waits for a person.
-    any_parked: bool,
+    pub(crate) any_parked: bool,
 }
 
 impl Progress {

@@ -1,7 +1,7 @@
 //! An HTTP/1.1 server for ports that strangers and browsers can reach.
 //!
 //! What lives here: time-outs, limits, the checks of `Host` and `Origin`, and security headers.
-//! What does not: routes, logins and TLS.
+//! What does not: routes, logins and certificates.
 //! Invariant: a handler only sees a complete request that no other web site has sent.
 
 mod guard;
@@ -9,4 +9,4 @@ mod options;
 mod server;
 
 pub use options::ServerOptions;
-pub use server::serve;
+pub use server::{Connection, Handshake, serve, serve_with_handshake};

@@ -5,6 +5,7 @@
 //! has waited longest. It never closes one while its handler runs.
 
 use std::convert::Infallible;
+use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -21,6 +22,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -44,20 +46,43 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Serves `router` until `stop` is cancelled, then waits up to 10 s for running requests.
 ///
 /// Handlers must bound their own time. A full server may cut an answer that is a stream.
-#[inline(never)]
 pub fn serve(
     listener: TcpListener,
     router: Router,
     options: ServerOptions,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
+    serve_with_handshake(listener, None, router, options, stop)
+}
+
+/// A connection that is ready for HTTP.
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+
+/// Prepares an accepted socket for HTTP, for example by a TLS handshake.
+pub type Handshake =
+    Box<dyn Fn(TcpStream) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> + Send + Sync>;
+
+/// Works like [`serve`], but each connection begins with `handshake`.
+///
+/// A handshake may take as long as a request's head, and a full server may end it.
+#[inline(never)]
+pub fn serve_with_handshake(
+    listener: TcpListener,
+    handshake: Option<Handshake>,
+    router: Router,
+    options: ServerOptions,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let router = TowerToHyperService::new(router);
-    let server = Server { router, options, stop, is_full: AtomicBool::new(false) };
+    let server = Server { handshake, router, options, stop, is_full: AtomicBool::new(false) };
     // Boxed, so that the server is compiled here and not in each caller.
     Box::pin(accept_until_stop(listener, Arc::new(server)))
 }
 
 struct Server {
+    handshake: Option<Handshake>,
     router: TowerToHyperService<Router>,
     options: ServerOptions,
     stop: CancellationToken,
@@ -124,7 +149,23 @@ fn evict_longest_waiting(slots: &[Weak<Slot>]) {
     }
 }
 
+async fn shake_hands(
+    socket: TcpStream,
+    server: &Server,
+    slot: &Slot,
+) -> Option<Box<dyn Connection>> {
+    let Some(handshake) = &server.handshake else { return Some(Box::new(socket)) };
+    tokio::select! {
+        done = timeout(server.options.head_timeout, handshake(socket)) => {
+            done.ok()?.inspect_err(|error| tracing::debug!(%error, "handshake failed")).ok()
+        }
+        () = server.stop.cancelled() => None,
+        () = slot.evict.notified() => None,
+    }
+}
+
 async fn serve_connection(socket: TcpStream, server: Arc<Server>, slot: Arc<Slot>) {
+    let Some(socket) = shake_hands(socket, &server, &slot).await else { return };
     let service = service_fn(|request| answer(request, &server, &slot));
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())

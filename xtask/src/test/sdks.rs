@@ -1,4 +1,4 @@
-//! Microsoft's own clients of Azure Service Bus and Azure Cosmos DB, which tests drive.
+//! What tests take from npm: Microsoft's clients of Service Bus and Cosmos DB, and axe-core.
 //!
 //! What lives here: installing those for Node.js, with npm. What does not: which versions, and
 //! where they are kept, which `servers/` knows; what the tests do with them.
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use postrider_servers::{cosmos_sdk, servicebus_sdk};
+use postrider_servers::{cache_folder, cosmos_sdk, servicebus_sdk};
 
 use crate::process;
 
@@ -29,6 +29,13 @@ const COSMOS: NpmFiles = [
         include_str!("../../../crates/stores/cosmos/tests/sdk/package-lock.json"),
     ),
 ];
+const AXE: NpmFiles = [
+    ("package.json", include_str!("../../../crates/cli/tests/axe/package.json")),
+    ("package-lock.json", include_str!("../../../crates/cli/tests/axe/package-lock.json")),
+];
+const AXE_PACKAGE: &str = "axe-core@4.14.1";
+/// The console's tests look in this folder of the cache.
+const AXE_FOLDER: &str = "axe-core-4.14.1";
 
 /// Installs those that are missing, and returns their names.
 pub(super) fn install() -> Result<Vec<&'static str>> {
@@ -40,6 +47,11 @@ pub(super) fn install() -> Result<Vec<&'static str>> {
     if cosmos_sdk::Sdk::JavaScript.program().is_err() {
         install_npm_packages(&cosmos_sdk::Sdk::JavaScript.folder(), &COSMOS)?;
         done.push(cosmos_sdk::NPM_PACKAGE);
+    }
+    let axe = cache_folder(AXE_FOLDER);
+    if !axe.join("node_modules/axe-core/axe.min.js").is_file() {
+        install_npm_packages(&axe, &AXE)?;
+        done.push(AXE_PACKAGE);
     }
     Ok(done)
 }
@@ -64,6 +76,7 @@ mod tests {
         for (package, folder, files) in [
             (servicebus_sdk::NPM_PACKAGE, servicebus_sdk::Sdk::JavaScript.folder(), SERVICE_BUS),
             (cosmos_sdk::NPM_PACKAGE, cosmos_sdk::Sdk::JavaScript.folder(), COSMOS),
+            (AXE_PACKAGE, cache_folder(AXE_FOLDER), AXE),
         ] {
             let (name, version) = package.rsplit_once('@').expect("it has a version");
             for (file, text) in files {

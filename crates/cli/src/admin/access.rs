@@ -1,41 +1,77 @@
 //! Who may see what at the admin listener.
 //!
-//! What lives here: tokens, and the role of a request. What does not: the checks of `Host` and
-//! `Origin` (`postrider-http`).
+//! What lives here: tokens, sessions, and the role of a request. What does not: the checks of
+//! `Host` and `Origin` (`postrider-http`).
 //! Invariant: the client's address gives no rights, because a local proxy forwards for anybody.
 
+use std::time::Duration;
+
 use axum::http::{HeaderMap, header};
-use postrider_core::Secret;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use hmac::{Hmac, KeyInit, Mac};
+use postrider_core::{Secret, Timestamp};
 use sha2::{Digest, Sha256};
 
 use crate::config::AdminConfig;
 
+/// How long a browser stays signed in: one long shift.
+pub(crate) const SESSION_LIFE: Duration = Duration::from_secs(12 * 60 * 60);
+
 /// What a request may do. Each role includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// Sees whether the relay is alive and ready.
     Anonymous,
-    /// Also sees reasons and metrics.
+    /// Also sees reasons, metrics, and the console without payloads.
     Viewer,
     /// May do everything.
     Operator,
 }
 
 /// Returns the role of the request with these headers.
-pub(super) fn find_role(config: &AdminConfig, headers: &HeaderMap) -> Role {
-    let keys = &config.keys;
+pub(crate) fn find_role(config: &AdminConfig, headers: &HeaderMap) -> Role {
     if !config.has_tokens() && !config.is_exposed() {
         return Role::Operator;
     }
+    read_bearer_token(headers).map_or(Role::Anonymous, |given| find_role_of_token(config, given))
+}
+
+fn find_role_of_token(config: &AdminConfig, given: &str) -> Role {
     // The time that it takes to compare two hashes says nothing about the token.
-    let Some(given) = read_bearer_token(headers).map(Sha256::digest) else {
-        return Role::Anonymous;
-    };
-    let is_given = |token: &Secret| Sha256::digest(token.expose()) == given;
+    let given = Sha256::digest(given);
+    select_role(config, |token| Sha256::digest(token.expose()) == given)
+}
+
+fn select_role(config: &AdminConfig, is_proven: impl Fn(&Secret) -> bool) -> Role {
+    let keys = &config.keys;
     [(&keys.operator_token, Role::Operator), (&keys.viewer_token, Role::Viewer)]
         .into_iter()
-        .find(|(token, _)| token.as_ref().is_some_and(is_given))
+        .find(|(token, _)| token.as_ref().is_some_and(&is_proven))
         .map_or(Role::Anonymous, |(_, role)| role)
+}
+
+/// Returns a session for a valid token: its end, signed with that token.
+///
+/// Every relay with the same token accepts it, and a new token ends it.
+pub(crate) fn start_session(config: &AdminConfig, token: &str, now: Timestamp) -> Option<String> {
+    let end = now.plus(SESSION_LIFE).as_millis();
+    let signature = BASE64.encode(sign_session(token, end).finalize().into_bytes());
+    (find_role_of_token(config, token) != Role::Anonymous).then(|| format!("{end}.{signature}"))
+}
+
+/// Returns the role of a session of [`start_session`].
+pub(crate) fn find_role_of_session(config: &AdminConfig, session: &str, now: Timestamp) -> Role {
+    let (end, signature) = session.split_once('.').unwrap_or_default();
+    let (end, signature) = (end.parse().unwrap_or(0), BASE64.decode(signature).unwrap_or_default());
+    select_role(config, |token| {
+        now.as_millis() < end && sign_session(token.expose(), end).verify_slice(&signature).is_ok()
+    })
+}
+
+fn sign_session(token: &str, end: u64) -> Hmac<Sha256> {
+    let mac = Hmac::new_from_slice(token.as_bytes()).expect("HMAC takes keys of any length");
+    mac.chain_update(format!("postrider console session until {end}"))
 }
 
 fn read_bearer_token(headers: &HeaderMap) -> Option<&str> {

@@ -7,6 +7,7 @@
 pub(crate) mod control;
 pub(crate) mod probe;
 mod remove;
+pub(crate) mod remote;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,6 +36,7 @@ Exit codes:
 Environment:
   POSTRIDER_CONFIG  the configuration file, as --config
   POSTRIDER_LOG     the log level, instead of [log] level
+  POSTRIDER_TOKEN   the admin listener's token, for status --url
   NO_COLOR          no colours
 
 Examples:
@@ -201,6 +203,8 @@ pub(crate) struct StatusArgs {
     /// End with exit code 1 if anything needs attention
     #[arg(long)]
     pub(crate) check: bool,
+    #[command(flatten)]
+    pub(crate) remote: remote::RemoteArgs,
 }
 
 /// `doctor`.

@@ -150,12 +150,12 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let metrics = crate::metrics::Metrics::install()?;
     let relay = build(&config, &opened, &sinks, false)?;
     let admin_listener = admin::bind(&config.admin).await?;
-    let admin_address = admin_listener.as_ref().and_then(|bound| bound.local_addr().ok());
-    let running = admin::Running { status: relay.status(), opened: Arc::clone(&opened) };
+    let admin_address = admin_listener.as_ref().map(|bound| bound.url.clone());
+    let running = admin::Running::new(&relay, Arc::clone(&opened));
     if let Some(listener) = admin_listener {
         let (_, status) = tokio::sync::watch::channel(Ok(running.clone()));
         let (_, config) = tokio::sync::watch::channel(config);
-        admin::spawn(&mut tasks, listener, config, metrics, status, over.clone());
+        crate::console::spawn(&mut tasks, listener, config, metrics, status, over.clone());
     }
     tasks.spawn(admin::watch_standing(running, stop.clone()));
     greet(own, admin_address, folder, temporary, output)?;
@@ -215,13 +215,12 @@ async fn deliver(
 
 fn greet(
     address: SocketAddr,
-    admin: Option<SocketAddr>,
+    admin: Option<String>,
     folder: &Path,
     temporary: bool,
     output: Output,
 ) -> Result<()> {
     if output.json {
-        let admin = admin.map(|admin| format!("http://{admin}"));
         output.json_line(&serde_json::json!({
             "url": format!("http://{address}/"),
             "admin": admin,
@@ -236,7 +235,8 @@ fn greet(
     output.line(format!("  page     {}", strong(format!("http://{address}/"))))?;
     output.line(format!("  API      {}", strong(format!("http://{address}/docs"))))?;
     if let Some(admin) = admin {
-        output.line(format!("  metrics  {}", strong(format!("http://{admin}/metrics"))))?;
+        output.line(format!("  console  {}", strong(format!("{admin}/"))))?;
+        output.line(format!("  metrics  {}", strong(format!("{admin}/metrics"))))?;
     }
     output.line(format!("  data     {}", escape(&folder.to_string_lossy())))?;
     if temporary {

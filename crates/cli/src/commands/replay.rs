@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use postrider_core::{ConsumerName, EventId, StartFrom};
-use postrider_relay::{Replay, ReplayReport, SystemClock};
+use postrider_core::ConsumerName;
+use postrider_relay::ReplayReport;
 use serde_json::json;
 
 use super::prepare::{block_on, full_config, open};
@@ -17,6 +17,7 @@ use crate::args::{Global, ReplayArgs};
 use crate::config::{Config, OpenSink};
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Output, Tone, escape};
+use crate::replay::Range;
 
 /// Replays, or counts with `--dry-run`.
 ///
@@ -24,32 +25,13 @@ use crate::output::{Output, Tone, escape};
 /// When the range is refused or the database fails. Exit code 1 when an event was not sent.
 pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<ExitCode> {
     let config = full_config(global)?;
-    let (to_time, to_position) = match args.to.clone() {
-        StartFrom::Now => (Some(postrider_core::Clock::now(&SystemClock)), None),
-        StartFrom::Time(time) => (Some(time), None),
-        StartFrom::After(position) => (None, Some(position)),
-        StartFrom::Oldest => {
-            return Err(Usage("--to oldest is before every event; name a later end".into()).into());
-        }
-    };
+    let range = Range::new(args.from.clone(), args.to.clone(), args.key.clone())?;
     let name = chosen(&config, args.sink.as_ref())?;
     let (sink_config, sink) = only(config.build_sinks()?, &name);
     block_on(async {
         let opened = open(&config).await?;
-        let mut replay =
-            Replay::new(Arc::clone(&opened.feed), args.from.clone(), Arc::new(SystemClock));
+        let mut replay = range.prepare(&opened, &sink_config, args.new_ids).await?;
         replay.sink = (!args.dry_run).then(|| Arc::clone(&sink));
-        replay.to_time = to_time;
-        replay.to_position = to_position;
-        replay.key = args.key.clone();
-        replay.new_ids = args.new_ids.then(|| {
-            let fresh = || EventId::from_uuid(uuid::Uuid::now_v7());
-            Box::new(fresh) as Box<dyn Fn() -> EventId + Send + Sync>
-        });
-        replay.retry = sink_config.retry;
-        let partitions = opened.source.partitions(&name).await.source_context("list partitions")?;
-        let letters = Arc::clone(&opened.store.dead_letters);
-        replay.hold_back_blocked_keys(letters, name.clone(), partitions);
         let bar = output.progress(if args.dry_run { "events counted" } else { "events published" });
         let consumer = ConsumerName::new("postrider-replay")?;
         let report = tokio::select! {

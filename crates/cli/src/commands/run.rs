@@ -90,7 +90,7 @@ async fn deliver(
     // The listener answers until the drain is over, so that a probe sees the truth to the end.
     let over = CancellationToken::new();
     if let Some(listener) = admin::bind(&config.admin).await? {
-        admin::spawn(
+        crate::console::spawn(
             &mut tasks,
             listener,
             current.subscribe(),
@@ -108,7 +108,7 @@ async fn deliver(
         },
     };
     let relay = build(config, &opened, &sinks, args.wait)?;
-    let running = admin::Running { status: relay.status(), opened: Arc::new(opened) };
+    let running = admin::Running::new(&relay, Arc::new(opened));
     started.send_modify(|started| *started = Ok(running.clone()));
     check_sinks(&sinks, &mut tasks);
     // If this read fails, an old request causes one needless reload.

@@ -36,6 +36,10 @@ impl AdminConfig {
     /// Checks the keys. An error starts with the wrong key.
     pub(super) fn new(keys: ListenConfig) -> Result<Self> {
         check_tokens(&keys)?;
+        if keys.certificate_file.is_some() != keys.key_file.is_some() {
+            let text = "certificate_file and key_file belong together; give both or none";
+            return Err(Error::permanent(text));
+        }
         let is_in_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         if let Some(host) = keys.hosts.iter().find(|host| !host.chars().all(is_in_name)) {
             let text = format!("hosts: {host:?} is not a host name; leave out scheme and port");
@@ -57,8 +61,8 @@ impl AdminConfig {
 
     /// Sets the listener's address, unless that breaks the rule for plain text.
     pub(crate) fn set_address(&mut self, address: SocketAddr) -> Result<()> {
-        if self.has_tokens() {
-            let remedy = "the tokens have no TLS here: use loopback behind a proxy with TLS";
+        if self.has_tokens() && !self.has_tls() {
+            let remedy = "set certificate_file and key_file, or use loopback behind a proxy";
             check_plain_text("listen", &address.ip().to_string(), self.keys.allow_plain, remedy)?;
         }
         self.listen = Listen::At(address);
@@ -69,13 +73,18 @@ impl AdminConfig {
         self.keys.viewer_token.is_some() || self.keys.operator_token.is_some()
     }
 
+    pub(crate) fn has_tls(&self) -> bool {
+        self.keys.certificate_file.is_some()
+    }
+
+    /// Returns whether the listener's address is one of loopback.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        !matches!(self.listen, Listen::At(address) if !address.ip().to_canonical().is_loopback())
+    }
+
     /// Returns whether other hosts can reach the listener, directly or through a named proxy.
     pub(crate) fn is_exposed(&self) -> bool {
-        match self.listen {
-            Listen::Off => false,
-            Listen::At(address) if !address.ip().to_canonical().is_loopback() => true,
-            Listen::At(_) | Listen::Usual => !self.keys.hosts.is_empty(),
-        }
+        self.listen != Listen::Off && (!self.is_on_loopback() || !self.keys.hosts.is_empty())
     }
 }
 

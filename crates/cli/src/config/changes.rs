@@ -63,6 +63,8 @@ impl Config {
         compare(relay, &new_relay, |_| true);
         compare(trace, &new_trace, |_| true);
         let mut merged = Self { sinks: new.sinks, weak: new.weak, ..self.clone() };
+        // The sections now come from two versions of the file.
+        merged.references.extend(new.references);
         // Tokens were checked against their own address, so neither is taken without the other.
         if compare(admin, &new_admin, |key| !key.ends_with("_token") && key != "public_metrics") {
             (merged.admin, merged.fixed[1]) = (new.admin, new_admin);

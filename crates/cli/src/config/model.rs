@@ -4,6 +4,7 @@
 //! (`parse.rs`), and the rules of one store or sink, which its own crate has.
 //! Invariant: only `build` makes a `Config`, and it reports every rule that is broken.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub(crate) struct Config {
     pub(crate) trace: TraceConfig,
     /// The sections that the four fields above were read from, in that order.
     pub(crate) fixed: [Section; 4],
+    /// The lines of the file that hold `env:` or `file:`. Their values may be secrets.
+    pub(crate) references: BTreeSet<usize>,
     /// The findings of `weak.rs`.
     pub(super) weak: Vec<String>,
 }
@@ -165,7 +168,8 @@ pub(super) fn build(parts: Parts, file: &Path, problems: &mut Vec<Problem>) -> O
     let file = file.to_owned();
     let source = parts.source?;
     let (fixed, weak, group, admin) = (parts.fixed, parts.weak, group?, admin?);
-    Some(Config { file, source, sinks, group, relay, admin, log, trace, fixed, weak })
+    let references = BTreeSet::new();
+    Some(Config { file, source, sinks, group, relay, admin, log, trace, fixed, references, weak })
 }
 
 fn check_collector(key: &str, url: &str, allow_plain: bool) -> Result<(), Error> {

@@ -51,7 +51,10 @@ pub(super) fn parse(
     let config = model::build(Parts { source, sinks, fixed, weak }, file, &mut reader.problems);
     reader.check()?;
     // An adapter would take a refused value for a missing one, so its rules come last.
-    let config = config.expect("a part is only missing after a problem was reported");
+    let mut config = config.expect("a part is only missing after a problem was reported");
+    let is_reference = |line: &str| line.contains("env:") || line.contains("file:");
+    let lines = (1..).zip(text.lines()).filter(|(_, line)| is_reference(line));
+    config.references = lines.map(|(number, _)| number).collect();
     reader.problems.extend(config.check_source());
     if demand == Demand::SourceAndSinks {
         if config.sinks.is_empty() {

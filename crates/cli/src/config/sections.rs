@@ -4,6 +4,7 @@
 //! has. What does not: rules between values (`model.rs`).
 //! Invariant: the parser, the schema and the page of settings know these keys only from here.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::{OnFailure, Position, Secret, StartFrom, Timestamp};
@@ -83,7 +84,7 @@ pub(crate) struct RelayConfig {
     pub(crate) prune_batch: u32,
 }
 
-/// The listener for `/metrics`, `/healthz` and `/readyz`.
+/// The listener for the console, its API, `/metrics`, `/healthz` and `/readyz`.
 #[derive(Clone, Settings)]
 pub(crate) struct ListenConfig {
     /// The address, or `"off"`. By default `127.0.0.1:9180`, or a free port if that one is taken.
@@ -91,14 +92,19 @@ pub(crate) struct ListenConfig {
     /// The host names under which clients reach the listener, separated by commas. `localhost` and
     /// IP addresses always work.
     pub(crate) hosts: Vec<String>,
-    /// The bearer token for reading metrics and the reasons of `/readyz`; 32 or more characters.
+    /// The token for reading: metrics, the reasons of `/readyz`, and the console without payloads;
+    /// 32 or more characters.
     pub(crate) viewer_token: Option<Secret>,
-    /// The bearer token for everything. The listener is read-only, so it allows what
-    /// `viewer_token` does.
+    /// The token for everything, including payloads and changes in the console.
     pub(crate) operator_token: Option<Secret>,
     /// Serves `/metrics` without a token.
     pub(crate) public_metrics: bool,
-    /// Allows tokens on an address other than loopback, although the listener has no TLS.
+    /// PEM file with the listener's certificate chain. With it, the listener speaks only HTTPS.
+    /// Needs `key_file`.
+    pub(crate) certificate_file: Option<PathBuf>,
+    /// PEM file with the private key of `certificate_file`.
+    pub(crate) key_file: Option<PathBuf>,
+    /// Allows tokens without TLS on an address other than loopback.
     pub(super) allow_plain: bool,
 }
 

@@ -25,7 +25,7 @@ const SWITCHES: [(&str, &str); 3] = [
     ),
 ];
 /// Keys that name a file which other users should not read.
-const PRIVATE_FILES: [&str; 3] = ["path", "client_key_file", "mirror_file"];
+const PRIVATE_FILES: [&str; 4] = ["path", "client_key_file", "key_file", "mirror_file"];
 /// Secret keys that hold an address, with or without a password.
 const ADDRESSES: [&str; 5] = ["url", "mirror_url", "servers", "proxy", "connection_string"];
 /// The endings of names of parameters and headers that hold a secret, in lower case.

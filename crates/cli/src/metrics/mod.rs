@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 
 pub(crate) use self::read_time::TimedSource;
 pub(crate) use self::recorder::Metrics;
+pub(crate) use self::text::encode as encode_text;
 #[cfg(feature = "otlp")]
 pub(crate) use self::recorder::{Series, Value};
 

@@ -10,7 +10,7 @@ use super::recorder::{Series, Value};
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Encodes series that are ordered by name.
-pub(super) fn encode(all: &[Series]) -> String {
+pub(crate) fn encode(all: &[Series]) -> String {
     let mut text = String::new();
     let mut last_name = "";
     for series in all {

@@ -11,6 +11,8 @@ mod alerts;
 mod brokers;
 mod config;
 #[cfg(feature = "default")]
+mod console;
+#[cfg(feature = "default")]
 mod control;
 #[cfg(all(feature = "cosmos", feature = "servicebus"))]
 mod cosmos;

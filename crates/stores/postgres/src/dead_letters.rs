@@ -149,6 +149,10 @@ const LIST: &str = concat!(
     " AND d.number > $5 ORDER BY d.number LIMIT $6"
 );
 
+/// Locks nothing.
+const COUNT: &str =
+    concat!("SELECT count(*) FROM {schema}.dead_letter AS d WHERE ", matches_filter!());
+
 /// Each row is compared again under its lock: what a relay or another person did to it meanwhile
 /// counts.
 const TRANSIT: &str = concat!(
@@ -337,6 +341,12 @@ impl DeadLetters for PostgresStore {
         let params = filter.params(&[(&after, Type::INT8), (&limit, Type::INT8)]);
         let read = self.query("read the dead letters", LIST, &params);
         read_letters(&AnswerSize::Unbounded.apply_to(read).await?)
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        let filter = Filter::of(filter);
+        let rows = self.query("count the dead letters", COUNT, &filter.params(&[])).await?;
+        Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {

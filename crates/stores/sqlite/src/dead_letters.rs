@@ -357,6 +357,18 @@ impl DeadLetters for SqliteStore {
         .await
     }
 
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        let filter = filter.clone();
+        self.read_tx(move |tx| {
+            let (clause, values) = clause(&filter);
+            let sql = format!("SELECT count(*) FROM main.postrider_dead_letter d WHERE {clause}");
+            tx.query_row(&sql, rusqlite::params_from_iter(values), |row| row.get(0))
+                .map(i64::unsigned_abs)
+                .map_err(failed("count the dead letters"))
+        })
+        .await
+    }
+
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {
         let from = [DeadLetterState::Parked, DeadLetterState::Skipped];
         let (filter, now_ms) = (filter.clone(), self.inner.clock.wall_ms());

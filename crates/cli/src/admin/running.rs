@@ -1,0 +1,53 @@
+//! The relay of this process, as the listener and the console see it.
+//!
+//! What lives here: its handles, and the latest progress that was read. What does not: when
+//! progress is read (`admin.rs`).
+//! Invariant: each read of progress is shared, so that watching it costs no query.
+
+use std::sync::Arc;
+
+use postrider_core::{Clock, ConsumerProgress, RelayId, Result, Timestamp};
+use postrider_relay::{Relay, RelayStatus, SystemClock};
+use tokio::sync::watch;
+
+use crate::compose::Opened;
+
+/// A relay and its source.
+#[derive(Clone)]
+pub(crate) struct Running {
+    pub(crate) id: RelayId,
+    pub(crate) status: RelayStatus,
+    pub(crate) opened: Arc<Opened>,
+    pub(crate) standing: watch::Sender<Standing>,
+}
+
+/// The relay, or why there is none yet.
+pub(crate) type Started = Result<Running, String>;
+
+/// The latest progress of all consumers.
+#[derive(Clone, Default)]
+pub(crate) struct Standing {
+    /// When the read of `rows` began; `None` before the first success.
+    pub(crate) at: Option<Timestamp>,
+    pub(crate) rows: Arc<[ConsumerProgress]>,
+    /// Why the latest read failed. `rows` are then older.
+    pub(crate) error: Option<String>,
+}
+
+impl Running {
+    pub(crate) fn new(relay: &Relay, opened: Arc<Opened>) -> Self {
+        let standing = watch::Sender::default();
+        Self { id: relay.id().clone(), status: relay.status(), opened, standing }
+    }
+
+    /// Reads the progress of all consumers, and shares the result through `standing`.
+    pub(crate) async fn read_progress(&self) -> Result<Vec<ConsumerProgress>> {
+        let at = Some(SystemClock.now());
+        let read = self.opened.store.checkpoints.progress().await;
+        self.standing.send_modify(|standing| match &read {
+            Ok(rows) => *standing = Standing { at, rows: rows.as_slice().into(), error: None },
+            Err(error) => standing.error = Some(error.chain()),
+        });
+        read
+    }
+}

@@ -1,0 +1,73 @@
+//! TLS for the admin listener.
+//!
+//! What lives here: its certificate, and the handshake. What does not: time-outs and limits
+//! (`postrider-http`).
+//! Invariant: a renewed certificate needs no restart, and no error repeats the content of a file.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use postrider_core::{Error, Result, Secret};
+use postrider_http::{Connection, Handshake};
+use postrider_transport::{Reload, Reloading, TlsConfig};
+use rustls::ServerConfig;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::TlsAcceptor;
+
+use crate::config::AdminConfig;
+
+struct Identity(TlsAcceptor);
+
+impl Reload for Identity {
+    /// The files of the certificate chain and of the key.
+    type Config = (PathBuf, PathBuf);
+    const ADAPTER: &'static str = "admin";
+
+    fn list_secrets(_: &mut Self::Config) -> Vec<&mut Secret> {
+        Vec::new()
+    }
+
+    fn build((chain, key): &Self::Config) -> Result<Self> {
+        let chain = CertificateDer::pem_file_iter(chain)
+            .and_then(Iterator::collect)
+            .map_err(|cause| describe_unreadable("certificate_file", chain, cause))?;
+        let key = PrivateKeyDer::from_pem_file(key)
+            .map_err(|cause| describe_unreadable("key_file", key, cause))?;
+        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+        let config = config.map_err(|cause| {
+            let text = "admin.certificate_file: holds no certificate for the key in key_file";
+            Error::permanent(text).with_source(cause)
+        })?;
+        Ok(Self(Arc::new(config).into()))
+    }
+
+    fn has_same_address(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+fn describe_unreadable(key: &str, file: &Path, cause: pem::Error) -> Error {
+    let error = Error::permanent(format!("admin.{key}: cannot read {} as PEM", file.display()));
+    match cause {
+        pem::Error::Io(cause) => error.with_source(cause),
+        // The parser's errors quote lines of the file, which may hold a key.
+        _ => error,
+    }
+}
+
+/// Returns the listener's handshake, or `None` if it has no certificate.
+pub(super) fn load_handshake(config: &AdminConfig) -> Result<Option<Handshake>> {
+    let Some(files) = config.keys.certificate_file.clone().zip(config.keys.key_file.clone()) else {
+        return Ok(None);
+    };
+    // These keys only name the files to follow.
+    let mut followed = TlsConfig::new();
+    followed.client_certificate_file = Some(files.0.clone());
+    followed.client_key_file = Some(files.1.clone());
+    let identity = Reloading::<Identity>::new(files, &followed)?;
+    Ok(Some(Box::new(move |socket| {
+        let accepting = identity.get_recent().0.accept(socket);
+        Box::pin(async move { Ok(Box::new(accepting.await?) as Box<dyn Connection>) })
+    })))
+}

@@ -1,0 +1,107 @@
+//! `status --url`: the overview of a running relay, from its API.
+//!
+//! What lives here: the request, and printing the answer. What does not: the figures (`console/`).
+//! Invariant: the token never crosses the network in plain text, and follows no redirect.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use postrider_transport::tls::{self, Verify};
+use postrider_transport::{TlsConfig, is_loopback};
+use serde_json::Value as Json;
+
+use super::prepare::block_on;
+use super::status::print_advice;
+use crate::args::StatusArgs;
+use crate::args::remote::RemoteArgs;
+use crate::exit::{NotReady, Usage};
+use crate::output::{Cell, Output, Tone, escape, roughly};
+
+/// The relay gives up after 30 s, and then says why.
+const TIMEOUT: Duration = Duration::from_secs(40);
+/// Far more than an overview needs.
+const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
+
+/// Prints the relay's overview.
+///
+/// # Errors
+/// When the relay can't be reached, or refuses the request.
+pub(super) fn run(args: &StatusArgs, output: Output) -> Result<ExitCode> {
+    let overview = block_on(fetch_overview(&args.remote))?;
+    if output.json {
+        output.json_document(&overview)?;
+    } else {
+        print(&overview, output)?;
+    }
+    let is_well = overview["needsAttention"] == false;
+    Ok(if args.check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+async fn fetch_overview(args: &RemoteArgs) -> Result<Json> {
+    let url = args.url.as_ref().and_then(|url| url.join("/api/v1/overview").ok());
+    let url = url.filter(|url| matches!(url.scheme(), "http" | "https") && url.username() == "");
+    let url = url.ok_or(Usage("--url: write http://HOST:PORT or https://HOST:PORT".to_owned()))?;
+    let token = std::env::var("POSTRIDER_TOKEN").ok().filter(|token| !token.is_empty());
+    let mut client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT);
+    if url.scheme() == "https" {
+        let mut trust = TlsConfig::new();
+        trust.ca_file.clone_from(&args.ca_file);
+        client = client.tls_backend_preconfigured(tls::load(&trust, Verify::Full)?);
+    } else if token.is_some() && !url.host_str().is_some_and(is_loopback) {
+        let text = "--url: the token would cross the network in plain text; use https://";
+        return Err(Usage(text.to_owned()).into());
+    } else {
+        // Without this, the client would need the system's authorities even for plain text.
+        client = client.tls_certs_only([]);
+    }
+    let client = client.redirect(reqwest::redirect::Policy::none()).build();
+    let mut request = client.context("make an HTTP client")?.get(url.clone());
+    if let Some(token) = token {
+        request = request.bearer_auth(token.trim());
+    }
+    let mut answer = request.send().await.with_context(|| NotReady(format!("ask {url}")))?;
+    let mut body = Vec::new();
+    while let Some(chunk) = answer.chunk().await.context("read the relay's answer")? {
+        body.extend_from_slice(&chunk);
+        ensure!(body.len() <= MAX_ANSWER_BYTES, "ask {url}: the answer is too large");
+    }
+    let (status, document) = (answer.status(), serde_json::from_slice(&body).unwrap_or(Json::Null));
+    if status == reqwest::StatusCode::UNAUTHORIZED {
+        bail!("ask {url}: {status}; set POSTRIDER_TOKEN to the relay's viewer_token");
+    }
+    if !status.is_success() || !document["needsAttention"].is_boolean() {
+        let detail = document["detail"].as_str().unwrap_or("this is not a relay's admin listener");
+        bail!("ask {url}: {status}: {detail}");
+    }
+    Ok(document)
+}
+
+fn print(overview: &Json, output: Output) -> Result<()> {
+    let text = |value: &Json| value.as_str().unwrap_or("-").to_owned();
+    let list = |name: &str| overview[name].as_array().into_iter().flatten();
+    let tone = if overview["needsAttention"] == false { Tone::Good } else { Tone::Warn };
+    output.line(output.paint(tone, escape(&text(&overview["summary"]))))?;
+    let [source, group, relay] = ["source", "group", "relay"].map(|name| text(&overview[name]));
+    output.line(escape(&format!("{source}, group {group}, relay {relay}")))?;
+    output.line("")?;
+    let rows = list("sinks").map(|sink| {
+        let number = |name: &str| Cell::number(sink[name].as_u64().unwrap_or(0));
+        let lag = Duration::try_from_secs_f64(sink["lagSeconds"].as_f64().unwrap_or(0.0));
+        vec![
+            Cell::plain(text(&sink["name"])),
+            Cell::plain(text(&sink["state"])),
+            number("published"),
+            number("deadLetters"),
+            number("pending"),
+            Cell::plain(roughly(lag.unwrap_or_default())),
+        ]
+    });
+    let heading = ["SINK", "STATE", "PUBLISHED", "PARKED", "PENDING", "LAG"];
+    output.table(&heading, &rows.collect::<Vec<_>>())?;
+    let findings =
+        list("findings").map(|one| format!("{}; {}", text(&one["found"]), text(&one["remedy"])));
+    let pauses = list("pauses")
+        .map(|one| format!("{} was paused {}", text(&one["scope"]), text(&one["origin"])));
+    print_advice(&findings.chain(pauses).collect::<Vec<_>>(), &[], output)
+}

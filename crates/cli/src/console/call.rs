@@ -1,0 +1,80 @@
+//! One request to the console, after its checks.
+//!
+//! What lives here: what a page or a change may use, and how it refuses. What does not: HTTP
+//! (`serve.rs`).
+//! Invariant: a request sees one configuration from its start to its end.
+
+use std::fmt;
+use std::sync::Arc;
+
+use anyhow::Result;
+use axum::http::StatusCode;
+use postrider_core::{ActiveControl, RelayStore};
+
+use super::params::Params;
+use super::state::Console;
+use crate::admin::access::Role;
+use crate::admin::{Running, Started};
+use crate::config::Config;
+use crate::control::Operator;
+use crate::exit::SourceContext;
+
+/// An answer other than success, with its reason for a person.
+#[derive(Debug)]
+pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.1)
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// Fails with this status.
+pub(super) fn refuse<T>(status: StatusCode, text: impl Into<String>) -> Result<T> {
+    Err(Refusal(status, text.into()).into())
+}
+
+/// One request.
+#[derive(Clone)]
+pub(super) struct Call {
+    pub(super) console: Arc<Console>,
+    pub(super) config: Arc<Config>,
+    pub(super) started: Started,
+    pub(super) role: Role,
+    pub(super) params: Params,
+    pub(super) is_api: bool,
+}
+
+impl Call {
+    pub(super) fn is_operator(&self) -> bool {
+        self.role == Role::Operator
+    }
+
+    /// Returns the relay, or fails with the reason why its source is not open.
+    pub(super) fn running(&self) -> Result<&Running> {
+        self.started.as_ref().or_else(|reason| {
+            refuse(StatusCode::SERVICE_UNAVAILABLE, format!("the relay has not started: {reason}"))
+        })
+    }
+
+    pub(super) fn store(&self) -> Result<&RelayStore> {
+        Ok(&self.running()?.opened.store)
+    }
+
+    /// Reads the controls from the database, so that a change shows at once.
+    pub(super) async fn read_controls(&self) -> Result<Vec<ActiveControl>> {
+        Ok(self.store()?.history.latest().await.source_context("read the controls")?.1)
+    }
+
+    /// Returns who makes changes for this request.
+    pub(super) fn operator(&self) -> Result<Operator<'_>> {
+        Ok(Operator {
+            opened: &self.running()?.opened,
+            config: &self.config,
+            actor: if self.is_api { "API operator" } else { "console operator" }.to_owned(),
+            reason: self.params.get("reason").unwrap_or_default().to_owned(),
+        })
+    }
+}

@@ -1,0 +1,240 @@
+//! Everything that an operator can do in the console, and the form that asks first.
+//!
+//! What lives here: the list, and turning parameters into calls of `Operator`. What does not: the
+//! rules of a change (`control.rs`), dead letters and replays (`pages/`).
+//! Invariant: every change is recorded in the history.
+
+use anyhow::Result;
+use axum::http::StatusCode;
+use maud::{Markup, html};
+use postrider_core::{ConsumerName, Control, PartitionId, RelayId};
+
+use super::call::{Call, refuse};
+use super::html::{code, field};
+use super::pages::{letters, replay};
+use super::params::{Input, KEY, PARTITION, Param, REASON, RELAY, SINK, link};
+use super::route::Change;
+use super::state::Outcome;
+use crate::control::Scope;
+use crate::exit::SourceContext;
+
+const POSITION: Param = Param::new("position", "Position", Input::Text, "The event's page has it.");
+const CONSUMER: Param = Param::new("consumer", "Consumer", Input::Text, "");
+
+const PAUSE: Change = Change {
+    path: "/pause",
+    title: "Pause delivery",
+    doc: "All relays stop delivering to the sink, and its events wait. Name a partition or a key \
+          to pause only that.",
+    params: &[SINK, PARTITION, KEY, REASON],
+    back: "/overview",
+    is_final: false,
+    run: |call| Box::pin(pause(call)),
+};
+
+pub(super) const CHANGES: &[Change] = &[
+    PAUSE,
+    Change {
+        path: "/resume",
+        title: "Resume delivery",
+        doc: "Ends every pause that matches. The events that waited are delivered in order.",
+        run: |call| Box::pin(resume(call)),
+        ..PAUSE
+    },
+    Change {
+        path: "/skip",
+        title: "Skip an event",
+        doc: "The sink does not get this event. It is kept as a skipped dead letter, which you can \
+              requeue later.",
+        params: &[SINK.required(), PARTITION.required(), POSITION.required(), REASON.required()],
+        run: |call| Box::pin(skip(call)),
+        ..PAUSE
+    },
+    Change {
+        path: "/relays/drain",
+        title: "Drain a relay",
+        doc: "The relay hands over its partitions and takes no others. If it is the only one, \
+              delivery stops.",
+        params: &[RELAY.required(), REASON],
+        back: "/relays",
+        is_final: false,
+        run: |call| Box::pin(drain(call)),
+    },
+    Change {
+        path: "/relays/resume",
+        title: "Resume a relay",
+        doc: "A drained relay takes its share of the partitions again.",
+        params: &[RELAY.required(), REASON],
+        back: "/relays",
+        is_final: false,
+        run: |call| Box::pin(resume_relay(call)),
+    },
+    Change {
+        path: "/relays/reload",
+        title: "Reload all relays",
+        doc: "Each relay reads its configuration file again. Unchanged sinks keep running.",
+        params: &[REASON],
+        back: "/history",
+        is_final: false,
+        run: |call| Box::pin(reload(call)),
+    },
+    Change {
+        path: "/partitions/move",
+        title: "Move a partition",
+        doc: "The partition moves to this relay, and stays there while that relay runs.",
+        params: &[PARTITION.required(), RELAY.required(), REASON],
+        back: "/partitions",
+        is_final: false,
+        run: |call| Box::pin(pin(call)),
+    },
+    Change {
+        path: "/partitions/unpin",
+        title: "Unpin a partition",
+        doc: "The relays may share this partition again.",
+        params: &[PARTITION.required(), REASON],
+        back: "/partitions",
+        is_final: false,
+        run: |call| Box::pin(unpin(call)),
+    },
+    Change {
+        path: "/consumers/remove",
+        title: "Remove a consumer",
+        doc: "Deletes its checkpoints and dead letters for good. Retention may then delete events \
+              that it has not read.",
+        params: &[CONSUMER.required(), REASON],
+        back: "/consumers",
+        is_final: true,
+        run: |call| Box::pin(remove_consumer(call)),
+    },
+    letters::REQUEUE,
+    letters::SKIP,
+    letters::DROP,
+    replay::START,
+    replay::CANCEL,
+];
+
+/// Renders the form of a change. A change with a count runs dry first, and shows that count.
+pub(super) async fn render_form(call: &Call, change: &Change) -> Result<Markup> {
+    let has = |name: &str| change.params.iter().any(|param| param.name == name);
+    let mut counted = None;
+    if has("dryRun") && has("expected") {
+        let params = call.params.with("dryRun", Some("true"));
+        counted = Some((change.run)(&Call { params, ..call.clone() }).await?);
+    }
+    let mut relays = Vec::new();
+    if has("relay") {
+        // Without the list, the name can still be typed.
+        let live = call.store()?.leases.relays(&call.config.group).await.unwrap_or_default();
+        relays.extend(live.iter().map(RelayId::to_string));
+    }
+    let is_hidden = |name| change.params.iter().any(|p| p.name == name && p.label.is_empty());
+    let given = call.params.with("expected", None);
+    let hidden: Vec<_> = given.iter().filter(|(name, _)| is_hidden(*name)).collect();
+    Ok(html! {
+        form.card.change method="post" action=(change.path) {
+            @if let Some(counted) = &counted {
+                p.count { (counted.message) }
+                input type="hidden" name="expected" value=(counted.count);
+                ul.chips { @for (name, value) in &hidden { li { (name) " " (code(value)) } } }
+            }
+            @for (name, value) in &hidden { input type="hidden" name=(name) value=(value); }
+            @for param in change.params.iter().filter(|param| !param.label.is_empty()) {
+                (field(call, param, &relays))
+            }
+            .buttons {
+                @if counted.as_ref().is_none_or(|counted| counted.count > 0) {
+                    button.primary.danger[change.is_final] { (change.title) }
+                }
+                a.button href=(change.back) { "Cancel" }
+            }
+        }
+    })
+}
+
+fn read_scope(call: &Call) -> Result<Scope> {
+    let params = &call.params;
+    let (sink, partition) = (params.parse("sink")?, params.parse("partition")?);
+    Ok(Scope { sink, partition, key: params.parse("key")? })
+}
+
+fn describe_controls(call: &Call, verb: &str, controls: &[Control], undo: &str) -> Outcome {
+    let names: Vec<_> = controls.iter().map(Control::to_string).collect();
+    let undo = (!names.is_empty()).then(|| call.params.with("reason", None).link(undo));
+    let names = if names.is_empty() { "nothing matches".to_owned() } else { names.join("; ") };
+    Outcome { message: format!("{verb}: {names}."), count: controls.len() as u64, undo }
+}
+
+fn report(message: String, undo: Option<String>) -> Outcome {
+    Outcome { message, count: 1, undo }
+}
+
+async fn pause(call: &Call) -> Result<Outcome> {
+    let paused = call.operator()?.pause(&read_scope(call)?).await?;
+    Ok(describe_controls(call, "Paused", &paused, "/resume"))
+}
+
+async fn resume(call: &Call) -> Result<Outcome> {
+    let ended = call.operator()?.resume(&read_scope(call)?).await?;
+    // Pausing the same scope could stop more than was paused before.
+    Ok(Outcome { undo: None, ..describe_controls(call, "Resumed", &ended, "") })
+}
+
+async fn skip(call: &Call) -> Result<Outcome> {
+    let (sink, partition) = (call.params.require("sink")?, call.params.require("partition")?);
+    let position = call.params.require("position")?;
+    let skip = call.operator()?.skip(Some(&sink), &partition, &position).await?;
+    Ok(report(format!("Skipping: {skip}."), None))
+}
+
+async fn drain(call: &Call) -> Result<Outcome> {
+    let relay: RelayId = call.params.require("relay")?;
+    let rest = match call.operator()?.drain(&relay).await? {
+        0 => "No other relay is running, so events wait.",
+        _ => "The other relays take its partitions.",
+    };
+    let undo = link("/relays/resume", &[("relay", relay.as_str())]);
+    Ok(report(format!("Relay {relay} is draining. {rest}"), Some(undo)))
+}
+
+async fn resume_relay(call: &Call) -> Result<Outcome> {
+    let relay: RelayId = call.params.require("relay")?;
+    if !call.operator()?.resume_relay(&relay).await? {
+        return refuse(StatusCode::CONFLICT, format!("relay {relay} is not drained"));
+    }
+    Ok(report(format!("Relay {relay} takes partitions again."), None))
+}
+
+async fn reload(call: &Call) -> Result<Outcome> {
+    let number = call.operator()?.request_reload().await?;
+    Ok(report(format!("Reload requested. Each relay answers entry {number} in the history."), None))
+}
+
+async fn pin(call: &Call) -> Result<Outcome> {
+    let partition: PartitionId = call.params.require("partition")?;
+    let relay = call.params.require("relay")?;
+    call.operator()?.pin(&partition, &relay).await?;
+    let undo = link("/partitions/unpin", &[("partition", partition.as_str())]);
+    Ok(report(format!("Partition {partition} is moving to relay {relay}."), Some(undo)))
+}
+
+async fn unpin(call: &Call) -> Result<Outcome> {
+    let partition = call.params.require("partition")?;
+    if !call.operator()?.unpin(&partition).await? {
+        return refuse(StatusCode::CONFLICT, format!("partition {partition} is not pinned"));
+    }
+    Ok(report(format!("Partition {partition} is no longer pinned."), None))
+}
+
+async fn remove_consumer(call: &Call) -> Result<Outcome> {
+    let name: ConsumerName = call.params.require("consumer")?;
+    if call.config.sinks.iter().any(|sink| sink.options.name == name) {
+        let text = format!("{name} is a sink of this relay; remove it from the file first");
+        return refuse(StatusCode::CONFLICT, text);
+    }
+    let removed = call.store()?.checkpoints.remove_consumer(&name).await;
+    if !removed.source_context("remove the consumer")? {
+        return refuse(StatusCode::NOT_FOUND, format!("there is no consumer {name}"));
+    }
+    call.operator()?.record_done("remove", format!("consumer {name}")).await;
+    Ok(report(format!("Consumer {name} is removed."), None))
+}

@@ -1,0 +1,110 @@
+//! Line charts as inline SVG.
+//!
+//! What lives here: scales and lines. What does not: the points (`series.rs`).
+//! Invariant: a time without data is a gap, never a zero; lines differ by more than colour.
+
+use std::fmt::Write;
+
+use maud::{Markup, html};
+use postrider_core::Timestamp;
+
+use super::html::text;
+use super::series::Point;
+use crate::admin::to_f64;
+use crate::output::time;
+
+/// The size of the picture in its own units. CSS stretches it.
+const WIDTH: f64 = 720.0;
+const HEIGHT: f64 = 200.0;
+/// The style sheet has this many kinds of line.
+pub(super) const MAX_LINES: usize = 6;
+/// A young relay's few points are spread over at least this many steps.
+const MIN_STEPS: u64 = 6;
+
+/// One figure over time.
+pub(super) struct Chart {
+    pub(super) title: &'static str,
+    pub(super) note: &'static str,
+    pub(super) select: fn(&Point) -> Option<f64>,
+    pub(super) format: fn(f64) -> String,
+    /// The tops that the scale may have, before it goes on in steps of 2.
+    pub(super) tops: &'static [f64],
+}
+
+impl Chart {
+    /// Draws one line for each sink.
+    pub(super) fn draw(&self, sinks: &[(&str, &[Point])], step_ms: u64) -> Markup {
+        let points = || sinks.iter().flat_map(|(_, points)| *points);
+        let end = points().map(|point| point.at_ms).max().unwrap_or(0);
+        let start = points().map(|point| point.at_ms).min().unwrap_or(0);
+        let start = start.min(end.saturating_sub(MIN_STEPS * step_ms));
+        let peak = points().filter_map(self.select).reduce(f64::max);
+        let top = self.choose_top(peak.unwrap_or(0.0));
+        let clock = |ms| time(Timestamp::from_millis(ms)).get(11..16).unwrap_or("").to_owned();
+        let summary = peak.map_or("no data".to_owned(), |peak| (self.format)(peak));
+        let label =
+            format!("{} from {} to {}; peak: {summary}", self.title, clock(start), clock(end));
+        html! {
+            figure.card.chart {
+                figcaption { strong { (self.title) } span { (self.note) } }
+                @if peak.is_none() {
+                    p.empty { "No data yet" }
+                } @else {
+                    .plot {
+                        .y aria-hidden="true" {
+                            @for part in [1.0, 0.5, 0.0] { span { ((self.format)(top * part)) } }
+                        }
+                        svg viewBox="0 0 720 200" preserveAspectRatio="none" role="img"
+                            aria-label=(label) {
+                            path.grid d="M0 0H720M0 100H720M0 200H720" {}
+                            @for (index, (_, points)) in sinks.iter().enumerate() {
+                                path class={ "line s" (index) }
+                                    d=(self.trace(points, (start, end), step_ms, top)) {}
+                            }
+                        }
+                        .x aria-hidden="true" {
+                            @for ms in [start, start.midpoint(end), end] { span { (clock(ms)) } }
+                        }
+                    }
+                    (self.draw_legend(sinks))
+                }
+            }
+        }
+    }
+
+    fn draw_legend(&self, sinks: &[(&str, &[Point])]) -> Markup {
+        html! {
+            ul.legend { @for (index, (name, points)) in sinks.iter().enumerate() {
+                @let peak = points.iter().filter_map(self.select).reduce(f64::max);
+                li {
+                    svg viewBox="0 0 24 8" aria-hidden="true" {
+                        path class={ "line s" (index) } d="M1 4H23" {}
+                    }
+                    (text(name))
+                    @if let Some(peak) = peak { span { "peak " ((self.format)(peak)) } }
+                }
+            } }
+        }
+    }
+
+    fn choose_top(&self, peak: f64) -> f64 {
+        let last = self.tops.last().copied().unwrap_or(1.0);
+        let beyond = || last * (peak / last).log2().ceil().exp2();
+        self.tops.iter().copied().find(|top| *top >= peak).unwrap_or_else(beyond)
+    }
+
+    fn trace(&self, points: &[Point], (start, end): (u64, u64), step_ms: u64, top: f64) -> String {
+        let (mut path, mut previous) = (String::new(), None);
+        for point in points {
+            let Some(value) = (self.select)(point) else { continue };
+            let x = to_f64(point.at_ms - start) / to_f64((end - start).max(1)) * WIDTH;
+            let y = HEIGHT - value / top * HEIGHT;
+            // Readings drift against the steps, so one missing point is no gap.
+            let _ = match previous.replace(point.at_ms) {
+                Some(at) if point.at_ms - at <= 2 * step_ms => write!(path, "L{x:.0} {y:.0}"),
+                _ => write!(path, "M{x:.0} {y:.0}m-4 0h4"),
+            };
+        }
+        path
+    }
+}

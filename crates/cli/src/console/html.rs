@@ -1,0 +1,166 @@
+//! The parts that pages are made of.
+//!
+//! What lives here: tables, fields, badges, and how values are written. What does not: the frame
+//! of a page (`layout.rs`).
+//! Invariant: all markup comes from `html!`, which escapes every value; nothing is pasted in raw.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+
+use super::call::Call;
+use super::params::{Input, Param, link};
+use crate::output::{escape, roughly};
+
+/// The most characters of a stranger's text that a list shows.
+const BRIEF_CHARS: usize = 160;
+
+/// Shows a stranger's text so that it can't hide characters or reverse its surroundings.
+pub(super) fn text(value: &str) -> Markup {
+    html! { bdi { (escape(value)) } }
+}
+
+/// Shows the start of a stranger's text.
+pub(super) fn brief(value: &str) -> Markup {
+    match value.char_indices().nth(BRIEF_CHARS) {
+        Some((end, _)) => html! { (text(&value[..end])) "…" },
+        None => text(value),
+    }
+}
+
+/// Shows a name that a person may copy.
+pub(super) fn code(value: &str) -> Markup {
+    html! { code { (brief(value)) } }
+}
+
+/// Writes a count with separators: `12,345`.
+pub(super) fn count(number: u64) -> String {
+    match number {
+        0..1_000 => number.to_string(),
+        _ => format!("{},{:03}", count(number / 1_000), number % 1_000),
+    }
+}
+
+/// Writes a count with its noun: `1 event`, `2 events`.
+pub(super) fn plural(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
+pub(super) fn seconds(value: f64) -> String {
+    roughly(Duration::try_from_secs_f64(value).unwrap_or_default())
+}
+
+/// Shows a time of RFC 3339 to the second.
+pub(super) fn moment(time: &str) -> Markup {
+    html! { time datetime=(time) { (time.get(..19).unwrap_or(time).replace('T', " ")) } }
+}
+
+/// Shows a state as a word. Its colour only repeats the word.
+pub(super) fn badge(state: &str) -> Markup {
+    let tone = match state {
+        "flowing" | "confirmed" | "passed" | "ready" | "done" | "working" => "good",
+        "parked" | "halted" | "outage" | "stalled" | "problem" | "failed" | "not ready" => "bad",
+        "paused" | "waiting" | "requeued" | "warning" | "drained" | "free" | "no sink" => "warn",
+        _ => "plain",
+    };
+    html! { span class={ "badge " (tone) } { (state) } }
+}
+
+/// Shows a table, or `empty` if it has no rows. A heading that starts with `#` is over numbers.
+pub(super) fn table(label: &str, headings: &[&str], rows: Vec<Markup>, empty: &str) -> Markup {
+    html! {
+        @if rows.is_empty() {
+            p.card.empty { (empty) }
+        } @else {
+            .card.scroll role="region" aria-label={ "Table of " (label) } tabindex="0" {
+                table {
+                    thead { tr { @for heading in headings {
+                        th.n[heading.starts_with('#')] scope="col" {
+                            (heading.trim_start_matches('#'))
+                        }
+                    } } }
+                    tbody { @for row in rows { tr { (row) } } }
+                }
+            }
+        }
+    }
+}
+
+/// Shows names and values.
+pub(super) fn facts(pairs: &[(&str, Markup)]) -> Markup {
+    html! { dl.facts { @for (name, value) in pairs { dt { (name) } dd { (value) } } } }
+}
+
+/// Shows a link to the form of a change, but only to an operator.
+pub(super) fn action(call: &Call, label: &str, path: &str, pairs: &[(&str, &str)]) -> Markup {
+    html! { @if call.is_operator() { a.button href=(link(path, pairs)) { (label) } } }
+}
+
+/// Shows the parameters of a page as a form.
+pub(super) fn filters(call: &Call, path: &str, params: &[Param], button: &str) -> Markup {
+    html! {
+        form.card.filters action=(path) role="search" {
+            @for param in params.iter().filter(|param| !param.label.is_empty()) {
+                (field(call, param, &[]))
+            }
+            .buttons {
+                button.primary { (button) }
+                @if call.params.iter().next().is_some() { a.button href=(path) { "Clear" } }
+            }
+        }
+    }
+}
+
+/// Shows one field with the request's value. Without `relays`, a relay's name is typed.
+pub(super) fn field(call: &Call, param: &Param, relays: &[String]) -> Markup {
+    let (name, value) = (param.name, call.params.get(param.name));
+    let mut choices: Vec<&str> = match param.input {
+        Input::Choice(words) => words.to_vec(),
+        Input::Sink => call.config.sinks.iter().map(|sink| sink.options.name.as_str()).collect(),
+        Input::Relay => relays.iter().map(String::as_str).collect(),
+        Input::Text | Input::Switch | Input::Number | Input::Numbers => Vec::new(),
+    };
+    // Otherwise the form would drop the value, and select more than the link did.
+    choices.extend(value.filter(|value| !choices.is_empty() && !choices.contains(value)));
+    let hint = (!param.doc.is_empty()).then(|| format!("{name}-hint"));
+    html! {
+        .field.switch[param.input == Input::Switch] {
+            label for=(name) { (param.label) }
+            @if param.input == Input::Switch {
+                input id=(name) name=(name) type="checkbox" value="true"
+                    checked[call.params.is_on(name)] aria-describedby=[&hint];
+            } @else if choices.is_empty() {
+                input id=(name) name=(name) value=[value] required[param.is_required]
+                    autocomplete="off" autocapitalize="off" spellcheck="false"
+                    aria-describedby=[&hint];
+            } @else {
+                select id=(name) name=(name) required[param.is_required] aria-describedby=[&hint] {
+                    option value="" { (if param.is_required { "Choose" } else { "All" }) }
+                    @for choice in choices {
+                        option value=(choice) selected[value == Some(choice)] { (escape(choice)) }
+                    }
+                }
+            }
+            @if let Some(hint) = &hint { small id=(hint) { (param.doc) } }
+        }
+    }
+}
+
+/// Shows a link to the next page of a list, which begins after `cursor`.
+pub(super) fn pager(call: &Call, path: &str, name: &'static str, cursor: Option<u64>) -> Markup {
+    let at = |cursor: Option<&str>| call.params.with(name, cursor).link(path);
+    html! {
+        .buttons {
+            @if call.params.get(name).is_some() { a.button href=(at(None)) { "First page" } }
+            @if let Some(cursor) = cursor {
+                a.button href=(at(Some(&cursor.to_string()))) rel="next" { "Next page" }
+            }
+        }
+    }
+}
+
+/// Marks the part that the script replaces with the same part of `url`, every few seconds.
+pub(super) fn live(refresh: Option<(String, u32)>, content: Markup) -> Markup {
+    let (url, every) = refresh.unzip();
+    html! { #live data-url=[url] data-seconds=[every] { (content) } }
+}

@@ -1,0 +1,129 @@
+//! The frame of every page, and its files.
+//!
+//! What lives here: head, navigation, the sign-in form and errors. What does not: any page's data.
+//! Invariant: a page loads nothing but these three files, and shows nothing of the relay to a
+//! client without a role.
+
+use std::sync::LazyLock;
+
+use maud::{DOCTYPE, Markup, html};
+use sha2::{Digest, Sha256};
+
+use super::call::Call;
+use super::html::text;
+use super::route::{API, Page};
+use super::state::Outcome;
+use crate::admin::access::Role;
+
+/// Each file's path, media type and content.
+pub(super) const ASSETS: [(&str, &str, &str); 3] = [
+    ("/console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
+    ("/console.js", "text/javascript; charset=utf-8", include_str!("assets/console.js")),
+    ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
+];
+
+/// Changes with the files, so that browsers can keep them.
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let digest = Sha256::digest(ASSETS.map(|(.., content)| content).concat());
+    digest[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+});
+
+/// What stands around a page's content.
+pub(super) struct Frame<'a> {
+    pub(super) menu: &'a [(&'a str, &'a [&'a Page])],
+    /// The path of the menu's current entry.
+    pub(super) current: &'a str,
+    pub(super) title: &'a str,
+    pub(super) doc: &'a str,
+}
+
+impl Frame<'_> {
+    pub(super) fn render(&self, call: &Call, content: Markup) -> Markup {
+        let version = VERSION.as_str();
+        let is_known = call.role >= Role::Viewer;
+        html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (self.title) " · Postrider" }
+                    link rel="icon" href={ "/icon.svg?" (version) };
+                    link rel="stylesheet" href={ "/console.css?" (version) };
+                    script defer src={ "/console.js?" (version) } {}
+                }
+                body.alone[!is_known] {
+                    a.skip href="#main" { "Skip to content" }
+                    header {
+                        a.brand href="/" {
+                            img src={ "/icon.svg?" (version) } alt="" width="26" height="26";
+                            "Postrider"
+                        }
+                        @if is_known { (self.render_menu(call)) }
+                    }
+                    main #main tabindex="-1" {
+                        .title {
+                            div { h1 { (self.title) } p { (self.doc) } }
+                            button #hold hidden type="button" { "Stop updates" }
+                        }
+                        p #offline.banner.bad role="alert" hidden {}
+                        (content)
+                    }
+                }
+            }
+        }
+    }
+
+    fn render_menu(&self, call: &Call) -> Markup {
+        html! {
+            nav aria-label="Console" {
+                @for (group, pages) in self.menu {
+                    span.group aria-hidden="true" { (group) }
+                    @for page in *pages {
+                        a href=(page.path)
+                            aria-current=[(page.path == self.current).then_some("page")] {
+                            (page.title)
+                        }
+                    }
+                }
+            }
+            .session {
+                span { (if call.is_operator() { "Operator" } else { "Viewer" }) }
+                span { "Version " (env!("CARGO_PKG_VERSION")) ", times in UTC" }
+                a href={ (API) "/openapi.json" } { "API" }
+                @if call.config.admin.has_tokens() {
+                    form method="post" action="/logout" { button { "Sign out" } }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn render_error(reason: &str) -> Markup {
+    html! { p.banner.bad role="alert" { (text(reason)) } }
+}
+
+pub(super) fn render_outcome(outcome: &Outcome) -> Markup {
+    html! {
+        .banner.good role="status" {
+            p { (text(&outcome.message)) }
+            @if let Some(undo) = &outcome.undo { a.button href=(undo) { "Undo" } }
+        }
+    }
+}
+
+/// Renders the form that asks for a token. Afterwards the browser goes to `next`.
+pub(super) fn render_login(next: &str) -> Markup {
+    html! {
+        form.card.change method="post" action="/login" {
+            input type="hidden" name="next" value=(next);
+            .field {
+                label for="token" { "Token" }
+                input #token name="token" type="password" required autocomplete="current-password"
+                    aria-describedby="token-hint";
+                small #token-hint { "The viewer_token or operator_token of [admin]." }
+            }
+            .buttons { button.primary { "Sign in" } }
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! What became of an event at each sink, and how an event is shown.
+//!
+//! What lives here: deriving that from checkpoints and dead letters; payloads. What does not:
+//! finding the event (`search.rs`).
+//! Invariant: "confirmed" is said only when nothing else can explain the checkpoint.
+
+use std::collections::HashMap;
+
+use anyhow::Result;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use maud::{Markup, html};
+use postrider_core::{
+    ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterId, Entry, Key, StartFrom,
+};
+
+use crate::config::SinkConfig;
+use crate::console::call::Call;
+use crate::console::html::{code, facts, moment, text};
+use crate::console::params::link;
+use crate::console::schema::views;
+use crate::console::search::{EventHead, Match};
+use crate::exit::SourceContext;
+use crate::output::{escape, size, time};
+
+/// Letters in one read. Each comes with its payload.
+const CHUNK: usize = 5;
+/// The most letters of a key that are searched for an event's id.
+const MAX_LETTERS_OF_KEY: usize = 100;
+/// The most bytes of a payload that are shown.
+const MAX_PAYLOAD_BYTES: usize = 16 * 1024;
+
+views! {
+    #[derive(Clone)]
+    struct Delivery {
+        sink: String,
+        /// One of pending, confirmed, passed, unknown, or a dead letter's state. Passed means
+        /// confirmed, dropped, or before the sink's start.
+        state: &'static str,
+        /// When the checkpoint was written last. A confirmed event was confirmed before that.
+        checkpoint_at: Option<String>,
+        letter_id: Option<u64>,
+        /// Only dead letters keep their attempts.
+        attempts: Option<u64>,
+        reason: Option<String>,
+    }
+
+    struct Letter {
+        id: u64,
+        /// One of parked, waiting, requeued and skipped.
+        state: &'static str,
+        sink: String,
+        attempts: u64,
+        reason: String,
+        parked_at: String,
+        updated_at: String,
+        event: EventHead,
+    }
+
+    struct Payload {
+        content_type: Option<String>,
+        /// Each is a name, a colon, a space and a value.
+        headers: Vec<String>,
+        /// The first 16 KiB.
+        data: String,
+        /// Whether data is in Base64, because the payload is not text.
+        is_base64: bool,
+        is_cut: bool,
+    }
+}
+
+impl Letter {
+    pub(super) fn new(letter: &DeadLetter) -> Self {
+        Self {
+            id: letter.id.get(),
+            state: letter.state.as_str(),
+            sink: letter.consumer.to_string(),
+            attempts: letter.attempts.into(),
+            reason: letter.reason.clone(),
+            parked_at: time(letter.parked_at),
+            updated_at: time(letter.updated_at),
+            event: EventHead::new(&letter.partition, &letter.entry),
+        }
+    }
+}
+
+/// Reads up to `limit` letters, and keeps none of their payloads.
+pub(super) async fn list_letters(
+    call: &Call,
+    filter: &DeadLetterFilter,
+    mut after: Option<DeadLetterId>,
+    limit: usize,
+) -> Result<Vec<Letter>> {
+    let mut letters = Vec::new();
+    loop {
+        let page = call.store()?.dead_letters.list(filter, after, CHUNK).await;
+        let page = page.source_context("list dead letters")?;
+        after = page.last().map(|letter| letter.id);
+        letters.extend(page.iter().map(Letter::new));
+        if page.len() < CHUNK || letters.len() >= limit {
+            return Ok(letters);
+        }
+    }
+}
+
+/// Returns, for each of these events of one key, what became of it at each sink.
+pub(super) async fn find_deliveries(
+    call: &Call,
+    key: Option<&Key>,
+    events: &[Match],
+) -> Result<Vec<Vec<Delivery>>> {
+    // Checkpoints first: a letter is written before a checkpoint passes its event.
+    let rows = call.store()?.checkpoints.progress().await.source_context("read checkpoints")?;
+    let mut all = vec![Vec::new(); events.len()];
+    for sink in &call.config.sinks {
+        let consumer = Some(sink.options.name.clone());
+        let own: Vec<_> = rows.iter().filter(|row| row.consumer == sink.options.name).collect();
+        let filter = DeadLetterFilter { consumer, key: key.cloned(), ..Default::default() };
+        let letters = list_letters(call, &filter, None, MAX_LETTERS_OF_KEY).await?;
+        let has_more = letters.len() >= MAX_LETTERS_OF_KEY;
+        let mut letters: HashMap<_, _> =
+            letters.into_iter().filter_map(|one| Some((one.event.id.clone()?, one))).collect();
+        for (event, deliveries) in events.iter().zip(&mut all) {
+            // Only positions of a SQL feed can be compared; the log and Cosmos DB have others.
+            let is_comparable = |row: &&ConsumerProgress| {
+                row.partition == event.partition && row.partition.to_numbers().is_some()
+            };
+            let row = own.iter().copied().find(is_comparable);
+            let mut letter = event.head.id.as_ref().and_then(|id| letters.remove(id));
+            if letter.is_none() && row.is_some() && (has_more || event.head.id.is_none()) {
+                let store = &call.store()?.dead_letters;
+                let found = store.at(&sink.options.name, &event.partition, &event.position).await;
+                letter = found.source_context("read a dead letter")?.as_ref().map(Letter::new);
+            }
+            let state = match row {
+                Some(row) if row.checkpoint.position.as_bytes() < event.position.as_bytes() => {
+                    "pending"
+                }
+                Some(row) => describe_passed(sink, &[row]),
+                None if own.is_empty() => "pending",
+                None if has_more || own.iter().any(|row| row.pending > 0) => "unknown",
+                None => describe_passed(sink, &own),
+            };
+            deliveries.push(Delivery {
+                sink: sink.options.name.to_string(),
+                state: letter.as_ref().map_or(state, |letter| letter.state),
+                checkpoint_at: row.map(|row| time(row.checkpoint.updated_at)),
+                letter_id: letter.as_ref().map(|letter| letter.id),
+                attempts: letter.as_ref().map(|letter| letter.attempts),
+                reason: letter.map(|letter| letter.reason),
+            });
+        }
+    }
+    Ok(all)
+}
+
+fn describe_passed(sink: &SinkConfig, rows: &[&ConsumerProgress]) -> &'static str {
+    let has_all = sink.options.from == StartFrom::Oldest && rows.iter().all(|row| row.dropped == 0);
+    if has_all { "confirmed" } else { "passed" }
+}
+
+/// Returns the headers and the start of the payload, but only to an operator.
+pub(super) fn read_payload(call: &Call, entry: &Entry) -> Option<Payload> {
+    let (bytes, event) = (entry.payload(), entry.event());
+    let text = std::str::from_utf8(bytes).ok();
+    let headers = event.iter().flat_map(|event| event.headers().iter());
+    call.is_operator().then(|| Payload {
+        content_type: event.map(|event| event.content_type().to_string()),
+        headers: headers.map(|(name, value)| format!("{name}: {value}")).collect(),
+        data: match text {
+            Some(text) => text[..text.floor_char_boundary(MAX_PAYLOAD_BYTES)].to_owned(),
+            None => BASE64.encode(&bytes[..bytes.len().min(MAX_PAYLOAD_BYTES)]),
+        },
+        is_base64: text.is_none(),
+        is_cut: bytes.len() > MAX_PAYLOAD_BYTES,
+    })
+}
+
+impl EventHead {
+    /// Shows the key as a link to its events.
+    pub(super) fn render_key(&self) -> Markup {
+        html! {
+            @if let Some(key) = &self.key {
+                a href=(link("/tail", &[("key", key)])) { (code(key)) }
+            }
+        }
+    }
+
+    /// Returns the address of the event's page, with the hint that makes its search short.
+    pub(super) fn link(&self) -> Option<String> {
+        Some(link("/event", &[("id", self.id.as_ref()?), ("at", &self.appended_at)]))
+    }
+
+    pub(super) fn render_details(&self, payload: Option<&Payload>) -> Markup {
+        let show = |value: &Option<String>| code(value.as_deref().unwrap_or("unreadable"));
+        html! {
+            h2 { "Event" }
+            .card {
+                (facts(&[
+                    ("Id", show(&self.id)),
+                    ("Key", self.render_key()),
+                    ("Type", show(&self.r#type)),
+                    ("Topic", show(&self.topic)),
+                    ("Appended", moment(&self.appended_at)),
+                    ("Partition", code(&self.partition)),
+                    ("Position", html! { code { (self.position) } }),
+                    ("Size", text(&size(self.payload_bytes))),
+                ]))
+                @if let Some(reason) = &self.malformed { p.note { (text(reason)) } }
+            }
+            h2 { "Payload" }
+            @if let Some(payload) = payload {
+                .card {
+                    p.note {
+                        (text(payload.content_type.as_deref().unwrap_or("no content type")))
+                        @if payload.is_base64 { ", shown in Base64" }
+                        @if payload.is_cut { ", only the first 16 KiB" }
+                    }
+                    @for header in &payload.headers { p { code { (text(header)) } } }
+                    pre { @for line in payload.data.split('\n') { (escape(line)) "\n" } }
+                }
+            } @else {
+                p.card.empty { "Only operators see payloads and headers." }
+            }
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! The tail of the feed, and the life of one event.
+//!
+//! What lives here: both pages. What does not: reading the feed (`search.rs`), and the state at a
+//! sink (`delivery.rs`).
+//! Invariant: the tail reads the database again only while somebody has switched on `live`.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use maud::{Markup, html};
+use postrider_core::{Clock, EventId, Key, StartFrom, Timestamp};
+use postrider_relay::SystemClock;
+
+use super::delivery::{Delivery, Payload, find_deliveries, read_payload};
+use crate::console::call::Call;
+use crate::console::html::{
+    action, badge, brief, code, filters, live, moment, plural, table, text,
+};
+use crate::console::params::{FROM, Input, KEY, PARTITION, Param, TO, link, subtract};
+use crate::console::route::{Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::console::search::{EventHead, Filter, Found, MAX_FOUND, Search};
+use crate::exit::Usage;
+use crate::output::{size, time};
+
+/// How long a search may read the feed.
+const BUDGET: Duration = Duration::from_secs(5);
+const LIVE_BUDGET: Duration = Duration::from_secs(1);
+const LIVE_SECONDS: u32 = 3;
+/// The live tail shows the last five minutes.
+const LIVE_AGE_MS: u64 = 300_000;
+/// How far an event's time may be from the time in its id.
+const ID_SLACK: Duration = Duration::from_secs(5);
+/// The end of a range that reaches the head, whatever the database's clock says.
+const NO_END: Timestamp = Timestamp::from_millis(u64::MAX);
+
+pub(super) const TAIL: Page = Page {
+    path: "/tail",
+    title: "Tail",
+    doc: "The newest events of the feed. Filter by key to see what each sink has confirmed.",
+    params: &[
+        Param { doc: "", ..KEY },
+        Param::new("topic", "Topic", Input::Text, ""),
+        Param::new("type", "Type", Input::Text, ""),
+        Param { doc: "", ..PARTITION },
+        FROM,
+        TO,
+        Param::new("live", "Follow live", Input::Switch, "Reads the feed every 3 s."),
+    ],
+    shape: &Tail::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read_tail(call)),
+};
+
+pub(super) const EVENT: Page = Page {
+    path: "/event",
+    title: "Find an event",
+    doc: "Where an event is, and what became of it at each sink.",
+    params: &[
+        Param::new("id", "Event id", Input::Text, "").required(),
+        Param::new("at", "Appended at", Input::Text, "Optional; it shortens the search."),
+    ],
+    shape: &Life::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read_life(call)),
+};
+
+views! {
+    struct Tail {
+        /// At most 50, newest first. With from, they are the first of the range.
+        events: Vec<TailEvent>,
+        /// Where the searched range begins; null at the oldest event.
+        since: Option<String>,
+        /// Whether the search ran out of time.
+        is_cut: bool,
+        /// Partitions that were left out because there is no filter.
+        unread_partitions: u64,
+    }
+
+    struct TailEvent {
+        event: EventHead,
+        /// Empty unless the filter has a key.
+        deliveries: Vec<Delivery>,
+    }
+
+    struct Life {
+        /// Null if it was not found.
+        event: Option<EventHead>,
+        /// Whether the search ran out of time.
+        is_cut: bool,
+        deliveries: Vec<Delivery>,
+        /// Null for a viewer.
+        payload: Option<Payload>,
+    }
+}
+
+fn parse_time(call: &Call, name: &str) -> Result<Option<Timestamp>> {
+    match call.params.parse_place(name)? {
+        None | Some(StartFrom::Now) => Ok(None),
+        Some(StartFrom::Time(time)) => Ok(Some(time)),
+        Some(_) => Err(Usage(format!("{name}: write a time or an age")).into()),
+    }
+}
+
+async fn read_tail(call: &Call) -> Shown {
+    let params = &call.params;
+    let (key, is_live): (Option<Key>, _) = (params.parse("key")?, params.is_on("live"));
+    let (topic, event_type) = (params.get("topic"), params.get("type"));
+    let partition = params.get("partition");
+    let filter = Filter { id: None, key: key.clone(), topic, event_type, partition };
+    let (budget, max_age) = if is_live { (LIVE_BUDGET, LIVE_AGE_MS) } else { (BUDGET, u64::MAX) };
+    let (from, to) = (params.parse_place("from")?, parse_time(call, "to")?);
+    let search = Search::new(&*call.running()?.opened.feed, filter, budget).await?;
+    let found = match from {
+        Some(from) => search.find_oldest(&from, to.unwrap_or(NO_END)).await?,
+        None => {
+            search
+                .find_newest(to.unwrap_or(SystemClock.now()), to.unwrap_or(NO_END), max_age)
+                .await?
+        }
+    };
+    let mut deliveries = vec![Vec::new(); found.matches.len()];
+    if key.is_some() && !found.matches.is_empty() {
+        deliveries = find_deliveries(call, key.as_ref(), &found.matches).await?;
+    }
+    let Found { matches, since, is_cut, unread_partitions } = found;
+    let events = matches.into_iter().zip(deliveries).rev();
+    let events =
+        events.map(|(one, deliveries)| TailEvent { event: one.head, deliveries }).collect();
+    Ok(Box::new(Tail { events, since: since.map(time), is_cut, unread_partitions }))
+}
+
+async fn read_life(call: &Call) -> Shown {
+    let mut life = Life { event: None, is_cut: false, deliveries: Vec::new(), payload: None };
+    if call.params.get("id").is_none() && !call.is_api {
+        return Ok(Box::new(life));
+    }
+    let trimmed = call.params.with("id", call.params.get("id").map(str::trim));
+    let id: EventId = trimmed.require("id")?;
+    let of_id = id.as_uuid().get_timestamp().map(|made| made.to_unix().0.saturating_mul(1_000));
+    let filter = Filter { id: Some(id), ..Filter::default() };
+    let search = Search::new(&*call.running()?.opened.feed, filter, BUDGET).await?;
+    let mut found = Found::default();
+    if let Some(near) = parse_time(call, "at")?.or(of_id.map(Timestamp::from_millis)) {
+        let from = StartFrom::Time(subtract(near, ID_SLACK.as_secs() * 1_000));
+        found = search.find_oldest(&from, near.plus(ID_SLACK)).await?;
+    }
+    if found.matches.is_empty() {
+        found = search.find_newest(SystemClock.now(), NO_END, u64::MAX).await?;
+    }
+    life.is_cut = found.is_cut;
+    if let Some(entry) = found.matches.last().and_then(|one| one.entry.as_ref()) {
+        life.payload = read_payload(call, entry);
+        let deliveries = find_deliveries(call, entry.key(), &found.matches).await?.pop();
+        life.deliveries = deliveries.unwrap_or_default();
+    }
+    life.event = found.matches.pop().map(|one| one.head);
+    Ok(Box::new(life))
+}
+
+impl Delivery {
+    fn render_state(&self) -> Markup {
+        html! {
+            @match self.letter_id {
+                Some(id) => a href=(link("/dead-letter", &[("id", &id.to_string())])) {
+                    (badge(self.state))
+                },
+                None => (badge(self.state)),
+            }
+        }
+    }
+
+    fn explain(&self) -> Markup {
+        html! {
+            @if let Some(reason) = &self.reason {
+                "Read; " (plural(self.attempts.unwrap_or(0), "attempt")) ". " (brief(reason))
+            } @else if self.state == "pending" {
+                "The checkpoint has not reached it yet."
+            } @else if self.state == "unknown" {
+                "This source can't tell while the sink has a backlog."
+            } @else if self.state == "passed" {
+                "Confirmed, unless it was dropped or lies before the sink's start."
+            } @else {
+                "Read, published and confirmed"
+                @if let Some(at) = &self.checkpoint_at { " by " (moment(at)) } "."
+            }
+        }
+    }
+}
+
+impl Tail {
+    /// Names the newest confirmed event of the key for each sink.
+    fn render_last_confirmed(&self, sinks: &[&str]) -> Markup {
+        let is_done = |one: &Delivery| ["confirmed", "passed"].contains(&one.state);
+        html! {
+            @for (index, sink) in sinks.iter().enumerate() {
+                @let is_last = |one: &&TailEvent| one.deliveries.get(index).is_some_and(is_done);
+                @let last = self.events.iter().find(is_last);
+                .card.line { p {
+                    "Last confirmed by " strong { (text(sink)) } ": "
+                    @if let Some(TailEvent { event, .. }) = last {
+                        (code(event.r#type.as_deref().unwrap_or("")))
+                        ", appended " (moment(&event.appended_at))
+                    } @else { "none of these events" }
+                } }
+            }
+        }
+    }
+}
+
+impl View for Tail {
+    fn render(&self, call: &Call) -> Markup {
+        let first = self.events.first().into_iter().flat_map(|one| &one.deliveries);
+        let sinks: Vec<_> = first.map(|one| one.sink.as_str()).collect();
+        let rows = self.events.iter().map(|TailEvent { event, deliveries }| {
+            let kind = brief(event.r#type.as_deref().unwrap_or("unreadable"));
+            html! {
+                td { (moment(&event.appended_at)) }
+                td { @match event.link() { Some(url) => a href=(url) { (kind) }, None => (kind) } }
+                td { (event.render_key()) }
+                td { (brief(event.topic.as_deref().unwrap_or(""))) }
+                td { (text(&event.partition)) }
+                td.n { (size(event.payload_bytes)) }
+                @for one in deliveries { td { (one.render_state()) } }
+            }
+        });
+        let headings = [&["Appended", "Type", "Key", "Topic", "Partition", "#Size"], &sinks[..]];
+        let is_newest = call.params.get("from").is_none() && call.params.get("to").is_none();
+        let content = html! {
+            @if self.is_cut {
+                p.banner.warn { "The search ran out of time. Narrow it with From and To." }
+            }
+            @if self.unread_partitions > 0 {
+                p.banner.warn {
+                    (plural(self.unread_partitions, "partition"))
+                    " not read. Set a filter to search all."
+                }
+            }
+            @if is_newest && !self.is_cut { (self.render_last_confirmed(&sinks)) }
+            (table("events", &headings.concat(), rows.collect(), "No event matches."))
+            p.note {
+                "At most " (MAX_FOUND) " events, searched from "
+                @match &self.since { Some(since) => (moment(since)), None => "the oldest" } "."
+            }
+        };
+        let refresh =
+            call.params.is_on("live").then(|| (call.params.link(TAIL.path), LIVE_SECONDS));
+        html! { (filters(call, TAIL.path, TAIL.params, "Search")) (live(refresh, content)) }
+    }
+}
+
+impl View for Life {
+    fn render(&self, call: &Call) -> Markup {
+        html! {
+            (filters(call, EVENT.path, EVENT.params, "Find"))
+            @if let Some(event) = &self.event {
+                @let rows = self.deliveries.iter().map(|one| html! {
+                    th scope="row" { (text(&one.sink)) }
+                    td { (one.render_state()) }
+                    td.wide { (one.explain()) }
+                    td.n { @if one.state == "pending" && one.checkpoint_at.is_some() {
+                        (action(call, "Skip", "/skip", &[
+                            ("sink", &one.sink),
+                            ("partition", &event.partition),
+                            ("position", &event.position),
+                        ]))
+                    } }
+                });
+                h2 { "Delivery" }
+                (table("sinks", &["Sink", "State", "What happened", "#Action"], rows.collect(), ""))
+                (event.render_details(self.payload.as_ref()))
+            } @else if self.is_cut {
+                p.banner.warn { "The search ran out of time. Say when the event was appended." }
+            } @else if call.params.get("id").is_some() {
+                p.card.empty { "The feed has no such event. It was pruned, or never committed." }
+            }
+        }
+    }
+}

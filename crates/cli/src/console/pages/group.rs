@@ -1,0 +1,309 @@
+//! Who works on what: partitions and their leases, relays, and consumers.
+//!
+//! What lives here: these three pages. What does not: moving and draining (`changes.rs`).
+//! Invariant: leases and controls are read for each request; only progress may be seconds old.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use maud::{Markup, html};
+use postrider_core::{Control, LeaseInfo, PartitionId};
+use postrider_relay::RETENTION_LEASE;
+
+use crate::console::call::Call;
+use crate::console::html::{
+    action, badge, code, count, filters, moment, pager, plural, seconds, table, text,
+};
+use crate::console::params::{Input, PARTITION, Param, RELAY, link};
+use crate::console::route::{Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::console::search::is_named;
+use crate::exit::SourceContext;
+use crate::output::time;
+use crate::progress::totals;
+use crate::reload::find_setup;
+
+/// Partitions on one page.
+const PAGE_SIZE: usize = 50;
+/// How far back the history is searched for what each relay runs.
+const SETUP_ENTRIES: usize = 50;
+
+pub(super) const PARTITIONS: Page = Page {
+    path: "/partitions",
+    title: "Partitions",
+    doc: "Who holds each lease, and what waits there.",
+    params: &[
+        Param { doc: "", ..PARTITION },
+        RELAY,
+        Param::new("byLag", "Longest lag first", Input::Switch, ""),
+        Param::new("offset", "", Input::Number, "The next of the previous page."),
+    ],
+    shape: &Partitions::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read_partitions(call)),
+};
+
+pub(super) const RELAYS: Page = Page {
+    path: "/relays",
+    title: "Relays",
+    doc: "The running relays of this group. Each one's own console says whether it is ready.",
+    params: &[],
+    shape: &Relays::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read_relays(call)),
+};
+
+pub(super) const CONSUMERS: Page = Page {
+    path: "/consumers",
+    title: "Consumers",
+    doc: "Everybody who has a checkpoint. Retention waits for the slowest.",
+    params: &[],
+    shape: &Consumers::SHAPE,
+    needs_database: false,
+    read: |call| Box::pin(read_consumers(call)),
+};
+
+views! {
+    struct Partitions {
+        /// How many match the filter.
+        total: u64,
+        partitions: Vec<Partition>,
+        /// The offset of the next page.
+        next: Option<u64>,
+    }
+
+    #[derive(Default)]
+    struct Partition {
+        name: String,
+        /// Null while the lease is free.
+        holder: Option<String>,
+        epoch: Option<u64>,
+        lease_seconds: f64,
+        pinned_to: Option<String>,
+        /// Over all consumers.
+        pending: u64,
+        dead_letters: u64,
+        lag_seconds: f64,
+    }
+
+    struct Relays {
+        relays: Vec<Relay>,
+    }
+
+    struct Relay {
+        id: String,
+        /// Whether this relay has answered.
+        is_this: bool,
+        /// One of working, idle and drained.
+        state: &'static str,
+        partitions: u64,
+        /// Its version and the fingerprint of its configuration, if the recent history has them.
+        setup: Option<String>,
+    }
+
+    struct Consumers {
+        consumers: Vec<Consumer>,
+    }
+
+    struct Consumer {
+        name: String,
+        /// Whether it is a sink of this relay.
+        is_sink: bool,
+        published: u64,
+        pending: u64,
+        dead_letters: u64,
+        dropped: u64,
+        lag_seconds: f64,
+        checkpoint_at: String,
+    }
+}
+
+async fn read_leases(call: &Call) -> Result<Vec<LeaseInfo>> {
+    let leases = call.store()?.leases.leases(&call.config.group).await;
+    let mut leases = leases.source_context("read leases")?;
+    leases.retain(|lease| lease.partition.as_str() != RETENTION_LEASE);
+    Ok(leases)
+}
+
+async fn read_partitions(call: &Call) -> Shown {
+    let standing = call.console.refresh_progress(call.running()?).await;
+    let mut all: BTreeMap<&PartitionId, Partition> = BTreeMap::new();
+    for row in standing.rows.iter().filter(|row| !row.ended || row.parked > 0) {
+        let one = all.entry(&row.partition).or_default();
+        one.pending += row.pending;
+        one.dead_letters += row.parked;
+        let lag = standing.at.zip(row.oldest_pending_at).map(|(now, oldest)| now.since(oldest));
+        one.lag_seconds = one.lag_seconds.max(lag.unwrap_or_default().as_secs_f64());
+    }
+    let (leases, controls) = (read_leases(call).await?, call.read_controls().await?);
+    for lease in leases.iter().filter(|lease| !lease.remaining.is_zero()) {
+        let one = all.entry(&lease.partition).or_default();
+        (one.holder, one.epoch) = (Some(lease.holder.to_string()), Some(lease.epoch.get()));
+        one.lease_seconds = lease.remaining.as_secs_f64();
+    }
+    for active in &controls {
+        if let Control::Pin { group, partition, relay } = &active.control && *group == call.config.group {
+            all.entry(partition).or_default().pinned_to = Some(relay.to_string());
+        }
+    }
+    let mut all: Vec<_> = all.into_iter().collect();
+    all.sort_by_key(|(id, _)| id.to_numbers().map(|(index, count)| (count, index)));
+    let mut all: Vec<_> =
+        all.into_iter().map(|(id, one)| Partition { name: id.to_string(), ..one }).collect();
+    let (name, relay) = (call.params.get("partition"), call.params.get("relay"));
+    all.retain(|one| name.is_none_or(|name| is_named(&one.name, name.trim())));
+    all.retain(|one| relay.is_none() || one.holder.as_deref() == relay);
+    if call.params.is_on("byLag") {
+        all.sort_by(|a, b| b.lag_seconds.total_cmp(&a.lag_seconds));
+    }
+    let offset: usize = call.params.parse("offset")?.unwrap_or(0);
+    let (total, end) = (all.len(), offset.saturating_add(PAGE_SIZE));
+    let partitions = all.into_iter().skip(offset).take(PAGE_SIZE).collect();
+    let next = (end < total).then_some(end as u64);
+    Ok(Box::new(Partitions { total: total as u64, partitions, next }))
+}
+
+async fn read_relays(call: &Call) -> Shown {
+    let (running, store) = (call.running()?, call.store()?);
+    let mut leases = read_leases(call).await?;
+    leases.retain(|lease| !lease.remaining.is_zero());
+    let history =
+        store.history.list(None, SETUP_ENTRIES).await.source_context("read the history")?;
+    let controls = history.first().map_or(&[][..], |newest| &newest.controls);
+    // A store that can't list its relays still shows those that hold a lease.
+    let mut ids = store.leases.relays(&call.config.group).await.unwrap_or_default();
+    ids.extend(leases.iter().map(|lease| lease.holder.clone()).chain([running.id.clone()]));
+    let mut relays = Vec::new();
+    for id in BTreeSet::from_iter(ids) {
+        let partitions = leases.iter().filter(|lease| lease.holder == id).count() as u64;
+        let drain = Control::Drain { group: call.config.group.clone(), relay: id.clone() };
+        let state = match partitions {
+            _ if controls.iter().any(|active| active.control == drain) => "drained",
+            0 => "idle",
+            _ => "working",
+        };
+        let mut own = history.iter().filter(|entry| entry.action.actor == id.as_str());
+        let setup = own.find_map(find_setup).map(str::to_owned);
+        relays.push(Relay {
+            id: id.to_string(),
+            is_this: id == running.id,
+            state,
+            partitions,
+            setup,
+        });
+    }
+    Ok(Box::new(Relays { relays }))
+}
+
+async fn read_consumers(call: &Call) -> Shown {
+    let standing = call.console.refresh_progress(call.running()?).await;
+    let consumers = totals(&standing.rows).into_iter().map(|(name, total)| Consumer {
+        name: name.to_string(),
+        is_sink: call.config.sinks.iter().any(|sink| sink.options.name == *name),
+        published: total.published,
+        pending: total.pending,
+        dead_letters: total.parked,
+        dropped: total.dropped,
+        lag_seconds: total.lag(standing.at.unwrap_or_default()).as_secs_f64(),
+        checkpoint_at: time(total.moved),
+    });
+    Ok(Box::new(Consumers { consumers: consumers.collect() }))
+}
+
+impl View for Partitions {
+    fn render(&self, call: &Call) -> Markup {
+        let rows = self.partitions.iter().map(|one| {
+            let own = [("partition", one.name.as_str())];
+            html! {
+                th scope="row" { (text(&one.name)) }
+                td {
+                    @match &one.holder { Some(holder) => (code(holder)), None => (badge("free")) }
+                    @if let Some(relay) = &one.pinned_to { small { "pinned to " (text(relay)) } }
+                }
+                td.n { @if let Some(epoch) = one.epoch { (epoch) } }
+                td.n { (seconds(one.lease_seconds)) }
+                td.n { (count(one.pending)) }
+                td.n { (seconds(one.lag_seconds)) }
+                td.n { (count(one.dead_letters)) }
+                td.n {
+                    @if one.pinned_to.is_some() {
+                        (action(call, "Unpin", "/partitions/unpin", &own))
+                    }
+                    (action(call, "Move", "/partitions/move", &own))
+                    (action(call, "Pause", "/pause", &own))
+                }
+            }
+        });
+        let headings = [
+            "Partition",
+            "Held by",
+            "#Epoch",
+            "#Lease left",
+            "#Pending",
+            "#Lag",
+            "#Dead letters",
+            "#Actions",
+        ];
+        html! {
+            (filters(call, PARTITIONS.path, PARTITIONS.params, "Filter"))
+            h2 { (plural(self.total, "partition")) }
+            (table("partitions", &headings, rows.collect(), "No partition matches."))
+            (pager(call, PARTITIONS.path, "offset", self.next))
+        }
+    }
+}
+
+impl View for Relays {
+    fn render(&self, call: &Call) -> Markup {
+        let rows = self.relays.iter().map(|one| {
+            let own = [("relay", one.id.as_str())];
+            html! {
+                th scope="row" { (code(&one.id)) @if one.is_this { small { "this relay" } } }
+                td { (badge(one.state)) }
+                td.n { a href=(link(PARTITIONS.path, &own)) { (count(one.partitions)) } }
+                td { (text(one.setup.as_deref().unwrap_or("not in the recent history"))) }
+                td.n {
+                    @if one.state == "drained" { (action(call, "Resume", "/relays/resume", &own)) }
+                    @else { (action(call, "Drain", "/relays/drain", &own)) }
+                }
+            }
+        });
+        let headings = ["Relay", "State", "#Partitions", "Runs", "#Action"];
+        html! {
+            .heading {
+                h2 { (plural(self.relays.len() as u64, "relay")) }
+                (action(call, "Reload all relays", "/relays/reload", &[]))
+            }
+            (table("relays", &headings, rows.collect(), ""))
+        }
+    }
+}
+
+impl View for Consumers {
+    fn render(&self, call: &Call) -> Markup {
+        let rows = self.consumers.iter().map(|one| {
+            html! {
+                th scope="row" { (text(&one.name)) @if !one.is_sink { " " (badge("no sink")) } }
+                @for number in [one.published, one.pending, one.dead_letters, one.dropped] {
+                    td.n { (count(number)) }
+                }
+                td.n { (seconds(one.lag_seconds)) }
+                td { (moment(&one.checkpoint_at)) }
+                td.n { @if !one.is_sink {
+                    (action(call, "Remove", "/consumers/remove", &[("consumer", &one.name)]))
+                } }
+            }
+        });
+        let headings = [
+            "Consumer",
+            "#Published",
+            "#Pending",
+            "#Dead letters",
+            "#Dropped",
+            "#Lag",
+            "Checkpoint",
+            "#Action",
+        ];
+        table("consumers", &headings, rows.collect(), "No consumer has a checkpoint yet.")
+    }
+}

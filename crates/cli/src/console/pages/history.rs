@@ -1,0 +1,81 @@
+//! The history: who did what, and when.
+//!
+//! What lives here: its page. What does not: writing it (`control.rs`).
+//! Invariant: one request reads one page of entries.
+
+use maud::{Markup, html};
+use postrider_core::HistoryEntry;
+
+use crate::console::call::Call;
+use crate::console::html::{badge, moment, pager, table, text};
+use crate::console::params::{Input, Param};
+use crate::console::route::{Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::exit::SourceContext;
+use crate::output::time;
+
+/// Entries on one page.
+const PAGE_SIZE: usize = 50;
+
+pub(super) const PAGE: Page = Page {
+    path: "/history",
+    title: "History",
+    doc: "Who did what, from the console, the API or the command line.",
+    params: &[Param::new("before", "", Input::Number, "The next of the previous page.")],
+    shape: &History::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read(call)),
+};
+
+views! {
+    struct History {
+        /// Newest first.
+        entries: Vec<Entry>,
+        /// The value of before for the next page.
+        next: Option<u64>,
+    }
+
+    struct Entry {
+        number: u64,
+        at: String,
+        actor: String,
+        verb: String,
+        detail: String,
+        reason: String,
+    }
+}
+
+async fn read(call: &Call) -> Shown {
+    let listed = call.store()?.history.list(call.params.parse("before")?, PAGE_SIZE).await;
+    let listed = listed.source_context("read the history")?;
+    let next = listed.get(PAGE_SIZE - 1).map(|last| last.number).filter(|number| *number > 1);
+    let entries = listed.into_iter().map(|HistoryEntry { number, at, action, .. }| Entry {
+        number,
+        at: time(at),
+        actor: action.actor,
+        verb: action.verb,
+        detail: action.detail,
+        reason: action.reason,
+    });
+    Ok(Box::new(History { entries: entries.collect(), next }))
+}
+
+impl View for History {
+    fn render(&self, call: &Call) -> Markup {
+        let rows = self.entries.iter().map(|one| {
+            html! {
+                th scope="row" { (one.number) }
+                td { (moment(&one.at)) }
+                td { (text(&one.actor)) }
+                td { (badge(&one.verb)) }
+                td.wide { (text(&one.detail)) }
+                td { (text(&one.reason)) }
+            }
+        });
+        let headings = ["No.", "When", "Who", "What", "Detail", "Why"];
+        html! {
+            (table("entries", &headings, rows.collect(), "The history is empty."))
+            (pager(call, PAGE.path, "before", self.next))
+        }
+    }
+}

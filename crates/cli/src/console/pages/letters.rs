@@ -1,0 +1,258 @@
+//! Dead letters: the list, one letter, and settling many at once.
+//!
+//! What lives here: filters, counts, and when a change can be undone. What does not: the change
+//! itself (`control.rs`).
+//! Invariant: no filter never means every letter, and a drop never exceeds the count it showed.
+
+use anyhow::Result;
+use axum::http::StatusCode;
+use maud::{Markup, html};
+use postrider_core::DeadLetterState::{Parked, Requeued, Skipped, Waiting};
+use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState};
+
+use super::delivery::{Letter, Payload, list_letters, read_payload};
+use crate::console::call::{Call, refuse};
+use crate::console::html::{
+    action, badge, brief, count, facts, filters, moment, pager, plural, table, text,
+};
+use crate::console::params::{DRY_RUN, Input, KEY, Param, REASON, SINK, link};
+use crate::console::route::{Change, Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::console::state::Outcome;
+use crate::control::Settle;
+use crate::exit::{SourceContext, Usage};
+
+/// Letters on one page.
+const PAGE_SIZE: usize = 25;
+const REQUEUE_PATH: &str = "/dead-letters/requeue";
+const STATES: [DeadLetterState; 4] = [Parked, Waiting, Requeued, Skipped];
+const STATE: Param =
+    Param::new("state", "State", Input::Choice(&["parked", "waiting", "requeued", "skipped"]), "");
+
+pub(super) const LIST: Page = Page {
+    path: "/dead-letters",
+    title: "Dead letters",
+    doc: "A parked letter holds back its key. Later events of that key wait behind it.",
+    params: &[
+        SINK,
+        Param { doc: "", ..KEY },
+        STATE,
+        Param::new("after", "", Input::Number, "The next of the previous page."),
+    ],
+    shape: &Letters::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read_list(call)),
+};
+
+pub(super) const LETTER: Page = Page {
+    path: "/dead-letter",
+    title: "Dead letter",
+    doc: "One event that a sink has not taken, and why.",
+    params: &[Param::new("id", "Letter number", Input::Number, "").required()],
+    shape: &OpenLetter::SHAPE,
+    needs_database: true,
+    read: |call| Box::pin(read_letter(call)),
+};
+
+pub(in crate::console) const REQUEUE: Change = Change {
+    path: REQUEUE_PATH,
+    title: "Requeue letters",
+    doc: "The relay sends parked and skipped letters again, and then those that wait behind them. \
+          A skipped one may arrive after later events of its key.",
+    params: &[
+        SINK.hidden(),
+        KEY.hidden(),
+        STATE.hidden(),
+        Param::new("id", "", Input::Numbers, "The numbers of letters."),
+        Param::new("all", "", Input::Switch, "Needed if there is no filter."),
+        Param::new("expected", "", Input::Number, "A drop is refused if more letters match."),
+        DRY_RUN,
+        REASON,
+    ],
+    back: LIST.path,
+    is_final: false,
+    run: |call| Box::pin(settle(call, Settle::Requeue)),
+};
+
+pub(in crate::console) const SKIP: Change = Change {
+    path: "/dead-letters/skip",
+    title: "Skip letters",
+    doc: "Parked and requeued letters are given up, and their keys go on without them. They stay \
+          in the list, so you can requeue them later.",
+    run: |call| Box::pin(settle(call, Settle::Skip)),
+    ..REQUEUE
+};
+
+pub(in crate::console) const DROP: Change = Change {
+    path: "/dead-letters/drop",
+    title: "Drop letters",
+    doc: "The letters are deleted, and the sink never gets their events. There is no undo.",
+    is_final: true,
+    run: |call| Box::pin(settle(call, Settle::Drop)),
+    ..REQUEUE
+};
+
+const VERBS: [(&str, &str); 3] =
+    [("Requeue", REQUEUE.path), ("Skip", SKIP.path), ("Drop", DROP.path)];
+
+views! {
+    struct Letters {
+        /// How many match the filter.
+        total: u64,
+        /// Oldest first.
+        letters: Vec<Letter>,
+        /// The value of after for the next page.
+        next: Option<u64>,
+    }
+
+    struct OpenLetter {
+        letter: Letter,
+        /// Null for a viewer.
+        payload: Option<Payload>,
+    }
+}
+
+fn read_filter(call: &Call) -> Result<DeadLetterFilter> {
+    let params = &call.params;
+    let ids = params.parse_all("id")?.into_iter().map(DeadLetterId::new).collect();
+    let (consumer, key) = (params.parse("sink")?, params.parse("key")?);
+    Ok(DeadLetterFilter { ids, consumer, key, state: params.parse("state")? })
+}
+
+async fn count_letters(call: &Call, filter: &DeadLetterFilter) -> Result<u64> {
+    call.store()?.dead_letters.count(filter).await.source_context("count dead letters")
+}
+
+async fn read_list(call: &Call) -> Shown {
+    let (filter, after) = (read_filter(call)?, call.params.parse("after")?.map(DeadLetterId::new));
+    let total = count_letters(call, &filter).await?;
+    let mut letters = list_letters(call, &filter, after, PAGE_SIZE + 1).await?;
+    let has_more = letters.len() > PAGE_SIZE;
+    letters.truncate(PAGE_SIZE);
+    let next = letters.last().filter(|_| has_more).map(|letter| letter.id);
+    Ok(Box::new(Letters { total, letters, next }))
+}
+
+async fn read_letter(call: &Call) -> Shown {
+    let id: u64 = call.params.require("id")?;
+    let found = call.store()?.dead_letters.list(&read_filter(call)?, None, 1).await;
+    let Some(letter) = found.source_context("read the dead letter")?.pop() else {
+        let text = format!("there is no dead letter {id}; it may have been delivered or dropped");
+        return refuse(StatusCode::NOT_FOUND, text);
+    };
+    let payload = read_payload(call, &letter.entry);
+    Ok(Box::new(OpenLetter { letter: Letter::new(&letter), payload }))
+}
+
+async fn settle(call: &Call, verb: Settle) -> Result<Outcome> {
+    let filter = read_filter(call)?;
+    if filter == DeadLetterFilter::default() && !call.params.is_on("all") {
+        return Err(Usage("no letter is selected; select some, or give a filter".into()).into());
+    }
+    let (done, states): (_, &[_]) = match verb {
+        Settle::Requeue => ("requeued", &[Parked, Skipped]),
+        Settle::Skip => ("skipped", &[Parked, Requeued]),
+        Settle::Drop => ("dropped", &STATES),
+    };
+    let in_state = |state| DeadLetterFilter { state: Some(state), ..filter.clone() };
+    let mut count = 0;
+    for state in states.iter().filter(|state| filter.state.is_none_or(|own| own == **state)) {
+        count += count_letters(call, &in_state(*state)).await?;
+    }
+    let letters = plural(count, "dead letter");
+    if call.params.is_on("dryRun") {
+        return Ok(Outcome { message: format!("{letters} will be {done}."), count, undo: None });
+    }
+    let expected: Option<u64> = call.params.parse("expected")?;
+    if verb == Settle::Drop && expected.is_some_and(|expected| count > expected) {
+        let text = format!("nothing was dropped: {letters} match now, more than you confirmed");
+        return refuse(StatusCode::CONFLICT, text);
+    }
+    // The undo would also requeue letters that were skipped before.
+    let can_undo = verb == Settle::Skip && count_letters(call, &in_state(Skipped)).await? == 0;
+    let count = call.operator()?.settle(verb, &filter).await?;
+    let undo = call.params.with("reason", None).with("state", Some(Skipped.as_str()));
+    let undo = (can_undo && count > 0).then(|| undo.with("expected", None).link(REQUEUE_PATH));
+    Ok(Outcome { message: format!("{} {done}.", plural(count, "dead letter")), count, undo })
+}
+
+fn render_row(call: &Call, letter: &Letter) -> Markup {
+    let id = letter.id.to_string();
+    html! {
+        td.pick {
+            @if call.is_operator() {
+                input type="checkbox" name="id" value=(id) aria-label={ "Select letter " (id) };
+            }
+            a href=(link(LETTER.path, &[("id", &id)])) { "No. " (id) }
+        }
+        td { (badge(letter.state)) }
+        td { (text(&letter.sink)) }
+        td { (letter.event.render_key()) }
+        td { (brief(letter.event.r#type.as_deref().unwrap_or("unreadable"))) }
+        td { (moment(&letter.parked_at)) }
+        td.wide { (brief(&letter.reason)) }
+    }
+}
+
+impl View for Letters {
+    fn render(&self, call: &Call) -> Markup {
+        let rows = self.letters.iter().map(|letter| render_row(call, letter)).collect();
+        let headings = ["Letter", "State", "Sink", "Key", "Type", "Parked", "Reason"];
+        let filter = call.params.with("after", None);
+        let is_all = filter.iter().next().is_none();
+        let filter = filter.with("all", is_all.then_some("true"));
+        let can_settle = call.is_operator() && self.total > 0;
+        html! {
+            (filters(call, LIST.path, LIST.params, "Filter"))
+            .heading {
+                h2 { (plural(self.total, "letter")) }
+                @if can_settle { .buttons { @for (verb, path) in VERBS {
+                    a.button href=(filter.link(path)) { (verb) " all" }
+                } } }
+            }
+            form action=(REQUEUE.path) {
+                (table("dead letters", &headings, rows, "No dead letter matches."))
+                .heading {
+                    @if can_settle { .buttons { @for (verb, path) in VERBS {
+                        button formaction=(path) { (verb) " selected" }
+                    } } }
+                    (pager(call, LIST.path, "after", self.next))
+                }
+            }
+        }
+    }
+}
+
+impl View for OpenLetter {
+    fn render(&self, call: &Call) -> Markup {
+        let letter = &self.letter;
+        let id = letter.id.to_string();
+        let key = letter.event.key.as_deref().unwrap_or("");
+        html! {
+            .heading {
+                h2 { "No. " (id) " " (badge(letter.state)) }
+                .buttons {
+                    @for (verb, path) in VERBS { (action(call, verb, path, &[("id", &id)])) }
+                }
+            }
+            .card {
+                (facts(&[
+                    ("Sink", text(&letter.sink)),
+                    ("Reason", text(&letter.reason)),
+                    ("Attempts", text(&count(letter.attempts))),
+                    ("Parked", moment(&letter.parked_at)),
+                    ("Last change", moment(&letter.updated_at)),
+                ]))
+                .buttons {
+                    a href=(link(LIST.path, &[("sink", &letter.sink), ("key", key)])) {
+                        "All letters of this key"
+                    }
+                    @if let Some(url) = letter.event.link() {
+                        a href=(url) { "This event at every sink" }
+                    }
+                }
+            }
+            (letter.event.render_details(self.payload.as_ref()))
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! The overview: one verdict, the sinks, and their charts.
+//!
+//! What lives here: the page that stays open. What does not: the findings (`attention.rs`).
+//! Invariant: it shows even if the database is down, and its refresh reads almost only memory.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use maud::{Markup, html};
+use postrider_core::Clock;
+use postrider_relay::{SinkState, SystemClock};
+
+use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress, render_pauses};
+use crate::compose::Advice;
+use crate::console::call::Call;
+use crate::console::chart::{Chart, MAX_LINES};
+use crate::console::html::{
+    action, badge, brief, code, count, facts, live, moment, plural, seconds, table, text,
+};
+use crate::console::params::{Input, Param, link};
+use crate::console::route::{Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::console::series::{Point, Span};
+use crate::output::time;
+use crate::progress::Progress;
+
+const REFRESH_SECONDS: u32 = 5;
+/// Progress is read every 10 s. Three missing reads mean that the database does not answer.
+const STALE_AFTER: Duration = Duration::from_secs(35);
+/// The overview must show even when the database hangs.
+const CONTROLS_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) const PAGE: Page = Page {
+    path: "/overview",
+    title: "Overview",
+    doc: "The source, its sinks and this relay.",
+    params: &[
+        Param::new("span", "", Input::Choice(&["hour", "day"]), "The time that the points cover."),
+        Param::new("cached", "", Input::Switch, "Avoids queries; use it when you poll."),
+    ],
+    shape: &Overview::SHAPE,
+    needs_database: false,
+    read: |call| Box::pin(read(call)),
+};
+
+const DURATIONS: &[f64] = &[0.01, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 10.0, 30.0, 60.0, 600.0, 3_600.0];
+const CHARTS: [Chart; 3] = [
+    Chart {
+        title: "Rate",
+        note: "events confirmed per second",
+        select: |point| Some(point.rate),
+        format: format_rate,
+        tops: &[1.0, 2.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4],
+    },
+    Chart {
+        title: "Lag",
+        note: "age of the oldest pending event",
+        select: |point| Some(point.lag_seconds),
+        format: seconds,
+        tops: &[1.0, 2.0, 10.0, 30.0, 60.0, 120.0, 600.0, 1_800.0, 3_600.0],
+    },
+    Chart {
+        title: "Latency",
+        note: "append to confirmation, mean of this relay",
+        select: |point| point.latency_seconds,
+        format: seconds,
+        tops: DURATIONS,
+    },
+];
+
+views! {
+    struct Overview {
+        /// The verdict in one sentence.
+        summary: String,
+        /// Whether there is a problem or a pause, or the figures are stale.
+        needs_attention: bool,
+        /// What /readyz says.
+        ready: bool,
+        source: String,
+        group: String,
+        /// This relay; null until its source is open.
+        relay: Option<String>,
+        /// Relays that hold a lease.
+        relays_at_work: u64,
+        /// Partitions that this relay works on.
+        partitions_held: u64,
+        /// When the checkpoints were read.
+        read_at: Option<String>,
+        sinks: Vec<Sink>,
+        findings: Vec<Finding>,
+        pauses: Vec<Pause>,
+    }
+
+    struct Sink {
+        name: String,
+        kind: &'static str,
+        /// At this relay: flowing, paused, stalled, outage, halted or starting.
+        state: &'static str,
+        published: u64,
+        pending: u64,
+        dead_letters: u64,
+        lag_seconds: f64,
+        /// Oldest first; they begin when this relay starts.
+        points: Vec<Point>,
+    }
+}
+
+fn read_span(call: &Call) -> Span {
+    if call.params.get("span") == Some("day") { Span::Day } else { Span::Hour }
+}
+
+async fn read(call: &Call) -> Shown {
+    let (running, is_cached) = (call.started.as_ref().ok(), call.params.is_on("cached"));
+    let mut progress = read_progress(call, is_cached).await.ok();
+    if let Some(progress) = progress.as_mut().filter(|_| !is_cached)
+        && let Ok(Ok(controls)) = tokio::time::timeout(CONTROLS_TIMEOUT, call.read_controls()).await
+    {
+        progress.controls = controls;
+    }
+    let findings = list_findings(call, progress.as_ref(), &Advice::default());
+    let pauses = progress.as_ref().map(|one| list_pauses(&one.controls)).unwrap_or_default();
+    let snapshot = running.map(|running| running.status.snapshot());
+    let read_at = running.and_then(|running| running.standing.borrow().at);
+    let is_stale = read_at.is_some_and(|at| SystemClock.now().since(at) > STALE_AFTER);
+    let ready = snapshot.as_ref().is_some_and(|snapshot| snapshot.ready);
+    let problems = findings.iter().filter(|one| one.level == "problem").count() as u64;
+    let summary = match (ready, problems, pauses.len() as u64) {
+        (false, ..) => "This relay is not ready.".to_owned(),
+        _ if is_stale => "The database does not answer; the figures are old.".to_owned(),
+        (_, 0, 0) => "All sinks are flowing.".to_owned(),
+        (_, 0, pauses) => format!("{} in force.", plural(pauses, "pause")),
+        (_, problems, _) => format!("{} to look at.", plural(problems, "problem")),
+    };
+    let leases = progress.iter().flat_map(|progress| &progress.leases);
+    let held = leases.filter(|lease| !lease.remaining.is_zero()).map(|lease| &lease.holder);
+    let own = snapshot.as_ref().map_or(0, |snapshot| snapshot.partitions.len() as u64);
+    let holders: BTreeSet<_> = held.chain(running.filter(|_| own > 0).map(|one| &one.id)).collect();
+    let source = &call.config.source;
+    Ok(Box::new(Overview {
+        summary,
+        needs_attention: !ready || is_stale || problems > 0 || !pauses.is_empty(),
+        ready,
+        source: source.adapter.describe(&source.section),
+        group: call.config.group.to_string(),
+        relay: running.map(|running| running.id.to_string()),
+        relays_at_work: holders.len() as u64,
+        partitions_held: own,
+        read_at: read_at.map(time),
+        sinks: list_sinks(call, progress.as_ref(), &pauses),
+        findings,
+        pauses,
+    }))
+}
+
+fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
+    let live = call.started.as_ref().map(|one| one.status.snapshot().sinks).unwrap_or_default();
+    let mut totals = progress.map(Progress::totals).unwrap_or_default();
+    let mut sinks = Vec::new();
+    for config in &call.config.sinks {
+        let name = config.options.name.as_str();
+        let is_whole =
+            |one: &Pause| one.sink == name && one.partition.is_none() && one.key.is_none();
+        let state = match live.iter().find(|one| one.name.as_str() == name) {
+            None => "starting",
+            Some(_) if pauses.iter().any(is_whole) => "paused",
+            Some(one) => match one.state {
+                SinkState::Halted { .. } => "halted",
+                SinkState::Outage { .. } => "outage",
+                _ if one.is_source_stalled || one.since_progress.as_secs() >= 20 => "stalled",
+                _ => "flowing",
+            },
+        };
+        let total = totals.remove(&config.options.name).unwrap_or_default();
+        sinks.push(Sink {
+            name: name.to_owned(),
+            kind: config.chosen.kind,
+            state,
+            published: total.published,
+            pending: total.pending,
+            dead_letters: total.parked,
+            lag_seconds: progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64()),
+            points: call.console.lock().series.list_points(name, read_span(call)),
+        });
+    }
+    sinks
+}
+
+fn format_rate(rate: f64) -> String {
+    match rate {
+        10_000.0.. => format!("{:.0}k/s", rate / 1_000.0),
+        _ if rate < 10.0 && rate.fract() > 0.0 => format!("{rate:.1}/s"),
+        _ => format!("{rate:.0}/s"),
+    }
+}
+
+impl Overview {
+    fn render_tiles(&self) -> Markup {
+        let sum = |value: fn(&Sink) -> u64| count(self.sinks.iter().map(value).sum());
+        let lag = self.sinks.iter().map(|sink| sink.lag_seconds).fold(0.0, f64::max);
+        let tiles = [
+            ("Pending events", sum(|sink| sink.pending), "/partitions"),
+            ("Highest lag", seconds(lag), "/consumers"),
+            ("Dead letters", sum(|sink| sink.dead_letters), "/dead-letters"),
+            ("Relays at work", count(self.relays_at_work), "/relays"),
+        ];
+        html! {
+            .tiles { @for (name, value, path) in tiles {
+                a.card href=(path) { span { (name) } " " strong { (value) } }
+            } }
+        }
+    }
+
+    fn render_sinks(&self, call: &Call) -> Markup {
+        let rows = self.sinks.iter().map(|sink| {
+            let own = [("sink", sink.name.as_str())];
+            let (label, path) =
+                if sink.state == "paused" { ("Resume", "/resume") } else { ("Pause", "/pause") };
+            html! {
+                th scope="row" { (text(&sink.name)) small { (sink.kind) } }
+                td { (badge(sink.state)) }
+                td.n { (count(sink.published)) }
+                td.n { (count(sink.pending)) }
+                td.n { (seconds(sink.lag_seconds)) }
+                td.n { a href=(link("/dead-letters", &own)) { (count(sink.dead_letters)) } }
+                td.n { (action(call, label, path, &own)) }
+            }
+        });
+        let headings =
+            ["Sink", "State", "#Published", "#Pending", "#Lag", "#Dead letters", "#Action"];
+        table("sinks", &headings, rows.collect(), "There is no sink.")
+    }
+
+    fn render_charts(&self, span: Span) -> Markup {
+        let lines = self.sinks.iter().take(MAX_LINES);
+        let lines: Vec<_> = lines.map(|sink| (sink.name.as_str(), &sink.points[..])).collect();
+        let tabs = [("Last hour", "/", Span::Hour), ("Last day", "/?span=day", Span::Day)];
+        html! {
+            .heading {
+                h2 { "Delivery" }
+                .tabs { @for (label, path, own) in tabs {
+                    a href=(path) aria-current=[(own == span).then_some("true")] { (label) }
+                } }
+            }
+            .charts { @for chart in &CHARTS { (chart.draw(&lines, span.step_ms())) } }
+            @if self.sinks.len() > MAX_LINES {
+                p.note { "The charts show the first " (MAX_LINES) " sinks." }
+            }
+        }
+    }
+}
+
+impl View for Overview {
+    fn render(&self, call: &Call) -> Markup {
+        let problems = self.findings.iter().filter(|one| one.level == "problem");
+        let tone = match (self.needs_attention, problems.clone().count()) {
+            (false, _) => "good",
+            (true, 0) => "warn",
+            (true, _) => "bad",
+        };
+        let relay = html! {
+            (code(self.relay.as_deref().unwrap_or("not started"))) " "
+            (badge(if self.ready { "ready" } else { "not ready" })) " "
+            (plural(self.partitions_held, "partition"))
+        };
+        let content = html! {
+            div class={ "banner verdict " (tone) } {
+                p { (self.summary) }
+                @if tone == "bad" { a.button href="/attention" { "Show remedies" } }
+            }
+            @for one in problems {
+                // The button takes the place of the command in the text.
+                @let found = one.found.split(": postrider ").next().unwrap_or_default();
+                .card.line { (badge(one.level)) p { (brief(found)) } (one.render_link()) }
+            }
+            (render_pauses(call, &self.pauses))
+            (self.render_tiles())
+            h2 { "Sinks" }
+            (self.render_sinks(call))
+            (self.render_charts(read_span(call)))
+            h2 { "Source and relay" }
+            .card { (facts(&[
+                ("Source", text(&self.source)),
+                ("Group", code(&self.group)),
+                ("This relay", relay),
+                ("Figures from", self.read_at.as_deref().map_or(html! { "not read yet" }, moment)),
+            ])) }
+        };
+        live(Some((call.params.with("cached", Some("true")).link("/"), REFRESH_SECONDS)), content)
+    }
+}

@@ -1,0 +1,246 @@
+//! Replays that run inside the relay: a dry run first, then the real one, with progress.
+//!
+//! What lives here: starting, following and cancelling them. What does not: their rules
+//! (`replay.rs` of the binary, and the relay's `Replay`).
+//! Invariant: one runs at a time, and "Publish" uses exactly the range that its dry run counted.
+
+use anyhow::{Context, Result};
+use axum::http::StatusCode;
+use maud::{Markup, html};
+use postrider_core::{Clock, ConsumerName, StartFrom};
+use postrider_relay::{ReplayProgress, SystemClock};
+use tokio_util::sync::CancellationToken;
+
+use crate::console::call::{Call, refuse};
+use crate::console::html::{action, badge, brief, code, count, field, live, moment, plural, text};
+use crate::console::params::{DRY_RUN, FROM, Input, KEY, Param, REASON, SINK, TO};
+use crate::console::route::{Change, Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::console::state::{KEPT, Outcome, ReplayJob};
+use crate::exit::{SourceContext, Usage};
+use crate::output::time;
+use crate::replay::Range;
+
+const RUNNING: &str = "running";
+/// How many reasons of failures a job keeps.
+const MAX_ERRORS: usize = 5;
+
+pub(super) const PAGE: Page = Page {
+    path: "/replays",
+    title: "Replay",
+    doc: "Publishes a range of the feed to one sink again. No checkpoint moves.",
+    params: &[],
+    shape: &Replays::SHAPE,
+    needs_database: false,
+    read: |call| Box::pin(async { read(call) }),
+};
+
+pub(in crate::console) const START: Change = Change {
+    path: "/replays/start",
+    title: "Start the replay",
+    doc: "The sink gets these events again. What is published can't be taken back.",
+    params: &[
+        SINK.required(),
+        FROM.required(),
+        Param { doc: "By default, now.", ..TO },
+        Param { doc: "By default, all keys.", ..KEY },
+        Param::new("newIds", "Give new ids", Input::Switch, "Otherwise receivers may drop them."),
+        DRY_RUN,
+        REASON,
+    ],
+    back: PAGE.path,
+    is_final: false,
+    run: |call| Box::pin(start(call)),
+};
+
+pub(in crate::console) const CANCEL: Change = Change {
+    path: "/replays/cancel",
+    title: "Stop the replay",
+    doc: "The running replay stops. What it has published stays published.",
+    params: &[],
+    run: |call| Box::pin(async { cancel(call) }),
+    ..START
+};
+
+views! {
+    struct Replays {
+        /// Newest first; a restart forgets them.
+        replays: Vec<ReplayJob>,
+    }
+}
+
+fn read(call: &Call) -> Shown {
+    let replays = call.console.lock().replays.iter().map(|(job, ..)| job.clone()).collect();
+    Ok(Box::new(Replays { replays }))
+}
+
+/// Writes a place so that it means the same when it is read later.
+fn fix_place(place: &StartFrom) -> String {
+    match place {
+        StartFrom::Oldest => "oldest".to_owned(),
+        StartFrom::Now => time(SystemClock.now()),
+        StartFrom::Time(at) => time(*at),
+        StartFrom::After(position) => position.to_string(),
+    }
+}
+
+async fn start(call: &Call) -> Result<Outcome> {
+    let name: ConsumerName = call.params.require("sink")?;
+    if call.config.sinks.iter().all(|sink| sink.options.name != name) {
+        return Err(Usage(format!("sink: there is no sink {name}")).into());
+    }
+    call.running()?;
+    let from = call.params.parse_place("from")?.ok_or(Usage("from: is missing".to_owned()))?;
+    let to = call.params.parse_place("to")?.unwrap_or(StartFrom::Now);
+    let mut job = ReplayJob {
+        sink: name.to_string(),
+        from: fix_place(&from),
+        to: fix_place(&to),
+        key: call.params.get("key").map(str::to_owned),
+        new_ids: call.params.is_on("newIds"),
+        dry_run: call.params.is_on("dryRun"),
+        state: RUNNING,
+        ..ReplayJob::default()
+    };
+    let range = Range::new(from, to, call.params.parse("key")?)?;
+    let params = call.params.with("from", Some(&job.from)).with("to", Some(&job.to));
+    let stop = CancellationToken::new();
+    {
+        let replays = &mut call.console.lock().replays;
+        if replays.iter().any(|(job, ..)| job.state == RUNNING) {
+            return refuse(StatusCode::CONFLICT, "another replay is running; wait, or stop it");
+        }
+        let is_same = |old: &&ReplayJob| {
+            (&old.sink, &old.from, &old.to, &old.key) == (&job.sink, &job.from, &job.to, &job.key)
+        };
+        let counted = replays.iter().map(|(old, ..)| old).find(is_same);
+        job.expected = counted.filter(|old| old.state == "done").map(|old| old.matching);
+        job.id = replays.front().map_or(1, |(newest, ..)| newest.id + 1);
+        replays.push_front((job.clone(), stop.clone(), params.with("dryRun", None)));
+        replays.truncate(KEPT);
+    }
+    let message = if job.dry_run { "The dry run has started." } else { "The replay has started." };
+    let outcome = Outcome { message: message.to_owned(), count: job.id, undo: None };
+    call.console.spawn(Box::pin(follow(call.clone(), job, range, stop)));
+    Ok(outcome)
+}
+
+/// Changes the running job, which is always the newest.
+fn update(call: &Call, change: &dyn Fn(&mut ReplayJob)) {
+    if let Some((job, ..)) = call.console.lock().replays.front_mut() {
+        change(job);
+    }
+}
+
+async fn follow(call: Call, job: ReplayJob, range: Range, stop: CancellationToken) {
+    let state = match stop.run_until_cancelled(run(&call, &job, range)).await {
+        None => "cancelled",
+        Some(Ok(0)) => "done",
+        Some(Ok(_)) => "failed",
+        Some(Err(error)) => {
+            update(&call, &|job| job.errors.push(format!("{error:#}")));
+            "failed"
+        }
+    };
+    update(&call, &|job| job.state = state);
+}
+
+/// Returns how many events were not published.
+async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
+    let config = std::sync::Arc::clone(&call.config);
+    // A sink of its own, as the command has: the relay's may be paused, or closed by a reload.
+    let sinks = tokio::task::spawn_blocking(move || config.build_sinks()).await??;
+    let own = sinks.into_iter().find(|(options, _)| options.name.as_str() == job.sink);
+    let (options, sink) = own.context("find the sink")?;
+    let mut replay = range.prepare(&call.running()?.opened, &options, job.new_ids).await?;
+    if !job.dry_run {
+        let key = job.key.as_ref().map(|key| format!(", key {key:?}")).unwrap_or_default();
+        let detail = format!("sink {}, from {} to {}{key}", job.sink, job.from, job.to);
+        call.operator()?.record_done("replay", detail).await;
+        replay.sink = Some(sink.clone());
+    }
+    let show = |now: &ReplayProgress| {
+        update(call, &|job| {
+            (job.read, job.matching) = (now.read, now.matched);
+            (job.published, job.duplicates) = (now.published, now.duplicates);
+        });
+    };
+    let report = replay.run(&ConsumerName::new("postrider-replay")?, show).await;
+    let report = report.source_context("replay")?;
+    let failed = report.failed.iter().take(MAX_ERRORS);
+    let errors: Vec<_> = failed.map(|(position, why)| format!("{position}: {why}")).collect();
+    update(call, &|job| (job.failures, job.errors) = (report.failures, errors.clone()));
+    sink.close().await.context("close the sink")?;
+    Ok(report.failures)
+}
+
+fn cancel(call: &Call) -> Result<Outcome> {
+    let memory = call.console.lock();
+    let Some((job, stop, _)) = memory.replays.iter().find(|(job, ..)| job.state == RUNNING) else {
+        return refuse(StatusCode::CONFLICT, "no replay is running");
+    };
+    stop.cancel();
+    Ok(Outcome { message: "The replay is stopped.".to_owned(), count: job.id, undo: None })
+}
+
+fn render_job(call: &Call, job: &ReplayJob) -> Markup {
+    let memory = call.console.lock();
+    // Only the newest job offers to publish, so that nobody does it twice by mistake.
+    let newest = memory.replays.front().filter(|(own, ..)| own.id == job.id);
+    let params = newest.map(|(.., params)| params);
+    let can_publish = job.dry_run && job.state == "done" && job.matching > 0 && call.is_operator();
+    let place = |place: &str| {
+        if place.ends_with('Z') && place.contains(':') { moment(place) } else { code(place) }
+    };
+    html! {
+        section.card.finding {
+            h2 { (badge(job.state)) (if job.dry_run { "Dry run " } else { "Replay " }) (job.id) }
+            p {
+                "To " strong { (text(&job.sink)) } ", from " (place(&job.from))
+                " to " (place(&job.to))
+                @if let Some(key) = &job.key { ", key " (code(key)) }
+                @if job.new_ids { ", with new ids" }
+            }
+            p.count {
+                @if job.dry_run {
+                    (count(job.matching)) " of " (plural(job.read, "event")) " match"
+                } @else {
+                    (count(job.published)) " of "
+                    (plural(job.expected.unwrap_or(0).max(job.matching), "event")) " published"
+                }
+            }
+            @if job.state == RUNNING {
+                progress aria-label="Progress" max=[job.expected]
+                    value=[job.expected.map(|_| job.matching)] {}
+                (action(call, "Stop", CANCEL.path, &[]))
+            }
+            @if job.duplicates > 0 { p { "The broker had " (count(job.duplicates)) " already." } }
+            @if job.failures > 0 { p { (plural(job.failures, "event")) " not published:" } }
+            @for error in &job.errors { p.note { (brief(error)) } }
+            @if let Some(params) = params.filter(|_| can_publish) {
+                a.button.primary href=(params.link(START.path)) {
+                    "Publish " (plural(job.matching, "event"))
+                }
+            }
+        }
+    }
+}
+
+impl View for Replays {
+    fn render(&self, call: &Call) -> Markup {
+        let is_running = self.replays.iter().any(|job| job.state == RUNNING);
+        let jobs = html! {
+            @for job in &self.replays { (render_job(call, job)) }
+            @if self.replays.is_empty() { p.card.empty { "No replay has run at this relay." } }
+        };
+        html! {
+            @if call.is_operator() {
+                form.card.filters method="post" action=(START.path) {
+                    @for param in START.params.iter().take(5) { (field(call, param, &[])) }
+                    .buttons { button.primary name="dryRun" value="true" { "Count first" } }
+                }
+            }
+            (live(is_running.then(|| (PAGE.path.to_owned(), 1)), jobs))
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The configuration in force, without secrets.
+//!
+//! What lives here: which values may be shown. What does not: reading the file (`config/`).
+//! Invariant: no secret, no text behind `env:` or `file:`, and no URL reaches a client.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+use postrider_settings::units::format_duration;
+use postrider_settings::{Key, Section, Shape, Value};
+
+use crate::console::call::Call;
+use crate::console::html::{action, badge, code, text};
+use crate::console::route::{Page, Shown, View};
+use crate::console::schema::{Schema, views};
+use crate::output::size;
+
+pub(super) const PAGE: Page = Page {
+    path: "/configuration",
+    title: "Configuration",
+    doc: "What this relay runs with. Secrets, URLs, and texts from env: or file: are hidden.",
+    params: &[],
+    shape: &Configuration::SHAPE,
+    needs_database: false,
+    read: |call| Box::pin(async { read(call) }),
+};
+
+views! {
+    struct Configuration {
+        file: String,
+        /// Equal for relays that deliver in the same way.
+        fingerprint: String,
+        sections: Vec<Settings>,
+    }
+
+    struct Settings {
+        name: String,
+        settings: Vec<Setting>,
+    }
+
+    struct Setting {
+        name: &'static str,
+        /// Null if it is hidden.
+        value: Option<String>,
+        is_default: bool,
+    }
+}
+
+fn read(call: &Call) -> Shown {
+    let config = &call.config;
+    let source = (format!("source: {}", config.source.kind), &config.source.section);
+    let sinks = config.sinks.iter().map(|sink| {
+        (format!("sink {}: {}", sink.options.name, sink.chosen.kind), &sink.chosen.section)
+    });
+    let fixed = config.fixed.iter().map(|section| (section.name.clone(), section));
+    let list = |(name, section): (String, &Section)| {
+        let settings = section.list_values().map(|(key, value)| {
+            let place = section.place_of(key.name);
+            let is_reference = place.is_some_and(|place| config.references.contains(&place.line));
+            let value = show_value(key, value, is_reference);
+            Setting { name: key.name, value, is_default: place.is_none() }
+        });
+        Settings { name, settings: settings.collect() }
+    };
+    Ok(Box::new(Configuration {
+        file: config.file.display().to_string(),
+        fingerprint: config.compute_fingerprint(),
+        sections: [source].into_iter().chain(sinks).chain(fixed).map(list).collect(),
+    }))
+}
+
+fn show_value(key: &Key, value: Value, is_reference: bool) -> Option<String> {
+    let is_harmless =
+        |text: &String| !is_reference && !text.contains(['@', '=']) && !text.contains("://");
+    match (value, key.shape) {
+        (Value::Absent, Shape::DurationOrOff) => Some("off".to_owned()),
+        (Value::Absent, _) => Some("not set".to_owned()),
+        (Value::Text(text), _) => Some(text).filter(is_harmless),
+        (Value::Path(path), _) => Some(path.display().to_string()).filter(is_harmless),
+        (Value::Number(ms), Shape::Duration | Shape::DurationOrOff) => {
+            Some(format_duration(Duration::from_millis(ms)))
+        }
+        (Value::Number(bytes), Shape::Size) => Some(size(bytes)),
+        (Value::Number(number), _) => Some(number.to_string()),
+        (Value::Fraction(number), _) => Some(number.to_string()),
+        (Value::Switch(is_on), _) => Some(is_on.to_string()),
+        (Value::Secret(_) | Value::List(_) | Value::Table(_), _) => None,
+    }
+}
+
+impl View for Configuration {
+    fn render(&self, call: &Call) -> Markup {
+        let list = |section: &Settings, is_default: bool| {
+            html! { dl.facts {
+                @for one in section.settings.iter().filter(|one| one.is_default == is_default) {
+                    dt { (one.name) }
+                    dd { (one.value.as_deref().map_or_else(|| badge("hidden"), code)) }
+                }
+            } }
+        };
+        html! {
+            .heading {
+                p { (code(&self.file)) ", fingerprint " (code(&self.fingerprint)) }
+                (action(call, "Reload all relays", "/relays/reload", &[]))
+            }
+            .columns { @for section in &self.sections {
+                section.card {
+                    h2 { (text(&section.name)) }
+                    (list(section, false))
+                    details { summary { "Defaults" } (list(section, true)) }
+                }
+            } }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Declares a view once, for JSON and for OpenAPI.
+//!
+//! What lives here: the macro `views!`, and the shape of a value as constant data. What does not:
+//! the OpenAPI document (`openapi.rs`).
+//! Invariant: a field cannot be in an answer without being in the schema.
+
+/// The shape of a JSON value. It is data, because a schema library's derive would add code to the
+/// binary for every field.
+pub(super) enum Shape {
+    /// A type of JSON Schema, such as `string`.
+    Plain(&'static str),
+    Nullable(&'static Shape),
+    List(&'static Shape),
+    /// A name, and each field's name in Rust, description and shape.
+    Object(&'static str, &'static [(&'static str, &'static str, &'static Shape)]),
+}
+
+/// A type that can be part of an answer.
+pub(super) trait Schema {
+    const SHAPE: Shape;
+}
+
+macro_rules! plain {
+    ($($type:ty => $name:literal),*) => {
+        $(impl Schema for $type { const SHAPE: Shape = Shape::Plain($name); })*
+    };
+}
+
+plain!(String => "string", &str => "string", u64 => "integer", f64 => "number", bool => "boolean");
+
+impl<T: Schema> Schema for Option<T> {
+    const SHAPE: Shape = Shape::Nullable(&T::SHAPE);
+}
+
+impl<T: Schema> Schema for Vec<T> {
+    const SHAPE: Shape = Shape::List(&T::SHAPE);
+}
+
+/// Declares structs that serialise in camel case and know their [`Shape`].
+macro_rules! views {
+    ($($(#[$meta:meta])* struct $name:ident {
+        $($(#[doc = $doc:literal])* $field:ident: $type:ty,)*
+    })*) => {$(
+        $(#[$meta])*
+        #[derive(serde::Serialize)]
+        #[serde(rename_all = "camelCase")]
+        pub(in crate::console) struct $name {
+            $($(#[doc = $doc])* pub(in crate::console) $field: $type,)*
+        }
+
+        impl crate::console::schema::Schema for $name {
+            const SHAPE: crate::console::schema::Shape = crate::console::schema::Shape::Object(
+                stringify!($name),
+                &[$((
+                    stringify!($field),
+                    concat!($($doc),*),
+                    &<$type as crate::console::schema::Schema>::SHAPE,
+                )),*],
+            );
+        }
+    )*};
+}
+pub(super) use views;

@@ -1,0 +1,280 @@
+//! Finds events in the feed, which has no index but time.
+//!
+//! What lives here: reading a range of time within a budget, and widening it. What does not:
+//! showing events (`pages/events.rs`).
+//! Invariant: memory holds one page and [`MAX_FOUND`] results; a search that stops early says so.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_core::{
+    BatchLimit, ConsumerName, Entry, ErrorKind, EventId, Feed, Key, PartitionId, Position,
+    StartFrom, Timestamp, key_hash,
+};
+use tokio::time::Instant;
+
+use super::params::subtract;
+use super::schema::views;
+use crate::exit::SourceContext;
+use crate::output::time;
+
+/// The most events that a search returns.
+pub(super) const MAX_FOUND: usize = 50;
+const PAGE: BatchLimit = BatchLimit { records: 512, bytes: 1024 * 1024 };
+/// How far back a search looks, step by step: 2 s, 20 s, 5 min, an hour, a day, and all.
+const WINDOWS_MS: [u64; 6] = [2_000, 20_000, 300_000, 3_600_000, 86_400_000, u64::MAX];
+/// Without a filter, only this many partitions are read: each costs queries.
+const MAX_UNFILTERED_PARTITIONS: usize = 16;
+
+views! {
+    /// An event without its payload. An unreadable one has no id, topic and type.
+    struct EventHead {
+        id: Option<String>,
+        key: Option<String>,
+        topic: Option<String>,
+        r#type: Option<String>,
+        partition: String,
+        position: String,
+        appended_at: String,
+        payload_bytes: u64,
+        /// Why the event can't be read.
+        malformed: Option<String>,
+    }
+}
+
+impl EventHead {
+    pub(super) fn new(partition: &PartitionId, entry: &Entry) -> Self {
+        let event = entry.event();
+        Self {
+            id: event.map(|event| event.id().to_string()),
+            key: entry.key().map(Key::to_string),
+            topic: event.map(|event| event.topic().to_string()),
+            r#type: event.map(|event| event.event_type().to_string()),
+            partition: partition.to_string(),
+            position: entry.position().to_string(),
+            appended_at: time(entry.appended_at()),
+            payload_bytes: entry.payload().len() as u64,
+            malformed: entry.malformed_reason().map(str::to_owned),
+        }
+    }
+}
+
+/// One event that matches.
+pub(super) struct Match {
+    pub(super) head: EventHead,
+    pub(super) partition: PartitionId,
+    pub(super) position: Position,
+    /// Only in a search by id.
+    pub(super) entry: Option<Entry>,
+}
+
+/// The result of a search.
+#[derive(Default)]
+pub(super) struct Found {
+    /// Oldest first.
+    pub(super) matches: Vec<Match>,
+    /// Where the searched range begins; `None` at the oldest event.
+    pub(super) since: Option<Timestamp>,
+    /// Whether the budget ended the search.
+    pub(super) is_cut: bool,
+    /// Partitions that were left out because there is no filter.
+    pub(super) unread_partitions: u64,
+}
+
+/// Which events to find. All given parts must match.
+#[derive(Default, PartialEq)]
+pub(super) struct Filter<'a> {
+    pub(super) id: Option<EventId>,
+    pub(super) key: Option<Key>,
+    pub(super) topic: Option<&'a str>,
+    pub(super) event_type: Option<&'a str>,
+    pub(super) partition: Option<&'a str>,
+}
+
+impl Filter<'_> {
+    fn is_match(&self, entry: &Entry) -> bool {
+        let event = entry.event();
+        self.id.is_none_or(|id| event.is_some_and(|event| event.id() == id))
+            && self.key.as_ref().is_none_or(|key| entry.key() == Some(key))
+            && self.topic.is_none_or(|topic| event.is_some_and(|e| e.topic().as_str() == topic))
+            && self.event_type.is_none_or(|t| event.is_some_and(|e| e.event_type().as_str() == t))
+    }
+
+    /// Returns whether the key's events can be in this partition.
+    fn can_hold_key(&self, partition: &PartitionId) -> bool {
+        let numbers = self.key.as_ref().zip(partition.to_numbers());
+        numbers.is_none_or(|(key, (index, count))| key_hash(key) % count == index)
+    }
+}
+
+/// Returns whether `name` is the partition's name, or its number: `3` for `3/8`.
+pub(super) fn is_named(partition: &str, name: &str) -> bool {
+    partition == name || partition.split_once('/').is_some_and(|(number, _)| number == name)
+}
+
+/// One search with its budget.
+pub(super) struct Search<'a> {
+    feed: &'a dyn Feed,
+    filter: Filter<'a>,
+    partitions: Vec<PartitionId>,
+    unread_partitions: u64,
+    deadline: Instant,
+}
+
+impl<'a> Search<'a> {
+    pub(super) async fn new(
+        feed: &'a dyn Feed,
+        filter: Filter<'a>,
+        budget: Duration,
+    ) -> Result<Self> {
+        let listed = feed.partitions(&ConsumerName::new("postrider-console")?).await;
+        let mut partitions = listed.source_context("list partitions")?;
+        if let Some(name) = filter.partition {
+            partitions.retain(|partition| is_named(partition.as_str(), name));
+            // A successor is not listed. The store refuses a name that it does not know.
+            if partitions.is_empty() {
+                partitions.extend(PartitionId::new(name));
+            }
+        }
+        partitions.retain(|partition| filter.can_hold_key(partition));
+        let all = partitions.len();
+        if filter == Filter::default() {
+            partitions.truncate(MAX_UNFILTERED_PARTITIONS);
+        }
+        let unread_partitions = (all - partitions.len()) as u64;
+        Ok(Self { feed, filter, partitions, unread_partitions, deadline: Instant::now() + budget })
+    }
+
+    /// Finds the newest events up to `to`, at most `max_age_ms` before `near`.
+    pub(super) async fn find_newest(
+        &self,
+        near: Timestamp,
+        to: Timestamp,
+        max_age_ms: u64,
+    ) -> Result<Found> {
+        let mut found: Option<Found> = None;
+        for window in WINDOWS_MS.into_iter().filter(|window| *window <= max_age_ms) {
+            let wider =
+                self.scan(&StartFrom::Time(subtract(near, window)), to, Keep::Newest).await?;
+            // A scan that was cut lacks its newest events, which the one before it has.
+            if let Some(before) = found.filter(|_| wider.is_cut && !self.is_found(&wider)) {
+                return Ok(Found { is_cut: true, ..before });
+            }
+            if wider.is_cut || wider.since.is_none() || self.is_found(&wider) || wider.is_full() {
+                return Ok(wider);
+            }
+            found = Some(wider);
+        }
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Finds the first events of a range.
+    pub(super) async fn find_oldest(&self, from: &StartFrom, to: Timestamp) -> Result<Found> {
+        self.scan(from, to, Keep::Oldest).await
+    }
+
+    fn is_found(&self, found: &Found) -> bool {
+        self.filter.id.is_some() && !found.matches.is_empty()
+    }
+
+    async fn scan(&self, from: &StartFrom, to: Timestamp, keep: Keep) -> Result<Found> {
+        let mut found = Found { unread_partitions: self.unread_partitions, ..Found::default() };
+        let mut queue = self.partitions.clone();
+        let mut next = 0;
+        while let Some(partition) = queue.get(next).cloned() {
+            next += 1;
+            let after = self.find_start(&partition, from, &mut found).await?;
+            let mut successors = self.read(&partition, after, to, keep, &mut found).await?;
+            successors.retain(|one| self.filter.can_hold_key(one) && !queue.contains(one));
+            queue.extend(successors.into_iter().filter(|_| self.filter.partition.is_none()));
+            if found.is_cut || self.is_found(&found) {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    async fn find_start(
+        &self,
+        partition: &PartitionId,
+        from: &StartFrom,
+        found: &mut Found,
+    ) -> Result<Position> {
+        let start = match from {
+            StartFrom::Time(time) if time.as_millis() > 0 => {
+                match self.feed.position_at(partition, *time).await {
+                    // The time lies below the retention horizon.
+                    Err(error) if error.kind() == ErrorKind::Permanent => Ok(Position::START),
+                    start => start.inspect(|_| found.since = Some(*time)),
+                }
+            }
+            StartFrom::Time(_) | StartFrom::Oldest => Ok(Position::START),
+            StartFrom::Now => self.feed.head(partition).await,
+            StartFrom::After(position) => Ok(position.clone()),
+        };
+        start.source_context("find the start")
+    }
+
+    /// Reads one partition, and returns its successors if it ends within the range.
+    async fn read(
+        &self,
+        partition: &PartitionId,
+        mut after: Position,
+        to: Timestamp,
+        keep: Keep,
+        found: &mut Found,
+    ) -> Result<Vec<PartitionId>> {
+        let mut taken = 0;
+        loop {
+            if Instant::now() >= self.deadline {
+                found.is_cut = true;
+                return Ok(Vec::new());
+            }
+            let page = self.feed.read(partition, &after, PAGE).await;
+            let mut page = page.source_context("read the feed")?;
+            if let Some(successors) = page.ended.take().filter(|_| page.entries.is_empty()) {
+                return Ok(successors.into_iter().map(|one| one.partition).collect());
+            }
+            let is_last = self.feed.is_head(&page, &after)
+                || page.entries.last().is_some_and(|entry| entry.appended_at() > to);
+            page.entries.retain(|entry| entry.appended_at() <= to && self.filter.is_match(entry));
+            keep.trim(&mut page.entries);
+            taken += page.entries.len();
+            found.matches.extend(page.entries.into_iter().map(|entry| Match {
+                head: EventHead::new(partition, &entry),
+                partition: partition.clone(),
+                position: entry.position().clone(),
+                entry: self.filter.id.map(|_| entry),
+            }));
+            // The sort is stable, so events of the same millisecond keep the feed's order.
+            found.matches.sort_by(|a, b| a.head.appended_at.cmp(&b.head.appended_at));
+            keep.trim(&mut found.matches);
+            if is_last || self.is_found(found) || (keep == Keep::Oldest && taken >= MAX_FOUND) {
+                return Ok(Vec::new());
+            }
+            after = page.position;
+        }
+    }
+}
+
+impl Found {
+    fn is_full(&self) -> bool {
+        self.matches.len() >= MAX_FOUND
+    }
+}
+
+/// Which end of a long result is kept.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Keep {
+    Oldest,
+    Newest,
+}
+
+impl Keep {
+    fn trim<T>(self, items: &mut Vec<T>) {
+        match self {
+            Self::Oldest => items.truncate(MAX_FOUND),
+            Self::Newest => drop(items.drain(..items.len().saturating_sub(MAX_FOUND))),
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Rate, lag and latency of the last hour and day, in memory.
+//!
+//! What lives here: two rings of points for each sink. What does not: drawing them (`chart.rs`).
+//! Invariant: a sink has at most [`POINTS`] points in each ring, and a time without data has none.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use postrider_core::Timestamp;
+
+use super::schema::views;
+
+/// Points in each ring.
+const POINTS: u64 = 360;
+/// The time that one point covers: 10 s for the hour, 4 min for the day.
+const STEPS_MS: [u64; 2] = [10_000, 240_000];
+
+/// Which ring; the index into [`STEPS_MS`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Span {
+    Hour,
+    Day,
+}
+
+impl Span {
+    pub(super) fn step_ms(self) -> u64 {
+        STEPS_MS[self as usize]
+    }
+}
+
+/// What is known of a sink at one moment. The counts only grow.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Reading {
+    pub(super) at: Timestamp,
+    pub(super) published: f64,
+    pub(super) lag_seconds: f64,
+    /// The sum and the count of the histogram of delivery times.
+    pub(super) latency: (f64, f64),
+}
+
+views! {
+    /// One sink during one step of time.
+    struct Point {
+        /// The start of the step, in milliseconds since 1970.
+        at_ms: u64,
+        /// Events confirmed per second, by all relays.
+        rate: f64,
+        /// The highest age of the oldest pending event.
+        lag_seconds: f64,
+        /// The mean time from append to confirmation at this relay; null without deliveries.
+        latency_seconds: Option<f64>,
+    }
+}
+
+#[derive(Default)]
+struct Bucket {
+    at_ms: u64,
+    seconds: f64,
+    events: f64,
+    lag_seconds: f64,
+    latency: (f64, f64),
+}
+
+/// The rings of all sinks.
+#[derive(Default)]
+pub(super) struct Series(BTreeMap<String, (Reading, [VecDeque<Bucket>; 2])>);
+
+impl Series {
+    /// Adds what has happened since each sink's previous reading. Forgets all other sinks.
+    pub(super) fn record(&mut self, readings: BTreeMap<String, Reading>) {
+        self.0.retain(|sink, _| readings.contains_key(sink));
+        for (sink, new) in readings {
+            let (old, rings) = self.0.entry(sink).or_insert_with(|| (new, Default::default()));
+            let seconds = new.at.since(old.at).as_secs_f64();
+            for (ring, step) in rings.iter_mut().zip(STEPS_MS).filter(|_| seconds > 0.0) {
+                let at_ms = new.at.as_millis() / step * step;
+                // After the clock was set back, the newest points lie in the future.
+                while ring.pop_back_if(|last| last.at_ms > at_ms).is_some() {}
+                while ring.pop_front_if(|first| at_ms - first.at_ms >= POINTS * step).is_some() {}
+                let current = ring.pop_back_if(|last| last.at_ms == at_ms);
+                let mut bucket = current.unwrap_or(Bucket { at_ms, ..Bucket::default() });
+                bucket.seconds += seconds;
+                bucket.events += (new.published - old.published).max(0.0);
+                bucket.lag_seconds = bucket.lag_seconds.max(new.lag_seconds);
+                bucket.latency.0 += (new.latency.0 - old.latency.0).max(0.0);
+                bucket.latency.1 += (new.latency.1 - old.latency.1).max(0.0);
+                ring.push_back(bucket);
+            }
+            *old = new;
+        }
+    }
+
+    /// Returns a sink's points, oldest first.
+    pub(super) fn list_points(&self, sink: &str, span: Span) -> Vec<Point> {
+        let ring = self.0.get(sink).into_iter().flat_map(|(_, rings)| &rings[span as usize]);
+        let to_point = |one: &Bucket| Point {
+            at_ms: one.at_ms,
+            rate: one.events / one.seconds,
+            lag_seconds: one.lag_seconds,
+            latency_seconds: (one.latency.1 > 0.0).then(|| one.latency.0 / one.latency.1),
+        };
+        ring.map(to_point).collect()
+    }
+}
+
+/// Returns the sum and the count of a sink's delivery times, from the text of `/metrics`.
+pub(super) fn find_latency(metrics: &str, sink: &str) -> (f64, f64) {
+    let find = |part: &str| {
+        let name = format!("postrider_delivery_seconds_{part}{{sink={sink:?}}} ");
+        let value = metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok());
+        value.unwrap_or(0.0)
+    };
+    (find("sum"), find("count"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_days_fill_both_rings_and_no_more() {
+        let mut series = Series::default();
+        for step in 0..2 * 8_640_u32 {
+            let (at, count) = (Timestamp::from_millis(u64::from(step) * 10_000), f64::from(step));
+            let latency = (count * 0.5, count * 2.0);
+            let reading = Reading { at, published: count * 50.0, lag_seconds: 3.0, latency };
+            series.record([("a".to_owned(), reading)].into());
+        }
+        for span in [Span::Hour, Span::Day] {
+            let points = series.list_points("a", span);
+            assert_eq!(points.len() as u64, POINTS);
+            let values = |one: &Point| (one.rate, one.lag_seconds, one.latency_seconds);
+            assert!(points.iter().all(|one| values(one) == (5.0, 3.0, Some(0.25))));
+        }
+        series.record(BTreeMap::new());
+        assert!(series.list_points("a", Span::Hour).is_empty());
+    }
+}

@@ -1,0 +1,278 @@
+//! From an HTTP request to a page or a change, and back.
+//!
+//! What lives here: roles, the sign-in, the defence against other sites, and errors. What does
+//! not: the checks of `Host` and of a foreign `Origin` (`postrider-http`).
+//! Invariant: GET changes nothing, and only an operator's POST from this site or a program does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use maud::{Markup, html};
+use postrider_core::Clock;
+use postrider_relay::SystemClock;
+use serde_json::json;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::call::{Call, Refusal, refuse};
+use super::changes::{CHANGES, render_form};
+use super::layout::{ASSETS, Frame, render_error, render_login, render_outcome};
+use super::openapi::describe_api;
+use super::pages::{MENU, list_pages};
+use super::params::{Input, Param, Params, link};
+use super::route::{API, Change, Page, ToJson};
+use super::state::{Console, KEPT, Outcome};
+use crate::admin::access::{Role, SESSION_LIFE, find_role, find_role_of_session, start_session};
+use crate::exit::Usage;
+use crate::output::escape_json;
+
+/// The listener's usual policy, but forms may go to this server.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+     connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+const COOKIE: &str = "postrider_session";
+/// The longest wait for an answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Names the result of a change in the address of the page that shows it.
+const DONE: Param = Param::new("done", "", Input::Text, "");
+const LOGIN: [Param; 2] = [Param { name: "token", ..DONE }, Param { name: "next", ..DONE }];
+
+/// Answers every request that is not a probe or a scrape.
+pub(super) async fn answer(
+    State(console): State<Arc<Console>>,
+    head: Parts,
+    body: Bytes,
+) -> Response {
+    let path = head.uri.path();
+    if let Some((_, kind, content)) = ASSETS.iter().find(|(own, ..)| *own == path) {
+        let kept = (header::CACHE_CONTROL, "max-age=31536000, immutable");
+        return ([(header::CONTENT_TYPE, *kind), kept], *content).into_response();
+    }
+    let (config, started) = (console.config.borrow().clone(), console.started.borrow().clone());
+    let (role, params, is_api) = (Role::Anonymous, Params::default(), path.starts_with("/api/"));
+    let mut call = Call { console, config, started, role, params, is_api };
+    let routed = timeout(ANSWER_TIMEOUT, route(&mut call, &head, &body)).await;
+    let answered = routed.unwrap_or_else(|_| {
+        let text = "the database did not answer within 30 s; a change may still take effect";
+        refuse(StatusCode::GATEWAY_TIMEOUT, text)
+    });
+    let mut response = answered.unwrap_or_else(|error| answer_error(&call, &head, &error));
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    response
+}
+
+async fn route(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
+    check_transport(call, head)?;
+    check_site(call, head)?;
+    let path = head.uri.path();
+    let is_post = head.method == Method::POST;
+    if !is_post && head.method != Method::GET && head.method != Method::HEAD {
+        return refuse(StatusCode::METHOD_NOT_ALLOWED, "use GET or POST");
+    }
+    match (path, is_post) {
+        ("/login", true) => return sign_in(call, head, body),
+        ("/logout", true) => return Ok(set_session(head, "", Duration::ZERO, "/")),
+        _ => {}
+    }
+    call.role = find_role(&call.config.admin, &head.headers).max(find_cookie_role(call, head));
+    if call.role < Role::Viewer {
+        return refuse(StatusCode::UNAUTHORIZED, "send a token of [admin] as a bearer token");
+    }
+    let path = match path.strip_prefix(API) {
+        Some("/openapi.json") => return Ok(answer_json(&describe_api(list_pages(), CHANGES))),
+        Some(path) if call.is_api => path,
+        _ if path == "/" => "/overview",
+        _ => path,
+    };
+    let query = head.uri.query().unwrap_or_default().as_bytes();
+    let page = list_pages().find(|page| page.path == path);
+    match (page, CHANGES.iter().find(|change| change.path == path)) {
+        (Some(page), _) if !is_post => show_page(call, page, query).await,
+        (_, Some(_)) if !call.is_operator() => {
+            refuse(StatusCode::FORBIDDEN, "only an operator may do this; use operator_token")
+        }
+        (_, Some(change)) if is_post => make_change(call, change, body).await,
+        (_, Some(change)) if !call.is_api => {
+            call.params = Params::from_form(query, change.params)?;
+            show_form(call, change, None).await
+        }
+        (None, None) => refuse(StatusCode::NOT_FOUND, "there is nothing at this address"),
+        _ => refuse(StatusCode::METHOD_NOT_ALLOWED, "read with GET, and change with POST"),
+    }
+}
+
+fn read_header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
+    head.headers.get(name)?.to_str().ok()
+}
+
+/// Keeps tokens and payloads off a network without TLS. `allow_plain` is not enough for them.
+fn check_transport(call: &Call, head: &Parts) -> Result<()> {
+    let admin = &call.config.admin;
+    let host = read_header(head, "host").and_then(|host| host.split(':').next()).unwrap_or("");
+    let is_from_proxy = admin.keys.hosts.iter().any(|name| name.eq_ignore_ascii_case(host))
+        && read_header(head, "x-forwarded-proto") == Some("https");
+    let is_private = admin.is_on_loopback() || admin.has_tls() || is_from_proxy;
+    if admin.is_exposed() && !(admin.has_tokens() && is_private) {
+        let text = "other hosts can reach this listener, so the console needs a token and TLS; in \
+                    [admin], set operator_token, and either certificate_file and key_file, or \
+                    hosts with the name of a proxy that sends X-Forwarded-Proto: https";
+        return refuse(StatusCode::FORBIDDEN, text);
+    }
+    Ok(())
+}
+
+/// Refuses what another site makes a browser send. Such a site may only link to a page.
+fn check_site(call: &Call, head: &Parts) -> Result<()> {
+    let is_foreign =
+        matches!(read_header(head, "sec-fetch-site"), Some("cross-site" | "same-site"));
+    let is_post = head.method == Method::POST;
+    if is_foreign && (is_post || read_header(head, "sec-fetch-dest") != Some("document")) {
+        return refuse(StatusCode::FORBIDDEN, "other sites may not call the console");
+    }
+    // The server has refused a foreign `Origin`. No other site can send JSON without one.
+    let kind = read_header(head, "content-type").and_then(|kind| kind.split(';').next());
+    if is_post && call.is_api && kind != Some("application/json") {
+        return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, "send Content-Type: application/json");
+    }
+    if is_post && !call.is_api && !head.headers.contains_key(header::ORIGIN) {
+        return refuse(StatusCode::FORBIDDEN, "a form needs Origin; programs use /api/v1");
+    }
+    Ok(())
+}
+
+fn find_cookie_role(call: &Call, head: &Parts) -> Role {
+    let lines = head.headers.get_all(header::COOKIE).into_iter();
+    let cookies = lines.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(';'));
+    let mut sessions = cookies.filter_map(|one| one.trim().strip_prefix(COOKIE)?.strip_prefix('='));
+    sessions.next().map_or(Role::Anonymous, |session| {
+        find_role_of_session(&call.config.admin, session, SystemClock.now())
+    })
+}
+
+fn sign_in(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
+    let form = Params::from_form(body, &LOGIN)?;
+    // Only a path of this server: `//host` and `/\host` would lead elsewhere.
+    let is_own = |next: &&str| {
+        matches!(next.as_bytes(), [b'/', b'a'..=b'z', ..])
+            && next.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    let next = form.get("next").filter(is_own).unwrap_or("/");
+    let token = form.get("token").unwrap_or_default().trim();
+    if let Some(session) = start_session(&call.config.admin, token, SystemClock.now()) {
+        return Ok(set_session(head, &session, SESSION_LIFE, next));
+    }
+    Ok(ask_for_token(call, next, Some("This is not a token of this relay.")))
+}
+
+fn set_session(head: &Parts, session: &str, life: Duration, next: &str) -> Response {
+    let is_secure = read_header(head, "origin").is_some_and(|site| site.starts_with("https:"));
+    let (life, secure) = (life.as_secs(), if is_secure { "; Secure" } else { "" });
+    let cookie =
+        format!("{COOKIE}={session}; Max-Age={life}; Path=/; HttpOnly; SameSite=Lax{secure}");
+    ([(header::SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+}
+
+fn ask_for_token(call: &Call, next: &str, error: Option<&str>) -> Response {
+    let content =
+        html! { @if let Some(error) = error { (render_error(error)) } (render_login(next)) };
+    let page = answer_html(call, "", "Sign in", "This console needs a token.", content);
+    (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], page).into_response()
+}
+
+async fn show_page(call: &mut Call, page: &Page, query: &[u8]) -> Result<Response> {
+    let params = Params::from_form(query, &[page.params, &[DONE]].concat())?;
+    call.params = params.with(DONE.name, None);
+    let _permit = match page.needs_database {
+        true => Some(call.console.database.acquire().await?),
+        false => None,
+    };
+    let view = (page.read)(call).await?;
+    if call.is_api {
+        return Ok(answer_json(&*view));
+    }
+    let is_named = |(name, _): &&(String, Outcome)| Some(name.as_str()) == params.get(DONE.name);
+    let outcome = call.console.lock().outcomes.iter().find(is_named).map(|(_, one)| one.clone());
+    let content =
+        html! { @if let Some(one) = &outcome { (render_outcome(one)) } (view.render(call)) };
+    Ok(answer_html(call, page.path, page.title, page.doc, content))
+}
+
+async fn show_form(call: &Call, change: &Change, error: Option<&str>) -> Result<Response> {
+    let _permit = call.console.database.acquire().await?;
+    let form = render_form(call, change).await?;
+    let content = html! { @if let Some(error) = error { (render_error(error)) } (form) };
+    Ok(answer_html(call, change.back, change.title, change.doc, content))
+}
+
+async fn make_change(call: &mut Call, change: &'static Change, body: &[u8]) -> Result<Response> {
+    let read = if call.is_api { Params::from_json } else { Params::from_form };
+    call.params = read(body, change.params)?;
+    let (sender, result) = oneshot::channel();
+    let own = call.clone();
+    // A closed tab must not stop a change halfway, before its entry in the history.
+    call.console.spawn(Box::pin(async move {
+        let _ = sender.send((change.run)(&own).await);
+    }));
+    let outcome = match result.await.context("make the change")? {
+        Ok(outcome) if call.is_api => return Ok(answer_json(&outcome)),
+        Ok(outcome) => outcome,
+        Err(error) if call.is_api || find_status(&error).is_server_error() => return Err(error),
+        Err(error) => {
+            let form = show_form(call, change, Some(&format!("{error:#}"))).await?;
+            return Ok((find_status(&error), form).into_response());
+        }
+    };
+    let name = uuid::Uuid::new_v4().simple().to_string();
+    let next = link(change.back, &[(DONE.name, &name)]);
+    let outcomes = &mut call.console.lock().outcomes;
+    outcomes.push_front((name, outcome));
+    outcomes.truncate(KEPT);
+    Ok(Redirect::to(&next).into_response())
+}
+
+fn find_status(error: &anyhow::Error) -> StatusCode {
+    match error.downcast_ref::<Refusal>() {
+        Some(Refusal(status, _)) => *status,
+        None if error.is::<Usage>() => StatusCode::BAD_REQUEST,
+        None => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+fn answer_error(call: &Call, head: &Parts, error: &anyhow::Error) -> Response {
+    let (status, detail) = (find_status(error), format!("{error:#}"));
+    if call.is_api {
+        let problem = answer_json(&json!({ "status": status.as_u16(), "detail": detail }));
+        let kind = (header::CONTENT_TYPE, "application/problem+json");
+        return (status, [kind, (header::WWW_AUTHENTICATE, "Bearer")], problem).into_response();
+    }
+    if status == StatusCode::UNAUTHORIZED {
+        let next = head.uri.path_and_query().filter(|_| head.uri.path() != "/login");
+        return ask_for_token(call, next.map_or("/", |next| next.as_str()), None);
+    }
+    let page = list_pages().find(|page| page.path == head.uri.path());
+    let (path, title) = page.map_or(("", "This did not work"), |page| (page.path, page.title));
+    let content = html! {
+        (render_error(&detail))
+        @if let Some(page) = page.filter(|_| status == StatusCode::BAD_REQUEST) {
+            (super::html::filters(call, path, page.params, "Try again"))
+        }
+    };
+    let doc = status.canonical_reason().unwrap_or_default();
+    (status, answer_html(call, path, title, doc, content)).into_response()
+}
+
+fn answer_html(call: &Call, current: &str, title: &str, doc: &str, content: Markup) -> Response {
+    let frame = Frame { menu: MENU, current, title, doc };
+    Html(frame.render(call, content).into_string()).into_response()
+}
+
+fn answer_json(view: &(impl ToJson + ?Sized)) -> Response {
+    let body = format!("{}\n", escape_json(&view.to_json()));
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+}

@@ -1,0 +1,217 @@
+//! What the console keeps between requests.
+//!
+//! What lives here: caches, the rings, replays and the results of changes. What does not: pages.
+//! Invariant: all of it is bounded. Open tabs share one cache, so their number costs no query.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use postrider_core::{DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo, Result};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::params::Params;
+use super::schema::views;
+use super::series::{Reading, Series, find_latency};
+use crate::admin::{Running, Standing, Started};
+use crate::config::Config;
+use crate::progress::totals;
+
+/// Requests that may use the database at once. The relay needs the other connections.
+const DATABASE_PERMITS: usize = 2;
+/// A page that refreshes itself makes two queries this often: one a minute.
+const GROUP_MAX_AGE: Duration = Duration::from_secs(120);
+/// The overview must show even when the database hangs.
+const GROUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a page waits for new progress before it shows the previous one.
+const PROGRESS_WAIT: Duration = Duration::from_millis(100);
+/// The pause after a read of progress that a page has asked for.
+const PROGRESS_PAUSE: Duration = Duration::from_millis(500);
+/// The shortest time between two readings for the rings; each renders the metrics.
+const READING_EVERY: Duration = Duration::from_secs(4);
+/// How many results of changes, and how many replays, are kept.
+pub(super) const KEPT: usize = 20;
+
+views! {
+    /// The result of a change.
+    #[derive(Clone)]
+    struct Outcome {
+        /// What was done, for a person.
+        message: String,
+        /// How many dead letters or controls it concerns; for a replay, its id.
+        count: u64,
+        /// The path and query of the console's form that takes the change back, if there is one.
+        undo: Option<String>,
+    }
+
+    /// One replay of this relay.
+    #[derive(Clone, Default)]
+    struct ReplayJob {
+        id: u64,
+        sink: String,
+        from: String,
+        to: String,
+        key: Option<String>,
+        new_ids: bool,
+        dry_run: bool,
+        /// One of running, done, failed and cancelled.
+        state: &'static str,
+        /// Events read so far.
+        read: u64,
+        /// Those of them that match.
+        matching: u64,
+        /// The count of the dry run before it, if there was one.
+        expected: Option<u64>,
+        published: u64,
+        /// Published events that the broker had already.
+        duplicates: u64,
+        /// Events that were not published.
+        failures: u64,
+        /// The first reasons.
+        errors: Vec<String>,
+    }
+}
+
+/// What only a query can tell about the group.
+#[derive(Clone, Default)]
+pub(super) struct GroupFacts {
+    pub(super) leases: Vec<LeaseInfo>,
+    pub(super) parked: u64,
+    /// The number of all dead letters at the last try.
+    letters: u64,
+    tried: Option<Instant>,
+}
+
+/// What is kept in memory alone.
+#[derive(Default)]
+pub(super) struct Memory {
+    pub(super) series: Series,
+    /// Newest first, each with its way to stop, and its parameters with fixed times.
+    pub(super) replays: VecDeque<(ReplayJob, CancellationToken, Params)>,
+    /// Newest first, each with a random name.
+    pub(super) outcomes: VecDeque<(String, Outcome)>,
+    tasks: JoinSet<()>,
+}
+
+/// The console of one process.
+pub(super) struct Console {
+    pub(super) config: watch::Receiver<Arc<Config>>,
+    pub(super) started: watch::Receiver<Started>,
+    pub(super) database: Semaphore,
+    memory: Mutex<Memory>,
+    group: tokio::sync::Mutex<GroupFacts>,
+    wants_progress: Notify,
+}
+
+impl Console {
+    pub(super) fn new(
+        config: watch::Receiver<Arc<Config>>,
+        started: watch::Receiver<Started>,
+    ) -> Self {
+        Self {
+            config,
+            started,
+            database: Semaphore::new(DATABASE_PERMITS),
+            memory: Mutex::default(),
+            group: tokio::sync::Mutex::default(),
+            wants_progress: Notify::new(),
+        }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs work that must go on when its client goes away.
+    pub(super) fn spawn(&self, work: BoxFuture<'static, ()>) {
+        let tasks = &mut self.lock().tasks;
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(work);
+    }
+
+    /// Fills the rings from each read of progress, and reads it when a page asks for that.
+    pub(super) async fn follow_progress(self: Arc<Self>, render_metrics: impl Fn() -> String) {
+        let mut started = self.started.clone();
+        // The value stays readable even if its sender is gone.
+        drop(started.wait_for(Result::is_ok).await);
+        let Ok(running) = started.borrow().clone() else { return };
+        let (mut standing, mut next_reading) = (running.standing.subscribe(), Instant::now());
+        standing.mark_changed();
+        let read_on_demand = async {
+            loop {
+                self.wants_progress.notified().await;
+                // Pages find an error in `standing`.
+                let _ = running.read_progress().await;
+                tokio::time::sleep(PROGRESS_PAUSE).await;
+            }
+        };
+        let record = async {
+            while standing.changed().await.is_ok() {
+                let latest = standing.borrow().clone();
+                if latest.at.is_some() && latest.error.is_none() && Instant::now() >= next_reading {
+                    next_reading = Instant::now() + READING_EVERY;
+                    self.record_readings(&latest, &render_metrics());
+                }
+            }
+        };
+        tokio::join!(read_on_demand, record);
+    }
+
+    fn record_readings(&self, standing: &Standing, metrics: &str) {
+        let (at, totals) = (standing.at.unwrap_or_default(), totals(&standing.rows));
+        let mut readings = BTreeMap::new();
+        for sink in &self.config.borrow().sinks {
+            let name = sink.options.name.as_str();
+            let mut reading =
+                Reading { at, latency: find_latency(metrics, name), ..Reading::default() };
+            if let Some(total) = totals.get(&sink.options.name) {
+                reading.published = crate::admin::to_f64(total.published);
+                reading.lag_seconds = total.lag(at).as_secs_f64();
+            }
+            readings.insert(name.to_owned(), reading);
+        }
+        self.lock().series.record(readings);
+    }
+
+    /// Asks for new progress, and returns it if it comes soon, or else the previous one.
+    pub(super) async fn refresh_progress(&self, running: &Running) -> Standing {
+        let mut standing = running.standing.subscribe();
+        self.wants_progress.notify_one();
+        let _ = timeout(PROGRESS_WAIT, standing.changed()).await;
+        standing.borrow().clone()
+    }
+
+    /// Returns the leases and the number of parked letters. If they can't be read, they stay old.
+    pub(super) async fn read_group(
+        &self,
+        running: &Running,
+        group: &GroupName,
+        may_be_old: bool,
+    ) -> GroupFacts {
+        let asked = Instant::now();
+        let mut facts = self.group.lock().await;
+        let letters = running.standing.borrow().rows.iter().map(|row| row.parked).sum();
+        // The first parked letter must not wait for the cache.
+        let may_be_old = may_be_old && (facts.parked > 0 || letters <= facts.letters);
+        let max_age = if may_be_old { GROUP_MAX_AGE } else { Duration::ZERO };
+        // Requests that waited for the lock share the read of its holder.
+        if facts.tried.is_some_and(|tried| tried + max_age > asked) {
+            return facts.clone();
+        }
+        let store = &running.opened.store;
+        let state = Some(DeadLetterState::Parked);
+        let parked = DeadLetterFilter { state, ..DeadLetterFilter::default() };
+        let read = async {
+            tokio::try_join!(store.leases.leases(group), store.dead_letters.count(&parked))
+        };
+        if let Ok(Ok((leases, parked))) = timeout(GROUP_TIMEOUT, read).await {
+            (facts.leases, facts.parked) = (leases, parked);
+        }
+        (facts.letters, facts.tried) = (letters, Some(Instant::now()));
+        facts.clone()
+    }
+}

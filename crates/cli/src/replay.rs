@@ -1,0 +1,59 @@
+//! Setting up a replay, for the command and the console alike.
+//!
+//! What lives here: the range, and what a replay takes from its sink's settings. What does not:
+//! sending (the relay's `Replay`), and showing progress.
+//! Invariant: a replay leaves out the keys that wait behind dead letters of its sink.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use postrider_core::{Clock, EventId, Key, Position, StartFrom, Timestamp};
+use postrider_relay::{Replay, SinkOptions, SystemClock};
+
+use crate::compose::Opened;
+use crate::exit::{SourceContext, Usage};
+
+/// Which events to publish again.
+pub(crate) struct Range {
+    from: StartFrom,
+    to_time: Option<Timestamp>,
+    to_position: Option<Position>,
+    key: Option<Key>,
+}
+
+impl Range {
+    /// Checks the end. `Now` means the moment of this call.
+    pub(crate) fn new(from: StartFrom, to: StartFrom, key: Option<Key>) -> Result<Self, Usage> {
+        let (to_time, to_position) = match to {
+            StartFrom::Now => (Some(SystemClock.now()), None),
+            StartFrom::Time(time) => (Some(time), None),
+            StartFrom::After(position) => (None, Some(position)),
+            StartFrom::Oldest => {
+                return Err(Usage("--to oldest is before every event; name a later end".into()));
+            }
+        };
+        Ok(Self { from, to_time, to_position, key })
+    }
+
+    /// Returns a replay for this sink. It only counts until the caller sets its `sink`.
+    pub(crate) async fn prepare(
+        self,
+        opened: &Opened,
+        sink: &SinkOptions,
+        has_new_ids: bool,
+    ) -> Result<Replay> {
+        let mut replay = Replay::new(Arc::clone(&opened.feed), self.from, Arc::new(SystemClock));
+        replay.to_time = self.to_time;
+        replay.to_position = self.to_position;
+        replay.key = self.key;
+        if has_new_ids {
+            replay.new_ids = Some(Box::new(|| EventId::from_uuid(uuid::Uuid::now_v7())));
+        }
+        replay.retry = sink.retry.clone();
+        let partitions = opened.source.partitions(&sink.name).await;
+        let partitions = partitions.source_context("list partitions")?;
+        let letters = Arc::clone(&opened.store.dead_letters);
+        replay.hold_back_blocked_keys(letters, sink.name.clone(), partitions);
+        Ok(replay)
+    }
+}

@@ -1,0 +1,145 @@
+//! `/api/v1`, its OpenAPI document, and `status --url`.
+
+use serde_json::{Value, json};
+
+use super::scene::{Scene, VIEWER};
+use crate::harness::eventually;
+
+/// Checks a value against the part of JSON Schema that the document uses.
+fn is_valid(value: &Value, schema: &Value, document: &Value) -> bool {
+    if let Some(path) = schema["$ref"].as_str() {
+        return is_valid(value, document.pointer(&path[1..]).expect("defined"), document);
+    }
+    if let Some(choices) = schema["oneOf"].as_array() {
+        return choices.iter().any(|choice| is_valid(value, choice, document));
+    }
+    match (value, schema["type"].as_str().unwrap_or_default()) {
+        (Value::Object(fields), "object") => {
+            schema["required"].as_array().is_some_and(|all| all.len() == fields.len())
+                && fields
+                    .iter()
+                    .all(|(name, one)| is_valid(one, &schema["properties"][name], document))
+        }
+        (Value::Array(all), "array") => {
+            all.iter().all(|one| is_valid(one, &schema["items"], document))
+        }
+        (Value::Number(number), "integer") => number.is_u64(),
+        (Value::Number(_), "number") | (Value::String(_), "string") => true,
+        (Value::Bool(_), "boolean") | (Value::Null, "null") => true,
+        _ => false,
+    }
+}
+
+#[test]
+fn every_answer_fits_the_document_and_hides_secrets_and_a_viewers_payloads() {
+    let scene = Scene::start();
+    scene.home.append(&[("a", "Refund"), ("a", "Next")]);
+    scene.wait_for_letters("", 2);
+    assert_eq!(scene.post("pause", json!({"sink": "archive", "key": "b"})).0, 200);
+    scene.post("replays/start", json!({"sink": "archive", "from": "oldest", "dryRun": true}));
+    let id = scene.get("dead-letters")["letters"][0]["event"]["id"].clone();
+    let document = scene.get("openapi.json");
+    for (path, item) in document["paths"].as_object().expect("paths") {
+        if item["post"].is_object() {
+            assert_eq!(scene.call(VIEWER, &format!("POST {path}"), "{}").0, 403, "{path}");
+            continue;
+        }
+        let (path, has_payload) = match path.trim_start_matches("/api/v1/") {
+            "event" => (format!("event?id={}", id.as_str().expect("an id")), true),
+            "dead-letter" => ("dead-letter?id=1".to_owned(), true),
+            "tail" => ("tail?key=a".to_owned(), false),
+            path => (path.to_owned(), false),
+        };
+        let answer = scene.get(&path);
+        let schema = &item["get"]["responses"]["200"]["content"]["application/json"]["schema"];
+        assert!(is_valid(&answer, schema, &document), "{path}: {answer}");
+        assert_eq!(answer["payload"]["data"] == "{\"of\":\"Refund\"}", has_payload, "{path}");
+        for prefix in ["/", "/api/v1/"] {
+            assert_eq!(scene.call("", &format!("GET {prefix}{path}"), "").0, 401, "{path}");
+            let (status, text) = scene.call(VIEWER, &format!("GET {prefix}{path}"), "");
+            assert_eq!(status, 200, "{path}: {text}");
+            for secret in
+                ["0123456789abcdef", "secret-path", "secret-behind", "{&quot;of", "{\\\"of"]
+            {
+                assert!(!text.contains(secret), "{path} shows {secret}: {text}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_drop_never_takes_more_than_was_meant() {
+    let scene = Scene::start();
+    scene.home.append(&[("a", "Refund"), ("b", "Refund")]);
+    scene.wait_for_letters("", 2);
+    for (status, body) in [
+        (400, json!({})),
+        (400, json!({"sink": "billing", "kye": "a"})),
+        (400, json!({"sink": "billing", "key": ""})),
+        (400, json!({"sink": "billing", "id": []})),
+        (409, json!({"sink": "billing", "expected": 1})),
+        (200, json!({"all": true, "dryRun": true})),
+    ] {
+        assert_eq!(scene.post("dead-letters/drop", body.clone()).0, status, "{body}");
+    }
+    assert_eq!(scene.get("dead-letters")["total"], 2);
+    assert!(scene.post("dead-letters/skip", json!({"key": "a"})).1["undo"].is_string());
+    let (_, second) = scene.post("dead-letters/skip", json!({"sink": "billing"}));
+    assert_eq!((&second["count"], &second["undo"]), (&json!(1), &Value::Null));
+    assert_eq!(scene.post("dead-letters/drop", json!({"key": "a", "expected": 1})).1["count"], 1);
+    assert_eq!(scene.get("history")["entries"][0]["actor"], "API operator");
+}
+
+#[test]
+fn a_pending_event_can_be_skipped_and_the_group_can_be_steered() {
+    let scene = Scene::start();
+    let relay = scene.get("overview")["relay"].clone();
+    let change = |path: &str, body: Value| scene.post(path, body).0;
+    assert_eq!(change("relays/drain", json!({"relay": relay})), 200);
+    eventually("it is drained", || {
+        let own = scene.get("relays")["relays"][0].clone();
+        (own["state"] == "drained" && own["partitions"] == 0).then_some(())
+    });
+    scene.home.append(&[("a", "Unwanted")]);
+    let found = scene.get("tail?key=a")["events"][0].clone();
+    assert_eq!(found["deliveries"][0]["state"], "pending");
+    let (partition, position) = (&found["event"]["partition"], &found["event"]["position"]);
+    let skip =
+        json!({"sink": "archive", "partition": partition, "position": position, "reason": "x"});
+    assert_eq!(change("skip", skip), 200);
+    assert_eq!(change("relays/resume", json!({"relay": relay})), 200);
+    scene.wait_for_letters("sink=archive&state=skipped", 1);
+    assert_eq!(change("partitions/move", json!({"partition": "3/8", "relay": relay})), 200);
+    assert_eq!(scene.get("partitions?partition=3")["partitions"][0]["pinnedTo"], relay);
+    for status in [200, 409] {
+        assert_eq!(change("partitions/unpin", json!({"partition": "3/8"})), status);
+    }
+    assert_eq!(change("consumers/remove", json!({"consumer": "archive"})), 409);
+    assert_eq!(change("relays/reload", json!({})), 200);
+    let is_reloaded = || scene.get("history")["entries"][0]["verb"] == "reloaded";
+    eventually("the relay answers", || is_reloaded().then_some(()));
+}
+
+#[test]
+fn status_asks_a_relay_whose_charts_fill() {
+    let scene = Scene::start();
+    let url = format!("http://{}", scene.address);
+    let status = |url: &str, token: &str| {
+        let mut command = scene.home.command(&["status", "--check", "--url", url]);
+        let done = command.env("POSTRIDER_TOKEN", token).output().expect("started");
+        (done.status.code(), String::from_utf8([done.stdout, done.stderr].concat()).expect("text"))
+    };
+    let (code, text) = status(&url, VIEWER);
+    assert!(code == Some(0) && text.starts_with("All sinks are flowing."), "{text}");
+    assert!(status(&url, "").1.contains("set POSTRIDER_TOKEN"));
+    assert_eq!(status("http://192.0.2.1:9180", VIEWER).0, Some(2));
+    scene.post("pause", json!({"sink": "billing"}));
+    let (code, text) = status(&url, VIEWER);
+    assert!(code == Some(1) && text.contains("sink billing was paused by API operator"), "{text}");
+    eventually("rate and latency have a value", || {
+        scene.home.append(&[("a", "Placed")]);
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        let point = scene.get("overview")["sinks"][0]["points"].as_array()?.last()?.clone();
+        (point["rate"].as_f64()? > 0.0 && point["latencySeconds"].is_number()).then_some(())
+    });
+}

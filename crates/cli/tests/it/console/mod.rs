@@ -1,0 +1,8 @@
+//! The console and its API, on the real binary.
+
+mod access;
+mod api;
+mod browser;
+mod cost;
+mod scene;
+mod tasks;
