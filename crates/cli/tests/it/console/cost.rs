@@ -41,17 +41,22 @@ fn refreshing_the_overview_adds_at_most_two_queries_a_minute() {
     eventually("it is ready", || (http(address, "GET /readyz", "").0 == 200).then_some(()));
     assert!(http(address, "GET /", "").1.contains("data-url=\"/?cached=true\" data-seconds=\"5\""));
     assert!(http(address, "GET /dead-letters", "").1.contains("0 letters"));
-    let count = || {
+    // Returns the first line of each statement.
+    let list = || -> Vec<String> {
         let log = std::fs::read_to_string(server.data().join("log/all")).expect("a log");
-        log.matches("LOG:  execute").count() + log.matches("LOG:  statement").count()
+        let is_statement =
+            |text: &&str| text.starts_with("execute") || text.starts_with("statement");
+        let texts = log.lines().filter_map(|line| Some(line.split_once("LOG:  ")?.1));
+        let texts = texts.filter(is_statement).filter_map(|text| text.split_once(": "));
+        texts.map(|(_, sql)| sql.to_owned()).collect()
     };
     let measure = |refreshes: usize, pause: Duration, is_open: bool| {
-        let before = count();
+        let before = list().len();
         for _ in 0..refreshes {
             assert!(!is_open || http(address, REFRESH, "").0 == 200);
             std::thread::sleep(pause);
         }
-        count() - before
+        list().split_off(before)
     };
     let insert = "INSERT INTO postrider.outbox (key, topic, type, content_type, payload) \
          VALUES ('a', 'orders', 'Placed', 'application/json', '{}')";
@@ -61,12 +66,16 @@ fn refreshing_the_overview_adds_at_most_two_queries_a_minute() {
     if is_full() {
         std::thread::sleep(Duration::from_secs(60));
         let [closed, open] = [false, true].map(|is_open| measure(36, REFRESH_EVERY, is_open));
-        eprintln!("statements in 3 minutes: {closed} closed, {open} open");
-        assert!(open <= closed + 6);
+        let added = open.iter().filter(|sql| !closed.contains(sql)).count();
+        let (closed, open) = (closed.len(), open.len());
+        eprintln!("statements in 3 minutes: {closed} closed, {open} open, {added} only when open");
+        // The relay's own rounds do not fall evenly into two windows, so the totals have some
+        // slack. It is less than one statement for every second refresh.
+        assert!(added <= 6 && open < closed + 18);
     } else {
         // The relay's own statements count too, but one query for each refresh would be more.
-        assert!(count() > 0);
-        let is_cheap = || measure(30, Duration::ZERO, true) < 30;
+        assert!(!list().is_empty());
+        let is_cheap = || measure(30, Duration::ZERO, true).len() < 30;
         eventually("refreshes make no query", || is_cheap().then_some(()));
     }
 }
