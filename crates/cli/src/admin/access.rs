@@ -32,7 +32,7 @@ pub(crate) enum Role {
 /// Returns the role of the request with these headers.
 pub(crate) fn find_role(config: &AdminConfig, headers: &HeaderMap) -> Role {
     if !config.has_tokens() && !config.is_exposed() {
-        return Role::Operator;
+        return if config.keys.trust_local_users { Role::Operator } else { Role::Viewer };
     }
     read_bearer_token(headers).map_or(Role::Anonymous, |given| find_role_of_token(config, given))
 }

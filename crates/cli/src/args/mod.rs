@@ -6,8 +6,8 @@
 
 pub(crate) mod control;
 pub(crate) mod probe;
-mod remove;
 pub(crate) mod remote;
+mod remove;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -108,7 +108,7 @@ fn relay_config(
     let mut text = format!(
         "[source]\nkind = \"sqlite\"\nurl = {path}\n\n[[sink]]\nkind = \"webhook\"\n\
          url = \"http://{receiver}/webhooks/contacts\"\nallow_private = true\n\
-         allow_plain = true\nsigning_keys = [\"{key}\"]\n"
+         allow_plain = true\nsigning_keys = [\"{key}\"]\n\n[admin]\ntrust_local_users = true\n"
     );
     if let Some(bus) = bus {
         let (string, queue) = (bus.connection_string(), servicebus::QUEUE);

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::prepare::{block_on, full_config, open};
 use crate::args::{Global, ReplayArgs};
 use crate::config::{Config, OpenSink};
+use crate::control::Operator;
 use crate::exit::{SourceContext, Usage};
 use crate::output::{Output, Tone, escape};
 use crate::replay::Range;
@@ -44,6 +45,10 @@ pub(super) fn run(global: &Global, args: &ReplayArgs, output: Output) -> Result<
             }
         };
         bar.finish_and_clear();
+        if !args.dry_run {
+            let detail = format!("sink {name}, {} events", report.progress.published);
+            Operator::local(&opened, &config, None).record_done("replay", detail).await;
+        }
         sink.close().await.context("close the sink")?;
         print(&report, &name, args, output)
     })

@@ -97,6 +97,9 @@ pub(crate) struct ListenConfig {
     pub(crate) viewer_token: Option<Secret>,
     /// The token for everything, including payloads and changes in the console.
     pub(crate) operator_token: Option<Secret>,
+    /// Makes every user of this host an operator, if the listener is on loopback and has no tokens.
+    /// Otherwise they are viewers.
+    pub(crate) trust_local_users: bool,
     /// Serves `/metrics` without a token.
     pub(crate) public_metrics: bool,
     /// PEM file with the listener's certificate chain. With it, the listener speaks only HTTPS.

@@ -89,6 +89,9 @@ impl Frame<'_> {
             }
             .session {
                 span { (if call.is_operator() { "Operator" } else { "Viewer" }) }
+                @if !call.is_operator() && call.config.admin.keys.operator_token.is_none() {
+                    span { "To make changes, set operator_token in [admin]." }
+                }
                 span { "Version " (env!("CARGO_PKG_VERSION")) ", times in UTC" }
                 a href={ (API) "/openapi.json" } { "API" }
                 @if call.config.admin.has_tokens() {

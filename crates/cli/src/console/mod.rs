@@ -21,8 +21,8 @@ mod state;
 
 use std::sync::Arc;
 
-use axum::Router;
 use crate::metrics::Metrics;
+use axum::Router;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -46,7 +46,10 @@ pub(crate) fn spawn(
     }
     let console = Arc::new(Console::new(config.clone(), status.clone()));
     let recorder = metrics.clone();
-    tasks.spawn(Arc::clone(&console).follow_progress(move || crate::metrics::encode_text(&recorder.list_series())));
+    tasks.spawn(
+        Arc::clone(&console)
+            .follow_progress(move || crate::metrics::encode_text(&recorder.list_series())),
+    );
     let routes = Router::new().fallback(serve::answer).with_state(console);
     admin::spawn(tasks, listener, routes, config, metrics, status, stop);
 }

@@ -15,9 +15,9 @@ use axum::response::{IntoResponse, Response};
 
 pub(crate) use self::read_time::TimedSource;
 pub(crate) use self::recorder::Metrics;
-pub(crate) use self::text::encode as encode_text;
 #[cfg(feature = "otlp")]
 pub(crate) use self::recorder::{Series, Value};
+pub(crate) use self::text::encode as encode_text;
 
 /// Answers in protobuf if that is the client's first choice, else in text. Only protobuf can carry
 /// native histograms.

@@ -142,7 +142,9 @@ async fn read_partitions(call: &Call) -> Shown {
         one.lease_seconds = lease.remaining.as_secs_f64();
     }
     for active in &controls {
-        if let Control::Pin { group, partition, relay } = &active.control && *group == call.config.group {
+        if let Control::Pin { group, partition, relay } = &active.control
+            && *group == call.config.group
+        {
             all.entry(partition).or_default().pinned_to = Some(relay.to_string());
         }
     }

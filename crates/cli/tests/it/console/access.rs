@@ -24,7 +24,7 @@ fn build_client() -> reqwest::blocking::Client {
 #[test]
 fn another_site_changes_nothing_even_without_tokens() {
     let home = Home::with_outbox();
-    let (_relay, address) = start(&home, "listen = '127.0.0.1:0'");
+    let (_relay, address) = start(&home, "listen = '127.0.0.1:0'\ntrust_local_users = true");
     let own = format!("http://{address}");
     let post = |path: &str, headers: &[(&str, &str)], body: &'static str| {
         let request = build_client().post(format!("{own}{path}")).body(body);
@@ -95,4 +95,17 @@ fn other_hosts_get_the_console_only_with_a_token_and_tls_or_a_named_proxy() {
         std::fs::copy(new, old).expect("copied");
     }
     eventually("the new certificate is used", || is_trusted("private-ca.pem").then_some(()));
+}
+
+#[test]
+fn without_tokens_a_local_user_sees_no_payload_and_changes_nothing() {
+    let home = Home::with_outbox();
+    home.append(&[("a", "Placed")]);
+    let (_relay, address) = start(&home, "listen = '127.0.0.1:0'");
+    let events = home.postrider(&["tail", "--from=oldest", "--no-follow", "--json"]).json_lines();
+    let id = events[0]["id"].as_str().expect("an id");
+    let (status, event) = http(address, &format!("GET /api/v1/event?id={id}"), "");
+    assert!(status == 200 && event.contains("Placed") && !event.contains("\\\"of"), "{event}");
+    assert_eq!(http(address, "POST /api/v1/pause", "{}").0, 403);
+    assert!(http(address, "GET /", "").1.contains("To make changes, set operator_token"));
 }

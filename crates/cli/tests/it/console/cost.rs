@@ -21,7 +21,8 @@ fn is_full() -> bool {
 
 /// Starts this build's binary, or the one that `CONSOLE_BINARY` names.
 fn start(home: &Home, source: &str) -> (Running, SocketAddr) {
-    let config = format!("[source]\n{source}\n[admin]\nlisten = '127.0.0.1:0'\n{ARCHIVE}");
+    let admin = "[admin]\nlisten = '127.0.0.1:0'\ntrust_local_users = true";
+    let config = format!("[source]\n{source}\n{admin}\n{ARCHIVE}");
     home.write("postrider.toml", config);
     let binary = std::env::var_os("CONSOLE_BINARY");
     let mut command = Command::new(binary.unwrap_or(env!("CARGO_BIN_EXE_postrider").into()));
