@@ -39,11 +39,14 @@ const LOGINS: Kinds = &[
     "redis",
     "rabbitmq",
     "rabbitmq-stream",
+    "kafka",
     "servicebus",
 ];
 const NATS: Kinds = &["nats"];
 const KAFKA: Kinds = &["kafka"];
 const REDIS: Kinds = &["redis"];
+const RABBITMQ: Kinds = &["rabbitmq", "rabbitmq-stream"];
+const WEBHOOK: Kinds = &["webhook"];
 const ANY: Kinds = &[];
 
 /// Builds the list from groups of rows: `Level "id" ["phrase"] "why" => "remedy";`.
@@ -119,7 +122,8 @@ pub(crate) static CHECKS: &[Check] = checks! {
     Connect of LOGINS {
         Problem "net.login"
             ["the login is refused", "refused the password", "refused the role",
-                "the login can't be done as asked", "the credentials are refused"]
+                "the login can't be done as asked", "the credentials are refused",
+                "SASL authentication error"]
             "no event flows while the server refuses the login"
             => "correct the user and password in the configuration, or let that user log in";
     }
@@ -161,6 +165,8 @@ pub(crate) static CHECKS: &[Check] = checks! {
     Open of SQLITE {
         Problem "sqlite.damaged" ["is not a SQLite database", "the database file is damaged"]
             "events in a damaged file may be lost";
+        Problem "sqlite.locked" ["the database is locked by another connection"]
+            "no event flows while another connection locks the database";
     }
     Open of POSTGRES {
         Problem "postgres.version" ["Postrider needs 14 or newer"]
@@ -364,6 +370,98 @@ pub(crate) static CHECKS: &[Check] = checks! {
         Warning "servicebus.duplicate-window" [] "a late retry reaches receivers twice";
         Warning "sink.advice" [] "the sink reports a weakness that no other check names";
     }
+    Delivery of ANY {
+        Problem "letters.oversize" ["bytes and is over the limit ("]
+            "the event is never delivered, and later events of its key wait"
+            => "copy the row before retention deletes it, and send its content in another way";
+        Problem "file.reader" ["nobody reads the output any more"] "events wait for a reader"
+            => "start the reader of a named pipe; after an unnamed pipe, restart both programs";
+    }
+    Delivery of NATS {
+        Problem "nats.size"
+            ["larger than the stream's max_msg_size", "larger than the server's max_payload"]
+            "the broker refuses events of this size"
+            => "raise the limit that is named: the stream's max_msg_size or the server's \
+                max_payload";
+        Problem "nats.full" ["the stream or its storage is full"] "events wait until there is room"
+            => "raise the stream's max_msgs or max_bytes, or the account's storage; or remove \
+                events that were read";
+        Problem "nats.publish-right" ["Permissions Violation for Publish"]
+            "events wait for the permission"
+            => "allow the relay's user to publish to the subject, and reload the server";
+    }
+    Delivery of KAFKA {
+        Problem "kafka.size" ["the event's record has about"]
+            "the broker refuses events of this size"
+            => "set max.message.bytes=22020096 on the topic, which fits the largest event";
+        Problem "kafka.record" ["refuses the record by"] "the topic does not take such events"
+            => "find the rule in the broker's log, and change it or use another topic";
+        Problem "kafka.write-right" ["the login may not write to the topic"]
+            "events wait for the permission"
+            => "grant the relay's user Write and Describe on the topic";
+        Problem "kafka.in-sync" ["has too few in-sync replicas", "its leader or in-sync replicas"]
+            "events wait until enough brokers confirm them"
+            => "start the brokers that are down; kafka-topics --describe shows which are in sync";
+    }
+    Delivery of RABBITMQ {
+        Problem "rabbitmq.size"
+            ["PRECONDITION_FAILED - message size", "bytes; the sink takes", "(stream.frame_max)"]
+            "the broker refuses events of this size"
+            => "raise max_message_size at the broker and in the sink, or stream.frame_max for a \
+                stream, and restart the relay";
+        Problem "rabbitmq.binding" ["no queue takes the routing key"]
+            "events wait or are parked while no queue takes them"
+            => "bind a queue to the exchange with the routing key that is named";
+        Problem "rabbitmq.queue-full" ["a queue did not take the event"]
+            "events wait until there is room"
+            => "start the queue's consumers, or raise its length limit; if it is not full, start \
+                the node of its leader";
+        Problem "rabbitmq.alarm" ["the broker takes no messages now"]
+            "the broker blocks all publishers"
+            => "free memory or disk at the broker, or change its limit: \
+                vm_memory_high_watermark or disk_free_limit";
+        Problem "rabbitmq.write-right" ["the user may not publish to the exchange"]
+            "events wait for the permission"
+            => "give the relay's user write permission on the exchange with rabbitmqctl \
+                set_permissions";
+        Problem "rabbitmq.producer" ["another producer took over as"]
+            "two producers of one name keep displacing each other"
+            => "give each sink that writes to this stream its own `producer`";
+    }
+    Delivery of REDIS {
+        Problem "redis.size"
+            ["the event has a text of", "event is larger than the server", "bytes; the sink takes"]
+            "the server refuses events of this size"
+            => "run CONFIG SET proto-max-bulk-len 512mb, and put the same in redis.conf";
+        Problem "redis.memory" ["the server's memory is used up"] "events wait until there is room"
+            => "raise maxmemory, or trim the streams of events that were read";
+    }
+    Delivery of SERVICE_BUS {
+        Problem "servicebus.size"
+            ["larger than the entity takes", "bytes; the entity takes", "bytes; the sink takes"]
+            "the service refuses events of this size"
+            => "use an entity that takes larger messages; only the premium tier has them";
+        Problem "servicebus.full" ["the entity or the namespace is full"]
+            "events wait until there is room"
+            => "let the receivers empty the entity, or raise its maxSizeInMegabytes";
+        Problem "servicebus.throttled" ["the namespace or entity asks to wait"]
+            "events wait as long as the service asks"
+            => "reduce the other load on the namespace, or give it more messaging units";
+    }
+    Delivery of WEBHOOK {
+        Problem "webhook.credentials" ["the credentials are refused"]
+            "events wait while the receiver refuses the relay"
+            => "make the receiver accept the sink's signing key and headers, or correct those";
+        Problem "webhook.redirect" ["a redirect, which is not followed"]
+            "the relay follows no redirect"
+            => "set url to the final address, or end the redirect at the receiver";
+        Problem "webhook.path" ["nothing takes events at this url"]
+            "events wait while the receiver has no such endpoint"
+            => "correct the path in url, or let the receiver take POST requests there";
+        Problem "webhook.server" ["the receiver failed", "the receiver is unavailable"]
+            "events wait or are parked while the receiver fails"
+            => "find the error in the receiver's log, and correct it";
+    }
 };
 
 /// Returns the check with this id.
@@ -372,70 +470,4 @@ pub(crate) fn find_check(id: &str) -> &'static Check {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::HashSet;
-    use std::path::Path;
-
-    use super::*;
-    use crate::compose::{SINKS, SOURCES};
-
-    /// Phrases of the operating system, of rustls and of RabbitMQ.
-    const FOREIGN: [&str; 8] = [
-        "failed to lookup address",
-        "Connection refused",
-        "No route to host",
-        "Network is unreachable",
-        "UnknownIssuer",
-        "not valid for name",
-        "certificate expired",
-        "NOT_FOUND",
-    ];
-
-    /// Appends the product's Rust and SQL, with texts that continue on the next line joined.
-    fn read_sources(folder: &Path, all: &mut String) {
-        for entry in folder.read_dir().expect("a folder") {
-            let path = entry.expect("an entry").path();
-            if ["tests", "target", "catalogue.rs"].iter().any(|name| path.ends_with(name)) {
-                continue;
-            }
-            if path.is_dir() {
-                read_sources(&path, all);
-            } else if path.extension().is_some_and(|ending| ending == "rs" || ending == "sql") {
-                let text = std::fs::read_to_string(&path).expect("a text");
-                let code = text.split("\nmod tests {").next().unwrap_or_default();
-                let lines: Vec<_> = code.lines().map(str::trim_start).collect();
-                all.push_str(&lines.join("\n").replace("\\\n", "").replace("'\n'", ""));
-            }
-        }
-    }
-
-    #[test]
-    fn every_phrase_stands_in_a_message() {
-        let mut sources = String::new();
-        read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut sources);
-        let phrases = CHECKS.iter().flat_map(|check| check.phrases);
-        let gone: Vec<_> =
-            phrases.filter(|one| !FOREIGN.contains(one) && !sources.contains(**one)).collect();
-        assert!(gone.is_empty(), "no message says {gone:?} any more; update the catalogue");
-    }
-
-    #[test]
-    fn ids_are_unique_and_kinds_exist() {
-        let ids: HashSet<_> = CHECKS.iter().map(|check| check.id).collect();
-        assert_eq!(ids.len(), CHECKS.len());
-        let named: HashSet<_> = CHECKS.iter().flat_map(|check| check.kinds).copied().collect();
-        let sinks = SINKS.iter().map(|kind| kind.name).filter(|name| *name != "jsonl");
-        let kinds = SOURCES.iter().map(|kind| kind.name).chain(sinks);
-        assert_eq!(named, kinds.chain([OF_CONFIG, OF_PROCESS]).collect());
-    }
-
-    #[test]
-    fn the_page_lists_every_check() {
-        let page = include_str!("../../../../docs/doctor.md");
-        let (_, table) = page.split_once("| check | level | why it matters |\n").expect("a table");
-        let shown: Vec<_> = table.lines().skip(1).take_while(|line| !line.is_empty()).collect();
-        let row = |one: &Check| format!("| `{}` | {} | {} |", one.id, one.level.name(), one.why);
-        let rows: Vec<_> = CHECKS.iter().map(row).collect();
-        assert!(shown == rows, "docs/doctor.md should have these rows:\n{}", rows.join("\n"));
-    }
-}
+mod tests;

@@ -43,6 +43,8 @@ pub(crate) enum Step {
     Own,
     /// The same, but listed only where it applies: a file or a certificate that is configured.
     Optional,
+    /// What a relay was told when it published. It is listed only where it is found.
+    Delivery,
 }
 
 /// One thing that can be wrong.

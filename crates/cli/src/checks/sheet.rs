@@ -53,6 +53,7 @@ impl Sheet {
     /// Lists the checks of this kind, all undecided.
     pub(crate) fn new(subject: impl Into<String>, kind: &str) -> Self {
         let own = CHECKS.iter().filter(|check| check.kinds.contains(&kind));
+        let own = own.filter(|check| check.step != Step::Delivery);
         let rows = own.map(|check| (check, None)).collect();
         Self { subject: subject.into(), rows, values: Vec::new() }
     }
@@ -157,8 +158,13 @@ impl Sheet {
 
     /// A named check stands for one cause. The general one takes any number of them.
     fn is_new(&self, check: &Check, general: &str) -> bool {
-        let mut own = self.rows.iter().filter(|(one, _)| one.id == check.id);
-        check.id == general || !own.any(|(_, state)| matches!(state, Some(Outcome::Found(..))))
+        check.id == general || !self.has_finding(check.id)
+    }
+
+    /// Returns whether this check has found something.
+    pub(crate) fn has_finding(&self, id: &str) -> bool {
+        let mut own = self.rows.iter().filter(|(one, _)| one.id == id);
+        own.any(|(_, state)| matches!(state, Some(Outcome::Found(..))))
     }
 
     fn record_message(&mut self, check: &Check, text: &str, causes: &str) {

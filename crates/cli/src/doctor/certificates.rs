@@ -150,3 +150,33 @@ async fn fetch_dates(
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     Ok(chain.first().and_then(|der| Validity::parse(der)))
 }
+
+#[cfg(all(test, feature = "webhook", feature = "sqlite"))]
+mod tests {
+    use postrider_settings::Lookup;
+
+    use super::*;
+    use crate::config::{Demand, load};
+
+    /// A host can resolve to a public address for the start check, and to a private one afterwards.
+    #[tokio::test]
+    async fn the_handshake_reaches_a_private_address_only_where_that_is_allowed() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = folder.path().join("postrider.toml");
+        for (key, expected) in [("", "allow_private is off"), ("allow_private = true", "refused")] {
+            let text = format!(
+                "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[[sink]]\nkind = 'webhook'\n\
+                 url = 'https://hooks.example/'\nsigning_keys = ['whsec_{}']\n{key}",
+                "QUJD".repeat(11)
+            );
+            std::fs::write(&file, text).expect("written");
+            let config = load(&file, Demand::SourceAndSinks, Lookup::Resolve).expect("usable");
+            let private =
+                [TlsEndpoint { host: "127.0.0.1".into(), port: 1, greeting: Greeting::None }];
+            let (mut sheet, section) = (Sheet::new("", "webhook"), &config.sinks[0].chosen.section);
+            let result = examine_servers(&mut sheet, section, &private, Verify::Nothing).await;
+            let text = result.expect_err("nothing listens").chain();
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}

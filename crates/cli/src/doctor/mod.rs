@@ -7,6 +7,7 @@
 mod certificates;
 pub(crate) mod fix;
 mod process;
+mod refusals;
 mod relays;
 mod sink;
 mod source;
@@ -43,10 +44,9 @@ pub(crate) async fn examine(
         return vec![of_config];
     };
     let mut sinks = Vec::new();
-    for one in &config.sinks {
-        if scope.sink.is_some_and(|name| *name != one.options.name) {
-            continue;
-        }
+    let chosen =
+        config.sinks.iter().filter(|one| scope.sink.is_none_or(|name| *name == one.options.name));
+    for one in chosen.clone() {
         if problems.is_some() {
             // Its secrets were not looked up.
             sinks.push(sink::examine_sink(one, None));
@@ -65,9 +65,13 @@ pub(crate) async fn examine(
     of_config.record_messages("config.weak", &weak, |level| level != Level::Problem);
     of_config.finish(Step::Advice, &Outcome::Passed);
 
-    let source =
-        scope.sink.is_none().then(|| source::examine_source(config, scope.max_transaction_age));
-    let (source, sinks) = tokio::join!(OptionFuture::from(source), join_all(sinks));
+    let mut refusals = Vec::new();
+    let source = source::examine_source(config, scope.max_transaction_age, &mut refusals);
+    let source = OptionFuture::from(scope.sink.is_none().then_some(source));
+    let (source, mut sinks) = tokio::join!(source, join_all(sinks));
+    for (sheet, one) in sinks.iter_mut().zip(chosen) {
+        refusals::record_refusals(sheet, &one.options.name, &refusals);
+    }
     let mut sheets = vec![of_config, process::examine_process(config)];
     sheets.extend(source.into_iter().chain(sinks));
     sheets

@@ -11,6 +11,7 @@ use std::time::Duration;
 use postrider_core::{RelayId, Result};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::refusals::{Refusal, name_readiness};
 use crate::admin::USUAL;
 use crate::checks::catalogue::find_check;
 use crate::checks::check::Finding;
@@ -30,7 +31,12 @@ const READINESS: [&str; 5] =
     ["relay.halted", "relay.retry-after", "relay.reading", "relay.checkpoints", "relay.ready"];
 
 /// Examines the group's live relays, if there are any.
-pub(super) async fn examine_relays(sheet: &mut Sheet, opened: &Opened, config: &Config) {
+pub(super) async fn examine_relays(
+    sheet: &mut Sheet,
+    opened: &Opened,
+    config: &Config,
+    refusals: &mut Vec<Refusal>,
+) {
     let read = async {
         let live = opened.store.leases.relays(&config.group).await?;
         Result::Ok((read_setups(opened, &live).await?, live))
@@ -50,7 +56,7 @@ pub(super) async fn examine_relays(sheet: &mut Sheet, opened: &Opened, config: &
     compare_setups(sheet, &setups, config);
     let host = format!("{}-", read_host_name());
     if live.iter().any(|relay| relay.as_str().starts_with(&host)) {
-        examine_readiness(sheet, config.admin.listen).await;
+        examine_readiness(sheet, config, refusals).await;
     }
 }
 
@@ -98,8 +104,8 @@ fn compare_setups(sheet: &mut Sheet, setups: &BTreeMap<String, String>, config: 
     }
 }
 
-async fn examine_readiness(sheet: &mut Sheet, listen: Listen) {
-    let address = match listen {
+async fn examine_readiness(sheet: &mut Sheet, config: &Config, refusals: &mut Vec<Refusal>) {
+    let address = match config.admin.listen {
         Listen::Usual => USUAL,
         Listen::At(at) if at.ip().is_unspecified() => (Ipv4Addr::LOCALHOST, at.port()).into(),
         Listen::At(at) => at,
@@ -117,7 +123,14 @@ async fn examine_readiness(sheet: &mut Sheet, listen: Listen) {
         reasons.pop();
     }
     let names = |id: &str, reason: &str| find_check(id).phrases.iter().any(|p| reason.contains(p));
-    let assign = |reason| READINESS.into_iter().find(|id| names(id, reason));
+    let assign = |reason: &str| READINESS.into_iter().find(|id| names(id, reason));
+    // `relay.ready` takes no reason that a check of the sink names.
+    reasons.retain(|reason| {
+        let refusal = name_readiness(config, reason);
+        let is_kept = refusal.is_none() || assign(reason).is_some();
+        refusals.extend(refusal);
+        is_kept
+    });
     for id in READINESS {
         // Each partition repeats the reason.
         let reason = reasons.iter().find(|one| assign(one).unwrap_or("relay.ready") == id);

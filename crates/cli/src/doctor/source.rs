@@ -11,6 +11,7 @@ use postrider_core::{Error, PartitionId, Result, SchemaOnOpen};
 use postrider_transport::tls::Verify;
 
 use super::certificates::{examine_certificate_files, examine_servers};
+use super::refusals::{Refusal, read_letters};
 use super::relays::examine_relays;
 use crate::checks::check::{Finding, Level, Step};
 use crate::checks::sheet::{Outcome, Sheet, run_bounded};
@@ -24,8 +25,12 @@ const SLOT_RELEASE: Duration = Duration::from_millis(1_500);
 /// The only partition of PostgreSQL's log.
 const LOG_PARTITION: &str = "wal";
 
-/// Examines the source.
-pub(super) async fn examine_source(config: &Config, max_transaction_age: Duration) -> Sheet {
+/// Examines the source, and adds to `refusals` what relays have met at the sinks.
+pub(super) async fn examine_source(
+    config: &Config,
+    max_transaction_age: Duration,
+    refusals: &mut Vec<Refusal>,
+) -> Sheet {
     let (adapter, section) = (config.source.adapter, &config.source.section);
     let mut sheet = Sheet::new("source", config.source.kind);
     examine_certificate_files(&mut sheet, section);
@@ -51,7 +56,11 @@ pub(super) async fn examine_source(config: &Config, max_transaction_age: Duratio
             return sheet;
         }
     }
-    let examined = run_bounded(examine_relays(&mut sheet, &opened, config).map(Ok)).await;
+    match run_bounded(read_letters(&opened, config)).await {
+        Ok(found) => refusals.extend(found),
+        Err(error) => sheet.record_error("source.health", &error),
+    }
+    let examined = run_bounded(examine_relays(&mut sheet, &opened, config, refusals).map(Ok)).await;
     if let Err(error) = examined {
         sheet.skip("relays.versions", &error.chain());
     }

@@ -1,11 +1,11 @@
 //! Causes in the configuration, the process, files, SQLite and the consumers.
 //!
 //! What lives here: these causes, and the form of the output. What does not: any server.
-//! Invariant: no test depends on who runs it.
+//! Invariant: no test depends on who runs it; that of a full disk needs user namespaces.
 
 use postrider_store_sqlite::rusqlite::Connection;
 
-use super::patient::{Patient, Report, SECRET, SQLITE, TO_FILE, cut, stop};
+use super::patient::{Patient, Report, SECRET, SQLITE, TO_FILE, assert_says, cut, stop};
 use crate::harness::{Home, Receiver, eventually};
 
 fn start() -> Patient {
@@ -24,7 +24,10 @@ fn causes_in_the_configuration_are_named() {
     let patient = start();
     patient.expect_healthy();
     patient.configure(SQLITE, &format!("{TO_FILE}\nfsinc = true"));
-    assert!(patient.expect("config.valid").contains("\"fsync\""));
+    let remedy = patient.expect("config.valid");
+    let key = remedy.split('"').nth(1).expect(&remedy);
+    patient.configure(SQLITE, &format!("{TO_FILE}\n{key} = true"));
+    patient.expect_healthy();
 
     let to_redis = "kind = 'redis'\nurl = 'redis://redis.example'";
     patient.configure(SQLITE, to_redis);
@@ -63,7 +66,9 @@ fn causes_in_files_and_limits_are_named() {
     patient.expect_healthy();
     assert!(!patient.home.path("out/events.jsonl").exists(), "the doctor creates nothing");
     patient.configure(SQLITE, "kind = 'jsonl'\npath = 'out'");
-    patient.expect("file.rights");
+    patient.expect_saying("file.rights", "name a file");
+    patient.configure(SQLITE, TO_FILE);
+    patient.expect_healthy();
 
     patient.configure(SQLITE, &format!("{TO_FILE}\nfsync = false"));
     let line = cut(&patient.expect("file.sync"), "fsync", "").to_owned();
@@ -81,6 +86,40 @@ fn causes_in_files_and_limits_are_named() {
 }
 
 #[test]
+fn a_file_that_the_user_may_not_write_is_named() {
+    let patient = start();
+    patient.write_with_mode("events.jsonl", "", 0o400);
+    // Root writes every file, unless it gives up that capability.
+    let as_user = "test $(id -u) != 0 || exec setpriv --bounding-set=-dac_override \
+        --inh-caps=-dac_override \"$0\" \"$@\"";
+    let examine = || Report::read(patient.home.command_after(as_user, &["doctor", "--json"]));
+    let report = examine();
+    assert_eq!(report.list_alarms().len(), 1, "{:?}", report.list_alarms());
+    patient.run_shell(cut(report.get("file.rights", "remedy"), "chown", ""));
+    assert!(examine().list_alarms().is_empty());
+}
+
+#[test]
+fn a_full_disk_is_named() {
+    let patient = start();
+    patient.configure(SQLITE, "kind = 'jsonl'\npath = 'disk/events.jsonl'");
+    patient.run_shell("mkdir disk");
+    let mount = |size: &str| format!("unshare -Urm sh -c 'mount -t tmpfs -o size={size} none disk");
+    let trial = patient.home.command_after(&format!("{}'", mount("4k")), &["--version"]).output();
+    if !trial.expect("started").status.success() {
+        return eprintln!("not run: this host lets no user mount a file system");
+    }
+    let examine = |size| {
+        let fill = "head -c 4096 /dev/zero > disk/filler && exec \"$0\" \"$@\"' \"$0\" \"$@\"";
+        let setup = format!("exec {} && {fill}", mount(size));
+        let args = ["doctor", "--json", "--sink", "jsonl"];
+        Report::read(patient.home.command_after(&setup, &args))
+    };
+    assert_says(examine("4k").get("file.space", "remedy"), "enlarge the disk");
+    assert_eq!(examine("1g").get("file.space", "result"), "passed");
+}
+
+#[test]
 fn causes_in_sqlite_are_named_and_the_file_is_left_alone() {
     let patient = Patient::new(Home::new());
     patient.configure(SQLITE, TO_FILE);
@@ -95,6 +134,21 @@ fn causes_in_sqlite_are_named_and_the_file_is_left_alone() {
     let remedy = patient.expect("sqlite.journal");
     assert!(std::fs::read(&file).expect("read") == before, "the file was changed");
     patient.run_shell(cut(&remedy, "postrider init", ""));
+    patient.expect_healthy();
+
+    let holder = Connection::open(&file).expect("opened");
+    holder.execute_batch("PRAGMA locking_mode = exclusive; BEGIN EXCLUSIVE").expect("locked");
+    patient.expect_saying("sqlite.locked", "shorten its transaction");
+    drop(holder);
+    patient.expect_healthy();
+
+    let backup = std::fs::read(&file).expect("read");
+    let mut damaged = backup.clone();
+    // The first page after the file's header: the root of the schema.
+    damaged[100..4096].fill(0xff);
+    patient.home.write("app.db", damaged);
+    patient.expect_saying("sqlite.damaged", "restore a backup");
+    patient.home.write("app.db", backup);
     patient.expect_healthy();
 
     run_sql(&patient, "INSERT INTO postrider_migration VALUES (999, 0)");

@@ -2,11 +2,15 @@
 //!
 //! What lives here: one module for each group of causes. What does not: rules that depend on the
 //! host, such as free space; they have unit tests.
-//! Invariant: a cause is seeded alone, and no other problem or warning may show beside it.
+//! Invariant: a cause is seeded alone, and no other problem or warning may show beside it,
+//! except that events wait or are parked.
 
+mod case;
 mod local;
 mod patient;
 mod postgres;
+mod rabbitmq;
+mod refusals;
 mod relays;
 mod sinks;
 
@@ -16,16 +20,22 @@ fn the_list_of_causes_names_only_checks_that_tests_expect() {
     let tests = [
         include_str!("local.rs"),
         include_str!("postgres.rs"),
+        include_str!("rabbitmq.rs"),
+        include_str!("refusals.rs"),
         include_str!("relays.rs"),
         include_str!("sinks.rs"),
     ];
     let page = include_str!("../../../../../docs/design/doctor-causes.md");
-    let (_, table) = page.split_once("| from | cause | check | result |\n").expect("a table");
+    let (_, table) =
+        page.split_once("| from | cause | check | result | note |\n").expect("a table");
     let mut counts = std::collections::BTreeMap::<_, usize>::new();
     for row in table.lines().skip(1) {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         let (id, result) = (cells[3].replace('`', "\""), cells[4]);
-        let is_seeded = ["cured", "named"].contains(&result);
+        let is_seeded = ["cured", "described", "simulated", "named"].contains(&result);
+        let is_open = ["simulated", "named", "not seeded", "not named"].contains(&result);
+        assert!(is_seeded || is_open || result == "gone", "unknown result: {row}");
+        assert!(!is_open || !cells[5].is_empty(), "no reason: {row}");
         assert!(!is_seeded || tests.iter().any(|text| text.contains(&id)), "{row}");
         *counts.entry(result).or_default() += 1;
     }

@@ -3,13 +3,14 @@
 //! What lives here: running the doctor and reading its report. What does not: any cause.
 //! Invariant: every report is checked for secrets, and against its exit code.
 
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::harness::{Home, Running, eventually};
+use crate::harness::{Home, Running, address_in, eventually};
 
 /// The password wherever a test needs one.
 pub(super) const SECRET: &str = "hunter2";
@@ -17,6 +18,8 @@ pub(super) const SQLITE: &str = "kind = 'sqlite'\nurl = 'app.db'";
 pub(super) const TO_FILE: &str = "kind = 'jsonl'\npath = 'events.jsonl'";
 /// Checks whose result depends on the host that runs the tests.
 const OF_HOST: [&str; 4] = ["process.", "file.space", "file.volatile", "file.network"];
+/// Each look starts a process, so looks are spaced.
+const PAUSE: std::time::Duration = std::time::Duration::from_millis(300);
 
 pub(super) struct Patient {
     pub(super) home: Home,
@@ -43,16 +46,17 @@ impl Report {
     }
 
     /// Returns the problems and warnings.
-    fn list_alarms(&self) -> Vec<&Json> {
+    pub(super) fn list_alarms(&self) -> Vec<&Json> {
         let is_alarm = |one: &&Json| one["result"] == "problem" || one["result"] == "warning";
         let of_host = |one: &Json| OF_HOST.iter().any(|id| read(one, "id").starts_with(id));
         self.0.iter().filter(is_alarm).filter(|one| !of_host(one)).collect()
     }
 
-    /// Returns a field of the first entry of this check.
+    /// Returns a field of the first entry of this check that has it.
     #[track_caller]
     pub(super) fn get(&self, id: &str, field: &str) -> &str {
-        read(self.0.iter().find(|one| one["id"] == id).expect(id), field)
+        let mut own = self.0.iter().filter(|one| one["id"] == id);
+        read(own.find(|one| one[field].is_string()).expect(id), field)
     }
 }
 
@@ -74,6 +78,12 @@ pub(super) fn stop(relay: Running) {
 
 pub(super) fn format_config(source: &str, sink: &str) -> String {
     format!("[source]\n{source}\n[admin]\nlisten = 'off'\n[[sink]]\nfrom = 'oldest'\n{sink}\n")
+}
+
+/// Fails unless a remedy says what the test is about to do.
+#[track_caller]
+pub(super) fn assert_says(remedy: &str, words: &str) {
+    assert!(remedy.contains(words), "{words:?} is not in: {remedy}");
 }
 
 impl Patient {
@@ -121,6 +131,12 @@ impl Patient {
         read(report.list_alarms()[0], "remedy").to_owned()
     }
 
+    /// The same for a remedy in words, which the test then follows.
+    #[track_caller]
+    pub(super) fn expect_saying(&self, id: &str, words: &str) {
+        assert_says(&self.expect(id), words);
+    }
+
     #[track_caller]
     pub(super) fn expect_clean(&self) -> Report {
         self.expect_all(&[])
@@ -138,17 +154,53 @@ impl Patient {
     /// Waits until a relay has removed every cause.
     #[track_caller]
     pub(super) fn await_clean(&self) {
-        eventually("no alarm", || self.examine().list_alarms().is_empty().then_some(()));
+        eventually("no alarm", || {
+            std::thread::sleep(PAUSE);
+            self.examine().list_alarms().is_empty().then_some(())
+        });
     }
 
     /// Starts a relay and waits until the checkpoints count this many events.
     #[track_caller]
     pub(super) fn deliver(&self, count: u64) -> Running {
         let relay = self.home.start(&["run"]);
+        self.await_published(count);
+        relay
+    }
+
+    /// Starts a relay with an admin listener after a command of the shell, and tells the doctor
+    /// where the listener is.
+    pub(super) fn start_listening(
+        &self,
+        setup: &str,
+        source: &str,
+        sink: &str,
+    ) -> (Running, SocketAddr) {
+        let config = format_config(source, sink);
+        let listen = |at: &str| self.home.write("postrider.toml", config.replacen("off", at, 1));
+        listen("127.0.0.1:0");
+        let relay = self.home.start_after(setup, &["run"]);
+        let address = address_in(&relay.line_with("metrics and health at"));
+        listen(&address.to_string());
+        (relay, address)
+    }
+
+    #[track_caller]
+    pub(super) fn await_published(&self, count: u64) {
         eventually("the events are confirmed", || {
+            std::thread::sleep(PAUSE);
             let status = self.home.postrider(&["status", "--json"]).expect(0).json();
             (status["consumers"][0]["published"] == count).then_some(())
         });
-        relay
+    }
+
+    /// Waits until a check has a finding.
+    #[track_caller]
+    pub(super) fn await_finding(&self, id: &str) -> Report {
+        eventually(id, || {
+            std::thread::sleep(PAUSE);
+            let has_it = |one: &Json| one["id"] == id && one["remedy"].is_string();
+            Some(self.examine()).filter(|report| report.0.iter().any(has_it))
+        })
     }
 }

@@ -6,7 +6,8 @@
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 
-use super::patient::{Patient, SECRET, TO_FILE, cut, format_config, stop};
+use super::case::await_unready;
+use super::patient::{Patient, SECRET, TO_FILE, assert_says, cut, format_config, stop};
 use crate::harness::{Home, eventually};
 
 /// A server as the guides describe it.
@@ -100,6 +101,15 @@ impl Site {
         self.patient.expect_healthy();
     }
 
+    /// The same, where the remedy must say in `words` what `sql` does.
+    #[track_caller]
+    fn follow(&self, seed: &str, id: &str, words: &str, sql: &str) {
+        self.run(seed);
+        self.patient.expect_saying(id, words);
+        self.run(sql);
+        self.patient.expect_healthy();
+    }
+
     fn restart_after(&self, sql: &str) {
         self.run(sql);
         self.server.restart(Shutdown::Fast).expect("restarted");
@@ -122,7 +132,12 @@ fn causes_in_roles_and_the_schema_are_named() {
     }
     site.cure("REVOKE USAGE ON SCHEMA postrider FROM courier", "postgres.rights", "SELECT", "`");
     site.cure("REVOKE ALL ON DATABASE postgres FROM PUBLIC", "postgres.connect-right", "GRANT", "");
-    site.undo("ALTER ROLE courier NOLOGIN", "net.login", "ALTER ROLE courier LOGIN");
+    site.follow(
+        "ALTER ROLE courier NOLOGIN",
+        "net.login",
+        "let that user log in",
+        "ALTER ROLE courier LOGIN",
+    );
     let read_only = "ALTER ROLE courier SET default_transaction_read_only = on";
     site.undo(read_only, "postgres.read-only", "ALTER ROLE courier RESET ALL");
     site.cure(
@@ -145,7 +160,9 @@ fn causes_in_roles_and_the_schema_are_named() {
     site.run("CREATE DATABASE shop ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0");
     patient.expect("postgres.encoding");
     site.connect_to(FEED, "postgres://courier@127.0.0.1:1/postgres");
-    patient.expect("net.connect");
+    patient.expect_saying("net.connect", "correct its host and port");
+    site.configure(FEED);
+    patient.expect_healthy();
     // A label of this length fails without a question to any name server.
     site.connect_to(FEED, &format!("postgres://courier@{}.invalid/postgres", "a".repeat(70)));
     patient.expect("net.name");
@@ -165,12 +182,22 @@ fn causes_in_settings_and_transactions_are_named() {
     let lazy = "ALTER DATABASE postgres SET synchronous_commit = off";
     site.cure(lazy, "postgres.synchronous-commit", "ALTER", "");
     let bound = "ALTER ROLE postgres SET idle_in_transaction_session_timeout";
-    site.undo(&format!("{bound} = 0"), "postgres.timeouts", &format!("{bound} = '30s'"));
+    site.run(&format!("{bound} = 0"));
+    let remedy = site.patient.expect("postgres.timeouts");
+    assert_says(&remedy, "ALTER ROLE");
+    assert_says(&site.run(cut(&remedy, "SELECT", "")), "idle_in_transaction_session_timeout");
+    site.run(&format!("{bound} = '30s'"));
+    site.patient.expect_healthy();
 
     site.patient.args = vec!["--transaction-age", "0s"];
     site.cure("BEGIN; PREPARE TRANSACTION 'it''s'", "postgres.prepared", "ROLLBACK", "");
     let with_event = format!("BEGIN; {APPEND}; PREPARE TRANSACTION 'left'");
-    site.undo(&with_event, "postgres.open-transaction", "COMMIT PREPARED 'left'");
+    site.follow(
+        &with_event,
+        "postgres.open-transaction",
+        "COMMIT PREPARED",
+        "COMMIT PREPARED 'left'",
+    );
     site.patient.args.clear();
 
     let restart = format!("{APPEND}; {APPEND}; SELECT setval('postrider.outbox_seq', 1)");
@@ -205,8 +232,9 @@ fn causes_in_an_adopted_table_are_named() {
     site.configure(&format!("{WAL}\noutbox = 'events'"));
     site.init();
     site.patient.expect_healthy();
-    let rename = |from, to| format!("ALTER TABLE events RENAME {from} TO {to}");
-    site.undo(&rename("type", "kind"), "wal.columns", &rename("kind", "type"));
+    site.run("ALTER TABLE events RENAME type TO kind");
+    site.run(&cut(&site.patient.expect("wal.columns"), "SELECT", ";").replace("a_column", "kind"));
+    site.patient.expect_healthy();
 
     site.configure(&format!("{FEED}\noutbox = 'events'"));
     let swap = "CREATE TABLE fresh (LIKE events INCLUDING ALL); ALTER TABLE events RENAME TO old;
@@ -293,13 +321,16 @@ fn causes_around_a_relay_of_the_log_are_named() {
     });
     patient.await_clean();
     site.configure(FEED);
-    patient.expect("relays.kind");
+    patient.expect_saying("relays.kind", "the same [source] kind");
+    site.configure(WAL);
+    patient.await_clean();
     patient.configure(&with_relay("group = 'other'"), TO_FILE);
     eventually("the slot is read", || {
         (site.run("SELECT count(active_pid) FROM pg_replication_slots") == "1").then_some(())
     });
-    patient.expect("slot.reader");
+    patient.expect_saying("slot.reader", "stop that reader");
     stop(relay);
+    patient.await_clean();
 
     site.configure(WAL);
     let drop_slot = "SELECT pg_drop_replication_slot('postrider_outbox')";
@@ -307,9 +338,8 @@ fn causes_around_a_relay_of_the_log_are_named() {
     assert!(patient.expect("slot.lost").starts_with("start postrider run"));
     site.run("BEGIN; CREATE TABLE slow (); PREPARE TRANSACTION 'slow'");
     let _relay = patient.home.start(&["run"]);
-    eventually("the slot is being made", || {
-        (patient.examine().get("slot.forming", "result") == "problem").then_some(())
-    });
+    let report = patient.await_finding("slot.forming");
+    assert_says(report.get("slot.forming", "remedy"), "end the oldest transaction");
     site.run("COMMIT PREPARED 'slow'");
     patient.await_clean();
 }
@@ -340,7 +370,11 @@ fn causes_in_the_login_over_tls_are_named() {
     site.init();
     site.run("SELECT postrider.grant_relay('courier')");
     site.connect_to(&trusting, &url.replace(SECRET, &SECRET.repeat(2)));
-    site.patient.expect("net.login");
+    site.patient.expect_saying("net.login", "correct the user and password");
+    site.connect_to(&trusting, &url);
+    site.patient.expect_healthy();
+    site.connect_to(FEED, &url);
+    site.patient.expect_saying("tls.trust", "set ca_file");
     site.connect_to(&trusting, &url);
     assert_eq!(site.patient.expect_healthy().get("tls.days-left", "result"), "passed");
 }
@@ -382,18 +416,44 @@ fn causes_under_a_running_relay_are_named_only_while_they_last() {
 }
 
 #[test]
-fn a_relay_that_cannot_read_is_named_beside_its_cause() {
-    let site = Site::start(Version::V15, FEED);
-    let config = format_config(&format!("{FEED}\nurl = 'file:url'"), TO_FILE);
-    let listen = |at: &str| site.patient.home.write("postrider.toml", config.replace("off", at));
-    listen("127.0.0.1:0");
-    let relay = site.patient.home.start(&["run"]);
-    listen(&crate::harness::address_in(&relay.line_with("metrics and health at")).to_string());
-    site.patient.await_clean();
-    site.run(&format!("REVOKE EXECUTE ON FUNCTION postrider.outbox_read FROM courier; {APPEND}"));
-    let report = eventually("the relay is not ready", || {
-        Some(site.patient.examine()).filter(|one| one.get("relay.reading", "result") == "problem")
+fn a_relay_that_cannot_read_or_write_is_named_beside_its_cause() {
+    let check = |right: &str, id: &str| {
+        let site = Site::start(Version::V15, FEED);
+        let source = format!("{FEED}\nurl = 'file:url'");
+        let (_relay, address) = site.patient.start_listening(":", &source, TO_FILE);
+        site.run(APPEND);
+        site.patient.await_published(1);
+        site.run(&format!("REVOKE {right} FROM courier; {APPEND}"));
+        await_unready(address);
+        let report = site.patient.await_finding(id);
+        site.run(cut(report.get("postgres.rights", "remedy"), "SELECT", ""));
+        site.patient.await_clean();
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check("EXECUTE ON FUNCTION postrider.outbox_read", "relay.reading"));
+        scope.spawn(|| check("UPDATE ON postrider.checkpoint", "relay.checkpoints"));
     });
-    site.run(cut(report.get("postgres.rights", "remedy"), "SELECT", ""));
+}
+
+#[test]
+fn a_walsender_that_keeps_failing_is_named() {
+    let site = Site::start(Version::V15, WAL);
+    let source = format!("{WAL}\nurl = 'file:url'");
+    let (_relay, address) = site.patient.start_listening(":", &source, TO_FILE);
+    site.run(&format!("CREATE TABLE enough (); {APPEND}"));
+    site.patient.await_published(1);
+    // It ends by itself, so that a failed test does not wait for it for ever.
+    let kill = "DO $$ BEGIN FOR turn IN 1..2000 LOOP EXIT WHEN EXISTS (SELECT FROM enough);
+        PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots;
+        PERFORM pg_sleep(0.05); END LOOP; END $$";
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.run(kill));
+        await_unready(address);
+        site.patient.await_finding("relay.reading");
+        site.patient.expect_saying("relay.reading", "correct the cause that is named");
+        site.run("INSERT INTO enough DEFAULT VALUES");
+    });
+    site.run(APPEND);
+    site.patient.await_published(2);
     site.patient.await_clean();
 }

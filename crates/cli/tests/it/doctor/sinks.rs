@@ -12,14 +12,22 @@ use postrider_relay::SystemClock;
 use postrider_servers::nats::{self, Nats};
 use postrider_servers::redis::{Redis, Tls};
 
-use super::patient::{Patient, SECRET, SQLITE, cut};
-use crate::harness::{Home, eventually};
+use super::patient::{Patient, SECRET, SQLITE, assert_says, cut};
+use super::relays::describe_webhook;
+use crate::harness::{Home, Receiver, eventually};
 
-fn start(sink: &str) -> Patient {
+pub(super) fn start(sink: &str) -> Patient {
     let patient = Patient::new(Home::with_outbox());
     patient.configure(SQLITE, sink);
     patient.write_with_mode("password", SECRET, 0o600);
     patient
+}
+
+pub(super) fn run_at_redis(server: &Redis, line: &str) -> redis::Value {
+    let client = redis::Client::open(server.url()).expect("an address");
+    let words: Vec<_> = line.split(' ').collect();
+    let mut connection = client.get_connection().expect("connected");
+    redis::cmd(words[0]).arg(&words[1..]).query(&mut connection).expect(line)
 }
 
 #[test]
@@ -27,12 +35,7 @@ fn causes_at_redis_are_named() {
     let server = Redis::start("").expect("a server");
     let sink = format!("kind = 'redis'\nurl = '{}'\nstream = 'events'", server.url());
     let patient = start(&sink);
-    let client = redis::Client::open(server.url()).expect("an address");
-    let run = |line: &str| {
-        let words: Vec<_> = line.split(' ').collect();
-        let mut connection = client.get_connection().expect("connected");
-        redis::cmd(words[0]).arg(&words[1..]).query::<redis::Value>(&mut connection).expect(line)
-    };
+    let run = |line: &str| run_at_redis(&server, line);
     patient.expect_healthy();
     assert_eq!(run("DBSIZE"), redis::Value::Int(0));
     for (setting, id) in [
@@ -47,23 +50,33 @@ fn causes_at_redis_are_named() {
     }
     patient.configure(SQLITE, &format!("{sink}\nuser = 'relay'\npassword = 'file:password'"));
     let may_all = format!("ACL SETUSER relay on >{SECRET} ~* +@all");
-    for (seed, id, undo) in [
-        ("PING", "net.login", may_all.as_str()),
-        ("ACL SETUSER relay -evalsha -eval", "sink.rights", &may_all),
-        ("SET events text", "redis.key-type", "DEL events"),
-        ("REPLICAOF 127.0.0.1 1", "redis.role", "REPLICAOF NO ONE"),
+    for (seed, id, words, undo) in [
+        ("PING", "net.login", "let that user log in", may_all.as_str()),
+        ("ACL SETUSER relay -evalsha -eval", "sink.rights", "the rights", &may_all),
+        ("SET events text", "redis.key-type", "delete it", "DEL events"),
     ] {
         run(seed);
-        patient.expect(id);
+        patient.expect_saying(id, words);
         run(undo);
         patient.expect_healthy();
     }
     patient.configure(SQLITE, &format!("{sink}\ncreate_streams = false"));
-    patient.expect("sink.destination");
+    patient.expect_saying("sink.destination", "create the destination");
     run("XADD events * a b");
     patient.expect_healthy();
     patient.configure(SQLITE, "kind = 'redis'\nurl = 'redis://127.0.0.1:1'");
-    assert_eq!(patient.expect_all(&["net.connect"]).get("redis.fsync", "result"), "not-made");
+    let report = patient.expect_all(&["net.connect"]);
+    assert_eq!(report.get("redis.fsync", "result"), "not-made");
+    assert_says(report.get("net.connect", "remedy"), "correct its host and port");
+    patient.configure(SQLITE, &sink);
+    patient.expect_healthy();
+
+    let primary = format!("replicaof 127.0.0.1 {}", server.address().port());
+    let replica = Redis::start(&primary).expect("a server");
+    patient.configure(SQLITE, &sink.replace(&server.url(), &replica.url()));
+    patient.expect_saying("redis.role", "name the primary");
+    patient.configure(SQLITE, &sink);
+    patient.expect_healthy();
 }
 
 #[test]
@@ -73,11 +86,11 @@ fn causes_at_nats_are_named() {
     let anonymous = format!("kind = 'nats'\nservers = ['{}']", server.url());
     let sink = format!("{anonymous}\nuser = 'relay'\npassword = 'file:password'");
     let patient = start(&anonymous);
-    patient.expect("net.login");
+    patient.expect_saying("net.login", "correct the user and password");
     patient.configure(SQLITE, &sink);
     assert_eq!(patient.expect_clean().get("nats.storage", "result"), "not-made");
     patient.configure(SQLITE, &format!("{sink}\nstream = 'EVENTS'"));
-    patient.expect("sink.destination");
+    patient.expect_saying("sink.destination", "create the destination");
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let options = async_nats::ConnectOptions::with_user_and_password("relay".into(), SECRET.into());
@@ -91,26 +104,32 @@ fn causes_at_nats_are_named() {
         name: "EVENTS".into(),
         subjects: vec!["orders".into()],
         discard: DiscardPolicy::New,
+        max_messages: 9,
         duplicate_window: Duration::from_secs(600),
         ..Config::default()
     };
     runtime.block_on(context.create_stream(good())).expect("created");
+    patient.expect_clean();
     let replace = |config: Config| {
         runtime.block_on(context.delete_stream("EVENTS")).expect("deleted");
-        runtime.block_on(context.create_stream(config)).expect("created");
+        // The server may still be removing the old stream's folder.
+        eventually("it is created", || {
+            runtime.block_on(context.create_stream(config.clone())).ok()
+        });
     };
-    for (config, id) in [
-        (Config { storage: StorageType::Memory, ..good() }, "nats.storage"),
-        (Config { discard: DiscardPolicy::Old, max_messages: 9, ..good() }, "nats.discard"),
-        (Config { retention: RetentionPolicy::Interest, ..good() }, "nats.retention"),
-        (Config { duplicate_window: Duration::from_secs(5), ..good() }, "nats.duplicate-window"),
-        (Config { no_ack: true, ..good() }, "nats.no-ack"),
+    let duplicate_window = Duration::from_secs(5);
+    for (config, id, words) in [
+        (Config { storage: StorageType::Memory, ..good() }, "nats.storage", "use storage file"),
+        (Config { discard: DiscardPolicy::Old, ..good() }, "nats.discard", "set discard new"),
+        (Config { retention: RetentionPolicy::Interest, ..good() }, "nats.retention", "limits"),
+        (Config { duplicate_window, ..good() }, "nats.duplicate-window", "make it longer"),
+        (Config { no_ack: true, ..good() }, "nats.no-ack", "take no_ack from it"),
     ] {
         replace(config);
-        patient.expect(id);
+        patient.expect_saying(id, words);
+        replace(good());
+        assert_eq!(patient.expect_clean().get(id, "result"), "passed");
     }
-    replace(good());
-    assert_eq!(patient.expect_clean().get("nats.storage", "result"), "passed");
 }
 
 #[test]
@@ -169,19 +188,24 @@ fn causes_in_certificates_are_named() {
     let trusting = "ca_file = 'good.crt'";
     expect(trusting, &["tls.trust"]);
     expect(&format!("ca_file = {:?}", server.authority()), &[]);
-    for (certificate, ids) in [
-        (issue(&patient, "other", "DNS:other.example", [-10, 80]), &["tls.name"][..]),
-        (issue(&patient, "expired", HERE, [-90, -1]), &["tls.expired"]),
-        (issue(&patient, "ending", HERE, [-85, 5]), &["tls.days-left"]),
-        (good, &[]),
-    ] {
+    let mut install = |certificate: &str| {
         let (certificate_file, key_file) = server.certificate();
         std::fs::write(certificate_file, certificate).expect("written");
         let key = std::fs::read(patient.home.path("tls.key")).expect("a key");
         std::fs::write(key_file, key).expect("written");
         server.kill().expect("stopped");
         eventually("the server has its port again", || server.start_again().ok());
-        expect(trusting, ids);
+    };
+    for (name, host, days, id, words) in [
+        ("other", "DNS:other.example", [-10, 80], "tls.name", "issue one for this name"),
+        ("expired", HERE, [-90, -1], "tls.expired", "renew the server's certificate"),
+        ("ending", HERE, [-85, 5], "tls.days-left", "renew the server's certificate"),
+    ] {
+        install(&issue(&patient, name, host, days));
+        expect(trusting, &[id]);
+        patient.expect_saying(id, words);
+        install(&good);
+        expect(trusting, &[]);
     }
     expect("ca_file = 'ending.crt'", &["tls.files"]);
     let client = "client_certificate_file = 'expired.crt'\nclient_key_file = 'tls.key'";
@@ -189,12 +213,12 @@ fn causes_in_certificates_are_named() {
 }
 
 /// Expects that the doctor does not create the destination, although the key `creates` is set.
-fn check_creating_sink(patient: &Patient, sink: &str, creates: &str) {
+pub(super) fn check_creating_sink(patient: &Patient, sink: &str, creates: &str) {
     let creating = format!("{sink}\n{creates} = true");
     patient.configure(SQLITE, &creating);
     assert_eq!(patient.expect_clean().get("sink.destination", "result"), "note");
     patient.configure(SQLITE, sink);
-    patient.expect("sink.destination");
+    patient.expect_saying("sink.destination", "create the destination");
     patient.configure(SQLITE, &creating);
     patient.home.append(&[("a", "First")]);
     let _relay = patient.deliver(1);
@@ -202,25 +226,17 @@ fn check_creating_sink(patient: &Patient, sink: &str, creates: &str) {
     patient.expect_healthy();
 }
 
-#[test]
-fn a_missing_exchange_is_named_and_not_declared() {
-    let patient = start("");
-    let url = postrider_servers::rabbitmq::shared().expect("a server");
-    patient.write_with_mode("url", &url, 0o600);
-    let name = format!("doctor-{}", uuid::Uuid::new_v4());
-    let sink = format!(
-        "kind = 'rabbitmq'\nservers = ['file:url']\nexchange = '{name}'\nqueue = '{name}'\n\
-         queue_type = 'classic'\ntimeout = '20s'\nconnect_timeout = '20s'"
-    );
-    check_creating_sink(&patient, &sink, "declare");
-}
-
 #[cfg(feature = "kafka")]
 #[test]
 fn a_missing_topic_is_named_and_not_created() {
     let server = postrider_servers::kafka::Kafka::start().expect("a server");
     let sink = format!("kind = 'kafka'\nbrokers = '{}'\ntopic = 'orders'", server.address());
-    check_creating_sink(&start(""), &sink, "create_topics");
+    let patient = start("");
+    check_creating_sink(&patient, &sink, "create_topics");
+    patient.configure(SQLITE, &sink.replace(&server.address().to_string(), "127.0.0.1:1"));
+    patient.expect_saying("net.connect", "correct its host and port");
+    patient.configure(SQLITE, &sink);
+    patient.expect_healthy();
 }
 
 #[test]
@@ -233,72 +249,73 @@ fn causes_at_service_bus_are_named() {
     patient.write_with_mode("login", &bus.connection_string(), 0o600);
     let sink = "kind = 'servicebus'\nconnection_string = 'file:login'\nentity = 'orders'";
     patient.configure(SQLITE, &sink.replace("orders", "absent"));
-    patient.expect("sink.destination");
+    patient.expect_saying("sink.destination", "correct its name");
+    patient.configure(SQLITE, sink);
+    patient.expect_clean();
     patient.configure(SQLITE, &format!("{sink}\ndedup_window = '20s'"));
     let remedy = patient.expect("servicebus.duplicate-window");
     patient.configure(SQLITE, &format!("{sink}\n{}", cut(&remedy, "dedup_window", " or more")));
     patient.expect_healthy();
     bus.faults().set_status("orders", Status::Disabled);
-    patient.expect("servicebus.disabled");
+    patient.expect_saying("servicebus.disabled", "to Active");
     bus.faults().set_status("orders", Status::Active);
     patient.expect_healthy();
     let wrong = bus.connection_string().replace("SAS_KEY_VALUE", SECRET);
     patient.write_with_mode("login", &wrong, 0o600);
-    patient.expect("net.login");
+    patient.expect_saying("net.login", "correct the user and password");
+    patient.write_with_mode("login", &bus.connection_string(), 0o600);
+    patient.expect_healthy();
 }
 
 #[test]
-fn a_server_that_is_away_or_refuses_the_login_is_named() {
-    let patient = start("");
+fn a_webhook_that_is_away_is_named() {
+    let patient = start(&describe_webhook(([127, 0, 0, 1], 1).into()));
     patient.write_with_mode("key", &format!("whsec_{}", "QUJD".repeat(11)), 0o600);
-    let keys = "kind = 'webhook'\nallow_private = true\nsigning_keys = ['file:key']";
-    patient.configure(SQLITE, &format!("{keys}\nurl = 'http://127.0.0.1:1/'"));
-    patient.expect("net.connect");
-    if cfg!(feature = "kafka") {
-        patient.configure(SQLITE, "kind = 'kafka'\nbrokers = '127.0.0.1:1'");
-        patient.expect("net.connect");
-    }
-    let url = postrider_servers::rabbitmq::shared().expect("a server");
-    let server = url.rsplit(['@']).next().expect("a host").trim_start_matches("amqp://");
-    patient.write_with_mode("url", &format!("amqp://nobody:{SECRET}@{server}"), 0o600);
-    let sink = "kind = 'rabbitmq'\nservers = ['file:url']\nexchange = ''\nconnect_timeout = '20s'";
-    patient.configure(SQLITE, sink);
-    patient.expect("net.login");
+    patient.expect_saying("net.connect", "start the server, or correct its host and port");
+    patient.configure(SQLITE, &describe_webhook(Receiver::start().address));
+    patient.expect_healthy();
 }
 
 #[test]
 fn an_account_without_jetstream_is_named() {
-    let account = format!("accounts {{ A: {{ users: [{{ user: a, password: {SECRET} }}] }} }}");
-    let server = Nats::start(nats::Version::New, &account).expect("a server");
+    let users = format!("users: [{{ user: a, password: {SECRET} }}]");
+    let account = |keys: &str| format!("accounts {{ A: {{ {keys}{users} }} }}");
+    let server = Nats::start(nats::Version::New, &account("")).expect("a server");
     let login = "user = 'a'\npassword = 'file:password'";
-    start(&format!("kind = 'nats'\nservers = ['{}']\n{login}", server.url()))
-        .expect("nats.jetstream");
+    let patient = start(&format!("kind = 'nats'\nservers = ['{}']\n{login}", server.url()));
+    patient.expect_saying("nats.jetstream", "enable JetStream");
+    server.configure(&account("jetstream: enabled, ")).expect("written");
+    server.reload().expect("reloaded");
+    patient.await_clean();
 }
 
 #[test]
 fn one_replica_in_a_cluster_of_nats_is_named() {
-    let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
+    let listeners = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
     let ports = listeners.map(|one| one.local_addr().expect("bound").port());
-    let servers = [0, 1].map(|own| {
-        let (port, other) = (ports[own], ports[1 - own]);
-        let routes = format!("listen: '127.0.0.1:{port}', routes: ['nats://127.0.0.1:{other}']");
-        let settings = format!("server_name: n{own}\ncluster {{ name: test, {routes} }}");
+    let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
+    let servers = ports.map(|port| {
+        let cluster = format!("name: test, listen: '127.0.0.1:{port}', routes: {routes:?}");
+        let settings = format!("server_name: n{port}\ncluster {{ {cluster} }}");
         Nats::start(nats::Version::New, &settings).expect("a server")
     });
     let url = servers[0].url();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let create = |name: &str, num_replicas| {
+    let set_replicas = |num_replicas| {
         let duplicate_window = Duration::from_secs(600);
         let config =
-            Config { name: name.into(), num_replicas, duplicate_window, ..Config::default() };
+            Config { name: "ONE".into(), num_replicas, duplicate_window, ..Config::default() };
         eventually("the cluster has a leader", || {
             runtime.block_on(async {
                 let context = async_nats::jetstream::new(async_nats::connect(&url).await.ok()?);
-                context.create_stream(config.clone()).await.ok()
+                context.get_or_create_stream(config.clone()).await.ok()?;
+                context.update_stream(config.clone()).await.ok()
             })
         });
-        start(&format!("kind = 'nats'\nservers = ['{url}']\nstream = '{name}'"))
     };
-    create("ONE", 1).expect("nats.replicas");
-    create("TWO", 2).await_clean();
+    set_replicas(1);
+    let patient = start(&format!("kind = 'nats'\nservers = ['{url}']\nstream = 'ONE'"));
+    let remedy = patient.expect("nats.replicas");
+    set_replicas(remedy.strip_prefix("set num_replicas ").expect(&remedy).parse().expect(&remedy));
+    patient.await_clean();
 }

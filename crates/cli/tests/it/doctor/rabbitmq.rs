@@ -1,0 +1,145 @@
+//! Causes at RabbitMQ.
+//!
+//! What lives here: all of them, because a server takes long to start. What does not: other sinks.
+//! Invariant: causes that are seeded side by side share no exchange, queue or user.
+
+use lapin::options::{QueueBindOptions, QueueDeclareOptions, QueuePurgeOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
+use postrider_servers::rabbitmq::RabbitMq;
+
+use super::case::{Case, run_all};
+use super::patient::{Patient, SECRET, SQLITE, assert_says, cut};
+use super::sinks::{check_creating_sink, start};
+
+const PATIENCE: &str = "connect_timeout = '20s'";
+const GUEST: &str = "user = 'guest'\npassword = 'file:guest'";
+
+struct Broker {
+    server: RabbitMq,
+    channel: Channel,
+    _connection: Connection,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Broker {
+    fn start() -> Self {
+        let server = RabbitMq::start("max_message_size = 65536").expect("a server");
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let url = server.url();
+        let connect = async { Connection::connect(&url, ConnectionProperties::default()).await };
+        let connection = runtime.block_on(connect).expect("connected");
+        let channel = runtime.block_on(connection.create_channel()).expect("a channel");
+        Self { server, channel, _connection: connection, runtime }
+    }
+
+    /// Returns a sink with these keys, and a folder in which its passwords are.
+    fn prepare(&self, keys: &str) -> (Patient, String) {
+        let address = self.server.address();
+        let sink = format!("kind = 'rabbitmq'\nservers = ['amqp://{address}']\n{PATIENCE}\n{keys}");
+        let patient = start(&sink);
+        patient.write_with_mode("guest", "guest", 0o600);
+        (patient, sink)
+    }
+
+    /// Starts a relay that publishes with this routing key.
+    fn start_relay(&self, login: &str, key: &str) -> Case {
+        let keys = format!("{login}\nexchange = 'amq.direct'\nrouting_key = '{key}'");
+        let (patient, sink) = self.prepare(&keys);
+        Case::start_after(patient, ":", &sink)
+    }
+
+    /// Declares a queue, and binds it with its name as the key.
+    fn declare(&self, name: &str, arguments: &[(&str, AMQPValue)]) {
+        let mut table = FieldTable::default();
+        for (key, value) in arguments {
+            table.insert((*key).into(), value.clone());
+        }
+        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        let declared = self.channel.queue_declare(name.into(), durable, table);
+        self.runtime.block_on(declared).expect("declared");
+        let (options, none) = (QueueBindOptions::default(), FieldTable::default());
+        let bound =
+            self.channel.queue_bind(name.into(), "amq.direct".into(), name.into(), options, none);
+        self.runtime.block_on(bound).expect("bound");
+    }
+
+    fn check_start(&self) {
+        let keys = format!("{GUEST}\nexchange = 'own'\nqueue = 'own'\nqueue_type = 'classic'");
+        let (patient, sink) = self.prepare(&keys);
+        check_creating_sink(&patient, &sink, "declare");
+        patient.configure(SQLITE, &sink.replace("file:guest", "file:password"));
+        patient.expect_saying("net.login", "correct the user and password");
+        patient.configure(SQLITE, &format!("{sink}\ndeclare = true"));
+        let report = patient.expect_clean();
+        assert_eq!(report.get("rabbitmq.queue-type", "result"), "note");
+        let line = cut(report.get("rabbitmq.queue-type", "remedy"), "queue_type", "");
+        let sink = sink.replace("queue_type = 'classic'", line).replace("'own'", "'new'");
+        patient.configure(SQLITE, &format!("{sink}\ndeclare = true"));
+        assert_eq!(patient.expect_clean().get("rabbitmq.queue-type", "result"), "passed");
+
+        let servers = format!("servers = ['rabbitmq-stream://{}']", self.server.stream_address());
+        let sink = format!("kind = 'rabbitmq-stream'\n{servers}\n{GUEST}\nstream = 'log'");
+        let (patient, _) = self.prepare("");
+        patient.configure(SQLITE, &format!("{sink}\nproducer = 'test'\n{PATIENCE}"));
+        patient.expect_saying("sink.destination", "create the destination");
+        self.declare("log", &[("x-queue-type", AMQPValue::LongString("stream".into()))]);
+        patient.await_clean();
+    }
+
+    fn check_full_queue(&self) {
+        let overflow = ("x-overflow", AMQPValue::LongString("reject-publish".into()));
+        self.declare("full", &[("x-max-length", AMQPValue::LongInt(1)), overflow]);
+        let (options, plain) = (Default::default(), BasicProperties::default());
+        let filled = self.channel.basic_publish("".into(), "full".into(), options, b"x", plain);
+        drop(self.runtime.block_on(filled).expect("sent"));
+        self.start_relay(GUEST, "full").follow(9, "rabbitmq.queue-full", "consumers", || {
+            let taken = self.channel.queue_purge("full".into(), QueuePurgeOptions::default());
+            assert_eq!(self.runtime.block_on(taken).expect("emptied"), 1);
+        });
+    }
+
+    fn check_size(&self) {
+        self.declare("large", &[]);
+        let (patient, sink) =
+            self.prepare(&format!("{GUEST}\nexchange = ''\nrouting_key = 'large'"));
+        let case = Case::start_after(patient, ":", &sink);
+        let remedy = case.expect(100_000, "rabbitmq.size");
+        assert_says(&remedy, "raise max_message_size at the broker");
+        let raise = "application:set_env(rabbit, max_message_size, 1048576).";
+        self.server.control(&["eval", raise]).expect("raised");
+        case.restart(&sink).finish(&remedy);
+    }
+
+    fn check_write_right(&self) {
+        self.declare("guarded", &[]);
+        self.server.control(&["add_user", "relay", SECRET]).expect("added");
+        let permit = |write| {
+            self.server.control(&["set_permissions", "relay", ".*", write, ".*"]).expect("set");
+        };
+        permit("^$");
+        let case = self.start_relay("user = 'relay'\npassword = 'file:password'", "guarded");
+        case.follow(9, "rabbitmq.write-right", "set_permissions", || permit("amq.direct"));
+    }
+}
+
+#[test]
+fn causes_at_rabbitmq_are_named() {
+    let broker = Broker::start();
+    let check_binding = || {
+        let case = broker.start_relay(GUEST, "unbound");
+        case.follow(9, "rabbitmq.binding", "bind a queue", || broker.declare("unbound", &[]));
+    };
+    run_all(&[
+        &|| broker.check_start(),
+        &|| broker.check_full_queue(),
+        &|| broker.check_write_right(),
+        &|| broker.check_size(),
+        &check_binding,
+    ]);
+    let case = broker.start_relay(GUEST, "unbound");
+    broker.server.is_short_of_memory(true).expect("set");
+    case.follow(9, "rabbitmq.alarm", "vm_memory_high_watermark", || {
+        broker.server.is_short_of_memory(false).expect("set");
+    });
+}

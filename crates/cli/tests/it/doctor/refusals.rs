@@ -1,0 +1,249 @@
+//! Causes that show only when a relay publishes.
+//!
+//! What lives here: these causes, with SQLite as the source. What does not: those at RabbitMQ.
+//! Invariant: causes that are seeded side by side share no relay and no destination.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_nats::jetstream::stream::{Config, DiscardPolicy};
+use postrider_servers::nats::{self, Nats};
+use postrider_servers::redis::Redis;
+
+use super::case::{Case, run_all};
+use super::patient::{SECRET, SQLITE, TO_FILE, assert_says, cut};
+use super::relays::describe_webhook;
+use super::sinks::{run_at_redis, start};
+
+const MIB: usize = 1 << 20;
+
+/// Starts a webhook receiver that answers with `status`. The function makes it accept events.
+fn start_receiver(status: &'static str) -> (SocketAddr, impl Fn()) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let address = listener.local_addr().expect("bound");
+    let shared = Arc::new(Mutex::new(status));
+    let current = Arc::clone(&shared);
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let status = *current.lock().expect("not poisoned");
+            let answer =
+                format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+            let _ = stream.read(&mut [0; 4096]).and_then(|_| stream.write_all(answer.as_bytes()));
+            let _ = stream.read_to_end(&mut Vec::new());
+        }
+    });
+    (address, move || *shared.lock().expect("not poisoned") = "200 OK")
+}
+
+fn check_answer(status: &'static str, id: &str, words: &str) {
+    let (address, accept) = start_receiver(status);
+    Case::start(&describe_webhook(address)).follow(9, id, words, accept);
+}
+
+fn check_long_retry_after() {
+    let (address, accept) = start_receiver("429 Slow\r\nretry-after: 86400");
+    let sink = describe_webhook(address);
+    let case = Case::start(&sink);
+    let remedy = case.expect(9, "relay.retry-after");
+    assert_says(&remedy, "correct the receiver; to end the pause early, restart the relay");
+    accept();
+    case.restart(&sink).finish(&remedy);
+}
+
+/// The doctor cannot ask this relay, as if it ran on another host.
+fn check_stall_elsewhere() {
+    let (address, accept) = start_receiver("500 Failed");
+    let sink = describe_webhook(address);
+    let case = Case::start(&sink);
+    case.patient.configure(SQLITE, &sink);
+    case.follow(9, "consumer.stalled", "look at the relay's log and /readyz", accept);
+}
+
+fn check_pipe() {
+    let sink = "kind = 'jsonl'\npath = '-'";
+    let patient = start(sink);
+    patient.run_shell("mkfifo pipe");
+    let pipe = patient.home.path("pipe");
+    let open = || std::fs::File::options().read(true).write(true).open(&pipe).expect("opened");
+    let mut reader = Some(open());
+    let case = Case::start_after(patient, "exec >pipe", sink);
+    drop(reader.take());
+    case.follow(9, "file.reader", "start the reader", || reader = Some(open()));
+}
+
+fn check_oversize_row() {
+    let case = Case::start(TO_FILE);
+    let remedy = case.expect(16 * MIB + 1, "letters.oversize");
+    case.patient.run_shell(&format!("{} --yes", cut(&remedy, "postrider dead-letters skip", "")));
+    case.patient.home.append(&[("a", "Next")]);
+    case.finish("");
+    assert_eq!(case.patient.examine().get("letters.oversize", "result"), "note");
+}
+
+#[test]
+fn refusals_of_webhooks_and_files_are_named() {
+    run_all(&[
+        &|| check_answer("401 No", "webhook.credentials", "make the receiver accept"),
+        &|| check_answer("302 Found\r\nlocation: /login", "webhook.redirect", "end the redirect"),
+        &|| check_answer("404 Not Found", "webhook.path", "let the receiver take POST"),
+        &|| check_answer("500 Failed", "webhook.server", "in the receiver's log, and correct it"),
+        &check_long_retry_after,
+        &check_stall_elsewhere,
+        &check_pipe,
+        &check_oversize_row,
+    ]);
+}
+
+#[test]
+fn refusals_of_nats_are_named() {
+    let users = |denied: &str| {
+        let rights = format!("permissions: {{ publish: {{ deny: {denied} }} }}");
+        format!("authorization {{ users: [{{ user: relay, password: {SECRET}, {rights} }}] }}")
+    };
+    let server = Nats::start(nats::Version::New, &users("denied")).expect("a server");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let options = async_nats::ConnectOptions::with_user_and_password("relay".into(), SECRET.into());
+    let context = runtime.block_on(async {
+        async_nats::jetstream::new(options.connect(server.url()).await.expect("connected"))
+    });
+    let good = |name: &str| Config {
+        name: name.into(),
+        discard: DiscardPolicy::New,
+        duplicate_window: Duration::from_secs(600),
+        ..Config::default()
+    };
+    let start = |config: Config| {
+        let (url, name) = (server.url(), config.name.clone());
+        runtime.block_on(context.create_stream(config)).expect("created");
+        let login = "user = 'relay'\npassword = 'file:password'";
+        Case::start(&format!("kind = 'nats'\nservers = ['{url}']\nsubject = '{name}'\n{login}"))
+    };
+    let lift_limit = |name| drop(runtime.block_on(context.update_stream(good(name))).expect("set"));
+    let check_size = || {
+        let case = start(Config { max_message_size: 2000, ..good("small") });
+        case.follow(3000, "nats.size", "the stream's max_msg_size", || lift_limit("small"));
+    };
+    let check_full = || {
+        let case = start(Config { max_messages: 1, ..good("full") });
+        let fill = async { context.publish("full", "x".into()).await.expect("sent").await };
+        runtime.block_on(fill).expect("stored");
+        case.follow(9, "nats.full", "raise the stream's max_msgs", || lift_limit("full"));
+    };
+    let check_right = || {
+        start(good("denied")).follow(9, "nats.publish-right", "allow the relay's user", || {
+            server.configure(&users("other")).expect("written");
+            server.reload().expect("reloaded");
+        });
+    };
+    run_all(&[&check_size, &check_full, &check_right]);
+}
+
+fn check_redis(setting: &str, cure: impl FnOnce(&Case, &Redis)) {
+    let server = Redis::start("").expect("a server");
+    let case = Case::start(&format!("kind = 'redis'\nurl = '{}'\nstream = 'events'", server.url()));
+    run_at_redis(&server, &format!("CONFIG SET {setting}"));
+    cure(&case, &server);
+}
+
+#[test]
+fn refusals_of_redis_are_named() {
+    let cure_size = |case: &Case, server: &Redis| {
+        let remedy = case.expect(2 * MIB, "redis.size");
+        run_at_redis(server, cut(&remedy, "CONFIG SET", ","));
+        case.finish(&remedy);
+    };
+    let cure_memory = |case: &Case, server: &Redis| {
+        case.follow(9, "redis.memory", "raise maxmemory", || {
+            run_at_redis(server, "CONFIG SET maxmemory 1gb");
+        });
+    };
+    run_all(&[&|| check_redis("proto-max-bulk-len 1mb", cure_size), &|| {
+        check_redis("maxmemory 1", cure_memory)
+    }]);
+}
+
+#[test]
+fn refusals_of_service_bus_are_named() {
+    use postrider_servicebus_emulator::{Config, Emulator, Entity};
+
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let sink = "kind = 'servicebus'\nconnection_string = 'file:login'\nentity = 'orders'";
+    let begin = || {
+        let premium = Entity { max_message_bytes: 1 << 20, ..Entity::default() };
+        let config = Config::default().with_queue("orders", Entity::default());
+        let bus = runtime.block_on(Emulator::start(config.with_queue("premium", premium)));
+        let (bus, patient) = (bus.expect("started"), start(sink));
+        patient.write_with_mode("login", &bus.connection_string(), 0o600);
+        (bus, Case::start_after(patient, ":", sink))
+    };
+    let check_size = || {
+        let (_bus, case) = begin();
+        let remedy = case.expect(MIB / 2, "servicebus.size");
+        assert_says(&remedy, "use an entity that takes larger messages");
+        case.restart(&sink.replace("orders", "premium")).finish(&remedy);
+    };
+    let check_full = || {
+        let (bus, case) = begin();
+        bus.faults().set_full("orders", true);
+        case.follow(9, "servicebus.full", "empty the entity", || bus.faults().clear());
+    };
+    let check_throttled = || {
+        let (bus, case) = begin();
+        bus.faults().throttle_for("orders", Duration::from_secs(3600));
+        case.follow(9, "servicebus.throttled", "reduce the other load", || bus.faults().clear());
+    };
+    run_all(&[&check_size, &check_full, &check_throttled]);
+}
+
+/// Sets `name=value` on a topic, with version 0 of Kafka's request IncrementalAlterConfigs.
+#[cfg(feature = "kafka")]
+fn configure_topic(broker: SocketAddr, topic: &str, setting: &str) {
+    const HEADER: [u8; 10] = [0, 44, 0, 0, 0, 0, 0, 1, 0, 0];
+    const ONE: [u8; 4] = [0, 0, 0, 1];
+    const TOPIC: u8 = 2;
+    let (name, value) = setting.split_once('=').expect(setting);
+    let [topic, name, value] = [topic, name, value]
+        .map(|text| [&[0, u8::try_from(text.len()).expect("short")], text.as_bytes()].concat());
+    let request = [&HEADER[..], &ONE, &[TOPIC], &topic, &ONE, &name, &[0], &value, &[0]].concat();
+    let length = u32::try_from(request.len()).expect("short").to_be_bytes();
+    let mut socket = std::net::TcpStream::connect(broker).expect("connected");
+    socket.write_all(&[&length[..], &request].concat()).expect("sent");
+    let mut answer = [0; 18];
+    socket.read_exact(&mut answer).expect("an answer");
+    assert_eq!(answer[16..], [0, 0], "the code of an error");
+}
+
+/// The broker has neither logins nor replicas, so a proxy answers with their error codes.
+#[cfg(feature = "kafka")]
+#[test]
+fn refusals_of_kafka_are_named() {
+    use postrider_servers::kafka::protocol::{INVALID_RECORD, NOT_ENOUGH_REPLICAS};
+    use postrider_servers::kafka::{Kafka, Way};
+    const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+
+    let server = Kafka::start().expect("a server");
+    let begin = |broker: SocketAddr, topic: &str| {
+        let keys = "kind = 'kafka'\ncreate_topics = true";
+        Case::start(&format!("{keys}\nbrokers = '{broker}'\ntopic = '{topic}'"))
+    };
+    let check_size = || {
+        let case = begin(server.address(), "large");
+        let remedy = case.expect(2 * MIB, "kafka.size");
+        configure_topic(server.address(), "large", cut(&remedy, "max.message.bytes", " "));
+        case.finish(&remedy);
+    };
+    let check_code = |code, id: &str, words: &str| {
+        let way = Way::start(server.address()).expect("a proxy");
+        let case = begin(way.address(), id);
+        way.refuse(Some(code));
+        case.follow(9, id, words, || way.refuse(None));
+    };
+    run_all(&[
+        &check_size,
+        &|| check_code(INVALID_RECORD, "kafka.record", "find the rule"),
+        &|| check_code(TOPIC_AUTHORIZATION_FAILED, "kafka.write-right", "Write and Describe"),
+        &|| check_code(NOT_ENOUGH_REPLICAS, "kafka.in-sync", "start the brokers that are down"),
+    ]);
+}
