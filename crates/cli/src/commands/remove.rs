@@ -1,7 +1,7 @@
 //! `init --remove`: delete the outbox and everything beside it.
 //!
 //! What lives here: what would be lost, and the question. What does not: the SQL (each store).
-//! Invariant: without `--force`, it removes no event or dead letter that it found undelivered.
+//! Invariant: without `--force`, it removes no undelivered event and no dead letter.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -41,14 +41,22 @@ pub(super) fn run(global: &Global, args: &InitArgs, output: Output) -> Result<Ex
             true => check_losses(&config, args.removal.force).await,
             false => Ok(Vec::new()),
         };
+        // The mark comes before the count, so each append is either counted or changes the mark.
+        let mark = match (args.removal.force, is_installed) {
+            (true, _) => None,
+            (false, true) => {
+                Some(remover.read_mark().await.source_context(format!("open {shown}"))?)
+            }
+            (false, false) => Some(0),
+        };
         let mut lost = check().await?;
         if !args.removal.yes {
             confirm(&format_question(&shown, &lost), false)?;
             // The application may have appended while the question was open.
             lost = check().await?;
         }
-        // Also without an outbox: its slot may still be there.
-        let warnings = remover.remove().await.source_context("nothing was removed")?;
+        // Also without an outbox: its slot may still need a warning.
+        let warnings = remover.remove(mark).await.source_context("nothing was removed")?;
         if output.json {
             output.json_line(&json!({
                 "source": shown,

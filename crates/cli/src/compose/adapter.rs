@@ -113,8 +113,12 @@ pub(crate) trait Remover: Send + Sync {
     /// Returns whether the outbox exists, in whatever version.
     fn is_installed(&self) -> BoxFuture<'_, Result<bool>>;
 
+    /// Returns a number that changes when an append commits. The outbox must exist.
+    fn read_mark(&self) -> BoxFuture<'_, Result<i64>>;
+
     /// Removes all of it or nothing. Returns a warning for each thing that is left and can do harm.
-    fn remove(&self) -> BoxFuture<'_, Result<Vec<String>>>;
+    /// Refuses if the outbox, once it is locked, no longer has this `mark`.
+    fn remove(&self, mark: Option<i64>) -> BoxFuture<'_, Result<Vec<String>>>;
 }
 
 /// A server that is reached over TLS.

@@ -86,14 +86,12 @@ impl Remover for Removal {
         self.has_outbox()
     }
 
-    fn remove(&self) -> BoxFuture<'_, Result<Vec<String>>> {
-        let warn = |slot: String| {
-            format!(
-                "replication slot {slot} has no reader and keeps the server's log from being \
-                 deleted; if nobody needs it, run SELECT pg_drop_replication_slot('{slot}')"
-            )
-        };
-        Box::pin(async move { Ok(self.run().await?.into_iter().map(warn).collect()) })
+    fn read_mark(&self) -> BoxFuture<'_, Result<i64>> {
+        self.count_rows()
+    }
+
+    fn remove(&self, mark: Option<i64>) -> BoxFuture<'_, Result<Vec<String>>> {
+        self.run(mark)
     }
 }
 

@@ -23,7 +23,7 @@ use crate::file_modes::describe_if_public;
 use crate::output::escape;
 
 /// Reads the settings, and turns `url` into a path.
-pub(super) fn read_config(section: &Section) -> Result<SqliteConfig> {
+pub(crate) fn read_config(section: &Section) -> Result<SqliteConfig> {
     let config = SqliteConfig::read(section);
     let url = config.path.to_string_lossy();
     // Another database's URL may hold a password, so no error repeats it.
@@ -137,10 +137,14 @@ impl Remover for SqliteConfig {
         })
     }
 
-    fn remove(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+    fn read_mark(&self) -> BoxFuture<'_, Result<i64>> {
+        Box::pin(async move { SqliteStore::open(self.clone()).await?.read_last_seq().await })
+    }
+
+    fn remove(&self, mark: Option<i64>) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {
             if self.is_installed().await? {
-                SqliteStore::open(self.clone()).await?.remove().await?;
+                SqliteStore::open(self.clone()).await?.remove(mark).await?;
             }
             Ok(Vec::new())
         })

@@ -236,8 +236,95 @@ fn the_slot_and_the_publication_go_unless_they_are_anothers() {
     let home = init("postgres-wal", &database.url(), "");
     read_log(&home);
     sql("DROP SCHEMA postrider CASCADE");
-    home.postrider(REMOVE).expect(0);
-    assert_eq!((slots(), sql(OBJECTS)), (String::new(), empty));
+    let out = home.postrider(REMOVE).expect(0).out;
+    assert!(out.contains("DROP PUBLICATION postrider_outbox"), "{out}");
+    assert_eq!(slots(), "postrider_outbox");
+}
+
+#[test]
+fn a_slot_stays_unless_it_is_proven_to_be_the_outboxs_own() {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    let database = server.create_database().expect("a database");
+    let sql = |sql: &str| query(&database, sql);
+    let count = || {
+        sql("SELECT (SELECT count(*) FROM pg_replication_slots) || ' and ' || count(*)
+            FROM pg_publication")
+    };
+    let create_slot =
+        || sql("SELECT pg_create_logical_replication_slot('postrider_outbox', 'pgoutput')");
+    let remove_other = |keys: &str| {
+        let out = configure("postgres-wal", &database.url(), keys).postrider(FORCE).expect(0).out;
+        assert!(out.contains("pg_drop_replication_slot('postrider_outbox')"), "{out}");
+    };
+    let home = init("postgres-wal", &database.url(), "messages = 'm'");
+    create_slot();
+    remove_other("schema = 'mistyped'\nmessages = 'm'");
+    init("postgres-feed", &database.url(), "schema = 'other'");
+    remove_other("schema = 'other'");
+    assert_eq!(count(), "1 and 1");
+    home.postrider(FORCE).expect(0);
+    assert_eq!(count(), "0 and 0");
+
+    create_slot();
+    remove_other("");
+    sql("CREATE PUBLICATION postrider_outbox FOR ALL TABLES");
+    remove_other("");
+    assert_eq!(count(), "1 and 1");
+}
+
+#[test]
+fn postgres_keeps_an_append_that_commits_while_the_removal_waits() {
+    let database = shared(Version::V15).expect("a server");
+    let sql = |sql: &str| query(&database, sql);
+    let home = init("postgres-feed", &database.url(), "");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            sql("DO $$ BEGIN PERFORM postrider.append('k', 't', 'T', '{}');
+                FOR i IN 1..3000 LOOP
+                    EXIT WHEN EXISTS (SELECT FROM pg_locks
+                        WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)));
+                    PERFORM pg_sleep(0.04);
+                END LOOP; END $$")
+        });
+        let sleepers = "SELECT count(*) FROM pg_stat_activity
+            WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        eventually("the append is open", || (sql(sleepers) == "1").then_some(()));
+        home.postrider(REMOVE).expect(1).err_has(&["events were appended"]);
+    });
+    assert_eq!(sql("SELECT count(*) FROM postrider.outbox"), "1");
+}
+
+#[test]
+fn sqlite_keeps_an_append_that_commits_while_the_removal_waits() {
+    // Nothing shows that the removal waits. A commit that comes too early is counted, and refused.
+    let mut pause = std::time::Duration::ZERO;
+    eventually("the append commits after the count", || {
+        let home = init("sqlite", "app.db", "");
+        let connection = Connection::open(home.path("app.db")).expect("opened");
+        let append = "BEGIN IMMEDIATE; INSERT INTO postrider_outbox
+            (partition, at_ms, id, key, topic, type, content_type, payload)
+            SELECT first_partition, 1, randomblob(16), 'k', 't', 'T', 'a/b', x'00'
+            FROM postrider_state";
+        connection.execute_batch(append).expect("appended");
+        pause += std::time::Duration::from_millis(400);
+        let refused = std::thread::scope(|scope| {
+            let removal = scope.spawn(|| home.postrider(REMOVE));
+            std::thread::sleep(pause);
+            connection.execute_batch("COMMIT").expect("committed");
+            removal.join().expect("ended")
+        });
+        assert!(connection.table_exists(None, "postrider_outbox").expect("read"));
+        refused.err.contains("events were appended").then_some(())
+    });
+}
+
+#[test]
+fn a_failure_to_list_the_slots_is_only_a_warning() {
+    let database = shared(Version::V15).expect("a server");
+    let home = init("postgres-feed", &database.url(), "");
+    query(&database, "ALTER VIEW pg_replication_slots RENAME COLUMN active TO hidden");
+    let out = home.postrider(REMOVE).expect(0).out;
+    assert!(out.contains("is removed") && out.contains("list the slots"), "{out}");
 }
 
 #[test]

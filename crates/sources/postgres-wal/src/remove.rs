@@ -9,8 +9,9 @@ use postrider_store_postgres::internal::{Removal, literal, names_of};
 
 use crate::WalConfig;
 
-/// Drops the publication unless it lists other tables. If it lists only others, the two names
-/// belong to another outbox, and the slot stays too.
+/// Keeps the slot and the publication unless they are this outbox's: the publication lists its
+/// table, or it is installed and reads messages. The default names omit the schema, so they prove
+/// nothing. A publication that lists other tables always stays.
 const DROP_PUBLICATION: &str = "DO $do$
 DECLARE
     found_one  pg_publication;
@@ -20,9 +21,6 @@ DECLARE
 BEGIN
     SELECT * INTO found_one FROM pg_publication
         WHERE pubname = current_setting('postrider.publication');
-    IF NOT FOUND OR found_one.puballtables THEN
-        RETURN;
-    END IF;
     IF EXISTS (SELECT FROM pg_proc
         WHERE pronamespace = to_regnamespace({schema_ident_text}) AND proname = 'log_table')
     THEN
@@ -37,10 +35,13 @@ BEGIN
     LATERAL (SELECT coalesce(own_table IN (c.oid, pg_partition_root(c.oid)::oid), false))
         AS o (is_own)
     WHERE t.pubname = found_one.pubname;
-    IF NOT has_others THEN
-        EXECUTE format('DROP PUBLICATION %I', found_one.pubname);
-    ELSIF NOT has_own THEN
+    IF own_table IS NOT NULL AND NOT has_others THEN
+        has_own := has_own OR current_setting('postrider.has_messages')::boolean;
+    END IF;
+    IF found_one.puballtables OR NOT has_own THEN
         PERFORM set_config('postrider.slot', '', true);
+    ELSIF found_one.pubname IS NOT NULL AND NOT has_others THEN
+        EXECUTE format('DROP PUBLICATION %I', found_one.pubname);
     END IF;
 END
 $do$;
@@ -61,10 +62,12 @@ pub fn prepare_removal(options: &PostgresConfig, wal: &WalConfig) -> Result<Remo
     let names = names_of(options);
     let wal = wal.clone().checked(names.outbox())?;
     let before = format!(
-        "SET LOCAL postrider.slot = {};\nSET LOCAL postrider.publication = {};\n{}",
+        "SET LOCAL postrider.slot = {};\nSET LOCAL postrider.publication = {};\n\
+         SET LOCAL postrider.has_messages = {};\n{}",
         literal(&wal.slot),
         literal(&wal.publication),
+        wal.messages.is_some(),
         names.fill(DROP_PUBLICATION)
     );
-    Ok(Removal::new(options, &before, DROP_SLOT))
+    Ok(Removal::new(options, &before, DROP_SLOT).with_publication(&wal.publication))
 }

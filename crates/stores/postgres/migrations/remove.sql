@@ -53,6 +53,16 @@ BEGIN
                 DROP TABLE {schema}.{outbox_candidate};
             END IF;
         ELSE
+            -- The lock waits for open appends, which the caller's count could not see.
+            IF current_setting('postrider.counted', true) <> '' THEN
+                LOCK TABLE {schema}.{outbox} IN ACCESS EXCLUSIVE MODE;
+                IF (SELECT count(*) FROM {schema}.{outbox})
+                    <> current_setting('postrider.counted')::bigint
+                THEN
+                    RAISE EXCEPTION 'events were appended during the removal; stop the appends,'
+                        ' and let a relay deliver them' USING ERRCODE = 'PR007';
+                END IF;
+            END IF;
             DROP TABLE {schema}.{outbox}, {schema}.{outbox_ring}, {schema}.{outbox_given};
             DROP SEQUENCE {schema}.{outbox_segment};
         END IF;

@@ -24,14 +24,29 @@ const HAS_SCHEMA: &str = "SELECT count(*) = 2 FROM pg_class
 
 const HAS_OUTBOX: &str = "SELECT EXISTS (SELECT FROM {schema}.feed WHERE outbox = $1)";
 
-const IDLE_SLOTS: &str = "SELECT slot_name::text FROM pg_replication_slots
-    WHERE database = current_database() AND NOT active ORDER BY 1";
+/// An adopted table is read through a view, and keeps its rows.
+const HAS_OWN_TABLE: &str = "SELECT EXISTS (SELECT FROM pg_class
+    WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = {outbox_text}
+        AND relkind = 'p')";
+
+const COUNT_ROWS: &str = "SELECT count(*) FROM {schema}.{outbox}";
+
+/// Describes the slots that nobody reads, and the publication `$1`.
+const LEFTOVERS: &str = "SELECT format('replication slot %s has no reader and keeps the server''s \
+        log from being deleted; if nobody needs it, run SELECT pg_drop_replication_slot(%L)',
+        slot_name, slot_name)
+    FROM pg_replication_slots WHERE database = current_database() AND NOT active
+    UNION ALL
+    SELECT format('publication %I stays, because others may use it; if nobody needs it, run \
+        DROP PUBLICATION %I', pubname, pubname)
+    FROM pg_publication WHERE pubname = $1 ORDER BY 1";
 
 /// The statements that remove one outbox.
 pub struct Removal {
     options: PostgresConfig,
     names: Names,
     steps: String,
+    publication: String,
 }
 
 impl Removal {
@@ -42,7 +57,13 @@ impl Removal {
         let own =
             include_str!("../migrations/remove.sql").replace("{version}", &VERSION.to_string());
         let steps = [SETTINGS, before, &names.fill(&own), after].concat();
-        Self { options: options.clone(), names, steps }
+        Self { options: options.clone(), names, steps, publication: String::new() }
+    }
+
+    /// Names a publication to warn about if it stays.
+    #[must_use]
+    pub fn with_publication(self, name: &str) -> Self {
+        Self { publication: name.to_owned(), ..self }
     }
 
     /// Returns the script, which may be run by hand.
@@ -67,19 +88,40 @@ impl Removal {
         })
     }
 
-    /// Runs the script. Returns the database's replication slots that nobody reads afterwards.
+    /// Counts the rows that a removal deletes, delivered or not.
     #[inline(never)]
-    pub fn run(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+    pub fn count_rows(&self) -> BoxFuture<'_, Result<i64>> {
+        Box::pin(async move {
+            let place = "count the events";
+            let connections = Connections::new(&self.options)?;
+            let rows = connections.query(place, &self.names.fill(HAS_OWN_TABLE), &[]).await?;
+            if !only_row(&rows)?.cell::<bool>(0)? {
+                return Ok(0);
+            }
+            let rows = connections.query(place, &self.names.fill(COUNT_ROWS), &[]).await?;
+            only_row(&rows)?.cell(0)
+        })
+    }
+
+    /// Runs the script, unless the rows differ from `counted`. Returns warnings about what stays.
+    #[inline(never)]
+    pub fn run(&self, counted: Option<i64>) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {
             let place = "remove the outbox";
             let connections = Connections::new(&self.options)?;
-            let steps = self.steps.clone();
+            let counted = counted.map(|count| count.to_string()).unwrap_or_default();
+            let steps = format!("SET LOCAL postrider.counted = '{counted}';\n{}", self.steps);
             let removed = connections.transaction(place, |tx| {
                 Box::pin(async move { tx.batch_execute(&steps).await.map_err(failed(place)) })
             });
             removed.await?;
-            let rows = connections.query("list the slots", IDLE_SLOTS, &[]).await?;
-            rows.iter().map(|row| row.cell(0)).collect()
+            // The removal is committed, so nothing may fail from here on.
+            let params = [(&self.publication as _, Type::TEXT)];
+            let rows = connections.query("list the slots", LEFTOVERS, &params).await;
+            let warnings = rows.and_then(|rows| rows.iter().map(|row| row.cell(0)).collect());
+            Ok(warnings.unwrap_or_else(|error| {
+                vec![format!("{}; look for unused slots in pg_replication_slots", error.chain())]
+            }))
         })
     }
 }

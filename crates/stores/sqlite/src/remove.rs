@@ -70,14 +70,28 @@ fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> 
     Ok(())
 }
 
+/// Every append raises this number, because the newest row is never deleted.
+fn read_last_seq(tx: &Transaction<'_>) -> Result<i64> {
+    Ok(crate::place::head(tx)?.map_or(0, |place| place.seq))
+}
+
 impl SqliteStore {
+    /// Returns the number of the newest event, or 0. Not public API.
+    ///
+    /// # Errors
+    /// When the database can't be read.
+    #[doc(hidden)]
+    pub async fn read_last_seq(&self) -> Result<i64> {
+        self.read_tx(read_last_seq).await
+    }
+
     /// Drops Postrider's tables with all events. The store is useless afterwards. Not public API.
     ///
     /// # Errors
     /// `Permanent` while a relay runs, the tables are newer, or the application has data in them or
-    /// an object that depends on them.
+    /// an object that depends on them. Also if the newest event is no longer `last_seq`.
     #[doc(hidden)]
-    pub async fn remove(&self) -> Result<()> {
+    pub async fn remove(&self, last_seq: Option<i64>) -> Result<()> {
         let time = self.inner.clock.lease_time();
         self.write_tx(move |tx| {
             let found = migrate::version(tx)?;
@@ -89,6 +103,12 @@ impl SqliteStore {
             }
             check_unused(tx, time.now_ms, &time.boot_id)?;
             check_dependants(tx)?;
+            if last_seq.is_some() && last_seq != Some(read_last_seq(tx)?) {
+                return Err(Error::permanent(
+                    "events were appended during the removal; stop the appends, and let a relay \
+                     deliver them",
+                ));
+            }
             tx.execute_batch(&removal_sql()).map_err(failed(PLACE))
         })
         .await
