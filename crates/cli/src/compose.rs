@@ -18,7 +18,7 @@ mod postgres_wal;
 pub(crate) mod scratch_sink;
 pub(crate) mod scratch_source;
 #[cfg(feature = "sqlite")]
-mod sqlite;
+pub(crate) mod sqlite;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;
 

@@ -6,11 +6,13 @@
 
 use std::fmt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use postrider_core::SchemaOnOpen;
 use postrider_settings::{Section, Value};
+use rustix::fs::{Mode, OFlags};
+use rustix::process::geteuid;
 
 use crate::checks::sheet::{Outcome, Sheet, run_bounded};
 use crate::config::Config;
@@ -47,6 +49,24 @@ fn list_secret_files(section: &Section) -> Vec<PathBuf> {
     files.chain(section.find::<PathBuf>("client_key_file")).collect()
 }
 
+/// Returns whether the relay may run as another user than `user`, who is root. A folder or a secret
+/// that only root can use would stop that relay.
+fn may_relay_differ(user: u32, sudo_user: Option<&str>, paths: &[PathBuf]) -> bool {
+    let is_foreign = |path: &Path| path.metadata().is_ok_and(|facts| facts.uid() != user);
+    let paths = paths.iter().filter_map(|path| std::path::absolute(path).ok());
+    let mut paths = paths.map(|path| path.ancestors().take(2).any(is_foreign));
+    user == 0 && (sudo_user.is_some_and(|name| name != "root") || paths.any(|found| found))
+}
+
+/// Denies other users a file of `user`. The path may have changed since the doctor looked at it.
+fn restrict_file(path: &Path, user: u32) -> Result<()> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = std::fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let facts = file.metadata()?;
+    ensure!(facts.is_file() && facts.uid() == user, "it is no longer a file of this user");
+    Ok(file.set_permissions(PermissionsExt::from_mode(facts.mode() & 0o7770))?)
+}
+
 /// Returns the safe changes for what the examination has found.
 pub(crate) fn list_fixes(config: &Config, sheets: &[Sheet]) -> Vec<Fix> {
     let is_found = |sheet: &Sheet, id: &str| {
@@ -55,6 +75,7 @@ pub(crate) fn list_fixes(config: &Config, sheets: &[Sheet]) -> Vec<Fix> {
             .any(|(check, one)| check.id == id && matches!(one, Outcome::Found(..)))
     };
     let is_anywhere = |id| sheets.iter().any(|sheet| is_found(sheet, id));
+    let user = geteuid().as_raw();
     let mut fixes = Vec::new();
     for sink in &config.sinks {
         let subject = format!("sink {}", sink.options.name);
@@ -71,11 +92,26 @@ pub(crate) fn list_fixes(config: &Config, sheets: &[Sheet]) -> Vec<Fix> {
     if is_anywhere("config.file-mode") {
         let sinks = config.sinks.iter().map(|sink| &sink.chosen.section);
         let sections = sinks.chain(&config.fixed).chain([&config.source.section]);
-        let user = rustix::process::geteuid().as_raw();
-        let is_own = |path: &PathBuf| path.metadata().is_ok_and(|facts| facts.uid() == user);
+        let is_own = |path: &PathBuf| {
+            path.symlink_metadata().is_ok_and(|facts| facts.is_file() && facts.uid() == user)
+        };
         let files = sections.flat_map(list_secret_files).filter(is_own);
         fixes
             .extend(files.filter(|path| describe_if_public(path).is_some()).map(Fix::RestrictFile));
+    }
+    let mut paths = vec![config.file.clone()];
+    #[cfg(feature = "sqlite")]
+    if config.source.kind == "sqlite" {
+        paths.extend(
+            crate::compose::sqlite::read_config(&config.source.section).map(|one| one.path),
+        );
+    }
+    paths.extend(fixes.iter().filter_map(|fix| match fix {
+        Fix::CreateFolder(path) | Fix::RestrictFile(path) => Some(path.clone()),
+        Fix::CreatePublication => None,
+    }));
+    if may_relay_differ(user, std::env::var("SUDO_USER").ok().as_deref(), &paths) {
+        fixes.clear();
     }
     // The doctor looks at the publication only if the schema is current, so none is upgraded.
     fixes.extend(is_anywhere("publication.missing").then_some(Fix::CreatePublication));
@@ -89,15 +125,47 @@ impl Fix {
     pub(crate) async fn apply(&self, config: &Config) -> Result<()> {
         match self {
             Self::CreateFolder(path) => std::fs::create_dir(path)?,
-            Self::RestrictFile(path) => {
-                let mode = path.metadata()?.mode() & 0o7770;
-                std::fs::set_permissions(path, PermissionsExt::from_mode(mode))?;
-            }
+            Self::RestrictFile(path) => restrict_file(path, geteuid().as_raw())?,
             Self::CreatePublication => {
                 let source = &config.source;
                 run_bounded(source.adapter.open(&source.section, SchemaOnOpen::Migrate)).await?;
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_plain_file_of_this_user_is_restricted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [secret, link] = ["secret", "link"].map(|name| folder.path().join(name));
+        std::fs::write(&secret, "").expect("written");
+        std::fs::set_permissions(&secret, PermissionsExt::from_mode(0o644)).expect("set");
+        std::os::unix::fs::symlink(&secret, &link).expect("linked");
+        let read_mode = || secret.metadata().expect("a file").mode() & 0o777;
+        let user = geteuid().as_raw();
+        restrict_file(&link, user).expect_err("a link");
+        restrict_file(&secret, user + 1).expect_err("another owner");
+        restrict_file(folder.path(), user).expect_err("a folder");
+        assert_eq!(read_mode(), 0o644);
+        restrict_file(&secret, user).expect("restricted");
+        assert_eq!(read_mode(), 0o640);
+    }
+
+    #[test]
+    fn root_leaves_files_alone_if_the_relay_may_be_another_user() {
+        assert!(may_relay_differ(0, Some("ada"), &[]));
+        assert!(!may_relay_differ(0, None, &["/missing".into()]));
+        let folder = tempfile::tempdir().expect("a folder");
+        if geteuid().is_root() {
+            std::os::unix::fs::chown(folder.path(), Some(1), None).expect("given away");
+        }
+        let paths = [folder.path().join("postrider.toml")];
+        assert!(may_relay_differ(0, None, &paths));
+        assert!(!may_relay_differ(2, Some("ada"), &paths), "sudo -u names the relay's user");
     }
 }
