@@ -118,7 +118,7 @@ fn relay_config(
              entity = \"{queue}\"\ndedup_window = \"{window}\"\n"
         ));
     }
-    Ok(configuration::of_text(&text, "demo")?)
+    Ok(configuration::of_text(&text, "demo", configuration::Demand::SourceAndSinks)?)
 }
 
 async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -> Result<()> {

@@ -37,7 +37,7 @@ pub(super) fn run(global: &Global, args: &ProbeArgs, output: Output) -> Result<E
     // Nobody may be reading, and the clean-up must run all the same.
     let print = move |text: String| drop((!output.json).then(|| output.line(text)));
     if file.is_some() {
-        print(format!("probe {name}; if it is killed, run postrider probe --remove {name}"));
+        print(format!("probe {name}; if it is killed, run {}", plan.format_removal()));
     }
     let mut report = Report::new(Box::new(move |entry| print(format_entry(entry, output))));
     let report = block_on(async {

@@ -29,6 +29,51 @@ pub(crate) fn is_real_destination(section: &Section, destination: &str) -> bool 
     real.any(|real| normalise(&real) == normalise(destination))
 }
 
+/// Where a configured NATS sink sends real events.
+#[cfg_attr(not(feature = "nats"), expect(dead_code, reason = "only NATS has them"))]
+pub(crate) struct RealSubjects {
+    stream: Option<String>,
+    /// `None` if the subject's first token is a placeholder, which would match every stream.
+    filter: Option<String>,
+}
+
+impl RealSubjects {
+    pub(crate) fn read(section: &Section) -> Self {
+        let subject = section.find::<String>("subject");
+        let filter = subject.and_then(|subject| match subject.split_once('{') {
+            Some((fixed, _)) => fixed.rsplit_once('.').map(|(tokens, _)| format!("{tokens}.>")),
+            None => Some(subject),
+        });
+        Self { stream: section.find("stream"), filter }
+    }
+}
+
+/// Returns the stream that takes both this sink's test events and real events, if there is one.
+pub(crate) async fn find_real_stream(
+    kind: &str,
+    section: &Section,
+    real: &[RealSubjects],
+) -> Result<Option<String>> {
+    #[cfg(feature = "nats")]
+    if kind == "nats" {
+        use postrider_sink_nats::{Nats, NatsConfig};
+        let config = NatsConfig::read(section);
+        let nats = Nats::new(&config)?;
+        let mut streams = Vec::new();
+        for one in real {
+            match (&one.stream, &one.filter) {
+                (Some(stream), _) => streams.push(stream.clone()),
+                (None, Some(filter)) => streams.extend(nats.list_streams(filter).await?),
+                (None, None) => {}
+            }
+        }
+        let takers = nats.list_streams(&config.subject).await?;
+        return Ok(takers.into_iter().find(|name| streams.contains(name)));
+    }
+    let _ = (kind, section, real);
+    Ok(None)
+}
+
 /// Plans a sink's destination: `named`, or one called `name`. `None` if it must be named.
 ///
 /// # Errors
@@ -66,9 +111,10 @@ pub(crate) fn plan_sink(
         }
         _ => return Err(Error::permanent(format!("a sink of kind {kind} needs no --to"))),
     };
-    let remains = named.filter(|_| kind != "webhook").map(|named| {
-        format!("{kind} destination {named:?} holds the test events; empty it or delete it")
-    });
+    // No advice to delete it: a template may send real events there too.
+    let remains = named
+        .filter(|_| kind != "webhook")
+        .map(|named| format!("{kind} destination {named:?} still holds the test events"));
     Ok(Some(Scratch { set, unset, folder: None, remains }))
 }
 

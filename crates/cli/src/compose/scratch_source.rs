@@ -68,6 +68,10 @@ pub(crate) fn plan_source(
 fn plan_containers(section: &Section, args: &ProbeArgs) -> Result<Scratch> {
     let Some((events, leases)) = args.container.as_deref().zip(args.lease_container.as_deref())
     else {
+        if args.remove.is_some() {
+            let remains = Some("the test containers are yours to delete".to_owned());
+            return Ok(Scratch { remains, ..Scratch::default() });
+        }
         return Err(Error::permanent(
             "the probe creates no containers, because they cost money; create two as \
              docs/stores/cosmos.md shows, and name them with --container and --lease-container",
@@ -88,6 +92,24 @@ fn plan_containers(section: &Section, args: &ProbeArgs) -> Result<Scratch> {
         )),
         ..Scratch::default()
     })
+}
+
+/// Returns a publication that would publish the probe's tables to the user's subscribers.
+pub(crate) async fn find_publication_of_all(
+    kind: &str,
+    section: &Section,
+) -> Result<Option<String>> {
+    #[cfg(feature = "postgres")]
+    if matches!(kind, "postgres-feed" | "postgres-wal") {
+        use postrider_store_postgres::PostgresConfig;
+        use postrider_store_postgres::internal::{Connections, ReadCell, only_row};
+
+        let sql = "SELECT min(pubname::text) FROM pg_publication WHERE puballtables";
+        let connections = Connections::new(&PostgresConfig::read(section))?;
+        return only_row(&connections.query("list the publications", sql, &[]).await?)?.cell(0);
+    }
+    let _ = (kind, section);
+    Ok(None)
 }
 
 /// How a transaction ends.

@@ -80,8 +80,12 @@ pub(crate) fn of_source(path: &str) -> Result<Config, Problems> {
 ///
 /// # Errors
 /// As [`load`].
-pub(crate) fn of_text(text: &str, name: impl AsRef<Path>) -> Result<Config, Problems> {
-    parse::parse(text, name.as_ref(), Demand::SourceAndSinks, Lookup::Resolve)
+pub(crate) fn of_text(
+    text: &str,
+    name: impl AsRef<Path>,
+    demand: Demand,
+) -> Result<Config, Problems> {
+    parse::parse(text, name.as_ref(), demand, Lookup::Resolve)
 }
 
 /// Reads the whole file, or refuses one that can't be meant, such as a database.

@@ -1,6 +1,6 @@
 //! The probe's events, and a sink that notes when each is confirmed.
 //!
-//! What lives here: making numbered events, and the tally of one sink. What does not: judging it
+//! What lives here: making and recognising events, and one sink's tally. What does not: judging it
 //! (`steps.rs`).
 //! Invariant: only events of this probe reach the real sink.
 
@@ -9,14 +9,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use async_trait::async_trait;
+use postrider_core::{BatchLimit, ConsumerName, Entry, Position};
 use postrider_core::{
     Capabilities, ContentType, Error, Event, EventType, Key, NewEvent, Outcome, Publish, Record,
     Result, Sink, Topic,
 };
 use serde_json::{Value as Json, json};
 
+use crate::compose::Opened;
+
 /// The type of every test event.
-pub(super) const EVENT_TYPE: &str = "PostriderProbe";
+const EVENT_TYPE: &str = "PostriderProbe";
 /// The number of the event that is rolled back. Committed events count from 1.
 pub(super) const ROLLED_BACK: u64 = 0;
 
@@ -121,6 +124,23 @@ impl Sink for Meter {
     async fn close(&self) -> Result<()> {
         self.sink.close().await
     }
+}
+
+/// Refuses an outbox that exists already and begins with an application's events.
+pub(super) async fn refuse_real_events(opened: &Opened) -> Result<()> {
+    let limit = BatchLimit { records: 10, bytes: 1024 * 1024 };
+    let is_test = |entry: &Entry| match entry {
+        Entry::Record(record) => record.event.event_type().as_str() == EVENT_TYPE,
+        Entry::Malformed(_) => false,
+    };
+    for partition in opened.feed.partitions(&ConsumerName::new("postrider-probe")?).await? {
+        let page = opened.feed.read(&partition, &Position::START, limit).await?;
+        if !page.entries.iter().all(is_test) {
+            let text = format!("{} holds real events; name an empty container", opened.shown);
+            return Err(Error::permanent(text));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

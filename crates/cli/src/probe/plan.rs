@@ -13,7 +13,9 @@ use toml::{Table, Value};
 use super::report::Report;
 use crate::args::probe::ProbeArgs;
 use crate::checks::sheet::run_bounded;
-use crate::compose::scratch_sink::{is_real_destination, plan_sink, remove_destination};
+use crate::compose::scratch_sink::{
+    RealSubjects, is_real_destination, plan_sink, remove_destination,
+};
 use crate::compose::scratch_source::{Scratch, plan_source, remove_outbox};
 use crate::config::{self, Config, Demand, SinkConfig};
 use crate::exit::Usage;
@@ -32,6 +34,7 @@ pub(crate) struct Plan {
     pub(super) sinks: Vec<Place>,
     /// The names and kinds of sinks that have no test destination.
     pub(super) left_out: Vec<(String, &'static str)>,
+    pub(super) real_subjects: Vec<RealSubjects>,
 }
 
 /// The outbox, or one destination.
@@ -100,10 +103,11 @@ impl Plan {
         let named = parse_destinations(real, &args.to)?;
         let written = file.get("sink").and_then(Value::as_array).into_iter().flatten();
         let (mut tables, mut sinks, mut left_out) = (Vec::new(), Vec::new(), Vec::new());
-        for (sink, table) in real.sinks.iter().zip(written) {
+        for (index, (sink, table)) in real.sinks.iter().zip(written).enumerate() {
             let (sink_name, kind) = (sink.options.name.as_str(), sink.chosen.kind);
             let to = named.iter().find(|(one, _)| *one == sink_name).map(|(_, to)| *to);
-            let own_name = format!("{name}_{}", sinks.len());
+            // `--remove` must find the same name without `--to`.
+            let own_name = format!("{name}_{index}");
             let scratch = plan_sink(kind, &sink.chosen.section, &own_name, to);
             let Some(mut scratch) = scratch.map_err(|error| refuse(&error))? else {
                 left_out.push((sink_name.to_owned(), kind));
@@ -114,7 +118,8 @@ impl Plan {
             sinks.push(apply(&mut table, scratch, name_sink(sink), to.is_none()));
             tables.push(Value::Table(table));
         }
-        if let Some((sink, kind)) = left_out.first().filter(|_| sinks.is_empty()) {
+        let is_useless = sinks.is_empty() && args.remove.is_none();
+        if let Some((sink, kind)) = left_out.first().filter(|_| is_useless) {
             return Err(Usage(explain_left_out(sink, kind)).into());
         }
         let sections =
@@ -122,7 +127,20 @@ impl Plan {
         let table: Table =
             sections.map(|(key, value)| (key.to_owned(), value)).into_iter().collect();
         let config = parse(&table, &real.file)?;
-        Ok(Self { name, args: args.clone(), config, table, source: place, sinks, left_out })
+        let nats = real.sinks.iter().filter(|sink| sink.chosen.kind == "nats");
+        let real_subjects = nats.map(|sink| RealSubjects::read(&sink.chosen.section)).collect();
+        let args = args.clone();
+        Ok(Self { name, args, config, table, source: place, sinks, left_out, real_subjects })
+    }
+
+    /// Returns the command that removes what this probe has left.
+    pub(crate) fn format_removal(&self) -> String {
+        match &self.config.file {
+            file if file == Path::new("postrider.toml") => {
+                format!("postrider probe --remove {}", self.name)
+            }
+            file => format!("postrider probe --config {file:?} --remove {}", self.name),
+        }
     }
 
     /// Returns the configuration with another value for one key of one sink.
@@ -168,8 +186,7 @@ impl Plan {
         match result {
             Ok(()) => report.pass("clean-up", &place.subject, "removed what the probe made"),
             Err(error) => {
-                let remedy =
-                    format!("correct this, then run postrider probe --remove {}", self.name);
+                let remedy = format!("correct this, then run {}", self.format_removal());
                 report.fail("clean-up", &place.subject, error.chain(), remedy);
             }
         }
@@ -185,7 +202,10 @@ pub(super) fn explain_left_out(sink: &str, kind: &str) -> String {
 }
 
 fn parse(table: &Table, file: &Path) -> Result<Config> {
-    config::of_text(&table.to_string(), file).map_err(describe_problems)
+    // `--remove` may have no sink to clean up.
+    let has_sinks = table.get("sink").and_then(|sinks| sinks.get(0)).is_some();
+    let demand = if has_sinks { Demand::SourceAndSinks } else { Demand::Source };
+    config::of_text(&table.to_string(), file, demand).map_err(describe_problems)
 }
 
 /// Leaves out the line numbers, which are those of a text that nobody wrote.

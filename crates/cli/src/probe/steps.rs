@@ -9,23 +9,22 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use postrider_core::{Acquired, BatchLimit, Entry, Error, GroupName, PartitionId, Position};
-use postrider_core::{ConsumerName, RelayId, SchemaOnOpen, Sink};
+use postrider_core::{Acquired, Error, GroupName, PartitionId, RelayId, SchemaOnOpen, Sink};
 use postrider_relay::{Relay, RelayStatus};
 use postrider_settings::Section;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::assumptions::Observation::{AsAssumed, Otherwise};
-use super::meter::{EVENT_TYPE, Meter, ROLLED_BACK, SharedTally, build_event};
+use super::meter::{Meter, ROLLED_BACK, SharedTally, build_event, refuse_real_events};
 use super::plan::{Place, Plan, describe_problems, explain_left_out};
 use super::report::{Report, Verdict};
 use super::servicebus;
 use super::sockets::Inherited;
 use crate::checks::sheet::{diagnose, run_bounded};
 use crate::compose::Opened;
-use crate::compose::scratch_sink::create_destination;
-use crate::compose::scratch_source::{Ending, Writer, open_writer};
+use crate::compose::scratch_sink::{create_destination, find_real_stream};
+use crate::compose::scratch_source::{Ending, Writer, find_publication_of_all, open_writer};
 use crate::config::{Config, OpenSink};
 use crate::output::roughly;
 
@@ -188,6 +187,13 @@ impl Probe<'_> {
         self.report.pass(self.step, SOURCE, format!("reached {}", source.kind));
 
         self.begin("outbox")?;
+        let found = run_bounded(find_publication_of_all(source.kind, &source.section)).await;
+        if let Some(name) = self.accept(SOURCE, found)? {
+            let text = format!(
+                "publication {name:?} is FOR ALL TABLES, so test events would stop its subscribers"
+            );
+            return Err(self.fail(SOURCE, text, "probe another database of the same server"));
+        }
         self.touch(place)?;
         let opened = match self.open_source(SchemaOnOpen::Migrate).await {
             Err(error) if diagnose(source.kind, &error).0 == Some("postgres.rights") => {
@@ -225,6 +231,13 @@ impl Probe<'_> {
                 let excuse =
                     |error| if place.is_own && is_missing(&error) { Ok(()) } else { Err(error) };
                 self.accept(subject, checked.or_else(excuse))?;
+            }
+            if !place.is_own {
+                let found = find_real_stream(chosen.kind, &chosen.section, &plan.real_subjects);
+                if let Some(stream) = self.accept(subject, run_bounded(found).await)? {
+                    let text = format!("--to leads to stream {stream:?}, where real events go");
+                    return Err(self.fail(subject, text, "name a subject of a test stream"));
+                }
             }
             self.touch(place)?;
             if place.is_own
@@ -467,21 +480,4 @@ impl Probe<'_> {
         self.report.pass(self.step, "probe", text);
         Ok(())
     }
-}
-
-/// Refuses an outbox that exists already and begins with an application's events.
-async fn refuse_real_events(opened: &Opened) -> postrider_core::Result<()> {
-    let limit = BatchLimit { records: 10, bytes: 1024 * 1024 };
-    let is_test = |entry: &Entry| match entry {
-        Entry::Record(record) => record.event.event_type().as_str() == EVENT_TYPE,
-        Entry::Malformed(_) => false,
-    };
-    for partition in opened.feed.partitions(&ConsumerName::new("postrider-probe")?).await? {
-        let page = opened.feed.read(&partition, &Position::START, limit).await?;
-        if !page.entries.iter().all(is_test) {
-            let text = format!("{} holds real events; name an empty container", opened.shown);
-            return Err(Error::permanent(text));
-        }
-    }
-    Ok(())
 }

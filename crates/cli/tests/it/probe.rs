@@ -229,3 +229,77 @@ fn sqlite_reaches_redis_and_a_file_and_only_the_named_webhook() {
     let left = names.filter(|name| !name.to_string_lossy().starts_with("app.db")).count();
     assert_eq!(left, 2, "only the configuration and the report");
 }
+
+#[test]
+fn a_database_that_publishes_all_tables_is_not_probed() {
+    let home = Home::new();
+    let (server, source) = start_postgres(&home, "postgres-feed");
+    configure(&home, &source, &["kind = 'jsonl'\npath = 'events.jsonl'"]);
+    server.psql("postgres", "CREATE PUBLICATION everything FOR ALL TABLES").expect("created");
+    let before = server.psql("postgres", STATE).expect("read");
+    expect_failure(&probe(&home, &[], 1), "outbox", "another database");
+    assert_eq!(server.psql("postgres", STATE).expect("read"), before);
+}
+
+#[test]
+fn a_subject_of_the_real_stream_is_refused() {
+    let (home, runtime) = (Home::with_outbox(), Runtime::new().expect("a runtime"));
+    let broker = Nats::start(nats::Version::New, "").expect("a server");
+    let mut real = runtime.block_on(async {
+        let context =
+            async_nats::jetstream::new(async_nats::connect(broker.url()).await.expect("up"));
+        let create = async |name: &str| {
+            let (name, subjects) = (name.to_owned(), vec![format!("{name}.>")]);
+            let config =
+                async_nats::jetstream::stream::Config { name, subjects, ..Default::default() };
+            context.create_stream(config).await.expect("created")
+        };
+        create("test").await;
+        create("orders").await
+    });
+    for keys in [
+        "subject = '{topic}'\nstream = 'orders'",
+        "subject = 'orders.{type}'",
+        "subject = 'orders.all'",
+    ] {
+        let sink = format!("kind = 'nats'\nservers = ['{}']\n{keys}", broker.url());
+        configure(&home, "kind = 'sqlite'\nurl = 'app.db'", &[&sink]);
+        expect_failure(
+            &probe(&home, &["--to", "nats=orders.probe"], 1),
+            "destination",
+            "real events",
+        );
+    }
+    let remains = probe(&home, &["--to", "nats=test.probe"], 0)["remains"].to_string();
+    assert!(remains.contains("test.probe") && !remains.contains("delete"), "{remains}");
+    assert_eq!(runtime.block_on(real.info()).expect("told").state.messages, 0);
+}
+
+#[test]
+fn the_printed_command_cleans_up_without_the_named_destinations() {
+    let (home, receiver) = (Home::new(), crate::harness::Receiver::start());
+    let (server, source) = start_postgres(&home, "postgres-wal");
+    let hook =
+        "kind = 'webhook'\nunsigned = true\nallow_private = true\nurl = 'http://127.0.0.1:1/'";
+    let to = format!("webhook=http://{}/", receiver.address);
+    let read_state = || {
+        let names =
+            home.path("").read_dir().expect("a folder").flatten().map(|one| one.file_name());
+        let folders = names.filter(|name| name.to_string_lossy().starts_with("pr_probe_")).count();
+        (server.psql("postgres", STATE).expect("read"), folders)
+    };
+    let before = read_state();
+    for sinks in [&[hook, "kind = 'jsonl'\npath = 'events.jsonl'"][..], &[hook]] {
+        configure(&home, &source, sinks);
+        std::fs::rename(home.path("postrider.toml"), home.path("other.toml")).expect("renamed");
+        let running =
+            home.start(&["probe", "--config", "other.toml", "--events", "1000000", "--to", &to]);
+        let line = running.line_with("--remove").replace('"', "");
+        running.line_with("lease");
+        drop(running);
+        assert_ne!(read_state(), before);
+        let (_, command) = line.split_once("run postrider ").expect("a command");
+        home.postrider(&Vec::from_iter(command.split(' '))).expect(0);
+        assert_eq!(read_state(), before);
+    }
+}

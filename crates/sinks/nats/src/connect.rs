@@ -60,9 +60,9 @@ struct Answer {
 }
 
 #[derive(Deserialize)]
-struct StreamNames {
+pub(crate) struct StreamNames {
     total: u64,
-    streams: Option<Vec<String>>,
+    pub(crate) streams: Option<Vec<String>>,
 }
 
 fn parse_answer(payload: &[u8]) -> Result<Answer, RequestError> {

@@ -88,6 +88,16 @@ impl Nats {
         answer.map(drop).map_err(|cause| Error::transient("create a stream").with_source(cause))
     }
 
+    /// Returns the streams whose subjects overlap `filter`, for `postrider probe`. Not public API.
+    #[doc(hidden)]
+    pub async fn list_streams(&self, filter: &str) -> Result<Vec<String>> {
+        let request = serde_json::json!({ "subject": filter }).to_string();
+        let link = self.link().await?;
+        let answer = link.ask::<crate::connect::StreamNames>("STREAM.NAMES", request.into()).await;
+        let names = answer.map_err(|cause| Error::transient("list streams").with_source(cause))?;
+        Ok(names.streams.unwrap_or_default())
+    }
+
     /// Deletes a stream if it exists, for `postrider probe`. Not public API.
     #[doc(hidden)]
     pub async fn delete_stream(&self, name: &str) -> Result<()> {
