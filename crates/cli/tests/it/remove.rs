@@ -313,7 +313,7 @@ fn sqlite_keeps_an_append_that_commits_while_the_removal_waits() {
             connection.execute_batch("COMMIT").expect("committed");
             removal.join().expect("ended")
         });
-        assert!(connection.table_exists(None, "postrider_outbox").expect("read"));
+        connection.execute_batch("DELETE FROM postrider_outbox").expect("the outbox stays");
         refused.err.contains("events were appended").then_some(())
     });
 }
