@@ -27,7 +27,8 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    fn is_match(&self, control: &Control) -> bool {
+    /// Returns whether `control` is a pause that a resume of this scope ends.
+    pub(crate) fn is_match(&self, control: &Control) -> bool {
         let (sink, partition, key) = match control {
             Control::Pause { sink, partition } => (sink, partition.as_ref(), None),
             Control::PauseKey { sink, key } => (sink, None, Some(key)),

@@ -169,8 +169,11 @@ fn report(message: String, undo: Option<String>) -> Outcome {
 }
 
 async fn pause(call: &Call) -> Result<Outcome> {
-    let paused = call.operator()?.pause(&read_scope(call)?).await?;
-    Ok(describe_controls(call, "Paused", &paused, "/resume"))
+    let (operator, scope) = (call.operator()?, read_scope(call)?);
+    // Resuming this scope would also end the pauses that were there before.
+    let can_undo = !operator.list_controls().await?.iter().any(|old| scope.is_match(&old.control));
+    let outcome = describe_controls(call, "Paused", &operator.pause(&scope).await?, "/resume");
+    Ok(Outcome { undo: outcome.undo.filter(|_| can_undo), ..outcome })
 }
 
 async fn resume(call: &Call) -> Result<Outcome> {

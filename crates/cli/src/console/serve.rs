@@ -84,6 +84,9 @@ async fn route(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
     if call.role < Role::Viewer {
         return refuse(StatusCode::UNAUTHORIZED, "send a token of [admin] as a bearer token");
     }
+    let Ok(_permit) = Arc::clone(&call.console.requests).try_acquire_owned() else {
+        return refuse(StatusCode::SERVICE_UNAVAILABLE, "the console is busy; try again");
+    };
     let path = match path.strip_prefix(API) {
         Some("/openapi.json") => return Ok(answer_json(&describe_api(list_pages(), CHANGES))),
         Some(path) if call.is_api => path,

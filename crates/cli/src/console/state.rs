@@ -23,6 +23,8 @@ use crate::progress::totals;
 
 /// Requests that may use the database at once. The relay needs the other connections.
 const DATABASE_PERMITS: usize = 2;
+/// Requests that may be open at once. The listener needs its other connections for probes.
+const REQUEST_PERMITS: usize = 32;
 /// A page that refreshes itself makes two queries this often: one a minute.
 const GROUP_MAX_AGE: Duration = Duration::from_secs(120);
 /// The overview must show even when the database hangs.
@@ -102,6 +104,7 @@ pub(super) struct Console {
     pub(super) config: watch::Receiver<Arc<Config>>,
     pub(super) started: watch::Receiver<Started>,
     pub(super) database: Semaphore,
+    pub(super) requests: Arc<Semaphore>,
     memory: Mutex<Memory>,
     group: tokio::sync::Mutex<GroupFacts>,
     wants_progress: Notify,
@@ -116,6 +119,7 @@ impl Console {
             config,
             started,
             database: Semaphore::new(DATABASE_PERMITS),
+            requests: Arc::new(Semaphore::new(REQUEST_PERMITS)),
             memory: Mutex::default(),
             group: tokio::sync::Mutex::default(),
             wants_progress: Notify::new(),

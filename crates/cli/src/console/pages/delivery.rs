@@ -125,6 +125,7 @@ pub(super) async fn find_deliveries(
             let is_comparable = |row: &&ConsumerProgress| {
                 row.partition == event.partition && row.partition.to_numbers().is_some()
             };
+            let is_of_feed = |row: &&ConsumerProgress| row.partition.to_numbers().is_some();
             let row = own.iter().copied().find(is_comparable);
             let mut letter = event.head.id.as_ref().and_then(|id| letters.remove(id));
             if letter.is_none() && row.is_some() && (has_more || event.head.id.is_none()) {
@@ -138,6 +139,11 @@ pub(super) async fn find_deliveries(
                 }
                 Some(row) => describe_passed(sink, &[row]),
                 None if own.is_empty() => "pending",
+                // A sink has not begun this partition yet.
+                None if event.partition.to_numbers().is_some() && own.iter().all(is_of_feed) => {
+                    "pending"
+                }
+                None if event.head.id.is_none() => "unknown",
                 None if has_more || own.iter().any(|row| row.pending > 0) => "unknown",
                 None => describe_passed(sink, &own),
             };

@@ -177,7 +177,7 @@ impl Delivery {
             } @else if self.state == "pending" {
                 "The checkpoint has not reached it yet."
             } @else if self.state == "unknown" {
-                "This source can't tell while the sink has a backlog."
+                "This source can't tell during a backlog, or for an unreadable event."
             } @else if self.state == "passed" {
                 "Confirmed, unless it was dropped or lies before the sink's start."
             } @else {
@@ -198,9 +198,12 @@ impl Tail {
                 @let last = self.events.iter().find(is_last);
                 .card.line { p {
                     "Last confirmed by " strong { (text(sink)) } ": "
-                    @if let Some(TailEvent { event, .. }) = last {
+                    @if let Some(TailEvent { event, deliveries }) = last {
                         (code(event.r#type.as_deref().unwrap_or("")))
                         ", appended " (moment(&event.appended_at))
+                        @if deliveries[index].state == "passed" {
+                            ", unless it was dropped or lies before the sink's start"
+                        }
                     } @else { "none of these events" }
                 } }
             }

@@ -65,7 +65,7 @@ pub(in crate::console) const REQUEUE: Change = Change {
         STATE.hidden(),
         Param::new("id", "", Input::Numbers, "The numbers of letters."),
         Param::new("all", "", Input::Switch, "Needed if there is no filter."),
-        Param::new("expected", "", Input::Number, "A drop is refused if more letters match."),
+        Param::new("expected", "", Input::Number, "The change is refused if more letters match."),
         DRY_RUN,
         REASON,
     ],
@@ -164,8 +164,8 @@ async fn settle(call: &Call, verb: Settle) -> Result<Outcome> {
         return Ok(Outcome { message: format!("{letters} will be {done}."), count, undo: None });
     }
     let expected: Option<u64> = call.params.parse("expected")?;
-    if verb == Settle::Drop && expected.is_some_and(|expected| count > expected) {
-        let text = format!("nothing was dropped: {letters} match now, more than you confirmed");
+    if expected.is_some_and(|expected| count > expected) {
+        let text = format!("nothing was {done}: {letters} match now, more than you confirmed");
         return refuse(StatusCode::CONFLICT, text);
     }
     // The undo would also requeue letters that were skipped before.

@@ -91,7 +91,9 @@ async fn start(call: &Call) -> Result<Outcome> {
     }
     call.running()?;
     let from = call.params.parse_place("from")?.ok_or(Usage("from: is missing".to_owned()))?;
-    let to = call.params.parse_place("to")?.unwrap_or(StartFrom::Now);
+    // An end in the future would publish events that the dry run has not counted.
+    let is_past = |to: &StartFrom| !matches!(to, StartFrom::Time(at) if *at > SystemClock.now());
+    let to = call.params.parse_place("to")?.filter(is_past).unwrap_or(StartFrom::Now);
     let mut job = ReplayJob {
         sink: name.to_string(),
         from: fix_place(&from),

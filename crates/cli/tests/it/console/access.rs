@@ -109,3 +109,17 @@ fn without_tokens_a_local_user_sees_no_payload_and_changes_nothing() {
     assert_eq!(http(address, "POST /api/v1/pause", "{}").0, 403);
     assert!(http(address, "GET /", "").1.contains("To make changes, set operator_token"));
 }
+
+#[test]
+fn a_bulk_change_is_refused_if_more_letters_match_than_were_confirmed() {
+    let home = Home::with_outbox();
+    let (_relay, address) = start(&home, "listen = '127.0.0.1:0'\ntrust_local_users = true");
+    home.append(&[("a", "Placed")]);
+    eventually("it delivers", || (super::scene::count_archived(&home) == 1).then_some(()));
+    super::scene::seed_letters(&home, 5);
+    for verb in ["requeue", "skip", "drop"] {
+        let request = format!("POST /api/v1/dead-letters/{verb}");
+        let (status, text) = http(address, &request, r#"{"all": true, "expected": 1}"#);
+        assert_eq!(status, 409, "{text}");
+    }
+}
