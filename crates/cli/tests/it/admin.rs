@@ -70,7 +70,7 @@ fn a_halted_sink_makes_it_not_ready_with_the_reason_and_holds_up_no_other() {
     assert!(text.contains("webhook") && text.contains("422"), "{text}");
     assert_eq!(http(address, "GET /healthz", "").0, 200, "the process itself is well");
     eventually("the other sink goes on", || {
-        let lines = std::fs::read_to_string(home.path("events.jsonl")).unwrap_or_default();
+        let lines = home.read_lines("events.jsonl");
         (lines.lines().count() == 1).then_some(())
     });
     relay.signal(Signal::TERM);

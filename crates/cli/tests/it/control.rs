@@ -30,7 +30,7 @@ fn start(home: &Home) -> (Running, String) {
 }
 
 fn read_types(home: &Home, file: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(home.path(file)).unwrap_or_default();
+    let text = home.read_lines(file);
     let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     events.map(|event| event["type"].as_str().expect("a type").to_owned()).collect()
 }

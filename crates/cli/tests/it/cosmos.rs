@@ -118,6 +118,11 @@ fn a_kill_a_split_and_throttling_lose_nothing_and_sessions_keep_their_order() {
     rounds(5, ROUNDS);
     let all = KEYS * ROUNDS * EACH;
     eventually("all arrive", || (world.ids() == all).then_some(()));
+    // The killed relay may have sent everything, and its ranges still need their checkpoints.
+    eventually("nothing is pending", || {
+        let status = world.home.postrider(&["status", "--json"]).expect(0).json();
+        (status["consumers"][0]["pending"] == 0).then_some(())
+    });
     for relay in [second, third] {
         relay.signal(Signal::TERM);
         assert_eq!(relay.ended(), Some(0));

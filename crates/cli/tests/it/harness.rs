@@ -71,6 +71,13 @@ impl Home {
         std::fs::write(self.path(name), text).expect("written");
     }
 
+    /// Returns the complete lines of a file that a relay may be writing, or nothing without it.
+    pub(crate) fn read_lines(&self, name: &str) -> String {
+        let mut text = std::fs::read(self.path(name)).unwrap_or_default();
+        text.truncate(text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+        String::from_utf8(text).expect("UTF-8")
+    }
+
     /// The binary with nothing of this test run's environment that it would read.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         self.prepare(Command::new(env!("CARGO_BIN_EXE_postrider")), args)

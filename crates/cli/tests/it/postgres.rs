@@ -39,7 +39,7 @@ fn append(database: &Database, events: &[(&str, &str)]) {
 }
 
 fn lines(home: &Home) -> Vec<String> {
-    let text = std::fs::read_to_string(home.path("events.jsonl")).unwrap_or_default();
+    let text = home.read_lines("events.jsonl");
     text.lines().map(str::to_owned).collect()
 }
 

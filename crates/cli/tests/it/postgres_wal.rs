@@ -59,7 +59,7 @@ impl Shop {
 
     /// Key and type of what was delivered, in order.
     fn lines(&self) -> Vec<(String, String)> {
-        let text = std::fs::read_to_string(self.home.path("events.jsonl")).unwrap_or_default();
+        let text = self.home.read_lines("events.jsonl");
         let line = |line: &str| {
             let event: serde_json::Value = serde_json::from_str(line).expect("JSON");
             let text = |name: &str| event[name].as_str().expect("a text").to_owned();
@@ -727,7 +727,7 @@ fn a_checkpoint_that_can_not_be_written_is_told_and_bounded() {
     let free = "select pg_terminate_backend(pid) from pg_stat_activity
         where application_name = 'holder' and datname = current_database()";
     let lines = || {
-        let text = std::fs::read_to_string(shop.home.path("events.jsonl")).unwrap_or_default();
+        let text = shop.home.read_lines("events.jsonl");
         text.lines().count()
     };
     std::thread::scope(|scope| {

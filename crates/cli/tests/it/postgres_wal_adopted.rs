@@ -44,7 +44,7 @@ fn pass(database: &Database, event_type: &str) {
 }
 
 fn delivered(home: &Home) -> Vec<serde_json::Value> {
-    let text = std::fs::read_to_string(home.path("events.jsonl")).unwrap_or_default();
+    let text = home.read_lines("events.jsonl");
     text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 

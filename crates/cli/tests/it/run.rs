@@ -11,7 +11,7 @@ const CONFIG: &str = "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n\
                       [admin]\nlisten = \"off\"\n";
 
 fn lines(home: &Home) -> Vec<String> {
-    let text = std::fs::read_to_string(home.path("events.jsonl")).unwrap_or_default();
+    let text = home.read_lines("events.jsonl");
     text.lines().map(str::to_owned).collect()
 }
 

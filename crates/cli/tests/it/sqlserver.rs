@@ -108,7 +108,7 @@ fn what_was_appended_arrives_once_and_in_order() {
         }
     });
     let running = home.start(&["run"]);
-    let lines = || std::fs::read_to_string(home.path("events.jsonl")).unwrap_or_default();
+    let lines = || home.read_lines("events.jsonl");
     let all = eventually("100 events", || Some(lines()).filter(|all| all.lines().count() >= 100));
     running.signal(Signal::TERM);
     assert_eq!(running.ended(), Some(0));

@@ -67,7 +67,7 @@ impl Scene {
 }
 
 pub(super) fn count_archived(home: &Home) -> usize {
-    std::fs::read_to_string(home.path("out.jsonl")).unwrap_or_default().lines().count()
+    home.read_lines("out.jsonl").lines().count()
 }
 
 /// Parks letters of `archive` by SQL, each with a key of its own. It needs a delivered event.
