@@ -26,7 +26,8 @@ pub(crate) struct ControlReader {
 
 impl ControlReader {
     pub(crate) fn new(history: Arc<dyn History>, controls: watch::Sender<Controls>) -> Self {
-        let retry = Retry::new("reading the controls", Backoff::fixed(Duration::ZERO));
+        let backoff = Backoff::fixed(history.history_poll_interval());
+        let retry = Retry::new("reading the controls", backoff);
         Self { history, controls, known: None, retry, trouble: None }
     }
 
