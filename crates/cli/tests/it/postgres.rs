@@ -320,13 +320,14 @@ fn a_restart_of_the_server_is_told_and_delivery_goes_on_by_itself() {
         let stopped = relay.seen().matches("the lease was not renewed in time").count();
         (stopped == 8).then_some(())
     });
-    // Attempts come every quarter of a second and oftener; the server ends, then is away.
+    // Attempts come every quarter of a second and oftener. Each new error gets a line, and a server
+    // that ends slowly gives up to five: terminated, closed, shutting down, reset and refused.
     let told = relay.seen().matches("renewing leases failed").count();
-    assert!((1..=3).contains(&told), "{told} lines: {}", relay.seen());
+    assert!((1..=5).contains(&told), "{told} lines: {}", relay.seen());
     for partition in 0..8 {
         let read = format!("reading the source failed; retrying partition={partition}/8");
         let told = relay.seen().matches(&read).count();
-        assert!(told <= 3, "{told} lines of {partition}: {}", relay.seen());
+        assert!(told <= 5, "{told} lines of {partition}: {}", relay.seen());
     }
     server.start().expect("started");
     let seen = eventually("the end is told of all that was told", || {
