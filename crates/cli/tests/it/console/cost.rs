@@ -132,7 +132,8 @@ fn time_drain(filled: &Home, events: u64, line_bytes: u64, is_open: bool) -> f64
 
 #[test]
 fn an_open_overview_keeps_the_throughput() {
-    let (thousands, pairs) = if is_full() { (500, 9) } else { (1, 1) };
+    // Single pairs differ by 15 %, so a few of them can't show a loss of 2 %.
+    let (thousands, pairs) = if is_full() { (500, 63) } else { (1, 1) };
     let (filled, sample) = (Home::with_outbox(), Home::with_outbox());
     let keys: Vec<_> = (1_000..2_000).map(|number| format!("key-{number}")).collect();
     let batch: Vec<_> = keys.iter().map(|key| (key.as_str(), "Placed")).collect();
