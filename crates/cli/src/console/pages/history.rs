@@ -31,7 +31,7 @@ views! {
     struct History {
         /// Newest first.
         entries: Vec<Entry>,
-        /// The value of before for the next page.
+        /// Pass this as `before` to get the next page.
         next: Option<u64>,
     }
 
