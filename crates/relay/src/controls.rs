@@ -9,14 +9,45 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{ActiveControl, Backoff, Control, History, Result, Retry};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The controls in force, oldest first.
 pub(crate) type Controls = Arc<[ActiveControl]>;
 
+/// The latest controls. `watch` wakes its receivers in random order, which no seed of a simulation
+/// could repeat. So workers and pipelines wait for `changed`, which wakes them in turn.
+#[derive(Clone, Default)]
+pub(crate) struct SharedControls {
+    pub(crate) latest: watch::Sender<Controls>,
+    changed: Arc<Notify>,
+}
+
+impl SharedControls {
+    pub(crate) fn subscribe(&self) -> ControlWatch {
+        ControlWatch { latest: self.latest.subscribe(), changed: Arc::clone(&self.changed) }
+    }
+}
+
+/// One task's view of [`SharedControls`].
+pub(crate) struct ControlWatch {
+    pub(crate) latest: watch::Receiver<Controls>,
+    changed: Arc<Notify>,
+}
+
+impl ControlWatch {
+    /// Waits until `latest` has controls that are not marked as seen. Cancel-safe.
+    pub(crate) async fn wait_for_change(&self) {
+        // Made before the check, so that it hears of a change right after it.
+        let changed = self.changed.notified();
+        if !self.latest.has_changed().unwrap_or(false) {
+            changed.await;
+        }
+    }
+}
+
 pub(crate) struct ControlReader {
     history: Arc<dyn History>,
-    controls: watch::Sender<Controls>,
+    controls: SharedControls,
     /// The number of the newest entry that was read, and when the last read was sent.
     known: Option<(u64, Duration)>,
     retry: Retry,
@@ -25,14 +56,14 @@ pub(crate) struct ControlReader {
 }
 
 impl ControlReader {
-    pub(crate) fn new(history: Arc<dyn History>, controls: watch::Sender<Controls>) -> Self {
+    pub(crate) fn new(history: Arc<dyn History>, controls: SharedControls) -> Self {
         let backoff = Backoff::fixed(history.history_poll_interval());
         let retry = Retry::new("reading the controls", backoff);
         Self { history, controls, known: None, retry, problem: None }
     }
 
     pub(crate) fn get(&self) -> Controls {
-        self.controls.borrow().clone()
+        self.controls.latest.borrow().clone()
     }
 
     /// Returns whether the controls may have changed. `reported` is a fresh heartbeat's number.
@@ -61,7 +92,7 @@ impl ControlReader {
         self.retry.record_success();
         self.problem = None;
         self.known = Some((number, now));
-        Ok(self.controls.send_if_modified(|known| {
+        let has_changed = self.controls.latest.send_if_modified(|known| {
             let has_changed = **known != *controls;
             for (kind, scope, entry) in list_missing(&controls, known) {
                 tracing::info!(event = "control_set", kind, scope, entry, "control set");
@@ -71,7 +102,11 @@ impl ControlReader {
             }
             *known = controls.into();
             has_changed
-        }))
+        });
+        if has_changed {
+            self.controls.changed.notify_waiters();
+        }
+        Ok(has_changed)
     }
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::controls::Controls;
+use crate::controls::ControlWatch;
 use crate::coordinator::{Work, WorkExit};
 use crate::keeper::ActiveLease;
 use crate::options::RelayOptions;
@@ -154,7 +154,7 @@ struct Worker<'a> {
     partitions: usize,
     stop: CancellationToken,
     sinks: watch::Receiver<SinkList>,
-    controls: watch::Receiver<Controls>,
+    controls: ControlWatch,
     slots: BTreeMap<ConsumerName, SinkSlot>,
     running: JoinSet<(Arc<SinkEntry>, Exit)>,
 }
@@ -168,7 +168,7 @@ impl Worker<'_> {
             let left = self.held.trust.remaining(clock.elapsed());
             let goes_on = exit == WorkExit::Done && left.is_some() && !stop.is_cancelled();
             self.sinks.mark_unchanged();
-            self.controls.mark_unchanged();
+            self.controls.latest.mark_unchanged();
             let mut has_absent = false;
             if goes_on {
                 self.free_slots();
@@ -198,7 +198,7 @@ impl Worker<'_> {
                 },
                 () = stop.cancelled(), if !stop.is_cancelled() => {}
                 Ok(()) = self.sinks.changed() => {}
-                Ok(()) = self.controls.changed() => {}
+                () = self.controls.wait_for_change() => {}
                 () = clock.sleep(wait) => {}
             }
         }
@@ -293,11 +293,16 @@ impl Worker<'_> {
         let name = &entry.options.name;
         let partition = self.held.lease.partition();
         self.sinks.borrow().is_usable(entry)
-            && !self.controls.borrow().iter().any(|one| one.control.is_pause_of(name, partition))
+            && !self
+                .controls
+                .latest
+                .borrow()
+                .iter()
+                .any(|one| one.control.is_pause_of(name, partition))
     }
 
     fn find_newest_skip(&self, name: &ConsumerName) -> u64 {
-        let controls = self.controls.borrow();
+        let controls = self.controls.latest.borrow();
         let skips = controls.iter().filter(|active| {
             matches!(&active.control, Control::Skip { sink, partition, .. }
                 if sink == name && partition == self.held.lease.partition())

@@ -31,13 +31,12 @@ use postrider_core::{
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::circuit::CircuitBreaker;
 use crate::control_filter::ControlFilter;
-use crate::controls::Controls;
+use crate::controls::ControlWatch;
 use crate::keeper::LatestNews;
 use crate::lanes::{Blame, CallKind, Chains, LaneId, Lanes};
 use crate::log_limit::LogLimit;
@@ -67,7 +66,7 @@ pub(crate) struct PipelineContext {
     pub(crate) writer: StoreWriter,
     pub(crate) trust: Arc<Trust>,
     pub(crate) news: Arc<LatestNews>,
-    pub(crate) controls: watch::Receiver<Controls>,
+    pub(crate) controls: ControlWatch,
     pub(crate) options: SinkOptions,
     /// This partition's share of the sink's budget.
     pub(crate) budget_bytes: usize,
@@ -278,7 +277,7 @@ impl Pipeline {
             () = stop.cancelled(), if running => Signal::Stop,
             // The top of the loop then notices that the trust window has ended.
             () = trust.wait_until_lost() => Signal::Timer,
-            Ok(()) = self.context.controls.changed() => Signal::ControlsChanged,
+            () = self.context.controls.wait_for_change() => Signal::ControlsChanged,
             (op, result) = self.ops.wait_for_write() => Signal::Written(op, result),
             Some(done) = self.publishes.join_next(), if !self.publishes.is_empty() => {
                 done.map_or(Signal::SinkPanicked, Signal::Published)

@@ -13,7 +13,7 @@ use crate::store_ops::StoreOp;
 impl Pipeline {
     /// Takes the latest controls, and applies them to the events in the lanes.
     pub(super) fn apply_controls(&mut self) {
-        let all = self.context.controls.borrow_and_update().clone();
+        let all = self.context.controls.latest.borrow_and_update().clone();
         let writer = &self.context.writer;
         self.withheld.update(&all, &writer.consumer, writer.lease.partition());
         self.lanes.withhold(|entry| self.withheld.find(entry).is_some());

@@ -14,7 +14,7 @@ use std::time::Duration;
 use postrider_core::{ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, PartitionId};
 use tokio::sync::watch;
 
-use crate::controls::Controls;
+use crate::controls::{Controls, SharedControls};
 
 pub use counters::SinkState;
 pub(crate) use counters::{PipelineStatus, STALL_AFTER};
@@ -35,7 +35,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     pipelines: Mutex<Pipelines>,
     sinks: Mutex<Vec<ConsumerName>>,
-    controls: watch::Sender<Controls>,
+    controls: SharedControls,
     /// Why the relay can't reach its database or share the partitions, while it can't.
     group_problem: Mutex<Option<String>>,
     started: AtomicBool,
@@ -95,7 +95,7 @@ impl RelayStatus {
                 clock,
                 pipelines: Mutex::new(Pipelines::new()),
                 sinks: Mutex::new(sinks),
-                controls: watch::Sender::default(),
+                controls: SharedControls::default(),
                 group_problem: Mutex::new(None),
                 started: AtomicBool::new(false),
             }),
@@ -112,13 +112,13 @@ impl RelayStatus {
         Arc::clone(place.or_insert_with(|| Arc::new(PipelineStatus::new())))
     }
 
-    pub(crate) fn controls(&self) -> &watch::Sender<Controls> {
+    pub(crate) fn controls(&self) -> &SharedControls {
         &self.inner.controls
     }
 
     /// Follows the controls as this relay has read them from the database. It costs no request.
     pub fn watch_controls(&self) -> watch::Receiver<Arc<[ActiveControl]>> {
-        self.inner.controls.subscribe()
+        self.inner.controls.latest.subscribe()
     }
 
     pub(crate) fn set_sinks(&self, sinks: Vec<ConsumerName>) {
@@ -190,7 +190,7 @@ impl RelayStatus {
             }));
         }
         let names = self.inner.sinks.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let controls = self.inner.controls.borrow().clone();
+        let controls = self.inner.controls.latest.borrow().clone();
         let sinks = names.iter().map(|name| sum(name, &pipelines, &controls, now)).collect();
         Snapshot { partitions, sinks, ready: reasons.is_empty(), reasons }
     }
