@@ -226,7 +226,10 @@ fn print_summary(reports: &[Report]) -> ExitCode {
         }
     }
     let total: Tally = reports.iter().map(Report::tally).sum();
-    println!("\n{total}");
+    // The lints count no tests, and "0 passed" would read as if the tests had not run.
+    if total.passed + total.failed + total.skipped > 0 {
+        println!("\n{total}");
+    }
     if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
