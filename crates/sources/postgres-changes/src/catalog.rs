@@ -30,6 +30,42 @@ macro_rules! key_index {
     };
 }
 
+/// The unique indexes over plain columns and all rows of table `c`, oldest first. `indoption` is 0
+/// for ASC and 3 for DESC, which a backward scan reads in the same order.
+macro_rules! unique_indexes {
+    () => {
+        "ARRAY(SELECT json_build_object('name', k.relname, 'is_primary', i.indisprimary,
+                'is_identity', i.indimmediate AND CASE c.relreplident
+                    WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END,
+                'is_deferrable', NOT i.indimmediate, 'is_not_null', u.is_not_null,
+                'has_equal_nulls', to_jsonb(i) @> '{\"indnullsnotdistinct\": true}',
+                'is_ordered', u.is_ordered, 'columns', u.columns)
+            FROM pg_index AS i JOIN pg_class AS k ON k.oid = i.indexrelid
+            CROSS JOIN LATERAL (SELECT bool_and(a.attnotnull AND NOT EXISTS (
+                        SELECT FROM pg_constraint AS v WHERE v.conrelid = c.oid AND v.contype = 'n'
+                            AND v.conkey[1] = a.attnum AND NOT v.convalidated)) AS is_not_null,
+                    bool_and(o.opcdefault AND i.indcollation[g] = a.attcollation
+                        AND o.opcmethod = (SELECT oid FROM pg_am WHERE amname = 'btree')
+                        AND i.indoption[g] = i.indoption[0] AND i.indoption[0] IN (0, 3))
+                        AS is_ordered,
+                    json_agg(json_build_object('name', a.attname, 'operators', s.nspname,
+                        'collation', a.attcollation::bigint, 'cast', format_type(CASE
+                            WHEN o.opcintype IN ('record'::regtype, 'anyenum'::regtype)
+                            THEN (WITH RECURSIVE up (oid) AS (SELECT a.atttypid UNION ALL
+                                    SELECT y.typbasetype FROM up JOIN pg_type AS y USING (oid))
+                                SELECT y.oid FROM up JOIN pg_type AS y USING (oid)
+                                WHERE y.typtype <> 'd')
+                            WHEN s.nspname <> 'pg_catalog' THEN o.opcintype END, NULL))
+                        ORDER BY g) AS columns
+                FROM generate_series(0, i.indnkeyatts - 1) AS g
+                JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = i.indkey[g]
+                JOIN pg_opclass AS o ON o.oid = i.indclass[g]
+                JOIN pg_namespace AS s ON s.oid = o.opcnamespace) AS u
+            WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL
+                AND i.indexprs IS NULL ORDER BY i.indexrelid)"
+    };
+}
+
 /// Describes the tables `$1` as the publications `$2` show them. With `$3` it reads their row
 /// filters, which locks them. `to_jsonb` reads columns that older servers lack.
 pub(crate) const DESCRIBE: &str = concat!(
@@ -41,18 +77,11 @@ pub(crate) const DESCRIBE: &str = concat!(
         'identity', c.relreplident::text,
         'has_identity', c.relreplident = 'f' OR coalesce(c.relreplident = 'd' AND x.indisprimary
             OR c.relreplident = 'i' AND x.indisreplident, false),
-        'key', ARRAY(SELECT json_build_object('name', a.attname, 'operators', s.nspname,
-                'collation', a.attcollation::bigint,
-                'cast', format_type(CASE WHEN o.opcintype IN ('record'::regtype, 'anyenum'::regtype)
-                    THEN (WITH RECURSIVE up (oid) AS (SELECT a.atttypid UNION ALL
-                            SELECT y.typbasetype FROM up JOIN pg_type AS y ON y.oid = up.oid)
-                        SELECT y.oid FROM up JOIN pg_type AS y ON y.oid = up.oid
-                        WHERE y.typtype <> 'd')
-                    WHEN s.nspname <> 'pg_catalog' THEN o.opcintype END, NULL))
-            FROM generate_series(0, x.indnkeyatts - 1) AS g
-            JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = x.indkey[g]
-            JOIN pg_opclass AS o ON o.oid = x.indclass[g]
-            JOIN pg_namespace AS s ON s.oid = o.opcnamespace ORDER BY g),
+        'key', ARRAY(SELECT a.attname FROM generate_series(0, x.indnkeyatts - 1) AS g
+            JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = x.indkey[g] ORDER BY g),
+        'indexes', ",
+    unique_indexes!(),
+    ",
         'columns', ARRAY(SELECT json_build_object('name', a.attname, 'type_id', a.atttypid::bigint,
                 'modifier', a.atttypmod, 'generated', a.attgenerated::text, 'number', a.attnum,
                 'is_published', coalesce(m.columns @> to_jsonb(a.attnum),
@@ -153,8 +182,10 @@ pub(crate) struct TableInfo {
     pub(crate) identity: String,
     /// Without one, publishing its updates or deletes makes them fail.
     pub(crate) has_identity: bool,
-    /// In the index's order.
-    pub(crate) key: Vec<KeyInfo>,
+    /// The columns of the replica identity's index, or else of the primary key. The key that events
+    /// show is `TableSchema::key`, and a snapshot pages by `Table::order`.
+    pub(crate) key: Vec<String>,
+    pub(crate) indexes: Vec<UniqueIndex>,
     pub(crate) columns: Vec<ColumnInfo>,
     pub(crate) publication: Option<String>,
     pub(crate) filter: Option<String>,
@@ -177,7 +208,35 @@ impl TableInfo {
     }
 
     pub(crate) fn is_key(&self, column: &str) -> bool {
-        self.key.iter().any(|key| key.name == column)
+        self.key.iter().any(|name| name == column)
+    }
+
+    /// Returns the columns of an index that a snapshot can page by, or none. They are all in `key`,
+    /// so a row can't move between pages without an event for its new key.
+    pub(crate) fn find_order(&self, key: &[String]) -> Vec<KeyInfo> {
+        let can_page =
+            |index: &&UniqueIndex| index.is_ordered && index.is_not_null && index.is_within(key);
+        let fitting = self.indexes.iter().filter(can_page);
+        let first = fitting.min_by_key(|index| (!index.is_identity, !index.is_primary));
+        first.map(|index| index.columns.clone()).unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct UniqueIndex {
+    pub(crate) is_primary: bool,
+    /// Whether it is the table's replica identity.
+    pub(crate) is_identity: bool,
+    pub(crate) is_not_null: bool,
+    /// Whether it is a B-tree in the order that `ORDER BY` gives its columns.
+    is_ordered: bool,
+    /// In the index's order.
+    pub(crate) columns: Vec<KeyInfo>,
+}
+
+impl UniqueIndex {
+    pub(crate) fn is_within(&self, names: &[String]) -> bool {
+        self.columns.iter().all(|column| names.contains(&column.name))
     }
 }
 

@@ -150,30 +150,30 @@ fn compare(key: &KeyInfo, operator: &str, text: &str) -> String {
 }
 
 /// Returns the condition for the rows after a key, or `None` if the key or its order is another.
-pub(crate) fn select_after(facts: &TableInfo, after: &[(String, String)]) -> Option<String> {
-    if !facts.key.iter().map(KeyInfo::format_order).eq(after.iter().map(|(order, _)| &**order)) {
+pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Option<String> {
+    if !table.order.iter().map(KeyInfo::format_order).eq(after.iter().map(|(order, _)| &**order)) {
         return None;
     }
-    if facts.key.iter().all(|key| key.cast.is_none()) {
-        let (names, values): (Vec<_>, Vec<_>) = facts
-            .key
+    if table.order.iter().all(|key| key.cast.is_none()) {
+        let (names, values): (Vec<_>, Vec<_>) = table
+            .order
             .iter()
             .zip(after)
             .map(|(key, (_, text))| (quote_identifier(&key.name), quote_literal(text)))
             .unzip();
         return Some(format!("({}) > ({})", names.join(", "), values.join(", ")));
     }
-    let pairs = facts.key.iter().zip(after).rev();
+    let pairs = table.order.iter().zip(after).rev();
     Some(pairs.fold("false".to_owned(), |rest, (key, (_, text))| {
         format!("{} AND ({} OR {rest})", compare(key, ">=", text), compare(key, ">", text))
     }))
 }
 
 /// Returns the condition for single rows. Each key has its texts in the order of `table`'s key.
-pub(crate) fn select_keys(facts: &TableInfo, table: &Table, keys: &[Vec<String>]) -> String {
+pub(crate) fn select_keys(table: &Table, keys: &[Vec<String>]) -> String {
     let select = |texts: &Vec<String>| {
         let parts = table.schema.key.iter().zip(texts).filter_map(|(name, text)| {
-            Some(compare(facts.key.iter().find(|key| key.name == *name)?, "=", text))
+            Some(compare(table.order.iter().find(|key| key.name == *name)?, "=", text))
         });
         parts.collect::<Vec<_>>().join(" AND ")
     };
@@ -208,7 +208,7 @@ pub(crate) async fn copy(
         Visibility::Hidden => "NULL".to_owned(),
         Visibility::Shown | Visibility::Hashed => quote_identifier(&column.name),
     });
-    let order: Vec<_> = facts.key.iter().map(|key| quote_identifier(&key.name)).collect();
+    let order: Vec<_> = table.order.iter().map(|key| quote_identifier(&key.name)).collect();
     let sql = format!(
         "COPY (SELECT {} {} ORDER BY {} LIMIT {limit}) TO STDOUT",
         columns.collect::<Vec<_>>().join(", "),
@@ -238,7 +238,7 @@ pub(crate) async fn copy(
         let (_, text) = last.iter().flatten().find(|(name, _)| *name == key.name)?;
         Some((key.format_order(), text.clone()))
     };
-    let last_key = facts.key.iter().filter_map(find_text).collect();
+    let last_key = table.order.iter().filter_map(find_text).collect();
     Ok(CopyResult { rows, last_key, is_cut })
 }
 

@@ -357,7 +357,7 @@ impl<'a> PublicationSetup<'a> {
             name: facts.name(),
             bytes: sizes.iter().find(|(id, _)| *id == facts.id).map_or(0, |(_, bytes)| *bytes),
             rows: facts.rows,
-            key: facts.key.into_iter().map(|key| key.name).collect(),
+            key: facts.key,
             notes,
         });
         Ok(Plan { statements, tables: tables.collect() })

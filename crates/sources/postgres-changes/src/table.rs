@@ -14,7 +14,7 @@ use postrider_store_postgres::internal::{ReadCell, only_row};
 use sha2::Sha256;
 use tokio_postgres::types::Type;
 
-use crate::catalog::{self, TableInfo};
+use crate::catalog::{self, KeyInfo, TableInfo};
 use crate::config::{ChangesConfig, Envelope, TableConfig};
 use crate::layout::Layout;
 use crate::shared::SharedState;
@@ -70,6 +70,9 @@ pub(crate) struct Table {
     pub(crate) label: Vec<u8>,
     /// All published columns, in the order of a row's values.
     pub(crate) columns: Vec<TableColumn>,
+    /// The unique index that a snapshot can page by. Its columns are in the key. It is empty if
+    /// there is none; the key may then have NULLs and duplicates.
+    pub(crate) order: Vec<KeyInfo>,
     pub(crate) topic: Topic,
     pub(crate) is_debezium: bool,
     /// Empty unless the envelope is Debezium's.
@@ -109,7 +112,7 @@ fn find_key(
     if relation.replica_identity != b'f' && !identity.is_empty() {
         return identity;
     }
-    let present = now.map(|facts| facts.key.iter().map(|key| key.name.clone()).collect());
+    let present = now.map(|facts| facts.key.clone());
     let mut keys = present.iter().chain(previous.map(|schema| &schema.key));
     let fitting = keys.find_map(|key: &Vec<String>| {
         Some(select(&|column| key.contains(&column.name))).filter(|found| found.len() == key.len())
@@ -223,6 +226,7 @@ impl Table {
             rule: rule.clone(),
             label: to_label(&schema.name),
             columns: columns.collect(),
+            order: now.map(|facts| facts.find_order(&schema.key)).unwrap_or_default(),
             topic: Topic::new(&*schema.topic)?,
             types: types.collect::<Result<_>>()?,
             hasher,

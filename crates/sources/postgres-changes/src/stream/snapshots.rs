@@ -204,7 +204,7 @@ impl Stream<'_> {
         let mut chunk = Chunk { table, snapshot, rows, effect, mark: Lsn(0), at_us: 0 };
         let mut is_reusable = true;
         if state.schema.as_ref() == Some(&chunk.table.schema) {
-            if !chunk.table.has_key() || facts.key.is_empty() {
+            if chunk.table.order.is_empty() {
                 self.states.entry(id).and_modify(TableState::cancel_work);
                 self.save(id);
                 return Ok(None);
@@ -240,9 +240,9 @@ impl Stream<'_> {
         let mut conditions = Vec::from_iter(job.and_then(|job| job.filter.clone()));
         let count = state.reread.len().min(limit);
         match job.map(|job| (job, &job.step)) {
-            None => conditions.push(chunk::select_keys(facts, &table, &state.reread[..count])),
+            None => conditions.push(chunk::select_keys(&table, &state.reread[..count])),
             Some((_, SnapshotStep::Rows(after))) => {
-                conditions.extend(chunk::select_after(facts, after))
+                conditions.extend(chunk::select_after(&table, after))
             }
             Some((job, SnapshotStep::Deletes(after))) => {
                 return self.find_deletes(state, job, after, chunk).await.map(|()| true);
