@@ -58,8 +58,6 @@ pub(crate) struct TableColumn {
     pub(crate) type_name: String,
     pub(crate) visibility: Visibility,
     pub(crate) is_key: bool,
-    /// Whether an old row that is not full has its value.
-    pub(crate) is_identity: bool,
 }
 
 pub(crate) struct Table {
@@ -216,7 +214,6 @@ impl Table {
             type_name,
             visibility,
             is_key: schema.key.contains(&column.name),
-            is_identity: column.key,
         });
         let types = OP_WORDS.iter().map(|op| EventType::new(fill(&rule.event_type, relation, op)));
         let table = Self {

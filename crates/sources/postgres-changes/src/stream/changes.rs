@@ -15,6 +15,7 @@ use postrider_postgres_replication::{Tuple, Value};
 use postrider_store_postgres::internal::{Param, ReadCell, only_row};
 use tokio_postgres::types::Type;
 
+use super::old_rows::is_known;
 use super::{ChangePart, ORDINALS_PER_CHANGE, Stream, describe_stray_message};
 use crate::envelope::RowChange;
 use crate::keys;
@@ -65,6 +66,7 @@ fn encode(
     is_update: bool,
     out: &mut Vec<u8>,
 ) -> Result<EncodedChange> {
+    let logged = old;
     let is_full = old.is_some_and(|old| old.is_full);
     let old = old.map(|old| list_values(table, &old.values)).transpose()?;
     let mut new = new.map(|new| list_values(table, new)).transpose()?;
@@ -91,14 +93,15 @@ fn encode(
         table.rule.changed_only && is_full && table.has_key() && !encoded.is_key_change;
     let pair = old.as_ref().zip(new.as_ref()).filter(|_| is_trimmed);
     let is_changed = |index: usize| pair.is_none_or(|(old, new)| old[index] != new[index]);
-    let mut write_row = |row: &Vec<Value<'_>>, is_whole: bool| {
+    let mut write_row = |row: &Vec<Value<'_>>, logged: Option<&OldRow>| {
         let is_chosen = |index, column: &crate::table::TableColumn| {
-            column.is_key || is_changed(index) && (is_whole || column.is_identity)
+            (column.is_key || is_changed(index))
+                && logged.is_none_or(|old| is_known(old, row[index]))
         };
         append(out, |out| table.write_object(row, is_chosen, out))
     };
-    encoded.before = old.as_ref().map(|row| write_row(row, is_full));
-    encoded.after = new.as_ref().map(|row| write_row(row, true));
+    encoded.before = old.as_ref().map(|row| write_row(row, logged));
+    encoded.after = new.as_ref().map(|row| write_row(row, None));
     let mut sent = old.iter().chain(&new).flat_map(|row| table.list_sent(row));
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
     let Some(new) = &new else { return Ok(encoded) };

@@ -6,6 +6,7 @@
 //! read. Commit records begin at multiples of eight, so the positions between them are free.
 
 mod changes;
+mod old_rows;
 mod schedule;
 mod snapshots;
 mod tables;
@@ -31,6 +32,7 @@ use crate::shared::{SharedState, StateUpdate};
 use crate::slot::SessionStart;
 use crate::state::TableState;
 use crate::table::Table;
+use old_rows::PartitionIdentities;
 use schedule::SnapshotScheduler;
 
 /// A quiet stream hands out its position after this much log, in bytes, or after this time.
@@ -96,6 +98,7 @@ pub(crate) struct Stream<'a> {
 
     rules: Arc<TableConfigs>,
     described: HashMap<u32, RelationState>,
+    partitions: PartitionIdentities,
     states: BTreeMap<u32, TableState>,
     /// Tables that are no longer followed, and where the log then ended.
     left: HashMap<u32, Lsn>,
@@ -128,6 +131,7 @@ impl<'a> Stream<'a> {
             transaction: None,
             rules: shared.rules(),
             described: HashMap::new(),
+            partitions: PartitionIdentities::default(),
             states: stored.tables,
             left: HashMap::new(),
             poll_at: Instant::now(),
@@ -175,8 +179,10 @@ impl<'a> Stream<'a> {
             Frame::Keepalive { .. } => return Ok(()),
             Frame::End => return Err(Error::transient("the server ended the stream")),
         };
+        let mut message = decode(payload, false)?;
+        self.partitions.follow(&mut message);
         // The rare branches are boxed, because this future is built for each message.
-        match decode(payload, false)? {
+        match message {
             Message::Begin { commit, at, xid } => {
                 self.reached = self.reached.max(commit);
                 if self.is_chunk_due() {

@@ -1,0 +1,81 @@
+//! Which columns of an old row the log really has.
+//!
+//! The log marks a partition's old row as full or not by the partitioned table's replica identity,
+//! but fills it by the partition's own. It describes each partition before its first change, and
+//! does not say which one a later change is of.
+//! Invariant: after [`PartitionIdentities::follow`], a null in a full old row is SQL's NULL.
+
+use std::collections::{HashMap, HashSet};
+
+use postrider_postgres_replication::Value;
+use postrider_postgres_replication::pgoutput::{Message, OldRow, Relation};
+
+/// Returns whether `value`, a column of `old`, is what the row had. An index that is a replica
+/// identity has no NULLs, so in a row that is not full each null stands for an unknown value.
+pub(crate) fn is_known(old: &OldRow, value: Value<'_>) -> bool {
+    old.is_full || value != Value::Null
+}
+
+/// A partition's replica identity.
+#[derive(PartialEq, Eq, Hash)]
+enum Identity {
+    Full,
+    /// For each column of the partitioned table, whether an old row has it.
+    Index(Vec<bool>),
+}
+
+impl Identity {
+    fn new(root: &Relation, partition: &Relation) -> Self {
+        if partition.replica_identity == b'f' {
+            return Self::Full;
+        }
+        // With a column list, a partition with another column order is described with the wrong
+        // columns.
+        Self::Index(Vec::from_iter(root.columns.iter().map(|column| {
+            partition.columns.iter().find(|own| own.name == column.name).unwrap_or(column).key
+        })))
+    }
+
+    fn is_index_of(&self, old: &OldRow) -> bool {
+        let has_values = old.values.values().map(|value| value != Value::Null);
+        matches!(self, Self::Index(columns) if has_values.eq(columns.iter().copied()))
+    }
+}
+
+/// The replica identities of partitions, as of the stream's position.
+#[derive(Default)]
+pub(super) struct PartitionIdentities {
+    /// The descriptions since the last change.
+    described: Vec<Relation>,
+    /// For each partitioned table, the partitions that have each identity.
+    roots: HashMap<u32, HashMap<Identity, HashSet<u32>>>,
+}
+
+impl PartitionIdentities {
+    /// Takes note of a message, and corrects whether its old row is full.
+    pub(super) fn follow(&mut self, message: &mut Message) {
+        let (id, old) = match message {
+            Message::Relation { relation, .. } => return self.described.push(relation.clone()),
+            Message::Truncate { .. } => return self.described.clear(),
+            Message::Insert { relation, .. } => (*relation, None),
+            Message::Update { relation, old, .. } => (*relation, old.as_mut()),
+            Message::Delete { relation, old, .. } => (*relation, Some(old)),
+            _ => return,
+        };
+        if let [.., root, partition] = &self.described[..]
+            && root.id == id
+            && partition.id != id
+        {
+            let identities = self.roots.entry(id).or_default();
+            identities.retain(|_, ids| !(ids.remove(&partition.id) && ids.is_empty()));
+            identities.entry(Identity::new(root, partition)).or_default().insert(partition.id);
+        }
+        self.described.clear();
+        if let Some(old) = old
+            && let Some(identities) = self.roots.get(&id)
+        {
+            old.is_full = identities.contains_key(&Identity::Full)
+                && !identities.keys().any(|identity| identity.is_index_of(old));
+        }
+    }
+}
