@@ -71,6 +71,7 @@ fn to_json(plan: &TablePlan) -> Json {
     let snapshot = plan.snapshot.as_ref();
     json!({
         "tables": tables.collect::<Vec<_>>(),
+        "skipped": plan.skipped,
         "statements": plan.statements,
         "snapshot": snapshot
             .map(|one| json!({ "rows": one.rows, "bytes": one.bytes, "costs": one.costs })),

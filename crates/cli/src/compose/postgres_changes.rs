@@ -180,7 +180,12 @@ async fn make_plan(ChangesSource { database, changes }: &ChangesSource) -> Resul
         bytes: one.bytes,
         notes: one.notes,
     });
-    Ok(TablePlan { statements: plan.statements, tables: tables.collect(), snapshot })
+    Ok(TablePlan {
+        statements: plan.statements,
+        tables: tables.collect(),
+        skipped: plan.skipped,
+        snapshot,
+    })
 }
 
 /// Describes what a snapshot of `rows` rows costs the server.

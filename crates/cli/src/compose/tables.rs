@@ -51,6 +51,8 @@ pub(crate) struct Estimate {
 pub(crate) struct TablePlan {
     pub(crate) statements: Vec<String>,
     pub(crate) tables: Vec<PlannedTable>,
+    /// What matches a pattern and can't be captured, with the remedy.
+    pub(crate) skipped: Vec<String>,
     /// What a new sink reads first; `None` if it takes no snapshot.
     pub(crate) snapshot: Option<Estimate>,
 }
@@ -73,7 +75,7 @@ impl TablePlan {
         let list = |table: &PlannedTable| {
             Vec::from_iter(table.notes.iter().map(|note| format!("table {:?}: {note}", table.name)))
         };
-        self.tables.iter().flat_map(list).collect()
+        self.tables.iter().flat_map(list).chain(self.skipped.iter().cloned()).collect()
     }
 
     /// Returns the statements as one transaction.

@@ -89,6 +89,13 @@ pub(crate) const DESCRIBE: &str = concat!(
             FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
             ORDER BY a.attnum),
         'publication', m.pubname,
+        'partial_publication', (SELECT min(p.pubname::text) FROM pg_publication AS p
+            LEFT JOIN pg_publication_rel AS r ON r.prpubid = p.oid AND r.prrelid = c.oid
+            WHERE (p.pubupdate OR p.pubdelete) AND (to_jsonb(r) ->> 'prattrs' IS NOT NULL
+                OR to_jsonb(p) ->> 'pubgencols' = 'n' AND (r.oid IS NOT NULL
+                    OR NOT EXISTS (SELECT FROM pg_publication_rel WHERE prpubid = p.oid))
+                AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid
+                    AND attgenerated = 's' AND NOT attisdropped))),
         'filter', CASE WHEN $3 AND m.has_filter THEN (SELECT to_jsonb(t) ->> 'rowfilter'
             FROM pg_publication_tables AS t WHERE t.pubname = m.pubname
                 AND t.schemaname = n.nspname AND t.tablename = c.relname) END,
@@ -145,15 +152,15 @@ const MEMBERS: &str = concat!(
     WHERE p.pubname = ANY ($1) ORDER BY p.pubname"
 );
 
-/// The tables that an entry can match: not partitions, nor the system's or Postrider's own (`$1`).
-const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname
-    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND c.relpersistence <> 't'
-        AND n.nspname NOT IN ('pg_catalog', 'information_schema', $1)";
-
-/// Takes a short lock on each table.
+/// Takes a short lock on each table. For a table whose lock it would wait for, it takes the
+/// planner's estimate.
 const SIZES: &str = concat!(
-    "SELECT c.oid, (SELECT coalesce(sum(pg_table_size(k.oid)), 0)::bigint FROM ",
+    "WITH locked AS MATERIALIZED (SELECT relation FROM pg_locks
+        WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL)
+    SELECT c.oid, (SELECT coalesce(sum(CASE
+        WHEN k.oid IN (TABLE locked) OR k.reltoastrelid IN (TABLE locked)
+        THEN greatest(k.relpages, 0) * current_setting('block_size')::bigint
+        ELSE pg_table_size(k.oid) END), 0)::bigint FROM ",
     tree!(),
     " AS k) FROM pg_class AS c WHERE c.oid = ANY ($1)"
 );
@@ -188,6 +195,8 @@ pub(crate) struct TableInfo {
     pub(crate) indexes: Vec<UniqueIndex>,
     pub(crate) columns: Vec<ColumnInfo>,
     pub(crate) publication: Option<String>,
+    /// Any publication of its updates that leaves columns out.
+    pub(crate) partial_publication: Option<String>,
     pub(crate) filter: Option<String>,
     pub(crate) can_read: bool,
     pub(crate) is_logged: bool,
@@ -304,15 +313,6 @@ pub(crate) async fn list_members(
     let params: [Param<'_>; 1] = [(&publications, Type::TEXT_ARRAY)];
     let rows = connections.query("list the published tables", MEMBERS, &params).await?;
     rows.iter().map(parse_row).collect()
-}
-
-pub(crate) async fn list_candidates(
-    connections: &Connections,
-    own_schema: &str,
-) -> Result<Vec<(u32, String)>> {
-    let rows =
-        connections.query("list the tables", CANDIDATES, &[(&own_schema, Type::TEXT)]).await?;
-    rows.iter().map(|row| Ok((row.cell(0)?, row.cell(1)?))).collect()
 }
 
 /// Returns the bytes that each table takes on disk, without its indexes.

@@ -67,6 +67,19 @@ pub enum PartitionName {
 
 choices!(PartitionName { Root = "root", Leaf = "leaf" });
 
+/// Where a table's `columns`, `hide` and `filter` apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum ApplyOn {
+    /// In the relay. The publication has all rows and columns.
+    #[default]
+    Relay,
+    /// Also in the publication. The server then refuses some changes of the table's schema.
+    Server,
+}
+
+choices!(ApplyOn { Relay = "relay", Server = "server" });
+
 /// Every change of tables in a PostgreSQL database, read from the server's write-ahead log.
 #[derive(Debug, Clone, Settings)]
 #[non_exhaustive]
@@ -74,6 +87,14 @@ pub struct ChangesConfig {
     /// The tables, each under `[[source.table]]`. The first entry that matches a table applies.
     #[setting(key = "table", required)]
     pub tables: TableConfigs,
+    /// Tables that are never captured, whatever the entries say, with their children and
+    /// partitions. `*` stands for any characters, as in `public.tmp_*`.
+    #[setting(shape = Texts)]
+    pub exclude: Vec<String>,
+    /// Whether a running relay publishes a new table that matches an entry, where its role may do
+    /// so. Otherwise such a table needs `init`.
+    #[setting(default = "true")]
+    pub capture_new_tables: bool,
     /// The prefix of each replication slot's name; the sink's name follows. By default `postrider_`
     /// and the outbox's name.
     pub slot: String,
@@ -146,6 +167,9 @@ pub struct TableConfig {
     /// Columns that are never sent.
     #[setting(shape = Texts)]
     pub hide: Vec<String>,
+    /// Where `columns`, `hide` and `filter` apply. With `server` the data never leaves the server,
+    /// which then refuses to drop or retype the table's published columns.
+    pub apply_on: ApplyOn,
     /// Columns that are sent as a hash of their text.
     #[setting(shape = Texts)]
     pub hash: Vec<String>,

@@ -4,19 +4,27 @@
 //! letters, which are the store's.
 //! Invariant: whoever applies the events of each key in their order ends with the table's rows.
 
+mod capture;
 mod catalog;
 mod checkpoints;
 mod chunk;
 mod config;
 mod envelope;
+mod former_relays;
+mod history;
 mod keys;
 mod layout;
+mod matching;
+mod member;
 mod output;
 mod publication;
 mod reader;
+mod remedy;
 mod report;
 mod request;
 mod rules;
+mod script;
+mod selection;
 mod session;
 mod shared;
 mod slot;
@@ -27,7 +35,8 @@ mod table;
 mod values;
 
 pub use config::{
-    BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig, TableConfigs,
+    ApplyOn, BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig,
+    TableConfigs,
 };
 pub use publication::{Plan, PlannedTable, plan_tables, prepare_removal};
 pub use report::{ChangesReport, SinkReport, SnapshotProgress};

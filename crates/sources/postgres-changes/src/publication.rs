@@ -1,8 +1,11 @@
 //! The two publications: what they should hold, and making them so.
 //!
-//! What lives here: the plan, its checks and its SQL. What does not: slots (`slot.rs`).
+//! What lives here: the plan and its checks. What does not: one table's statements (`member.rs`),
+//! running them (`script.rs`), and slots (`slot.rs`).
 //! Invariant: no plan makes an update or a delete of the application fail, and none changes a
 //! publication that Postrider has not made for this outbox.
+
+use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
@@ -14,44 +17,27 @@ use postrider_store_postgres::internal::{
 use tokio_postgres::types::Type;
 
 use crate::catalog::{self, TableInfo};
-use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::config::{ApplyOn, ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::former_relays::{self, COMMENT_SUFFIX};
+use crate::history;
+use crate::member::{self, PresentMember, Transition, WantedMember, can_publish};
+use crate::remedy::advise_full_identity;
+use crate::script::{self, Script};
+use crate::selection::{self, ChosenTable, UncapturedTable};
 use crate::shared::SharedState;
 
-/// For each of the publications `$1`: whether it exists, has our comment `$2`, has our options, and
-/// its tables. The first one has updates and deletes. `$3` is `publish_via_partition_root`.
-const LOOK: &str = "SELECT p.oid IS NOT NULL,
-        obj_description(p.oid, 'pg_publication') IS NOT DISTINCT FROM $2,
+/// How often `init` makes its plan if tables change meanwhile.
+const ATTEMPTS: usize = 3;
+
+/// For each of the publications `$1`: whether it exists, its comment, and whether it has our
+/// options. The first one has updates and deletes. `$2` is `publish_via_partition_root`.
+const LOOK: &str = "SELECT p.oid IS NOT NULL, obj_description(p.oid, 'pg_publication'),
         coalesce(p.pubinsert AND p.pubtruncate AND p.pubupdate = (g.n = 1)
-            AND p.pubdelete = (g.n = 1) AND p.pubviaroot = $3
+            AND p.pubdelete = (g.n = 1) AND p.pubviaroot = $2
             AND coalesce(to_jsonb(p) ->> 'pubgencols', 's') = 's', false),
-        ARRAY(SELECT r.prrelid::regclass::text FROM pg_publication_rel AS r
-            WHERE r.prpubid = p.oid AND $4),
         current_setting('server_version_num')::integer, current_setting('wal_level')
     FROM unnest($1::text[]) WITH ORDINALITY AS g (name, n)
     LEFT JOIN pg_publication AS p ON p.pubname = g.name ORDER BY g.n";
-
-/// Refuses a row filter on a column outside the replica identity. The server accepts such a filter,
-/// and then refuses every update and delete of the table.
-const CHECK_FILTERS: &str = "DO $do$
-DECLARE
-    one record;
-BEGIN
-    FOR one IN SELECT c.oid::regclass AS name, a.attname
-        FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
-        JOIN pg_class AS c ON c.oid = r.prrelid AND c.relreplident <> 'f'
-        CROSS JOIN LATERAL regexp_matches(to_jsonb(r) ->> 'prqual', ':varattno ([0-9]+)', 'g') AS m
-        JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = m[1]::integer
-        WHERE p.pubname = current_setting('postrider.publication') AND NOT EXISTS (
-            SELECT FROM pg_index AS i WHERE i.indrelid = c.oid
-                AND a.attnum = ANY ((i.indkey::smallint[])[:i.indnkeyatts - 1])
-                AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END)
-    LOOP
-        RAISE 'the filter of % uses column %, which is not in its replica identity, so its updates'
-            ' would fail; run ALTER TABLE % REPLICA IDENTITY FULL',
-            one.name, one.attname, one.name;
-    END LOOP;
-END
-$do$";
 
 /// Runs before the outbox is removed, while the names of its slots are still stored.
 const DROP_PUBLICATIONS: &str = "DO $do$
@@ -59,7 +45,8 @@ DECLARE
     found text;
 BEGIN
     FOR found IN SELECT pubname FROM pg_publication
-        WHERE obj_description(oid, 'pg_publication') = current_setting('postrider.comment')
+        WHERE obj_description(oid, 'pg_publication')
+            IN (current_setting('postrider.comment'), current_setting('postrider.later_comment'))
     LOOP
         EXECUTE format('DROP PUBLICATION %I', found);
     END LOOP;
@@ -94,11 +81,13 @@ $do$;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plan {
-    /// The SQL for the publications, to be run in one transaction. Running it again changes
-    /// nothing. It fails if a filter would break the table's updates.
+    /// The SQL that the publications need now, to be run in one transaction. Running it again
+    /// loses no change. It fails if a filter would break the table's updates.
     pub statements: Vec<String>,
     /// The tables that the settings match, by name.
     pub tables: Vec<PlannedTable>,
+    /// What a pattern matches and can't be captured, a sentence each, with the remedy.
+    pub skipped: Vec<String>,
 }
 
 /// One table of a [`Plan`].
@@ -120,18 +109,73 @@ pub struct PlannedTable {
 /// One table that the settings match, and how it is published.
 pub(crate) struct MatchedTable {
     pub(crate) facts: TableInfo,
-    /// 0 for all operations, 1 for inserts and truncates.
-    pub(crate) publication: usize,
-    /// As `ALTER PUBLICATION` takes it.
-    member: String,
+    pub(crate) chosen: ChosenTable,
+    wanted: WantedMember,
     pub(crate) notes: Vec<String>,
+    /// The publication that it is in, if that is only one.
+    present: Option<usize>,
+}
+
+impl MatchedTable {
+    /// Returns whether the publications lack the table, or its updates and deletes.
+    pub(crate) fn needs_publishing(&self) -> bool {
+        self.facts.publication.is_none() || self.present > Some(self.wanted.publication)
+    }
+}
+
+/// Which tables are looked at.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    All,
+    /// Those that are not in the publication of all operations.
+    Incomplete,
+}
+
+/// The settings, compared with the database.
+pub(crate) struct Selection {
+    /// The tables that can be published, by name.
+    pub(crate) matched: Vec<MatchedTable>,
+    /// What is missing or unfit. A table that is published already stays so.
+    refused: Vec<UncapturedTable>,
+    /// The published tables that the settings no longer ask for.
+    unwanted: Vec<u32>,
+    present: HashMap<u32, Vec<PresentMember>>,
+    publications: Vec<PublicationInfo>,
+    version: i32,
+    has_former_relay: bool,
+}
+
+impl Selection {
+    /// Returns every table that an entry asks for and that is not captured as configured.
+    pub(crate) fn list_uncaptured(&self) -> Vec<UncapturedTable> {
+        let misplaced =
+            self.matched.iter().filter(|one| one.present != Some(one.wanted.publication));
+        let unpublished = misplaced
+            .map(|one| UncapturedTable::unpublished(&one.facts.name(), one.chosen.is_exact));
+        self.refused.iter().cloned().chain(unpublished).collect()
+    }
+
+    /// Refuses an entry whose exact name can't be captured.
+    fn check(self) -> Result<Self> {
+        match self.refused.iter().find(|one| one.is_exact) {
+            Some(refused) => Err(Error::permanent(refused.text.clone())),
+            None => Ok(self),
+        }
+    }
+
+    fn list_present(&self, id: u32) -> &[PresentMember] {
+        self.present.get(&id).map_or(&[], Vec::as_slice)
+    }
+
+    fn is_closed_to_former_relays(&self) -> bool {
+        self.publications.iter().any(|found| found.is_closed_to_former_relays)
+    }
 }
 
 struct PublicationInfo {
     exists: bool,
-    is_ours: bool,
+    is_closed_to_former_relays: bool,
     has_options: bool,
-    tables: Vec<String>,
     version: i32,
     wal_level: String,
 }
@@ -178,15 +222,18 @@ pub fn plan_tables<'a>(
 pub fn prepare_removal(database: &PostgresConfig, config: &ChangesConfig) -> Result<Removal> {
     let names = build_names(database);
     config.check(names.outbox())?;
-    let comment = quote_literal(&format_comment(&names));
-    let before =
-        format!("SET LOCAL postrider.comment = {comment};\n{}", names.fill(DROP_PUBLICATIONS));
+    let [comment, later] =
+        ["", COMMENT_SUFFIX].map(|suffix| quote_literal(&(format_comment(&names) + suffix)));
+    let before = format!(
+        "SET LOCAL postrider.comment = {comment};\nSET LOCAL postrider.later_comment = {later};\n{}",
+        names.fill(DROP_PUBLICATIONS)
+    );
     Ok(Removal::new(database, &before, DROP_SLOTS))
 }
 
 /// Refuses publications that are missing or would leave changes out.
 pub(crate) async fn check(shared: &SharedState) -> Result<()> {
-    let found = PublicationSetup::new(shared).read_publications(false).await?;
+    let found = PublicationSetup::new(shared).read_publications().await?;
     for (name, found) in shared.config.list_publications().iter().zip(&found) {
         if found.wal_level != "logical" {
             return Err(Error::permanent(format!(
@@ -212,28 +259,26 @@ impl<'a> PublicationSetup<'a> {
         Self { connections: store.connections(), names: store.names(), config: &shared.config }
     }
 
-    async fn read_publications(&self, lists_tables: bool) -> Result<Vec<PublicationInfo>> {
+    async fn read_publications(&self) -> Result<Vec<PublicationInfo>> {
         let names = self.config.list_publications();
         let comment = format_comment(self.names);
-        let params: [Param<'_>; 4] = [
+        let params: [Param<'_>; 2] = [
             (&&names[..], Type::TEXT_ARRAY),
-            (&comment, Type::TEXT),
             (&(self.config.partition_name == PartitionName::Root), Type::BOOL),
-            (&lists_tables, Type::BOOL),
         ];
         let rows = self.connections.query("check the publications", LOOK, &params).await?;
         only_row(&rows)?;
         let mut all = Vec::new();
         for (row, name) in rows.iter().zip(&names) {
+            let suffix = row.cell::<Option<&str>>(1)?.and_then(|text| text.strip_prefix(&comment));
             let found = PublicationInfo {
                 exists: row.cell(0)?,
-                is_ours: row.cell(1)?,
+                is_closed_to_former_relays: suffix == Some(COMMENT_SUFFIX),
                 has_options: row.cell(2)?,
-                tables: row.cell(3)?,
-                version: row.cell(4)?,
-                wal_level: row.cell(5)?,
+                version: row.cell(3)?,
+                wal_level: row.cell(4)?,
             };
-            if found.exists && !found.is_ours {
+            if found.exists && !found.is_closed_to_former_relays && suffix != Some("") {
                 return Err(Error::permanent(format!(
                     "publication {} was not created for this source; set publication to another \
                      name",
@@ -245,81 +290,129 @@ impl<'a> PublicationSetup<'a> {
         Ok(all)
     }
 
-    /// Returns the tables that the entries match.
-    ///
-    /// # Errors
-    /// `Permanent` with the remedy if an entry does not fit its table.
-    pub(crate) async fn match_tables(&self, rules: &TableConfigs) -> Result<Vec<MatchedTable>> {
-        let version = self.read_publications(false).await?.first().map_or(0, |found| found.version);
-        let candidates = catalog::list_candidates(self.connections, self.names.schema()).await?;
-        let is_used = |rule: &&TableConfig| candidates.iter().any(|(_, name)| rule.is_match(name));
-        if let Some(rule) = rules.0.iter().find(|rule| !rule.is_pattern() && !is_used(rule)) {
-            return Err(Error::permanent(format!(
-                "there is no table {:?}; correct its [[source.table]]; for a partition, name the \
-                 partitioned table instead",
-                rule.name
-            )));
-        }
-        let matching = candidates.iter().filter(|(_, name)| rules.find(&[name]).is_some());
-        let ids: Vec<u32> = matching.map(|(id, _)| *id).collect();
-        let mut all = Vec::new();
-        for facts in
-            catalog::describe(self.connections, &ids, &self.config.list_publications()).await?
-        {
+    /// Compares the entries with the database's tables. It takes no lock, and no table makes it fail.
+    pub(crate) async fn select(&self, rules: &TableConfigs, scope: Scope) -> Result<Selection> {
+        let Self { connections, names, config } = *self;
+        let publications = self.read_publications().await?;
+        let stored = history::has_records(connections, names).await?.then_some(names);
+        let has_former_relay =
+            stored.is_some() && former_relays::is_connected(connections, names).await?;
+        let present = member::list_present(connections, &config.list_publications()).await?;
+        let (mut chosen, refused) =
+            selection::choose(connections, (names, stored), config, (rules, &config.exclude))
+                .await?;
+        let is_unwanted = |id: &u32| scope == Scope::All && !chosen.contains_key(id);
+        let mut selection = Selection {
+            matched: Vec::new(),
+            refused,
+            unwanted: present.keys().copied().filter(is_unwanted).collect(),
+            present,
+            version: publications.first().map_or(0, |found| found.version),
+            publications,
+            has_former_relay,
+        };
+        selection.unwanted.sort_unstable();
+        let is_in_scope = |id: &u32| {
+            scope == Scope::All || selection.list_present(*id).iter().all(|one| one.publication > 0)
+        };
+        let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
+        for facts in catalog::describe(connections, &ids, &config.list_publications()).await? {
+            let Some(chosen) = chosen.remove(&facts.id) else { continue };
             let name = facts.name();
-            let Some(rule) = rules.find(&[&name]) else { continue };
-            if !facts.is_logged && rule.is_pattern() && facts.publication.is_none() {
-                continue;
+            let is_exact = chosen.is_exact;
+            match self.choose_member(facts, chosen, &selection) {
+                Ok(matched) => selection.matched.push(matched),
+                Err(text) => selection.refused.push(UncapturedTable::unfit(&name, is_exact, &text)),
             }
-            if let Some(problem) = find_problem(&facts, rule, version) {
-                return Err(Error::permanent(format!(
-                    "table {name:?} can't be published: {problem}"
-                )));
-            }
-            all.push(self.choose_member(facts, rule, version));
         }
-        Ok(all)
+        Ok(selection)
     }
 
-    fn choose_member(&self, facts: TableInfo, rule: &TableConfig, version: i32) -> MatchedTable {
-        let has_all = facts.has_identity && needs_identity(rule);
-        let mut member = format!("ONLY {}", facts.quote_name());
-        let mut notes = list_notes(&facts, rule, version);
+    /// Returns how a table is to be published, or why it can't be.
+    fn choose_member(
+        &self,
+        mut facts: TableInfo,
+        chosen: ChosenTable,
+        selection: &Selection,
+    ) -> Result<MatchedTable, String> {
+        let rule = &chosen.rule;
+        let version = selection.version;
+        let present = selection.list_present(facts.id);
+        let has_list = present.iter().any(|one| one.columns.is_some());
+        let has_filter = present.iter().any(|one| one.has_filter);
+        let is_on_server = rule.apply_on == ApplyOn::Server;
+        // Such a relay would send what the filter excludes, or read the whole table again.
+        let waits = selection.has_former_relay;
+        let keeps_filter = waits && (has_filter || !selection.is_closed_to_former_relays());
+        let filter = rule.filter.clone().filter(|_| is_on_server || keeps_filter);
+        let held = member::list_held(&facts, rule, present, version);
+        let held_note = held.first().map(|column| describe_held(&column.name));
         // The server refuses updates of a table with a column list and a full identity.
         let can_list = version >= 150_000
             && !facts.is_full
             && !(facts.is_partitioned && self.config.partition_name == PartitionName::Leaf);
-        let is_sent = |name: &String| {
-            let is_listed = rule.columns.is_empty() || rule.columns.contains(name);
-            facts.is_key(name) || is_listed && !rule.hide.contains(name)
+        let sent = facts.columns.iter().filter(|column| {
+            member::is_sent(&facts, rule, &column.name)
+                && !held.iter().any(|held| held.number == column.number)
+        });
+        let is_listed = can_list
+            && (is_on_server || waits && has_list || !held.is_empty())
+            && sent.clone().count() < facts.columns.len();
+        let sent = sent.filter(|column| can_publish(&column.generated, version));
+        let columns = is_listed.then(|| sent.map(|column| column.number).collect());
+        let publication = usize::from(!(facts.has_identity && needs_identity(rule)));
+        let wanted = WantedMember { publication, columns, filter };
+        if is_listed && publication == 0 {
+            facts.partial_publication.get_or_insert_with(|| self.config.publication.clone());
+        }
+        let is_placed = matches!(present, [one] if one.publication == publication);
+        let is_changed =
+            !is_placed || has_list != is_listed || has_filter != wanted.filter.is_some();
+        let problem = find_problem(&facts, rule, version)
+            .or_else(|| held_note.clone().filter(|_| !can_list))
+            .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&facts)));
+        if let Some(problem) = problem {
+            return Err(problem);
+        }
+        let mut notes = list_notes(&facts, rule, version);
+        notes.extend(held_note);
+        notes.extend(describe_server_form(&wanted, rule, waits, (has_list, has_filter)));
+        let present = match present {
+            [one] => Some(one.publication),
+            _ => None,
         };
-        if can_list && !facts.columns.iter().all(|column| is_sent(&column.name)) {
-            let columns = facts
-                .columns
-                .iter()
-                .filter(|column| is_sent(&column.name) && can_publish(&column.generated, version));
-            let columns: Vec<_> = columns.map(|column| quote_identifier(&column.name)).collect();
-            member += &format!(" ({})", columns.join(", "));
-            notes.push(
-                "the publication lists this table's columns; after you add a column, run \
-                 `postrider init`. Before you change the replica identity, remove the table's \
-                 [[source.table]] entry"
-                    .to_owned(),
-            );
-        }
-        if let Some(filter) = &rule.filter {
-            member += &format!(" WHERE ({filter})");
-        }
-        MatchedTable { facts, publication: usize::from(!has_all), member, notes }
+        Ok(MatchedTable { facts, chosen, wanted, notes, present })
     }
 
-    pub(crate) async fn plan(&self, rules: &TableConfigs) -> Result<Plan> {
-        let found = self.read_publications(true).await?;
-        let matched = self.match_tables(rules).await?;
-        let mut statements = Vec::new();
-        let mut additions = Vec::new();
-        for (index, (name, found)) in self.config.list_publications().iter().zip(found).enumerate()
-        {
+    /// Returns what makes the publications hold the selection.
+    pub(crate) async fn build_script(&self, selection: &Selection) -> Result<Script> {
+        let publications = self.config.list_publications();
+        let remove = |id: &u32| member::remove(*id, selection.list_present(*id), &publications);
+        let mut changes: Vec<_> = selection.unwanted.iter().map(remove).collect();
+        let was_closed = selection.is_closed_to_former_relays();
+        let can_have_readers = selection.publications.iter().any(|found| found.exists);
+        let mut is_closed = was_closed;
+        for MatchedTable { facts, chosen, wanted, .. } in &selection.matched {
+            let ChosenTable { rule, history, .. } = chosen;
+            let present = selection.list_present(facts.id);
+            let version = selection.version;
+            let transition = Transition { facts, rule, history, present, wanted, version };
+            let mut change = transition.plan(self.connections, self.names, &publications).await?;
+            if rule.filter.is_some() && wanted.filter.is_none() {
+                is_closed = true;
+                let is_exposed = !was_closed || present.iter().any(|one| one.has_filter);
+                let needs_guard = is_exposed && change.is_added && can_have_readers;
+                change.guard = needs_guard.then(|| self.names.fill(former_relays::REFUSE));
+            }
+            if !change.statements.is_empty() || change.has_filter {
+                changes.push(change);
+            }
+        }
+        let suffix = if is_closed { COMMENT_SUFFIX } else { "" };
+        let comment = quote_literal(&(format_comment(self.names) + suffix));
+        let publication = self.config.publication.clone();
+        let mut script = Script { publication, comments: Vec::new(), setup: Vec::new(), changes };
+        for (index, (name, found)) in publications.iter().zip(&selection.publications).enumerate() {
             let name = quote_identifier(name);
             let options = format!(
                 "publish = '{}', publish_via_partition_root = {}{}",
@@ -327,30 +420,27 @@ impl<'a> PublicationSetup<'a> {
                 self.config.partition_name == PartitionName::Root,
                 if found.version >= 180_000 { ", publish_generated_columns = stored" } else { "" }
             );
+            let comment = format!("COMMENT ON PUBLICATION {name} IS {comment}");
             if !found.exists {
-                let comment = quote_literal(&format_comment(self.names));
-                statements.push(format!("CREATE PUBLICATION {name} WITH ({options})"));
-                statements.push(format!("COMMENT ON PUBLICATION {name} IS {comment}"));
-            } else if !found.has_options {
-                statements.push(format!("ALTER PUBLICATION {name} SET ({options})"));
+                script
+                    .setup
+                    .extend([format!("CREATE PUBLICATION {name} WITH ({options})"), comment]);
+                continue;
             }
-            let members = matched.iter().filter(|one| one.publication == index);
-            let members: Vec<_> = members.map(|one| one.member.as_str()).collect();
-            // The server keeps each table whose columns and filter stay the same.
-            if !members.is_empty() {
-                additions
-                    .push(format!("ALTER PUBLICATION {name} SET TABLE {}", members.join(", ")));
-            } else if !found.tables.is_empty() {
-                let tables = found.tables.join(", ONLY ");
-                additions.push(format!("ALTER PUBLICATION {name} DROP TABLE ONLY {tables}"));
+            if is_closed && !found.is_closed_to_former_relays {
+                script.comments.push(comment);
+            }
+            if !found.has_options {
+                script.setup.push(format!("ALTER PUBLICATION {name} SET ({options})"));
             }
         }
-        statements.extend(additions);
-        if rules.0.iter().any(|rule| rule.filter.is_some()) {
-            let name = quote_literal(&self.config.publication);
-            statements.push(format!("SET LOCAL postrider.publication = {name}"));
-            statements.push(CHECK_FILTERS.to_owned());
-        }
+        Ok(script)
+    }
+
+    pub(crate) async fn plan(&self, rules: &TableConfigs) -> Result<Plan> {
+        let selection = self.select(rules, Scope::All).await?.check()?;
+        let statements = self.build_script(&selection).await?.list_statements();
+        let Selection { matched, refused, .. } = selection;
         let ids: Vec<u32> = matched.iter().map(|one| one.facts.id).collect();
         let sizes = catalog::measure(self.connections, &ids).await?;
         let tables = matched.into_iter().map(|MatchedTable { facts, notes, .. }| PlannedTable {
@@ -360,43 +450,65 @@ impl<'a> PublicationSetup<'a> {
             key: facts.key,
             notes,
         });
-        Ok(Plan { statements, tables: tables.collect() })
+        let skipped = refused.into_iter().map(|one| one.text).collect();
+        Ok(Plan { statements, tables: tables.collect(), skipped })
     }
 
-    /// Runs the plan in one transaction.
+    /// Runs the plan. After a failure, what was committed stays, and another run does the rest.
     pub(crate) async fn apply(&self, rules: &TableConfigs) -> Result<()> {
-        let statements = self.plan(rules).await?.statements;
-        let refuse = |error: tokio_postgres::Error| match error.as_db_error() {
-            Some(cause)
-                if ["42", "0A", "22"].iter().any(|c| cause.code().code().starts_with(c)) =>
-            {
-                Error::permanent(format!(
-                    "change the publications: {}; check each filter, and run postrider init as \
-                     the tables' owner, with CREATE on the database",
-                    cause.message()
-                ))
+        let mut attempt = 1;
+        loop {
+            let selection = self.select(rules, Scope::All).await?.check()?;
+            match self.build_script(&selection).await?.run(self.connections).await {
+                Err(error) if script::is_outdated(&error) && attempt < ATTEMPTS => attempt += 1,
+                done => return done.map_err(script::explain),
             }
-            _ => postrider_postgres_connect::error::own_error("change the publications", error),
-        };
-        let applied = self.connections.transaction("change the publications", move |tx| {
-            Box::pin(async move {
-                for sql in &statements {
-                    tx.query_typed(sql, &[]).await.map_err(refuse)?;
-                }
-                Ok(())
-            })
-        });
-        applied.await
+        }
     }
+}
+
+fn describe_held(column: &str) -> String {
+    format!(
+        "the publication keeps column {column:?} back, because it may be a hidden column under a \
+         new name; add it to `hide`, or name it in `columns` to send it; then run postrider init"
+    )
+}
+
+fn describe_owner(facts: &TableInfo) -> String {
+    format!(
+        "another role owns it; run postrider init as a superuser, or as a member of the role that \
+         owns {}",
+        facts.quote_name()
+    )
+}
+
+/// Says what a column list or a row filter costs. `had` is whether the table has them now.
+fn describe_server_form(
+    wanted: &WantedMember,
+    rule: &TableConfig,
+    has_former_relay: bool,
+    had: (bool, bool),
+) -> Option<String> {
+    let has = (wanted.columns.is_some(), wanted.filter.is_some());
+    let step = if has == (false, false) {
+        (had != has).then_some("run postrider init to apply the settings in the relay instead")?
+    } else if rule.apply_on == ApplyOn::Server {
+        "after you add a column, run postrider init. With apply_on = \"relay\" none of this applies"
+    } else if has_former_relay {
+        "it stays while a relay of an earlier release is connected; run postrider init when all \
+         relays are upgraded"
+    } else {
+        "it stays while it keeps a column back"
+    };
+    Some(format!(
+        "with a column list or row filter in the publication, the server refuses to drop or retype \
+         the columns in it, DROP COLUMN … CASCADE ends the table's capture, and another replica \
+         identity can make updates fail; {step}"
+    ))
 }
 
 fn needs_identity(rule: &TableConfig) -> bool {
     rule.has_operation("update") || rule.has_operation("delete")
-}
-
-/// Stored generated columns are published from version 18 on, virtual ones never.
-fn can_publish(generated: &str, version: i32) -> bool {
-    generated.is_empty() || generated == "s" && version >= 180_000
 }
 
 fn find_problem(facts: &TableInfo, rule: &TableConfig, version: i32) -> Option<String> {
@@ -408,8 +520,11 @@ fn find_problem(facts: &TableInfo, rule: &TableConfig, version: i32) -> Option<S
         is_identity && !can_publish(&column.generated, version)
     });
     Some(if !facts.is_logged {
-        format!("it is UNLOGGED, or a partition is; run ALTER TABLE {table} SET LOGGED")
-    } else if let Some(name) = unknown.filter(|_| !rule.is_pattern()) {
+        format!(
+            "it is UNLOGGED, or a partition is; run ALTER TABLE {table} SET LOGGED, or the same \
+             for the partition; that rewrites it, and blocks its use meanwhile"
+        )
+    } else if let Some(name) = unknown.filter(|_| rule.name == facts.name()) {
         format!("the table has no column {name:?}; correct its [[source.table]]")
     } else if let Some(name) = rule.hide.iter().find(|name| facts.is_key(name)) {
         format!(
@@ -422,23 +537,21 @@ fn find_problem(facts: &TableInfo, rule: &TableConfig, version: i32) -> Option<S
              server does not publish it; choose another replica identity",
             column.name
         )
-    } else if rule.filter.is_some() && version < 150_000 {
-        "filter needs PostgreSQL 15".to_owned()
+    } else if rule.filter.is_some() && rule.apply_on == ApplyOn::Server && version < 150_000 {
+        "a filter on the server needs PostgreSQL 15".to_owned()
     } else if !rule.operations.is_empty() && needs_identity(rule) && !facts.has_identity {
         format!(
-            "updates and deletes need a replica identity; add a primary key, or run ALTER TABLE \
-             {table} REPLICA IDENTITY FULL"
+            "updates and deletes need a replica identity; add a primary key, or {}",
+            advise_full_identity(facts, &table)
         )
     } else if let Some(leaf) = facts.other_identity.as_ref().filter(|_| needs_identity(rule)) {
-        let identity = match &*facts.identity {
-            "f" => "FULL",
-            "i" => "USING INDEX …, naming the partition's own index",
-            _ => "DEFAULT",
+        let alter = format!("run ALTER TABLE {leaf} REPLICA IDENTITY");
+        let remedy = match &*facts.identity {
+            "f" => advise_full_identity(facts, leaf),
+            "i" => format!("{alter} USING INDEX …, naming the partition's own index"),
+            _ => format!("{alter} DEFAULT"),
         };
-        format!(
-            "a partition has another replica identity; run ALTER TABLE {leaf} REPLICA IDENTITY \
-             {identity}"
-        )
+        format!("a partition has another replica identity; {remedy}")
     } else {
         return None;
     })
@@ -450,8 +563,8 @@ fn list_notes(facts: &TableInfo, rule: &TableConfig, version: i32) -> Vec<String
     if needs_identity(rule) && !facts.has_identity {
         notes.push(format!(
             "the table has no replica identity, so its updates and deletes are not sent; add a \
-             primary key, or run ALTER TABLE {table} REPLICA IDENTITY FULL; then run postrider \
-             init"
+             primary key, or {}; then run postrider init",
+            advise_full_identity(facts, &table)
         ));
     }
     if facts.key.is_empty() {
@@ -469,8 +582,8 @@ fn list_notes(facts: &TableInfo, rule: &TableConfig, version: i32) -> Vec<String
     }
     if rule.changed_only && !facts.is_full {
         notes.push(format!(
-            "changed_only has no effect without the old row; run ALTER TABLE {table} REPLICA \
-             IDENTITY FULL"
+            "changed_only has no effect without the old row; {}",
+            advise_full_identity(facts, &table)
         ));
     }
     if let Some(column) = facts.columns.iter().find(|one| !can_publish(&one.generated, version)) {

@@ -12,7 +12,8 @@ use postrider_source_postgres_wal::{SlotStatus, WalAdvice};
 use postrider_store_postgres::internal::{ReadCell, only_row};
 use tokio_postgres::types::Type;
 
-use crate::publication::{self, PublicationSetup};
+use crate::publication::{self, PublicationSetup, Scope};
+use crate::selection::UncapturedCause;
 use crate::shared::SharedState;
 use crate::slot::{Gap, can_resume, can_take_snapshot};
 use crate::{catalog, checkpoints};
@@ -208,16 +209,14 @@ fn advise_on_sink(sink: &SinkReport, attention: &mut Vec<String>) {
 
 async fn advise_on_tables(shared: &SharedState, advice: &mut WalAdvice) -> Result<()> {
     publication::check(shared).await?;
-    let publications = shared.config.list_publications();
-    for matched in PublicationSetup::new(shared).match_tables(&shared.rules()).await? {
+    let selection = PublicationSetup::new(shared).select(&shared.rules(), Scope::All).await?;
+    for table in selection.list_uncaptured() {
+        let is_lasting = table.cause == UncapturedCause::Unfit && !table.is_exact;
+        if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.text);
+    }
+    for matched in selection.matched {
         let facts = &matched.facts;
         let name = matched.facts.name();
-        if facts.publication.as_ref() != publications.get(matched.publication) {
-            advice.attention.push(format!(
-                "table {name:?} is not published as configured, so changes are missed; run \
-                 postrider init as the table's owner"
-            ));
-        }
         if !facts.can_read {
             advice.weaker.push(format!(
                 "this role can't read all rows of table {name:?}, so a snapshot would fail; grant \

@@ -55,6 +55,7 @@ impl ChangesConfig {
             ));
         }
         self.check_tables(&self.tables)?;
+        check_exclude(&self.tables, &self.exclude)?;
         Ok(self)
     }
 
@@ -93,6 +94,34 @@ pub(crate) fn to_slot_name(text: &str) -> String {
     text.chars().map(plain).collect()
 }
 
+/// Returns whether a name matches a pattern, in which `*` stands for any characters.
+pub(crate) fn is_like(pattern: &str, name: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let rest = parts.next().and_then(|first| name.strip_prefix(first));
+    let Some(rest) = rest.filter(|_| !name.is_empty()) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
+    rest.is_some_and(|rest| rest.ends_with(last))
+}
+
+/// Refuses a pattern of `exclude` that can match nothing, or that cancels an entry.
+pub(crate) fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
+    for pattern in exclude {
+        if !pattern.contains('.') {
+            return Err(Error::permanent(format!(
+                "exclude: {pattern:?} lacks the schema; write it as in \"public.orders\""
+            )));
+        }
+        if let Some(index) = tables.0.iter().position(|rule| is_like(pattern, &rule.name)) {
+            return Err(Error::permanent(format!(
+                "table[{index}].name: {pattern:?} in `exclude` cancels this entry; remove one of \
+                 the two"
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl TableConfigs {
     /// Returns the entry for a table that is known under these names.
     pub(crate) fn find(&self, names: &[&str]) -> Option<&TableConfig> {
@@ -102,12 +131,7 @@ impl TableConfigs {
 
 impl TableConfig {
     pub(crate) fn is_match(&self, name: &str) -> bool {
-        let mut parts = self.name.split('*');
-        let rest = parts.next().and_then(|first| name.strip_prefix(first));
-        let Some(rest) = rest.filter(|_| !name.is_empty()) else { return false };
-        let Some(last) = parts.next_back() else { return rest.is_empty() };
-        let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
-        rest.is_some_and(|rest| rest.ends_with(last))
+        is_like(&self.name, name)
     }
 
     pub(crate) fn is_pattern(&self) -> bool {

@@ -27,7 +27,7 @@ use crate::output::Output;
 use crate::shared::{Progress, SharedState};
 use crate::slot::{self, SessionStart, to_confirmed};
 use crate::stream::Stream;
-use crate::{checkpoints, publication};
+use crate::{checkpoints, former_relays, publication};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// After a session of this length, the next failure counts as a first one.
@@ -159,6 +159,7 @@ impl ReplicationLink {
     ) -> Result<Self> {
         let connections = shared.store.connections();
         let control = connections.connect_dedicated().await?;
+        former_relays::announce(&control, &start.slot).await?;
         let rows = query_pinned(&control.client, STATUS_EVERY, &[]).await;
         let every = only_row(&rows.map_err(failed("read a setting"))?)?.cell::<i64>(0)?;
         let mut status = interval(Duration::from_millis(every.unsigned_abs().clamp(1, 1_000)));

@@ -4,7 +4,7 @@
 //! does not: the tasks that use them.
 //! Invariant: a consumer has one `Progress` here, that of its newest reader.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,6 +24,8 @@ pub(crate) struct SharedState {
     pub(crate) rules: Mutex<Arc<TableConfigs>>,
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
+    /// Held by the task that publishes new tables. It has the tables that the log has warned of.
+    pub(crate) capture: tokio::sync::Mutex<HashSet<String>>,
 }
 
 impl SharedState {

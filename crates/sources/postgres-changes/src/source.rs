@@ -32,7 +32,7 @@ use crate::reader::ChangesReader;
 use crate::report::{self, ChangesReport};
 use crate::request::{self, SnapshotRequest};
 use crate::shared::{Progress, SharedState, lock};
-use crate::{checkpoints, keys, session};
+use crate::{capture, checkpoints, keys, session};
 
 const CAN_KEEP: &str = "SELECT bool_and(has_table_privilege(c.oid, p))
     FROM pg_class AS c, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS p
@@ -62,7 +62,10 @@ impl PostgresChanges {
         let rules = Mutex::new(Arc::new(config.tables.clone()));
         let progress = Mutex::default();
         let reconnects = AtomicU64::new(0);
-        Ok(Self { shared: Arc::new(SharedState { store, config, rules, progress, reconnects }) })
+        let capture = tokio::sync::Mutex::default();
+        Ok(Self {
+            shared: Arc::new(SharedState { store, config, rules, progress, reconnects, capture }),
+        })
     }
 
     /// Returns the store.
@@ -99,8 +102,8 @@ impl PostgresChanges {
         Ok(())
     }
 
-    /// Makes the publications match the settings, in one transaction. The role must own the tables
-    /// and needs CREATE on the database. Writers don't wait for it.
+    /// Makes the publications match the settings. It locks only the tables that change, a few at a
+    /// time. The role must own them and needs CREATE on the database. Writers don't wait for it.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the
@@ -246,6 +249,7 @@ impl Source for PostgresChanges {
         let mut task = JoinSet::new();
         let output = Output::new(Arc::clone(&self.shared), consumer.clone(), progress, sender);
         task.spawn(session::run(output));
+        task.spawn(capture::run(Arc::clone(&self.shared)));
         Ok(Box::new(ChangesReader::new(pages, task)))
     }
 }

@@ -7,6 +7,7 @@
 
 mod changes;
 mod old_rows;
+mod parents;
 mod schedule;
 mod snapshots;
 mod tables;
@@ -27,6 +28,7 @@ use uuid::Uuid;
 use crate::checkpoints::StoredState;
 use crate::config::TableConfigs;
 use crate::envelope::{Encoder, EventOrigin, EventStamp};
+use crate::history::TableHistory;
 use crate::output::{Output, PageBuilder};
 use crate::shared::{SharedState, StateUpdate};
 use crate::slot::SessionStart;
@@ -99,6 +101,8 @@ pub(crate) struct Stream<'a> {
     rules: Arc<TableConfigs>,
     described: HashMap<u32, RelationState>,
     partitions: PartitionIdentities,
+    /// Of the published tables, as of the last look at the catalog.
+    histories: HashMap<u32, TableHistory>,
     states: BTreeMap<u32, TableState>,
     /// Tables that are no longer followed, and where the log then ended.
     left: HashMap<u32, Lsn>,
@@ -132,6 +136,7 @@ impl<'a> Stream<'a> {
             rules: shared.rules(),
             described: HashMap::new(),
             partitions: PartitionIdentities::default(),
+            histories: HashMap::new(),
             states: stored.tables,
             left: HashMap::new(),
             poll_at: Instant::now(),

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::{ChangePart, RelationState, Stream, describe_stray_message};
 use crate::catalog::{self, PublishedTable, TableInfo};
-use crate::config::{SnapshotMode, TableConfig};
+use crate::config::SnapshotMode;
 use crate::envelope::{EventOrigin, EventStamp};
 use crate::shared::StateUpdate;
 use crate::state::{SnapshotStep, TableSchema, TableState};
@@ -52,11 +52,6 @@ impl Stream<'_> {
         self.described.get(&id).is_some_and(|described| described.is_schema_sent)
     }
 
-    fn find_rule(&self, id: u32, name: &str, root: &str) -> Option<&TableConfig> {
-        let first_name = self.states.get(&id).map_or("", |state| &state.first_name);
-        self.rules.find(&[name, root, first_name])
-    }
-
     /// Applies the settings to a description; `None` if no entry matches.
     pub(super) async fn build_table(
         &self,
@@ -64,10 +59,12 @@ impl Stream<'_> {
         now: Option<&TableInfo>,
     ) -> Result<Option<Arc<Table>>> {
         let name = format!("{}.{}", relation.namespace, relation.name);
-        let rule = self.find_rule(relation.id, &name, now.map_or("", |facts| &facts.root));
+        let history = self.find_history(relation.id).await?;
+        let rule =
+            self.find_rule(relation.id, [&name, now.map_or("", |facts| &facts.root)], &history);
         let Some(rule) = rule else { return Ok(None) };
         let previous = self.states.get(&relation.id).and_then(|state| state.schema.as_ref());
-        Ok(Some(Arc::new(Table::build(&self.shared, relation, now, rule, previous).await?)))
+        Ok(Some(Arc::new(Table::build(&self.shared, relation, now, &rule, previous).await?)))
     }
 
     pub(super) async fn build_described(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
@@ -164,6 +161,7 @@ impl Stream<'_> {
         publication::check(&shared).await?;
         let publications = shared.config.list_publications();
         let members = catalog::list_members(shared.store.connections(), &publications).await?;
+        self.read_histories(&members).await?;
         let end = self.check_visibility().await?;
         let rules = shared.rules();
         if rules != self.rules {
@@ -175,11 +173,13 @@ impl Stream<'_> {
         }
         let mut followed = HashSet::new();
         for member in members {
-            if let Some(rule) = self.find_rule(member.id, &member.name, &member.root)
+            if let Some(history) = self.histories.get(&member.id)
+                && let Some(rule) = self.find_rule(member.id, [&member.name, &member.root], history)
                 && followed.insert(member.id)
             {
                 let lists_keys = if rule.find_deletes { ":keys" } else { "" };
                 let membership = format!("{}{lists_keys}", member.membership);
+                self.carry_membership(member.id, &membership);
                 self.follow(PublishedTable { membership, ..member }, has_gap);
             }
         }

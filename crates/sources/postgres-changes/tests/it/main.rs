@@ -9,6 +9,7 @@ mod debezium;
 mod events;
 mod field;
 mod publication;
+mod publishing;
 mod recovery;
 mod schema;
 mod snapshot;

@@ -1,0 +1,58 @@
+//! Relays of release 1516d68, which leave `filter` to the publication.
+//!
+//! What lives here: telling them from later relays, and keeping them away. What does not: the
+//! publications themselves (`publication.rs`).
+//! Invariant: before a filter applies in the relay alone, the publications get a comment that such
+//! a relay refuses. It checks the comment after it has connected and before it reads, so only one
+//! that is connected already could still send a row.
+
+use postrider_core::Result;
+use postrider_postgres_connect::error::failed;
+use postrider_store_postgres::internal::{
+    Connection, Connections, Names, ReadCell, only_row, query_pinned,
+};
+use tokio_postgres::types::Type;
+
+/// Ends the comment of publications that such a relay must not read.
+pub(crate) const COMMENT_SUFFIX: &str = "; the relay applies filters";
+
+/// Held while a session reads slot `$1`. It is shared and never awaited. The number is "post".
+const ANNOUNCE: &str = "SELECT pg_try_advisory_lock_shared(1886352244, hashtext($1))";
+
+/// Whether a slot of the outbox has a reader without that lock.
+macro_rules! is_connected {
+    () => {
+        "EXISTS (SELECT FROM {schema}.change_state AS s
+        JOIN pg_replication_slots AS r ON r.slot_name = s.state ->> 'slot'
+        WHERE s.outbox = {outbox_text} AND s.relation = 0
+            AND r.active AND r.database = current_database()
+            AND hashtext(r.slot_name::text)::oid NOT IN (SELECT l.objid FROM pg_locks AS l
+                WHERE l.locktype = 'advisory' AND l.classid = 1886352244 AND l.objsubid = 2))"
+    };
+}
+
+/// Fails while such a relay is connected.
+pub(crate) const REFUSE: &str = concat!(
+    "DO $do$
+BEGIN
+    IF ",
+    is_connected!(),
+    "
+    THEN
+        RAISE 'a relay of an earlier release is connected, and would send rows that a filter'
+            ' excludes; upgrade it, then run postrider init' USING ERRCODE = 'object_in_use';
+    END IF;
+END
+$do$"
+);
+
+/// Shows, for as long as `control` is open, that the reader of `slot` applies filters.
+pub(crate) async fn announce(control: &Connection, slot: &str) -> Result<()> {
+    let taken = query_pinned(&control.client, ANNOUNCE, &[(&slot, Type::TEXT)]).await;
+    taken.map(drop).map_err(failed("announce the reader"))
+}
+
+pub(crate) async fn is_connected(connections: &Connections, names: &Names) -> Result<bool> {
+    let sql = names.fill(concat!("SELECT ", is_connected!()));
+    only_row(&connections.query("look for relays of earlier releases", &sql, &[]).await?)?.cell(0)
+}

@@ -1,0 +1,167 @@
+//! What is known of a published table beyond its name: its parents, and its former membership.
+//!
+//! What lives here: reading and storing that. What does not: choosing an entry (`matching.rs`).
+//! Invariant: a parent is stored no later than its child is published, and is never forgotten. The
+//! records are rows of `change_state`, under names that begin with a tab, which no consumer's can.
+
+use std::collections::{BTreeSet, HashMap};
+
+use postrider_core::Result;
+use postrider_store_postgres::internal::{
+    Connections, Names, Param, ReadCell, only_row, quote_literal,
+};
+use serde::Deserialize;
+use serde_json::json;
+use tokio_postgres::types::Type;
+
+use crate::catalog::parse_row;
+
+/// Names the database in which an `oid` has its meaning.
+macro_rules! here {
+    () => {
+        "(SELECT concat(system_identifier, ':', d.oid)
+        FROM pg_control_system(), pg_database AS d WHERE d.datname = current_database())"
+    };
+}
+
+const CAN_READ: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = $1 AND c.relname = 'change_state'
+        AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'))";
+
+/// All that the tables `$1` inherit from, or are partitions of. It takes no lock.
+const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
+        SELECT inhrelid, inhparent FROM pg_inherits WHERE inhrelid IN (SELECT unnest($1::oid[]))
+        UNION SELECT up.id, h.inhparent FROM up JOIN pg_inherits AS h ON h.inhrelid = up.parent)
+    SELECT up.id, k.oid, n.nspname || '.' || k.relname, k.relkind = 'p'
+    FROM up JOIN pg_class AS k ON k.oid = up.parent
+    JOIN pg_namespace AS n ON n.oid = k.relnamespace";
+
+/// The records of the tables `$1`. After a dump, a record belongs to the table of its name.
+const RECORDS: &str = concat!(
+    "SELECT * FROM (SELECT s.state::text, CASE WHEN s.state ->> 'place' = ",
+    here!(),
+    " THEN s.relation ELSE (SELECT c.oid FROM pg_class AS c
+            JOIN pg_namespace AS n ON n.oid = c.relnamespace
+            WHERE c.relname = (s.state ->> 'table')::name
+                AND n.nspname = (s.state ->> 'schema')::name) END AS id
+        FROM {schema}.change_state AS s
+        WHERE s.outbox = {outbox_text} AND s.consumer IN (E'\\tparents', E'\\tmember')) AS r
+    WHERE r.id IN (SELECT unnest($1::oid[]))"
+);
+
+/// Stores the record `g.state` of kind `g.kind` for table `g.id`. It locks only that row.
+const STORE: [&str; 2] = [
+    concat!(
+        "INSERT INTO {schema}.change_state (outbox, consumer, relation, state)
+    SELECT {outbox_text}, g.kind, c.oid, (g.state::jsonb || jsonb_build_object(
+        'schema', n.nspname, 'table', c.relname, 'place', ",
+        here!(),
+        ",
+        'row', (SELECT min(concat(r.oid, ':', r.xmin)) FROM pg_publication_rel AS r
+            JOIN pg_publication AS p ON p.oid = r.prpubid
+            WHERE r.prrelid = c.oid AND p.pubname = g.state::json ->> 'publication')))::json
+    FROM"
+    ),
+    "AS g (id, kind, state)
+    JOIN pg_class AS c ON c.oid = g.id JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    ON CONFLICT (outbox, consumer, relation) DO UPDATE SET state = excluded.state",
+];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct TableHistory {
+    /// The tables that it inherits from, or once did, at any depth.
+    pub(crate) parents: BTreeSet<String>,
+    /// Those that it inherits from now.
+    pub(crate) parent_ids: BTreeSet<u32>,
+    /// The partitioned tables above it.
+    pub(crate) levels: BTreeSet<String>,
+    /// Whether `parents` has a name that is not stored yet.
+    pub(crate) has_new_parent: bool,
+    pub(crate) member: Option<MemberRecord>,
+}
+
+/// How `init` has published a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct MemberRecord {
+    /// The `oid` and `xmin` of its row in `pg_publication_rel`.
+    pub(crate) row: Option<String>,
+    /// The former such row, if a consumer gets the same rows and columns from both.
+    pub(crate) replaces: Option<String>,
+    /// The row filter, as the settings spell it.
+    pub(crate) filter: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    parents: Option<BTreeSet<String>>,
+    #[serde(flatten)]
+    member: MemberRecord,
+}
+
+impl TableHistory {
+    /// Returns the text of a membership as it was before `init` made an equal one.
+    pub(crate) fn find_former_membership(&self, membership: &str) -> Option<String> {
+        let member = self.member.as_ref()?;
+        let new = format!(":{}", member.row.as_ref()?);
+        Some(membership.replace(&new, &format!(":{}", member.replaces.as_ref()?)))
+    }
+
+    /// Returns the statement that stores the parents. `table` is SQL for its `oid`.
+    pub(crate) fn format_parents(&self, names: &Names, table: &str) -> String {
+        format_store(names, table, "parents", &json!({ "parents": self.parents }))
+    }
+}
+
+impl MemberRecord {
+    /// Returns the statement that stores it for the table's present row in `publication`.
+    pub(crate) fn format(&self, names: &Names, table: &str, publication: &str) -> String {
+        let Self { replaces, filter, .. } = self;
+        let state = json!({ "publication": publication, "replaces": replaces, "filter": filter });
+        format_store(names, table, "member", &state)
+    }
+}
+
+fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Value) -> String {
+    let [head, tail] = STORE;
+    let state = quote_literal(&state.to_string());
+    format!("{} (VALUES ({table}::oid, E'\\t{kind}', {state})) {tail}", names.fill(head))
+}
+
+/// Returns whether the records can be read. Before the first `init` there are none.
+pub(crate) async fn has_records(connections: &Connections, names: &Names) -> Result<bool> {
+    let params: [Param<'_>; 1] = [(&names.schema(), Type::TEXT)];
+    only_row(&connections.query("look for the tables' state", CAN_READ, &params).await?)?.cell(0)
+}
+
+/// Returns a history for each of `ids`, also for a table that is gone. Without `names` it has only
+/// what the catalog says.
+pub(crate) async fn read(
+    connections: &Connections,
+    names: Option<&Names>,
+    ids: &[u32],
+) -> Result<HashMap<u32, TableHistory>> {
+    let mut all: HashMap<_, _> = ids.iter().map(|id| (*id, TableHistory::default())).collect();
+    let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
+    let ancestors = connections.query("list the tables' parents", ANCESTORS, &params).await?;
+    if let Some(sql) = names.map(|names| names.fill(RECORDS)) {
+        for row in connections.query("read the tables' history", &sql, &params).await? {
+            let history = all.entry(row.cell(1)?).or_default();
+            match parse_row(&row)? {
+                Record { parents: Some(parents), .. } => history.parents.extend(parents),
+                Record { member, .. } => history.member = Some(member),
+            }
+        }
+    }
+    for row in ancestors {
+        let history = all.entry(row.cell(0)?).or_default();
+        if row.cell(3)? {
+            history.levels.insert(row.cell(2)?);
+        } else {
+            history.parent_ids.insert(row.cell(1)?);
+            history.has_new_parent |= history.parents.insert(row.cell(2)?);
+        }
+    }
+    Ok(all)
+}

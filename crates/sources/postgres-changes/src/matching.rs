@@ -1,0 +1,83 @@
+//! Which entry applies to a table that has parents, and which tables are excluded.
+//!
+//! What lives here: these two decisions. What does not: patterns (`rules.rs`).
+//! Invariant: a child is never sent with less protection than one of its parents, and `exclude`
+//! wins over every entry.
+
+use std::borrow::Cow;
+
+use crate::config::{ApplyOn, TableConfig, TableConfigs};
+use crate::history::TableHistory;
+use crate::rules::is_like;
+
+/// Returns whether `exclude` matches one of a table's names, or a table above it.
+pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHistory) -> bool {
+    let above = history.parents.iter().chain(&history.levels).map(String::as_str);
+    let mut all = names.iter().copied().chain(above);
+    all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+}
+
+/// Returns the entry for a table that is known under `names`: its own if that is exact, otherwise
+/// the first among its own and its parents'. The others add what they hide, hash and filter.
+pub(crate) fn find_entry<'a, 'p>(
+    rules: &'a TableConfigs,
+    names: &[&str],
+    parents: impl IntoIterator<Item = &'p String>,
+) -> Option<Cow<'a, TableConfig>> {
+    let own = rules.find(names);
+    let mut found: Vec<_> = parents.into_iter().filter_map(|name| rules.find(&[name])).collect();
+    if found.is_empty() {
+        return own.map(Cow::Borrowed);
+    }
+    found.extend(own);
+    let mut ordered = rules.0.iter().filter(|rule| found.contains(rule));
+    let first = own.filter(|own| !own.is_pattern()).or_else(|| ordered.next())?;
+    let mut entry = Cow::Borrowed(first);
+    for other in ordered.filter(|other| *other != first) {
+        add_protection(entry.to_mut(), other);
+    }
+    Some(entry)
+}
+
+fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
+    // As in a pattern, a column that it names need not exist.
+    "*.*".clone_into(&mut entry.name);
+    entry.hide.extend_from_slice(&other.hide);
+    entry.hash.extend_from_slice(&other.hash);
+    if entry.columns.is_empty() {
+        entry.columns.clone_from(&other.columns);
+    } else if !other.columns.is_empty() {
+        entry.columns.retain(|name| other.columns.contains(name));
+        // An empty list would mean all columns. No column has this name.
+        entry.columns.push(String::new());
+    }
+    entry.filter = match (entry.filter.take(), &other.filter) {
+        (Some(one), Some(two)) if one != *two => Some(format!("({one}\n) AND ({two}\n)")),
+        (one, two) => one.or_else(|| two.clone()),
+    };
+    if other.apply_on == ApplyOn::Server {
+        entry.apply_on = ApplyOn::Server;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_has_the_protection_of_every_parent_in_any_order() {
+        let entries = [
+            TableConfig::new("parts.*").columns(vec!["a".into()]),
+            TableConfig::new("a.one").hide(vec!["pin".into()]).filter("id > 0"),
+            TableConfig::new("a.two").hash(vec!["mail".into()]).columns(vec!["b".into()]),
+        ];
+        for turn in 0..entries.len() {
+            let mut rules = TableConfigs(entries.to_vec());
+            rules.0.rotate_left(turn);
+            let parents = ["a.one".to_owned(), "a.two".to_owned()];
+            let entry = find_entry(&rules, &["parts.child"], &parents).unwrap();
+            assert_eq!([&entry.hide, &entry.hash, &entry.columns], [&["pin"], &["mail"], &[""]]);
+            assert_eq!(entry.filter.as_deref(), Some("id > 0"));
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! The advice to give a table a full replica identity.
+//!
+//! What lives here: that one sentence. What does not: when a table needs it.
+//! Invariant: the statement is printed only where the table's updates work after it has run.
+
+use crate::catalog::TableInfo;
+
+/// Returns what to do so that `table`, which is this one or a partition, logs whole old rows.
+pub(crate) fn advise_full_identity(facts: &TableInfo, table: &str) -> String {
+    if let Some(column) = facts.columns.iter().find(|column| column.generated == "v") {
+        format!(
+            "replace the virtual generated column {:?} by a stored one, because with it a full \
+             replica identity makes updates fail",
+            column.name
+        )
+    } else if let Some(publication) = &facts.partial_publication {
+        format!(
+            "first have publication {publication:?} publish all of the table's columns, because \
+             until then a full replica identity makes updates fail (for Postrider's own, run \
+             postrider init with the table's former entry and apply_on = \"relay\")"
+        )
+    } else {
+        format!("run ALTER TABLE {table} REPLICA IDENTITY FULL")
+    }
+}

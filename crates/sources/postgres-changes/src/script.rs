@@ -1,0 +1,241 @@
+//! Runs the statements that change the publications.
+//!
+//! What lives here: transactions, time-outs for locks, and the checks before a commit. What does
+//! not: deciding what changes (`publication.rs`, `member.rs`).
+//! Invariant: a transaction locks few tables, and waits long only while it holds no other table.
+//! Its lock conflicts with changes of the schema and with vacuum, not with reads or writes.
+
+use postrider_core::{Error, Result};
+use postrider_postgres_connect::error::{code_of, driver_error, failed};
+use postrider_store_postgres::internal::{Connections, ReadCell, quote_literal};
+use tokio_postgres::types::Type;
+
+const PLACE: &str = "change the publications";
+/// The server's lock table has room for 64 locks of each connection by default.
+const TABLES_PER_TRANSACTION: usize = 50;
+const NO_WAIT: &str = "SET LOCAL lock_timeout = '1ms'";
+const SHORT_WAIT: &str = "SET LOCAL lock_timeout = '20ms'";
+/// Autovacuum gives way after `deadlock_timeout`, which is one second by default.
+pub(crate) const LONG_WAIT: &str = "SET LOCAL lock_timeout = '2s'";
+
+/// Refuses a row filter on a column outside the replica identity. The server accepts such a filter,
+/// and then refuses every update and delete of the table.
+const CHECK_FILTERS: &str = "DO $do$
+DECLARE
+    one record;
+BEGIN
+    FOR one IN SELECT c.oid::regclass AS name, a.attname
+        FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
+        JOIN pg_class AS c ON c.oid = r.prrelid AND c.relreplident <> 'f'
+        CROSS JOIN LATERAL regexp_matches(to_jsonb(r) ->> 'prqual', ':varattno ([0-9]+)', 'g') AS m
+        JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum = m[1]::integer
+        WHERE p.pubname = current_setting('postrider.publication') AND coalesce(
+                c.oid = ANY (nullif(current_setting('postrider.tables', true), '')::oid[]), true)
+            AND NOT EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = c.oid
+                AND a.attnum = ANY ((i.indkey::smallint[])[:i.indnkeyatts - 1])
+                AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END)
+    LOOP
+        RAISE 'the filter of % uses column %, which is not in its replica identity, so its updates'
+            ' would fail; filter by the key, or use apply_on = \"relay\" once every relay is'
+            ' upgraded', one.name, one.attname;
+    END LOOP;
+END
+$do$";
+
+/// Runs while the tables are locked. Since the plan was made, another table may have taken a name,
+/// or a key may have been dropped.
+const CHECK_TABLES: &str = "DO $do$
+BEGIN
+    IF EXISTS (SELECT FROM unnest(current_setting('postrider.tables')::oid[]) AS t (id)
+        WHERE NOT (SELECT count(*) = 1 AND bool_and(NOT p.pubupdate OR c.relreplident = 'f'
+                OR EXISTS (SELECT FROM pg_index AS i
+                    WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate AND CASE
+                        c.relreplident WHEN 'i' THEN i.indisreplident WHEN 'd' THEN i.indisprimary
+                    END))
+            FROM pg_publication_rel AS r JOIN pg_publication AS p ON p.oid = r.prpubid
+            JOIN pg_class AS c ON c.oid = r.prrelid
+            WHERE r.prrelid = t.id AND p.pubname IN (current_setting('postrider.publication'),
+                current_setting('postrider.publication') || '_inserts')))
+    THEN
+        RAISE 'a table was changed while it was published; try again'
+            USING ERRCODE = 'object_in_use';
+    END IF;
+END
+$do$";
+
+/// Who holds table `$1` against a change of the publications. A statement is cut before its first
+/// literal, which may be private.
+const BLOCKER: &str = "SELECT format('%s holds it in %s', CASE WHEN l.pid IS NULL
+            THEN 'a prepared transaction (see pg_prepared_xacts)'
+            ELSE format('process %s (%s)', l.pid, concat_ws(', ', a.backend_type, a.usename,
+                nullif(a.application_name, ''), a.state,
+                nullif(substring(a.query FROM '^[^''$<]{0,80}'), ''))) END, l.mode)
+    FROM pg_locks AS l LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
+    WHERE l.relation = $1 AND l.granted
+        AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    ORDER BY l.mode IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock'), a.xact_start
+    LIMIT 1";
+
+/// What is done for one table, in one transaction.
+#[derive(Debug, Default)]
+pub(crate) struct TableChange {
+    pub(crate) id: u32,
+    /// Quoted.
+    pub(crate) table: String,
+    pub(crate) statements: Vec<String>,
+    /// Whether the statements add it to a publication.
+    pub(crate) is_added: bool,
+    /// Whether it has a row filter afterwards.
+    pub(crate) has_filter: bool,
+    /// Must succeed in the same transaction.
+    pub(crate) guard: Option<String>,
+}
+
+/// All that makes the publications match the settings.
+pub(crate) struct Script {
+    /// The name of the publication of all operations.
+    pub(crate) publication: String,
+    /// Committed before anything else.
+    pub(crate) comments: Vec<String>,
+    /// Creates the publications, or corrects their options.
+    pub(crate) setup: Vec<String>,
+    pub(crate) changes: Vec<TableChange>,
+}
+
+impl Script {
+    /// Returns the statements for one transaction.
+    pub(crate) fn list_statements(&self) -> Vec<String> {
+        [self.comments.clone(), self.format_batch(&self.setup, &self.changes)].concat()
+    }
+
+    fn format_batch(&self, setup: &[String], changes: &[TableChange]) -> Vec<String> {
+        let mut all = setup.to_vec();
+        all.extend(changes.iter().flat_map(|change| &change.statements).cloned());
+        all.extend(changes.iter().find_map(|change| change.guard.clone()));
+        if changes.iter().any(|change| change.has_filter) {
+            all.push(self.format_name());
+            all.push(CHECK_FILTERS.to_owned());
+        }
+        all
+    }
+
+    fn format_name(&self) -> String {
+        format!("SET LOCAL postrider.publication = {}", quote_literal(&self.publication))
+    }
+
+    async fn commit(
+        &self,
+        connections: &Connections,
+        wait: &str,
+        setup: &[String],
+        changes: &[TableChange],
+    ) -> Result<()> {
+        let batch = self.format_batch(setup, changes);
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let published = changes.iter().filter(|change| change.is_added || change.has_filter);
+        let ids: Vec<_> = published.map(|change| change.id.to_string()).collect();
+        let tables = format!("SET LOCAL postrider.tables = '{{{}}}'", ids.join(","));
+        let first = vec![wait.to_owned(), self.format_name(), tables];
+        let statements = [first, batch, vec![CHECK_TABLES.to_owned()]].concat();
+        let applied = connections.transaction(PLACE, move |tx| {
+            Box::pin(async move {
+                for sql in &statements {
+                    tx.query_typed(sql, &[]).await.map_err(failed(PLACE))?;
+                }
+                Ok(())
+            })
+        });
+        applied.await
+    }
+
+    /// Runs everything. A locked table comes last, so that it holds up no other.
+    pub(crate) async fn run(&self, connections: &Connections) -> Result<()> {
+        self.commit(connections, LONG_WAIT, &self.comments, &[]).await?;
+        let mut setup = &self.setup[..];
+        let mut locked = Vec::new();
+        for batch in self.changes.chunks(TABLES_PER_TRANSACTION) {
+            let setup = std::mem::take(&mut setup);
+            if is_done(self.commit(connections, SHORT_WAIT, setup, batch).await)? {
+                continue;
+            }
+            self.commit(connections, LONG_WAIT, setup, &[]).await?;
+            for one in batch.chunks(1) {
+                if !is_done(self.commit(connections, SHORT_WAIT, &[], one).await)? {
+                    locked.extend(one);
+                }
+            }
+        }
+        self.commit(connections, LONG_WAIT, setup, &[]).await?;
+        for change in locked {
+            let one = std::slice::from_ref(change);
+            if !is_done(self.commit(connections, LONG_WAIT, &[], one).await)? {
+                return Err(name_blocker(connections, change.id, &change.table).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one change without waiting for a lock. Returns `false` if it should be planned again.
+    pub(crate) async fn try_change(
+        &self,
+        connections: &Connections,
+        change: &TableChange,
+    ) -> Result<bool> {
+        let run = async {
+            self.commit(connections, NO_WAIT, &self.comments, &[]).await?;
+            self.commit(connections, NO_WAIT, &[], std::slice::from_ref(change)).await
+        };
+        match is_done(run.await) {
+            Err(error) if is_outdated(&error) => Ok(false),
+            other => other.map_err(explain),
+        }
+    }
+}
+
+fn is_done(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if is_lock_timeout(&error) => Ok(false),
+        other => other.map(|()| true),
+    }
+}
+
+pub(crate) fn is_lock_timeout(error: &Error) -> bool {
+    code_of(error) == Some("55P03")
+}
+
+/// Returns whether a code means that the server refuses the statement itself.
+pub(crate) fn is_refusal(code: &str) -> bool {
+    ["42", "0A", "22"].iter().any(|class| code.starts_with(class))
+}
+
+/// Returns whether a migration, a relay or another `init` may have come between plan and run.
+pub(crate) fn is_outdated(error: &Error) -> bool {
+    matches!(code_of(error), Some("42710" | "42704" | "42P01" | "55006" | "40P01"))
+}
+
+/// The usual remedies are about Postrider's own tables.
+pub(crate) fn explain(error: Error) -> Error {
+    match driver_error(&error).and_then(tokio_postgres::Error::as_db_error) {
+        Some(cause) if is_refusal(cause.code().code()) => Error::permanent(format!(
+            "{PLACE}: {}; check each filter, and run postrider init as the tables' owner, with \
+             CREATE on the database",
+            cause.message()
+        )),
+        Some(cause) if cause.code().code() == "55006" => {
+            Error::transient(format!("{PLACE}: {}", cause.message()))
+        }
+        _ => error,
+    }
+}
+
+/// Returns the error for a table whose lock was not granted in time.
+pub(crate) async fn name_blocker(connections: &Connections, id: u32, table: &str) -> Result<Error> {
+    let rows = connections.query("find who locks a table", BLOCKER, &[(&id, Type::OID)]).await?;
+    let holder = rows.first().map(|row| row.cell::<&str>(0)).transpose()?;
+    Ok(Error::transient(format!(
+        "{PLACE}: table {table} is locked: {}; run postrider init again when that has ended",
+        holder.unwrap_or("another session held it")
+    )))
+}

@@ -1,0 +1,196 @@
+//! The tables that the entries match, and those among them that can't be captured.
+//!
+//! What lives here: the list of the database's tables, and what follows from their names and kinds.
+//! What does not: whether an entry fits a table's columns (`publication.rs`).
+//! Invariant: whatever holds rows and matches an entry is chosen, excluded, or named with a remedy.
+//! No query here locks a table.
+
+use std::collections::HashMap;
+
+use postrider_core::Result;
+use postrider_store_postgres::internal::{Connections, Names, Param, ReadCell};
+use tokio_postgres::types::Type;
+
+use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::history::{self, TableHistory};
+use crate::matching::{find_entry, is_excluded};
+
+/// What an entry can match: not the system's tables, nor Postrider's own (`$1`). The last two
+/// columns say whether this role, and whether the owner of publication `$2`, may publish it.
+const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind::text,
+        CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END,
+        pg_has_role(c.relowner, 'USAGE') AND coalesce(pg_has_role(p.pubowner, 'USAGE'), true),
+        coalesce(pg_has_role(p.pubowner, c.relowner, 'USAGE'), false)
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    LEFT JOIN pg_publication AS p ON p.pubname = $2
+    WHERE c.relkind IN ('r', 'p', 'f', 'm', 'v') AND c.relpersistence <> 't'
+        AND n.nspname NOT IN ('pg_catalog', 'information_schema', $1)
+    ORDER BY 2";
+
+/// Why changes of a table are not sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UncapturedCause {
+    /// An entry has an exact name that no table has.
+    Missing,
+    /// The table can't be published as it is, or does not fit its entry.
+    Unfit,
+    /// Nothing is wrong with it, but it is not in its publication.
+    Unpublished,
+}
+
+/// A table that an entry asks for, and that is not captured as configured.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct UncapturedTable {
+    /// The schema and the table, without quotes.
+    pub(crate) name: String,
+    pub(crate) cause: UncapturedCause,
+    /// Whether an entry has exactly this name. Unless it is only unpublished, `init` then fails.
+    pub(crate) is_exact: bool,
+    /// One sentence with the name, the reason and the remedy.
+    pub(crate) text: String,
+}
+
+impl UncapturedTable {
+    pub(crate) fn unfit(name: &str, is_exact: bool, problem: &str) -> Self {
+        let other = if is_exact { "" } else { "; to leave it out, add it to `exclude`" };
+        let text = format!("table {name:?} can't be published: {problem}{other}");
+        Self { name: name.to_owned(), cause: UncapturedCause::Unfit, is_exact, text }
+    }
+
+    pub(crate) fn unpublished(name: &str, is_exact: bool) -> Self {
+        let text = format!(
+            "table {name:?} is not published as configured, so changes are missed; run postrider \
+             init as the table's owner"
+        );
+        Self { name: name.to_owned(), cause: UncapturedCause::Unpublished, is_exact, text }
+    }
+
+    fn missing(name: &str) -> Self {
+        let text = format!(
+            "there is no table {name:?}; correct its [[source.table]]; for a partition, name the \
+             partitioned table instead"
+        );
+        Self { name: name.to_owned(), cause: UncapturedCause::Missing, is_exact: true, text }
+    }
+}
+
+struct Candidate {
+    id: u32,
+    name: String,
+    /// As `pg_class.relkind`.
+    kind: String,
+    /// Set for a partition.
+    root: Option<u32>,
+    can_publish: bool,
+    can_owner_publish: bool,
+}
+
+/// A table that an entry matches.
+pub(crate) struct ChosenTable {
+    /// With the protection of its parents.
+    pub(crate) rule: TableConfig,
+    pub(crate) is_exact: bool,
+    pub(crate) history: TableHistory,
+    /// Whether this role may add it to the publications.
+    pub(crate) can_publish: bool,
+    /// Whether this role or the publications' owner may.
+    pub(crate) is_owned: bool,
+}
+
+/// Returns the chosen tables by `oid`, and what can't be captured. `stored` is set if Postrider's
+/// tables can be read.
+pub(crate) async fn choose(
+    connections: &Connections,
+    (names, stored): (&Names, Option<&Names>),
+    config: &ChangesConfig,
+    (rules, exclude): (&TableConfigs, &[String]),
+) -> Result<(HashMap<u32, ChosenTable>, Vec<UncapturedTable>)> {
+    let candidates = list_candidates(connections, names, config).await?;
+    let ids: Vec<u32> = candidates.iter().map(|one| one.id).collect();
+    let mut histories = history::read(connections, stored, &ids).await?;
+    let (partitions, tables): (Vec<_>, Vec<_>) =
+        candidates.iter().partition(|one| one.root.is_some());
+    let exact = || rules.0.iter().filter(|rule| !rule.is_pattern()).map(|rule| &rule.name);
+    let missing = exact().filter(|name| !tables.iter().any(|one| one.name == **name));
+    let mut uncaptured: Vec<_> = missing.map(|name| UncapturedTable::missing(name)).collect();
+    let mut chosen = HashMap::new();
+    for table in &tables {
+        let history = histories.remove(&table.id).unwrap_or_default();
+        let Some(rule) = find_entry(rules, &[&table.name], &history.parents) else { continue };
+        let is_exact = exact().any(|name| *name == table.name);
+        let is_excluded = is_excluded(exclude, &[&table.name], &history);
+        let problem = match &*table.kind {
+            _ if is_excluded => "`exclude` matches its parent; remove the entry or that pattern",
+            "v" => "it is a view, which has no rows of its own; capture the tables that it reads",
+            "m" => "the server publishes no materialized view; capture the tables that it reads",
+            "f" => "it is a foreign table, whose rows are elsewhere; capture them there",
+            _ => {
+                let can_publish = table.can_publish;
+                let is_owned = can_publish || table.can_owner_publish;
+                let rule = rule.into_owned();
+                let one = ChosenTable { rule, is_exact, history, can_publish, is_owned };
+                chosen.insert(table.id, one);
+                continue;
+            }
+        };
+        if is_exact || !is_excluded && table.kind != "v" {
+            uncaptured.push(UncapturedTable::unfit(&table.name, is_exact, problem));
+        }
+    }
+    for partition in partitions {
+        let history = histories.remove(&partition.id).unwrap_or_default();
+        let is_excluded = is_excluded(exclude, &[&partition.name], &history);
+        let is_withdrawn = is_excluded && config.partition_name == PartitionName::Root;
+        let root = tables.iter().find(|one| Some(one.id) == partition.root);
+        let Some(root) = root else { continue };
+        if let Some(withdrawn) = is_withdrawn.then(|| chosen.remove(&root.id)).flatten() {
+            let problem = format!(
+                "`exclude` matches its partition {:?}, but the server sends all rows under the \
+                 table's name; set partition_name = \"leaf\", or change `exclude`",
+                partition.name
+            );
+            uncaptured.push(UncapturedTable::unfit(&root.name, withdrawn.is_exact, &problem));
+        } else if !is_excluded {
+            uncaptured.extend(judge_partition(partition, root, rules));
+        }
+    }
+    Ok((chosen, uncaptured))
+}
+
+/// A partition is published with its root, or not at all.
+fn judge_partition(
+    partition: &Candidate,
+    root: &Candidate,
+    rules: &TableConfigs,
+) -> Option<UncapturedTable> {
+    let problem = match rules.find(&[&root.name]) {
+        Some(_) if partition.kind == "f" => {
+            "it is a foreign table, whose rows are elsewhere; capture them there".to_owned()
+        }
+        None if rules.find(&[&partition.name]).is_some_and(TableConfig::is_pattern) => {
+            format!("it is a partition of {:?}; add a [[source.table]] for that table", root.name)
+        }
+        _ => return None,
+    };
+    Some(UncapturedTable::unfit(&partition.name, false, &problem))
+}
+
+async fn list_candidates(
+    connections: &Connections,
+    names: &Names,
+    config: &ChangesConfig,
+) -> Result<Vec<Candidate>> {
+    let params: [Param<'_>; 2] = [(&names.schema(), Type::TEXT), (&config.publication, Type::TEXT)];
+    let rows = connections.query("list the tables", CANDIDATES, &params).await?;
+    let read = |row: &tokio_postgres::Row| {
+        Ok(Candidate {
+            id: row.cell(0)?,
+            name: row.cell(1)?,
+            kind: row.cell(2)?,
+            root: row.cell(3)?,
+            can_publish: row.cell(4)?,
+            can_owner_publish: row.cell(5)?,
+        })
+    };
+    rows.iter().map(read).collect()
+}
