@@ -40,12 +40,20 @@ pub struct Options {
     pub(super) durable: bool,
     pub(super) password: Option<String>,
     pub(super) tls: bool,
+    pub(super) locales: Option<std::path::PathBuf>,
 }
 
 impl Options {
     /// A server of this version with the defaults.
     pub fn new(version: Version) -> Self {
-        Self { version, settings: Vec::new(), durable: false, password: None, tls: false }
+        Self {
+            version,
+            settings: Vec::new(),
+            durable: false,
+            password: None,
+            tls: false,
+            locales: None,
+        }
     }
 
     /// Adds a line to `postgresql.conf`; a later one for the same name wins.
@@ -75,6 +83,13 @@ impl Options {
     #[must_use]
     pub fn tls(mut self) -> Self {
         self.tls = true;
+        self
+    }
+
+    /// Has the server look for locales in this folder, which its user must be able to read.
+    #[must_use]
+    pub fn locales(mut self, folder: impl Into<std::path::PathBuf>) -> Self {
+        self.locales = Some(folder.into());
         self
     }
 

@@ -157,6 +157,7 @@ impl Server {
         let log_before = log.metadata().map_or(0, |metadata| metadata.len());
         let mut command = self.program_as_owner("postgres")?;
         command.arg("-D").arg(self.data()).args(["-p", &self.port.to_string()]);
+        command.envs(self.options.locales.iter().map(|folder| ("LOCPATH", folder)));
         let mut child = spawn(&mut command, log, errors)?;
         self.folder.register_process(child.id(), StopMethod::Quit)?;
         let deadline = Instant::now() + PATIENCE;

@@ -97,7 +97,7 @@ pub(crate) async fn begin(
     // Views are refused, because renaming the schema could put one under the table's name.
     let begin = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {PIN_LOCALLY} {}
-        SET LOCAL row_security = off; SET LOCAL lock_timeout = '250ms';
+        SET LOCAL quote_all_identifiers = off; SET LOCAL lock_timeout = '250ms';
         LOCK TABLE {} IN ACCESS SHARE MODE;
         SELECT set_config(name, 'view', true) FROM (VALUES ('restrict_nonsystem_relation_kind'))
             AS s (name) WHERE current_setting(name, true) IS NOT NULL",

@@ -7,6 +7,10 @@
 use postrider_core::Secret;
 use postrider_settings::{Section, Setting, Settings, Shape, TableKeys, Value, choices};
 
+use crate::modes::{
+    BinaryHandling, DecimalHandling, HstoreHandling, IntervalHandling, Modes, TimePrecision,
+};
+
 /// When the rows that exist are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -33,12 +37,15 @@ pub enum Envelope {
     Debezium,
     /// Debezium's, with a schema in each event.
     DebeziumSchemas,
+    /// The row with the operation as further members, and with Debezium's values and keys.
+    Flat,
 }
 
 choices!(Envelope {
     Native = "native",
     Debezium = "debezium",
     DebeziumSchemas = "debezium_schemas",
+    Flat = "flat",
 });
 
 /// How a `bigint` is written.
@@ -111,10 +118,23 @@ pub struct ChangesConfig {
     /// Reads a table again when its columns, name, key or partitions have changed. Such a change
     /// can alter rows without an event.
     pub snapshot_on_schema_change: bool,
-    /// The layout of the payload: Postrider's own, or Debezium's without or with schemas.
+    /// The layout of the payload: Postrider's own, Debezium's without or with schemas, or `flat`:
+    /// the row itself, as after Debezium's `ExtractNewRecordState`.
     pub envelope: Envelope,
-    /// With Debezium's envelope: whether an empty event follows each delete. Kafka gets it as a
-    /// null value, so that compaction can remove the key.
+    /// Debezium's `decimal.handling.mode`, for `numeric` and `money`; by default `precise`. Not for
+    /// the native envelope.
+    pub decimal_handling: Option<DecimalHandling>,
+    /// Debezium's `time.precision.mode`, for `date`, `time` and `timestamp`; by default `adaptive`.
+    /// Not for the native envelope.
+    pub time_precision: Option<TimePrecision>,
+    /// Debezium's `binary.handling.mode`; by default `bytes`. Not for the native envelope.
+    pub binary_handling: Option<BinaryHandling>,
+    /// Debezium's `interval.handling.mode`; by default `numeric`. Not for the native envelope.
+    pub interval_handling: Option<IntervalHandling>,
+    /// Debezium's `hstore.handling.mode`; by default `json`. Not for the native envelope.
+    pub hstore_handling: Option<HstoreHandling>,
+    /// With Debezium's envelope or the flat one: whether an empty event follows each delete. Kafka
+    /// gets it as a null value, so that compaction can remove the key.
     #[setting(default = "true")]
     pub tombstones: bool,
     /// Whether a `bigint` is a JSON number or a string. JavaScript rounds numbers beyond 2^53.
@@ -134,6 +154,38 @@ pub struct ChangesConfig {
     pub table_events: bool,
     /// The secret key for hashing: each column in `hash` is sent as its HMAC-SHA256.
     pub hash_secret: Option<Secret>,
+}
+
+impl ChangesConfig {
+    pub(crate) fn to_modes(&self) -> Modes {
+        Modes {
+            decimal: self.decimal_handling.unwrap_or_default(),
+            time: self.time_precision.unwrap_or_default(),
+            binary: self.binary_handling.unwrap_or_default(),
+            interval: self.interval_handling.unwrap_or_default(),
+            hstore: self.hstore_handling.unwrap_or_default(),
+        }
+    }
+
+    /// Returns why a setting for the form of values does not fit the envelope.
+    pub(crate) fn find_ignored_mode(&self) -> Option<String> {
+        if self.envelope == Envelope::Flat && self.bigint != BigintForm::Number {
+            return Some("bigint: the flat envelope has only numbers; remove bigint".to_owned());
+        }
+        let modes = [
+            ("decimal_handling", self.decimal_handling.is_some()),
+            ("time_precision", self.time_precision.is_some()),
+            ("binary_handling", self.binary_handling.is_some()),
+            ("interval_handling", self.interval_handling.is_some()),
+            ("hstore_handling", self.hstore_handling.is_some()),
+        ];
+        let (key, _) =
+            modes.iter().find(|(_, is_set)| *is_set && self.envelope == Envelope::Native)?;
+        Some(format!(
+            "{key}: the native envelope has no modes; remove {key}, or set envelope to \
+             \"debezium\", \"debezium_schemas\" or \"flat\""
+        ))
+    }
 }
 
 /// The entries of `[[source.table]]`, in the order in which they are tried.

@@ -6,6 +6,7 @@
 //! becomes a dead letter under its key.
 
 mod debezium;
+mod flat;
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -78,7 +79,7 @@ pub(crate) struct RowChange<'a> {
     pub(crate) is_cut: bool,
 }
 
-/// The events of the open transaction so far. Only Debezium's envelope needs them.
+/// The events of the open transaction so far. The native envelope does not need them.
 #[derive(Default)]
 struct TransactionCounts {
     total: u64,

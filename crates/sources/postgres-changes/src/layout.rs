@@ -7,11 +7,12 @@
 
 use serde_json::{Value, json};
 
+use crate::names::to_topic_part;
 use crate::values::{ColumnType, describe_enum, describe_field, describe_struct, set_schema_name};
 
 /// The members of a schema and of its parameters, in the converter's order.
-const MEMBERS: &str = "type fields items optional name version doc parameters default field \
-    scale connect.decimal.precision allowed length";
+const MEMBERS: &str = "type fields items keys values optional name version doc parameters default \
+    field scale connect.decimal.precision allowed length";
 const SNAPSHOT_STATES: &str =
     "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental";
 /// `source.name` if the topic has no prefix.
@@ -30,33 +31,41 @@ pub(crate) struct Layout {
     pub(crate) heads: SchemaPrefixes,
     /// The start of the `source` object, without its closing brace.
     pub(crate) source: String,
+    /// The name without the schema, as JSON.
+    pub(crate) table: String,
 }
 
 impl Layout {
     /// `columns` has the name and type of each column that is sent, and whether it is in the key.
+    /// `key` has the same of the key's columns.
     pub(crate) fn new(
         [database, schema, table]: [&str; 3],
         topic: &str,
         columns: &[(&str, &ColumnType, bool)],
+        key: &[(&str, &ColumnType, bool)],
     ) -> Self {
         // Debezium's topic is its name, the schema and the table.
-        let name = topic.strip_suffix(&format!(".{schema}.{table}")).unwrap_or(DEFAULT_NAME);
+        let suffix = to_topic_part(&format!(".{schema}.{table}"));
+        let name = topic.strip_suffix(&suffix).unwrap_or(DEFAULT_NAME);
         let [name, database, schema, table] = [name, database, schema, table].map(Value::from);
         let source = format!(
             r#"{{"version":"postrider-{}","connector":"postgresql","name":{name},"db":{database},"#,
             env!("CARGO_PKG_VERSION")
         ) + &format!(r#""schema":{schema},"table":{table}"#);
-        let describe = |suffix: &str, is_key_only: bool| {
-            let chosen = columns.iter().filter(|(.., is_key)| *is_key || !is_key_only);
-            let fields = chosen.map(|(name, kind, is_key)| {
+        let describe = |suffix: &str, chosen: &[(&str, &ColumnType, bool)]| {
+            let fields = chosen.iter().map(|(name, kind, is_key)| {
                 describe_field(name, kind.describe_for_debezium(), !is_key)
             });
             let fields = Value::from_iter(fields);
             let name = format!("{topic}.{suffix}");
             json!({"type": "struct", "fields": fields, "name": name})
         };
-        let value = describe_envelope(topic, &describe("Value", false));
-        Self { heads: SchemaPrefixes::new(describe("Key", true), value), source }
+        let value = describe_envelope(topic, &describe("Value", columns));
+        Self {
+            heads: SchemaPrefixes::new(describe("Key", key), value),
+            source,
+            table: table.to_string(),
+        }
     }
 }
 

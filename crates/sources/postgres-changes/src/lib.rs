@@ -12,10 +12,13 @@ mod config;
 mod envelope;
 mod former_relays;
 mod history;
+mod key_form;
 mod keys;
 mod layout;
 mod matching;
 mod member;
+mod modes;
+mod names;
 mod output;
 mod publication;
 mod reader;
@@ -38,6 +41,7 @@ pub use config::{
     ApplyOn, BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig,
     TableConfigs,
 };
+pub use modes::{BinaryHandling, DecimalHandling, HstoreHandling, IntervalHandling, TimePrecision};
 pub use publication::{Plan, PlannedTable, plan_tables, prepare_removal};
 pub use report::{ChangesReport, SinkReport, SnapshotProgress};
 pub use request::SnapshotRequest;

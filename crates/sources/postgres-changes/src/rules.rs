@@ -51,8 +51,12 @@ impl ChangesConfig {
         }
         if self.table_events && self.envelope != Envelope::Native {
             return Err(Error::permanent(
-                "table_events: not supported with Debezium's envelope; remove table_events",
+                "table_events: not supported with Debezium's envelope or the flat one; remove \
+                 table_events",
             ));
+        }
+        if let Some(problem) = self.find_ignored_mode() {
+            return Err(Error::permanent(problem));
         }
         self.check_tables(&self.tables)?;
         check_exclude(&self.tables, &self.exclude)?;

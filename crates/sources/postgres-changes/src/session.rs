@@ -40,6 +40,8 @@ const LAST_WORD_WITHIN: Duration = Duration::from_millis(100);
 /// The time between two reports in milliseconds: a third of the server's time-out, at most 1 s.
 const STATUS_EVERY: &str = "SELECT least(nullif(setting::bigint / 3, 0), 1000) FROM pg_settings
     WHERE name = 'wal_sender_timeout'";
+/// The setting would change the text of a `regclass` and its relatives.
+const PLAIN_NAMES: &str = "SET quote_all_identifiers = off";
 
 /// Reads until the task is dropped, or an error comes that no new session can mend.
 pub(crate) async fn run(mut output: Output) {
@@ -167,7 +169,9 @@ impl ReplicationLink {
         let system = walsender.identify().await?.system;
         let names = shared.config.list_publications().map(|name| quote_identifier(&name)).join(",");
         let options = vec![("proto_version", "1".to_owned()), ("publication_names", names)];
-        let request = StreamRequest { slot: start.slot.clone(), options, setup: None };
+        walsender.query(PLAIN_NAMES).await?;
+        let setup = Some(PLAIN_NAMES.to_owned());
+        let request = StreamRequest { slot: start.slot.clone(), options, setup };
         let started = SlotStream::start(walsender, request, start.lsn).await;
         let walsender = started.map_err(|error| explain(&start.slot, error))?;
         // The server starts at the slot's own position if somebody has moved it meanwhile.

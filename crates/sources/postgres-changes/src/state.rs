@@ -44,6 +44,9 @@ pub(crate) struct TableSchema {
     /// The name, type and type modifier of each column that is sent.
     pub(crate) columns: Vec<(String, u32, i32)>,
     pub(crate) key: Vec<String>,
+    /// The same columns in Debezium's order; empty if the key has the stable form (`key_form.rs`).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) key_order: Vec<String>,
     /// The columns that are hidden or hashed.
     pub(crate) protected: Vec<String>,
     /// Those that are hidden because they may be a protected column under a new name.
@@ -55,6 +58,11 @@ pub(crate) struct TableSchema {
 impl TableSchema {
     /// Returns whether a row has the same key in both.
     pub(crate) fn has_same_key(&self, other: &Self) -> bool {
+        self.has_same_key_values(other) && self.key_order == other.key_order
+    }
+
+    /// The same, whichever form `key_form.rs` chooses.
+    pub(crate) fn has_same_key_values(&self, other: &Self) -> bool {
         self.form == other.form && self.list_key_types().eq(other.list_key_types())
     }
 

@@ -6,7 +6,6 @@
 //! hidden value is ever written.
 
 use hmac::{Hmac, KeyInit, Mac};
-use postrider_core::limits::MAX_NAME_BYTES;
 use postrider_core::{Error, EventType, Result, Topic};
 use postrider_postgres_replication::Value;
 use postrider_postgres_replication::pgoutput::{Column, Relation};
@@ -16,7 +15,9 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::{self, KeyInfo, TableInfo};
 use crate::config::{ChangesConfig, Envelope, TableConfig};
+use crate::key_form::choose_key_order;
 use crate::layout::Layout;
+use crate::names::{fill, fill_topic, name_member};
 use crate::shared::SharedState;
 use crate::state::TableSchema;
 use crate::values::{ColumnType, load_types, write_string};
@@ -40,6 +41,18 @@ const OP_WORDS: [&str; 8] =
 impl Op {
     pub(crate) fn as_str(self) -> &'static str {
         OP_WORDS[self as usize]
+    }
+
+    /// Returns Debezium's name for it.
+    pub(crate) fn to_letter(self) -> char {
+        match self {
+            Self::Insert => 'c',
+            Self::Update => 'u',
+            Self::Delete => 'd',
+            Self::Truncate => 't',
+            // The settings refuse the events of whole tables.
+            Self::Read | Self::Schema | Self::SnapshotBegin | Self::SnapshotEnd => 'r',
+        }
     }
 }
 
@@ -72,9 +85,14 @@ pub(crate) struct Table {
     /// there is none; the key may then have NULLs and duplicates.
     pub(crate) order: Vec<KeyInfo>,
     pub(crate) topic: Topic,
+    /// Whether values have Debezium's forms, as in all envelopes but the native one.
     pub(crate) is_debezium: bool,
-    /// Empty unless the envelope is Debezium's.
+    /// Whether a row has every column, also one whose value is not known.
+    pub(crate) has_whole_rows: bool,
+    /// Empty with the native envelope.
     pub(crate) layout: Layout,
+    /// The index of each column of the key, in the order in which they are written.
+    key_indexes: Vec<usize>,
     types: Vec<EventType>,
     hasher: Option<Hmac<Sha256>>,
 }
@@ -142,15 +160,8 @@ fn list_inherited(
 
 fn describe_form(config: &ChangesConfig, hasher: Option<Hmac<Sha256>>) -> String {
     let hash = hasher.map(|hasher| hasher.finalize().into_bytes()[..4].to_vec());
-    format!("{:?} {:?} {:02x?}", config.envelope, config.bigint, hash.unwrap_or_default())
-}
-
-/// Fills a template. A table's owner chooses its name, so no name may make this fail.
-fn fill(template: &str, relation: &Relation, op: &str) -> String {
-    let text = template.replace("{op}", op).replace("{schema}", &relation.namespace);
-    let mut text = text.replace("{table}", &relation.name).replace(char::is_control, "_");
-    text.truncate(text.floor_char_boundary(MAX_NAME_BYTES));
-    text
+    let modes = config.to_modes().describe();
+    format!("{:?} {:?} {:02x?}{modes}", config.envelope, config.bigint, hash.unwrap_or_default())
 }
 
 fn to_label(name: &str) -> Vec<u8> {
@@ -171,12 +182,13 @@ impl Table {
         rule: &TableConfig,
         previous: Option<&TableSchema>,
     ) -> Result<Self> {
+        let envelope = shared.config.envelope;
         let secret = shared.config.hash_secret.as_ref();
         let hasher =
             secret.and_then(|secret| Hmac::new_from_slice(secret.expose().as_bytes()).ok());
         let mut schema = TableSchema {
             name: format!("{}.{}", relation.namespace, relation.name),
-            topic: fill(&rule.topic, relation, ""),
+            topic: fill_topic(&rule.topic, relation, envelope),
             form: describe_form(&shared.config, hasher.clone().filter(|_| !rule.hash.is_empty())),
             key: find_key(relation, now, previous),
             inherited: list_inherited(relation, rule, previous),
@@ -209,16 +221,18 @@ impl Table {
         let columns = relation.columns.iter().zip(visibilities).zip(kinds).zip(type_names);
         let columns = columns.map(|(((column, visibility), kind), type_name)| TableColumn {
             name: column.name.clone(),
-            label: to_label(&column.name),
+            label: to_label(&name_member(&column.name, relation, envelope)),
             kind,
             type_name,
             visibility,
             is_key: schema.key.contains(&column.name),
         });
         let types = OP_WORDS.iter().map(|op| EventType::new(fill(&rule.event_type, relation, op)));
-        let table = Self {
+        let mut table = Self {
+            key_indexes: Vec::new(),
             id: relation.id,
-            is_debezium: shared.config.envelope != Envelope::Native,
+            is_debezium: envelope != Envelope::Native,
+            has_whole_rows: matches!(envelope, Envelope::Debezium | Envelope::DebeziumSchemas),
             layout: Layout::default(),
             rule: rule.clone(),
             label: to_label(&schema.name),
@@ -229,7 +243,25 @@ impl Table {
             hasher,
             schema,
         };
+        table.arrange_key(now, previous);
         if table.is_debezium { table.add_layout(shared, relation).await } else { Ok(table) }
+    }
+
+    fn arrange_key(&mut self, now: Option<&TableInfo>, previous: Option<&TableSchema>) {
+        if self.is_debezium {
+            let declared = now.iter().flat_map(|facts| facts.key.clone());
+            let has_two = self.columns.iter().any(|one| one.is_key && one.kind.has_two_texts());
+            self.schema.key_order =
+                choose_key_order((&self.schema, previous), &self.rule, declared.collect(), has_two);
+        }
+        let mut order = &self.schema.key_order;
+        if order.is_empty() {
+            order = &self.schema.key;
+            let keys = self.columns.iter_mut().filter(|one| one.is_key);
+            keys.for_each(|one| one.kind.keep_stable_text());
+        }
+        let find = |name: &String| self.columns.iter().position(|one| one.name == *name);
+        self.key_indexes = order.iter().filter_map(find).collect();
     }
 
     async fn add_layout(self, shared: &SharedState, relation: &Relation) -> Result<Self> {
@@ -237,8 +269,11 @@ impl Table {
         let rows = shared.store.connections().query("read the database's name", sql, &[]).await?;
         let names = [only_row(&rows)?.cell(0)?, &*relation.namespace, &*relation.name];
         let sent = self.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
-        let sent: Vec<_> = sent.map(|one| (&*one.name, &one.kind, one.is_key)).collect();
-        Ok(Self { layout: Layout::new(names, self.topic.as_str(), &sent), ..self })
+        let key = self.key_indexes.iter().map(|index| &self.columns[*index]);
+        let [sent, key] = [Vec::from_iter(sent), Vec::from_iter(key)].map(|columns| {
+            Vec::from_iter(columns.into_iter().map(|one| (&*one.name, &one.kind, one.is_key)))
+        });
+        Ok(Self { layout: Layout::new(names, self.topic.as_str(), &sent, &key), ..self })
     }
 
     pub(crate) fn has_key(&self) -> bool {
@@ -251,11 +286,8 @@ impl Table {
 
     /// Appends the key of a row as a JSON object.
     pub(crate) fn write_key(&self, row: &[Value<'_>], out: &mut Vec<u8>) {
-        self.write_members(
-            row,
-            |_, column, value| (column.is_key && value != Value::Unchanged).then_some(value),
-            out,
-        );
+        let choose = |_, _: &TableColumn, value| (value != Value::Unchanged).then_some(value);
+        self.write_members(row, self.key_indexes.iter().copied(), choose, out);
     }
 
     /// Appends a JSON object of the chosen columns, without hidden ones and unchanged large values.
@@ -268,23 +300,27 @@ impl Table {
     ) {
         let choose = |index, column: &TableColumn, value| {
             if is_chosen(index, column) {
-                (self.is_debezium || value != Value::Unchanged).then_some(value)
+                (self.has_whole_rows || value != Value::Unchanged).then_some(value)
             } else {
-                self.is_debezium.then_some(Value::Null)
+                self.has_whole_rows.then_some(Value::Null)
             }
         };
-        self.write_members(row, choose, out);
+        self.write_members(row, 0..row.len(), choose, out);
     }
 
     fn write_members<'a>(
         &self,
         row: &[Value<'a>],
+        indexes: impl Iterator<Item = usize>,
         choose: impl Fn(usize, &TableColumn, Value<'a>) -> Option<Value<'a>>,
         out: &mut Vec<u8>,
     ) {
         out.push(b'{');
         let start = out.len();
-        for (index, (column, value)) in self.columns.iter().zip(row).enumerate() {
+        for index in indexes {
+            let Some((column, value)) = self.columns.get(index).zip(row.get(index)) else {
+                continue;
+            };
             let is_sent = column.visibility != Visibility::Hidden;
             let Some(value) = choose(index, column, *value).filter(|_| is_sent) else { continue };
             if out.len() > start {

@@ -7,15 +7,18 @@
 mod binary;
 mod catalog;
 mod debezium;
+mod decimals;
 mod kind;
 mod native;
 mod scalars;
 mod scan;
+mod schemas;
+mod temporal;
 #[cfg(test)]
 mod tests;
 mod time;
 
 pub(crate) use catalog::load_types;
-pub(crate) use debezium::{describe_enum, describe_field, describe_struct, set_schema_name};
 pub(crate) use kind::ColumnType;
 pub(crate) use scalars::write_string;
+pub(crate) use schemas::{describe_enum, describe_field, describe_struct, set_schema_name};

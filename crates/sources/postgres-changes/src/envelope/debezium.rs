@@ -12,6 +12,7 @@ use postrider_core::{
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::flat::write_flat;
 use super::{Encoder, EventStamp, RowChange, derive_id};
 use crate::config::Envelope;
 use crate::table::{Op, Table, write_hex};
@@ -40,9 +41,27 @@ impl Encoder {
         stamp: EventStamp<'_>,
     ) -> Result<Entry> {
         let key = self.build_debezium_key(table, change.key)?;
+        self.buffer.clear();
+        // Writing to a vector can't fail.
+        let _ = if self.envelope == Envelope::Flat {
+            write_flat(table, op, change, stamp, &mut self.buffer)
+        } else {
+            self.write_nested(table, op, change, stamp)
+        };
+        let names = (key, table.topic.clone(), table.event_type(op).clone());
+        let headers = build_headers(op, change.other_key);
+        self.build_entry(names, headers, stamp, stamp.place.encode()?, change.is_cut)
+    }
+
+    fn write_nested(
+        &mut self,
+        table: &Table,
+        op: Op,
+        change: RowChange<'_>,
+        stamp: EventStamp<'_>,
+    ) -> std::io::Result<()> {
         let has_schemas = self.envelope == Envelope::DebeziumSchemas;
         let out = &mut self.buffer;
-        out.clear();
         for part in [
             if has_schemas { table.layout.heads.value.as_bytes() } else { b"" },
             b"{\"before\":",
@@ -54,21 +73,6 @@ impl Encoder {
         ] {
             out.extend_from_slice(part);
         }
-        // Writing to a vector can't fail.
-        let _ = self.write_after_rows(table, op, stamp);
-        self.buffer.extend(has_schemas.then_some(b'}'));
-        let names = (key, table.topic.clone(), table.event_type(op).clone());
-        let headers = build_headers(op, change.other_key);
-        self.build_entry(names, headers, stamp, stamp.place.encode()?, change.is_cut)
-    }
-
-    fn write_after_rows(
-        &mut self,
-        table: &Table,
-        op: Op,
-        stamp: EventStamp<'_>,
-    ) -> std::io::Result<()> {
-        let out = &mut self.buffer;
         let origin = stamp.origin;
         let lsn = stamp.place.lsn.0;
         let ordinal = stamp.place.ordinal;
@@ -93,16 +97,9 @@ impl Encoder {
             )?,
             None => write!(out, "null")?,
         }
-        let letter = match op {
-            Op::Insert => 'c',
-            Op::Update => 'u',
-            Op::Delete => 'd',
-            Op::Truncate => 't',
-            // The settings refuse the events of whole tables.
-            Op::Read | Op::Schema | Op::SnapshotBegin | Op::SnapshotEnd => 'r',
-        };
-        write!(out, r#","op":"{letter}""#)?;
+        write!(out, r#","op":"{}""#, op.to_letter())?;
         out.extend_from_within(times);
+        out.extend(has_schemas.then_some(b'}'));
         write!(out, "}}")
     }
 
@@ -154,7 +151,7 @@ impl Encoder {
     fn wrap(&self, head: &str, payload: &str) -> String {
         match self.envelope {
             Envelope::DebeziumSchemas => [head, payload, "}"].concat(),
-            Envelope::Native | Envelope::Debezium => payload.to_owned(),
+            Envelope::Native | Envelope::Debezium | Envelope::Flat => payload.to_owned(),
         }
     }
 

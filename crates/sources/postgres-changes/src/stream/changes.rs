@@ -116,7 +116,7 @@ fn encode(
     let is_erased = |(column, value): (&crate::table::TableColumn, &Value<'_>)| {
         *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
     };
-    let is_erasing = table.is_debezium && table.list_sent(new).any(is_erased);
+    let is_erasing = table.has_whole_rows && table.list_sent(new).any(is_erased);
     // An update that moves a row into the publication's filter arrives as an insert.
     if !encoded.unchanged.is_empty()
         && table.has_key()

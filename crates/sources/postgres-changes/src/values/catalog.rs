@@ -14,6 +14,7 @@ use tokio_postgres::types::Type;
 
 use super::kind::{ColumnType, Kind};
 use crate::config::{BigintForm, ChangesConfig};
+use crate::modes::Modes;
 
 /// Arrays, ranges and composites below this depth are written as their text. With six dimensions
 /// on each level and the deepest `jsonb`, an event stays within the 128 levels that parsers accept.
@@ -46,7 +47,8 @@ const TYPES: &str = "WITH RECURSIVE used(oid) AS (
             || ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid = t.oid
                 ORDER BY enumsortorder),
         ARRAY(SELECT atttypid FROM pg_attribute
-            WHERE attrelid = t.typrelid AND attnum > 0 ORDER BY attnum)
+            WHERE attrelid = t.typrelid AND attnum > 0 ORDER BY attnum),
+        CASE WHEN t.oid = 'money'::regtype THEN scale(1::money::numeric) ELSE 0 END
     FROM used JOIN pg_type AS t USING (oid)";
 
 /// One row of [`TYPES`].
@@ -60,11 +62,14 @@ struct TypeEntry {
     /// The attributes, or the labels of an enum.
     names: Vec<String>,
     attribute_types: Vec<u32>,
+    /// Those of `money`.
+    decimals: u8,
 }
 
 struct Resolver<'a> {
     entries: &'a HashMap<u32, TypeEntry>,
     bigint: BigintForm,
+    modes: Modes,
     /// Composites by `oid` and depth. Without it, composites of composites cost exponential time.
     composites: HashMap<(u32, usize), Kind>,
 }
@@ -78,8 +83,12 @@ pub(crate) async fn load_types(
     let oids: Vec<u32> = types.iter().map(|(oid, _)| *oid).collect();
     let rows = connections.query("look up types", TYPES, &[(&oids, Type::OID_ARRAY)]).await?;
     let entries = rows.iter().map(read_entry).collect::<Result<_>>()?;
-    let mut resolver =
-        Resolver { entries: &entries, bigint: config.bigint, composites: HashMap::new() };
+    let mut resolver = Resolver {
+        entries: &entries,
+        bigint: config.bigint,
+        modes: config.to_modes(),
+        composites: HashMap::new(),
+    };
     Ok(types.iter().map(|&(oid, modifier)| resolver.resolve(oid, modifier, 0)).collect())
 }
 
@@ -91,6 +100,7 @@ fn read_entry(row: &Row) -> Result<(u32, TypeEntry)> {
         delimiter: row.cell::<i8>(4)?.cast_unsigned(),
         names: row.cell(5)?,
         attribute_types: row.cell(6)?,
+        decimals: row.cell::<i32>(7)?.try_into().unwrap_or_default(),
     };
     Ok((row.cell(0)?, entry))
 }
@@ -100,7 +110,8 @@ impl Resolver<'_> {
         for _ in 0..MAX_DOMAINS {
             let Some(entry) = self.entries.get(&oid) else { break };
             if entry.class != "d" {
-                return ColumnType { kind: self.find_kind(oid, entry, modifier, depth), modifier };
+                let kind = self.find_kind(oid, entry, modifier, depth);
+                return ColumnType::new(kind, modifier, self.modes);
             }
             (oid, modifier) = (entry.inner, entry.modifier);
         }
@@ -122,6 +133,7 @@ impl Resolver<'_> {
             "postgis.geography" => Kind::Geometry("Geography"),
             "vector.vector" => Kind::Vector { is_half: false },
             "vector.halfvec" => Kind::Vector { is_half: true },
+            _ if oid == Type::MONEY.oid() => Kind::Money { decimals: entry.decimals },
             _ => Type::from_oid(oid).map_or(Kind::Text, |known| self.find_built_in(&known)),
         }
     }
@@ -155,7 +167,6 @@ impl Resolver<'_> {
             Type::FLOAT4 => Kind::Real,
             Type::FLOAT8 => Kind::Double,
             Type::NUMERIC => Kind::Numeric,
-            Type::MONEY => Kind::Money,
             Type::BYTEA => Kind::Bytea,
             Type::BIT => Kind::Bit,
             Type::VARBIT => Kind::Varbit,

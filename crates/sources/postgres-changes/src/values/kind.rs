@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::config::BigintForm;
+use crate::modes::Modes;
 
 /// How the values of one column are written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +14,10 @@ pub(crate) struct ColumnType {
     pub(super) kind: Kind,
     /// The type's modifier, such as a precision; -1 without one.
     pub(super) modifier: i32,
+    pub(super) modes: Modes,
+    /// Whether Debezium's envelope has the text that stored keys have, where Debezium's own text
+    /// of the same value is another.
+    pub(super) has_stable_text: bool,
 }
 
 /// The types that are more than a text to at least one envelope.
@@ -32,7 +37,10 @@ pub(super) enum Kind {
     Real,
     Double,
     Numeric,
-    Money,
+    /// With the decimals of the currency, which `lc_monetary` decides.
+    Money {
+        decimals: u8,
+    },
     Bytea,
     Bit,
     Varbit,
@@ -62,7 +70,30 @@ pub(super) enum Kind {
 impl ColumnType {
     /// Returns the type of a value that is written as its text.
     pub(super) fn text() -> Self {
-        Self { kind: Kind::Text, modifier: -1 }
+        Self::new(Kind::Text, -1, Modes::default())
+    }
+
+    pub(super) fn new(kind: Kind, modifier: i32, modes: Modes) -> Self {
+        Self { kind, modifier, modes, has_stable_text: false }
+    }
+
+    /// Returns whether Debezium's own text of a value can differ from the stable one.
+    pub(crate) fn has_two_texts(&self) -> bool {
+        match &self.kind {
+            Kind::Real | Kind::Double | Kind::Vector { .. } => true,
+            Kind::TimestampTz => (0..6).contains(&self.modifier),
+            Kind::Varbit => self.modifier == 1,
+            Kind::Array { element, .. } => element.has_two_texts(),
+            _ => false,
+        }
+    }
+
+    /// Chooses the stable text.
+    pub(crate) fn keep_stable_text(&mut self) {
+        self.has_stable_text = true;
+        if let Kind::Array { element, .. } = &mut self.kind {
+            Arc::make_mut(element).keep_stable_text();
+        }
     }
 
     /// Returns whether values are written with the names of a composite's attributes.

@@ -35,7 +35,7 @@ impl ColumnType {
             | Kind::Enum(_)
             | Kind::Bigint(BigintForm::Text)
             | Kind::Numeric
-            | Kind::Money
+            | Kind::Money { .. }
             | Kind::Bit
             | Kind::Varbit
             | Kind::Time
@@ -55,7 +55,7 @@ impl ColumnType {
             Kind::TimeTz => write_time_with_zone(text, out),
             Kind::Interval => Interval::parse(text)?.write(out),
             Kind::Hstore => write_hstore(text, out),
-            Kind::Vector { .. } => write_vector(text, out),
+            Kind::Vector { .. } => write_vector(text, &write_number, out),
             Kind::Array { element, delimiter } => {
                 // Their own brackets would look like a further dimension.
                 let has_brackets = matches!(element.kind, Kind::Array { .. } | Kind::Jsonb);

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use super::scalars::{write_number, write_string};
+use super::scalars::write_string;
 
 /// Appends the JSON of one part, or fails.
 pub(super) type WritePart<'a> = &'a dyn Fn(&[u8], &mut Vec<u8>) -> Option<()>;
@@ -132,7 +132,11 @@ pub(super) fn write_hstore(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
 }
 
 /// Appends a vector of pgvector as an array of numbers.
-pub(super) fn write_vector(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
+pub(super) fn write_vector(
+    text: &[u8],
+    write_number: WritePart<'_>,
+    out: &mut Vec<u8>,
+) -> Option<()> {
     let numbers = text.strip_prefix(b"[")?.strip_suffix(b"]")?;
     for (index, number) in numbers.split(|byte| *byte == b',').enumerate() {
         out.push(if index == 0 { b'[' } else { b',' });

@@ -197,8 +197,8 @@ fn debeziums_forms_hold_at_the_edges() {
         ("0::hundreds", r#""AA==""#),
         ("'0001-12-31 BC'::date", "-719163"),
         ("'infinity'::date", "2147483647"),
-        ("'294276-12-31'::timestamp", "null"),
-        ("'178000000 years'::interval", "null"),
+        ("'294276-12-31'::timestamp", "9223372036854775807"),
+        ("'178000000 years'::interval", "9223372036854775807"),
         ("'[0:1][1:2]={{1,2},{NULL,4}}'::int[]", "[1,2,null,4]"),
         ("'{[1,2)}'::int4multirange", r#""{[1,2)}""#),
     ] {

@@ -3,8 +3,9 @@
 // A record is a line with four fields between tabs: topic, key, value and headers. Key and value
 // are what Kafka Connect's JsonConverter reads and writes; an empty field is null.
 //
-//   source URL        prints the records of a database's tables until its input ends
-//   sink URL TOPIC    converts the records of its input, and writes one topic's into a database
+//   source URL SETTINGS...  runs a connector for each SETTINGS, which has lines of `key=value`, until
+//                           its input ends; prints each record behind the connector's number
+//   sink URL TOPIC          converts the records of its input, and writes one topic's into a database
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
@@ -15,6 +16,7 @@ import io.debezium.engine.format.ChangeEventFormat;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
+import java.io.StringReader;
 import java.net.URI;
 import java.util.HashMap;
 import java.util.List;
@@ -35,7 +37,10 @@ public final class ConnectTasks {
     public static void main(String[] arguments) throws Exception {
         URI database = URI.create(arguments[1]);
         if (arguments[0].equals("source")) {
-            runSource(database);
+            for (int number = 0; number < arguments.length - 2; number++) {
+                startSource(database, number, arguments[number + 2]);
+            }
+            System.in.readAllBytes();
         } else {
             runSink(database, arguments[2]);
         }
@@ -57,20 +62,21 @@ public final class ConnectTasks {
         return converter.toConnectData("", json.isEmpty() ? null : json.getBytes(UTF_8));
     }
 
-    private static void print(SourceRecord record) {
+    private static synchronized void print(int number, SourceRecord record) {
         StringJoiner headers = new StringJoiner(" ");
         for (var header : record.headers()) {
             headers.add(header.key() + "=" + format(WITHOUT_SCHEMAS, header.schema(), header.value()));
         }
         String key = format(CONVERTER, record.keySchema(), record.key());
         String value = format(CONVERTER, record.valueSchema(), record.value());
-        OUT.println(String.join("\t", record.topic(), key, value, headers.toString()));
+        OUT.println(number + "\t" + String.join("\t", record.topic(), key, value, headers.toString()));
     }
 
-    private static void runSource(URI database) throws Exception {
+    private static void startSource(URI database, int number, String more) throws Exception {
         String name = database.getPath().substring(1);
         Properties settings = new Properties();
-        settings.put("name", "test");
+        settings.put("name", "test" + number);
+        settings.put("custom.metric.tags", "number=" + number);
         settings.put("topic.prefix", "shop");
         settings.put("connector.class", "io.debezium.connector.postgresql.PostgresConnector");
         settings.put("offset.storage", "org.apache.kafka.connect.storage.MemoryOffsetBackingStore");
@@ -79,23 +85,17 @@ public final class ConnectTasks {
         settings.put("database.user", database.getUserInfo());
         settings.put("database.dbname", name);
         settings.put("plugin.name", "pgoutput");
-        settings.put("slot.name", name);
-        settings.put("schema.include.list", "public");
-        settings.put("publication.autocreate.mode", "filtered");
-        settings.put("extended.headers.enabled", "false");
-        // What Postrider always sends, or can send.
-        settings.put("skipped.operations", "none");
-        settings.put("provide.transaction.metadata", "true");
+        settings.put("slot.name", "debezium_" + number);
+        settings.load(new StringReader(more));
         var engine = DebeziumEngine.create(ChangeEventFormat.of(Connect.class))
                 .using(settings)
-                .notifying((events, committer) -> events.forEach(event -> print(event.record())))
+                .notifying((events, committer) -> events.forEach(one -> print(number, one.record())))
                 .build();
         new Thread(() -> {
             engine.run();
             // The engine returns only after an error, which it has logged.
             System.exit(1);
         }).start();
-        System.in.readAllBytes();
     }
 
     private static void runSink(URI database, String topic) throws Exception {

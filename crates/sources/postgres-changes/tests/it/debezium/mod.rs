@@ -3,6 +3,8 @@
 //! What lives here: the tests that need no Java. What does not: Debezium's own code (`java.rs`).
 //! Invariant: docs/postgres-changes-debezium.md promises what these tests expect.
 
+mod flat;
+mod forms;
 mod java;
 
 use postrider_servers::postgres::{Options, Version};
@@ -60,7 +62,23 @@ async fn a_row_is_read_again_if_an_unchanged_value_has_no_placeholder() {
     fixture.sql.run("UPDATE items SET n = 1").await;
     let events: Vec<_> = consumer.take(2).await;
     assert_eq!(events[0]["after"], json!({"id": 1, "n": 1, "embedding": null}));
-    assert_eq!(events[1]["after"], json!({"id": 1, "n": 1, "embedding": vec![1; 1536]}));
+    assert_eq!(events[1]["after"], json!({"id": 1, "n": 1, "embedding": vec![1.0; 1536]}));
+}
+
+mod slow {
+    use postrider_store_postgres::{PostgresConfig, PostgresStore};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_standby_is_refused_with_the_remedy() {
+        let fixture = Fixture::with(Options::new(Version::V18), "CREATE TABLE notes ()").await;
+        fixture.open(configure_like_debezium(&["notes"])).await.prepare().await.unwrap();
+        let standby = fixture.server.start_standby().unwrap();
+        let url = standby.url("postgres", fixture.database.name());
+        let text = PostgresStore::open(PostgresConfig::new(url)).await.err().unwrap().chain();
+        assert!(text.contains("(a standby)") && text.contains("connect to the primary"), "{text}");
+    }
 }
 
 #[test]

@@ -1,0 +1,39 @@
+//! Events that are the row itself, as after Debezium's `ExtractNewRecordState`.
+//!
+//! What lives here: the added members. What does not: keys, tombstones and transactions, which are
+//! Debezium's (`debezium.rs`).
+//! Invariant: a column whose value is not known is left out. No member occurs twice.
+
+use std::io::Write;
+
+use super::{EventStamp, RowChange};
+use crate::table::{Op, Table};
+
+/// Appends the new row, or what is known of a deleted one, with the added members.
+pub(super) fn write_flat(
+    table: &Table,
+    op: Op,
+    change: RowChange<'_>,
+    stamp: EventStamp<'_>,
+    out: &mut Vec<u8>,
+) -> std::io::Result<()> {
+    let row = change.after.or(change.before).and_then(|row| row.strip_suffix(b"}"));
+    let row = row.unwrap_or(b"{");
+    out.extend_from_slice(row);
+    out.extend((row.len() > 1).then_some(b','));
+    write!(
+        out,
+        r#""__deleted":"{}","__op":"{}","__table":{},"__lsn":{},"__source_ts_ms":{}"#,
+        matches!(op, Op::Delete | Op::Truncate),
+        op.to_letter(),
+        table.layout.table,
+        stamp.place.lsn.0,
+        stamp.origin.at_us / 1_000
+    )?;
+    if !change.unchanged.is_empty() {
+        out.extend_from_slice(b",\"__unchanged\":[");
+        out.extend_from_slice(change.unchanged);
+        out.push(b']');
+    }
+    write!(out, "}}")
+}

@@ -1,0 +1,58 @@
+//! The names that events give to a table and its columns.
+//!
+//! What lives here: topics, types of events, and the members of a flat row. What does not: which
+//! columns are sent (`table.rs`).
+//! Invariant: a table's owner chooses its names, so no name makes a function here fail.
+
+use postrider_core::limits::MAX_NAME_BYTES;
+use postrider_postgres_replication::pgoutput::Relation;
+
+use crate::config::Envelope;
+
+/// Kafka's limit, at which Debezium cuts a topic.
+const MAX_TOPIC_BYTES: usize = 249;
+/// What the flat envelope adds to a row.
+const FLAT_MEMBERS: [&str; 6] =
+    ["__deleted", "__op", "__table", "__lsn", "__source_ts_ms", "__unchanged"];
+
+fn fill_names(template: &str, [schema, table]: [&str; 2], max_bytes: usize) -> String {
+    let text = template.replace("{schema}", schema).replace("{table}", table);
+    let mut text = text.replace(char::is_control, "_");
+    text.truncate(text.floor_char_boundary(max_bytes));
+    text
+}
+
+/// Fills a template with the names as they are.
+pub(crate) fn fill(template: &str, relation: &Relation, op: &str) -> String {
+    fill_names(&template.replace("{op}", op), [&relation.namespace, &relation.name], MAX_NAME_BYTES)
+}
+
+/// Fills the template of a topic. Its own text stays, because it may be meant for another broker.
+pub(crate) fn fill_topic(template: &str, relation: &Relation, envelope: Envelope) -> String {
+    if envelope == Envelope::Native {
+        return fill(template, relation, "");
+    }
+    let schema = to_topic_part(&relation.namespace);
+    fill_names(template, [&schema, &to_topic_part(&relation.name)], MAX_TOPIC_BYTES)
+}
+
+/// Replaces what Kafka refuses in a topic. Like Debezium, it counts in units of UTF-16.
+pub(crate) fn to_topic_part(name: &str) -> String {
+    let replace = |unit: u16| match u8::try_from(unit) {
+        Ok(byte) if byte.is_ascii_alphanumeric() || b".-".contains(&byte) => char::from(byte),
+        _ => '_',
+    };
+    name.encode_utf16().map(replace).collect()
+}
+
+/// Returns a column's name in a row. One that the envelope uses itself gets underscores until it
+/// is free.
+pub(crate) fn name_member(column: &str, relation: &Relation, envelope: Envelope) -> String {
+    let mut name = column.to_owned();
+    if envelope == Envelope::Flat && FLAT_MEMBERS.contains(&column) {
+        while relation.columns.iter().any(|other| other.name == name) {
+            name.push('_');
+        }
+    }
+    name
+}
