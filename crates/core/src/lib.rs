@@ -68,7 +68,7 @@ pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPoli
 pub use schema::SchemaOnOpen;
 pub use secret::Secret;
 pub use sink::{Capabilities, Chain, Outcome, Publish, Sink, by_key};
-pub use source::{ReadOutcome, Reader, Source, StartFrom, Successor};
+pub use source::{ReadOutcome, Reader, Recall, Source, StartFrom, Successor};
 pub use timestamp::Timestamp;
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};
 pub use unroutable::Unroutable;

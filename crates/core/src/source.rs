@@ -5,6 +5,8 @@
 //! Invariant: a reader that is opened at the same position returns the same records in the same
 //! order. The exception is a table's snapshot, whose rows are read again with new positions.
 
+use std::pin::Pin;
+
 use async_trait::async_trait;
 
 use crate::{Batch, BatchLimit, ConsumerName, PartitionId, Position, Result, Timestamp};
@@ -70,6 +72,9 @@ pub trait Source: Send + Sync {
     ) -> Result<Box<dyn Reader>>;
 }
 
+/// Ends when a reader's records may no longer be sent; see [`Reader::watch_recall`].
+pub type Recall = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// One reader of one partition, in feed order.
 #[async_trait]
 pub trait Reader: Send {
@@ -91,5 +96,14 @@ pub trait Reader: Send {
     /// consumer then writes that checkpoint as soon as it can.
     fn is_at_barrier(&self) -> bool {
         false
+    }
+
+    /// Returns a future that ends when the source takes back this reader's records, because they
+    /// were made under settings that no longer hold. By default it never ends.
+    ///
+    /// The consumer then sends no more of them, drops the reader, and opens another one at its
+    /// checkpoint. The source may wait for that drop.
+    fn watch_recall(&mut self) -> Recall {
+        Box::pin(std::future::pending())
     }
 }

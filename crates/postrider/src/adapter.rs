@@ -11,6 +11,6 @@ pub use postrider_core::{
     DocumentBatch, DocumentOperation, DocumentPage, DocumentRead, Entry, Epoch, Feed, FeedPage,
     FeedSource, Heartbeat, HeldLease, LeaseInfo, Leases, ListedPartition, Malformed, NewDeadLetter,
     News, Outcome, PageRequest, PartitionState, PollInterval, Pruned, Publish, ReadOutcome, Reader,
-    RelayStore, Renewal, Retention, SavedDocument, Sink, Source, Successor, Tally, by_key,
+    Recall, RelayStore, Renewal, Retention, SavedDocument, Sink, Source, Successor, Tally, by_key,
     key_hash, store, ulid,
 };

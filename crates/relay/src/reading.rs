@@ -9,12 +9,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use postrider_core::{
     Backoff, BatchLimit, Clock, ConsumerName, Error, ErrorKind, PartitionId, Position, ReadOutcome,
-    Reader, Result, Retry, Source, StartFrom,
+    Reader, Recall, Result, Retry, Source, StartFrom,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, watch};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::reserve::{Loan, MemoryReserve};
 use crate::status::PipelineStatus;
@@ -80,6 +82,14 @@ pub(crate) struct ReaderTask {
     pub(crate) from: StartFrom,
     pub(crate) status: Arc<PipelineStatus>,
     pub(crate) reserve: MemoryReserve,
+    /// Cancelled when the source takes its records back; see [`Reader::watch_recall`].
+    pub(crate) recalled: CancellationToken,
+}
+
+/// A reader, and the recall of its records.
+struct OpenReader {
+    reader: Box<dyn Reader>,
+    recall: Recall,
 }
 
 /// Starts reading on a task, which ends when `ReaderHandle` is dropped.
@@ -100,12 +110,15 @@ pub(crate) fn start(what: ReaderTask) -> ReaderHandle {
 
 impl ReaderTask {
     /// Opens a reader, and retries while that may help.
-    async fn open(&self, retry: &mut Retry) -> Result<Box<dyn Reader>> {
+    async fn open(&self, retry: &mut Retry) -> Result<OpenReader> {
         loop {
             let error =
                 match self.source.open(&self.consumer, &self.partition, self.from.clone()).await {
                     Err(error) if error.is_retryable() || is_refusal(&error) => error,
-                    opened => return opened,
+                    Err(error) => return Err(error),
+                    Ok(mut reader) => {
+                        return Ok(OpenReader { recall: reader.watch_recall(), reader });
+                    }
                 };
             self.back_off(retry, &error).await;
         }
@@ -114,16 +127,46 @@ impl ReaderTask {
     /// Waits after a failed read. A refused reader is replaced, because it need not be usable.
     async fn recover(
         &self,
-        reader: Box<dyn Reader>,
+        reader: OpenReader,
         retry: &mut Retry,
         error: &Error,
-    ) -> Result<Box<dyn Reader>> {
+    ) -> Result<OpenReader> {
         self.back_off(retry, error).await;
         if !is_refusal(error) {
             return Ok(reader);
         }
         drop(reader);
         self.open(retry).await
+    }
+
+    /// Reads once, and passes checkpoints on meanwhile. Returns `None` after a recall.
+    async fn read_next(
+        &self,
+        open: &mut OpenReader,
+        confirmed: &mut watch::Receiver<Position>,
+        large_slot: &Mutex<()>,
+        reserved: &mut Option<Loan>,
+    ) -> Option<Result<ReadOutcome>> {
+        loop {
+            let next = async {
+                drop(large_slot.lock().await);
+                open.reader.next(PAGE).await
+            };
+            tokio::select! {
+                biased;
+                () = &mut open.recall => return None,
+                Ok(()) = confirmed.changed() => {
+                    open.reader.confirmed(&confirmed.borrow_and_update());
+                }
+                // The read itself may have led to the recall.
+                outcome = next => {
+                    return (&mut open.recall).now_or_never().is_none().then_some(outcome);
+                }
+                () = async { self.clock.sleep(RESERVE_FOR).await }, if reserved.is_some() => {
+                    *reserved = None;
+                }
+            }
+        }
     }
 
     /// Reports a failure to the log and the status, and waits until the next attempt.
@@ -146,36 +189,25 @@ async fn read(
 ) -> Result<()> {
     let mut retry =
         Retry::new("reading the source", BACKOFF).for_sink(&what.partition, &what.consumer);
-    let mut reader = what.open(&mut retry).await?;
+    let mut open = what.open(&mut retry).await?;
     what.status.clear_failed_reads();
     // The room for a large event that was dropped and is now read again.
     let mut reserved: Option<Loan> = None;
     let mut is_second_read = false;
     loop {
-        let next = async {
-            drop(large_slot.lock().await);
-            reader.next(PAGE).await
-        };
+        let next = what.read_next(&mut open, &mut confirmed, &large_slot, &mut reserved);
         let outcome = tokio::select! {
             biased;
             () = batches.closed() => return Ok(()),
-            changed = confirmed.changed() => {
-                let Ok(()) = changed else { return Ok(()) };
-                reader.confirmed(&confirmed.borrow_and_update());
-                continue;
-            }
             outcome = next => outcome,
-            () = async { what.clock.sleep(RESERVE_FOR).await }, if reserved.is_some() => {
-                reserved = None;
-                continue;
-            }
         };
+        let Some(outcome) = outcome else { break };
         let loan = reserved.take();
         let outcome = match outcome {
             Ok(outcome) => outcome,
             Err(error) if error.is_retryable() || is_refusal(&error) => {
                 drop(loan);
-                reader = what.recover(reader, &mut retry, &error).await?;
+                open = what.recover(open, &mut retry, &error).await?;
                 continue;
             }
             Err(error) => return Err(error),
@@ -189,7 +221,7 @@ async fn read(
             (Some(bytes), None) => {
                 // Waiting with the event in memory would hold one in every partition.
                 drop(outcome);
-                reader = what.open(&mut retry).await?;
+                open = what.open(&mut retry).await?;
                 reserved = Some(what.reserve.borrow(bytes).await);
                 is_second_read = true;
                 continue;
@@ -202,11 +234,17 @@ async fn read(
             what.from = StartFrom::After(batch.position.clone());
         }
         let large = loan.map(|loan| LargeEventGuard::new(loan, &large_slot));
-        let page = Page { outcome, large, is_at_barrier: reader.is_at_barrier() };
-        if batches.send(Ok(page)).await.is_err() || ended {
-            return Ok(());
+        let page = Page { outcome, large, is_at_barrier: open.reader.is_at_barrier() };
+        tokio::select! {
+            biased;
+            () = &mut open.recall => break,
+            sent = batches.send(Ok(page)) => if sent.is_err() || ended { return Ok(()) },
         }
     }
+    // The source learns from the reader's end that the pipeline has stopped sending.
+    what.recalled.cancel();
+    batches.closed().await;
+    Ok(())
 }
 
 /// Returns whether an operator has to act. The relay waits for that, and needs no restart.

@@ -177,7 +177,14 @@ impl Work for SubscriptionWork {
         let partition = held.lease.partition().clone();
         let status = self.status.pipeline(&self.options.name, &partition);
         status.set_running(true);
-        let ended = self.follow(&held, &status, &stop).await;
+        let ended = loop {
+            // A recall ends one round as a stop does. The next round starts at the checkpoint.
+            let round = stop.child_token();
+            let ended = self.follow(&held, &status, &round).await;
+            if stop.is_cancelled() || !round.is_cancelled() {
+                break ended;
+            }
+        };
         status.set_running(false);
         match ended {
             Ok(()) => WorkExit::Done,
@@ -227,6 +234,7 @@ impl SubscriptionWork {
             status: Arc::clone(status),
             // Not shared: a handler that fails must not stop other partitions.
             reserve: MemoryReserve::new(0),
+            recalled: stop.clone(),
         });
         loop {
             let Some(left) = held.trust.remaining(self.clock.elapsed()) else {

@@ -23,6 +23,17 @@ impl Pipeline {
         self.phase.begin_drain(until, halted);
     }
 
+    /// Drops what the source has taken back. The worker then starts a pipeline at the checkpoint.
+    pub(super) fn begin_recall(&mut self) {
+        tracing::info!(
+            event = "events_recalled",
+            partition = %self.partition(), sink = %self.context.writer.consumer,
+            "the source's settings have changed; unsent events are read again from the checkpoint"
+        );
+        self.phase.begin_recall(self.context.writer.clock.elapsed() + self.context.drain_timeout);
+        self.begin_drain(None);
+    }
+
     /// Advances a drain, and ends it when nothing is left to wait for.
     pub(super) fn drain_tick(&mut self, now: Duration) {
         let Phase::Draining { until, .. } = self.phase else { return };

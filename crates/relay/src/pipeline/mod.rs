@@ -99,6 +99,7 @@ type ReleasedRead = BoxFuture<'static, Result<(Vec<DeadLetter>, u64)>>;
 
 enum Signal {
     Stop,
+    Recalled,
     ControlsChanged,
     Written(StoreOp, Result<()>),
     Published(CallResult),
@@ -115,6 +116,7 @@ struct Pipeline {
 
     // From the source to the lanes.
     reading: Option<ReaderHandle>,
+    recalled: CancellationToken,
     large: Option<LargeEventGuard>,
     lookup: Option<Lookup>,
     lanes: Lanes,
@@ -191,6 +193,7 @@ impl Pipeline {
         let consumer = context.writer.consumer.clone();
         let partition = context.writer.lease.partition().clone();
         let (from, blocking) = load(&context).await?;
+        let recalled = CancellationToken::new();
         let reading = reading::start(ReaderTask {
             source: Arc::clone(&context.source),
             clock: Arc::clone(&context.writer.clock),
@@ -199,6 +202,7 @@ impl Pipeline {
             from,
             status: Arc::clone(&context.status),
             reserve: context.reserve.clone(),
+            recalled: recalled.clone(),
         });
         let now = context.writer.clock.elapsed();
         Ok(Self {
@@ -211,6 +215,7 @@ impl Pipeline {
             probe_at: None,
             ops: StoreOps::new(context.writer.clone()),
             reading: Some(reading),
+            recalled,
             publishes: JoinSet::new(),
             calls: CallScheduler::default(),
             histograms: CallHistograms::register(&context.writer.consumer),
@@ -274,6 +279,7 @@ impl Pipeline {
         let outage_end = self.outage_end.as_ref();
         tokio::select! {
            biased;
+            () = self.recalled.cancelled(), if running => Signal::Recalled,
             () = stop.cancelled(), if running => Signal::Stop,
             // The top of the loop then notices that the trust window has ended.
             () = trust.wait_until_lost() => Signal::Timer,
@@ -297,6 +303,7 @@ impl Pipeline {
     fn handle(&mut self, signal: Signal) {
         match signal {
             Signal::Stop => self.begin_drain(None),
+            Signal::Recalled => self.begin_recall(),
             Signal::ControlsChanged => self.apply_controls(),
             Signal::Written(op, result) => self.handle_write(op, result),
             Signal::Published(published) => self.settle(published),

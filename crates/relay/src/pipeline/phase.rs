@@ -42,6 +42,8 @@ pub(super) enum DrainReason {
     Stop,
     /// A planned stop during [`Phase::Finishing`], which sends nothing.
     StopWhileFinishing,
+    /// The source has taken its records back; nothing more is sent.
+    Recall,
     /// An error that needs an operator; nothing more is sent.
     Halt(Error),
 }
@@ -60,7 +62,14 @@ impl Phase {
     }
 
     pub(super) fn is_halting(&self) -> bool {
-        matches!(self, Self::Draining { reason: DrainReason::Halt(_), .. })
+        matches!(self, Self::Draining { reason: DrainReason::Halt(_) | DrainReason::Recall, .. })
+    }
+
+    /// Begins a drain that sends nothing, unless the pipeline is stopping already.
+    pub(super) fn begin_recall(&mut self, until: Duration) {
+        if self.is_running() {
+            *self = Self::Draining { until, reason: DrainReason::Recall };
+        }
     }
 
     /// Moves from `Ended` to `Finishing`, and returns the successors if it did.

@@ -87,6 +87,9 @@ impl TableWatch<'_> {
         if self.known == now && Instant::now() < self.due_at {
             return Ok(());
         }
+        if !shared.has_current_rules().await? {
+            return Ok(());
+        }
         publication::check(shared).await?;
         self.known = now;
         self.due_at = Instant::now() + RETRY_AFTER;

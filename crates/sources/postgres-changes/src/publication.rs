@@ -18,6 +18,7 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::{self, TableInfo};
 use crate::config::{ApplyOn, ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::entry_checks::EntryCheck;
 use crate::former_relays::{self, COMMENT_SUFFIX};
 use crate::history;
 use crate::member::{self, PresentMember, Transition, WantedMember, can_publish};
@@ -437,9 +438,19 @@ impl<'a> PublicationSetup<'a> {
         Ok(script)
     }
 
-    pub(crate) async fn plan(&self, rules: &TableConfigs) -> Result<Plan> {
+    /// Returns what `init` runs. The entries are stored no later than any table is published.
+    async fn build_init(&self, rules: &TableConfigs) -> Result<(Selection, Script)> {
+        let Self { connections, names, config } = *self;
+        let store = EntryCheck { connections, names, config, rules }.plan_store().await?;
         let selection = self.select(rules, Scope::All).await?.check()?;
-        let statements = self.build_script(&selection).await?.list_statements();
+        let mut script = self.build_script(&selection).await?;
+        script.setup.extend(store);
+        Ok((selection, script))
+    }
+
+    pub(crate) async fn plan(&self, rules: &TableConfigs) -> Result<Plan> {
+        let (selection, script) = self.build_init(rules).await?;
+        let statements = script.list_statements();
         let Selection { matched, refused, .. } = selection;
         let ids: Vec<u32> = matched.iter().map(|one| one.facts.id).collect();
         let sizes = catalog::measure(self.connections, &ids).await?;
@@ -458,8 +469,8 @@ impl<'a> PublicationSetup<'a> {
     pub(crate) async fn apply(&self, rules: &TableConfigs) -> Result<()> {
         let mut attempt = 1;
         loop {
-            let selection = self.select(rules, Scope::All).await?.check()?;
-            match self.build_script(&selection).await?.run(self.connections).await {
+            let (_, script) = self.build_init(rules).await?;
+            match script.run(self.connections).await {
                 Err(error) if script::is_outdated(&error) && attempt < ATTEMPTS => attempt += 1,
                 done => return done.map_err(script::explain),
             }

@@ -1,42 +1,93 @@
 //! The relay's end of one consumer's stream.
 //!
-//! What lives here: cutting pages to the relay's limit. What does not: reading (`session.rs`).
-//! Invariant: the stream's task ends with the reader.
+//! What lives here: cutting pages to the relay's limit, and the last check before rows leave. What
+//! does not: reading (`session.rs`).
+//! Invariant: the stream's task ends with the reader. No row is handed out unless a query that began
+//! after it was encoded has found its entry allowed.
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use postrider_core::store::count_fitting;
-use postrider_core::{Batch, BatchLimit, Entry, Error, Position, ReadOutcome, Reader, Result};
-use tokio::sync::mpsc;
+use postrider_core::{
+    Batch, BatchLimit, Entry, Error, Position, ReadOutcome, Reader, Recall, Result,
+};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::output::Page;
+use crate::shared::{Progress, SharedState};
 
 pub(crate) struct ChangesReader {
+    shared: Arc<SharedState>,
+    progress: Arc<Progress>,
     pages: mpsc::Receiver<Result<Page>>,
-    /// What is left of a page that was over the limit.
+    /// What is left of a page that was over the limit, or that waits for `check`.
     rest: Option<Page>,
+    /// Outlives a cancelled call, because a relay cancels one at each checkpoint.
+    check: Option<BoxFuture<'static, Result<()>>>,
+    /// Whoever changes the entries waits until this is dropped.
+    recall: Option<watch::Receiver<bool>>,
     is_at_barrier: bool,
     _task: JoinSet<()>,
 }
 
 impl ChangesReader {
-    pub(crate) fn new(pages: mpsc::Receiver<Result<Page>>, task: JoinSet<()>) -> Self {
-        Self { pages, rest: None, is_at_barrier: false, _task: task }
+    pub(crate) fn new(
+        shared: Arc<SharedState>,
+        progress: Arc<Progress>,
+        pages: mpsc::Receiver<Result<Page>>,
+        task: JoinSet<()>,
+    ) -> Self {
+        Self {
+            shared,
+            progress,
+            pages,
+            rest: None,
+            check: None,
+            recall: None,
+            is_at_barrier: false,
+            _task: task,
+        }
+    }
+
+    /// Returns the next page, or what is left of the last one. Cancel-safe.
+    async fn take_allowed(&mut self) -> Result<Page> {
+        let ended = || {
+            Err(Error::corrupt(
+                "the task that reads the write-ahead log has ended; the relay's log has the cause",
+            ))
+        };
+        let guard = &self.progress.guard;
+        if self.rest.is_none() {
+            tokio::select! {
+                biased;
+                () = guard.wait_for_recall() => {}
+                page = self.pages.recv() => self.rest = Some(page.unwrap_or_else(ended)?),
+            }
+        }
+        if self.rest.as_ref().is_some_and(|page| !page.batch.entries.is_empty()) {
+            let shared = Arc::clone(&self.shared);
+            let check = async move { shared.sync_rules().await.map(drop) };
+            let checked = self.check.get_or_insert_with(|| Box::pin(check)).await;
+            self.check = None;
+            match checked {
+                // The next reader starts at the checkpoint, and reports the error.
+                Err(error) if !error.is_retryable() => _ = guard.recall.send_replace(true),
+                other => other?,
+            }
+        }
+        self.rest.take().filter(|_| !guard.is_recalled()).ok_or_else(|| {
+            Error::fenced("a table's entry has changed; reading restarts at the checkpoint")
+        })
     }
 }
 
 #[async_trait]
 impl Reader for ChangesReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
-        let ended = || {
-            Err(Error::corrupt(
-                "the task that reads the write-ahead log has ended; the relay's log has the cause",
-            ))
-        };
-        let mut page = match self.rest.take() {
-            Some(page) => page,
-            None => self.pages.recv().await.unwrap_or_else(ended)?,
-        };
+        let mut page = self.take_allowed().await?;
         let all = &mut page.batch.entries;
         let count = count_fitting(all, limit.bytes, Entry::cost_bytes).min(limit.records).max(1);
         self.is_at_barrier = page.is_barrier && count >= all.len();
@@ -54,5 +105,11 @@ impl Reader for ChangesReader {
 
     fn is_at_barrier(&self) -> bool {
         self.is_at_barrier
+    }
+
+    fn watch_recall(&mut self) -> Recall {
+        let progress = Arc::clone(&self.progress);
+        self.recall = Some(progress.guard.recall.subscribe());
+        Box::pin(async move { progress.guard.wait_for_recall().await })
     }
 }

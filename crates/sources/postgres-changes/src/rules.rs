@@ -14,7 +14,7 @@ use crate::config::{ChangesConfig, Envelope, PartitionName, TableConfig, TableCo
 pub(crate) const INSERTS_SUFFIX: &str = "_inserts";
 /// Leaves room in a slot's name for a part of the sink's name and a hash.
 const MAX_SLOT_PREFIX_BYTES: usize = 40;
-const OPERATIONS: [&str; 4] = ["insert", "update", "delete", "truncate"];
+pub(crate) const OPERATIONS: [&str; 4] = ["insert", "update", "delete", "truncate"];
 
 impl ChangesConfig {
     /// Refuses impossible settings without connecting.
@@ -59,17 +59,27 @@ impl ChangesConfig {
             return Err(Error::permanent(problem));
         }
         self.check_tables(&self.tables)?;
-        check_exclude(&self.tables, &self.exclude)?;
         Ok(self)
     }
 
     pub(crate) fn check_tables(&self, tables: &TableConfigs) -> Result<()> {
+        check_exclude(tables, &self.exclude)?;
         if tables.0.is_empty() {
             return Err(Error::permanent("table: add at least one [[source.table]] with a name"));
         }
         for (index, rule) in tables.0.iter().enumerate() {
             if let Some(problem) = rule.find_problem(self) {
                 return Err(Error::permanent(format!("table[{index}].{problem}")));
+            }
+            if let Some((earlier, first)) = tables.find_cover(index)
+                && let Some(excess) = first.find_excess(rule, &[])
+            {
+                return Err(Error::permanent(format!(
+                    "table[{index}].name: this entry can never apply: table[{earlier}] ({:?}) \
+                     comes first and would send {excess}; move this entry before that one, or \
+                     merge the two",
+                    first.name
+                )));
             }
             // A partition that was detached or dropped no longer names its root.
             let is_protected =
@@ -131,6 +141,48 @@ impl TableConfigs {
     pub(crate) fn find(&self, names: &[&str]) -> Option<&TableConfig> {
         self.0.iter().find(|rule| names.iter().any(|name| rule.is_match(name)))
     }
+
+    /// Returns the first earlier entry that matches every table that entry `index` can match. Only
+    /// a star matches the star in a later name.
+    fn find_cover(&self, index: usize) -> Option<(usize, &TableConfig)> {
+        self.0[..index].iter().enumerate().find(|(_, first)| first.is_match(&self.0[index].name))
+    }
+
+    /// Describes each entry that stands behind one that matches all its tables.
+    pub(crate) fn list_unreachable(&self) -> Vec<String> {
+        let describe = |(index, entry): (usize, &TableConfig)| {
+            Some(format!(
+                "[[source.table]] {:?} has no effect so far: {:?} comes first and matches all its \
+                 tables; move it before that entry, or remove it",
+                entry.name,
+                self.find_cover(index)?.1.name
+            ))
+        };
+        self.0.iter().enumerate().filter_map(describe).collect()
+    }
+
+    /// Refuses that `first` sends something of a table that another matching entry protects.
+    pub(crate) fn check_overruled(
+        &self,
+        first: &TableConfig,
+        names: &[&str],
+        columns: &[String],
+        key: &[String],
+    ) -> Result<()> {
+        for later in self.0.iter().filter(|entry| names.iter().any(|name| entry.is_match(name))) {
+            if let Some(excess) = first.find_overruled(later, columns, key) {
+                return Err(Error::permanent(format!(
+                    "[[source.table]] {:?} can never apply to table {:?}: entry {:?} applies \
+                     instead, and would send {excess}; repeat the protection there, or send it \
+                     on purpose by giving that entry its own `columns` or `filter`",
+                    later.name,
+                    names.first().unwrap_or(&""),
+                    first.name
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl TableConfig {
@@ -190,6 +242,27 @@ mod tests {
             ("*.*", "", false),
         ] {
             assert_eq!(TableConfig::new(pattern).is_match(name), is_match, "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn an_entry_behind_one_that_covers_it_is_refused_if_it_protects_more() {
+        let hiding = |name| TableConfig::new(name).hide(vec!["card".into()]);
+        for (first, later, is_refused, is_idle) in [
+            (TableConfig::new("a.*"), hiding("a.b"), true, true),
+            (TableConfig::new("*.*"), hiding("a.b*"), true, true),
+            (TableConfig::new("a.b"), hiding("a.b"), true, true),
+            (TableConfig::new("a.*"), TableConfig::new("a.b").filter("n > 0"), true, true),
+            (TableConfig::new("a.*"), TableConfig::new("a.b").topic("t"), false, true),
+            (hiding("a.*"), hiding("a.b"), false, true),
+            (TableConfig::new("a.b"), hiding("a.*"), false, false),
+            (TableConfig::new("a.b*c"), hiding("a.b*"), false, false),
+        ] {
+            let tables = TableConfigs(vec![first, later]);
+            assert_eq!(tables.list_unreachable().len(), usize::from(is_idle), "{tables:?}");
+            let error = ChangesConfig::new(tables.clone()).check("x").err();
+            let has_place = error.map(|error| error.chain().starts_with("table[1].name: this"));
+            assert_eq!(has_place, is_refused.then_some(true), "{tables:?}");
         }
     }
 

@@ -12,9 +12,11 @@ use postrider_core::ConsumerName;
 use postrider_source_postgres_wal::internal::WalPosition;
 use postrider_store_postgres::internal::Database;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::config::{ChangesConfig, TableConfigs};
+use crate::guard::{Guard, RuleView};
 use crate::state::TableState;
 
 pub(crate) struct SharedState {
@@ -22,6 +24,7 @@ pub(crate) struct SharedState {
     pub(crate) config: ChangesConfig,
     /// The entries in force; they replace those in `config`.
     pub(crate) rules: Mutex<Arc<TableConfigs>>,
+    pub(crate) book: Mutex<RuleBook>,
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
     /// Held by the task that publishes new tables. It has the tables that the log has warned of.
@@ -34,12 +37,26 @@ impl SharedState {
     }
 }
 
+/// How the entries in force stand to the stored ones. Its lock is taken before that of `rules`.
+#[derive(Default)]
+pub(crate) struct RuleBook {
+    /// The result of the last look, and when the database was read.
+    pub(crate) view: Option<RuleView>,
+    pub(crate) read_at: Option<Instant>,
+    /// Whether the entries in force have yet to be stored.
+    pub(crate) is_pending: bool,
+    /// The last entries that were found to fit the tables.
+    pub(crate) checked: Option<Arc<TableConfigs>>,
+    pub(crate) is_difference_logged: bool,
+}
+
 /// What a reader and the checkpoints of its consumer tell each other.
 pub(crate) struct Progress {
     /// Each is written with the first checkpoint beyond its place.
     pub(crate) updates: Mutex<VecDeque<(WalPosition, StateUpdate)>>,
     /// Where the checkpoint stands.
     pub(crate) durable: watch::Sender<Option<WalPosition>>,
+    pub(crate) guard: Guard,
 }
 
 /// A change of the stored state.

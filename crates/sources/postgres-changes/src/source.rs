@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio_postgres::types::Type;
 
 use crate::config::{ChangesConfig, TableConfigs};
+use crate::guard::Guard;
 use crate::output::Output;
 use crate::publication::{self, PublicationSetup};
 use crate::reader::ChangesReader;
@@ -63,9 +64,9 @@ impl PostgresChanges {
         let progress = Mutex::default();
         let reconnects = AtomicU64::new(0);
         let capture = tokio::sync::Mutex::default();
-        Ok(Self {
-            shared: Arc::new(SharedState { store, config, rules, progress, reconnects, capture }),
-        })
+        let book = Mutex::default();
+        let shared = SharedState { store, config, rules, book, progress, reconnects, capture };
+        Ok(Self { shared: Arc::new(shared) })
     }
 
     /// Returns the store.
@@ -91,25 +92,58 @@ impl PostgresChanges {
         self.shared.reconnects.load(Ordering::Relaxed)
     }
 
-    /// Replaces the entries for the tables. Readers take them up within seconds. A new table is
-    /// read once [`prepare`](Self::prepare) has published it.
+    /// Replaces the entries for the tables, without waiting. The next read or
+    /// [`prepare`](Self::prepare) checks them against the tables and stores them. Prefer
+    /// [`replace_tables`](Self::replace_tables), which returns when that is done.
     ///
     /// # Errors
     /// `Permanent` for an impossible entry; then nothing changes.
     pub fn set_tables(&self, tables: TableConfigs) -> Result<()> {
         self.shared.config.check_tables(&tables)?;
-        *lock(&self.shared.rules) = Arc::new(tables);
+        self.shared.set_rules(Arc::new(tables), true);
         Ok(())
     }
 
-    /// Makes the publications match the settings. It locks only the tables that change, a few at a
-    /// time. The role must own them and needs CREATE on the database. Writers don't wait for it.
+    /// Replaces the entries for the tables, and stores them. From then on no relay hands out a row
+    /// under laxer entries. A new table is read once it is published.
+    ///
+    /// If a table's entry has changed, this process's relay drops the events that it has not sent,
+    /// and reads them again. A reader that you drive yourself gives a `Fenced` error; open another.
+    ///
+    /// # Errors
+    /// `Permanent` for an entry that is impossible or can never apply; `Transient` when the
+    /// database can't be reached. The former entries then stay in force.
+    pub fn replace_tables(&self, tables: TableConfigs) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.shared.replace_rules(tables))
+    }
+
+    /// Returns whether this source's entries are the stored ones. If those are stricter, its relay
+    /// has dropped the events that they forbid when this returns.
+    ///
+    /// # Errors
+    /// `Transient` when the database can't be reached.
+    pub fn has_stored_tables(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async {
+            let is_current = self.shared.has_current_rules().await?;
+            self.shared.wait_for_recalls().await;
+            Ok(is_current)
+        })
+    }
+
+    /// Stores the entries, and makes the publications match them. It locks only the tables that
+    /// change, a few at a time. The role must own them and needs CREATE on the database. Writers
+    /// don't wait for it.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the
     /// database can't be reached.
     pub fn prepare(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { PublicationSetup::new(&self.shared).apply(&self.shared.rules()).await })
+        Box::pin(async {
+            let rules = self.shared.rules();
+            PublicationSetup::new(&self.shared).apply(&rules).await?;
+            self.shared.record_stored(&rules);
+            Ok(())
+        })
     }
 
     /// Lets the sinks go on in a copy of the database, which lacks their slots. Each such sink gets
@@ -198,7 +232,11 @@ impl PostgresChanges {
     /// # Errors
     /// `Transient` when the database can't be reached.
     pub fn advice<'a>(&'a self, report: &'a ChangesReport) -> BoxFuture<'a, Result<WalAdvice>> {
-        Box::pin(report::build_advice(&self.shared, report))
+        Box::pin(async move {
+            let mut advice = report::build_advice(&self.shared, report).await?;
+            self.shared.advise_on_rules(&mut advice).await?;
+            Ok(advice)
+        })
     }
 }
 
@@ -243,14 +281,16 @@ impl Source for PostgresChanges {
         }
         let updates = Mutex::default();
         let durable = watch::Sender::new(stored.place);
-        let progress = Arc::new(Progress { updates, durable });
+        let progress = Arc::new(Progress { updates, durable, guard: Guard::default() });
         lock(&self.shared.progress).insert(consumer.clone(), Arc::clone(&progress));
         let (sender, pages) = mpsc::channel(2);
         let mut task = JoinSet::new();
         let output = Output::new(Arc::clone(&self.shared), consumer.clone(), progress, sender);
+        let progress = output.progress();
         task.spawn(session::run(output));
         task.spawn(capture::run(Arc::clone(&self.shared)));
-        Ok(Box::new(ChangesReader::new(pages, task)))
+        task.spawn(Arc::clone(&self.shared).watch_rules());
+        Ok(Box::new(ChangesReader::new(Arc::clone(&self.shared), progress, pages, task)))
     }
 }
 

@@ -384,13 +384,23 @@ impl TableSchema {
         let known = previous.iter().flat_map(|previous| previous.numbers.iter().cloned());
         self.numbers =
             known.chain(present.clone().map(|one| (one.number, one.name.clone()))).collect();
-        self.numbers.retain(|(_, name)| is_named(name));
+        let is_protected_now =
+            |number: i16| present.clone().any(|one| one.number == number && is_named(&one.name));
+        self.numbers.retain(|(number, name)| is_named(name) || is_protected_now(*number));
+        // A backlog has the former name of a column whose entry already has the new one.
+        let is_described = |number: i16| {
+            let mut names = present.clone().filter(|one| one.number == number);
+            names.any(|one| relation.columns.iter().any(|column| column.name == one.name))
+        };
+        let former = self.numbers.iter().filter(|(number, _)| !is_described(*number));
+        let former: Vec<_> = former.map(|(_, name)| name).collect();
         let renamed =
             present.filter(|one| self.numbers.iter().any(|(number, _)| *number == one.number));
         let mut renamed: Vec<_> = renamed.map(|one| &one.name).collect();
         renamed.extend(
             previous.filter(|_| now.is_none()).iter().flat_map(|previous| &previous.inherited),
         );
+        renamed.extend(former);
         renamed.retain(|name| !is_named(name) && !rule.columns.contains(name));
         let names = relation.columns.iter().map(|column| &column.name);
         let names = names.filter(|name| renamed.contains(name) || self.inherited.contains(name));

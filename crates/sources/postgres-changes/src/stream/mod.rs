@@ -6,6 +6,7 @@
 //! read. Commit records begin at multiples of eight, so the positions between them are free.
 
 mod changes;
+mod entries;
 mod old_rows;
 mod parents;
 mod schedule;
@@ -190,6 +191,9 @@ impl<'a> Stream<'a> {
         match message {
             Message::Begin { commit, at, xid } => {
                 self.reached = self.reached.max(commit);
+                if self.has_new_rules() {
+                    Box::pin(self.poll_catalog(false)).await?;
+                }
                 if self.is_chunk_due() {
                     Box::pin(self.send_chunk()).await?;
                 }

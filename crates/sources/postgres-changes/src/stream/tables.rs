@@ -63,8 +63,10 @@ impl Stream<'_> {
         let rule =
             self.find_rule(relation.id, [&name, now.map_or("", |facts| &facts.root)], &history);
         let Some(rule) = rule else { return Ok(None) };
-        let previous = self.states.get(&relation.id).and_then(|state| state.schema.as_ref());
-        Ok(Some(Arc::new(Table::build(&self.shared, relation, now, &rule, previous).await?)))
+        let previous = self.find_previous(relation.id);
+        let table = Table::build(&self.shared, relation, now, &rule, previous.as_ref()).await?;
+        self.admit(&table, relation, now, &history).await?;
+        Ok(Some(Arc::new(table)))
     }
 
     pub(super) async fn build_described(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
@@ -164,7 +166,8 @@ impl Stream<'_> {
         self.read_histories(&members).await?;
         let end = self.check_visibility().await?;
         let rules = shared.rules();
-        if rules != self.rules {
+        let view = self.verify_rules().await?;
+        if !Arc::ptr_eq(&rules, &self.rules) {
             self.rules = rules;
             self.snapshots.discard_any_chunk();
             for described in self.described.values_mut() {
@@ -177,6 +180,7 @@ impl Stream<'_> {
                 && let Some(rule) = self.find_rule(member.id, [&member.name, &member.root], history)
                 && followed.insert(member.id)
             {
+                view.check(&self.describe_use(member.id, [&member.name, &member.root], history))?;
                 let lists_keys = if rule.find_deletes { ":keys" } else { "" };
                 let membership = format!("{}{lists_keys}", member.membership);
                 self.carry_membership(member.id, &membership);

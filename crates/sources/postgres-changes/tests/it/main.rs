@@ -11,6 +11,7 @@ mod field;
 mod publication;
 mod publishing;
 mod recovery;
+mod rules;
 mod schema;
 mod snapshot;
 mod support;

@@ -160,7 +160,12 @@ impl TestConsumer {
             self.reader = Some(self.source.open(&self.name, self.lease.partition(), from).await?);
         }
         let next = timeout(PATIENCE, self.reader.as_mut().unwrap().next(LIMIT)).await;
-        match next.expect("nothing came")? {
+        let next = next.expect("nothing came");
+        if next.as_ref().is_err_and(|error| error.chain().contains("entry has changed")) {
+            self.kill();
+            return Box::pin(self.read()).await;
+        }
+        match next? {
             ReadOutcome::Batch(batch) => Ok(batch),
             ReadOutcome::Ended(_) => panic!("the log never ends"),
         }

@@ -1,0 +1,247 @@
+//! The entries as the last `init` or `reload` stored them in the database.
+//!
+//! What lives here: the stored form and its SQL. What does not: what a relay does about a
+//! difference (`guard.rs`, `rule_sync.rs`).
+//! Invariant: stored text is compared, never run. It holds no secret, and only a filter's hash.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_core::{Error, Result};
+use postrider_store_postgres::internal::{Connections, Names, ReadCell, quote_literal};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tokio_postgres::types::Type;
+
+use crate::config::{ChangesConfig, TableConfig, TableConfigs};
+use crate::matching::find_entry;
+use crate::rules::{OPERATIONS, is_like};
+
+/// The row's version, and its text unless the version is `$1`. No consumer has an empty name, and
+/// relation 0 would make the row count as a slot. It locks no row.
+const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.state::text END
+    FROM {schema}.change_state AS s
+    WHERE s.outbox = {outbox_text} AND s.consumer = '' AND s.relation = 1";
+
+/// Locks only that row. Without Postrider's tables no relay can run, so nothing needs to be stored.
+const STORE: &str = "DO $do$
+BEGIN
+    IF EXISTS (SELECT FROM pg_class
+        WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'change_state')
+    THEN
+        INSERT INTO {schema}.change_state AS s (outbox, consumer, relation, state)
+        VALUES ({outbox_text}, '', 1, current_setting('postrider.entries')::json)
+        ON CONFLICT (outbox, consumer, relation) DO UPDATE SET state = excluded.state
+        WHERE s.state::text <> excluded.state::text;
+        IF current_setting('synchronous_commit') = 'off' THEN
+            SET LOCAL synchronous_commit = local;
+        END IF;
+    END IF;
+END
+$do$";
+
+/// The number and name of each column that was in `hide` or `hash` when the entries were stored. A
+/// sink that first meets a table after a rename learns from them which column to hide.
+#[derive(Default, PartialEq, Eq, Deserialize)]
+pub(crate) struct ProtectedColumns {
+    /// The cluster in which the tables' `oid`s hold.
+    pub(crate) system: u64,
+    pub(crate) tables: BTreeMap<u32, BTreeSet<(i16, String)>>,
+}
+
+pub(crate) struct StoredRules {
+    /// Changes with each write.
+    pub(crate) revision: String,
+    /// The result of [`describe_rules`].
+    pub(crate) rules: Value,
+    pub(crate) protected: ProtectedColumns,
+    /// Only the keys that decide what is sent.
+    pub(crate) tables: TableConfigs,
+    exclude: Vec<String>,
+}
+
+/// All names by which a table gets its entry, or is excluded.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct TableNames {
+    /// Its present name, its root's, and its first one. The last two may be empty.
+    pub(crate) own: [String; 3],
+    pub(crate) parents: Vec<String>,
+    /// The partitioned tables above it.
+    pub(crate) levels: Vec<String>,
+}
+
+impl TableNames {
+    pub(crate) fn find<'a>(&self, rules: &'a TableConfigs) -> Option<Cow<'a, TableConfig>> {
+        find_entry(rules, &self.own.each_ref().map(String::as_str), &self.parents)
+    }
+
+    fn is_excluded(&self, exclude: &[String]) -> bool {
+        let mut all = self.own[..2].iter().chain(&self.parents).chain(&self.levels);
+        all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredForm {
+    rules: Value,
+    protected: ProtectedColumns,
+}
+
+/// What reading the stored entries gave.
+pub(crate) enum Loaded {
+    Unchanged,
+    /// `None` if nothing was stored yet.
+    Changed(Option<StoredRules>),
+}
+
+fn hash_filter(filter: &str) -> String {
+    let hash = Sha256::digest(filter.trim().as_bytes());
+    format!("{:032x}", hash[..16].iter().fold(0u128, |all, byte| all << 8 | u128::from(*byte)))
+}
+
+/// Returns every key of an entry. A key that limits what is sent also belongs in [`parse_entry`].
+fn describe_entry(entry: &TableConfig) -> Value {
+    json!({
+        "name": entry.name,
+        "operations": entry.operations,
+        "filter": entry.filter.as_deref().map(hash_filter),
+        "columns": entry.columns,
+        "hide": entry.hide,
+        "apply_on": format!("{:?}", entry.apply_on),
+        "hash": entry.hash,
+        "topic": entry.topic,
+        "type": entry.event_type,
+        "changed_only": entry.changed_only,
+        "find_deletes": entry.find_deletes,
+    })
+}
+
+fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
+    let list =
+        |key| Option::<Vec<String>>::deserialize(&stored[key]).map(Option::unwrap_or_default);
+    let mut entry = TableConfig::new(String::deserialize(&stored["name"])?)
+        .operations(list("operations")?)
+        .columns(list("columns")?)
+        .hide(list("hide")?)
+        .hash(list("hash")?);
+    entry.filter = Option::deserialize(&stored["filter"])?;
+    Ok(entry)
+}
+
+/// Returns what is stored and compared. Defaults are left out, so that a later version with more
+/// keys gives the same.
+pub(crate) fn describe_rules(config: &ChangesConfig, tables: &TableConfigs) -> Value {
+    let defaults = describe_entry(&TableConfig::new(""));
+    let describe = |entry| {
+        let mut keys = describe_entry(entry);
+        if let Some(keys) = keys.as_object_mut() {
+            keys.retain(|key, value| defaults[key] != *value);
+        }
+        keys
+    };
+    json!({ "tables": Vec::from_iter(tables.0.iter().map(describe)), "exclude": config.exclude })
+}
+
+/// Returns the statements that store the entries. They need one transaction.
+pub(crate) fn format_store(
+    names: &Names,
+    rules: &Value,
+    protected: &ProtectedColumns,
+) -> [String; 2] {
+    let protected = json!({ "system": protected.system, "tables": protected.tables });
+    let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
+    [format!("SET LOCAL postrider.entries = {text}"), names.fill(STORE)]
+}
+
+/// Reads the entries, unless they still have the revision `known`.
+pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) -> Result<Loaded> {
+    let sql = names.fill(LOAD);
+    let rows = connections.query("read the stored entries", &sql, &[(&known, Type::TEXT)]).await?;
+    let Some(row) = rows.first() else {
+        return Ok(if known.is_empty() { Loaded::Unchanged } else { Loaded::Changed(None) });
+    };
+    let Some(text) = row.cell::<Option<&str>>(1)? else { return Ok(Loaded::Unchanged) };
+    let stored = StoredRules::parse(row.cell(0)?, text).map_err(|error| {
+        Error::permanent("the stored [[source.table]] entries can't be read; run postrider init")
+            .with_source(error)
+    })?;
+    Ok(Loaded::Changed(Some(stored)))
+}
+
+impl StoredRules {
+    fn parse(revision: String, text: &str) -> serde_json::Result<Self> {
+        let StoredForm { rules, protected } = serde_json::from_str(text)?;
+        let entries = Vec::<Value>::deserialize(&rules["tables"])?;
+        let tables = entries.iter().map(parse_entry).collect::<serde_json::Result<_>>()?;
+        let exclude = Vec::deserialize(&rules["exclude"])?;
+        Ok(Self { revision, rules, protected, tables: TableConfigs(tables), exclude })
+    }
+
+    /// Names something that `own` sends of a table with these names, and the stored entries don't.
+    pub(crate) fn find_excess(
+        &self,
+        own: &TableConfigs,
+        names: &TableNames,
+        key: &[String],
+    ) -> Option<String> {
+        // A child's filter joins those of its parents, so each is hashed before that.
+        let all = || names.own.iter().chain(&names.parents);
+        let matching = own.0.iter().filter(|entry| all().any(|name| entry.is_match(name)));
+        let mut own = TableConfigs(matching.cloned().collect());
+        for entry in &mut own.0 {
+            entry.filter = entry.filter.as_deref().map(hash_filter);
+        }
+        let own = names.find(&own)?;
+        let Some(stored) = names.find(&self.tables).filter(|_| !names.is_excluded(&self.exclude))
+        else {
+            return Some("its rows".to_owned());
+        };
+        let is_extra = |word: &&&str| own.has_operation(word) && !stored.has_operation(word);
+        let operation = OPERATIONS.iter().find(is_extra).map(|word| format!("each {word}"));
+        own.find_excess(&stored, key).or(operation)
+    }
+
+    /// Returns the protected columns of a table, if the entries were stored in this cluster.
+    pub(crate) fn list_protected(&self, system: u64, id: u32) -> BTreeSet<(i16, String)> {
+        let found = self.protected.tables.get(&id).filter(|_| self.protected.system == system);
+        found.cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_settings::Settings;
+
+    use super::*;
+
+    #[test]
+    fn every_key_of_an_entry_is_stored() {
+        let described = describe_entry(&TableConfig::new("a.b"));
+        let stored = BTreeSet::from_iter(described.as_object().unwrap().keys().map(String::as_str));
+        assert_eq!(stored, BTreeSet::from_iter(TableConfig::keys().iter().map(|key| key.name)));
+    }
+
+    #[test]
+    fn stored_entries_allow_themselves_and_hold_no_filter() {
+        let texts = |word: &str| vec![word.to_owned()];
+        let entry = TableConfig::new("a.*").filter("token = 'xyz'").operations(texts("insert"));
+        let entry = entry.columns(texts("c")).hide(texts("d")).hash(texts("c"));
+        let tables = TableConfigs(vec![entry.clone()]);
+        let rules =
+            describe_rules(&ChangesConfig::new(tables.clone()).exclude(texts("a.tmp*")), &tables);
+        let text =
+            json!({ "rules": rules, "protected": { "system": 1, "tables": {} } }).to_string();
+        assert!(!text.contains("xyz") && !text.contains("topic"), "{text}");
+        let stored = StoredRules::parse(String::new(), &text).unwrap();
+        let excess = |own: &TableConfig, name: &str| {
+            let names = TableNames { own: [name, "", ""].map(str::to_owned), ..Default::default() };
+            stored.find_excess(&TableConfigs(vec![own.clone()]), &names, &[])
+        };
+        assert_eq!(excess(&entry, "a.b"), None);
+        assert_eq!(excess(&TableConfig::new("b.*"), "b.b").unwrap(), "its rows");
+        assert_eq!(excess(&entry, "a.tmp1").unwrap(), "its rows");
+        assert_eq!(excess(&entry.clone().operations(Vec::new()), "a.b").unwrap(), "each update");
+        assert_eq!(excess(&entry.clone().hash(Vec::new()), "a.b").unwrap(), "column \"c\"");
+    }
+}

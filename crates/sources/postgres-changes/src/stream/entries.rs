@@ -1,0 +1,127 @@
+//! Whether a stream may send a table under the entry that it has chosen.
+//!
+//! What lives here: the checks at each look at the catalog, and for each description of a table.
+//! What does not: the check of each page (`reader.rs`).
+//! Invariant: a table whose entry can't protect what it names gives an error instead of rows.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use postrider_core::{Error, Result};
+use postrider_postgres_replication::pgoutput::Relation;
+
+use super::Stream;
+use crate::catalog::TableInfo;
+use crate::guard::{EntryUse, RuleView};
+use crate::history::TableHistory;
+use crate::privacy::fold;
+use crate::shared::lock;
+use crate::state::TableSchema;
+use crate::stored_rules::TableNames;
+use crate::table::{Table, Visibility};
+
+impl Stream<'_> {
+    pub(super) fn has_new_rules(&self) -> bool {
+        !Arc::ptr_eq(&self.rules, &self.shared.rules())
+    }
+
+    /// Reads the stored entries. Own entries that no `init` or `reload` has seen are checked once.
+    pub(super) async fn verify_rules(&self) -> Result<RuleView> {
+        let view = self.shared.sync_rules().await?;
+        let checked = lock(&self.shared.book).checked.clone();
+        let is_checked = checked.is_some_and(|checked| Arc::ptr_eq(&checked, &view.own));
+        if !is_checked && (view.stored.is_none() || !view.is_current) {
+            let schemas = self.states.values().filter_map(|state| state.schema.as_ref());
+            let followed = schemas.flat_map(|schema| &schema.numbers).map(|(_, name)| name.clone());
+            let followed: BTreeSet<String> = followed.collect();
+            self.shared.check_entries(&view.own).run(view.stored.as_deref(), &followed).await?;
+        }
+        lock(&self.shared.book).checked = Some(Arc::clone(&view.own));
+        Ok(view)
+    }
+
+    /// `names` are those of the table and its root. The key is the one that was last sent.
+    pub(super) fn describe_use(
+        &self,
+        id: u32,
+        names: [&str; 2],
+        history: &TableHistory,
+    ) -> EntryUse {
+        let find_first_name = |id: &u32| self.states.get(id).map(|state| state.first_name.clone());
+        let [name, root] = names.map(str::to_owned);
+        let renamed = history.parent_ids.iter().filter_map(find_first_name);
+        let names = TableNames {
+            own: [name, root, find_first_name(&id).unwrap_or_default()],
+            parents: history.parents.iter().cloned().chain(renamed).collect(),
+            levels: history.levels.iter().cloned().collect(),
+        };
+        let schema = self.states.get(&id).and_then(|state| state.schema.as_ref());
+        let key = schema.map(|schema| schema.key.clone()).unwrap_or_default();
+        EntryUse { rules: Arc::clone(&self.rules), names, key }
+    }
+
+    /// Returns the schema that was last sent, with the columns that `init` found protected.
+    pub(super) fn find_previous(&self, id: u32) -> Option<TableSchema> {
+        let mut previous = self.states.get(&id).and_then(|state| state.schema.clone());
+        let stored = lock(&self.shared.book).view.as_ref().and_then(|view| view.stored.clone());
+        let numbers = stored.map(|stored| stored.list_protected(self.system.system, id));
+        if let Some(numbers) = numbers.filter(|numbers| !numbers.is_empty()) {
+            previous.get_or_insert_default().numbers.extend(numbers);
+        }
+        previous
+    }
+
+    /// Allows rows to be encoded by `table`, and records that they are.
+    ///
+    /// # Errors
+    /// `Permanent` with the remedy if they would show more than they should.
+    pub(super) async fn admit(
+        &self,
+        table: &Table,
+        relation: &Relation,
+        now: Option<&TableInfo>,
+        history: &TableHistory,
+    ) -> Result<()> {
+        let root = now.map_or("", |facts| &facts.root);
+        let mut used = self.describe_use(table.id, [&table.schema.name, root], history);
+        used.key.clone_from(&table.schema.key);
+        let last = lock(&self.shared.book).view.clone();
+        if last.is_none_or(|view| view.check(&used).is_err()) {
+            self.shared.sync_rules().await?.check(&used)?;
+        }
+        let shown = table.columns.iter().filter(|one| one.visibility == Visibility::Shown);
+        let shown: Vec<String> = shown.map(|column| column.name.clone()).collect();
+        let names = used.names.own.iter().chain(&used.names.levels);
+        let names: Vec<&str> = names.map(String::as_str).collect();
+        self.rules.check_overruled(&table.rule, &names, &shown, &used.key)?;
+        check_protected(table, relation, now, &shown)?;
+        self.pages.output.progress().guard.record(used);
+        Ok(())
+    }
+}
+
+/// Refuses a name in `hide` or `hash` that the table has never had, as far as anybody has seen. The
+/// column may be among those that are shown, under another name.
+fn check_protected(
+    table: &Table,
+    relation: &Relation,
+    now: Option<&TableInfo>,
+    shown: &[String],
+) -> Result<()> {
+    let rule = &table.rule;
+    // A table that was renamed keeps its entry, which may since be meant for its successor.
+    let is_named = now.is_some_and(|facts| facts.name() == rule.name || facts.root == rule.name);
+    for name in rule.hide.iter().chain(&rule.hash) {
+        let is_known = relation.columns.iter().any(|column| column.name == *name)
+            || table.schema.numbers.iter().any(|(_, known)| known == name);
+        let has_other_case = || shown.iter().any(|column| fold(column) == fold(name));
+        if !is_known && (is_named && rule.columns.is_empty() || has_other_case()) {
+            return Err(Error::permanent(format!(
+                "[[source.table]] {:?} can never apply: table {:?} has no column {name:?}, so its \
+                 rows wait; correct `hide` and `hash`, and run postrider reload",
+                rule.name, table.schema.name
+            )));
+        }
+    }
+    Ok(())
+}
