@@ -259,7 +259,8 @@ pub(crate) static CHECKS: &[Check] = checks! {
                  ALTER SYSTEM SET max_slot_wal_keep_size = '10GB'; SELECT pg_reload_conf()";
     }
     Advice of CHANGES {
-        Problem "tables.entry" ["there is no table ", "can't be published: "]
+        Problem "tables.entry"
+            ["there is no table ", "can't be published: ", "waits, because its filter"]
             "postrider init can't add the tables to the publication while a [[source.table]] \
              entry does not match its table";
         Problem "tables.unpublished" ["is not published as configured"]

@@ -22,6 +22,7 @@ use postrider_store_postgres::internal::{
 use tokio_postgres::types::Type;
 
 use crate::catalog::{DESCRIBE, KeyInfo, TableInfo, parse_row};
+use crate::filter::{NeededTexts, Texts};
 use crate::table::{Table, Visibility};
 
 /// The size that a chunk aims at, in bytes of JSON. Reading stops at twice as much.
@@ -53,6 +54,12 @@ impl ChunkRows {
         let middle = self.bytes.len();
         table.write_object(row, |_, _| true, &mut self.bytes);
         self.spans.push(Some((start..middle, middle..self.bytes.len())));
+    }
+
+    /// Drops the rows for which `kept` is false. No row may be taken yet.
+    pub(crate) fn retain(&mut self, kept: &[bool]) {
+        let mut kept = kept.iter();
+        self.spans.retain(|_| kept.next() == Some(&true));
     }
 
     /// Counts the rows, taken or not.
@@ -195,23 +202,28 @@ pub(crate) struct CopyResult {
     pub(crate) last_key: Vec<(String, String)>,
     /// Reading stopped at the size limit, and the connection can't be used again.
     pub(crate) is_cut: bool,
+    /// For each row, the values that a filter needs.
+    pub(crate) texts: Vec<Texts>,
 }
 
-/// Reads up to `limit` rows in the transaction that [`begin`] began.
+/// Reads up to `limit` rows in the transaction that [`begin`] began, and of each also the columns
+/// `needed`, which are places in `facts`.
 pub(crate) async fn copy(
     connection: &Connection,
     (facts, table): (&TableInfo, &Table),
-    conditions: &[&str],
+    (conditions, needed): (&[&str], Option<&[usize]>),
     limit: usize,
 ) -> Result<CopyResult> {
     let columns = table.columns.iter().map(|column| match column.visibility {
         Visibility::Hidden => "NULL".to_owned(),
         Visibility::Shown | Visibility::Hashed => quote_identifier(&column.name),
     });
+    let extra = needed.unwrap_or_default().iter().filter_map(|index| facts.columns.get(*index));
+    let columns: Vec<_> = columns.chain(extra.map(|one| quote_identifier(&one.name))).collect();
     let order: Vec<_> = table.order.iter().map(|key| quote_identifier(&key.name)).collect();
     let sql = format!(
         "COPY (SELECT {} {} ORDER BY {} LIMIT {limit}) TO STDOUT",
-        columns.collect::<Vec<_>>().join(", "),
+        columns.join(", "),
         format_source(facts, conditions),
         order.join(", ")
     );
@@ -219,18 +231,22 @@ pub(crate) async fn copy(
     let mut lines = pin!(connection.client.copy_out(&sql).await.map_err(explain)?);
     let mut rows = ChunkRows::default();
     let mut last = None;
+    let mut texts = NeededTexts::default();
     let mut buffer = Vec::new();
     let mut is_cut = false;
     while !is_cut && let Some(line) = lines.next().await {
         let line = line.map_err(explain)?;
         let values = split_line(&line, &mut buffer);
-        if values.len() != table.columns.len() {
+        if values.len() != columns.len() {
             return Err(Error::corrupt(
                 "the server sent a row with an unexpected number of columns",
             ));
         }
         rows.push_row(table, &values);
-        is_cut = rows.size_bytes() >= 2 * CHUNK_BYTES || rows.count() > limit;
+        if needed.is_some() {
+            texts.push(&values[table.columns.len()..]);
+        }
+        is_cut = rows.size_bytes() + texts.bytes >= 2 * CHUNK_BYTES || rows.count() > limit;
         last = Some(line);
     }
     let last = last.map(|line| table.list_key_texts(&split_line(&line, &mut buffer)));
@@ -239,7 +255,7 @@ pub(crate) async fn copy(
         Some((key.format_order(), text.clone()))
     };
     let last_key = table.order.iter().filter_map(find_text).collect();
-    Ok(CopyResult { rows, last_key, is_cut })
+    Ok(CopyResult { rows, last_key, is_cut, texts: texts.rows })
 }
 
 /// Splits one row of COPY's text format. `buffer` takes the values if any has an escape.

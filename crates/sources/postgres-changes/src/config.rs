@@ -211,7 +211,8 @@ pub struct TableConfig {
     /// Which of `insert`, `update`, `delete` and `truncate` become events; by default all.
     #[setting(shape = Texts)]
     pub operations: Vec<String>,
-    /// An SQL condition; only rows that meet it are sent. It needs PostgreSQL 15.
+    /// An SQL condition; only rows that meet it are sent. It must be immutable, and updates and
+    /// deletes need its columns in the replica identity.
     pub filter: Option<String>,
     /// The columns to send; by default all. The key is always sent.
     #[setting(shape = Texts)]

@@ -11,6 +11,7 @@ mod chunk;
 mod config;
 mod entry_checks;
 mod envelope;
+mod filter;
 mod former_relays;
 mod guard;
 mod history;

@@ -19,6 +19,7 @@ use tokio_postgres::types::Type;
 use crate::catalog::{self, TableInfo};
 use crate::config::{ApplyOn, ChangesConfig, PartitionName, TableConfig, TableConfigs};
 use crate::entry_checks::EntryCheck;
+use crate::filter;
 use crate::former_relays::{self, COMMENT_SUFFIX};
 use crate::history;
 use crate::member::{self, PresentMember, Transition, WantedMember, can_publish};
@@ -321,7 +322,15 @@ impl<'a> PublicationSetup<'a> {
             let Some(chosen) = chosen.remove(&facts.id) else { continue };
             let name = facts.name();
             let is_exact = chosen.is_exact;
-            match self.choose_member(facts, chosen, &selection) {
+            let mut member = self.choose_member(facts, chosen, &selection);
+            if let Ok(one) = &member
+                && (scope == Scope::All || one.present != Some(one.wanted.publication))
+                && let Some(text) =
+                    filter::find_problem(connections, &one.facts, &one.chosen.rule).await?
+            {
+                member = Err(text);
+            }
+            match member {
                 Ok(matched) => selection.matched.push(matched),
                 Err(text) => selection.refused.push(UncapturedTable::unfit(&name, is_exact, &text)),
             }

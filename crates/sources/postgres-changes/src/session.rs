@@ -104,8 +104,16 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
         let mut count = 0;
         while let Some(next) = frame {
             count += 1;
+            while stream.filters.has_room()
+                && let Some(later) = link.take_buffered(&start)?
+            {
+                stream.filters.ahead.push_back(later);
+            }
             link.keep_alive(stream.apply(next)).await?;
-            frame = link.walsender.buffered().map_err(|error| explain(&start.slot, error))?;
+            frame = match stream.filters.ahead.pop_front() {
+                None => link.take_buffered(&start)?,
+                later => later,
+            };
         }
         link.keep_alive(stream.catch_up()).await?;
         let is_behind = link.walsender.received_bytes() - received >= FULL_READ_BYTES;
@@ -222,6 +230,11 @@ impl ReplicationLink {
         }
         self.walsender.ping(true).await?;
         Box::pin(self.walsender.acknowledge(&self.control, self.confirmed)).await
+    }
+
+    /// Returns a frame that has arrived already.
+    fn take_buffered(&mut self, start: &SessionStart) -> Result<Option<Frame>> {
+        self.walsender.buffered().map_err(|error| explain(&start.slot, error))
     }
 
     /// Returns the next frame, or `None` at the deadline.

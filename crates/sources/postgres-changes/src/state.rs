@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use postrider_core::Position;
 use serde::{Deserialize, Serialize};
 
+use crate::filter::FilterState;
+
 /// Most single rows that wait to be read again. Beyond that the whole table is read.
 pub(crate) const MAX_REREAD_KEYS: usize = 256;
 
@@ -24,6 +26,8 @@ pub(crate) struct TableState {
     pub(crate) partitions: String,
     /// The schema that was last sent to the consumer.
     pub(crate) schema: Option<TableSchema>,
+    /// `None` in the state of a release that left filters to the publication.
+    pub(crate) filter: Option<FilterState>,
     /// Listed keys before this position have another form.
     pub(crate) key_since: Option<Position>,
     /// The first one is in progress.

@@ -31,6 +31,16 @@ const COUNT_DEAD_LETTERS: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
     WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = 'wal'
         AND d.state <> 'skipped' AND (d.topic = $2 OR d.topic IS NULL)";
 
+/// How a change stands to the table's filter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Crossing {
+    None,
+    /// The old row fails it, and only lends its large values to the new one.
+    Enters,
+    /// The old row may fail it, so only its key is sent.
+    Unknown,
+}
+
 /// Where the JSON of one change lies in a buffer.
 #[derive(Default)]
 struct EncodedChange {
@@ -43,6 +53,19 @@ struct EncodedChange {
     is_key_change: bool,
     /// The new key's texts, if the row has to be read again.
     reread: Option<Vec<String>>,
+}
+
+impl Crossing {
+    fn hide_old_values(self, table: &Table, old: &mut Option<Vec<Value<'_>>>) {
+        match self {
+            Self::None => {}
+            Self::Enters => *old = None,
+            Self::Unknown => {
+                let values = old.iter_mut().flatten().zip(&table.columns);
+                values.filter(|(_, one)| !one.is_key).for_each(|(value, _)| *value = Value::Null);
+            }
+        }
+    }
 }
 
 fn append(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {
@@ -63,12 +86,12 @@ fn list_values<'a>(table: &Table, row: &'a Tuple) -> Result<Vec<Value<'a>>> {
 fn encode(
     table: &Table,
     (old, new): (Option<&OldRow>, Option<&Tuple>),
-    is_update: bool,
+    (is_update, crossing): (bool, Crossing),
     out: &mut Vec<u8>,
 ) -> Result<EncodedChange> {
     let logged = old;
     let is_full = old.is_some_and(|old| old.is_full);
-    let old = old.map(|old| list_values(table, &old.values)).transpose()?;
+    let mut old = old.map(|old| list_values(table, &old.values)).transpose()?;
     let mut new = new.map(|new| list_values(table, new)).transpose()?;
     if let (Some(old), Some(new)) = (&old, &mut new) {
         // A large value is never null, so a null in the old row means that the log lacks it.
@@ -77,6 +100,7 @@ fn encode(
             .filter(|(new, old)| **new == Value::Unchanged && **old != Value::Null)
             .for_each(|(new, old)| *new = *old);
     }
+    crossing.hide_old_values(table, &mut old);
     let mut write_key = |row: &Option<Vec<Value<'_>>>| {
         let row = row.as_ref().filter(|_| table.has_key())?;
         Some(append(out, |out| table.write_key(row, out)))
@@ -117,10 +141,10 @@ fn encode(
         *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
     };
     let is_erasing = table.has_whole_rows && table.list_sent(new).any(is_erased);
-    // An update that moves a row into the publication's filter arrives as an insert.
+    // An update that moves a row into a filter is an insert, and the consumer lacks the row.
     if !encoded.unchanged.is_empty()
         && table.has_key()
-        && (encoded.is_key_change || !is_update || is_erasing)
+        && (encoded.is_key_change || !is_update || is_erasing || crossing == Crossing::Unknown)
     {
         encoded.reread =
             Some(table.list_key_texts(new).into_iter().map(|(_, text)| text).collect());
@@ -129,9 +153,8 @@ fn encode(
 }
 
 impl Stream<'_> {
-    /// Counts a change, and returns its table unless it has no event or the consumer has its whole
-    /// transaction already.
-    async fn enter(&mut self, id: u32, op: Op) -> Result<Option<Arc<Table>>> {
+    /// Counts a change, and returns whether the consumer lacks a part of its transaction.
+    pub(super) fn count_change(&mut self) -> Result<bool> {
         let open = self.transaction.as_mut().ok_or_else(describe_stray_message)?;
         if open.changes >= u32::MAX / ORDINALS_PER_CHANGE {
             return Err(Error::unsupported(
@@ -140,7 +163,13 @@ impl Stream<'_> {
             ));
         }
         open.changes += 1;
-        if open.commit < self.pages.place.lsn {
+        Ok(open.commit >= self.pages.place.lsn)
+    }
+
+    /// Counts a change, and returns its table unless it has no event or the consumer has its whole
+    /// transaction already.
+    async fn enter(&mut self, id: u32, op: Op) -> Result<Option<Arc<Table>>> {
+        if !self.count_change()? {
             return Ok(None);
         }
         let table = match self.find_built(id)? {
@@ -174,6 +203,7 @@ impl Stream<'_> {
         old: Option<&OldRow>,
         new: Option<&Tuple>,
         is_update: bool,
+        crossing: Crossing,
     ) -> Result<()> {
         let op = match new {
             _ if is_update => Op::Update,
@@ -182,7 +212,7 @@ impl Stream<'_> {
         };
         let Some(table) = self.enter(id, op).await? else { return Ok(()) };
         let mut buffer = std::mem::take(&mut self.buffer);
-        let encoded = encode(&table, (old, new), is_update, &mut buffer)?;
+        let encoded = encode(&table, (old, new), (is_update, crossing), &mut buffer)?;
         let cut = |span: &Option<Range<usize>>| span.clone().map(|span| &buffer[span]);
         let old_key = cut(&encoded.old_key);
         let new_key = cut(&encoded.new_key);
@@ -225,7 +255,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    fn is_part_new(&self, part: ChangePart) -> bool {
+    pub(super) fn is_part_new(&self, part: ChangePart) -> bool {
         let open = self.transaction.as_ref();
         open.is_some_and(|open| self.pages.is_new(open.stamp(self.system, part).place))
     }

@@ -7,6 +7,7 @@
 
 mod changes;
 mod entries;
+mod filter;
 mod old_rows;
 mod parents;
 mod schedule;
@@ -35,6 +36,7 @@ use crate::shared::{SharedState, StateUpdate};
 use crate::slot::SessionStart;
 use crate::state::TableState;
 use crate::table::Table;
+use filter::{FilterQueue, RowFilter};
 use old_rows::PartitionIdentities;
 use schedule::SnapshotScheduler;
 
@@ -82,6 +84,8 @@ struct RelationState {
     /// Set if a column has a composite type: where the log ended before the types were read. The
     /// log does not announce a change of such a type, so a later commit needs a new look.
     types_until: Option<Lsn>,
+    /// Compiled at its first change, if its entry has one.
+    filter: Option<Box<RowFilter>>,
 }
 
 pub(crate) struct Stream<'a> {
@@ -104,6 +108,7 @@ pub(crate) struct Stream<'a> {
     partitions: PartitionIdentities,
     /// Of the published tables, as of the last look at the catalog.
     histories: HashMap<u32, TableHistory>,
+    pub(crate) filters: FilterQueue,
     states: BTreeMap<u32, TableState>,
     /// Tables that are no longer followed, and where the log then ended.
     left: HashMap<u32, Lsn>,
@@ -138,6 +143,7 @@ impl<'a> Stream<'a> {
             described: HashMap::new(),
             partitions: PartitionIdentities::default(),
             histories: HashMap::new(),
+            filters: FilterQueue::default(),
             states: stored.tables,
             left: HashMap::new(),
             poll_at: Instant::now(),
@@ -209,13 +215,13 @@ impl<'a> Stream<'a> {
             }
             Message::Relation { relation, .. } => self.describe(relation),
             Message::Insert { relation, new, .. } => {
-                self.change(relation, None, Some(&new), false).await?
+                self.filter_change(relation, None, Some(&new), false).await?
             }
             Message::Update { relation, old, new, .. } => {
-                self.change(relation, old.as_ref(), Some(&new), true).await?;
+                self.filter_change(relation, old.as_ref(), Some(&new), true).await?;
             }
             Message::Delete { relation, old, .. } => {
-                self.change(relation, Some(&old), None, false).await?
+                self.filter_change(relation, Some(&old), None, false).await?
             }
             Message::Truncate { relations } => {
                 for relation in relations {

@@ -52,6 +52,17 @@ pub(super) struct PartitionIdentities {
 }
 
 impl PartitionIdentities {
+    /// Returns whether each update that changes a column has an old row.
+    pub(super) fn is_in_identity(&self, table: &Relation, index: usize) -> bool {
+        // A partition with another number of columns is described again before its next change.
+        let has_column = |identity: &Identity| match identity {
+            Identity::Index(columns) if columns.len() == table.columns.len() => columns[index],
+            Identity::Index(_) | Identity::Full => true,
+        };
+        let own = || table.columns[index].key;
+        self.roots.get(&table.id).map_or_else(own, |all| all.keys().all(has_column))
+    }
+
     /// Takes note of a message, and corrects whether its old row is full.
     pub(super) fn follow(&mut self, message: &mut Message) {
         let (id, old) = match message {

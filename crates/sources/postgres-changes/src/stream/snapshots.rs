@@ -255,8 +255,8 @@ impl Stream<'_> {
             }
         }
         let conditions: Vec<&str> = conditions.iter().map(String::as_str).collect();
-        let copied = chunk::copy(connection, (facts, &table), &conditions, limit).await?;
-        let read = copied.rows.count();
+        let (copied, read) =
+            self.copy_filtered(connection, (facts, &table), &conditions, limit).await?;
         let fitting = CHUNK_BYTES * read.max(1) / copied.rows.size_bytes().max(1);
         self.snapshots.schedule_mut(id).chunk_rows = fitting.clamp(1, CHUNK_ROWS.min(limit * 16));
         if let Some(rate) = rate {

@@ -38,7 +38,13 @@ impl Stream<'_> {
     pub(super) fn describe(&mut self, relation: Relation) {
         self.described.insert(
             relation.id,
-            RelationState { relation, table: None, is_schema_sent: false, types_until: None },
+            RelationState {
+                relation,
+                table: None,
+                is_schema_sent: false,
+                types_until: None,
+                filter: None,
+            },
         );
     }
 
@@ -176,6 +182,7 @@ impl Stream<'_> {
         }
         let mut followed = HashSet::new();
         for member in members {
+            self.follow_filter(&member).await?;
             if let Some(history) = self.histories.get(&member.id)
                 && let Some(rule) = self.find_rule(member.id, [&member.name, &member.root], history)
                 && followed.insert(member.id)
@@ -211,6 +218,7 @@ impl Stream<'_> {
         // Under a known `oid`, the keys of two tables would mix.
         successors.retain(|member| !ids.contains(&member.id));
         for (id, state) in &mut self.states {
+            state.filter.iter_mut().for_each(|filter| filter.columns.clear());
             let name = present.iter().find(|facts| facts.id == *id).map(TableInfo::name);
             match state.schema.as_mut().filter(|schema| Some(&schema.name) == name.as_ref()) {
                 Some(schema) => schema.numbers.clear(),

@@ -8,6 +8,7 @@
 mod debezium;
 mod events;
 mod field;
+mod filter;
 mod publication;
 mod publishing;
 mod recovery;

@@ -1,0 +1,187 @@
+//! Which columns a filter's names stand for, across migrations.
+//!
+//! What lives here: the stored numbers, and finding them in the log's descriptions, which have only
+//! names. What does not: SQL (`predicate.rs`).
+//! Invariant: a name keeps its column until that column is dropped or the condition changes.
+
+use std::collections::BTreeSet;
+
+use postrider_postgres_replication::pgoutput::Relation;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::ColumnInfo;
+
+/// The server cuts a name to 63 bytes, at the start of a character.
+const SHORTEST_CUT_NAME_BYTES: usize = 60;
+
+/// The filter under which a consumer gets a table's rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FilterState {
+    pub(crate) condition: Option<String>,
+    /// Those that the condition may name.
+    pub(crate) columns: Vec<BoundColumn>,
+    /// Whether the log may have changes to which the publication has applied this condition.
+    pub(crate) was_on_server: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BoundColumn {
+    /// As the condition has it.
+    pub(crate) name: String,
+    pub(crate) number: i16,
+    /// Each name under which the relay has seen the column.
+    names: BTreeSet<String>,
+}
+
+impl FilterState {
+    /// Takes up a condition and the table's columns. Returns whether other rows may meet it now.
+    pub(crate) fn bind(&mut self, condition: Option<&str>, present: &[ColumnInfo]) -> bool {
+        let former = self.columns.clone();
+        let mut is_changed = self.condition.as_deref() != condition;
+        if is_changed {
+            *self = Self { condition: condition.map(str::to_owned), ..Self::default() };
+        }
+        let is_named = |column: &&ColumnInfo| may_name(condition.unwrap_or(""), &column.name);
+        for column in present.iter().filter(is_named) {
+            match self.columns.iter_mut().find(|bound| bound.name == column.name) {
+                None => self.columns.push(BoundColumn::new(column)),
+                Some(bound) if bound.find(present).is_none() => {
+                    *bound = BoundColumn::new(column);
+                    is_changed = true;
+                }
+                Some(_) => {}
+            }
+        }
+        for bound in &mut self.columns {
+            let name = bound.find(present).map(|column| column.name.clone());
+            let same = former.iter().filter(|one| one.number == bound.number);
+            let names: Vec<_> = same.flat_map(|one| one.names.clone()).chain(name).collect();
+            bound.names.extend(names);
+        }
+        self.was_on_server &= !is_changed;
+        is_changed
+    }
+
+    /// Returns the name in the condition and the present name of each renamed column.
+    pub(crate) fn list_renamed<'a>(&'a self, present: &'a [ColumnInfo]) -> Vec<(&'a str, &'a str)> {
+        let names = |bound: &'a BoundColumn| Some((&*bound.name, &*bound.find(present)?.name));
+        self.columns.iter().filter_map(names).filter(|(old, new)| old != new).collect()
+    }
+}
+
+impl BoundColumn {
+    pub(crate) fn new(column: &ColumnInfo) -> Self {
+        let names = BTreeSet::from([column.name.clone()]);
+        Self { name: column.name.clone(), number: column.number, names }
+    }
+
+    pub(crate) fn find<'a>(&self, present: &'a [ColumnInfo]) -> Option<&'a ColumnInfo> {
+        present.iter().find(|column| column.number == self.number)
+    }
+
+    /// Returns the column's place in a description, which may be older than `present`. Both are in
+    /// the order of the columns' numbers. `None` if it is missing or the place is not certain.
+    pub(crate) fn locate(&self, relation: &Relation, present: &[ColumnInfo]) -> Option<usize> {
+        let names: Vec<&String> = relation.columns.iter().map(|column| &column.name).collect();
+        let published: Vec<_> = present.iter().filter(|column| column.is_published).collect();
+        for columns in [&present.iter().collect::<Vec<_>>(), &published] {
+            if columns.iter().map(|column| &column.name).eq(names.iter().copied()) {
+                return columns.iter().position(|column| column.number == self.number);
+            }
+        }
+        let below: Vec<_> = published.iter().filter(|one| one.number < self.number).collect();
+        let mut known: Vec<_> =
+            (0..names.len()).filter(|index| self.names.contains(names[*index])).collect();
+        if known.len() > 1 {
+            // Columns have passed a name on. Only dropped ones can have moved this one.
+            let number = usize::from(self.number.unsigned_abs());
+            known.retain(|index| (below.len()..number).contains(index));
+        }
+        if let [index] = known[..] {
+            return Some(index);
+        }
+        // It had a name that the relay never saw, if it follows the column with the number before.
+        let index = below.len();
+        let is_next = below.last().map_or(self.number == 1, |last| {
+            last.number + 1 == self.number && names.get(index - 1) == Some(&&last.name)
+        });
+        let column = relation.columns.get(index).filter(|_| names.len() == published.len())?;
+        let is_other = present.iter().any(|one| one.name == column.name);
+        (is_next && !is_other && self.find(present)?.type_id == column.type_id).then_some(index)
+    }
+}
+
+/// Returns whether SQL may name a column. It errs only towards yes; the server has the last word.
+pub(crate) fn may_name(sql: &str, name: &str) -> bool {
+    let sql = sql.to_lowercase();
+    let word = name.to_lowercase().replace('"', "\"\"");
+    let is_part = |c: char| c.is_ascii_alphabetic() || c == '_';
+    let is_whole = |(at, _): (usize, char)| {
+        let Some(rest) = sql[at..].strip_prefix(&word) else { return false };
+        !sql[..at].ends_with(is_part)
+            && (!rest.starts_with(is_part) || name.len() >= SHORTEST_CUT_NAME_BYTES)
+    };
+    sql.contains("u&\"") || sql.char_indices().any(is_whole)
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_postgres_replication::pgoutput::Column;
+
+    use super::*;
+
+    /// A word for each column; `-` is a dropped one.
+    fn to_present(names: &str) -> Vec<ColumnInfo> {
+        let columns = names.split(' ').zip(1..).filter(|(name, _)| *name != "-");
+        let parse = |(name, number): (&str, i16)| {
+            let column = serde_json::json!({"name": name, "number": number, "type_id": 23,
+                "modifier": -1, "generated": "", "is_published": true});
+            serde_json::from_value(column).unwrap()
+        };
+        columns.map(parse).collect()
+    }
+
+    #[test]
+    fn a_column_is_found_in_older_descriptions() {
+        for (first, now, logged, expected) in [
+            ("id a b", "id z b", "id z b", Some(1)),
+            ("id a b", "id z b", "id a b", Some(1)),
+            ("id a b", "id z b", "id y b", Some(1)),
+            ("id z b", "id a b", "id z b", Some(1)),
+            ("id a b", "id b a", "id a b", Some(1)),
+            ("id a b", "id b a", "id b a", Some(1)),
+            ("id a", "id old a c", "id old a", Some(1)),
+            ("id x a", "id - a", "id x a", Some(2)),
+            ("id a b", "id - b", "id a b", Some(1)),
+            ("id a b", "id - b", "id b", None),
+            ("id a b", "id - b a", "id a b", Some(1)),
+            ("id - a", "id - a", "id z", None),
+            ("id a b", "id a b", "id b", None),
+        ] {
+            let mut state = FilterState::default();
+            state.bind(Some("a > 0"), &to_present(first));
+            state.bind(Some("a > 0"), &to_present(now));
+            let column =
+                |name: &str| Column { name: name.into(), type_id: 23, modifier: -1, key: false };
+            let relation = Relation {
+                id: 1,
+                namespace: "s".into(),
+                name: "t".into(),
+                replica_identity: b'f',
+                columns: logged.split(' ').map(column).collect(),
+            };
+            let found = state.columns[0].locate(&relation, &to_present(now));
+            assert_eq!(found, expected, "{first} / {now} / {logged}");
+        }
+    }
+
+    #[test]
+    fn each_spelling_of_a_name_counts() {
+        for sql in ["N>0", "t.n>0", "\"n\" > 0", "U&\"\\006e\" > 0"] {
+            assert!(may_name(sql, "n"), "{sql}");
+        }
+        assert!(may_name("\"a\"\"B\" > 0", "a\"B"));
+        assert!(!may_name("a and not b", "n"));
+    }
+}
