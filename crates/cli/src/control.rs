@@ -210,7 +210,11 @@ impl<'a> Operator<'a> {
     pub(crate) async fn request_reload(&self) -> Result<u64> {
         let reload = Control::Reload { group: self.config.group.clone() };
         let is_old = |control: &Control| *control == reload;
-        self.change("reload", reload.to_string(), &is_old, std::slice::from_ref(&reload)).await
+        let detail = match self.opened.tables {
+            Some(_) => format!("{reload}{}", self.config.describe_tables()),
+            None => reload.to_string(),
+        };
+        self.change("reload", detail, &is_old, std::slice::from_ref(&reload)).await
     }
 
     /// Requeues, skips or drops the dead letters that match. Returns how many changed.

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use postrider_core::{ActiveControl, Control, GroupName, HistoryEntry, RelayId};
 use postrider_relay::RelaySinks;
 use postrider_settings::{Lookup, Problems};
@@ -16,6 +16,7 @@ use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 
 use crate::admin::RunningRelay;
+use crate::compose::{STORED_KEYS, Tables};
 use crate::config::{self, Config, OpenSink, Requirement};
 use crate::control::Operator;
 use crate::exit::Usage;
@@ -32,6 +33,9 @@ pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
 /// A database that hangs must not keep the next reload waiting.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Long enough that a reload usually follows an edit before the relay warns of it.
+const WATCH_FILE_EVERY: Duration = Duration::from_secs(15);
 
 /// Returns `version V, configuration C` from an entry in which a relay says what it runs.
 pub(crate) fn find_setup(entry: &HistoryEntry) -> Option<&str> {
@@ -68,7 +72,7 @@ impl Reloader {
                 Ok(all) = controls.wait_for(is_new) => find_request(&all, &group),
             };
             handled = request.unwrap_or(handled);
-            let (verb, detail) = match self.reload().await {
+            let (verb, detail) = match self.reload(request).await {
                 Ok(done) => done,
                 Err(error) => {
                     tracing::error!(
@@ -86,38 +90,43 @@ impl Reloader {
     }
 
     /// Returns the verb and the detail for the history.
-    async fn reload(&mut self) -> Result<(&'static str, String)> {
+    async fn reload(&mut self, request: Option<u64>) -> Result<(&'static str, String)> {
         let old = self.config.borrow().clone();
         let began = tokio::time::Instant::now();
-        let file = old.file.clone();
-        let admin = self.admin;
-        // Reading files and building sinks may block.
-        let (new, built) = tokio::task::spawn_blocking(move || -> Result<_> {
-            let mut new = config::load(&file, Requirement::SourceAndSinks, Lookup::Resolve)?;
-            if let Some(address) = admin {
-                new.admin
-                    .set_address(address)
-                    .map_err(|error| Usage(format!("--admin: {error}")))?;
-            }
-            let built = new.build_sinks()?;
-            Ok((new, built))
-        })
-        .await
-        .context("read the configuration file")??;
+        let (new, built) = self.read_file(&old).await?;
+        let source = new.source.clone();
         let (merged, restart) = old.merge(new);
         // The readers stay as they are until a restart, whatever the file says now.
         Problems::check(&merged.file, merged.check_consumer_names())?;
         let (sinks, mut changes) = self.select_sinks(&old, &merged, built);
-        let tables = self.running.opened.tables.as_ref();
-        let tables = tables.filter(|_| !old.list_source_changes(&merged.source).is_empty());
+        let opened = Arc::clone(&self.running.opened);
+        let tables = opened.tables.as_deref().filter(|_| source.kind == old.source.kind);
+        let is_changed = !old.list_source_changes(&merged.source).is_empty();
+        let mut left_out = Vec::new();
         if let Some(tables) = tables {
-            tables
-                .replace(&merged.source.section)
-                .context("apply the new [[source.table]] settings")?;
-            changes.push("tables changed".to_owned());
+            let keys = old.list_source_changes(&source);
+            let is_elsewhere = keys.iter().any(|key| ["url", "schema", "outbox"].contains(key));
+            let context = "apply the new [[source.table]] settings";
+            if is_changed {
+                tables.replace(&merged.source.section).await.context(context)?;
+                changes.push("tables changed".to_owned());
+            } else if has_stored_key(&keys) && !is_elsewhere {
+                tables.store(&source.section).await.context(context)?;
+            } else if let Err(error) = self.confirm_tables(tables, &old, request).await {
+                // The rest of the file does not depend on the database.
+                let error = format!("{error:#}");
+                tracing::warn!(
+                    event = "config_tables_not_stored",
+                    error,
+                    "the [[source.table]] entries were not stored"
+                );
+                left_out.push(error);
+            }
         }
         if let Err(error) = self.handle.replace(sinks.clone()).await {
-            tables.map(|tables| tables.replace(&old.source.section)).transpose()?;
+            if let Some(tables) = tables.filter(|_| is_changed) {
+                tables.replace(&old.source.section).await?;
+            }
             return Err(error).context("apply the new [[sink]] settings");
         }
         self.sinks = sinks;
@@ -138,16 +147,51 @@ impl Reloader {
             "configuration reloaded"
         );
         let detail = format!("{}; {changes}", self.describe_setup());
-        if restart.is_empty() {
+        left_out.extend(report_restart(&restart));
+        if left_out.is_empty() {
             return Ok((RELOADED, detail + &warnings));
         }
-        let keys = restart.join(", ");
-        tracing::warn!(
-            event = "config_restart_needed",
-            keys,
-            "some changed settings need a restart to take effect"
-        );
-        Ok((RELOADED_PARTLY, format!("{detail}; a restart is needed for {keys}{warnings}")))
+        Ok((RELOADED_PARTLY, format!("{detail}; {}{warnings}", left_out.join("; "))))
+    }
+
+    /// Reads the file and builds its sinks, on a thread that may block.
+    async fn read_file(&self, old: &Config) -> Result<(Config, Vec<OpenSink>)> {
+        let file = old.file.clone();
+        let admin = self.admin;
+        let read = tokio::task::spawn_blocking(move || -> Result<_> {
+            let mut new = config::load(&file, Requirement::SourceAndSinks, Lookup::Resolve)?;
+            if let Some(address) = admin {
+                new.admin
+                    .set_address(address)
+                    .map_err(|error| Usage(format!("--admin: {error}")))?;
+            }
+            let built = new.build_sinks()?;
+            Ok((new, built))
+        });
+        read.await.context("read the configuration file")?
+    }
+
+    /// Stores the entries of an unchanged file. A request reaches all relays, so it counts only if
+    /// its sender has the same entries. A relay with an old file could otherwise loosen them.
+    async fn confirm_tables(
+        &self,
+        tables: &dyn Tables,
+        config: &Config,
+        request: Option<u64>,
+    ) -> Result<()> {
+        if let Some(number) = request {
+            let entries = self.running.opened.store.history.list(Some(number + 1), 1).await?;
+            let own = config.describe_tables();
+            if !entries.iter().any(|entry| entry.action.detail.ends_with(&own)) {
+                ensure!(
+                    tables.has_stored_entries().await?,
+                    "this relay's [[source.table]] entries are neither the stored ones nor those \
+                     of the command's file; give it the right file, and reload again"
+                );
+                return Ok(());
+            }
+        }
+        tables.replace(&config.source.section).await.context("store the [[source.table]] entries")
     }
 
     /// Keeps each running sink whose settings are the same. Returns the sinks, and what changed.
@@ -187,6 +231,49 @@ impl Reloader {
         let operator = Operator { opened: &self.running.opened, config: &config, actor, reason };
         // The relay reports a database that does not answer.
         let _ = tokio::time::timeout(RECORD_TIMEOUT, operator.record_done(verb, detail)).await;
+    }
+}
+
+fn has_stored_key(keys: &[&str]) -> bool {
+    keys.iter().any(|key| STORED_KEYS.contains(key))
+}
+
+/// Logs the keys that need a restart, and returns them as a sentence.
+fn report_restart(keys: &[String]) -> Option<String> {
+    let keys = Some(keys.join(", ")).filter(|keys| !keys.is_empty())?;
+    tracing::warn!(
+        event = "config_restart_needed",
+        keys,
+        "some changed settings need a restart to take effect"
+    );
+    Some(format!("a restart is needed for {keys}"))
+}
+
+/// Warns when the file's tables were edited and are not in force. It never ends.
+pub(crate) async fn watch_file(config: watch::Receiver<Arc<Config>>) {
+    let mut seen = None;
+    loop {
+        tokio::time::sleep(WATCH_FILE_EVERY).await;
+        let running = config.borrow().clone();
+        let look = tokio::task::spawn_blocking(move || {
+            // A pipe can't be read twice.
+            let file = running.file.metadata().ok().filter(std::fs::Metadata::is_file)?;
+            let modified = file.modified().ok();
+            let new = (modified != seen)
+                .then(|| config::load(&running.file, Requirement::SourceAndSinks, Lookup::Resolve));
+            let new = new.and_then(Result::ok).filter(|new| new.source.kind == running.source.kind);
+            let keys = new.map(|new| running.list_source_changes(&new.source));
+            Some((modified, keys.is_some_and(|keys| has_stored_key(&keys))))
+        });
+        let Ok(Some((modified, is_edited))) = look.await else { continue };
+        seen = modified;
+        if is_edited {
+            tracing::warn!(
+                event = "config_not_reloaded",
+                "the file's [[source.table]] entries have changed and are not in force; run \
+                 postrider reload"
+            );
+        }
     }
 }
 

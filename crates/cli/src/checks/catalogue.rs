@@ -263,6 +263,14 @@ pub(crate) static CHECKS: &[Check] = checks! {
             ["there is no table ", "can't be published: ", "waits, because its filter"]
             "postrider init can't add the tables to the publication while a [[source.table]] \
              entry does not match its table";
+        Problem "tables.privacy" ["can never apply"]
+            "a column or row that an entry protects could be sent, so init and reload refuse the \
+             file, and a relay does not send the table";
+        Problem "tables.stored"
+            ["not those of the last init or", "which the last init or reload",
+                "the stored [[source.table]] entries"]
+            "a relay waits while its entries would send more than the stored ones";
+        Warning "tables.idle" ["has no effect so far"] "the entry or name applies to nothing";
         Problem "tables.unpublished" ["is not published as configured"]
             "the table's changes are not sent";
         Problem "tables.slot"

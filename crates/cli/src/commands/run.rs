@@ -31,7 +31,7 @@ use crate::exit::{NotReady, Usage};
 use crate::failpoints;
 use crate::logging::Tracing;
 use crate::progress::describe_unknown_consumers;
-use crate::reload::{Reloader, find_request};
+use crate::reload::{Reloader, find_request, watch_file};
 use crate::serve;
 use crate::signals;
 use crate::systemd;
@@ -117,6 +117,9 @@ async fn deliver(
     let (_, controls) = running.opened.store.history.latest().await.unwrap_or_default();
     log_start(config, &running.opened, relay.id()).await;
     tasks.spawn(admin::watch_progress(running.clone(), stop.clone()));
+    if running.opened.tables.is_some() {
+        tasks.spawn(watch_file(current.subscribe()));
+    }
     let reloader = Reloader {
         relay: relay.id().clone(),
         running,

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use postrider_core::{Result, SchemaOnOpen, StartFrom};
+use postrider_core::{Error, Result, SchemaOnOpen, StartFrom};
 use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_changes::{
-    ChangesConfig, PostgresChanges, SinkReport, SnapshotMode, plan_tables, prepare_removal,
+    ChangesConfig, PostgresChanges, SinkReport, SnapshotMode, TableConfig, plan_tables,
+    prepare_removal,
 };
 use postrider_store_postgres::internal::{Database, Param, ReadCell, only_row};
 use postrider_store_postgres::tokio_postgres::types::Type;
@@ -25,7 +26,7 @@ use super::log::{Log, LogConsumer, LogStatus, SinkSlot, Snapshot, rank_state};
 use super::postgres_checks::{examine_database, list_endpoints};
 use super::postgres_feed::{add_upgrade_notes, describe_outbox};
 use super::postgres_wal::describe_slot;
-use super::tables::{Estimate, PlannedTable, SnapshotScope, TablePlan, Tables};
+use super::tables::{Estimate, PlannedTable, SnapshotScope, TABLE_KEY, TablePlan, Tables};
 use crate::checks::check::Step;
 use crate::checks::checklist::{Checklist, run_bounded};
 use crate::output::format_duration;
@@ -96,6 +97,7 @@ impl SourceAdapter for AdapterOf<ChangesSource> {
     fn check(&self, section: &Section) -> Result<()> {
         let config = ChangesSource::read(section);
         config.database.check()?;
+        check_empty_lists(section)?;
         config.changes.check(&config.database.outbox)
     }
 
@@ -161,6 +163,23 @@ impl SourceAdapter for AdapterOf<ChangesSource> {
     fn list_tls_endpoints(&self, section: &Section) -> Vec<TlsEndpoint> {
         list_endpoints(&ChangesSource::read(section).database)
     }
+}
+
+/// Refuses a list that reads as "nothing" and would mean "all".
+fn check_empty_lists(section: &Section) -> Result<()> {
+    let tables = section.list_values().filter(|(key, _)| key.name == TABLE_KEY);
+    for (index, entry) in tables.flat_map(|(_, value)| Section::list_nested(value)).enumerate() {
+        let read = TableConfig::read(&entry);
+        for (key, list) in [("operations", &read.operations), ("columns", &read.columns)] {
+            if list.is_empty() && entry.place_of(key).is_some() {
+                return Err(Error::permanent(format!(
+                    "table[{index}].{key}: an empty list is not allowed; to leave a table out, \
+                     name it in `exclude` under [source]; to send all {key}, remove this line"
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn make_plan(ChangesSource { database, changes }: &ChangesSource) -> Result<TablePlan> {
@@ -333,8 +352,22 @@ impl Log for ChangesMonitor {
 }
 
 impl Tables for ChangesMonitor {
-    fn replace(&self, section: &Section) -> Result<()> {
-        self.source.set_tables(ChangesConfig::read(section).tables)
+    fn replace<'a>(&'a self, section: &'a Section) -> BoxFuture<'a, Result<()>> {
+        self.source.replace_tables(ChangesConfig::read(section).tables)
+    }
+
+    fn store<'a>(&'a self, section: &'a Section) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let changes = ChangesConfig::read(section);
+            let tables = changes.tables.clone();
+            let next = PostgresChanges::new(self.source.store().clone(), changes)?;
+            next.replace_tables(tables).await?;
+            self.source.has_stored_tables().await.map(drop)
+        })
+    }
+
+    fn has_stored_entries(&self) -> BoxFuture<'_, Result<bool>> {
+        self.source.has_stored_tables()
     }
 
     fn estimate_snapshot<'a>(

@@ -2,7 +2,7 @@
 //!
 //! What lives here: what can be asked of such a source, and the answers. What does not: its slots
 //! (`log.rs`), and any database.
-//! Invariant: only `request_snapshot` changes what the database holds.
+//! Invariant: only `replace`, `store` and `request_snapshot` change what the database holds.
 
 use futures_util::future::BoxFuture;
 use postrider_core::{ConsumerName, Result};
@@ -11,10 +11,19 @@ use postrider_settings::Section;
 /// The key of `[[source.table]]`, which a reload can change.
 pub(crate) const TABLE_KEY: &str = "table";
 
+/// The keys of `[source]` that `init` and `reload` store in the database.
+pub(crate) const STORED_KEYS: [&str; 2] = [TABLE_KEY, "exclude"];
+
 /// The tables of an open source.
 pub(crate) trait Tables: Send + Sync {
-    /// Makes a running relay follow the entries of this `[source]`.
-    fn replace(&self, section: &Section) -> Result<()>;
+    /// Stores the entries of this `[source]`, and returns when the running relay follows them.
+    fn replace<'a>(&'a self, section: &'a Section) -> BoxFuture<'a, Result<()>>;
+
+    /// Stores entries that the running relay can't take, so that it waits if its own are laxer.
+    fn store<'a>(&'a self, section: &'a Section) -> BoxFuture<'a, Result<()>>;
+
+    /// Returns whether the relay's entries are those of the last `init` or `reload`.
+    fn has_stored_entries(&self) -> BoxFuture<'_, Result<bool>>;
 
     /// Checks a snapshot and estimates its cost.
     fn estimate_snapshot<'a>(&'a self, scope: SnapshotScope<'a>)

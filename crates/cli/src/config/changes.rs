@@ -110,22 +110,34 @@ impl Config {
         let sinks = sinks.iter().map(|sink| (sink.chosen.kind, &sink.chosen.section));
         let fixed = [(self.source.kind, &self.source.section), ("relay", &self.fixed[0])];
         let nested = self.source.nested.iter().map(|entry| (entry.name.as_str(), entry));
-        let mut digest = Sha256::new();
-        for (kind, section) in fixed.into_iter().chain(sinks).chain(nested) {
-            for (key, value) in section.list_values() {
-                // Defaults are left out, so that a new key of a later version changes nothing.
-                let text = match value {
-                    _ if section.place_of(key.name).is_none() => continue,
-                    Value::Text(text) => text,
-                    Value::Texts(texts) => format!("{texts:?}"),
-                    Value::Number(number) => number.to_string(),
-                    Value::Fraction(number) => number.to_string(),
-                    Value::Switch(is_on) => is_on.to_string(),
-                    _ => String::new(),
-                };
-                digest.update(format!("{kind}.{}={text}\n", key.name));
-            }
-        }
-        digest.finalize()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+        hash_sections(String::new(), &mut fixed.into_iter().chain(sinks).chain(nested))
     }
+
+    /// Returns the end of a request to reload, which tells the relays whether its sender has their
+    /// `[[source.table]]` entries.
+    pub(crate) fn describe_tables(&self) -> String {
+        let mut entries = self.source.nested.iter().map(|entry| (entry.name.as_str(), entry));
+        let exclude = self.source.section.find::<Vec<String>>("exclude").unwrap_or_default();
+        format!(", tables {}", hash_sections(exclude.join("\n"), &mut entries))
+    }
+}
+
+fn hash_sections(prefix: String, sections: &mut dyn Iterator<Item = (&str, &Section)>) -> String {
+    let mut digest = Sha256::new_with_prefix(prefix);
+    for (kind, section) in sections {
+        for (key, value) in section.list_values() {
+            // Defaults are left out, so that a new key of a later version changes nothing.
+            let text = match value {
+                _ if section.place_of(key.name).is_none() => continue,
+                Value::Text(text) => text,
+                Value::Texts(texts) => format!("{texts:?}"),
+                Value::Number(number) => number.to_string(),
+                Value::Fraction(number) => number.to_string(),
+                Value::Switch(is_on) => is_on.to_string(),
+                _ => String::new(),
+            };
+            digest.update(format!("{kind}.{}={text}\n", key.name));
+        }
+    }
+    digest.finalize()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
 }
