@@ -284,7 +284,8 @@ pub(crate) static CHECKS: &[Check] = checks! {
             "the log lacks the old row values that updates and deletes need";
         Note "tables.limits"
             ["table has no key, so", "lists this table's columns", "a new partition does not",
-                "this server does not publish the generated column"]
+                "this server does not publish the generated column", "rows can share the key",
+                ") is deferrable, so"]
             "the reported limit applies to this table; consider it before you change the table's \
              columns or partitions";
     }

@@ -39,7 +39,7 @@ macro_rules! unique_indexes {
                     WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident ELSE false END,
                 'is_deferrable', NOT i.indimmediate, 'is_not_null', u.is_not_null,
                 'has_equal_nulls', to_jsonb(i) @> '{\"indnullsnotdistinct\": true}',
-                'is_ordered', u.is_ordered, 'columns', u.columns)
+                'is_clustered', i.indisclustered, 'is_ordered', u.is_ordered, 'columns', u.columns)
             FROM pg_index AS i JOIN pg_class AS k ON k.oid = i.indexrelid
             CROSS JOIN LATERAL (SELECT bool_and(a.attnotnull AND NOT EXISTS (
                         SELECT FROM pg_constraint AS v WHERE v.conrelid = c.oid AND v.contype = 'n'
@@ -84,6 +84,7 @@ pub(crate) const DESCRIBE: &str = concat!(
     ",
         'columns', ARRAY(SELECT json_build_object('name', a.attname, 'type_id', a.atttypid::bigint,
                 'modifier', a.atttypmod, 'generated', a.attgenerated::text, 'number', a.attnum,
+                'is_not_null', a.attnotnull,
                 'is_published', coalesce(m.columns @> to_jsonb(a.attnum),
                     a.attgenerated = '' OR a.attgenerated = 's' AND m.has_generated, false))
             FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -233,10 +234,15 @@ impl TableInfo {
 
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct UniqueIndex {
+    pub(crate) name: String,
     pub(crate) is_primary: bool,
     /// Whether it is the table's replica identity.
     pub(crate) is_identity: bool,
+    pub(crate) is_deferrable: bool,
+    pub(crate) is_clustered: bool,
     pub(crate) is_not_null: bool,
+    /// As `NULLS NOT DISTINCT`.
+    has_equal_nulls: bool,
     /// Whether it is a B-tree in the order that `ORDER BY` gives its columns.
     is_ordered: bool,
     /// In the index's order.
@@ -244,6 +250,15 @@ pub(crate) struct UniqueIndex {
 }
 
 impl UniqueIndex {
+    pub(crate) fn list_names(&self) -> Vec<String> {
+        self.columns.iter().map(|column| column.name.clone()).collect()
+    }
+
+    /// Returns whether no two committed rows have the same values, even if some are NULL.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.is_not_null || self.has_equal_nulls
+    }
+
     pub(crate) fn is_within(&self, names: &[String]) -> bool {
         self.columns.iter().all(|column| names.contains(&column.name))
     }
@@ -275,6 +290,7 @@ pub(crate) struct ColumnInfo {
     pub(crate) number: i16,
     /// As `pg_attribute.attgenerated`.
     pub(crate) generated: String,
+    pub(crate) is_not_null: bool,
     pub(crate) is_published: bool,
 }
 

@@ -214,6 +214,10 @@ pub struct TableConfig {
     /// An SQL condition; only rows that meet it are sent. It must be immutable, and updates and
     /// deletes need its columns in the replica identity.
     pub filter: Option<String>,
+    /// The columns of the events' key; by default those of the replica identity, the primary key or
+    /// a unique index. For updates and deletes, the replica identity must have them all.
+    #[setting(shape = Texts)]
+    pub key: Vec<String>,
     /// The columns to send; by default all. The key is always sent.
     #[setting(shape = Texts)]
     pub columns: Vec<String>,

@@ -204,7 +204,8 @@ fn describe_idle(entry: &TableConfig, reason: &str) -> String {
 fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Result<()> {
     for name in &entry.hash {
         let is_listed = entry.columns.is_empty() || entry.columns.contains(name);
-        let is_key = tables.iter().any(|table| table.key.contains(name));
+        let is_key =
+            entry.key.contains(name) || tables.iter().any(|table| table.key.contains(name));
         let problem = if entry.hide.contains(name) {
             "is in both `hide` and `hash`; remove it from one of them"
         } else if !is_listed && !is_key && !tables.is_empty() {

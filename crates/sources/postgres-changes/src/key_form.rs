@@ -2,7 +2,7 @@
 //!
 //! What lives here: the choice between Debezium's own form and the stable one, which has the
 //! table's order of columns and other texts for a few types. What does not: which columns are the
-//! key (`table.rs`).
+//! key (`row_key.rs`).
 //! Invariant: a key keeps the form that a consumer knows. The keys that `find_deletes` lists can
 //! outlast a table's state, so they always have the stable form; in another form, a row that exists
 //! would look deleted.

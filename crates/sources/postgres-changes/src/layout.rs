@@ -36,7 +36,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// `columns` has the name and type of each column that is sent, and whether it is in the key.
+    /// `columns` has the name and type of each column that is sent, and whether it is never null.
     /// `key` has the same of the key's columns.
     pub(crate) fn new(
         [database, schema, table]: [&str; 3],
@@ -53,8 +53,8 @@ impl Layout {
             env!("CARGO_PKG_VERSION")
         ) + &format!(r#""schema":{schema},"table":{table}"#);
         let describe = |suffix: &str, chosen: &[(&str, &ColumnType, bool)]| {
-            let fields = chosen.iter().map(|(name, kind, is_key)| {
-                describe_field(name, kind.describe_for_debezium(), !is_key)
+            let fields = chosen.iter().map(|(name, kind, is_required)| {
+                describe_field(name, kind.describe_for_debezium(), !is_required)
             });
             let fields = Value::from_iter(fields);
             let name = format!("{topic}.{suffix}");

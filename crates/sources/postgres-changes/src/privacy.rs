@@ -33,7 +33,8 @@ impl TableConfig {
 
     fn find_exposure(&self, column: &String, key: &[String]) -> Exposure {
         let is_listed = self.columns.is_empty() || self.columns.contains(column);
-        if !key.contains(column) && (!is_listed || self.hide.contains(column)) {
+        let is_key = key.contains(column) || self.key.contains(column);
+        if !is_key && (!is_listed || self.hide.contains(column)) {
             Exposure::Hidden
         } else if self.is_protected(column) {
             Exposure::Hashed
@@ -45,9 +46,12 @@ impl TableConfig {
     /// Names something that this entry could send and `other` would not. `key` is the table's.
     pub(crate) fn find_excess(&self, other: &Self, key: &[String]) -> Option<String> {
         let mut named = other.list_named().chain(self.list_named()).map(|(_, name)| name);
-        if let Some(column) =
-            named.find(|name| self.find_exposure(name, key) > other.find_exposure(name, key))
-        {
+        let is_laxer = |name: &String, key: &[String]| {
+            self.find_exposure(name, key) > other.find_exposure(name, key)
+        };
+        // A column that only this entry makes a key is none for the other.
+        let as_key = self.key.iter().find(|name| is_laxer(name, &[]));
+        if let Some(column) = as_key.or_else(|| named.find(|name| is_laxer(name, key))) {
             Some(format!("column {column:?}"))
         } else if self.columns.is_empty() && !other.columns.is_empty() {
             Some("columns that are not in `columns`".to_owned())
@@ -116,6 +120,8 @@ mod tests {
             (only(&["x"]), only(&["x"]).hash(texts(&["id"])), true),
             (plain(), plain().filter("x"), true),
             (plain().filter("y"), plain().filter("x"), true),
+            (only(&["y"]).key(texts(&["x"])), only(&["y"]), true),
+            (only(&["y"]).key(texts(&["x"])), only(&["y"]).key(texts(&["x"])), false),
             (hide("x"), plain(), false),
             (hide("x"), hash("x"), false),
             (only(&["y"]), hash("x"), false),

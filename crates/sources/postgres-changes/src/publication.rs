@@ -22,6 +22,7 @@ use crate::entry_checks::EntryCheck;
 use crate::filter;
 use crate::former_relays::{self, COMMENT_SUFFIX};
 use crate::history;
+use crate::key_advice::{KeyAdvice, Partitions};
 use crate::member::{self, PresentMember, Transition, WantedMember, can_publish};
 use crate::remedy::advise_full_identity;
 use crate::script::{self, Script};
@@ -114,6 +115,7 @@ pub(crate) struct MatchedTable {
     pub(crate) chosen: ChosenTable,
     wanted: WantedMember,
     pub(crate) notes: Vec<String>,
+    key: Vec<String>,
     /// The publication that it is in, if that is only one.
     present: Option<usize>,
 }
@@ -318,11 +320,13 @@ impl<'a> PublicationSetup<'a> {
             scope == Scope::All || selection.list_present(*id).iter().all(|one| one.publication > 0)
         };
         let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
-        for facts in catalog::describe(connections, &ids, &config.list_publications()).await? {
+        let tables = catalog::describe(connections, &ids, &config.list_publications()).await?;
+        let partitions = Partitions::read(connections, &tables).await?;
+        for facts in tables {
             let Some(chosen) = chosen.remove(&facts.id) else { continue };
             let name = facts.name();
             let is_exact = chosen.is_exact;
-            let mut member = self.choose_member(facts, chosen, &selection);
+            let mut member = self.choose_member(facts, chosen, &selection, &partitions);
             if let Ok(one) = &member
                 && (scope == Scope::All || one.present != Some(one.wanted.publication))
                 && let Some(text) =
@@ -344,6 +348,7 @@ impl<'a> PublicationSetup<'a> {
         mut facts: TableInfo,
         chosen: ChosenTable,
         selection: &Selection,
+        partitions: &Partitions,
     ) -> Result<MatchedTable, String> {
         let rule = &chosen.rule;
         let version = selection.version;
@@ -378,20 +383,21 @@ impl<'a> PublicationSetup<'a> {
         let is_placed = matches!(present, [one] if one.publication == publication);
         let is_changed =
             !is_placed || has_list != is_listed || has_filter != wanted.filter.is_some();
-        let problem = find_problem(&facts, rule, version)
+        let keys = KeyAdvice::new(&facts, rule, (self.config, version), partitions);
+        let problem = find_problem(&facts, rule, version, &keys)
             .or_else(|| held_note.clone().filter(|_| !can_list))
             .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&facts)));
         if let Some(problem) = problem {
             return Err(problem);
         }
-        let mut notes = list_notes(&facts, rule, version);
+        let mut notes = [keys.list_notes(), list_notes(&facts, rule, version)].concat();
         notes.extend(held_note);
         notes.extend(describe_server_form(&wanted, rule, waits, (has_list, has_filter)));
         let present = match present {
             [one] => Some(one.publication),
             _ => None,
         };
-        Ok(MatchedTable { facts, chosen, wanted, notes, present })
+        Ok(MatchedTable { key: keys.key, facts, chosen, wanted, notes, present })
     }
 
     /// Returns what makes the publications hold the selection.
@@ -463,13 +469,14 @@ impl<'a> PublicationSetup<'a> {
         let Selection { matched, refused, .. } = selection;
         let ids: Vec<u32> = matched.iter().map(|one| one.facts.id).collect();
         let sizes = catalog::measure(self.connections, &ids).await?;
-        let tables = matched.into_iter().map(|MatchedTable { facts, notes, .. }| PlannedTable {
-            name: facts.name(),
-            bytes: sizes.iter().find(|(id, _)| *id == facts.id).map_or(0, |(_, bytes)| *bytes),
-            rows: facts.rows,
-            key: facts.key,
-            notes,
-        });
+        let tables =
+            matched.into_iter().map(|MatchedTable { facts, notes, key, .. }| PlannedTable {
+                name: facts.name(),
+                bytes: sizes.iter().find(|(id, _)| *id == facts.id).map_or(0, |(_, bytes)| *bytes),
+                rows: facts.rows,
+                key,
+                notes,
+            });
         let skipped = refused.into_iter().map(|one| one.text).collect();
         Ok(Plan { statements, tables: tables.collect(), skipped })
     }
@@ -531,7 +538,12 @@ fn needs_identity(rule: &TableConfig) -> bool {
     rule.has_operation("update") || rule.has_operation("delete")
 }
 
-fn find_problem(facts: &TableInfo, rule: &TableConfig, version: i32) -> Option<String> {
+fn find_problem(
+    facts: &TableInfo,
+    rule: &TableConfig,
+    version: i32,
+    keys: &KeyAdvice<'_>,
+) -> Option<String> {
     let table = facts.quote_name();
     let mut named = rule.columns.iter().chain(&rule.hide).chain(&rule.hash);
     let unknown = named.find(|name| !facts.columns.iter().any(|column| column.name == **name));
@@ -546,7 +558,7 @@ fn find_problem(facts: &TableInfo, rule: &TableConfig, version: i32) -> Option<S
         )
     } else if let Some(name) = unknown.filter(|_| rule.name == facts.name()) {
         format!("the table has no column {name:?}; correct its [[source.table]]")
-    } else if let Some(name) = rule.hide.iter().find(|name| facts.is_key(name)) {
+    } else if let Some(name) = rule.hide.iter().find(|name| keys.key.contains(name)) {
         format!(
             "column {name:?} is part of the table's key; move it from the `hide` list to the \
              `hash` list"
@@ -560,39 +572,17 @@ fn find_problem(facts: &TableInfo, rule: &TableConfig, version: i32) -> Option<S
     } else if rule.filter.is_some() && rule.apply_on == ApplyOn::Server && version < 150_000 {
         "a filter on the server needs PostgreSQL 15".to_owned()
     } else if !rule.operations.is_empty() && needs_identity(rule) && !facts.has_identity {
-        format!(
-            "updates and deletes need a replica identity; add a primary key, or {}",
-            advise_full_identity(facts, &table)
-        )
-    } else if let Some(leaf) = facts.other_identity.as_ref().filter(|_| needs_identity(rule)) {
-        let alter = format!("run ALTER TABLE {leaf} REPLICA IDENTITY");
-        let remedy = match &*facts.identity {
-            "f" => advise_full_identity(facts, leaf),
-            "i" => format!("{alter} USING INDEX …, naming the partition's own index"),
-            _ => format!("{alter} DEFAULT"),
-        };
-        format!("a partition has another replica identity; {remedy}")
+        format!("updates and deletes need a replica identity; {}", keys.format_remedy())
+    } else if facts.other_identity.is_some() && needs_identity(rule) {
+        format!("a partition has another replica identity; {}", keys.format_partition_remedy())
     } else {
-        return None;
+        return keys.find_problem();
     })
 }
 
 fn list_notes(facts: &TableInfo, rule: &TableConfig, version: i32) -> Vec<String> {
     let table = facts.quote_name();
     let mut notes = Vec::new();
-    if needs_identity(rule) && !facts.has_identity {
-        notes.push(format!(
-            "the table has no replica identity, so its updates and deletes are not sent; add a \
-             primary key, or {}; then run postrider init",
-            advise_full_identity(facts, &table)
-        ));
-    }
-    if facts.key.is_empty() {
-        notes.push(format!(
-            "the table has no key, so it can't have a snapshot, and its events are delivered one \
-             after another; run ALTER TABLE {table} ADD PRIMARY KEY (…)"
-        ));
-    }
     if facts.is_partitioned && facts.has_identity && facts.identity != "d" {
         notes.push(
             "a new partition does not inherit the table's replica identity; set it before you \

@@ -7,7 +7,13 @@ use crate::catalog::TableInfo;
 
 /// Returns what to do so that `table`, which is this one or a partition, logs whole old rows.
 pub(crate) fn advise_full_identity(facts: &TableInfo, table: &str) -> String {
-    if let Some(column) = facts.columns.iter().find(|column| column.generated == "v") {
+    find_full_obstacle(facts)
+        .unwrap_or_else(|| format!("run ALTER TABLE {table} REPLICA IDENTITY FULL"))
+}
+
+/// Returns what has to be done before a full replica identity, if anything.
+pub(crate) fn find_full_obstacle(facts: &TableInfo) -> Option<String> {
+    Some(if let Some(column) = facts.columns.iter().find(|column| column.generated == "v") {
         format!(
             "replace the virtual generated column {:?} by a stored one, because with it a full \
              replica identity makes updates fail",
@@ -20,6 +26,6 @@ pub(crate) fn advise_full_identity(facts: &TableInfo, table: &str) -> String {
              postrider init with the table's former entry and apply_on = \"relay\")"
         )
     } else {
-        format!("run ALTER TABLE {table} REPLICA IDENTITY FULL")
-    }
+        return None;
+    })
 }

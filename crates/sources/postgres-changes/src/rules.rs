@@ -9,6 +9,7 @@ use postrider_settings::Settings;
 use postrider_source_postgres_wal::MAX_SLOT_NAME_BYTES;
 
 use crate::config::{ChangesConfig, Envelope, PartitionName, TableConfig, TableConfigs};
+use crate::row_key;
 
 /// Ends the name of the publication for tables whose updates and deletes are not published.
 pub(crate) const INSERTS_SUFFIX: &str = "_inserts";
@@ -219,7 +220,7 @@ impl TableConfig {
         } else if has_unknown(&self.event_type, &["{schema}", "{table}", "{op}"]) {
             "type: only the placeholders {schema}, {table} and {op} are allowed"
         } else {
-            return None;
+            return row_key::find_problem(self);
         };
         Some(text.to_owned())
     }
@@ -274,6 +275,8 @@ mod tests {
             (table().operations(vec!["upsert".into()]), "not an operation"),
             (table().hash(vec!["mail".into()]), "hash_secret"),
             (table().operations(vec!["insert".into()]).find_deletes(true), "find_deletes"),
+            (table().key(vec!["a".into(), "a".into()]), "key: column \"a\" is named twice"),
+            (table().key(vec!["a".into()]).hide(vec!["a".into()]), "key: column \"a\" is hidden"),
             (table().topic("{op}"), "topic: only the"),
             (table().event_type("{key}"), "type: only the"),
         ] {

@@ -106,6 +106,7 @@ fn describe_entry(entry: &TableConfig) -> Value {
         "name": entry.name,
         "operations": entry.operations,
         "filter": entry.filter.as_deref().map(hash_filter),
+        "key": entry.key,
         "columns": entry.columns,
         "hide": entry.hide,
         "apply_on": format!("{:?}", entry.apply_on),
@@ -122,6 +123,7 @@ fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
         |key| Option::<Vec<String>>::deserialize(&stored[key]).map(Option::unwrap_or_default);
     let mut entry = TableConfig::new(String::deserialize(&stored["name"])?)
         .operations(list("operations")?)
+        .key(list("key")?)
         .columns(list("columns")?)
         .hide(list("hide")?)
         .hash(list("hash")?);

@@ -18,6 +18,7 @@ use crate::config::{ChangesConfig, Envelope, TableConfig};
 use crate::key_form::choose_key_order;
 use crate::layout::Layout;
 use crate::names::{fill, fill_topic, name_member};
+use crate::row_key::{KeyChoice, KeyTraits, list_declared};
 use crate::shared::SharedState;
 use crate::state::TableSchema;
 use crate::values::{ColumnType, load_types, write_string};
@@ -84,6 +85,7 @@ pub(crate) struct Table {
     /// The unique index that a snapshot can page by. Its columns are in the key. It is empty if
     /// there is none; the key may then have NULLs and duplicates.
     pub(crate) order: Vec<KeyInfo>,
+    pub(crate) key_traits: KeyTraits,
     pub(crate) topic: Topic,
     /// Whether values have Debezium's forms, as in all envelopes but the native one.
     pub(crate) is_debezium: bool,
@@ -112,28 +114,6 @@ pub(crate) fn to_relation(facts: &TableInfo) -> Relation {
         replica_identity: if facts.is_full { b'f' } else { b'd' },
         columns: columns.collect(),
     }
-}
-
-/// The log names the key only if it is the replica identity. Otherwise the present primary key
-/// counts, or the former one if the present one does not fit this description.
-fn find_key(
-    relation: &Relation,
-    now: Option<&TableInfo>,
-    previous: Option<&TableSchema>,
-) -> Vec<String> {
-    let select = |is_key: &dyn Fn(&Column) -> bool| -> Vec<String> {
-        relation.columns.iter().filter(|one| is_key(one)).map(|one| one.name.clone()).collect()
-    };
-    let identity = select(&|column| column.key);
-    if relation.replica_identity != b'f' && !identity.is_empty() {
-        return identity;
-    }
-    let present = now.map(|facts| facts.key.clone());
-    let mut keys = present.iter().chain(previous.map(|schema| &schema.key));
-    let fitting = keys.find_map(|key: &Vec<String>| {
-        Some(select(&|column| key.contains(&column.name))).filter(|found| found.len() == key.len())
-    });
-    fitting.unwrap_or_default()
 }
 
 /// Returns the columns that may be a protected one under a new name. The log does not tell a rename
@@ -190,11 +170,11 @@ impl Table {
             name: format!("{}.{}", relation.namespace, relation.name),
             topic: fill_topic(&rule.topic, relation, envelope),
             form: describe_form(&shared.config, hasher.clone().filter(|_| !rule.hash.is_empty())),
-            key: find_key(relation, now, previous),
             inherited: list_inherited(relation, rule, previous),
             ..TableSchema::default()
         };
         schema.follow_renames(relation, now, rule, previous);
+        schema.choose_key(&shared.config, relation, now, rule, previous)?;
         let mut visibilities = Vec::new();
         let mut types = Vec::new();
         for column in &relation.columns {
@@ -238,6 +218,7 @@ impl Table {
             label: to_label(&schema.name),
             columns: columns.collect(),
             order: now.map(|facts| facts.find_order(&schema.key)).unwrap_or_default(),
+            key_traits: KeyTraits::new(relation, now, rule, &schema.key),
             topic: Topic::new(&*schema.topic)?,
             types: types.collect::<Result<_>>()?,
             hasher,
@@ -249,10 +230,10 @@ impl Table {
 
     fn arrange_key(&mut self, now: Option<&TableInfo>, previous: Option<&TableSchema>) {
         if self.is_debezium {
-            let declared = now.iter().flat_map(|facts| facts.key.clone());
+            let declared = list_declared(now, &self.rule, &self.schema.key);
             let has_two = self.columns.iter().any(|one| one.is_key && one.kind.has_two_texts());
             self.schema.key_order =
-                choose_key_order((&self.schema, previous), &self.rule, declared.collect(), has_two);
+                choose_key_order((&self.schema, previous), &self.rule, declared, has_two);
         }
         let mut order = &self.schema.key_order;
         if order.is_empty() {
@@ -270,8 +251,10 @@ impl Table {
         let names = [only_row(&rows)?.cell(0)?, &*relation.namespace, &*relation.name];
         let sent = self.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let key = self.key_indexes.iter().map(|index| &self.columns[*index]);
+        let is_required =
+            |one: &TableColumn| one.is_key && !self.key_traits.nullable.contains(&one.name);
         let [sent, key] = [Vec::from_iter(sent), Vec::from_iter(key)].map(|columns| {
-            Vec::from_iter(columns.into_iter().map(|one| (&*one.name, &one.kind, one.is_key)))
+            Vec::from_iter(columns.into_iter().map(|one| (&*one.name, &one.kind, is_required(one))))
         });
         Ok(Self { layout: Layout::new(names, self.topic.as_str(), &sent, &key), ..self })
     }
@@ -305,6 +288,17 @@ impl Table {
                 self.has_whole_rows.then_some(Value::Null)
             }
         };
+        self.write_members(row, 0..row.len(), choose, out);
+    }
+
+    /// Appends a JSON object of the chosen columns alone, in every envelope.
+    pub(crate) fn write_part(
+        &self,
+        row: &[Value<'_>],
+        is_chosen: impl Fn(usize, &TableColumn) -> bool,
+        out: &mut Vec<u8>,
+    ) {
+        let choose = |index, column: &TableColumn, value| is_chosen(index, column).then_some(value);
         self.write_members(row, 0..row.len(), choose, out);
     }
 
@@ -371,6 +365,22 @@ impl Table {
 }
 
 impl TableSchema {
+    /// Comes after the hidden columns are known.
+    fn choose_key(
+        &mut self,
+        config: &ChangesConfig,
+        relation: &Relation,
+        now: Option<&TableInfo>,
+        rule: &TableConfig,
+        previous: Option<&TableSchema>,
+    ) -> Result<()> {
+        let previous = previous.map_or(&[][..], |schema| &schema.key);
+        let is_debezium = config.envelope != Envelope::Native;
+        let inherited = &self.inherited;
+        self.key = KeyChoice { relation, now, rule, previous, inherited, is_debezium }.choose()?;
+        Ok(())
+    }
+
     /// Hides each column that has had a protected name, also if another column has that name now.
     fn follow_renames(
         &mut self,

@@ -16,6 +16,7 @@ use postrider_store_postgres::internal::{Param, ReadCell, only_row};
 use tokio_postgres::types::Type;
 
 use super::old_rows::is_known;
+use super::weak_keys::{has_whole_key, refuse_without_key};
 use super::{ChangePart, ORDINALS_PER_CHANGE, Stream, describe_stray_message};
 use crate::envelope::RowChange;
 use crate::keys;
@@ -83,6 +84,14 @@ fn list_values<'a>(table: &Table, row: &'a Tuple) -> Result<Vec<Value<'a>>> {
     Ok(values)
 }
 
+fn write_unchanged(table: &Table, new: &[Value<'_>], out: &mut Vec<u8>) {
+    let unchanged = table.list_sent(new).filter(|(_, value)| **value == Value::Unchanged);
+    for (index, (column, _)) in unchanged.enumerate() {
+        out.extend_from_slice(if index == 0 { b"" } else { b"," });
+        out.extend_from_slice(&column.label);
+    }
+}
+
 fn encode(
     table: &Table,
     (old, new): (Option<&OldRow>, Option<&Tuple>),
@@ -101,13 +110,13 @@ fn encode(
             .for_each(|(new, old)| *new = *old);
     }
     crossing.hide_old_values(table, &mut old);
-    let mut write_key = |row: &Option<Vec<Value<'_>>>| {
-        let row = row.as_ref().filter(|_| table.has_key())?;
+    let mut write_key = |row: &Option<Vec<Value<'_>>>, logged| {
+        let row = row.as_ref().filter(|row| has_whole_key(table, row, logged))?;
         Some(append(out, |out| table.write_key(row, out)))
     };
     let mut encoded = EncodedChange {
-        old_key: write_key(&old),
-        new_key: write_key(&new),
+        old_key: write_key(&old, logged),
+        new_key: write_key(&new, None),
         ..EncodedChange::default()
     };
     if let (Some(old), Some(new)) = (&encoded.old_key, &encoded.new_key) {
@@ -122,20 +131,20 @@ fn encode(
             (column.is_key || is_changed(index))
                 && logged.is_none_or(|old| is_known(old, row[index]))
         };
-        append(out, |out| table.write_object(row, is_chosen, out))
+        // With a full identity, Debezium's consumers take a null for the row's value.
+        let is_part =
+            table.has_whole_rows && table.key_traits.is_full && !is_full && logged.is_some();
+        let write = if is_part { Table::write_part } else { Table::write_object };
+        append(out, |out| write(table, row, is_chosen, out))
     };
-    encoded.before = old.as_ref().map(|row| write_row(row, logged));
+    // Debezium's schema of a row requires its key.
+    let is_valid = !table.has_whole_rows || encoded.old_key.is_some() || encoded.new_key.is_none();
+    encoded.before = old.as_ref().filter(|_| is_valid).map(|row| write_row(row, logged));
     encoded.after = new.as_ref().map(|row| write_row(row, None));
     let mut sent = old.iter().chain(&new).flat_map(|row| table.list_sent(row));
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
     let Some(new) = &new else { return Ok(encoded) };
-    encoded.unchanged = append(out, |out| {
-        let unchanged = table.list_sent(new).filter(|(_, value)| **value == Value::Unchanged);
-        for (index, (column, _)) in unchanged.enumerate() {
-            out.extend_from_slice(if index == 0 { b"" } else { b"," });
-            out.extend_from_slice(&column.label);
-        }
-    });
+    encoded.unchanged = append(out, |out| write_unchanged(table, new, out));
     // Debezium's envelope has only null for some unchanged values, which would erase them.
     let is_erased = |(column, value): (&crate::table::TableColumn, &Value<'_>)| {
         *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
@@ -143,7 +152,7 @@ fn encode(
     let is_erasing = table.has_whole_rows && table.list_sent(new).any(is_erased);
     // An update that moves a row into a filter is an insert, and the consumer lacks the row.
     if !encoded.unchanged.is_empty()
-        && table.has_key()
+        && encoded.new_key.is_some()
         && (encoded.is_key_change || !is_update || is_erasing || crossing == Crossing::Unknown)
     {
         encoded.reread =
@@ -224,6 +233,7 @@ impl Stream<'_> {
             other_key: None,
             is_cut: encoded.is_cut,
         };
+        self.follow_key(&table, old, [old_key, new_key], op);
         self.remove_from_chunk(&table, change.key)?;
         let mut op = op;
         let mut part = ChangePart::Change;
@@ -280,7 +290,11 @@ impl Stream<'_> {
                 _ => self.pages.keys.add(table.id, key, stamp.place),
             }
         }
-        self.pages.push(self.encoder.encode_row(table, op, change, stamp)?, stamp.place);
+        let mut entry = self.encoder.encode_row(table, op, change, stamp)?;
+        if change.key.is_none() && table.has_key() && op != Op::Truncate {
+            entry = refuse_without_key(entry);
+        }
+        self.pages.push(entry, stamp.place);
         Ok(())
     }
 

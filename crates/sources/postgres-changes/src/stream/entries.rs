@@ -85,6 +85,8 @@ impl Stream<'_> {
         let root = now.map_or("", |facts| &facts.root);
         let mut used = self.describe_use(table.id, [&table.schema.name, root], history);
         used.key.clone_from(&table.schema.key);
+        // A key from a unique index or an entry is not sent under every entry.
+        used.key.retain(|name| now.is_none_or(|facts| facts.is_key(name)));
         let last = lock(&self.shared.book).view.clone();
         if last.is_none_or(|view| view.check(&used).is_err()) {
             self.shared.sync_rules().await?.check(&used)?;

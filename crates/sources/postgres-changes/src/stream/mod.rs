@@ -8,11 +8,13 @@
 mod changes;
 mod entries;
 mod filter;
+mod new_keys;
 mod old_rows;
 mod parents;
 mod schedule;
 mod snapshots;
 mod tables;
+mod weak_keys;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -39,6 +41,7 @@ use crate::table::Table;
 use filter::{FilterQueue, RowFilter};
 use old_rows::PartitionIdentities;
 use schedule::SnapshotScheduler;
+use weak_keys::InsertedKeys;
 
 /// A quiet stream hands out its position after this much log, in bytes, or after this time.
 /// Checkpointing it writes log itself.
@@ -73,6 +76,7 @@ struct Transaction {
     changes: u32,
     /// The events of these changes.
     events: u64,
+    inserted: InsertedKeys,
 }
 
 /// A table as the log last described it.
@@ -109,6 +113,8 @@ pub(crate) struct Stream<'a> {
     /// Of the published tables, as of the last look at the catalog.
     histories: HashMap<u32, TableHistory>,
     pub(crate) filters: FilterQueue,
+    /// The tables of which the log can lack a key, once that is reported.
+    unlogged_keys: HashSet<u32>,
     states: BTreeMap<u32, TableState>,
     /// Tables that are no longer followed, and where the log then ended.
     left: HashMap<u32, Lsn>,
@@ -144,6 +150,7 @@ impl<'a> Stream<'a> {
             partitions: PartitionIdentities::default(),
             histories: HashMap::new(),
             filters: FilterQueue::default(),
+            unlogged_keys: HashSet::new(),
             states: stored.tables,
             left: HashMap::new(),
             poll_at: Instant::now(),
@@ -161,6 +168,7 @@ impl<'a> Stream<'a> {
             self.forget_other_cluster().await?;
         }
         self.poll_catalog(start.resumed.is_none()).await?;
+        self.read_newly_keyed().await?;
         if start.resumed.is_none() {
             self.pages.advance_to(self.to_place(start.lsn.0, 0));
         }
@@ -205,7 +213,9 @@ impl<'a> Stream<'a> {
                 }
                 let origin =
                     EventOrigin::new(Some(xid), at.saturating_add(SERVER_EPOCH_US), commit);
-                self.transaction = Some(Transaction { origin, xid, commit, changes: 0, events: 0 });
+                let inserted = InsertedKeys::default();
+                self.transaction =
+                    Some(Transaction { origin, xid, commit, changes: 0, events: 0, inserted });
             }
             Message::Commit { end, .. } => {
                 self.commit(end)?;

@@ -173,7 +173,8 @@ impl Stream<'_> {
         let end = self.check_visibility().await?;
         let rules = shared.rules();
         let view = self.verify_rules().await?;
-        if !Arc::ptr_eq(&rules, &self.rules) {
+        let has_new_rules = !Arc::ptr_eq(&rules, &self.rules);
+        if has_new_rules {
             self.rules = rules;
             self.snapshots.discard_any_chunk();
             for described in self.described.values_mut() {
@@ -199,6 +200,9 @@ impl Stream<'_> {
             self.states.keys().filter(|id| !followed.contains(id)).copied().collect();
         for id in others {
             self.stop_following(id, end).await?;
+        }
+        if has_new_rules {
+            self.read_newly_keyed().await?;
         }
         self.take_requests().await?;
         let interval = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_EVERY, MAX_POLL_INTERVAL);

@@ -9,6 +9,7 @@ mod debezium;
 mod events;
 mod field;
 mod filter;
+mod keys;
 mod publication;
 mod publishing;
 mod recovery;

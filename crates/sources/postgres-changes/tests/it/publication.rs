@@ -58,8 +58,8 @@ async fn settings_that_would_break_the_application_or_miss_changes_are_refused()
         (table("public.itms"), "there is no table"),
         (table("postrider.checkpoint"), "there is no table"),
         (table("public.cache"), "SET LOGGED"),
-        (table("public.parts"), "ALTER TABLE public.part REPLICA IDENTITY FULL"),
-        (table("public.keyed"), "ALTER TABLE public.unkeyed REPLICA IDENTITY USING INDEX"),
+        (table("public.parts"), r#"ALTER TABLE "public"."part" REPLICA IDENTITY FULL"#),
+        (table("public.keyed"), r#""unkeyed" REPLICA IDENTITY USING INDEX "unkeyed_id_key""#),
         (table("public.virtual"), "generated column"),
     ] {
         let error = fixture.open(config).await.prepare().await.unwrap_err().chain();

@@ -39,6 +39,10 @@ pub(super) const DIFFERENCES: &[(&str, Excuse)] = &[
         field.topic.ends_with("by_index")
             && (field.part == "schema" || field.ours.as_ref().is_some_and(is_code))
     }),
+    ("a unique index with `INCLUDE`", |field| {
+        let has_one = |key: &Value| key.as_str().is_some_and(|key| key.contains(r#"{"code":"a"}"#));
+        field.topic.ends_with("included") && field.ours.as_ref().is_some_and(has_one)
+    }),
     ("schema of a column", |field| {
         let strip = |schema: &Option<Value>| {
             let mut members = schema.as_ref()?.as_object()?.clone();

@@ -15,7 +15,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use super::differences::DIFFERENCES;
 use super::fields::{Field, pair_fields};
 use super::{format_record, run_sink, start_java};
-use crate::support::{Fixture, TestConsumer, configure};
+use crate::support::{Fixture, TestConsumer, configure, texts};
 
 const GUIDE: &str =
     include_str!("../../../../../../../docs/postgres-changes-debezium/differences.md");
@@ -32,10 +32,13 @@ const FLAT: &str = "transforms=flat
 fn list_modes() -> Vec<(ChangesConfig, String)> {
     let read = |schemas: &[&str], settings: &str| {
         let entry = |name| TableConfig::new(format!("{name}.*")).topic("shop.{schema}.{table}");
-        let config = configure(schemas.iter().map(entry)).partition_name(PartitionName::Leaf);
+        let named = TableConfig::new("app.named").topic("shop.app.named").key(texts(&["b", "a"]));
+        let named = schemas.contains(&"app").then_some(named);
+        let entries = named.into_iter().chain(schemas.iter().map(entry));
+        let config = configure(entries).partition_name(PartitionName::Leaf);
         let settings = format!(
             "schema.include.list={}\nskipped.operations=none\nextended.headers.enabled=false
-            publication.autocreate.mode=disabled\n{settings}",
+            publication.autocreate.mode=disabled\nmessage.key.columns=app.named:b,a\n{settings}",
             schemas.join(",")
         );
         (config.envelope(Envelope::DebeziumSchemas), settings)

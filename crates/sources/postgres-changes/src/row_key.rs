@@ -1,0 +1,184 @@
+//! Which columns are the key that a table's events show.
+//!
+//! The entry's `key` comes first, then the replica identity's index, the primary key, and a unique
+//! index. The log names only the replica identity; all else is as the catalog has it now.
+//! Invariant: a further unique index does not change a key, and a key that the relay picks from one
+//! never shows a column that the entry leaves out.
+
+use postrider_core::{Error, Result};
+use postrider_postgres_replication::pgoutput::{Column, Relation};
+
+use crate::catalog::{TableInfo, UniqueIndex};
+use crate::config::TableConfig;
+
+/// All that decides a table's key.
+pub(crate) struct KeyChoice<'a> {
+    pub(crate) relation: &'a Relation,
+    /// `None` if the table is gone.
+    pub(crate) now: Option<&'a TableInfo>,
+    pub(crate) rule: &'a TableConfig,
+    /// The key of the consumer's last event.
+    pub(crate) previous: &'a [String],
+    /// The columns that are hidden although the entry does not name them.
+    pub(crate) inherited: &'a [String],
+    pub(crate) is_debezium: bool,
+}
+
+impl KeyChoice<'_> {
+    /// Returns the key's columns in the table's order; none if it has no key.
+    ///
+    /// # Errors
+    /// `Permanent` if the entry's `key` names a column that the table's changes no longer have.
+    pub(crate) fn choose(&self) -> Result<Vec<String>> {
+        let named = &self.rule.key;
+        if let Some(key) = self.fit(named) {
+            return Ok(key);
+        }
+        if let Some(facts) = self.now
+            && let Some(name) = named.iter().find(|name| {
+                !facts.columns.iter().any(|column| column.name == **name && column.is_published)
+            })
+        {
+            return Err(Error::permanent(format!(
+                "`key` names column {name:?}, which the changes of table {:?} lack; correct its \
+                 [[source.table]], then run postrider init and postrider reload",
+                facts.name()
+            )));
+        }
+        // A change from before the named columns existed keeps the key that it had.
+        let previous = self.fit(self.previous).filter(|_| !named.is_empty());
+        Ok(previous.or_else(|| self.find_own()).unwrap_or_default())
+    }
+
+    fn find_own(&self) -> Option<Vec<String>> {
+        let identity = self.select(|column| column.key && self.relation.replica_identity != b'f');
+        let primary = self.list_indexes().find(|index| index.is_primary);
+        if !identity.is_empty() {
+            // Debezium takes the primary key even if a delete lacks it.
+            let primary =
+                primary.filter(|index| !has_old_rows(self.rule) || index.is_within(&identity));
+            let primary = primary.filter(|_| self.is_debezium && self.previous != identity);
+            return primary.and_then(|index| self.fit_sent(index)).or(Some(identity));
+        }
+        let previous = self.fit(self.previous);
+        match primary {
+            Some(index) if !index.is_deferrable => self.fit(&index.list_names()).or(previous),
+            _ => primary.and_then(|index| self.fit_sent(index)).or_else(|| self.find_unique()),
+        }
+    }
+
+    /// Debezium takes the clustered index or the first by name, even if rows with a NULL then share
+    /// a key. Otherwise the oldest of the strictest counts.
+    fn find_unique(&self) -> Option<Vec<String>> {
+        let mut indexes: Vec<_> =
+            self.list_indexes().filter(|index| self.is_debezium || index.is_strict()).collect();
+        if self.is_debezium {
+            indexes.sort_by(|a, b| (!a.is_clustered, &a.name).cmp(&(!b.is_clustered, &b.name)));
+        } else {
+            indexes.sort_by_key(|index| (index.is_deferrable, !index.is_not_null));
+        }
+        let keys: Vec<_> = indexes.into_iter().filter_map(|index| self.fit_sent(index)).collect();
+        // The catalog can't speak for a column that was dropped or renamed after this change.
+        let is_gone = |name: &String| {
+            self.now.is_none_or(|facts| facts.columns.iter().all(|column| column.name != *name))
+        };
+        let previous = self.fit(self.previous);
+        let kept = previous.filter(|key| keys.contains(key) || key.iter().any(is_gone));
+        kept.or_else(|| keys.into_iter().next())
+    }
+
+    fn list_indexes(&self) -> impl Iterator<Item = &UniqueIndex> {
+        self.now.into_iter().flat_map(|facts| &facts.indexes)
+    }
+
+    fn select(&self, is_chosen: impl Fn(&Column) -> bool) -> Vec<String> {
+        let chosen = self.relation.columns.iter().filter(|column| is_chosen(column));
+        chosen.map(|column| column.name.clone()).collect()
+    }
+
+    /// Returns the names in the table's order, if there are any and the description has them all.
+    fn fit(&self, names: &[String]) -> Option<Vec<String>> {
+        let found = self.select(|column| names.contains(&column.name));
+        (!names.is_empty() && names.iter().all(|name| found.contains(name))).then_some(found)
+    }
+
+    fn fit_sent(&self, index: &UniqueIndex) -> Option<Vec<String>> {
+        let is_sent = |name: &String| is_sent(self.rule, name) && !self.inherited.contains(name);
+        self.fit(&index.list_names()).filter(|names| names.iter().all(is_sent))
+    }
+}
+
+/// What a key can't be relied on for, as of one description of its table.
+pub(crate) struct KeyTraits {
+    /// Whether the table's replica identity is FULL. A partition's may be another.
+    pub(crate) is_full: bool,
+    pub(crate) is_deferrable: bool,
+    /// The key's columns that can be NULL.
+    pub(crate) nullable: Vec<String>,
+}
+
+impl KeyTraits {
+    pub(crate) fn new(
+        relation: &Relation,
+        now: Option<&TableInfo>,
+        rule: &TableConfig,
+        key: &[String],
+    ) -> Self {
+        let is_nullable = |name: &&String| {
+            let column = now.and_then(|facts| facts.columns.iter().find(|one| one.name == **name));
+            column.map_or(!rule.key.is_empty(), |column| !column.is_not_null)
+        };
+        Self {
+            is_full: relation.replica_identity == b'f',
+            is_deferrable: now.is_some_and(|facts| is_deferrable(facts, key)),
+            nullable: key.iter().filter(is_nullable).cloned().collect(),
+        }
+    }
+}
+
+pub(crate) fn has_old_rows(rule: &TableConfig) -> bool {
+    rule.has_operation("update") || rule.has_operation("delete")
+}
+
+/// Returns what is wrong with an entry's `key`, whatever its table.
+pub(crate) fn find_problem(rule: &TableConfig) -> Option<String> {
+    rule.key.iter().enumerate().find_map(|(index, name)| {
+        if rule.key[..index].contains(name) {
+            return Some(format!("key: column {name:?} is named twice; remove one"));
+        }
+        rule.hide.contains(name).then(|| {
+            format!(
+                "key: column {name:?} is hidden, but a key is always sent; move it from the `hide` \
+                 list to the `hash` list, or choose another key"
+            )
+        })
+    })
+}
+
+/// Returns whether an entry sends a column, plain or hashed, even if it is not in the key.
+pub(crate) fn is_sent(rule: &TableConfig, name: &String) -> bool {
+    let is_listed = rule.columns.is_empty() || rule.columns.contains(name);
+    (is_listed || rule.key.contains(name)) && !rule.hide.contains(name)
+}
+
+/// Returns whether two rows can have this key within a transaction, but not after it.
+pub(crate) fn is_deferrable(facts: &TableInfo, key: &[String]) -> bool {
+    let within = facts.indexes.iter().filter(|index| index.is_within(key));
+    within.map(|index| index.is_deferrable).min() == Some(true)
+}
+
+/// Returns the key's columns in the order in which the entry or an index names them.
+pub(crate) fn list_declared(
+    now: Option<&TableInfo>,
+    rule: &TableConfig,
+    key: &[String],
+) -> Vec<String> {
+    let mut indexes: Vec<_> = now.iter().flat_map(|facts| &facts.indexes).collect();
+    indexes.sort_by(|a, b| (!a.is_primary, &a.name).cmp(&(!b.is_primary, &b.name)));
+    let mut orders =
+        std::iter::once(rule.key.clone()).chain(indexes.into_iter().map(UniqueIndex::list_names));
+    let is_key = |names: &Vec<String>| {
+        names.len() == key.len() && key.iter().all(|name| names.contains(name))
+    };
+    orders.find(is_key).unwrap_or_default()
+}
