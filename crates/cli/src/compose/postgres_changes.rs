@@ -184,12 +184,11 @@ fn check_empty_lists(section: &Section) -> Result<()> {
 
 async fn make_plan(ChangesSource { database, changes }: &ChangesSource) -> Result<TablePlan> {
     let plan = plan_tables(database, changes).await?;
-    let with_key = || plan.tables.iter().filter(|table| !table.key.is_empty());
-    let rows = with_key().map(|table| table.rows).sum();
+    let rows = plan.tables.iter().map(|table| table.rows).sum();
     let snapshot = (changes.snapshot != SnapshotMode::Never).then(|| Estimate {
         sinks: Vec::new(),
         rows,
-        bytes: with_key().map(|table| table.bytes).sum(),
+        bytes: plan.tables.iter().map(|table| table.bytes).sum(),
         costs: list_costs(changes, rows),
     });
     let tables = plan.tables.into_iter().map(|one| PlannedTable {
@@ -218,6 +217,8 @@ fn list_costs(config: &ChangesConfig, rows: u64) -> Vec<String> {
         "rows are read in short transactions, which do not block writes",
         disk,
         "changes keep flowing; the server retains its log only while a sink is behind",
+        "a table without a usable key index is scanned: that holds back vacuum, and its changes \
+         can make later ones wait",
     ];
     let time = config.snapshot_rate.map(|rate| {
         let time = format_duration(Duration::from_secs(rows / rate.max(1)));

@@ -5,7 +5,7 @@
 //! comment says so. The answers describe the present, which may be later than the stream.
 
 use postrider_core::{Error, Result};
-use postrider_store_postgres::internal::{Connections, Param, ReadCell, only_row};
+use postrider_store_postgres::internal::{Connections, Param, ReadCell};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
@@ -20,6 +20,7 @@ macro_rules! tree {
         SELECT k.* FROM down JOIN pg_class AS k ON k.oid = down.oid)"
     };
 }
+pub(crate) use tree;
 
 /// The index that identifies a row of table `c`. A deferrable key allows duplicates for a while.
 macro_rules! key_index {
@@ -67,7 +68,8 @@ macro_rules! unique_indexes {
 }
 
 /// Describes the tables `$1` as the publications `$2` show them. With `$3` it reads their row
-/// filters, which locks them. `to_jsonb` reads columns that older servers lack.
+/// filters, which locks them. `to_jsonb` reads columns that older servers lack. `OFFSET 0` keeps
+/// the server from passing all tables of a publication for each one.
 pub(crate) const DESCRIBE: &str = concat!(
     "SELECT json_build_object('id', c.oid::bigint, 'schema', n.nspname, 'table', c.relname,
         'root', coalesce((SELECT s.nspname || '.' || k.relname FROM pg_class AS k
@@ -85,6 +87,7 @@ pub(crate) const DESCRIBE: &str = concat!(
         'columns', ARRAY(SELECT json_build_object('name', a.attname, 'type_id', a.atttypid::bigint,
                 'modifier', a.atttypmod, 'generated', a.attgenerated::text, 'number', a.attnum,
                 'is_not_null', a.attnotnull,
+                'can_read', has_column_privilege(c.oid, a.attnum, 'SELECT'),
                 'is_published', coalesce(m.columns @> to_jsonb(a.attnum),
                     a.attgenerated = '' OR a.attgenerated = 's' AND m.has_generated, false))
             FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -100,8 +103,8 @@ pub(crate) const DESCRIBE: &str = concat!(
         'filter', CASE WHEN $3 AND m.has_filter THEN (SELECT to_jsonb(t) ->> 'rowfilter'
             FROM pg_publication_tables AS t WHERE t.pubname = m.pubname
                 AND t.schemaname = n.nspname AND t.tablename = c.relname) END,
-        'can_read', has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
-            AND NOT row_security_active(c.oid),
+        'can_read', has_schema_privilege(n.oid, 'USAGE')
+            AND has_any_column_privilege(c.oid, 'SELECT') AND NOT row_security_active(c.oid),
         'is_logged', t.is_logged, 'other_identity', t.other_identity, 'rows', t.rows)::text
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
     LEFT JOIN LATERAL ",
@@ -110,9 +113,9 @@ pub(crate) const DESCRIBE: &str = concat!(
     LEFT JOIN LATERAL (SELECT p.pubname, to_jsonb(p) ->> 'pubgencols' = 's' AS has_generated,
             nullif(to_jsonb(r) -> 'prattrs', 'null') AS columns,
             to_jsonb(r) ->> 'prqual' IS NOT NULL AS has_filter
-        FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
-        WHERE p.pubname = ANY ($2) AND r.prrelid IN (c.oid, pg_partition_root(c.oid))
-        ORDER BY p.pubname LIMIT 1) AS m ON true
+        FROM pg_publication AS p JOIN (SELECT * FROM pg_publication_rel
+            WHERE prrelid IN (c.oid, pg_partition_root(c.oid)) OFFSET 0) AS r ON r.prpubid = p.oid
+        WHERE p.pubname = ANY ($2) ORDER BY p.pubname LIMIT 1) AS m ON true
     CROSS JOIN LATERAL (SELECT bool_and(k.relpersistence = 'p') AS is_logged,
             min(k.oid::regclass::text) FILTER (WHERE k.relkind = 'r'
                 AND (c.relreplident = 'f' OR x.indexrelid IS NOT NULL) AND c.relreplident <> 'n'
@@ -166,14 +169,13 @@ const SIZES: &str = concat!(
     " AS k) FROM pg_class AS c WHERE c.oid = ANY ($1)"
 );
 
-/// The open transactions that have written to table `$1`, among `$2` unless that is NULL.
+/// Each table of `$1` with each open transaction that has written to it.
 const WRITERS: &str = concat!(
-    "SELECT ARRAY(SELECT DISTINCT l.virtualtransaction FROM pg_class AS c, LATERAL ",
+    "SELECT DISTINCT c.oid, l.virtualtransaction FROM pg_class AS c, LATERAL ",
     tree!(),
     " AS k, pg_locks AS l
-        WHERE c.oid = $1 AND l.relation = k.oid AND l.mode = 'RowExclusiveLock'
-            AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
-            AND ($2::text[] IS NULL OR l.virtualtransaction = ANY ($2)))"
+    WHERE c.oid = ANY ($1) AND l.relation = k.oid AND l.mode = 'RowExclusiveLock'
+        AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())"
 );
 
 #[derive(Debug, Clone, Deserialize)]
@@ -199,6 +201,7 @@ pub(crate) struct TableInfo {
     /// Any publication of its updates that leaves columns out.
     pub(crate) partial_publication: Option<String>,
     pub(crate) filter: Option<String>,
+    /// Whether this role can read some columns of all rows.
     pub(crate) can_read: bool,
     pub(crate) is_logged: bool,
     /// A partition whose replica identity differs from the table's.
@@ -292,6 +295,7 @@ pub(crate) struct ColumnInfo {
     pub(crate) generated: String,
     pub(crate) is_not_null: bool,
     pub(crate) is_published: bool,
+    pub(crate) can_read: bool,
 }
 
 /// A table whose changes the publications send.
@@ -339,11 +343,11 @@ pub(crate) async fn measure(connections: &Connections, ids: &[u32]) -> Result<Ve
 
 pub(crate) async fn list_writers(
     connections: &Connections,
-    id: u32,
-    among: Option<&[String]>,
-) -> Result<Vec<String>> {
-    let params: [Param<'_>; 2] = [(&id, Type::OID), (&among, Type::TEXT_ARRAY)];
-    only_row(&connections.query("list a table's writers", WRITERS, &params).await?)?.cell(0)
+    ids: &[u32],
+) -> Result<Vec<(u32, String)>> {
+    let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
+    let rows = connections.query("list the tables' writers", WRITERS, &params).await?;
+    rows.iter().map(|row| Ok((row.cell(0)?, row.cell(1)?))).collect()
 }
 
 /// Returns the types as SQL writes them.

@@ -1,35 +1,32 @@
-//! One chunk of a snapshot: rows in key order, read in a short transaction of their own.
+//! One chunk of a snapshot: rows in key order, read in a short transaction.
 //!
-//! What lives here: the SQL, and the rows as JSON. What does not: when a chunk is read and where it
-//! enters the stream (`stream/snapshots.rs`).
-//! Invariant: the table is locked before the transaction's snapshot is taken, so no rewrite of the
-//! table can hide rows. The columns, the filter and the rows are of that one snapshot.
+//! What lives here: the SQL, and the rows as JSON. What does not: that transaction (`view.rs`), and
+//! when a chunk is read and where it enters the stream (`stream/`).
+//! Invariant: a query names no column that is neither sent nor filtered by, so the role needs no
+//! right on it.
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::pin::pin;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::failed;
-use postrider_postgres_connect::format_text_settings;
 use postrider_postgres_replication::Value;
-use postrider_source_postgres_wal::internal::Snapshot;
-use postrider_store_postgres::internal::{
-    Connection, PIN_LOCALLY, Param, ReadCell, only_row, query_pinned, query_rows, quote_identifier,
-    quote_literal,
-};
-use tokio_postgres::types::Type;
+use postrider_store_postgres::internal::{Connection, quote_identifier, quote_literal};
 
-use crate::catalog::{DESCRIBE, KeyInfo, TableInfo, parse_row};
-use crate::filter::{NeededTexts, Texts};
+use crate::catalog::{KeyInfo, TableInfo};
+use crate::filter::NeededTexts;
 use crate::table::{Table, Visibility};
 
 /// The size that a chunk aims at, in bytes of JSON. Reading stops at twice as much.
 pub(crate) const CHUNK_BYTES: usize = 4 << 20;
 /// Most rows of a chunk. A kill repeats one chunk.
 pub(crate) const CHUNK_ROWS: usize = 16_384;
-const PLACE: &str = "read a snapshot";
+pub(crate) const PLACE: &str = "read a snapshot";
+/// Types with a lower `oid` are PostgreSQL's own.
+const FIRST_USER_OID: u32 = 16_384;
 
 /// The key and the row of each event of a chunk, as JSON.
 #[derive(Default)]
@@ -88,52 +85,13 @@ impl ChunkRows {
     }
 }
 
-/// Begins a chunk's transaction. Returns the table and the snapshot that its rows will be of.
-pub(crate) async fn begin(
-    connection: &Connection,
-    id: u32,
-    publications: &[String],
-) -> Result<(TableInfo, Snapshot)> {
-    let client = &connection.client;
-    let changed = || Error::transient("the table was renamed or dropped while it was read");
-    let sql = "SELECT format('%I.%I', n.nspname, c.relname), n.nspname::text, c.relname::text
-        FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = $1";
-    let names = query_pinned(client, sql, &[(&id, Type::OID)]).await.map_err(failed(PLACE))?;
-    let names = names.first().ok_or_else(changed)?;
-    // With row_security off, a policy causes an error instead of hiding rows or running its code.
-    // Views are refused, because renaming the schema could put one under the table's name.
-    let begin = format!(
-        "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {PIN_LOCALLY} {}
-        SET LOCAL quote_all_identifiers = off; SET LOCAL lock_timeout = '250ms';
-        LOCK TABLE {} IN ACCESS SHARE MODE;
-        SELECT set_config(name, 'view', true) FROM (VALUES ('restrict_nonsystem_relation_kind'))
-            AS s (name) WHERE current_setting(name, true) IS NOT NULL",
-        format_text_settings("SET LOCAL ", ";"),
-        names.cell::<&str>(0)?
-    );
-    client.batch_execute(&begin).await.map_err(explain)?;
-    let ids = [id];
-    let params: [Param<'_>; 3] =
-        [(&&ids[..], Type::OID_ARRAY), (&publications, Type::TEXT_ARRAY), (&true, Type::BOOL)];
-    let (facts, snapshot) = tokio::try_join!(
-        query_rows(client, DESCRIBE, &params),
-        query_rows(client, "SELECT pg_current_snapshot()::text", &[]),
-    )
-    .map_err(failed(PLACE))?;
-    let facts: TableInfo = parse_row(facts.first().ok_or_else(changed)?)?;
-    if facts.schema != names.cell::<&str>(1)? || facts.table != names.cell::<&str>(2)? {
-        return Err(changed());
-    }
-    Ok((facts, Snapshot::parse(only_row(&snapshot)?.cell(0)?)?))
-}
-
 /// The usual remedies are about Postrider's own tables.
 pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
     let Some(cause) = error.as_db_error() else { return failed(PLACE)(error) };
     match cause.code().code() {
         "42501" => Error::permanent(format!(
-            "{}; the relay's role needs USAGE on the schema and SELECT on the table, and BYPASSRLS \
-             if the table has row security",
+            "{}; the relay's role needs USAGE on the schema, SELECT on the columns that are sent \
+             or filtered by, and BYPASSRLS if the table has row security",
             cause.message()
         )),
         "42P01" | "3F000" => Error::transient(cause.message().to_owned()),
@@ -156,33 +114,45 @@ fn compare(key: &KeyInfo, operator: &str, text: &str) -> String {
     format!("{column}::{base} OPERATOR({schema}.{operator}) {value}::{base}")
 }
 
-/// Returns the condition for the rows after a key, or `None` if the key or its order is another.
-pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Option<String> {
+/// Returns the conditions whose rows, one condition after another, are those after a key. It is
+/// all rows if the key or its order is another.
+pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Vec<String> {
     if !table.order.iter().map(KeyInfo::format_order).eq(after.iter().map(|(order, _)| &**order)) {
-        return None;
+        return vec!["true".to_owned()];
     }
+    let pairs = Vec::from_iter(table.order.iter().zip(after.iter().map(|(_, text)| text)));
     if table.order.iter().all(|key| key.cast.is_none()) {
-        let (names, values): (Vec<_>, Vec<_>) = table
-            .order
-            .iter()
-            .zip(after)
-            .map(|(key, (_, text))| (quote_identifier(&key.name), quote_literal(text)))
-            .unzip();
-        return Some(format!("({}) > ({})", names.join(", "), values.join(", ")));
+        let quote =
+            |(key, text): &(&KeyInfo, &String)| (quote_identifier(&key.name), quote_literal(text));
+        let (names, values): (Vec<_>, Vec<_>) = pairs.iter().map(quote).unzip();
+        return vec![format!("({}) > ({})", names.join(", "), values.join(", "))];
     }
-    let pairs = table.order.iter().zip(after).rev();
-    Some(pairs.fold("false".to_owned(), |rest, (key, (_, text))| {
-        format!("{} AND ({} OR {rest})", compare(key, ">=", text), compare(key, ">", text))
-    }))
+    // A comparison of rows has one operator's name for all columns. With OR in its place, the
+    // server would pass all rows that share the first column again for each chunk.
+    let select = |last: usize| {
+        let parts = pairs.iter().take(last + 1).enumerate();
+        let parts = parts
+            .map(|(index, (key, text))| compare(key, if index == last { ">" } else { "=" }, text));
+        parts.collect::<Vec<_>>().join(" AND ")
+    };
+    (0..pairs.len()).rev().map(select).collect()
 }
 
 /// Returns the condition for single rows. Each key has its texts in the order of `table`'s key.
-pub(crate) fn select_keys(table: &Table, keys: &[Vec<String>]) -> String {
+pub(crate) fn select_keys(facts: &TableInfo, table: &Table, keys: &[Vec<String>]) -> String {
+    let select_part = |(name, text): (&String, &String)| {
+        if let Some(key) = table.order.iter().find(|key| key.name == *name) {
+            return compare(key, "=", text);
+        }
+        let is_built_in =
+            facts.columns.iter().any(|one| one.name == *name && one.type_id < FIRST_USER_OID);
+        // No index tells where another type's `=` is, so its text is compared.
+        let column = quote_identifier(name);
+        let column = if is_built_in { column } else { format!("concat({column})") };
+        format!("{column} = {}", quote_literal(text))
+    };
     let select = |texts: &Vec<String>| {
-        let parts = table.schema.key.iter().zip(texts).filter_map(|(name, text)| {
-            Some(compare(table.order.iter().find(|key| key.name == *name)?, "=", text))
-        });
-        parts.collect::<Vec<_>>().join(" AND ")
+        table.schema.key.iter().zip(texts).map(select_part).collect::<Vec<_>>().join(" AND ")
     };
     keys.iter().map(select).collect::<Vec<_>>().join(" OR ")
 }
@@ -195,67 +165,125 @@ pub(crate) fn format_source(facts: &TableInfo, conditions: &[&str]) -> String {
     format!("FROM {only}{} WHERE true{conditions}", facts.quote_name())
 }
 
-/// What a `COPY` returned.
-pub(crate) struct CopyResult {
-    pub(crate) rows: ChunkRows,
-    /// The last row's key, in the index's order.
-    pub(crate) last_key: Vec<(String, String)>,
-    /// Reading stopped at the size limit, and the connection can't be used again.
-    pub(crate) is_cut: bool,
-    /// For each row, the values that a filter needs.
-    pub(crate) texts: Vec<Texts>,
+/// What a chunk reads of a table.
+pub(crate) struct RowQuery<'a> {
+    pub(crate) facts: &'a TableInfo,
+    pub(crate) table: &'a Table,
+    /// An operator's, and the entry's filter.
+    pub(crate) conditions: Vec<&'a str>,
+    /// The further columns that a filter needs, as places in `facts`.
+    pub(crate) needed: Option<&'a [usize]>,
 }
 
-/// Reads up to `limit` rows in the transaction that [`begin`] began, and of each also the columns
-/// `needed`, which are places in `facts`.
+impl RowQuery<'_> {
+    /// Returns what is selected for each column.
+    pub(crate) fn list_columns(&self) -> Vec<String> {
+        let columns = self.table.columns.iter().map(|column| match column.visibility {
+            Visibility::Hidden => "NULL".to_owned(),
+            Visibility::Shown | Visibility::Hashed => quote_identifier(&column.name),
+        });
+        let needed = self.needed.unwrap_or_default().iter();
+        let needed = needed.filter_map(|index| self.facts.columns.get(*index));
+        columns.chain(needed.map(|column| quote_identifier(&column.name))).collect()
+    }
+}
+
+/// What ends each row of a query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastColumn {
+    OfTable,
+    /// One more, which says whether the row is sent.
+    IsWanted,
+}
+
+/// What one or more `COPY` returned.
+#[derive(Default)]
+pub(crate) struct CopyResult {
+    pub(crate) rows: ChunkRows,
+    /// The rows that the server sent, wanted or not.
+    pub(crate) lines: usize,
+    last_line: Option<Bytes>,
+    /// For each row, the values that a filter needs.
+    pub(crate) texts: NeededTexts,
+    /// Reading stopped at the size limit, and the connection can't be used again.
+    pub(crate) is_cut: bool,
+}
+
+impl CopyResult {
+    /// Adds the rows of a query that returns at most so many that all together are `limit`.
+    pub(crate) async fn add(
+        &mut self,
+        connection: &Connection,
+        query: &RowQuery<'_>,
+        select: &str,
+        limit: usize,
+        last: LastColumn,
+    ) -> Result<()> {
+        let table = query.table;
+        let width = query.list_columns().len();
+        connection.allow_streaming();
+        let sql = format!("COPY ({select}) TO STDOUT");
+        let mut lines = pin!(connection.client.copy_out(&sql).await.map_err(explain)?);
+        let mut buffer = Vec::new();
+        while !self.is_cut
+            && let Some(line) = lines.next().await
+        {
+            let line = line.map_err(explain)?;
+            let mut values = split_line(&line, &mut buffer);
+            let is_wanted = last == LastColumn::OfTable || values.pop() == Some(Value::Text(b"t"));
+            if values.len() != width {
+                return Err(Error::corrupt(
+                    "the server sent a row with an unexpected number of columns",
+                ));
+            }
+            if is_wanted {
+                self.rows.push_row(table, &values);
+                if query.needed.is_some() {
+                    self.texts.push(&values[table.columns.len()..]);
+                }
+            }
+            self.lines += 1;
+            let bytes = self.rows.size_bytes() + self.texts.bytes;
+            self.is_cut = bytes >= 2 * CHUNK_BYTES || self.lines > limit;
+            self.last_line = Some(line);
+        }
+        Ok(())
+    }
+
+    /// Returns the last row's key, in the index's order.
+    pub(crate) fn find_last_key(&self, table: &Table) -> Vec<(String, String)> {
+        let Some(line) = &self.last_line else { return Vec::new() };
+        let last = table.list_key_texts(&split_line(line, &mut Vec::new()));
+        let find_text = |key: &KeyInfo| {
+            let (_, text) = last.iter().find(|(name, _)| *name == key.name)?;
+            Some((key.format_order(), text.clone()))
+        };
+        table.order.iter().filter_map(find_text).collect()
+    }
+}
+
+/// Reads up to `limit` rows, from one of `parts` after another.
 pub(crate) async fn copy(
     connection: &Connection,
-    (facts, table): (&TableInfo, &Table),
-    (conditions, needed): (&[&str], Option<&[usize]>),
+    query: &RowQuery<'_>,
+    parts: &[String],
     limit: usize,
 ) -> Result<CopyResult> {
-    let columns = table.columns.iter().map(|column| match column.visibility {
-        Visibility::Hidden => "NULL".to_owned(),
-        Visibility::Shown | Visibility::Hashed => quote_identifier(&column.name),
-    });
-    let extra = needed.unwrap_or_default().iter().filter_map(|index| facts.columns.get(*index));
-    let columns: Vec<_> = columns.chain(extra.map(|one| quote_identifier(&one.name))).collect();
-    let order: Vec<_> = table.order.iter().map(|key| quote_identifier(&key.name)).collect();
-    let sql = format!(
-        "COPY (SELECT {} {} ORDER BY {} LIMIT {limit}) TO STDOUT",
-        columns.join(", "),
-        format_source(facts, conditions),
-        order.join(", ")
-    );
-    connection.allow_streaming();
-    let mut lines = pin!(connection.client.copy_out(&sql).await.map_err(explain)?);
-    let mut rows = ChunkRows::default();
-    let mut last = None;
-    let mut texts = NeededTexts::default();
-    let mut buffer = Vec::new();
-    let mut is_cut = false;
-    while !is_cut && let Some(line) = lines.next().await {
-        let line = line.map_err(explain)?;
-        let values = split_line(&line, &mut buffer);
-        if values.len() != columns.len() {
-            return Err(Error::corrupt(
-                "the server sent a row with an unexpected number of columns",
-            ));
+    let columns = query.list_columns().join(", ");
+    let order = query.table.order.iter().map(|key| quote_identifier(&key.name));
+    let order = order.collect::<Vec<_>>().join(", ");
+    let order = if order.is_empty() { order } else { format!("ORDER BY {order}") };
+    let mut copied = CopyResult::default();
+    for part in parts {
+        let conditions = Vec::from_iter(query.conditions.iter().copied().chain([part.as_str()]));
+        let source = format_source(query.facts, &conditions);
+        let select = format!("SELECT {columns} {source} {order} LIMIT {}", limit - copied.lines);
+        copied.add(connection, query, &select, limit, LastColumn::OfTable).await?;
+        if copied.is_cut || copied.lines == limit {
+            break;
         }
-        rows.push_row(table, &values);
-        if needed.is_some() {
-            texts.push(&values[table.columns.len()..]);
-        }
-        is_cut = rows.size_bytes() + texts.bytes >= 2 * CHUNK_BYTES || rows.count() > limit;
-        last = Some(line);
     }
-    let last = last.map(|line| table.list_key_texts(&split_line(&line, &mut buffer)));
-    let find_text = |key: &KeyInfo| {
-        let (_, text) = last.iter().flatten().find(|(name, _)| *name == key.name)?;
-        Some((key.format_order(), text.clone()))
-    };
-    let last_key = table.order.iter().filter_map(find_text).collect();
-    Ok(CopyResult { rows, last_key, is_cut, texts: texts.rows })
+    Ok(copied)
 }
 
 /// Splits one row of COPY's text format. `buffer` takes the values if any has an escape.

@@ -14,6 +14,7 @@ mod envelope;
 mod filter;
 mod former_relays;
 mod guard;
+mod heap;
 mod history;
 mod key_advice;
 mod key_form;
@@ -30,6 +31,7 @@ mod reader;
 mod remedy;
 mod report;
 mod request;
+mod rights;
 mod row_key;
 mod rule_sync;
 mod rules;
@@ -44,6 +46,7 @@ mod stored_rules;
 mod stream;
 mod table;
 mod values;
+mod view;
 
 pub use config::{
     ApplyOn, BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig,

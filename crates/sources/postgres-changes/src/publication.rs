@@ -115,7 +115,7 @@ pub(crate) struct MatchedTable {
     pub(crate) chosen: ChosenTable,
     wanted: WantedMember,
     pub(crate) notes: Vec<String>,
-    key: Vec<String>,
+    pub(crate) key: Vec<String>,
     /// The publication that it is in, if that is only one.
     present: Option<usize>,
 }

@@ -16,7 +16,7 @@ use crate::publication::{self, PublicationSetup, Scope};
 use crate::selection::UncapturedCause;
 use crate::shared::SharedState;
 use crate::slot::{Gap, can_resume, can_take_snapshot};
-use crate::{catalog, checkpoints};
+use crate::{catalog, checkpoints, rights};
 
 const SLOTS: &str = "SELECT s.consumer, s.state ->> 'slot' FROM {schema}.change_state AS s
     WHERE s.outbox = {outbox_text} AND s.relation = 0 ORDER BY s.consumer";
@@ -217,13 +217,7 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut WalAdvice) -> Resul
     for matched in selection.matched {
         let facts = &matched.facts;
         let name = matched.facts.name();
-        if !facts.can_read {
-            advice.weaker.push(format!(
-                "this role can't read all rows of table {name:?}, so a snapshot would fail; grant \
-                 it USAGE on the schema and SELECT on the table, and BYPASSRLS if the table has \
-                 row security"
-            ));
-        }
+        advice.weaker.extend(rights::advise(facts, &matched.chosen.rule, &matched.key));
         advice.weaker.extend(matched.notes.iter().map(|note| format!("table {name:?}: {note}")));
     }
     Ok(())

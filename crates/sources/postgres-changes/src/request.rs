@@ -4,7 +4,7 @@
 //! Invariant: a request stays stored until the checkpoint that holds its job is written.
 
 use postrider_core::{ConsumerName, Error, Result};
-use postrider_store_postgres::internal::{PIN_LOCALLY, Param};
+use postrider_store_postgres::internal::{PIN_LOCALLY, Param, query_rows};
 use tokio_postgres::types::Type;
 
 use crate::catalog::{self, TableInfo};
@@ -49,9 +49,6 @@ pub(crate) async fn check(
              settings and run postrider init"
         )));
     };
-    if first.key.is_empty() {
-        return Err(Error::permanent(format!("table {table:?} has no key; add a primary key")));
-    }
     if let Some(filter) = filter {
         check_filter(shared, first, filter).await?;
     }
@@ -62,13 +59,36 @@ pub(crate) async fn check(
         let which = sink.map_or("no sink has".to_owned(), |sink| format!("sink {sink} has not"));
         return Err(Error::permanent(format!("{which} started yet; run the relay first")));
     }
+    if filter.is_some() && is_sent_without_key(shared, &sinks, first).await? {
+        return Err(Error::permanent(format!(
+            "table {table:?} has no key, so a consumer can't replace some of its rows; request the \
+             snapshot without a condition"
+        )));
+    }
     let rows = tables.iter().fold(0u64, |sum, facts| sum.saturating_add(facts.rows));
     let sizes = catalog::measure(connections, &ids).await?;
     let bytes = sizes.iter().fold(0u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
     Ok((SnapshotRequest { sinks, rows, bytes }, ids))
 }
 
-/// Has the server parse the condition as a snapshot will use it.
+async fn is_sent_without_key(
+    shared: &SharedState,
+    sinks: &[ConsumerName],
+    facts: &TableInfo,
+) -> Result<bool> {
+    let may_have_key =
+        !facts.indexes.is_empty() || shared.rules().0.iter().any(|rule| !rule.key.is_empty());
+    for sink in sinks {
+        let stored = checkpoints::load(&shared.store, sink).await?;
+        let schema = stored.tables.get(&facts.id).and_then(|state| state.schema.as_ref());
+        if schema.map_or(!may_have_key, |schema| schema.key.is_empty()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Has the server check the condition, and the rights to its columns, as a snapshot will use it.
 async fn check_filter(shared: &SharedState, facts: &TableInfo, filter: &str) -> Result<()> {
     if filter.len() > MAX_FILTER_BYTES {
         return Err(Error::permanent(format!(
@@ -78,8 +98,9 @@ async fn check_filter(shared: &SharedState, facts: &TableInfo, filter: &str) -> 
     let connection = shared.store.connections().connect_dedicated().await?;
     let begin = format!("BEGIN READ ONLY; {PIN_LOCALLY}");
     connection.client.batch_execute(&begin).await.map_err(chunk::explain)?;
-    let sql = format!("SELECT {} ORDER BY 1 + 0 LIMIT 0", chunk::format_source(facts, &[filter]));
-    let parsed = connection.client.prepare(&sql).await.map(drop);
+    let source = chunk::format_source(facts, &[filter]);
+    let sql = format!("EXPLAIN SELECT {source} ORDER BY 1 + 0 LIMIT 0");
+    let parsed = query_rows(&connection.client, &sql, &[]).await.map(drop);
     parsed.map_err(|error| match error.as_db_error() {
         Some(cause) => Error::permanent(format!("the condition is refused: {}", cause.message())),
         None => chunk::explain(error),

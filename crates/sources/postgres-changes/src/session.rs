@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use postrider_core::{Backoff, Error, ErrorKind, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_replication::{Frame, Lsn, Walsender};
@@ -116,6 +117,10 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
             };
         }
         link.keep_alive(stream.catch_up()).await?;
+        while stream.is_waiting_for_scan() {
+            link.keep_alive(sleep_until(stream.next_deadline()).map(Ok)).await?;
+            link.keep_alive(stream.catch_up()).await?;
+        }
         let is_behind = link.walsender.received_bytes() - received >= FULL_READ_BYTES;
         pacer.read(count, is_behind || stream.has_snapshot_work(), Instant::now());
     }

@@ -204,8 +204,8 @@ impl PostgresChanges {
     /// rights.
     ///
     /// # Errors
-    /// `Permanent` for a table that is not published or has no key, a refused condition, or a sink
-    /// that has never run; `Transient` when the database can't be reached.
+    /// `Permanent` for a table that is not published, a refused condition, a condition for a table
+    /// without a key, or a sink that has never run; `Transient` when the database can't be reached.
     pub fn request_snapshot<'a>(
         &'a self,
         table: &'a str,

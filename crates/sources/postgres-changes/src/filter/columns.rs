@@ -136,7 +136,8 @@ mod tests {
         let columns = names.split(' ').zip(1..).filter(|(name, _)| *name != "-");
         let parse = |(name, number): (&str, i16)| {
             let column = serde_json::json!({"name": name, "number": number, "type_id": 23,
-                "modifier": -1, "generated": "", "is_published": true});
+                "modifier": -1, "generated": "", "is_published": true,
+                "can_read": true, "is_not_null": false});
             serde_json::from_value(column).unwrap()
         };
         columns.map(parse).collect()

@@ -17,9 +17,10 @@ use tokio::time::{Instant, sleep};
 
 use super::changes::Crossing;
 use super::old_rows::is_known;
+use super::schedule::RowSource;
 use super::{ChangePart, Stream, describe_stray_message};
 use crate::catalog::{self, ColumnInfo, PublishedTable, TableInfo};
-use crate::chunk::{self, CopyResult};
+use crate::chunk::{self, CopyResult, RowQuery};
 use crate::config::{SnapshotMode, TableConfig};
 use crate::filter::{self, FilterState, Predicate, Texts, Verdict};
 use crate::state::{SnapshotStep, TableState};
@@ -209,6 +210,8 @@ impl Stream<'_> {
         if !self.is_schema_sent(table.id) && place.is_some_and(|place| self.pages.is_new(place)) {
             self.send_schema_in_transaction(table).await?;
         }
+        // A snapshot that has not begun may have read its first rows already.
+        self.remove_from_chunk(table, None)?;
         let state = self.states.entry(table.id).or_default();
         if state.jobs.iter().any(|job| job.filter.is_none() && job.step == SnapshotStep::Begin) {
             return Ok(());
@@ -490,27 +493,30 @@ impl Stream<'_> {
         Ok(filter)
     }
 
-    /// Reads up to `limit` rows. Returns those that meet the filter, and how many were read.
+    /// Reads up to `limit` rows. Returns those that meet the filter and an operator's condition.
     pub(super) async fn copy_filtered(
         &mut self,
         connection: &Connection,
         (facts, table): (&TableInfo, &Table),
-        conditions: &[&str],
+        (source, condition): (RowSource<'_>, Option<&str>),
         limit: usize,
-    ) -> Result<(CopyResult, usize)> {
+    ) -> Result<CopyResult> {
         let predicate = self.compile_for_chunk(table, facts).await?;
         // One row's error fails the whole query, so the next attempt judges the rows one by one.
         let has_failed = self.snapshots.schedule_mut(table.id).failures > 0;
         let portable = predicate.as_ref().and_then(|one| one.portable.as_deref());
         let portable = portable.filter(|_| !has_failed);
         let predicate = predicate.as_ref().filter(|_| portable.is_none());
-        let conditions: Vec<&str> = conditions.iter().copied().chain(portable).collect();
+        let conditions = condition.into_iter().chain(portable).collect();
         let needed = predicate.map(|predicate| &predicate.indexes[..]);
-        let mut copied =
-            chunk::copy(connection, (facts, table), (&conditions, needed), limit).await?;
-        let read = copied.rows.count();
-        let Some(predicate) = predicate else { return Ok((copied, read)) };
-        let verdicts = predicate.evaluate(self.shared.store.connections(), &copied.texts).await?;
+        let query = RowQuery { facts, table, conditions, needed };
+        let mut copied = match source {
+            RowSource::Index(parts) => chunk::copy(connection, &query, parts, limit).await?,
+            RowSource::Heap(cursor) => cursor.copy(connection, &query, limit).await?,
+        };
+        let Some(predicate) = predicate else { return Ok(copied) };
+        let verdicts =
+            predicate.evaluate(self.shared.store.connections(), &copied.texts.rows).await?;
         let verdicts = verdicts.map_err(|reason| describe_undecided(table, &reason))?;
         if verdicts.contains(&Verdict::Unknown) {
             return Err(Error::transient("a type was altered while the table was read"));
@@ -519,7 +525,7 @@ impl Stream<'_> {
             self.warn_of(table, Verdict::Raises);
         }
         copied.rows.retain(&Vec::from_iter(verdicts.iter().map(|one| *one == Verdict::Meets)));
-        Ok((copied, read))
+        Ok(copied)
     }
 
     async fn compile_for_chunk(

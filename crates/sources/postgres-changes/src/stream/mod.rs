@@ -11,6 +11,8 @@ mod filter;
 mod new_keys;
 mod old_rows;
 mod parents;
+mod reading;
+mod scan;
 mod schedule;
 mod snapshots;
 mod tables;
@@ -21,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use postrider_core::{Error, Feed, Result};
 use postrider_postgres_replication::pgoutput::{Message, Relation, decode};
 use postrider_postgres_replication::{Frame, Lsn, System};
@@ -169,6 +172,9 @@ impl<'a> Stream<'a> {
         }
         self.poll_catalog(start.resumed.is_none()).await?;
         self.read_newly_keyed().await?;
+        if self.pages.output.sent.is_none() {
+            self.snapshots.unsent = self.states.keys().copied().collect();
+        }
         if start.resumed.is_none() {
             self.pages.advance_to(self.to_place(start.lsn.0, 0));
         }
@@ -190,6 +196,9 @@ impl<'a> Stream<'a> {
     }
 
     pub(crate) async fn apply(&mut self, frame: Frame) -> Result<()> {
+        if self.is_holding() {
+            return Box::pin(self.hold(frame)).await;
+        }
         let payload = match frame {
             Frame::Data { payload, .. } => payload,
             Frame::Keepalive { end, .. } if self.transaction.is_none() => {
@@ -199,6 +208,10 @@ impl<'a> Stream<'a> {
             Frame::Keepalive { .. } => return Ok(()),
             Frame::End => return Err(Error::transient("the server ended the stream")),
         };
+        self.apply_message(payload).await
+    }
+
+    async fn apply_message(&mut self, payload: Bytes) -> Result<()> {
         let mut message = decode(payload, false)?;
         self.partitions.follow(&mut message);
         // The rare branches are boxed, because this future is built for each message.
@@ -209,7 +222,7 @@ impl<'a> Stream<'a> {
                     Box::pin(self.poll_catalog(false)).await?;
                 }
                 if self.is_chunk_due() {
-                    Box::pin(self.send_chunk()).await?;
+                    Box::pin(self.send_chunks()).await?;
                 }
                 let origin =
                     EventOrigin::new(Some(xid), at.saturating_add(SERVER_EPOCH_US), commit);
@@ -275,6 +288,9 @@ impl<'a> Stream<'a> {
         }
         if self.transaction.is_none() {
             self.advance_snapshots().await?;
+            Box::pin(self.release()).await?;
+        }
+        if self.transaction.is_none() {
             // The position below `reached` is that of the chunks.
             let place = self.to_place(self.reached.0.saturating_sub(2), 0);
             let quiet_bytes = place.lsn.0.saturating_sub(self.pages.place.lsn.0);

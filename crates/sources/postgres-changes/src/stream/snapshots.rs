@@ -1,48 +1,33 @@
 //! Snapshots, merged into the stream one chunk at a time (docs/design/postgres-changes.md).
 //!
-//! What lives here: which chunk is read next, and where its rows enter the stream. What does not:
-//! reading it (`chunk.rs`).
+//! What lives here: which table is read next, and where its rows enter the stream. What does not:
+//! reading them (`reading.rs`), and tables without an index to page by (`scan.rs`).
 //! Invariant: a chunk's row comes after every change of its key that the chunk saw, and before
 //! every change that it did not see.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::time::Duration;
 
 use postrider_core::{Error, Result};
-use postrider_postgres_connect::error::failed;
-use postrider_postgres_replication::Lsn;
-use postrider_store_postgres::internal::{Connection, ReadCell, only_row};
-use tokio::time::{Instant, sleep, timeout};
-use tokio_postgres::types::Type;
+use postrider_source_postgres_wal::internal::WalPosition;
+use tokio::time::{Instant, timeout};
 
-use super::schedule::{BACKOFF, Chunk, ChunkEffect};
+use super::schedule::{BACKOFF, CHUNK_TIMEOUT, Chunk, ChunkEffect};
 use super::{ChangePart, Stream, describe_stray_message, is_visible};
-use crate::catalog::{self, TableInfo};
-use crate::checkpoints::durably;
-use crate::chunk::{self, CHUNK_BYTES, CHUNK_ROWS, ChunkRows};
+use crate::chunk::ChunkRows;
 use crate::envelope::{EventOrigin, EventStamp, RowChange};
-use crate::keys;
-use crate::state::{SnapshotJob, SnapshotStep, TableState};
-use crate::table::{Op, Table, to_relation};
+use crate::state::{SnapshotStep, TableState};
+use crate::table::{Op, Table};
 
 /// A snapshot that has failed so often in a row is reported.
 const QUIET_FAILURES: u32 = 6;
-/// The server's own time-out is shorter; this one is for a silent network.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long, and in which steps, the stream pauses until what it has received is visible.
-const VISIBLE_WITHIN: Duration = Duration::from_millis(500);
-const VISIBLE_EVERY: Duration = Duration::from_millis(2);
 
-/// Writes a record to the log and flushes it. Every transaction that the chunk saw has its commit
-/// record below the returned position, and the stream is sure to pass it.
-const MARK: &str = concat!(
-    "UPDATE {schema}.change_state SET state = state
-    WHERE outbox = {outbox_text} AND consumer = $1 AND relation = 0
-    RETURNING pg_current_wal_insert_lsn()::text,
-        (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, ",
-    durably!()
-);
+/// Returns whether the table's next chunk is a first one, which is small. A partitioned table is
+/// read alone, because each partition takes a lock.
+fn can_join_group(state: &TableState) -> bool {
+    state.jobs.first().is_some_and(|job| job.step == SnapshotStep::Begin)
+        && state.reread.is_empty()
+        && state.partitions.is_empty()
+}
 
 impl Stream<'_> {
     pub(super) fn restart_snapshot(&mut self, id: u32, awaits_writers: bool) {
@@ -65,28 +50,45 @@ impl Stream<'_> {
 
     /// A chunk is read between transactions, once the stream has passed what the consumer has.
     pub(super) fn find_snapshot_deadline(&self) -> Option<Instant> {
-        let is_free = self.transaction.is_none() && self.snapshots.chunk.is_none();
-        self.snapshots.due_at.filter(|_| is_free && (self.reached, 0) >= self.pages.place.key())
+        let snapshots = &self.snapshots;
+        let is_free = match &snapshots.scan {
+            Some(scan) => {
+                scan.is_begun && (self.reached >= snapshots.mark.lsn || self.is_waiting_for_scan())
+            }
+            None => snapshots.chunks.is_empty() && snapshots.held.transactions.is_empty(),
+        };
+        let is_free = is_free && self.transaction.is_none();
+        snapshots.due_at.filter(|_| is_free && (self.reached, 0) >= self.pages.place.key())
     }
 
     pub(super) fn is_chunk_due(&self) -> bool {
-        self.snapshots.chunk.as_ref().is_some_and(|chunk| self.reached >= chunk.mark)
+        !self.snapshots.chunks.is_empty() && self.reached >= self.snapshots.mark.lsn
     }
 
-    /// Sends the waiting chunk and reads the next one, as far as they are due.
+    /// Sends the waiting chunks and reads the next ones, as far as they are due.
     pub(super) async fn advance_snapshots(&mut self) -> Result<()> {
         if self.is_chunk_due() {
-            self.send_chunk().await?;
+            self.send_chunks().await?;
         }
         if self.find_snapshot_deadline().is_none_or(|at| at > Instant::now()) {
             return Ok(());
         }
-        let Some(id) = self.choose_table() else { return Ok(()) };
+        if self.snapshots.scan.is_some() {
+            return self.advance_scan().await;
+        }
+        let Some(first) = self.choose_table() else { return Ok(()) };
+        let ids = self.gather_group(first);
         self.pages.flush().await?;
         let late = |_| Err(Error::transient("the server did not answer in time"));
-        match timeout(CHUNK_TIMEOUT, self.read_chunk(id)).await.unwrap_or_else(late) {
-            Ok(chunk) => self.snapshots.chunk = chunk,
-            Err(error) => self.postpone(id, &error),
+        match timeout(CHUNK_TIMEOUT, self.read_chunks(&ids)).await.unwrap_or_else(late) {
+            Ok(()) => {}
+            // Ever smaller groups find the table that fails.
+            Err(_) if ids.len() > 1 => {
+                for id in &ids {
+                    self.snapshots.schedule_mut(*id).group_tables = ids.len() / 2;
+                }
+            }
+            Err(error) => _ = self.postpone(first, &error),
         }
         Ok(())
     }
@@ -95,25 +97,48 @@ impl Stream<'_> {
         let snapshots = &mut self.snapshots;
         let now = Instant::now();
         let in_turn = self.states.range(snapshots.last.saturating_add(1)..).chain(&self.states);
-        let busy = in_turn.filter(|(_, state)| state.has_work());
-        let due = busy.map(|(id, _)| (*id, snapshots.schedule_mut(*id).not_before.max(now)));
-        let first = due.min_by_key(|(_, at)| *at);
-        snapshots.due_at = first.map(|(_, at)| at);
-        if first.is_none() {
+        snapshots.due_at = None;
+        for (id, _) in in_turn.filter(|(_, state)| state.has_work()) {
+            let at = snapshots.paces.get(id).map_or(now, |pace| pace.not_before.max(now));
+            snapshots.due_at = Some(snapshots.due_at.map_or(at, |first| first.min(at)));
+            if at == now {
+                return Some(*id);
+            }
+        }
+        if snapshots.due_at.is_none() {
             (snapshots.connection, snapshots.paces) = (None, HashMap::new());
         }
-        snapshots.last = first.filter(|(_, at)| *at <= now)?.0;
-        Some(snapshots.last)
+        None
     }
 
-    /// A snapshot that fails is tried again later, and the stream goes on meanwhile.
-    fn postpone(&mut self, id: u32, error: &Error) {
+    /// Returns `first` and the next tables that are read together with it. The look at the catalog
+    /// and the mark cost much more than a small table's rows.
+    fn gather_group(&mut self, first: u32) -> Vec<u32> {
+        let snapshots = &mut self.snapshots;
+        let most = snapshots.schedule_mut(first).group_tables;
+        let busy = self.states.range(first..).filter(|(_, state)| state.has_work());
+        let fitting = busy.take(most).take_while(|(id, state)| {
+            let pace = snapshots.schedule_mut(**id);
+            let is_plain = pace.failures == 0 && !pace.needs_scan && pace.group_tables >= most;
+            is_plain && can_join_group(state)
+        });
+        let mut ids = Vec::from_iter(fitting.map(|(id, _)| *id));
+        if ids.is_empty() {
+            ids.push(first);
+        }
+        snapshots.last = ids.last().copied().unwrap_or(first);
+        ids
+    }
+
+    /// A snapshot that fails is tried again later, and the stream goes on meanwhile. Returns
+    /// whether the failure lasts.
+    pub(super) fn postpone(&mut self, id: u32, error: &Error) -> bool {
         let pace = self.snapshots.schedule_mut(id);
         pace.not_before = Instant::now() + pace.backoff.next_wait(error);
         pace.failures += 1;
         pace.chunk_rows = pace.chunk_rows.div_ceil(2);
         let is_lasting = pace.failures >= QUIET_FAILURES;
-        let Some(state) = self.states.get_mut(&id).filter(|_| is_lasting) else { return };
+        let Some(state) = self.states.get_mut(&id).filter(|_| is_lasting) else { return false };
         let sink = self.pages.output.consumer.as_str();
         let table = state.first_name.as_str();
         let has_filter = state.jobs.first().is_some_and(|job| job.filter.is_some());
@@ -139,176 +164,31 @@ impl Stream<'_> {
             );
             state.error = Some(text);
         } else {
-            return;
+            return true;
         }
         self.save(id);
-    }
-
-    /// A chunk must see every transaction that the consumer has had, or its rows would be older.
-    async fn wait_until_visible(&mut self) -> Result<()> {
-        let deadline = Instant::now() + VISIBLE_WITHIN;
-        while !self.invisible.is_empty() {
-            self.check_visibility().await?;
-            if self.invisible.is_empty() {
-                break;
-            } else if Instant::now() >= deadline {
-                return Err(Error::transient(
-                    "a committed transaction is not visible yet; it may be waiting for a \
-                     synchronous standby",
-                ));
-            }
-            sleep(VISIBLE_EVERY).await;
-        }
-        Ok(())
-    }
-
-    /// The publication lacks what a transaction wrote before the table was added to it.
-    async fn check_writers(&mut self, id: u32) -> Result<()> {
-        let writers = &mut self.snapshots.schedule_mut(id).writers;
-        let connections = self.shared.store.connections();
-        let open = catalog::list_writers(connections, id, writers.as_deref()).await?;
-        match writers.insert(open).len() {
-            0 => Ok(()),
-            count => Err(Error::transient(format!(
-                "{count} transactions that wrote to the table are still open; see pg_stat_activity"
-            ))),
-        }
-    }
-
-    /// Returns `None` if the table can't have a snapshot.
-    async fn read_chunk(&mut self, id: u32) -> Result<Option<Chunk>> {
-        let shared = Arc::clone(&self.shared);
-        let state = self.states.get(&id).cloned().unwrap_or_default();
-        if state.jobs.first().is_some_and(|job| job.awaits_writers) {
-            self.check_writers(id).await?;
-        }
-        self.wait_until_visible().await?;
-        // Only a connection whose transaction has ended is kept.
-        let connection = match self.snapshots.connection.take() {
-            Some(connection) => connection,
-            None => shared.store.connections().connect_dedicated().await?,
-        };
-        let (facts, snapshot) =
-            chunk::begin(&connection, id, &shared.config.list_publications()).await?;
-        if facts.publication.is_none() {
-            return Err(Error::transient(
-                "the table is not in the publication; run postrider init",
-            ));
-        }
-        let table = self.build_table(&to_relation(&facts), Some(&facts)).await?;
-        let table =
-            table.ok_or_else(|| Error::transient("no [[source.table]] matches the table"))?;
-        let snapshot = Some(snapshot);
-        let rows = ChunkRows::default();
-        let effect = ChunkEffect::SendSchema;
-        let mut chunk = Chunk { table, snapshot, rows, effect, mark: Lsn(0), at_us: 0 };
-        let mut is_reusable = true;
-        if state.schema.as_ref() == Some(&chunk.table.schema) {
-            if chunk.table.order.is_empty() {
-                self.states.entry(id).and_modify(TableState::cancel_work);
-                self.save(id);
-                return Ok(None);
-            }
-            is_reusable = self.fill_chunk(&connection, &facts, &state, &mut chunk).await?;
-        }
-        if is_reusable {
-            connection.client.batch_execute("COMMIT").await.map_err(failed("read a snapshot"))?;
-            self.snapshots.connection = Some(connection);
-        }
-        let params = [(&self.pages.output.consumer.as_str() as _, Type::TEXT)];
-        let rows = shared.store.query("mark a chunk in the log", MARK, &params).await?;
-        let row = only_row(&rows)?;
-        Ok(Some(Chunk { mark: Lsn::parse(row.cell(0)?)?, at_us: row.cell(1)?, ..chunk }))
-    }
-
-    /// Does the next step's reading, and returns whether the connection can be used again.
-    async fn fill_chunk(
-        &mut self,
-        connection: &Connection,
-        facts: &TableInfo,
-        state: &TableState,
-        chunk: &mut Chunk,
-    ) -> Result<bool> {
-        let id = facts.id;
-        let table = Arc::clone(&chunk.table);
-        let rate = self.shared.config.snapshot_rate;
-        let most = rate.map_or(CHUNK_ROWS, |rate| CHUNK_ROWS.min(rate.div_ceil(4) as usize));
-        let pace = self.snapshots.schedule_mut(id);
-        let limit = pace.chunk_rows.min(most);
-        let job = state.jobs.first().filter(|_| state.reread.is_empty() || pace.is_jobs_turn);
-        pace.is_jobs_turn = job.is_none();
-        let mut conditions = Vec::from_iter(job.and_then(|job| job.filter.clone()));
-        let count = state.reread.len().min(limit);
-        match job.map(|job| (job, &job.step)) {
-            None => conditions.push(chunk::select_keys(&table, &state.reread[..count])),
-            Some((_, SnapshotStep::Rows(after))) => {
-                conditions.extend(chunk::select_after(&table, after))
-            }
-            Some((job, SnapshotStep::Deletes(after))) => {
-                return self.find_deletes(state, job, after, chunk).await.map(|()| true);
-            }
-            Some((_, step)) => {
-                chunk.effect = ChunkEffect::Job(
-                    (*step == SnapshotStep::Begin).then(|| SnapshotStep::Rows(Vec::new())),
-                );
-                return Ok(true);
-            }
-        }
-        let conditions: Vec<&str> = conditions.iter().map(String::as_str).collect();
-        let (copied, read) =
-            self.copy_filtered(connection, (facts, &table), &conditions, limit).await?;
-        let fitting = CHUNK_BYTES * read.max(1) / copied.rows.size_bytes().max(1);
-        self.snapshots.schedule_mut(id).chunk_rows = fitting.clamp(1, CHUNK_ROWS.min(limit * 16));
-        if let Some(rate) = rate {
-            let rest = Duration::from_secs_f64(read as f64 / rate as f64);
-            self.snapshots.rested_at = Instant::now() + rest;
-            self.snapshots.wake();
-        }
-        chunk.effect = match job {
-            // It is unknown which keys are done. Fewer are read next.
-            None if copied.is_cut && count > 1 => ChunkEffect::Reread(0),
-            None => ChunkEffect::Reread(count),
-            Some(_) if copied.is_cut || read == limit => {
-                ChunkEffect::Job(Some(SnapshotStep::Rows(copied.last_key)))
-            }
-            Some(job) if job.filter.is_none() && table.rule.find_deletes => {
-                ChunkEffect::Job(Some(SnapshotStep::Deletes(Vec::new())))
-            }
-            Some(_) => ChunkEffect::Job(Some(SnapshotStep::End)),
-        };
-        chunk.rows = copied.rows;
-        Ok(!copied.is_cut)
-    }
-
-    /// Since the job began, each row that exists was read or inserted. The other keys are gone.
-    async fn find_deletes(
-        &self,
-        state: &TableState,
-        job: &SnapshotJob,
-        after: &[u8],
-        chunk: &mut Chunk,
-    ) -> Result<()> {
-        let store = &self.shared.store;
-        let whose = (&self.pages.output.consumer, chunk.table.id);
-        let since = job.since.as_ref();
-        let key_since = state.key_since.as_ref();
-        let (keys, next) = keys::find_untouched(store, whose, after, since, key_since).await?;
-        keys.iter().for_each(|key| chunk.rows.push_key(key.as_bytes()));
-        chunk.snapshot = None;
-        chunk.effect =
-            ChunkEffect::Job(Some(next.map_or(SnapshotStep::End, SnapshotStep::Deletes)));
-        Ok(())
+        true
     }
 
     /// Takes the key of the present change out of the waiting chunk, unless the chunk saw the
     /// change. The chunk's row is the state before the change, so it is sent right before it.
     pub(super) fn remove_from_chunk(&mut self, table: &Table, key: Option<&[u8]>) -> Result<()> {
-        let chunk = self.snapshots.chunk.as_mut().filter(|chunk| chunk.table.id == table.id);
-        let (Some(chunk), Some(key)) = (chunk, key) else { return Ok(()) };
+        let chunk = self.snapshots.chunks.iter_mut().find(|chunk| chunk.table.id == table.id);
+        let Some(chunk) = chunk else { return Ok(()) };
         let open = self.transaction.as_ref().ok_or_else(describe_stray_message)?;
         if chunk.snapshot.as_ref().is_some_and(|snapshot| is_visible(snapshot, open.xid)) {
             return Ok(());
         }
+        // No row may come before the snapshot's begin, so the rows are read again.
+        if chunk.is_first && chunk.table.order.is_empty() {
+            self.snapshots.discard_chunk(table.id);
+            self.snapshots.schedule_mut(table.id).needs_scan = true;
+            return Ok(());
+        } else if chunk.is_first {
+            chunk.rows = ChunkRows::default();
+            chunk.effect = ChunkEffect::Job(SnapshotStep::Rows(Vec::new()));
+        }
+        let Some(key) = key else { return Ok(()) };
         let place = open.stamp(self.system, ChangePart::Read).place;
         let is_wanted = chunk.snapshot.is_some() && self.pages.is_new(place);
         let Some(row) = chunk.rows.take(key).filter(|_| is_wanted) else { return Ok(()) };
@@ -322,19 +202,36 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Sends the waiting chunk at the position just below `reached`. The mark of each later chunk
-    /// lies beyond it, so no position is used twice, not even after a restart.
-    pub(super) async fn send_chunk(&mut self) -> Result<()> {
-        let Some(chunk) = self.snapshots.chunk.take() else { return Ok(()) };
+    /// Returns the next free position just below `reached`. The mark of each later chunk lies
+    /// beyond it, so no position is used twice, not even after a restart.
+    fn find_next_place(&self) -> WalPosition {
+        let lsn = self.reached.0.saturating_sub(1);
+        let last = self.pages.place;
+        self.to_place(lsn, if last.lsn.0 == lsn { last.ordinal.saturating_add(1) } else { 1 })
+    }
+
+    /// Sends the chunks whose mark the stream has passed.
+    pub(super) async fn send_chunks(&mut self) -> Result<()> {
+        while let Some(chunk) = self.snapshots.chunks.pop_front() {
+            self.send_chunk(chunk, self.snapshots.mark.at_us).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the rows that were read at the time `at_us`, and stores the chunk's effect after them.
+    pub(super) async fn send_chunk(&mut self, chunk: Chunk, at_us: i64) -> Result<()> {
         let table = &*chunk.table;
-        let mut place = self.to_place(self.reached.0.saturating_sub(1), 0);
-        let origin = EventOrigin::new(None, chunk.at_us, self.reached);
+        if chunk.is_first {
+            self.begin_job(table, at_us).await?;
+        }
+        let origin = EventOrigin::new(None, at_us, self.reached);
         for (key, row) in chunk.rows.iter() {
-            place.ordinal += 1;
-            let mut change = RowChange { key: Some(key), ..RowChange::default() };
+            let mut place = self.find_next_place();
+            let mut change =
+                RowChange { key: table.has_key().then_some(key), ..RowChange::default() };
             let op = if chunk.snapshot.is_some() {
                 change.after = Some(row);
-                if table.rule.find_deletes {
+                if table.rule.find_deletes && table.has_key() {
                     self.pages.keys.add(table.id, key, place);
                 }
                 Op::Read
@@ -354,11 +251,48 @@ impl Stream<'_> {
                 self.pages.flush().await?;
             }
         }
-        place.ordinal += 1;
-        self.finish_chunk(&chunk, EventStamp { origin: &origin, place, order: None }).await?;
-        self.pages.advance_to(place);
         let pace = self.snapshots.schedule_mut(table.id);
         (pace.failures, pace.backoff) = (0, BACKOFF);
+        let place = self.find_next_place();
+        self.finish_chunk(&chunk, EventStamp { origin: &origin, place, order: None }).await?;
+        self.pages.advance_to(place);
+        Ok(())
+    }
+
+    /// Sends what comes before the rows of the table's first job.
+    pub(super) async fn begin_job(&mut self, table: &Table, at_us: i64) -> Result<()> {
+        let origin = EventOrigin::new(None, at_us, self.reached);
+        let stamp = |place| EventStamp { origin: &origin, place, order: None };
+        let has_events = self.states.get(&table.id).is_some_and(|state| state.schema.is_some());
+        let is_unsent = self.snapshots.unsent.remove(&table.id) && !has_events;
+        // A crash before the first checkpoint would make the consumer look new again.
+        if is_unsent && !table.has_key() && self.pages.output.progress().durable.borrow().is_none()
+        {
+            self.pages.wait_at_barrier().await?;
+        }
+        self.send_schema(table, stamp(self.find_next_place())).await?;
+        let place = self.find_next_place();
+        let job = self.states.get_mut(&table.id).and_then(|state| state.jobs.first_mut());
+        let Some(job) = job else { return Ok(()) };
+        tracing::info!(
+            event = "changes_snapshot_started",
+            sink = self.pages.output.consumer.as_str(),
+            table = table.schema.name.as_str(),
+            "starting a snapshot"
+        );
+        (job.since, job.awaits_writers) = (Some(place.encode()?), false);
+        (job.step, job.rows) = (SnapshotStep::Rows(Vec::new()), 0);
+        let op = job.filter.is_none().then_some(Op::SnapshotBegin);
+        self.save_with_event(table, op, stamp(place)).await?;
+        self.pages.advance_to(place);
+        // Without a key, no row replaces the one that the consumer has. All of the table's events
+        // share a key, so this one needs no barrier.
+        if !table.has_key() && !is_unsent && table.rule.has_operation(Op::Truncate.as_str()) {
+            let stamp = stamp(self.find_next_place());
+            let entry =
+                self.encoder.encode_row(table, Op::Truncate, RowChange::default(), stamp)?;
+            self.pages.push(entry, stamp.place);
+        }
         Ok(())
     }
 
@@ -376,38 +310,33 @@ impl Stream<'_> {
             }
             _ => return self.send_schema(table, stamp).await,
         };
-        let sink = self.pages.output.consumer.as_str();
-        let name = table.schema.name.as_str();
         job.rows += chunk.snapshot.as_ref().map_or(0, |_| chunk.rows.count() as u64);
-        let op = match job.step {
-            SnapshotStep::Begin => {
-                tracing::info!(
-                    event = "changes_snapshot_started",
-                    sink,
-                    table = name,
-                    "starting a snapshot"
-                );
-                (job.since, job.awaits_writers) = (Some(stamp.place.encode()?), false);
-                Some(Op::SnapshotBegin)
-            }
-            SnapshotStep::End => {
-                tracing::info!(
-                    event = "changes_snapshot_finished",
-                    sink,
-                    table = name,
-                    rows = job.rows,
-                    "finished reading the snapshot"
-                );
-                Some(Op::SnapshotEnd)
-            }
-            SnapshotStep::Rows(_) | SnapshotStep::Deletes(_) => None,
-        };
-        let op = op.filter(|_| self.shared.config.table_events && job.filter.is_none());
-        match next {
-            Some(step) => job.step = step.clone(),
-            None => drop(state.jobs.remove(0)),
+        job.step = next.clone();
+        if *next != SnapshotStep::End {
+            self.save(table.id);
+            return Ok(());
         }
-        let Some(op) = op else {
+        tracing::info!(
+            event = "changes_snapshot_finished",
+            sink = self.pages.output.consumer.as_str(),
+            table = table.schema.name.as_str(),
+            rows = job.rows,
+            "finished reading the snapshot"
+        );
+        let op = job.filter.is_none().then_some(Op::SnapshotEnd);
+        state.jobs.remove(0);
+        self.snapshots.paces.remove(&table.id);
+        self.save_with_event(table, op, stamp).await
+    }
+
+    /// Stores the table's state. With `table_events`, the event `op` goes with it.
+    async fn save_with_event(
+        &mut self,
+        table: &Table,
+        op: Option<Op>,
+        stamp: EventStamp<'_>,
+    ) -> Result<()> {
+        let Some(op) = op.filter(|_| self.shared.config.table_events) else {
             self.save(table.id);
             return Ok(());
         };

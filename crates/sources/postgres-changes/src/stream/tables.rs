@@ -328,6 +328,7 @@ impl Stream<'_> {
             if let Some(state) = self.states.get_mut(&id).filter(|state| state.membership.is_some())
             {
                 state.queue_snapshot(row.cell(2)?);
+                self.snapshots.discard_first_chunk(id);
                 self.snapshots.wake();
                 self.save(id);
             }
@@ -375,7 +376,8 @@ fn log_schema(sink: &str, old: Option<&TableSchema>, new: &TableSchema) {
             event = "changes_key_missing",
             sink,
             table,
-            "the table has no key, so it can't have a snapshot; add a primary key"
+            "the table has no key, so its events are delivered one after another, and a snapshot \
+             replaces all its rows; add a primary key"
         );
     }
 }

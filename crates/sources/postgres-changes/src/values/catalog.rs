@@ -23,10 +23,12 @@ const MAX_DEPTH: usize = 8;
 const MAX_DOMAINS: usize = 1_000;
 
 /// The given types and all that they are made of. A dropped attribute has type 0. Locks nothing.
+/// With plain joins the server would read all types, two for each table.
 const TYPES: &str = "WITH RECURSIVE used(oid) AS (
         SELECT unnest($1)
         UNION
-        SELECT part.oid FROM used JOIN pg_type AS t USING (oid), LATERAL (
+        SELECT part.oid
+        FROM used, LATERAL (SELECT * FROM pg_type WHERE oid = used.oid LIMIT 1) AS t, LATERAL (
             VALUES (t.typbasetype), (t.typelem)
             UNION ALL SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)
             UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0
@@ -49,7 +51,7 @@ const TYPES: &str = "WITH RECURSIVE used(oid) AS (
         ARRAY(SELECT atttypid FROM pg_attribute
             WHERE attrelid = t.typrelid AND attnum > 0 ORDER BY attnum),
         CASE WHEN t.oid = 'money'::regtype THEN scale(1::money::numeric) ELSE 0 END
-    FROM used JOIN pg_type AS t USING (oid)";
+    FROM pg_type AS t WHERE t.oid = ANY (ARRAY(SELECT oid FROM used))";
 
 /// One row of [`TYPES`].
 struct TypeEntry {

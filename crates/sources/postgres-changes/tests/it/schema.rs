@@ -88,6 +88,7 @@ async fn a_key_in_another_form_causes_no_deletes_and_a_first_key_brings_a_snapsh
     )
     .await;
     let mut consumer = fixture.start(configure([items().find_deletes(true)])).await;
+    assert_eq!(consumer.take_ops(1).await, ["read"]);
     consumer.finish_snapshots().await;
     for (change, id) in [("ADD PRIMARY KEY (id)", "1.5"), ("ALTER id TYPE numeric(4, 2)", "1.50")] {
         fixture.sql.run(&format!("ALTER TABLE items {change}; UPDATE items SET id = id")).await;

@@ -10,11 +10,14 @@ use postrider_source_postgres_changes::*;
 use crate::support::*;
 
 /// Holds the n-th chunk between its reading and its mark, until advisory lock n is released.
-const GATE: &str = "CREATE SEQUENCE public.marks;
+pub(crate) const GATE: &str = "CREATE SEQUENCE public.marks;
     CREATE FUNCTION public.gate() RETURNS trigger LANGUAGE plpgsql AS
         'BEGIN PERFORM pg_advisory_xact_lock(nextval(''public.marks'')); RETURN NEW; END';
     CREATE TRIGGER gate BEFORE UPDATE ON postrider.change_state
         FOR EACH ROW WHEN (NEW.relation = 0) EXECUTE FUNCTION public.gate();";
+
+/// Fills the first chunk, which also begins the snapshot.
+const FIRST_CHUNK: &str = "INSERT INTO items SELECT generate_series(-256, -1)";
 
 fn fill(rows: u32, bytes: u32) -> String {
     format!(
@@ -42,11 +45,12 @@ async fn change_at_mark(fixture: &Fixture, consumer: &mut TestConsumer, number: 
 async fn a_row_is_sent_before_a_change_that_its_chunk_did_not_see() {
     for version in [Version::V15, Version::V18] {
         let fixture = Fixture::with(Options::new(version), &fill(4, 9000)).await;
+        fixture.sql.run(FIRST_CHUNK).await;
         let mut consumer = fixture.start(configure([items()]).snapshot(SnapshotMode::Never)).await;
         let sql = "UPDATE items SET n = 1 WHERE id = 2; DELETE FROM items WHERE id = 3;
             UPDATE items SET id = 0 WHERE id = 4";
-        // The first chunk tells the schema, and the second one begins the snapshot.
-        change_at_mark(&fixture, &mut consumer, 3, sql).await;
+        change_at_mark(&fixture, &mut consumer, 2, sql).await;
+        consumer.take(256).await;
         let expected = [
             "read 2", "update 2", "read 3", "delete 3", "read 4", "delete 4", "insert 0", "read 1",
             "read 0",
@@ -62,11 +66,26 @@ async fn a_truncate_or_a_new_column_discards_the_waiting_chunk() {
         "TRUNCATE items; INSERT INTO items VALUES (7)",
         "ALTER TABLE items ADD more int DEFAULT 5; UPDATE items SET n = 1 WHERE id = 2",
     ] {
-        let fixture = Fixture::new(&fill(3, 1)).await;
+        let fixture = Fixture::new(&format!("{}; {FIRST_CHUNK}", fill(3, 1))).await;
         let mut consumer = fixture.start(configure([items()]).snapshot(SnapshotMode::Never)).await;
-        change_at_mark(&fixture, &mut consumer, 3, sql).await;
-        assert_eq!(consumer.replica, fixture.read_rows("items").await);
+        change_at_mark(&fixture, &mut consumer, 2, sql).await;
+        // The first chunk was sent before the change.
+        consumer.replica.retain(|id, _| !id.starts_with('-'));
+        assert_eq!(consumer.replica, fixture.read_rows("(SELECT * FROM items WHERE id > 0)").await);
     }
+}
+
+#[tokio::test]
+async fn a_change_that_the_first_chunk_did_not_see_comes_before_the_begin_and_the_rows() {
+    let fixture = Fixture::with(Options::new(Version::V15), &fill(2, 1)).await;
+    let config = configure([items()]).snapshot(SnapshotMode::Never).table_events(true);
+    let mut consumer = fixture.start(config).await;
+    fixture.sql.run("INSERT INTO items VALUES (3)").await;
+    assert_eq!(consumer.take_ops(2).await, ["schema", "insert 3"]);
+    change_at_mark(&fixture, &mut consumer, 1, "UPDATE items SET n = 1 WHERE id = 2").await;
+    let expected = ["update 2", "snapshot_begin", "read 1", "read 2", "read 3", "snapshot_end"];
+    assert_eq!(consumer.take_ops(6).await, expected);
+    assert_eq!(consumer.replica, fixture.read_rows("items").await);
 }
 
 /// A commit that waits for a standby is in the log, and no snapshot sees it yet.
@@ -182,7 +201,7 @@ async fn a_request_reads_the_rows_of_its_condition_and_a_bad_one_is_refused() {
 #[tokio::test]
 async fn row_security_stops_the_snapshot_and_not_the_stream() {
     let fixture = Fixture::new(&fill(2, 1)).await;
-    fixture.open(configure([items()])).await.prepare().await.unwrap();
+    fixture.open(configure([items().find_deletes(true)])).await.prepare().await.unwrap();
     let sql = "CREATE ROLE relay LOGIN REPLICATION; SELECT postrider.grant_relay('relay');
         GRANT SELECT ON items TO relay; ALTER TABLE items ENABLE ROW LEVEL SECURITY";
     fixture.sql.run(sql).await;
