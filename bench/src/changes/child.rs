@@ -54,7 +54,7 @@ pub(super) async fn open_source(
     envelope: Envelope,
 ) -> Result<PostgresChanges> {
     let store = PostgresStore::open(PostgresConfig::new(url)).await.context("open the store")?;
-    let config = ChangesConfig::new(TableConfigs(vec![TableConfig::new(TABLE)]));
+    let config = ChangesConfig::new(TableConfigs(vec![TableConfig::new("public.*")]));
     Ok(PostgresChanges::new(store, config.snapshot(snapshot).envelope(envelope))?)
 }
 

@@ -5,6 +5,7 @@
 //! was made before the first change.
 
 mod child;
+mod many;
 mod rival;
 mod run;
 mod table;

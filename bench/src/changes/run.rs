@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::child::{TABLE, build_command};
 use super::table::{PER_TRANSACTION, Table};
-use super::{Args, rival};
+use super::{Args, many, rival};
 use crate::figure::{Goal, Report, Samples, Size};
 use crate::fixtures::{as_f64, build_runtime, per_second};
 use crate::postgres::server::{BenchServer, WalLevel};
@@ -44,6 +44,9 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize, smoke: bool) ->
         }
         if report.begin_if_selected("snapshot") {
             measure_snapshot(report, &Table::create(&measured, rows).await?, runs).await?;
+        }
+        if report.begin_if_selected("many tables") {
+            many::measure(report, &measured, runs).await?;
         }
         if report.begin_if_selected("large") {
             measure_large(report, &Table::create(&measured, rows * LARGE_TIMES).await?).await?;
