@@ -23,6 +23,9 @@ pub(crate) struct FilterState {
     pub(crate) columns: Vec<BoundColumn>,
     /// Whether the log may have changes to which the publication has applied this condition.
     pub(crate) was_on_server: bool,
+    /// Whether the publication had a filter before the relay first saw this one. That filter may
+    /// have followed a rename, so it counts for as long as this one does not compile.
+    pub(crate) is_adopted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -38,7 +38,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(500);
 /// Who decides about the rows of one description of a table.
 enum Judge {
     Relay(Predicate),
-    /// The publication has filtered them by a column that it does not send.
+    /// The publication has filtered them, by a column that the relay can't find.
     Server,
     /// They are older than a column of the condition.
     Nobody,
@@ -394,6 +394,9 @@ impl Stream<'_> {
         let connections = self.shared.store.connections();
         let predicate = match filter::compile_present(connections, (rule, state), facts).await? {
             Ok(predicate) => predicate,
+            Err(_) if state.is_adopted && filter::has_row_filter(connections, facts).await? => {
+                return Ok(Ok(Judge::Server));
+            }
             Err(reason) => return Ok(Err(reason)),
         };
         let is_logged = |column: &ColumnInfo| {
@@ -460,6 +463,7 @@ impl Stream<'_> {
         let mut filter = state.filter.clone().unwrap_or_default();
         // A release that stored no filter had it in the publication, whose change is noticed.
         let is_changed = filter.bind(rule.filter.as_deref(), present) && state.filter.is_some();
+        filter.is_adopted |= is_on_server && state.filter.is_none();
         filter.was_on_server |= is_on_server || is_followed && state.filter.is_none();
         if state.filter.as_ref() == Some(&filter) {
             return Ok(filter);
@@ -539,6 +543,9 @@ impl Stream<'_> {
         state.bind(Some(condition), &facts.columns);
         let connections = self.shared.store.connections();
         let compiled = filter::compile_present(connections, (&table.rule, &state), facts).await?;
-        compiled.map(Some).map_err(|reason| describe_undecided(table, &reason))
+        match compiled {
+            Err(_) if state.is_adopted && facts.filter.is_some() => Ok(None),
+            other => other.map(Some).map_err(|reason| describe_undecided(table, &reason)),
+        }
     }
 }

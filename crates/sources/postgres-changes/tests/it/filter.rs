@@ -63,7 +63,8 @@ async fn a_row_that_enters_is_an_insert_and_one_that_leaves_is_a_delete() {
 
 #[tokio::test]
 async fn conditions_that_the_relay_could_not_apply_are_refused() {
-    let fixture = create(&[ITEMS, "ALTER TABLE items ADD at timestamptz"]).await;
+    let more = "CREATE EXTENSION citext; ALTER TABLE items ADD at timestamptz, ADD mail citext";
+    let fixture = Fixture::new(&[ITEMS, more].concat()).await;
     for (filter, words) in [
         ("true) OR (id > 0", "not one SQL expression"),
         ("id > 0 THEN true WHEN id < 0", "not one SQL expression"),
@@ -76,6 +77,8 @@ async fn conditions_that_the_relay_could_not_apply_are_refused() {
         ("at > 'today'", "not immutable"),
         ("random() < 0.5", "not immutable"),
         ("id IN (SELECT 1)", "not immutable"),
+        ("id = $1", "its filter"),
+        ("mail = 'A'", "OPERATOR(public.=)"),
         ("items IS NULL", "row as a whole"),
         ("n > 0", r#"run ALTER TABLE "public"."items" REPLICA IDENTITY FULL"#),
     ] {
@@ -127,13 +130,14 @@ mod slow {
             "twice > 2",
             "n <> 2 AND 6 / (n - 2) > 0",
             "state = 'open' AND size > 1",
+            "mail OPERATOR(public.=) 'B' OR mail::text = 'c'",
         ];
         let fixture = create(&[
             "CREATE TYPE state AS ENUM ('open', 'done'); CREATE DOMAIN size AS numeric(4, 1);
             DO $$ BEGIN EXECUTE format('ALTER DATABASE %1$I SET timezone = ''Asia/Tokyo'';
                 ALTER DATABASE %1$I SET datestyle = ''SQL, DMY''', current_database()); END $$;
             SET timezone = 'Asia/Tokyo'; SET datestyle = 'SQL, DMY';
-            CREATE COLLATION english (provider = icu, locale = 'en')",
+            CREATE EXTENSION citext; CREATE COLLATION english (provider = icu, locale = 'en')",
         ])
         .await;
         let insert = |at: usize, first: usize| {
@@ -141,7 +145,8 @@ mod slow {
                 "INSERT INTO t{at} SELECT {first} + {at} * 10 + i, nullif(i, 4), 'a_' || i,
                     chr(96 + i), chr(96 + i), '2020-01-01 00:00+00'::timestamptz
                     + (i - 2) * interval '1 h', date '2020-01-01' + i - 1, ARRAY[chr(118 + i)],
-                    jsonb_build_object('k', i - 1), (enum_range(NULL::state))[i % 2 + 1], i / 2.0
+                    jsonb_build_object('k', i - 1), (enum_range(NULL::state))[i % 2 + 1], i / 2.0,
+                    chr(96 + i)
                 FROM generate_series(1, 4) AS i;"
             )
         };
@@ -151,7 +156,8 @@ mod slow {
             let sql = format!(
                 "CREATE TABLE t{at} (id int PRIMARY KEY, n int, \"Odd \"\"one\" text, code char(3),
                     word text COLLATE english, at timestamptz, day date, tags text[], doc jsonb,
-                    state state, size size, twice int GENERATED ALWAYS AS (n * 2) STORED);
+                    state state, size size, mail citext,
+                    twice int GENERATED ALWAYS AS (n * 2) STORED);
                 ALTER TABLE t{at} REPLICA IDENTITY FULL; {}",
                 insert(at, 0)
             );
@@ -294,6 +300,23 @@ mod slow {
         converge(&fixture, &mut consumer, "SELECT * FROM items WHERE id % 3 = 0").await;
         set_filter(&consumer, items().find_deletes(true));
         converge(&fixture, &mut consumer, "SELECT * FROM items").await;
+    }
+
+    #[tokio::test]
+    async fn a_filter_on_the_server_may_use_a_column_that_the_relay_cannot_find() {
+        let more = "CREATE TABLE log (id int PRIMARY KEY, n int); INSERT INTO items VALUES (1, 1)";
+        let fixture = create(&[ITEMS, FULL, more]).await;
+        let log = TableConfig::new("public.log").operations(texts(&["insert"])).hide(texts(&["n"]));
+        let entries = [items(), log].map(|one| one.filter("n > 0").apply_on(ApplyOn::Server));
+        let source = fixture.open(configure(entries)).await;
+        source.prepare().await.unwrap();
+        fixture.sql.run("ALTER TABLE items RENAME n TO m; INSERT INTO items VALUES (2, 0)").await;
+        let mut consumer = TestConsumer::new(source).await;
+        assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+        consumer.finish_snapshots().await;
+        let sql = "INSERT INTO items VALUES (3, 0), (4, 4); INSERT INTO log VALUES (5, 0), (6, 6)";
+        fixture.sql.run(sql).await;
+        assert_eq!(consumer.take_ops(2).await, ["insert 4", "insert 6"]);
     }
 
     #[tokio::test]
