@@ -32,7 +32,7 @@ pub(crate) use adapter::{
 pub(crate) use duplicates::{describe_dropping, is_dropping_silent};
 pub(crate) use log::{Log, LogConsumer, LogMirror, LogStatus, MirrorConsumer, rank_state};
 pub(crate) use passive::{CREATING_KEYS, build_passive, is_permitted, list_sink_endpoints};
-pub(crate) use tables::{Estimate, STORED_KEYS, SnapshotScope, TABLE_KEY, TablePlan, Tables};
+pub(crate) use tables::{Estimate, STORED_KEYS, SnapshotScope, TablePlan, Tables};
 
 /// One row: a value of `kind` in the file.
 pub(crate) struct Kind<A: ?Sized + 'static> {

@@ -282,8 +282,10 @@ pub(crate) static CHECKS: &[Check] = checks! {
             "a snapshot of the table would fail";
         Warning "tables.identity" ["table has no replica identity", "changed_only has no effect"]
             "the log lacks the old row values that updates and deletes need";
+        Warning "tables.skipped" ["to leave it out, add it to", "the publication keeps column"]
+            "a table or column that an entry matches is not sent";
         Note "tables.limits"
-            ["table has no key, so", "lists this table's columns", "a new partition does not",
+            ["table has no key, so", "with a column list or row filter", "a new partition does not",
                 "this server does not publish the generated column", "rows can share the key",
                 ") is deferrable, so"]
             "the reported limit applies to this table; consider it before you change the table's \

@@ -354,7 +354,8 @@ impl Log for ChangesMonitor {
 
 impl Tables for ChangesMonitor {
     fn replace<'a>(&'a self, section: &'a Section) -> BoxFuture<'a, Result<()>> {
-        self.source.replace_tables(ChangesConfig::read(section).tables)
+        let changes = ChangesConfig::read(section);
+        self.source.replace_tables_and_exclude(changes.tables, changes.exclude)
     }
 
     fn store<'a>(&'a self, section: &'a Section) -> BoxFuture<'a, Result<()>> {

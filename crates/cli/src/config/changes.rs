@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::model::{AdapterSection, Config, SinkConfig};
 use super::serve::ServeSettings;
-use crate::compose::{SourceAdapter, TABLE_KEY};
+use crate::compose::{STORED_KEYS, SourceAdapter};
 
 /// Returns the names of the keys that differ, if the two sections have the same keys.
 fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
@@ -69,7 +69,9 @@ impl Config {
         let [new_relay, new_admin, new_log, new_trace] = new.fixed;
         // The tables were checked against the other keys, so they are taken only with those.
         let is_same_kind = self.source.kind == new.source.kind;
-        let takes_tables = is_same_kind && self.list_source_changes(&new.source) == [TABLE_KEY];
+        let is_stored =
+            |keys: &[&str]| !keys.is_empty() && keys.iter().all(|key| STORED_KEYS.contains(key));
+        let takes_tables = is_same_kind && is_stored(&self.list_source_changes(&new.source));
         if is_same_kind && !takes_tables {
             compare(&self.source.section, &new.source.section, |_| true);
         }

@@ -3,17 +3,18 @@
 //! What lives here: noticing them, and when they are added. What does not: which tables the
 //! settings match, and their statements (`publication.rs`).
 //! Invariant: it never takes a table out of capture and never waits for a lock. It leaves a table
-//! to `init` if one of its columns is protected in another table and not in this one.
+//! to `init` if it may hold what an entry protects in another table.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_store_postgres::internal::{ReadCell, only_row};
+use postrider_store_postgres::internal::{Param, ReadCell, only_row};
 use tokio::time::{Instant, sleep};
+use tokio_postgres::types::Type;
 
-use crate::config::{SnapshotMode, TableConfigs};
+use crate::config::{SnapshotMode, TableConfig, TableConfigs};
 use crate::member::is_sent;
 use crate::publication::{self, MatchedTable, PublicationSetup, Scope};
 use crate::shared::SharedState;
@@ -39,6 +40,15 @@ const DIGEST: &str = "SELECT concat_ws(' ',
     (SELECT sum(hashtext(nspname::text)) FROM pg_namespace),
     (SELECT sum(inhrelid::bigint + inhparent::bigint) FROM pg_inherits),
     (SELECT sum(oid::bigint) FROM pg_publication_rel))";
+
+/// The tables in the publications `$2` whose columns have the same names as those of table `$1`.
+const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname FROM pg_attribute
+        WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY 1) AS names)
+    SELECT n.nspname || '.' || c.relname FROM own, pg_publication AS p
+    JOIN pg_publication_rel AS r ON r.prpubid = p.oid JOIN pg_class AS c ON c.oid = r.prrelid
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE p.pubname = ANY ($2) AND own.names = ARRAY(SELECT attname FROM pg_attribute
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY 1)";
 
 struct TableWatch<'a> {
     shared: &'a SharedState,
@@ -96,9 +106,15 @@ impl TableWatch<'_> {
         let setup = PublicationSetup::new(shared);
         let mut selection = setup.select(&rules, Scope::Incomplete).await?;
         let seen = std::mem::take(&mut self.seen);
-        selection
-            .matched
-            .retain(|table| table.needs_publishing() && self.is_ready(table, &rules, &seen));
+        for table in std::mem::take(&mut selection.matched) {
+            if !table.needs_publishing() || !self.is_old_enough(&table, &seen) {
+                continue;
+            }
+            match find_obstacle(shared, &table, &rules).await? {
+                Some(reason) => self.log_refused(&table.facts.name(), &reason),
+                None => selection.matched.push(table),
+            }
+        }
         let script = setup.build_script(&selection).await?;
         for change in &script.changes {
             let table = selection.matched.iter().find(|table| table.facts.id == change.id);
@@ -113,10 +129,9 @@ impl TableWatch<'_> {
         Ok(())
     }
 
-    fn is_ready(
+    fn is_old_enough(
         &mut self,
         table: &MatchedTable,
-        rules: &TableConfigs,
         seen: &HashMap<(u32, String), Instant>,
     ) -> bool {
         let key = (table.facts.id, table.facts.name());
@@ -126,14 +141,7 @@ impl TableWatch<'_> {
             self.due_at = self.due_at.min(since + MIN_TABLE_AGE);
             return false;
         }
-        let obstacle = if table.chosen.can_publish {
-            find_unprotected(table, rules).map(|column| {
-                format!("its column {column:?} would be sent, but another entry protects that name")
-            })
-        } else {
-            Some("the relay's role does not own the table and the publications".to_owned())
-        };
-        obstacle.inspect(|reason| self.log_refused(&table.facts.name(), reason)).is_none()
+        true
     }
 
     fn log_published(&mut self, table: &str) {
@@ -163,17 +171,54 @@ impl TableWatch<'_> {
     }
 }
 
-/// A backup copy, a detached partition or the next version of a protected table has its columns,
-/// but may match only a pattern. Returns such a column.
+/// Returns why the relay leaves a table to `init`. A backup, a detached partition or the next
+/// version of a protected table has its data, but may match only a pattern.
+async fn find_obstacle(
+    shared: &SharedState,
+    table: &MatchedTable,
+    rules: &TableConfigs,
+) -> Result<Option<String>> {
+    let MatchedTable { facts, chosen, .. } = table;
+    if !chosen.can_publish {
+        return Ok(Some("the relay's role does not own the table and the publications".to_owned()));
+    }
+    if chosen.is_exact || !chosen.rule.is_pattern() || facts.publication.is_some() {
+        return Ok(None);
+    }
+    if let Some(name) = find_unprotected(table, rules) {
+        return Ok(Some(format!("column {name:?} would be sent, but another entry protects it")));
+    }
+    if !rules.0.iter().any(|other| is_stricter(other, table)) {
+        return Ok(None);
+    }
+    let publications = shared.config.list_publications();
+    let params: [Param<'_>; 2] = [(&facts.id, Type::OID), (&&publications[..], Type::TEXT_ARRAY)];
+    for row in shared.store.connections().query("compare tables", LOOKALIKES, &params).await? {
+        let name: &str = row.cell(0)?;
+        if rules.find(&[name]).is_some_and(|other| is_stricter(other, table)) {
+            return Ok(Some(format!("it has the columns of {name:?}, whose entry sends less")));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a column that is sent as it is, although an entry hides or hashes its name.
 fn find_unprotected<'a>(table: &MatchedTable, rules: &'a TableConfigs) -> Option<&'a String> {
-    let own = &table.chosen.rule;
-    let facts = &table.facts;
-    let is_clear = |name: &&String| {
+    let MatchedTable { facts, chosen, .. } = table;
+    let mut protected = rules.0.iter().flat_map(|rule| rule.hide.iter().chain(&rule.hash));
+    protected.find(|name| {
         facts.columns.iter().any(|column| column.name == **name)
-            && is_sent(facts, own, name)
-            && !own.hash.contains(name)
-    };
-    let is_chosen_by_name = table.chosen.is_exact || !own.is_pattern();
-    let protected = rules.0.iter().flat_map(|rule| rule.hide.iter().chain(&rule.hash));
-    protected.filter(|_| !is_chosen_by_name && facts.publication.is_none()).find(is_clear)
+            && is_sent(facts, &chosen.rule, name)
+            && !chosen.rule.hash.contains(name)
+    })
+}
+
+/// Returns whether `other` would send less of the table than its own entry does.
+fn is_stricter(other: &TableConfig, table: &MatchedTable) -> bool {
+    let MatchedTable { facts, chosen, .. } = table;
+    let own = &chosen.rule;
+    let mut names = facts.columns.iter().map(|column| &column.name);
+    // A child has the filters of its parents already.
+    other.filter.is_some() && other.filter != own.filter && chosen.history.parents.is_empty()
+        || names.any(|name| is_sent(facts, own, name) && !is_sent(facts, other, name))
 }

@@ -6,6 +6,7 @@
 //! column that has gone since is no reason to refuse.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use postrider_core::{Error, Result};
 use postrider_settings::nearest;
@@ -70,6 +71,7 @@ pub(crate) struct EntryCheck<'a> {
     pub(crate) names: &'a Names,
     pub(crate) config: &'a ChangesConfig,
     pub(crate) rules: &'a TableConfigs,
+    pub(crate) exclude: Arc<[String]>,
 }
 
 impl EntryCheck<'_> {
@@ -85,7 +87,7 @@ impl EntryCheck<'_> {
             }
         }
         let protected = self.run(stored.as_ref(), &BTreeSet::new()).await?.protected;
-        let rules = stored_rules::describe_rules(self.config, self.rules);
+        let rules = stored_rules::describe_rules(self.rules, &self.exclude);
         if stored.is_some_and(|stored| stored.rules == rules && stored.protected == protected) {
             return Ok(Vec::new());
         }
@@ -119,7 +121,7 @@ impl EntryCheck<'_> {
             let history = histories.remove(&table.id).unwrap_or_default();
             let names = self.list_names(table);
             let entry = find_entry(self.rules, &names, &history.parents);
-            let is_sent = !is_excluded(&self.config.exclude, &[&table.name], &history)
+            let is_sent = !is_excluded(&self.exclude, &[&table.name], &history)
                 && table.root.as_ref().is_none_or(|root| self.rules.find(&[root]).is_some());
             let Some(entry) = entry.filter(|_| is_sent) else { continue };
             let all = [&table.name].into_iter().chain(&history.levels).map(String::as_str);

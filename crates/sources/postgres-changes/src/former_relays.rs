@@ -6,6 +6,8 @@
 //! a relay refuses. It checks the comment after it has connected and before it reads, so only one
 //! that is connected already could still send a row.
 
+use std::time::Duration;
+
 use postrider_core::Result;
 use postrider_postgres_connect::error::failed;
 use postrider_store_postgres::internal::{
@@ -16,16 +18,20 @@ use tokio_postgres::types::Type;
 /// Ends the comment of publications that such a relay must not read.
 pub(crate) const COMMENT_SUFFIX: &str = "; the relay applies filters";
 
+/// The server's process can hold a slot for a moment after a present relay has left it.
+const LOOKS: u32 = 5;
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
 /// Held while a session reads slot `$1`. It is shared and never awaited. The number is "post".
 const ANNOUNCE: &str = "SELECT pg_try_advisory_lock_shared(1886352244, hashtext($1))";
 
-/// Whether a slot of the outbox has a reader without that lock.
+/// Whether a slot of the outbox has a reader without that lock. One that is being created has none.
 macro_rules! is_connected {
     () => {
         "EXISTS (SELECT FROM {schema}.change_state AS s
         JOIN pg_replication_slots AS r ON r.slot_name = s.state ->> 'slot'
         WHERE s.outbox = {outbox_text} AND s.relation = 0
-            AND r.active AND r.database = current_database()
+            AND r.active AND r.confirmed_flush_lsn IS NOT NULL AND r.database = current_database()
             AND hashtext(r.slot_name::text)::oid NOT IN (SELECT l.objid FROM pg_locks AS l
                 WHERE l.locktype = 'advisory' AND l.classid = 1886352244 AND l.objsubid = 2))"
     };
@@ -54,5 +60,12 @@ pub(crate) async fn announce(control: &Connection, slot: &str) -> Result<()> {
 
 pub(crate) async fn is_connected(connections: &Connections, names: &Names) -> Result<bool> {
     let sql = names.fill(concat!("SELECT ", is_connected!()));
-    only_row(&connections.query("look for relays of earlier releases", &sql, &[]).await?)?.cell(0)
+    for _ in 0..LOOKS {
+        let rows = connections.query("look for relays of earlier releases", &sql, &[]).await?;
+        if !only_row(&rows)?.cell::<bool>(0)? {
+            return Ok(false);
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Ok(true)
 }

@@ -1,8 +1,9 @@
 //! What is known of a published table beyond its name: its parents, and its former membership.
 //!
 //! What lives here: reading and storing that. What does not: choosing an entry (`matching.rs`).
-//! Invariant: a parent is stored no later than its child is published, and is never forgotten. The
-//! records are rows of `change_state`, under names that begin with a tab, which no consumer's can.
+//! Invariant: a parent is stored no later than its child is published, and is kept while a slot
+//! can hold a change of that child. The records are rows of `change_state`, under names that begin
+//! with a tab, which no consumer's can.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -67,6 +68,26 @@ const STORE: [&str; 2] = [
     JOIN pg_class AS c ON c.oid = g.id JOIN pg_namespace AS n ON n.oid = c.relnamespace
     ON CONFLICT (outbox, consumer, relation) DO UPDATE SET state = excluded.state",
 ];
+
+/// Notes where the log ends in the record of each dropped table. A later call deletes the record
+/// once every slot has passed that place. It locks only those rows.
+const PRUNE: &str = concat!(
+    "WITH gone AS (SELECT s.consumer, s.relation, (s.state ->> 'gone_at')::pg_lsn AS at
+        FROM {schema}.change_state AS s
+        WHERE s.outbox = {outbox_text} AND s.consumer IN (E'\\tparents', E'\\tmember')
+            AND NOT EXISTS (SELECT FROM pg_class WHERE oid = s.relation)
+            AND s.state ->> 'place' = ",
+    here!(),
+    " FOR UPDATE OF s SKIP LOCKED),
+    noted AS (UPDATE {schema}.change_state AS s SET state = (s.state::jsonb
+            || jsonb_build_object('gone_at', pg_current_wal_insert_lsn()))::json
+        FROM gone AS g WHERE s.outbox = {outbox_text} AND s.consumer = g.consumer
+            AND s.relation = g.relation AND g.at IS NULL)
+    DELETE FROM {schema}.change_state AS s USING gone AS g
+    WHERE s.outbox = {outbox_text} AND s.consumer = g.consumer AND s.relation = g.relation
+        AND g.at <= (SELECT min(confirmed_flush_lsn) FROM pg_replication_slots
+            WHERE database = current_database())"
+);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct TableHistory {
@@ -133,6 +154,11 @@ fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Valu
 pub(crate) async fn has_records(connections: &Connections, names: &Names) -> Result<bool> {
     let params: [Param<'_>; 1] = [(&names.schema(), Type::TEXT)];
     only_row(&connections.query("look for the tables' state", CAN_READ, &params).await?)?.cell(0)
+}
+
+/// Removes the records that no reader needs any more.
+pub(crate) async fn prune(connections: &Connections, names: &Names) -> Result<()> {
+    connections.query("prune the tables' history", &names.fill(PRUNE), &[]).await.map(drop)
 }
 
 /// Returns a history for each of `ids`, also for a table that is gone. Without `names` it has only

@@ -6,9 +6,49 @@
 
 use std::borrow::Cow;
 
+use postrider_core::{Error, Result};
+use postrider_store_postgres::internal::{Connections, Param, ReadCell};
+use tokio_postgres::types::Type;
+
 use crate::config::{ApplyOn, TableConfig, TableConfigs};
 use crate::history::TableHistory;
 use crate::rules::is_like;
+
+/// The partitions whose rows the publications `$1` send under their root's name, with that name.
+const PARTITIONS: &str = "SELECT n.nspname || '.' || c.relname, s.nspname || '.' || k.relname
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    JOIN pg_publication_rel AS r ON r.prrelid = pg_partition_root(c.oid)
+    JOIN pg_publication AS p ON p.oid = r.prpubid AND p.pubviaroot AND p.pubname = ANY ($1)
+    JOIN pg_class AS k ON k.oid = r.prrelid JOIN pg_namespace AS s ON s.oid = k.relnamespace
+    WHERE c.relispartition";
+
+/// Refuses to exclude a partition whose rows a running relay would go on sending.
+pub(crate) async fn check_partitions(
+    connections: &Connections,
+    publications: &[String],
+    rules: &TableConfigs,
+    exclude: &[String],
+) -> Result<()> {
+    let params: [Param<'_>; 1] = [(&publications, Type::TEXT_ARRAY)];
+    let none = TableHistory::default();
+    for row in connections.query("list the partitions", PARTITIONS, &params).await? {
+        let partition: &str = row.cell(0)?;
+        let root: &str = row.cell(1)?;
+        let is_sent = rules.find(&[root]).is_some() && !is_excluded(exclude, &[root], &none);
+        if is_sent && is_excluded(exclude, &[partition], &none) {
+            let problem = describe_excluded_partition(partition);
+            return Err(Error::permanent(format!("table {root:?} can't be published: {problem}")));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn describe_excluded_partition(partition: &str) -> String {
+    format!(
+        "`exclude` matches its partition {partition:?}, but the server sends all rows under the \
+         table's name; set partition_name = \"leaf\", or change `exclude`"
+    )
+}
 
 /// Returns whether `exclude` matches one of a table's names, or a table above it.
 pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHistory) -> bool {

@@ -6,6 +6,7 @@
 //! publication that Postrider has not made for this outbox.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result};
@@ -189,6 +190,7 @@ pub(crate) struct PublicationSetup<'a> {
     pub(crate) connections: &'a Connections,
     pub(crate) names: &'a Names,
     pub(crate) config: &'a ChangesConfig,
+    exclude: Arc<[String]>,
 }
 
 fn format_comment(names: &Names) -> String {
@@ -212,7 +214,8 @@ pub fn plan_tables<'a>(
         let connections = Connections::new(database)?;
         let names = build_names(database);
         let config = config.clone().complete(names.outbox())?;
-        PublicationSetup { connections: &connections, names: &names, config: &config }
+        let exclude = config.exclude.as_slice().into();
+        PublicationSetup { connections: &connections, names: &names, config: &config, exclude }
             .plan(&config.tables)
             .await
     })
@@ -229,7 +232,8 @@ pub fn prepare_removal(database: &PostgresConfig, config: &ChangesConfig) -> Res
     let [comment, later] =
         ["", COMMENT_SUFFIX].map(|suffix| quote_literal(&(format_comment(&names) + suffix)));
     let before = format!(
-        "SET LOCAL postrider.comment = {comment};\nSET LOCAL postrider.later_comment = {later};\n{}",
+        "SET LOCAL postrider.comment = {comment};\n\
+         SET LOCAL postrider.later_comment = {later};\n{}",
         names.fill(DROP_PUBLICATIONS)
     );
     Ok(Removal::new(database, &before, DROP_SLOTS))
@@ -260,7 +264,12 @@ pub(crate) async fn check(shared: &SharedState) -> Result<()> {
 impl<'a> PublicationSetup<'a> {
     pub(crate) fn new(shared: &'a SharedState) -> Self {
         let store = &shared.store;
-        Self { connections: store.connections(), names: store.names(), config: &shared.config }
+        Self {
+            connections: store.connections(),
+            names: store.names(),
+            config: &shared.config,
+            exclude: shared.exclude(),
+        }
     }
 
     async fn read_publications(&self) -> Result<Vec<PublicationInfo>> {
@@ -294,17 +303,16 @@ impl<'a> PublicationSetup<'a> {
         Ok(all)
     }
 
-    /// Compares the entries with the database's tables. It takes no lock, and no table makes it fail.
+    /// Compares the entries with the database's tables. No table makes it fail.
     pub(crate) async fn select(&self, rules: &TableConfigs, scope: Scope) -> Result<Selection> {
-        let Self { connections, names, config } = *self;
+        let Self { connections, names, config, .. } = *self;
         let publications = self.read_publications().await?;
         let stored = history::has_records(connections, names).await?.then_some(names);
         let has_former_relay =
             stored.is_some() && former_relays::is_connected(connections, names).await?;
         let present = member::list_present(connections, &config.list_publications()).await?;
         let (mut chosen, refused) =
-            selection::choose(connections, (names, stored), config, (rules, &config.exclude))
-                .await?;
+            selection::choose(connections, (names, stored), config, (rules, &self.exclude)).await?;
         let is_unwanted = |id: &u32| scope == Scope::All && !chosen.contains_key(id);
         let mut selection = Selection {
             matched: Vec::new(),
@@ -455,8 +463,9 @@ impl<'a> PublicationSetup<'a> {
 
     /// Returns what `init` runs. The entries are stored no later than any table is published.
     async fn build_init(&self, rules: &TableConfigs) -> Result<(Selection, Script)> {
-        let Self { connections, names, config } = *self;
-        let store = EntryCheck { connections, names, config, rules }.plan_store().await?;
+        let Self { connections, names, config, .. } = *self;
+        let exclude = Arc::clone(&self.exclude);
+        let store = EntryCheck { connections, names, config, rules, exclude }.plan_store().await?;
         let selection = self.select(rules, Scope::All).await?.check()?;
         let mut script = self.build_script(&selection).await?;
         script.setup.extend(store);

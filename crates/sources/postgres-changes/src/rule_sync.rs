@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::config::TableConfigs;
 use crate::entry_checks::EntryCheck;
 use crate::guard::RuleView;
+use crate::matching::check_partitions;
 use crate::shared::{Progress, SharedState, lock};
 use crate::stored_rules::{self, Loaded, StoredRules, describe_rules};
 
@@ -52,7 +53,7 @@ impl SharedState {
             Arc::ptr_eq(&view.own, &own) && address(&view.stored) == address(&stored)
         });
         let view = same.unwrap_or_else(|| {
-            let rules = describe_rules(&self.config, &own);
+            let rules = describe_rules(&own, &self.exclude());
             let is_current = stored.as_ref().is_none_or(|stored| stored.rules == rules);
             RuleView { own, stored, is_current }
         });
@@ -81,15 +82,22 @@ impl SharedState {
             connections: store.connections(),
             names: store.names(),
             config: &self.config,
+            exclude: self.exclude(),
             rules,
         }
     }
 
     /// Makes these the relay's entries. With `is_pending`, the next look stores them.
-    pub(crate) fn set_rules(&self, tables: Arc<TableConfigs>, is_pending: bool) {
+    pub(crate) fn set_rules(
+        &self,
+        tables: Arc<TableConfigs>,
+        exclude: Arc<[String]>,
+        is_pending: bool,
+    ) {
         let mut book = lock(&self.book);
         let mut own = lock(&self.rules);
-        if *own != tables {
+        let former = std::mem::replace(&mut *lock(&self.exclude), exclude);
+        if *own != tables || former != self.exclude() {
             *own = tables;
         }
         book.is_pending = is_pending;
@@ -121,13 +129,23 @@ impl SharedState {
     }
 
     /// Checks, stores and applies new entries. After an error the former ones stay in force.
-    pub(crate) async fn replace_rules(&self, tables: TableConfigs) -> Result<()> {
-        self.config.check_tables(&tables)?;
-        self.check_entries(&tables).plan_store().await?;
+    pub(crate) async fn replace_rules(
+        &self,
+        tables: TableConfigs,
+        exclude: Arc<[String]>,
+    ) -> Result<()> {
+        self.config.check_tables(&tables, &exclude)?;
+        let check = EntryCheck { exclude: Arc::clone(&exclude), ..self.check_entries(&tables) };
+        check.plan_store().await?;
         let former = self.rules();
-        self.set_rules(Arc::new(tables), true);
+        let former_exclude = self.exclude();
+        if exclude != former_exclude {
+            let publications = self.config.list_publications();
+            check_partitions(self.store.connections(), &publications, &tables, &exclude).await?;
+        }
+        self.set_rules(Arc::new(tables), exclude, true);
         if let Err(error) = self.sync_rules().await {
-            self.set_rules(former, false);
+            self.set_rules(former, former_exclude, false);
             return Err(error);
         }
         self.wait_for_recalls().await;

@@ -59,12 +59,12 @@ impl ChangesConfig {
         if let Some(problem) = self.find_ignored_mode() {
             return Err(Error::permanent(problem));
         }
-        self.check_tables(&self.tables)?;
+        self.check_tables(&self.tables, &self.exclude)?;
         Ok(self)
     }
 
-    pub(crate) fn check_tables(&self, tables: &TableConfigs) -> Result<()> {
-        check_exclude(tables, &self.exclude)?;
+    pub(crate) fn check_tables(&self, tables: &TableConfigs, exclude: &[String]) -> Result<()> {
+        check_exclude(tables, exclude)?;
         if tables.0.is_empty() {
             return Err(Error::permanent("table: add at least one [[source.table]] with a name"));
         }
@@ -120,7 +120,7 @@ pub(crate) fn is_like(pattern: &str, name: &str) -> bool {
 }
 
 /// Refuses a pattern of `exclude` that can match nothing, or that cancels an entry.
-pub(crate) fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
+fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
     for pattern in exclude {
         if !pattern.contains('.') {
             return Err(Error::permanent(format!(

@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 
 use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
 use crate::history::{self, TableHistory};
-use crate::matching::{find_entry, is_excluded};
+use crate::matching::{describe_excluded_partition, find_entry, is_excluded};
 
 /// What an entry can match: not the system's tables, nor Postrider's own (`$1`). The last two
 /// columns say whether this role, and whether the owner of publication `$2`, may publish it.
@@ -144,11 +144,7 @@ pub(crate) async fn choose(
         let root = tables.iter().find(|one| Some(one.id) == partition.root);
         let Some(root) = root else { continue };
         if let Some(withdrawn) = is_withdrawn.then(|| chosen.remove(&root.id)).flatten() {
-            let problem = format!(
-                "`exclude` matches its partition {:?}, but the server sends all rows under the \
-                 table's name; set partition_name = \"leaf\", or change `exclude`",
-                partition.name
-            );
+            let problem = describe_excluded_partition(&partition.name);
             uncaptured.push(UncapturedTable::unfit(&root.name, withdrawn.is_exact, &problem));
         } else if !is_excluded {
             uncaptured.extend(judge_partition(partition, root, rules));

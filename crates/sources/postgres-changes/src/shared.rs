@@ -24,6 +24,8 @@ pub(crate) struct SharedState {
     pub(crate) config: ChangesConfig,
     /// The entries in force; they replace those in `config`.
     pub(crate) rules: Mutex<Arc<TableConfigs>>,
+    /// Likewise. When it changes, `rules` gets a new address right afterwards.
+    pub(crate) exclude: Mutex<Arc<[String]>>,
     pub(crate) book: Mutex<RuleBook>,
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
@@ -32,6 +34,10 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
+    pub(crate) fn exclude(&self) -> Arc<[String]> {
+        Arc::clone(&lock(&self.exclude))
+    }
+
     pub(crate) fn rules(&self) -> Arc<TableConfigs> {
         Arc::clone(&lock(&self.rules))
     }

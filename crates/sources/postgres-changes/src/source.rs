@@ -61,11 +61,13 @@ impl PostgresChanges {
         let store = Database(store);
         let config = config.complete(store.names().outbox())?;
         let rules = Mutex::new(Arc::new(config.tables.clone()));
+        let exclude = Mutex::new(config.exclude.as_slice().into());
         let progress = Mutex::default();
         let reconnects = AtomicU64::new(0);
         let capture = tokio::sync::Mutex::default();
         let book = Mutex::default();
-        let shared = SharedState { store, config, rules, book, progress, reconnects, capture };
+        let shared =
+            SharedState { store, config, rules, exclude, book, progress, reconnects, capture };
         Ok(Self { shared: Arc::new(shared) })
     }
 
@@ -99,8 +101,9 @@ impl PostgresChanges {
     /// # Errors
     /// `Permanent` for an impossible entry; then nothing changes.
     pub fn set_tables(&self, tables: TableConfigs) -> Result<()> {
-        self.shared.config.check_tables(&tables)?;
-        self.shared.set_rules(Arc::new(tables), true);
+        let exclude = self.shared.exclude();
+        self.shared.config.check_tables(&tables, &exclude)?;
+        self.shared.set_rules(Arc::new(tables), exclude, true);
         Ok(())
     }
 
@@ -114,7 +117,19 @@ impl PostgresChanges {
     /// `Permanent` for an entry that is impossible or can never apply; `Transient` when the
     /// database can't be reached. The former entries then stay in force.
     pub fn replace_tables(&self, tables: TableConfigs) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.shared.replace_rules(tables))
+        Box::pin(self.shared.replace_rules(tables, self.shared.exclude()))
+    }
+
+    /// Does what [`replace_tables`](Self::replace_tables) does, and replaces `exclude` with them.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn replace_tables_and_exclude(
+        &self,
+        tables: TableConfigs,
+        exclude: Vec<String>,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.shared.replace_rules(tables, exclude.into()))
     }
 
     /// Returns whether this source's entries are the stored ones. If those are stricter, its relay

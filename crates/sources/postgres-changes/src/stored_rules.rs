@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio_postgres::types::Type;
 
-use crate::config::{ChangesConfig, TableConfig, TableConfigs};
+use crate::config::{TableConfig, TableConfigs};
 use crate::matching::find_entry;
 use crate::rules::{OPERATIONS, is_like};
 
@@ -133,7 +133,7 @@ fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
 
 /// Returns what is stored and compared. Defaults are left out, so that a later version with more
 /// keys gives the same.
-pub(crate) fn describe_rules(config: &ChangesConfig, tables: &TableConfigs) -> Value {
+pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String]) -> Value {
     let defaults = describe_entry(&TableConfig::new(""));
     let describe = |entry| {
         let mut keys = describe_entry(entry);
@@ -142,7 +142,7 @@ pub(crate) fn describe_rules(config: &ChangesConfig, tables: &TableConfigs) -> V
         }
         keys
     };
-    json!({ "tables": Vec::from_iter(tables.0.iter().map(describe)), "exclude": config.exclude })
+    json!({ "tables": Vec::from_iter(tables.0.iter().map(describe)), "exclude": exclude })
 }
 
 /// Returns the statements that store the entries. They need one transaction.
@@ -230,8 +230,7 @@ mod tests {
         let entry = TableConfig::new("a.*").filter("token = 'xyz'").operations(texts("insert"));
         let entry = entry.columns(texts("c")).hide(texts("d")).hash(texts("c"));
         let tables = TableConfigs(vec![entry.clone()]);
-        let rules =
-            describe_rules(&ChangesConfig::new(tables.clone()).exclude(texts("a.tmp*")), &tables);
+        let rules = describe_rules(&tables, &texts("a.tmp*"));
         let text =
             json!({ "rules": rules, "protected": { "system": 1, "tables": {} } }).to_string();
         assert!(!text.contains("xyz") && !text.contains("topic"), "{text}");

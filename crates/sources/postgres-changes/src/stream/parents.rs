@@ -23,7 +23,7 @@ impl Stream<'_> {
         names: [&str; 2],
         history: &TableHistory,
     ) -> Option<Cow<'_, TableConfig>> {
-        if is_excluded(&self.shared.config.exclude, &names, history) {
+        if is_excluded(&self.shared.exclude(), &names, history) {
             return None;
         }
         let find_first_name = |id: &u32| self.states.get(id).map(|state| &state.first_name);
@@ -62,6 +62,11 @@ impl Stream<'_> {
                     (described.table, described.is_schema_sent) = (None, false);
                 });
             }
+        }
+        if self.histories.is_empty() && !histories.is_empty()
+            || self.histories.keys().any(|id| !histories.contains_key(id))
+        {
+            history::prune(store.connections(), store.names()).await?;
         }
         self.histories = histories;
         Ok(())

@@ -226,6 +226,29 @@ async fn exclude_wins_over_entries_parents_and_partitioned_tables() {
 }
 
 #[tokio::test]
+async fn a_running_source_takes_up_another_exclude() {
+    let log = "CREATE TABLE log (id int) PARTITION BY LIST (id);
+        CREATE TABLE log_1 PARTITION OF log DEFAULT";
+    let fixture = create(&[PERSON, ITEMS, log].concat()).await;
+    let config = configure([TableConfig::new("public.*")]);
+    let mut consumer = fixture.start(config.clone()).await;
+    assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+    consumer.finish_snapshots().await;
+    let refused =
+        consumer.source.replace_tables_and_exclude(config.tables.clone(), texts(&["*.*_1"]));
+    assert!(refused.await.unwrap_err().chain().contains("its partition"));
+    let exclude = texts(&["*.person", "*.log"]);
+    consumer.source.replace_tables_and_exclude(config.tables.clone(), exclude).await.unwrap();
+    consumer.kill();
+    fixture.sql.run("INSERT INTO person VALUES (2); INSERT INTO items VALUES (3)").await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 3"]);
+    assert!(consumer.source.has_stored_tables().await.unwrap());
+    assert!(!fixture.open(config).await.has_stored_tables().await.unwrap());
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(fixture.sql.read(PUBLISHED).await, "items");
+}
+
+#[tokio::test]
 async fn what_a_pattern_cannot_capture_is_named_and_stops_no_other_table() {
     let tables =
         "CREATE ROLE app LOGIN; CREATE SCHEMA s AUTHORIZATION app; CREATE TABLE s.theirs ();
@@ -275,6 +298,24 @@ mod slow {
             assert!(error.contains(words) && !error.contains("private"), "{error}");
         }
         assert_eq!(fixture.sql.read(PUBLISHED).await, "person");
+    }
+
+    #[tokio::test]
+    async fn a_relay_leaves_a_detached_partition_of_a_filtered_table_to_init() {
+        let tables = "CREATE TABLE log (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
+            CREATE TABLE log_old PARTITION OF log DEFAULT; INSERT INTO log VALUES (1, 'private')";
+        let fixture = create(&[tables, ";", READINGS].concat()).await;
+        let log = TableConfig::new("public.log").filter("id > 1");
+        let mut consumer = fixture.start(configure([log, TableConfig::new("public.*")])).await;
+        consumer.finish_snapshots().await;
+        let migration = "ALTER TABLE log DETACH PARTITION log_old; DROP TABLE parts.two;
+            CREATE TABLE more (id int PRIMARY KEY); INSERT INTO more VALUES (2)";
+        fixture.sql.run(migration).await;
+        assert_eq!(consumer.take_ops(1).await, ["read 2"]);
+        assert_eq!(fixture.sql.read(PUBLISHED).await, "log more parts.\"One's\" reading");
+        let noted = "SELECT string_agg(state ->> 'table', ' ') FROM postrider.change_state
+            WHERE state ->> 'gone_at' IS NOT NULL";
+        assert_eq!(fixture.sql.read(noted).await, "two", "a dropped child's record can be pruned");
     }
 
     #[tokio::test]
