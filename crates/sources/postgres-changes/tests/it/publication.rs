@@ -18,7 +18,7 @@ async fn a_table_without_a_key_keeps_its_updates_and_gets_advice() {
     );
     assert_eq!(fixture.sql.read("SELECT count(*) FROM pg_publication").await, "0");
     let mut consumer = fixture.start(config).await;
-    consumer.finish_snapshots().await;
+    assert_eq!(consumer.take(1).await[0]["after"]["n"], 0);
     fixture.sql.run("UPDATE log SET n = 1; DELETE FROM log; INSERT INTO log VALUES (2)").await;
     let entry = consumer.take_entries(1).await.remove(0);
     assert_eq!(
@@ -28,6 +28,8 @@ async fn a_table_without_a_key_keeps_its_updates_and_gets_advice() {
     fixture.sql.run("ALTER TABLE log REPLICA IDENTITY FULL").await;
     assert!(consumer.list_attention().await[0].contains("run postrider init"));
     consumer.source.prepare().await.unwrap();
+    // The copy has missed the update and the delete.
+    assert_eq!(consumer.take_ops(2).await, ["truncate", "read"]);
     fixture.sql.run("UPDATE log SET n = 3").await;
     assert_eq!(consumer.take(1).await[0]["before"]["n"], 2);
 }
