@@ -61,6 +61,8 @@ INSERT INTO app.named VALUES (1, 'a', 1);
 CREATE TABLE app.unkeyed (n int);
 CREATE TABLE app.unkeyed_full (n int);
 ALTER TABLE app.unkeyed_full REPLICA IDENTITY FULL;
+INSERT INTO app.unkeyed VALUES (7), (7), (NULL);
+INSERT INTO app.unkeyed_full VALUES (7);
 CREATE TABLE app.generated (id int PRIMARY KEY, twice int GENERATED ALWAYS AS (2 * id) STORED);
 INSERT INTO app.generated VALUES (1);
 CREATE TABLE app.parted (id int PRIMARY KEY) PARTITION BY RANGE (id);
