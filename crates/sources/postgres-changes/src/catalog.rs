@@ -132,7 +132,8 @@ pub(crate) const DESCRIBE: &str = concat!(
 );
 
 /// The tables under whose names the publications `$1` send changes. A catalog row's `xmin` changes
-/// with the row, so two equal answers mean that nothing happened between them.
+/// with the row, so two equal answers mean that nothing happened between them. Released relays
+/// have stored `membership`, `definition` and `partitions`, so their form must stay.
 const MEMBERS: &str = concat!(
     "SELECT json_build_object('id', m.oid::bigint, 'name', s.nspname || '.' || m.relname,
         'root', n.nspname || '.' || c.relname,
@@ -146,7 +147,12 @@ const MEMBERS: &str = concat!(
             ARRAY(SELECT concat_ws(':', k.oid, k.relfilenode,
                 (SELECT h.xmin FROM pg_inherits AS h WHERE h.inhrelid = k.oid LIMIT 1)) FROM ",
     tree!(),
-    " AS k ORDER BY k.oid)::text, 'UTF8')), 'hex'), 16) END)::text
+    " AS k ORDER BY k.oid)::text, 'UTF8')), 'hex'), 16) END,
+        'storage', concat_ws(':', m.relfilenode, CASE WHEN m.relispartition
+                THEN (SELECT h.xmin FROM pg_inherits AS h WHERE h.inhrelid = m.oid LIMIT 1) END,
+            CASE WHEN m.relkind = 'p' THEN (SELECT count(*) FROM ",
+    tree!(),
+    " AS k WHERE k.reltuples > 0) END))::text
     FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
     JOIN pg_class AS c ON c.oid = r.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace
     JOIN LATERAL ",
@@ -307,6 +313,8 @@ pub(crate) struct PublishedTable {
     pub(crate) membership: String,
     pub(crate) definition: String,
     pub(crate) partitions: String,
+    /// Changes with its file, and when one of its partitions is first known to have rows.
+    pub(crate) storage: String,
 }
 
 /// Reads the JSON in a row's first column.

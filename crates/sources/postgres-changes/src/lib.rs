@@ -4,6 +4,7 @@
 //! letters, which are the store's.
 //! Invariant: whoever applies the events of each key in their order ends with the table's rows.
 
+mod blocked;
 mod capture;
 mod catalog;
 mod checkpoints;
@@ -12,6 +13,7 @@ mod config;
 mod entry_checks;
 mod envelope;
 mod filter;
+mod footprint;
 mod former_relays;
 mod guard;
 mod heap;
@@ -39,6 +41,7 @@ mod script;
 mod selection;
 mod session;
 mod shared;
+mod silent;
 mod slot;
 mod source;
 mod state;
@@ -48,12 +51,13 @@ mod table;
 mod values;
 mod view;
 
+pub use blocked::BlockedTable;
 pub use config::{
     ApplyOn, BigintForm, ChangesConfig, Envelope, PartitionName, SnapshotMode, TableConfig,
     TableConfigs,
 };
 pub use modes::{BinaryHandling, DecimalHandling, HstoreHandling, IntervalHandling, TimePrecision};
 pub use publication::{Plan, PlannedTable, plan_tables, prepare_removal};
-pub use report::{ChangesReport, SinkReport, SnapshotProgress};
+pub use report::{ChangesReport, SinkReport, SnapshotProgress, StaleTable};
 pub use request::SnapshotRequest;
 pub use source::PostgresChanges;

@@ -12,10 +12,12 @@ use postrider_source_postgres_wal::{SlotStatus, WalAdvice};
 use postrider_store_postgres::internal::{ReadCell, only_row};
 use tokio_postgres::types::Type;
 
+use crate::blocked::{self, BlockedTable};
 use crate::publication::{self, PublicationSetup, Scope};
 use crate::selection::UncapturedCause;
 use crate::shared::SharedState;
 use crate::slot::{Gap, can_resume, can_take_snapshot};
+use crate::state::TableState;
 use crate::{catalog, checkpoints, rights};
 
 const SLOTS: &str = "SELECT s.consumer, s.state ->> 'slot' FROM {schema}.change_state AS s
@@ -41,6 +43,8 @@ pub struct ChangesReport {
     pub head: String,
     /// By name.
     pub sinks: Vec<SinkReport>,
+    /// The tables whose updates and deletes fail because they are published, by name.
+    pub blocked_tables: Vec<BlockedTable>,
 }
 
 /// One sink and its slot.
@@ -65,6 +69,10 @@ pub struct SinkReport {
     pub safe_bytes: Option<u64>,
     /// The tables whose snapshots are requested or not yet delivered in full, by name.
     pub snapshots: Vec<SnapshotProgress>,
+    /// The tables whose rows have changed without an event since their last whole snapshot.
+    pub stale_tables: Vec<StaleTable>,
+    /// The names of the tables that it captures, or has captured.
+    captured: Vec<String>,
     /// What is wrong, if the slot can't give the sink its next changes.
     gap: Option<Gap>,
     /// Whether the relay closes a gap by itself.
@@ -92,6 +100,16 @@ pub struct SnapshotProgress {
     pub error: Option<String>,
 }
 
+/// A table of which a sink's consumers may hold wrong rows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StaleTable {
+    /// The schema and the table.
+    pub table: String,
+    /// What has changed its rows; at most the first five.
+    pub causes: Vec<String>,
+}
+
 pub(crate) async fn read(shared: &SharedState) -> Result<ChangesReport> {
     let mut sinks = Vec::new();
     for row in shared.store.query("list the slots", SLOTS, &[]).await? {
@@ -99,7 +117,8 @@ pub(crate) async fn read(shared: &SharedState) -> Result<ChangesReport> {
             .push(read_sink(shared, ConsumerName::new(row.cell::<&str>(0)?)?, row.cell(1)?).await?);
     }
     let rows = shared.store.connections().query("check the log", LOG, &[(&"", Type::TEXT)]).await?;
-    Ok(ChangesReport { head: only_row(&rows)?.cell(0)?, sinks })
+    let blocked_tables = blocked::list_blocked(shared).await?;
+    Ok(ChangesReport { head: only_row(&rows)?.cell(0)?, sinks, blocked_tables })
 }
 
 async fn read_sink(
@@ -130,6 +149,10 @@ async fn read_sink(
             error: state.and_then(|state| state.error.clone()),
         }
     });
+    let stale = stored.tables.values().filter(|one| one.membership.is_some());
+    let stale = stale.filter(|state| !state.stale.is_empty()).filter_map(|state| {
+        Some(StaleTable { table: state.list_names().next()?.clone(), causes: state.stale.clone() })
+    });
     let missed_after = stored.place.filter(|place| !can_resume(&state, *place, system));
     let mode = shared.config.snapshot;
     let own = stored.place.filter(|place| place.system == system);
@@ -143,6 +166,8 @@ async fn read_sink(
         retained_bytes: restart.map(|restart| head.0.saturating_sub(restart.0)),
         safe_bytes: row.cell::<Option<i64>>(3)?.map(|bytes| u64::try_from(bytes).unwrap_or(0)),
         snapshots: snapshots.collect(),
+        stale_tables: stale.collect(),
+        captured: stored.tables.values().flat_map(TableState::list_names).cloned().collect(),
         consumer,
         slot,
     })
@@ -153,8 +178,10 @@ pub(crate) async fn build_advice(
     report: &ChangesReport,
 ) -> Result<WalAdvice> {
     let mut advice = WalAdvice::default();
+    advice.attention.extend(report.blocked_tables.iter().map(BlockedTable::describe));
     for sink in &report.sinks {
         advise_on_sink(sink, &mut advice.attention);
+        advice.weaker.extend(sink.stale_tables.iter().map(|stale| describe_stale(sink, stale)));
     }
     match advise_on_tables(shared, &mut advice).await {
         Err(error) if error.kind() == ErrorKind::Permanent => advice.attention.push(error.chain()),
@@ -180,6 +207,19 @@ pub(crate) async fn build_advice(
         );
     }
     Ok(advice)
+}
+
+fn describe_stale(sink: &SinkReport, StaleTable { table, causes }: &StaleTable) -> String {
+    let remedy = if sink.snapshots.iter().any(|snapshot| snapshot.table == *table) {
+        "wait until its snapshot has finished"
+    } else {
+        "to send the current rows, run postrider snapshot for that table"
+    };
+    format!(
+        "rows of table {table:?} have changed without an event for sink {}: {}; {remedy}",
+        sink.consumer,
+        causes.join(", and ")
+    )
 }
 
 fn advise_on_sink(sink: &SinkReport, attention: &mut Vec<String>) {

@@ -10,7 +10,10 @@ use postrider_core::Position;
 use serde::{Deserialize, Serialize};
 
 use crate::filter::FilterState;
+use crate::footprint::{Footprint, Ownership};
 
+/// Most causes that are kept of a stale table.
+const MAX_CAUSES: usize = 5;
 /// Most single rows that wait to be read again. Beyond that the whole table is read.
 pub(crate) const MAX_REREAD_KEYS: usize = 256;
 
@@ -36,6 +39,29 @@ pub(crate) struct TableState {
     pub(crate) reread: Vec<Vec<String>>,
     /// Why the snapshot does not move.
     pub(crate) error: Option<String>,
+    /// The table at the last look. Earlier releases stored none.
+    pub(crate) footprint: Option<Footprint>,
+    /// Its publication at that look.
+    pub(crate) ownership: Option<Ownership>,
+    /// The footprints of all tables show what transactions below this id have done.
+    pub(crate) horizon: Option<u64>,
+    /// Whether the log has shown a truncate of all its partitions since that look.
+    pub(crate) was_truncated: bool,
+    /// What has changed its rows without an event, since its last whole snapshot.
+    pub(crate) stale: Vec<String>,
+    /// The schema event that is due for that.
+    pub(crate) notice: Option<Notice>,
+    /// All that is kept of a table that has left: its names, which a new table may take.
+    pub(crate) former_names: Vec<String>,
+}
+
+/// When a schema event tells of a change that wrote no row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Notice {
+    /// The columns differ, so a row may have brought the event already.
+    UnlessSent,
+    Always,
 }
 
 /// What a consumer sees of a table.
@@ -92,6 +118,8 @@ pub(crate) struct SnapshotJob {
     /// Where it began.
     pub(crate) since: Option<Position>,
     pub(crate) rows: u64,
+    /// Whether rows have changed without an event since then.
+    pub(crate) is_outdated: bool,
 }
 
 /// What a snapshot does next.
@@ -136,6 +164,21 @@ impl TableState {
     fn has_new_job(&self, filter: Option<&str>) -> bool {
         let covers = |job: &SnapshotJob| job.filter.is_none() || job.filter.as_deref() == filter;
         self.jobs.iter().any(|job| job.step == SnapshotStep::Begin && covers(job))
+    }
+
+    /// Records that the consumer's copy may be wrong until the next whole snapshot.
+    pub(crate) fn mark_stale(&mut self, cause: &str) {
+        self.jobs.iter_mut().for_each(|job| job.is_outdated = true);
+        if self.stale.len() < MAX_CAUSES && !self.stale.iter().any(|known| known == cause) {
+            self.stale.push(cause.to_owned());
+        }
+    }
+
+    /// Returns the names under which the table is or was captured.
+    pub(crate) fn list_names(&self) -> impl Iterator<Item = &String> {
+        let present = self.footprint.iter().map(|footprint| &footprint.name);
+        let names = present.chain([&self.first_name]).chain(&self.former_names);
+        names.filter(|name| !name.is_empty())
     }
 
     pub(crate) fn has_work(&self) -> bool {

@@ -8,6 +8,7 @@
 mod changes;
 mod entries;
 mod filter;
+mod footprints;
 mod new_keys;
 mod old_rows;
 mod parents;
@@ -42,6 +43,7 @@ use crate::slot::SessionStart;
 use crate::state::TableState;
 use crate::table::Table;
 use filter::{FilterQueue, RowFilter};
+use footprints::FootprintWatch;
 use old_rows::PartitionIdentities;
 use schedule::SnapshotScheduler;
 use weak_keys::InsertedKeys;
@@ -122,6 +124,7 @@ pub(crate) struct Stream<'a> {
     /// Tables that are no longer followed, and where the log then ended.
     left: HashMap<u32, Lsn>,
     poll_at: Instant,
+    watch: FootprintWatch,
     taken_requests: HashSet<Uuid>,
     snapshots: SnapshotScheduler,
     /// The JSON of the change in hand.
@@ -157,6 +160,7 @@ impl<'a> Stream<'a> {
             states: stored.tables,
             left: HashMap::new(),
             poll_at: Instant::now(),
+            watch: FootprintWatch::default(),
             taken_requests: HashSet::new(),
             snapshots: SnapshotScheduler::new(),
             buffer: Vec::new(),
@@ -221,6 +225,9 @@ impl<'a> Stream<'a> {
                 if self.has_new_rules() {
                     Box::pin(self.poll_catalog(false)).await?;
                 }
+                if self.has_notices() {
+                    Box::pin(self.send_notices()).await?;
+                }
                 if self.is_chunk_due() {
                     Box::pin(self.send_chunks()).await?;
                 }
@@ -232,6 +239,9 @@ impl<'a> Stream<'a> {
             }
             Message::Commit { end, .. } => {
                 self.commit(end)?;
+                if self.has_notices() {
+                    Box::pin(self.send_notices()).await?;
+                }
                 if self.has_snapshot_work() {
                     Box::pin(self.advance_snapshots()).await?;
                 }
@@ -248,6 +258,7 @@ impl<'a> Stream<'a> {
             }
             Message::Truncate { relations } => {
                 for relation in relations {
+                    self.note_truncate(relation);
                     Box::pin(self.truncate(relation)).await?;
                 }
             }
@@ -287,6 +298,9 @@ impl<'a> Stream<'a> {
             self.poll_catalog(false).await?;
         }
         if self.transaction.is_none() {
+            if self.has_notices() {
+                Box::pin(self.send_notices()).await?;
+            }
             self.advance_snapshots().await?;
             Box::pin(self.release()).await?;
         }

@@ -281,7 +281,7 @@ impl Stream<'_> {
             "starting a snapshot"
         );
         (job.since, job.awaits_writers) = (Some(place.encode()?), false);
-        (job.step, job.rows) = (SnapshotStep::Rows(Vec::new()), 0);
+        (job.step, job.rows, job.is_outdated) = (SnapshotStep::Rows(Vec::new()), 0, false);
         let op = job.filter.is_none().then_some(Op::SnapshotBegin);
         self.save_with_event(table, op, stamp(place)).await?;
         self.pages.advance_to(place);
@@ -324,6 +324,9 @@ impl Stream<'_> {
             "finished reading the snapshot"
         );
         let op = job.filter.is_none().then_some(Op::SnapshotEnd);
+        if job.filter.is_none() && !job.is_outdated {
+            state.stale.clear();
+        }
         state.jobs.remove(0);
         self.snapshots.paces.remove(&table.id);
         self.save_with_event(table, op, stamp).await

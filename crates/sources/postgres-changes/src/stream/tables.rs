@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
+use super::footprints::Look;
 use super::{ChangePart, RelationState, Stream, describe_stray_message};
 use crate::catalog::{self, PublishedTable, TableInfo};
 use crate::config::SnapshotMode;
@@ -23,13 +24,15 @@ use crate::envelope::{EventOrigin, EventStamp};
 use crate::shared::StateUpdate;
 use crate::state::{SnapshotStep, TableSchema, TableState};
 use crate::table::{Op, Table};
-use crate::{keys, publication};
+use crate::{footprint, keys, publication};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// With many tables the look at the catalog takes at most one part in so many of the time,
 const POLL_TIME_SHARE: u32 = 20;
 /// but comes at least this often.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Most tables that have left whose names are kept. Daily tables would add up without end.
+const MAX_FORMER_TABLES: usize = 1_000;
 
 const REQUESTS: &str = "SELECT r.id, r.relation, r.filter FROM {schema}.snapshot_request AS r
     WHERE r.outbox = {outbox_text} AND r.consumer = $1 ORDER BY r.at LIMIT 1000";
@@ -168,7 +171,10 @@ impl Stream<'_> {
         let shared = Arc::clone(&self.shared);
         publication::check(&shared).await?;
         let publications = shared.config.list_publications();
-        let members = catalog::list_members(shared.store.connections(), &publications).await?;
+        let connections = shared.store.connections();
+        let horizon = footprint::read_horizon(connections).await?;
+        let members = catalog::list_members(connections, &publications).await?;
+        let overview = footprint::read_overview(connections, &publications).await?;
         self.read_histories(&members).await?;
         let end = self.check_visibility().await?;
         let rules = shared.rules();
@@ -181,7 +187,11 @@ impl Stream<'_> {
                 (described.table, described.is_schema_sent) = (None, false);
             }
         }
+        if has_gap {
+            self.forget_horizon();
+        }
         let mut followed = HashSet::new();
+        let mut tables = Vec::new();
         for member in members {
             self.follow_filter(&member).await?;
             if let Some(history) = self.histories.get(&member.id)
@@ -191,19 +201,25 @@ impl Stream<'_> {
                 view.check(&self.describe_use(member.id, [&member.name, &member.root], history))?;
                 let lists_keys = if rule.find_deletes { ":keys" } else { "" };
                 let membership = format!("{}{lists_keys}", member.membership);
-                self.carry_membership(member.id, &membership);
-                self.follow(PublishedTable { membership, ..member }, has_gap);
+                let member = PublishedTable { membership, ..member };
+                self.follow_owner(&member, &overview);
+                self.carry_membership(member.id, &member.membership);
+                self.follow(&member, has_gap);
+                tables.push(member);
             }
         }
+        Box::pin(self.compare_footprints(&tables, &Look { horizon, overview, end })).await?;
         self.left.retain(|id, _| !followed.contains(id));
+        let present = self.states.iter().filter(|(_, state)| state.former_names.is_empty());
         let others: Vec<u32> =
-            self.states.keys().filter(|id| !followed.contains(id)).copied().collect();
+            present.map(|(id, _)| *id).filter(|id| !followed.contains(id)).collect();
         for id in others {
             self.stop_following(id, end).await?;
         }
         if has_new_rules {
             self.read_newly_keyed().await?;
         }
+        self.forget_former_tables();
         self.take_requests().await?;
         let interval = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_EVERY, MAX_POLL_INTERVAL);
         self.poll_at = Instant::now() + interval;
@@ -243,7 +259,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    fn follow(&mut self, member: PublishedTable, has_gap: bool) {
+    fn follow(&mut self, member: &PublishedTable, has_gap: bool) {
         let id = member.id;
         let config = &self.shared.config;
         let sink = self.pages.output.consumer.as_str();
@@ -263,9 +279,12 @@ impl Stream<'_> {
             );
             config.snapshot != SnapshotMode::Never
         } else {
-            config.snapshot_on_schema_change
+            // With a footprint, its comparison decides.
+            config.snapshot_on_schema_change && state.footprint.is_none()
         };
-        if !needs_snapshot && state.membership.is_some() && (is_new || has_other_partitions) {
+        let may_be_stale = is_new || has_other_partitions && state.footprint.is_none();
+        if !needs_snapshot && state.membership.is_some() && may_be_stale {
+            state.mark_stale("its publication or partitions have changed");
             tracing::warn!(
                 event = "changes_publication_changed",
                 sink,
@@ -275,10 +294,12 @@ impl Stream<'_> {
             );
         }
         if state.first_name.is_empty() || self.rules.find(&[&state.first_name]).is_none() {
-            state.first_name = member.root;
+            state.first_name.clone_from(&member.root);
         }
-        state.membership = Some(member.membership);
-        (state.definition, state.partitions) = (member.definition, member.partitions);
+        state.membership = Some(member.membership.clone());
+        state.definition.clone_from(&member.definition);
+        state.partitions.clone_from(&member.partitions);
+        state.former_names.clear();
         if needs_snapshot {
             self.restart_snapshot(id, is_new);
         }
@@ -301,7 +322,11 @@ impl Stream<'_> {
         }
         if self.reached >= *self.left.entry(id).or_insert(end) && self.transaction.is_none() {
             self.left.remove(&id);
-            self.states.remove(&id);
+            let old = self.states.remove(&id).unwrap_or_default();
+            let former_names: Vec<String> = old.list_names().cloned().collect();
+            if !former_names.is_empty() {
+                self.states.insert(id, TableState { former_names, ..TableState::default() });
+            }
             self.described.entry(id).and_modify(|described| described.is_schema_sent = false);
             self.save(id);
             self.pages.flush().await?;
@@ -312,6 +337,26 @@ impl Stream<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The names of a table that has left are kept while an entry matches them and no other table
+    /// is captured in its place. The report needs them to tell a recreated table from a new one.
+    fn forget_former_tables(&mut self) {
+        let mut former = self.states.iter().filter(|(_, state)| !state.former_names.is_empty());
+        let Some(first) = former.next() else { return };
+        let followed = self.states.values().filter(|state| state.membership.is_some());
+        let taken: HashSet<_> = followed.filter_map(|state| state.list_names().next()).collect();
+        let is_awaited =
+            |name: &String| !taken.contains(name) && self.rules.find(&[name]).is_some();
+        let (awaited, others): (Vec<_>, Vec<_>) = std::iter::once(first)
+            .chain(former)
+            .partition(|(_, state)| state.former_names.iter().any(is_awaited));
+        let oldest = &awaited[..awaited.len().saturating_sub(MAX_FORMER_TABLES)];
+        let ids: Vec<u32> = others.iter().chain(oldest).map(|(id, _)| **id).collect();
+        for id in ids {
+            self.states.remove(&id);
+            self.save(id);
+        }
     }
 
     async fn take_requests(&mut self) -> Result<()> {

@@ -5,6 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod blocked;
 mod debezium;
 mod events;
 mod field;
@@ -16,6 +17,7 @@ mod recovery;
 mod rules;
 mod scans;
 mod schema;
+mod silent;
 mod snapshot;
 mod snapshot_tables;
 mod support;
