@@ -60,4 +60,5 @@ pub use modes::{BinaryHandling, DecimalHandling, HstoreHandling, IntervalHandlin
 pub use publication::{Plan, PlannedTable, plan_tables, prepare_removal};
 pub use report::{ChangesReport, SinkReport, SnapshotProgress, StaleTable};
 pub use request::SnapshotRequest;
+pub use selection::{UncapturedKind, UncapturedTable};
 pub use source::PostgresChanges;

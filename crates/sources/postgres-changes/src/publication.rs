@@ -27,7 +27,7 @@ use crate::key_advice::{KeyAdvice, Partitions};
 use crate::member::{self, PresentMember, Transition, WantedMember, can_publish};
 use crate::remedy::advise_full_identity;
 use crate::script::{self, Script};
-use crate::selection::{self, ChosenTable, UncapturedTable};
+use crate::selection::{self, ChosenTable, UncapturedKind, UncapturedTable};
 use crate::shared::SharedState;
 
 /// How often `init` makes its plan if tables change meanwhile.
@@ -155,15 +155,15 @@ impl Selection {
     pub(crate) fn list_uncaptured(&self) -> Vec<UncapturedTable> {
         let misplaced =
             self.matched.iter().filter(|one| one.present != Some(one.wanted.publication));
-        let unpublished = misplaced
-            .map(|one| UncapturedTable::unpublished(&one.facts.name(), one.chosen.is_exact));
+        let unpublished =
+            misplaced.map(|one| UncapturedTable::unpublished(&one.facts, one.chosen.is_exact));
         self.refused.iter().cloned().chain(unpublished).collect()
     }
 
     /// Refuses an entry whose exact name can't be captured.
     fn check(self) -> Result<Self> {
         match self.refused.iter().find(|one| one.is_exact) {
-            Some(refused) => Err(Error::permanent(refused.text.clone())),
+            Some(refused) => Err(Error::permanent(refused.problem.clone())),
             None => Ok(self),
         }
     }
@@ -334,6 +334,7 @@ impl<'a> PublicationSetup<'a> {
             let Some(chosen) = chosen.remove(&facts.id) else { continue };
             let name = facts.name();
             let is_exact = chosen.is_exact;
+            let kind = UncapturedKind::of(&facts);
             let mut member = self.choose_member(facts, chosen, &selection, &partitions);
             if let Ok(one) = &member
                 && (scope == Scope::All || one.present != Some(one.wanted.publication))
@@ -344,7 +345,9 @@ impl<'a> PublicationSetup<'a> {
             }
             match member {
                 Ok(matched) => selection.matched.push(matched),
-                Err(text) => selection.refused.push(UncapturedTable::unfit(&name, is_exact, &text)),
+                Err(text) => {
+                    selection.refused.push(UncapturedTable::unfit(&name, kind, is_exact, &text));
+                }
             }
         }
         Ok(selection)
@@ -486,7 +489,7 @@ impl<'a> PublicationSetup<'a> {
                 key,
                 notes,
             });
-        let skipped = refused.into_iter().map(|one| one.text).collect();
+        let skipped = refused.into_iter().map(|one| one.problem).collect();
         Ok(Plan { statements, tables: tables.collect(), skipped })
     }
 

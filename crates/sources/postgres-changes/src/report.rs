@@ -3,6 +3,8 @@
 //! What lives here: the report and the advice. What does not: how they are shown.
 //! Invariant: it only reads, and needs no right beyond a relay's.
 
+use std::collections::BTreeSet;
+
 use postrider_core::{ConsumerName, ErrorKind, Result};
 use postrider_postgres_replication::Lsn;
 use postrider_source_postgres_wal::internal::{
@@ -14,7 +16,7 @@ use tokio_postgres::types::Type;
 
 use crate::blocked::{self, BlockedTable};
 use crate::publication::{self, PublicationSetup, Scope};
-use crate::selection::UncapturedCause;
+use crate::selection::{UncapturedKind, UncapturedTable};
 use crate::shared::SharedState;
 use crate::slot::{Gap, can_resume, can_take_snapshot};
 use crate::state::TableState;
@@ -45,6 +47,8 @@ pub struct ChangesReport {
     pub sinks: Vec<SinkReport>,
     /// The tables whose updates and deletes fail because they are published, by name.
     pub blocked_tables: Vec<BlockedTable>,
+    /// The tables that the entries ask for and that are not captured, by name.
+    pub uncaptured_tables: Vec<UncapturedTable>,
 }
 
 /// One sink and its slot.
@@ -72,7 +76,7 @@ pub struct SinkReport {
     /// The tables whose rows have changed without an event since their last whole snapshot.
     pub stale_tables: Vec<StaleTable>,
     /// The names of the tables that it captures, or has captured.
-    captured: Vec<String>,
+    captured: BTreeSet<String>,
     /// What is wrong, if the slot can't give the sink its next changes.
     gap: Option<Gap>,
     /// Whether the relay closes a gap by itself.
@@ -118,7 +122,28 @@ pub(crate) async fn read(shared: &SharedState) -> Result<ChangesReport> {
     }
     let rows = shared.store.connections().query("check the log", LOG, &[(&"", Type::TEXT)]).await?;
     let blocked_tables = blocked::list_blocked(shared).await?;
-    Ok(ChangesReport { head: only_row(&rows)?.cell(0)?, sinks, blocked_tables })
+    let uncaptured_tables = list_uncaptured(shared, &sinks).await?;
+    Ok(ChangesReport { head: only_row(&rows)?.cell(0)?, sinks, blocked_tables, uncaptured_tables })
+}
+
+/// Describes only the tables that are not published in full, because a relay asks often.
+async fn list_uncaptured(
+    shared: &SharedState,
+    sinks: &[SinkReport],
+) -> Result<Vec<UncapturedTable>> {
+    let mut all =
+        match PublicationSetup::new(shared).select(&shared.rules(), Scope::Incomplete).await {
+            Ok(selection) => selection.list_uncaptured(),
+            // The advice tells of a publication that is somebody else's. The slots still matter.
+            Err(error) if error.kind() == ErrorKind::Permanent => Vec::new(),
+            Err(error) => return Err(error),
+        };
+    for one in all.iter_mut().filter(|one| one.kind == UncapturedKind::Unpublished) {
+        one.is_required =
+            one.is_exact || sinks.iter().any(|sink| sink.captured.contains(&one.table));
+    }
+    all.sort_by(|one, other| one.table.cmp(&other.table));
+    Ok(all)
 }
 
 async fn read_sink(
@@ -251,8 +276,8 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut WalAdvice) -> Resul
     publication::check(shared).await?;
     let selection = PublicationSetup::new(shared).select(&shared.rules(), Scope::All).await?;
     for table in selection.list_uncaptured() {
-        let is_lasting = table.cause == UncapturedCause::Unfit && !table.is_exact;
-        if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.text);
+        let is_lasting = table.kind == UncapturedKind::Unsupported && !table.is_exact;
+        if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.problem);
     }
     for matched in selection.matched {
         let facts = &matched.facts;

@@ -11,6 +11,7 @@ use postrider_core::Result;
 use postrider_store_postgres::internal::{Connections, Names, Param, ReadCell};
 use tokio_postgres::types::Type;
 
+use crate::catalog::TableInfo;
 use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
 use crate::history::{self, TableHistory};
 use crate::matching::{describe_excluded_partition, find_entry, is_excluded};
@@ -29,48 +30,76 @@ const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind
 
 /// Why changes of a table are not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UncapturedCause {
+#[non_exhaustive]
+pub enum UncapturedKind {
     /// An entry has an exact name that no table has.
     Missing,
-    /// The table can't be published as it is, or does not fit its entry.
-    Unfit,
-    /// Nothing is wrong with it, but it is not in its publication.
+    /// No publication can send its rows: it is unlogged or foreign, for example.
+    Unsupported,
+    /// It is in no publication.
     Unpublished,
+    /// It is published, but not as its entry asks: without updates and deletes, for example.
+    Partial,
+}
+
+impl UncapturedKind {
+    /// Returns the kind of a table that is not published as configured.
+    pub(crate) fn of(facts: &TableInfo) -> Self {
+        match facts.publication {
+            _ if !facts.is_logged => Self::Unsupported,
+            None => Self::Unpublished,
+            Some(_) => Self::Partial,
+        }
+    }
 }
 
 /// A table that an entry asks for, and that is not captured as configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct UncapturedTable {
+#[non_exhaustive]
+pub struct UncapturedTable {
     /// The schema and the table, without quotes.
-    pub(crate) name: String,
-    pub(crate) cause: UncapturedCause,
+    pub table: String,
+    /// What keeps its changes from being sent.
+    pub kind: UncapturedKind,
+    /// One sentence with the name, the reason and the remedy.
+    pub problem: String,
+    /// Whether a relay should count as not ready: the table is unpublished, and an entry has its
+    /// exact name or a sink has captured a table of that name.
+    pub is_required: bool,
     /// Whether an entry has exactly this name. Unless it is only unpublished, `init` then fails.
     pub(crate) is_exact: bool,
-    /// One sentence with the name, the reason and the remedy.
-    pub(crate) text: String,
 }
 
 impl UncapturedTable {
-    pub(crate) fn unfit(name: &str, is_exact: bool, problem: &str) -> Self {
-        let other = if is_exact { "" } else { "; to leave it out, add it to `exclude`" };
-        let text = format!("table {name:?} can't be published: {problem}{other}");
-        Self { name: name.to_owned(), cause: UncapturedCause::Unfit, is_exact, text }
+    fn new(name: &str, kind: UncapturedKind, is_exact: bool, problem: String) -> Self {
+        Self { table: name.to_owned(), kind, problem, is_required: false, is_exact }
     }
 
-    pub(crate) fn unpublished(name: &str, is_exact: bool) -> Self {
-        let text = format!(
+    pub(crate) fn unfit(name: &str, kind: UncapturedKind, is_exact: bool, problem: &str) -> Self {
+        let other = if is_exact { "" } else { "; to leave it out, add it to `exclude`" };
+        let problem = format!("table {name:?} can't be published: {problem}{other}");
+        Self::new(name, kind, is_exact, problem)
+    }
+
+    pub(crate) fn unpublished(facts: &TableInfo, is_exact: bool) -> Self {
+        let name = facts.name();
+        let problem = format!(
             "table {name:?} is not published as configured, so changes are missed; run postrider \
              init as the table's owner"
         );
-        Self { name: name.to_owned(), cause: UncapturedCause::Unpublished, is_exact, text }
+        Self::new(&name, UncapturedKind::of(facts), is_exact, problem)
+    }
+
+    fn unsupported(name: &str, is_exact: bool, problem: &str) -> Self {
+        Self::unfit(name, UncapturedKind::Unsupported, is_exact, problem)
     }
 
     fn missing(name: &str) -> Self {
-        let text = format!(
+        let problem = format!(
             "there is no table {name:?}; correct its [[source.table]]; for a partition, name the \
              partitioned table instead"
         );
-        Self { name: name.to_owned(), cause: UncapturedCause::Missing, is_exact: true, text }
+        Self::new(name, UncapturedKind::Missing, true, problem)
     }
 }
 
@@ -134,7 +163,7 @@ pub(crate) async fn choose(
             }
         };
         if is_exact || !is_excluded && table.kind != "v" {
-            uncaptured.push(UncapturedTable::unfit(&table.name, is_exact, problem));
+            uncaptured.push(UncapturedTable::unsupported(&table.name, is_exact, problem));
         }
     }
     for partition in partitions {
@@ -145,7 +174,7 @@ pub(crate) async fn choose(
         let Some(root) = root else { continue };
         if let Some(withdrawn) = is_withdrawn.then(|| chosen.remove(&root.id)).flatten() {
             let problem = describe_excluded_partition(&partition.name);
-            uncaptured.push(UncapturedTable::unfit(&root.name, withdrawn.is_exact, &problem));
+            uncaptured.push(UncapturedTable::unsupported(&root.name, withdrawn.is_exact, &problem));
         } else if !is_excluded {
             uncaptured.extend(judge_partition(partition, root, rules));
         }
@@ -168,7 +197,7 @@ fn judge_partition(
         }
         _ => return None,
     };
-    Some(UncapturedTable::unfit(&partition.name, false, &problem))
+    Some(UncapturedTable::unsupported(&partition.name, false, &problem))
 }
 
 async fn list_candidates(

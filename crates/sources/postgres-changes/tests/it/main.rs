@@ -22,3 +22,4 @@ mod snapshot;
 mod snapshot_tables;
 mod support;
 mod types;
+mod uncaptured;
