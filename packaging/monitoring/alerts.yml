@@ -108,6 +108,20 @@ groups:
         annotations:
           summary: The replication slot of {{ $labels.job }} has used three quarters of its budget.
           runbook: docs/runbook.md#postriderslotnearlylost
+      - alert: PostriderWritesBlocked
+        expr: max by (job) (postrider_tables_blocked) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: PostgreSQL refuses updates of a table that {{ $labels.job }} captures.
+          runbook: docs/runbook.md#postriderwritesblocked
+      - alert: PostriderTablesNotCaptured
+        expr: max by (job) (postrider_tables_not_captured{reason="unpublished"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The changes of a table that {{ $labels.job }} should capture are not sent.
+          runbook: docs/runbook.md#postridertablesnotcaptured
       - alert: PostriderMirrorBehind
         expr: postrider_wal_mirror_behind_seconds > 300
         for: 5m

@@ -284,6 +284,16 @@ async fn record_log(
     ] {
         count.into_iter().for_each(|count| metrics::counter!(name).absolute(count));
     }
+    if let Some(tables) = &status.tables {
+        metrics::gauge!("postrider_tables_blocked").set(to_f64(tables.blocked as u64));
+        for (reason, count) in
+            [("unpublished", tables.unpublished), ("unsupported", tables.unsupported)]
+        {
+            let gauge = metrics::gauge!("postrider_tables_not_captured", "reason" => reason);
+            gauge.set(to_f64(count as u64));
+        }
+        watched.status.record_source_problems(tables.problems.clone());
+    }
     watched.log.send_replace(Some(status));
     true
 }

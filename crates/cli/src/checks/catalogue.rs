@@ -273,6 +273,10 @@ pub(crate) static CHECKS: &[Check] = checks! {
         Warning "tables.idle" ["has no effect so far"] "the entry or name applies to nothing";
         Problem "tables.unpublished" ["is not published as configured"]
             "the table's changes are not sent";
+        Problem "tables.blocked" ["refuses updates and deletes of the published table"]
+            "the application's updates and deletes of the table fail";
+        Warning "tables.stale" ["have changed without an event for sink"]
+            "a consumer's copy of the table is wrong until its next snapshot";
         Problem "tables.slot"
             [" has missed changes; ", " has lost changes; ", "is not Postrider's: "]
             "the sink lacks some changes until a new snapshot of the tables is complete";

@@ -104,6 +104,21 @@ pub(crate) struct LogStatus {
     pub(crate) reconnects: u64,
     /// Of this process: messages of unknown kinds.
     pub(crate) unknown_messages: Option<u64>,
+    /// Set if the source reads the changes of tables.
+    pub(crate) tables: Option<TableHealth>,
+}
+
+/// What is wrong with the tables of a source.
+#[derive(Debug, Clone)]
+pub(crate) struct TableHealth {
+    /// Tables whose updates and deletes fail because they are published.
+    pub(crate) blocked: usize,
+    /// Tables that an entry matches and that could be captured, but are not.
+    pub(crate) unpublished: usize,
+    /// Those that can't be captured.
+    pub(crate) unsupported: usize,
+    /// Why the relay is not ready.
+    pub(crate) problems: Vec<String>,
 }
 
 /// A consumer in the log.

@@ -12,8 +12,8 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Error, Result, SchemaOnOpen, StartFrom};
 use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_changes::{
-    ChangesConfig, PostgresChanges, SinkReport, SnapshotMode, TableConfig, plan_tables,
-    prepare_removal,
+    ChangesConfig, ChangesReport, PostgresChanges, SinkReport, SnapshotMode, TableConfig,
+    UncapturedKind, plan_tables, prepare_removal,
 };
 use postrider_store_postgres::internal::{Database, Param, ReadCell, only_row};
 use postrider_store_postgres::tokio_postgres::types::Type;
@@ -22,7 +22,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
 use super::adapter::{
     AdapterOf, Advice, OpenFuture, OpenSource, Remover, SourceAdapter, TlsEndpoint,
 };
-use super::log::{Log, LogConsumer, LogStatus, SinkSlot, Snapshot, rank_state};
+use super::log::{Log, LogConsumer, LogStatus, SinkSlot, Snapshot, TableHealth, rank_state};
 use super::postgres_checks::{examine_database, list_endpoints};
 use super::postgres_feed::{add_upgrade_notes, describe_outbox};
 use super::postgres_wal::describe_slot;
@@ -308,6 +308,18 @@ fn convert_sink(sink: SinkReport) -> LogConsumer {
     }
 }
 
+fn judge_tables(report: &ChangesReport) -> TableHealth {
+    let uncaptured = || report.uncaptured_tables.iter();
+    let count = |kind| uncaptured().filter(|one| one.kind == kind).count();
+    let required = uncaptured().filter(|one| one.is_required);
+    TableHealth {
+        blocked: report.blocked_tables.len(),
+        unpublished: count(UncapturedKind::Unpublished) + count(UncapturedKind::Partial),
+        unsupported: count(UncapturedKind::Unsupported),
+        problems: required.map(|one| one.problem.clone()).collect(),
+    }
+}
+
 impl Log for ChangesMonitor {
     fn describe_setup(&self) -> String {
         format!(
@@ -342,6 +354,7 @@ impl Log for ChangesMonitor {
                 safe_bytes,
                 lag_bytes: sinks().filter_map(|one| one.lag_bytes).max(),
                 lost_in: self.estimate_write_time(&report.head, safe_bytes),
+                tables: Some(judge_tables(&report)),
                 head: report.head,
                 consumers: report.sinks.into_iter().map(convert_sink).collect(),
                 catch_ups: None,

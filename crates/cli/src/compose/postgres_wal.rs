@@ -340,6 +340,7 @@ impl SlotMonitor {
             catch_ups: Some(counts.catch_ups),
             reconnects: counts.reconnects,
             unknown_messages: Some(counts.unknown_messages),
+            tables: None,
         }
     }
 }

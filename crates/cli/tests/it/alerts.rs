@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 
-use crate::harness::{Home, RunningProcess, parse_address};
+use crate::harness::{Home, RunningProcess, eventually, parse_address, send_http};
 use crate::names::check_metrics;
 use crate::prometheus::{Monitor, RULES, SQLITE_TO_FILE, build_options};
 
@@ -117,7 +117,10 @@ fn a_lost_mirror_and_an_unread_slot_raise_alerts() {
     append(&server, "shop", 1);
     monitor
         .wait_for("postrider_confirmed_events == 1 and on () postrider_wal_mirror_behind_seconds");
-    check_metrics(admin, &["_read_", "_snapshot_", "_cosmos_", "_expires", "_servicebus_"]);
+    check_metrics(
+        admin,
+        &["_read_", "_snapshot_", "_tables_", "_cosmos_", "_expires", "_servicebus_"],
+    );
 
     std::fs::rename(folder.path(), home.path("moved")).expect("moved");
     append(&server, "shop", 1);
@@ -132,6 +135,44 @@ fn a_lost_mirror_and_an_unread_slot_raise_alerts() {
     }
     monitor.wait_for_alert("PostriderSlotNearlyLost");
     monitor.wait_for_alert("PostriderSlotUnusable");
+}
+
+#[test]
+fn a_dropped_key_and_a_recreated_table_raise_alerts_and_fail_the_checks() {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    let run = |sql: &str| server.psql("postgres", sql).expect(sql);
+    run("CREATE TABLE kept (id int PRIMARY KEY); CREATE TABLE item (id int PRIMARY KEY)");
+    let home = Home::new();
+    let source = format!(
+        "kind = 'postgres-changes'\nurl = '{}'\ncapture_new_tables = false\n[[source.table]]\n\
+         name = 'public.*'",
+        server.url("postgres", "postgres")
+    );
+    home.write(
+        "postrider.toml",
+        SQLITE_TO_FILE.replace("kind = 'sqlite'\nurl = 'app.db'", &source),
+    );
+    let (_relay, admin, monitor) = start_watched(&home);
+    monitor.wait_for("postrider_snapshot_tables == 0");
+
+    run("ALTER TABLE kept DROP CONSTRAINT kept_pkey; DROP TABLE item; CREATE TABLE item (id int)");
+    monitor.wait_for_alert("PostriderWritesBlocked");
+    monitor.wait_for_alert("PostriderTablesNotCaptured");
+    let (code, reasons) = send_http(admin, "GET /readyz", "");
+    assert!(code == 503 && reasons.contains("public.item"), "{code} {reasons}");
+    let remedy = "ALTER TABLE public.kept REPLICA IDENTITY FULL";
+    for command in [&["status", "--check"][..], &["doctor"]] {
+        let text = home.postrider(command).expect(1).out;
+        assert!(text.contains(remedy) && text.contains("public.item"), "{text}");
+    }
+    run("INSERT INTO kept VALUES (1)");
+    eventually("the other table is delivered", || {
+        home.read_lines("events.jsonl").contains("kept.insert").then_some(())
+    });
+
+    run(remedy);
+    home.postrider(&["init"]).expect(0);
+    monitor.wait_for("postrider_ready == 1 and on () postrider_tables_blocked == 0");
 }
 
 fn read_seconds(variable: &str) -> u64 {

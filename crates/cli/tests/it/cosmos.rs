@@ -243,7 +243,10 @@ fn waiting_and_deleted_events_raise_alerts() {
     fixture.write(0, 2);
     monitor.wait_for_alert("PostriderEventsExpired");
     monitor.wait_for_alert("PostriderEventsExpireSoon");
-    crate::names::check_metrics(admin, &["_wal_", "_snapshot_", "_rows_", "_servicebus_"]);
+    crate::names::check_metrics(
+        admin,
+        &["_wal_", "_snapshot_", "_tables_", "_rows_", "_servicebus_"],
+    );
 }
 
 #[test]

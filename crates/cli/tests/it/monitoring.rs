@@ -17,7 +17,7 @@ const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard
 const RUNBOOK: &str = include_str!("../../../../docs/runbook.md");
 
 /// An alert, a series, its value in health, and a value that raises the alert. `_` is no value.
-const CASES: [(&str, &str, &str, &str); 20] = [
+const CASES: [(&str, &str, &str, &str); 22] = [
     ("RelayDown", "up{job='postrider', instance='b'}", "1", "0"),
     ("NobodyDelivers", "up{job='other-postrider'}", "1", "_"),
     ("NotReady", "postrider_ready", "1", "0"),
@@ -32,6 +32,8 @@ const CASES: [(&str, &str, &str, &str); 20] = [
     ("ManyParked", "postrider_parked_alarm", "0", "1"),
     ("SlotUnusable", "postrider_wal_slot_state", "0", "1"),
     ("SlotNearlyLost", "postrider_wal_retained_bytes", "300", "301"),
+    ("WritesBlocked", "postrider_tables_blocked", "0", "1"),
+    ("TablesNotCaptured", "postrider_tables_not_captured{reason='unpublished'}", "0", "1"),
     ("MirrorBehind", "postrider_wal_mirror_behind_seconds", "300", "301"),
     ("EventsExpireSoon", "postrider_seconds_until_unsent_event_expires", "86400", "86399"),
     ("EventsExpired", "postrider_cosmos_events_expired_total", "_", "1"),

@@ -38,6 +38,8 @@ struct Inner {
     controls: SharedControls,
     /// Why the relay can't reach its database or share the partitions, while it can't.
     group_problem: Mutex<Option<String>>,
+    /// What the source misses although it can be read.
+    source_problems: Mutex<Vec<String>>,
     started: AtomicBool,
 }
 
@@ -97,6 +99,7 @@ impl RelayStatus {
                 sinks: Mutex::new(sinks),
                 controls: SharedControls::default(),
                 group_problem: Mutex::new(None),
+                source_problems: Mutex::default(),
                 started: AtomicBool::new(false),
             }),
         }
@@ -139,6 +142,12 @@ impl RelayStatus {
         *self.inner.group_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 
+    /// Takes what the source misses although it can be read, a sentence each. The relay goes on
+    /// delivering, but is not ready until a later call has no problem.
+    pub fn record_source_problems(&self, problems: Vec<String>) {
+        *self.inner.source_problems.lock().unwrap_or_else(PoisonError::into_inner) = problems;
+    }
+
     /// Takes a row of [`postrider_core::Checkpoints::progress`], and returns for how long this
     /// relay has made no progress there. Call it about every ten seconds: the relay is then not
     /// ready if pending events never arrive, even though no read fails.
@@ -172,6 +181,9 @@ impl RelayStatus {
         if !self.inner.started.load(Ordering::Relaxed) && reasons.is_empty() {
             reasons.push("the relay has not joined its group yet".into());
         }
+        reasons.extend_from_slice(
+            &self.inner.source_problems.lock().unwrap_or_else(PoisonError::into_inner),
+        );
         let mut partitions: Vec<PartitionId> = Vec::new();
         for ((sink, partition), status) in &pipelines {
             let is_held = [&status.running, &status.paused].map(|on| on.load(Ordering::Relaxed));
