@@ -137,6 +137,11 @@ impl Comparison<'_> {
         if !alters_key && files.all(|(id, _)| self.is(*id, Content::Empty)) {
             return None;
         }
+        let is_same = |one: &ColumnFootprint| one.name == *name;
+        if !old.is_some_and(is_same) && self.old.columns.values().any(is_same) {
+            let cause = format!("column {name:?} was replaced by another of that name");
+            return Some(SilentChange { cause, kind: SilentKind::Other, alters_key });
+        }
         let Some(old) = old else {
             // `VACUUM FULL` writes a default into the rows, and then nothing tells of it.
             let is_filled =

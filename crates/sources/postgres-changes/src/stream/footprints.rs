@@ -37,6 +37,8 @@ pub(super) struct FootprintWatch {
     postponed: HashMap<u32, (Lsn, u32)>,
     /// Schema events that wait until the stream has passed their change.
     notices: BTreeMap<u32, (Lsn, TableInfo)>,
+    /// None of them is due before this.
+    first_notice: Option<Lsn>,
     /// When the latest of them was prepared, in the server's microseconds since 1970.
     noticed_at_us: i64,
 }
@@ -73,9 +75,9 @@ impl Stream<'_> {
         }
     }
 
-    /// Forgets the horizon, which may be of another cluster.
-    pub(super) fn forget_horizon(&mut self) {
-        self.states.values_mut().for_each(|state| state.horizon = None);
+    /// After a gap, the footprints may be of another cluster.
+    pub(super) fn forget_footprints(&mut self) {
+        self.states.values_mut().for_each(|state| (state.footprint, state.horizon) = (None, None));
     }
 
     /// Compares the tables whose hashes have changed.
@@ -241,11 +243,12 @@ impl Stream<'_> {
         let end = self.check_visibility().await?;
         self.watch.noticed_at_us = footprint::read_time(self.shared.store.connections()).await?;
         self.watch.notices.extend(found.into_iter().map(|facts| (facts.id, (end, facts))));
+        self.watch.first_notice.get_or_insert(end);
         Ok(())
     }
 
-    pub(super) fn has_notices(&self) -> bool {
-        !self.watch.notices.is_empty()
+    pub(super) fn is_notice_due(&self) -> bool {
+        self.watch.first_notice.is_some_and(|end| self.reached >= end)
     }
 
     /// Sends the schema events that are due, between two transactions. Their positions follow that
@@ -260,6 +263,7 @@ impl Stream<'_> {
             .into_iter()
             .partition(|(_, (end, _))| reached >= *end);
         self.watch.notices = waiting;
+        self.watch.first_notice = self.watch.notices.values().map(|(end, _)| *end).min();
         let origin = EventOrigin::new(None, self.watch.noticed_at_us, reached);
         for (id, (_, facts)) in due {
             let table = self.build_table(&to_relation(&facts), Some(&facts)).await?;

@@ -225,7 +225,7 @@ impl<'a> Stream<'a> {
                 if self.has_new_rules() {
                     Box::pin(self.poll_catalog(false)).await?;
                 }
-                if self.has_notices() {
+                if self.is_notice_due() {
                     Box::pin(self.send_notices()).await?;
                 }
                 if self.is_chunk_due() {
@@ -239,7 +239,7 @@ impl<'a> Stream<'a> {
             }
             Message::Commit { end, .. } => {
                 self.commit(end)?;
-                if self.has_notices() {
+                if self.is_notice_due() {
                     Box::pin(self.send_notices()).await?;
                 }
                 if self.has_snapshot_work() {
@@ -298,7 +298,7 @@ impl<'a> Stream<'a> {
             self.poll_catalog(false).await?;
         }
         if self.transaction.is_none() {
-            if self.has_notices() {
+            if self.is_notice_due() {
                 Box::pin(self.send_notices()).await?;
             }
             self.advance_snapshots().await?;

@@ -188,7 +188,7 @@ impl Stream<'_> {
             }
         }
         if has_gap {
-            self.forget_horizon();
+            self.forget_footprints();
         }
         let mut followed = HashSet::new();
         let mut tables = Vec::new();

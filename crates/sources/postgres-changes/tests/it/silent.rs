@@ -98,10 +98,11 @@ async fn check_silent_changes(version: Version) {
             ALTER TABLE n ATTACH PARTITION n_4 DEFAULT; COMMIT",
             "partition public.n_4 was attached",
         ),
+        (plain("o"), "ALTER TABLE o DROP v, ADD v int", "column \"v\" was replaced"),
     ];
     if version == Version::V18 {
-        let table = create_plain("o", "int GENERATED ALWAYS AS (id) STORED", "DEFAULT");
-        cases.push((table, "ALTER TABLE o ALTER v SET EXPRESSION AS (id + 1)", "was rewritten"));
+        let table = create_plain("p", "int GENERATED ALWAYS AS (id) STORED", "DEFAULT");
+        cases.push((table, "ALTER TABLE p ALTER v SET EXPRESSION AS (id + 1)", "was rewritten"));
     }
     let tables: String = cases.iter().map(|case| &*case.0).collect();
     let names = (b'a'..).take(cases.len()).map(|letter| format!("public.{}", char::from(letter)));
