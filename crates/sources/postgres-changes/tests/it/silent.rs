@@ -15,7 +15,8 @@ const MARK: &str = "CREATE TABLE mark (id int PRIMARY KEY); INSERT INTO mark VAL
 /// Returns statements that make a table with one row, which has a column `v` of this type.
 fn create_plain(name: &str, kind: &str, value: &str) -> String {
     format!(
-        "CREATE TABLE {name} (id int PRIMARY KEY, v {kind}); INSERT INTO {name} VALUES (1, {value});"
+        "CREATE TABLE {name} (id int PRIMARY KEY, v {kind});
+        INSERT INTO {name} VALUES (1, {value});"
     )
 }
 
