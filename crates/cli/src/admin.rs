@@ -241,6 +241,11 @@ async fn record_progress(watched: &RunningRelay, known: bool, shown: &mut Gauges
         gauges.extend(values.into_iter().map(|(name, value)| ((name, labels.clone()), value)));
     }
     replace_gauges(shown, gauges);
+    if let Some(tables) = &watched.opened.tables
+        && let Ok(is_stored) = tables.has_stored_entries().await
+    {
+        metrics::gauge!("postrider_table_entries_differ").set(f64::from(u8::from(!is_stored)));
+    }
     true
 }
 

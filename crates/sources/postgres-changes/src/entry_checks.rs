@@ -31,7 +31,8 @@ const TABLES: &str = "SELECT json_build_object('id', c.oid::bigint,
         'key', ARRAY(SELECT k.attname FROM pg_index AS i
             JOIN pg_attribute AS k ON k.attrelid = c.oid AND k.attnum = ANY (i.indkey)
             WHERE i.indrelid = c.oid AND i.indisunique AND (i.indisprimary OR i.indisreplident
-                OR NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary))))::text
+                OR NOT EXISTS (SELECT FROM pg_index
+                    WHERE indrelid = c.oid AND indisprimary))))::text
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
     CROSS JOIN LATERAL (SELECT array_agg(attname ORDER BY attnum) AS names,
             array_agg(attnum ORDER BY attnum) AS numbers

@@ -52,6 +52,43 @@ pub(crate) struct WantedMember {
     pub(crate) filter: Option<String>,
 }
 
+impl PresentMember {
+    pub(crate) fn is_limited(&self) -> bool {
+        self.publication > 0 || self.columns.is_some() || self.has_filter
+    }
+
+    /// Returns whether it lacks one of the columns `sent`, or has a row filter other than `filter`.
+    /// Release 1516d68 kept no record of its filters, so those count as right.
+    pub(crate) fn is_narrower(
+        &self,
+        sent: &BTreeSet<i16>,
+        filter: Option<&String>,
+        history: &TableHistory,
+    ) -> bool {
+        let is_other = |record: &MemberRecord| {
+            record.row.as_ref() != Some(&self.row) || record.filter.as_ref() != filter
+        };
+        self.columns.as_ref().is_some_and(|listed| !listed.is_superset(sent))
+            || self.has_filter && (filter.is_none() || history.member.iter().any(is_other))
+    }
+}
+
+impl WantedMember {
+    /// Says so if the server sends more of a published table than it should.
+    pub(crate) fn describe_widened(&self, present: &[PresentMember]) -> Option<String> {
+        let is_wider = |one: &PresentMember| {
+            let has_more =
+                |wanted| one.columns.as_ref().is_none_or(|listed| !listed.is_subset(wanted));
+            self.columns.as_ref().is_some_and(has_more) || self.filter.is_some() && !one.has_filter
+        };
+        present.iter().any(is_wider).then(|| {
+            "it is not published as configured, so its `columns`, `hide` or `filter` apply only in \
+             the relay; run postrider init as the table's owner"
+                .to_owned()
+        })
+    }
+}
+
 /// What is known of a table that is to be published.
 #[derive(Clone, Copy)]
 pub(crate) struct Transition<'a> {

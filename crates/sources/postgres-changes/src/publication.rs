@@ -5,7 +5,7 @@
 //! Invariant: no plan makes an update or a delete of the application fail, and none changes a
 //! publication that Postrider has not made for this outbox.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -117,7 +117,7 @@ pub(crate) struct MatchedTable {
     wanted: WantedMember,
     pub(crate) notes: Vec<String>,
     pub(crate) key: Vec<String>,
-    /// The publication that it is in, if that is only one.
+    /// The publication that it is in, if that is only one and has all that the entry sends.
     present: Option<usize>,
 }
 
@@ -132,7 +132,7 @@ impl MatchedTable {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     All,
-    /// Those that are not in the publication of all operations.
+    /// Those that are not in the publication of all operations, or have a list or filter there.
     Incomplete,
 }
 
@@ -325,7 +325,7 @@ impl<'a> PublicationSetup<'a> {
         };
         selection.unwanted.sort_unstable();
         let is_in_scope = |id: &u32| {
-            scope == Scope::All || selection.list_present(*id).iter().all(|one| one.publication > 0)
+            scope == Scope::All || selection.list_present(*id).iter().all(PresentMember::is_limited)
         };
         let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
         let tables = catalog::describe(connections, &ids, &config.list_publications()).await?;
@@ -385,7 +385,16 @@ impl<'a> PublicationSetup<'a> {
             && (is_on_server || waits && has_list || !held.is_empty())
             && sent.clone().count() < facts.columns.len();
         let sent = sent.filter(|column| can_publish(&column.generated, version));
-        let columns = is_listed.then(|| sent.map(|column| column.number).collect());
+        let sent: BTreeSet<i16> = sent.map(|column| column.number).collect();
+        let can_have_filter = filter.is_some() || !selection.is_closed_to_former_relays();
+        let is_narrowed = present.iter().any(|one| {
+            one.is_narrower(
+                &sent,
+                rule.filter.as_ref().filter(|_| can_have_filter),
+                &chosen.history,
+            )
+        });
+        let columns = is_listed.then_some(sent);
         let publication = usize::from(!(facts.has_identity && needs_identity(rule)));
         let wanted = WantedMember { publication, columns, filter };
         if is_listed && publication == 0 {
@@ -403,9 +412,10 @@ impl<'a> PublicationSetup<'a> {
         }
         let mut notes = [keys.list_notes(), list_notes(&facts, rule, version)].concat();
         notes.extend(held_note);
+        notes.extend(wanted.describe_widened(present).filter(|_| is_on_server));
         notes.extend(describe_server_form(&wanted, rule, waits, (has_list, has_filter)));
         let present = match present {
-            [one] => Some(one.publication),
+            [one] if !is_narrowed => Some(one.publication),
             _ => None,
         };
         Ok(MatchedTable { key: keys.key, facts, chosen, wanted, notes, present })

@@ -2,8 +2,8 @@
 //!
 //! What lives here: cutting pages to the relay's limit, and the last check before rows leave. What
 //! does not: reading (`session.rs`).
-//! Invariant: the stream's task ends with the reader. No row is handed out unless a query that began
-//! after it was encoded has found its entry allowed.
+//! Invariant: the stream's task ends with the reader. No row is handed out unless a query that
+//! began after it was encoded has found its entry allowed.
 
 use std::sync::Arc;
 

@@ -4,10 +4,13 @@
 //! Invariant: the value `secret` may reach no consumer once an entry protects it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_relay::{Relay, RelayOptions, SinkOptions, SystemClock};
+use postrider_relay::{
+    Delivery, Relay, RelayOptions, SinkOptions, Subscription, SubscriptionOptions, SystemClock,
+};
 use postrider_servers::postgres::{Options, Version};
 use postrider_sink_memory::{Fault, MemorySink};
 use postrider_source_postgres_changes::*;
@@ -232,7 +235,7 @@ async fn a_table_that_is_created_again_without_its_hidden_column_waits() {
     assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1}));
 }
 
-/// A relay has read rows for a sink that is down. Then it is reloaded, or another process runs init.
+/// A relay has read rows for a sink that is down. Then it is reloaded, or `init` runs.
 async fn check_recall(is_reloaded: bool) {
     let fixture = create(PERSON).await;
     let source = fixture.open(configure([all()])).await;
@@ -274,8 +277,68 @@ async fn a_reload_recalls_the_events_that_wait_for_a_sink() {
 }
 
 mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_or_filter_that_was_changed_by_hand_is_reported_until_init() {
+        let fixture = create(PERSON).await;
+        let on_server = person().hide(texts(&["password"])).filter("id > 0");
+        let on_server = on_server.apply_on(ApplyOn::Server);
+        for (entry, member) in [
+            (person(), "person WHERE (id > 5)"),
+            (person(), "person (id, name)"),
+            (person().filter("id > 0"), "person WHERE (id > 5)"),
+            (on_server.clone(), "person (id, name) WHERE (id > 5)"),
+            (on_server.clone(), "person (id, name)"),
+            (on_server, "person"),
+        ] {
+            let source = fixture.open(configure([entry])).await;
+            let is_reported = async || {
+                let advice = source.advice(&source.report().await.unwrap()).await.unwrap();
+                let mut all = advice.attention.iter().chain(&advice.weaker);
+                all.any(|text| text.contains("is not published as configured"))
+            };
+            source.prepare().await.unwrap();
+            assert!(!is_reported().await, "before {member}");
+            let alter = format!("ALTER PUBLICATION postrider_outbox SET TABLE {member}");
+            fixture.sql.run(&alter).await;
+            assert!(is_reported().await, "{member}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_reload_recalls_the_batch_that_a_subscription_retries() {
+        let fixture =
+            create(&format!("{PERSON} INSERT INTO person VALUES (1, 'a', 'secret')")).await;
+        let source = fixture.open(configure([all()])).await;
+        source.prepare().await.unwrap();
+        let name = ConsumerName::new("copy").unwrap();
+        let options = SubscriptionOptions::new(name, RelayId::new("r").unwrap());
+        let subscription =
+            Subscription::new(Arc::new(source.clone()), source.relay_store(), options);
+        let stop = CancellationToken::new();
+        let has_refused = Arc::new(AtomicBool::new(false));
+        let done = stop.clone();
+        let refused = Arc::clone(&has_refused);
+        let handle = move |delivery: Delivery| {
+            let payload = delivery.records[0].event.payload();
+            let is_clear = String::from_utf8_lossy(payload).contains("secret");
+            refused.fetch_or(is_clear, Ordering::Relaxed);
+            if !is_clear {
+                done.cancel();
+            }
+            std::future::ready(if is_clear { Err(Error::transient("not now")) } else { Ok(()) })
+        };
+        let reload = async {
+            wait_for(|| has_refused.load(Ordering::Relaxed)).await;
+            source.replace_tables(strict()).await.unwrap();
+        };
+        let both = async { tokio::join!(subscription.run(handle, stop), reload).0 };
+        tokio::time::timeout(PATIENCE, both).await.expect("the row came without it").unwrap();
+    }
+
     #[tokio::test]
     async fn an_init_elsewhere_recalls_the_events_that_wait_for_a_sink() {
-        super::check_recall(false).await;
+        check_recall(false).await;
     }
 }
