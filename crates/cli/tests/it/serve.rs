@@ -1,7 +1,8 @@
 //! `serve`, and `[serve]` beside a relay, read by other people's clients and the guide's programs.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
 use postrider_servers::cache_folder;
@@ -82,31 +83,93 @@ fn the_clients_of_pypi_read_every_event_in_order_across_a_raise() {
     }
 }
 
-/// Runs a program of the guide twice. The second run must continue where the first one stopped.
-fn run_guide(language: &str, file: &str, build: Option<&str>, line: &str) {
-    let home = Home::with_outbox();
-    configure(&home, "");
-    let (_server, address) = start(&home, "serve");
+fn write_program(home: &Home, language: &str, file: &str) {
     let block = GUIDE.split(&format!("```{language}\n")).nth(1).expect("a block");
     home.write(file, block.split("```").next().expect("its end"));
+}
+
+/// Runs a program of the guide twice. The second run must continue where the first one stopped,
+/// although the events that its filter hid were pruned meanwhile.
+fn run_guide(language: &str, file: &str, build: Option<&str>, line: &str) {
+    let home = Home::with_outbox();
+    configure(&home, "key_prefixes = 'key-'\n");
+    let config = home.read_lines("postrider.toml");
+    let config = config.replace("[serve]\n", "[serve]\nheartbeat_interval = '1s'\n");
+    home.write("postrider.toml", config);
+    let (_server, address) = start(&home, "serve");
+    write_program(&home, language, file);
     if let Some(build) = build {
         assert!(prepare_reader(&home, address, build).status().expect("bash starts").success());
     }
+    let wait_for_cursor = |other_than: &str| {
+        eventually("the reader has stored a new cursor after the last event", || {
+            let cursor = std::fs::read_to_string(home.path("cursor")).ok()?;
+            let rest =
+                send_request(address, &format!("GET /feed/cloudevents?lastEventId={cursor}"));
+            (rest.1 == "[]\n" && cursor != other_than).then_some(cursor)
+        })
+    };
     let mut expected = Vec::new();
     for run in 0..2 {
-        let _reader =
+        let reader =
             RunningProcess::spawn(prepare_reader(&home, address, &format!("{line} >> out")));
+        let mut cursor = String::new();
         for first in [run * 20, run * 20 + 10] {
             expected.extend(append(&home, first..first + 10));
-            eventually("the reader has stored its cursor after the last event", || {
-                let cursor = std::fs::read_to_string(home.path("cursor")).ok()?;
-                let rest =
-                    send_request(address, &format!("GET /feed/cloudevents?lastEventId={cursor}"));
-                (rest.1 == "[]\n").then_some(())
+            cursor = wait_for_cursor("");
+        }
+        if run == 0 {
+            home.append(&[("hidden", "T"); 3]);
+            wait_for_cursor(&cursor);
+            drop(reader);
+            home.postrider(&["prune", "--keep", "0s"]).expect(0);
+            let request = format!("GET /feed/cloudevents?lastEventId={cursor}");
+            eventually("the last event's cursor is gone", || {
+                (send_request(address, &request).0 == 410).then_some(())
             });
         }
     }
     assert_eq!(home.read_lines("out").lines().collect::<Vec<_>>(), expected);
+}
+
+/// Starts a proxy that answers its first request with 502, and passes the second one on.
+fn start_failing_proxy(upstream: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let address = listener.local_addr().expect("bound");
+    std::thread::spawn(move || -> std::io::Result<u64> {
+        let mut refused = listener.accept()?.0;
+        BufReader::new(&refused).lines().map_while(Result::ok).find(String::is_empty);
+        refused.write_all(b"HTTP/1.1 502 Bad Gateway\r\nconnection: close\r\n\r\n")?;
+        drop(refused);
+        // A client may open a connection that it never uses.
+        let (mut client, head) = loop {
+            let client = listener.accept()?.0;
+            let lines = BufReader::new(&client).lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            if !head.is_empty() {
+                break (client, head.join("\r\n"));
+            }
+        };
+        let mut server = TcpStream::connect(upstream)?;
+        write!(server, "{}\r\n\r\n", head.replace(&address.to_string(), &upstream.to_string()))?;
+        std::io::copy(&mut server, &mut client)
+    });
+    address
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
+        let home = Home::with_outbox();
+        configure(&home, "");
+        let (_server, address) = start(&home, "serve");
+        write_program(&home, "js", "reader.cjs");
+        let expected = append(&home, 0..1);
+        let reader = prepare_reader(&home, start_failing_proxy(address), "node reader.cjs");
+        assert_eq!([RunningProcess::spawn(reader).wait_for_line("key-")], *expected);
+    }
 }
 
 #[test]
