@@ -56,7 +56,13 @@ impl Range {
     ) -> Result<Replay> {
         let mut replay = Replay::new(Arc::clone(&opened.feed), self.from, Arc::new(SystemClock));
         replay.to_time = self.to_time;
-        replay.to_position = self.to_position;
+        match (self.to_position, opened.position_time) {
+            (Some(position), Some(find_time)) => {
+                let time = find_time(&position).map_err(|error| Usage(format!("--to: {error}")))?;
+                replay.to_time = Some(time);
+            }
+            (position, _) => replay.to_position = position,
+        }
         replay.key = self.key;
         if has_new_ids {
             replay.new_ids = Some(Box::new(|| EventId::from_uuid(uuid::Uuid::now_v7())));

@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{
     Feed, PollInterval, Position, RelayStore, Result, SchemaOnOpen, Sink, Source, StartFrom,
+    Timestamp,
 };
 use postrider_settings::{Key, Section, Settings, SinkContext, SinkSettings};
 
@@ -219,6 +220,8 @@ pub(crate) struct OpenSource {
     pub(crate) rows: Option<Arc<dyn RowCounter>>,
     /// Set if an operator can raise the number of partitions.
     pub(crate) raise: Option<RaiseFn>,
+    /// Set if positions have no order, so that a replay must end at a position's time.
+    pub(crate) position_time: Option<fn(&Position) -> Result<Timestamp>>,
     /// Reads the advice of this kind of source.
     pub(super) advise: AdviceFn,
 }
@@ -250,6 +253,7 @@ impl OpenSource {
             tables: None,
             rows: None,
             raise: None,
+            position_time: None,
             advise: Box::new(move || advise(Arc::clone(&store)).boxed()),
         }
     }

@@ -42,7 +42,7 @@ impl SourceAdapter for AdapterOf<CosmosConfig> {
             let config = CosmosConfig::read(section);
             let poll = config.to_poll_interval();
             let store = CosmosStore::open(config).await?;
-            Ok(OpenSource::from_feed(
+            let opened = OpenSource::from_feed(
                 store,
                 poll,
                 self.describe(section),
@@ -50,7 +50,8 @@ impl SourceAdapter for AdapterOf<CosmosConfig> {
                 |store| async move {
                     Ok(Advice { attention: store.advice().await?, weaker: Vec::new() })
                 },
-            ))
+            );
+            Ok(OpenSource { position_time: Some(CosmosStore::find_position_time), ..opened })
         })
     }
 }

@@ -249,6 +249,7 @@ async fn open(config: ChangesSource, schema: SchemaOnOpen, shown: String) -> Res
         tables: Some(watch),
         rows: None,
         raise: None,
+        position_time: None,
         advise: Box::new(move || {
             let source = source.clone();
             let store = store.clone();

@@ -194,6 +194,7 @@ async fn open(section: &Section, schema: SchemaOnOpen, shown: String) -> Result<
         tables: None,
         rows,
         raise: None,
+        position_time: None,
         advise: Box::new(move || {
             let watch = Arc::clone(&watch);
             async move {

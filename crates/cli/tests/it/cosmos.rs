@@ -306,3 +306,27 @@ fn the_request_to_the_metadata_address_is_off_unless_a_managed_identity_was_chos
         assert!(text.contains(says), "{source}\n{setup}\n{text}");
     }
 }
+
+mod slow {
+    use super::*;
+
+    /// As bytes, the position of the twelfth event sorts before that of the second.
+    #[test]
+    fn a_replay_up_to_a_position_ends_with_that_events_second() {
+        let fixture = Fixture::new(1);
+        fixture.configure("");
+        for round in 0..5 {
+            if round == 4 {
+                std::thread::sleep(std::time::Duration::from_millis(1_100));
+            }
+            fixture.write(0, round);
+        }
+        let run = |args: &[&str]| fixture.home.postrider(args);
+        let events = run(&["tail", "--from", "oldest", "--no-follow", "--json"]).expect(0);
+        let events = events.json_lines();
+        let position = events[4 * EACH - 1]["position"].as_str().expect("a position");
+        let replay = |to| run(&["replay", "--from", "oldest", "--to", to, "--dry-run", "--json"]);
+        assert_eq!(replay(position).expect(0).json()["matching"], 4 * EACH);
+        replay("01GNSG5PM8ZZZVZZZZZZZZZZZZ").expect(2).expect_stderr(&["another kind of source"]);
+    }
+}

@@ -53,6 +53,20 @@ pub(crate) enum ExpiryCheck {
 }
 
 impl CosmosStore {
+    /// Returns the second in which the event at a position was written. Positions have no order
+    /// across readers or ranges, so use this time as the end of a replay.
+    ///
+    /// # Errors
+    /// `Permanent` for a position that follows no event of Cosmos DB.
+    pub fn find_position_time(position: &Position) -> Result<Timestamp> {
+        match FeedPosition::read(position)?.seconds() {
+            0 => Err(Error::permanent(
+                "this position follows no event; use the position of an event, or a time",
+            )),
+            seconds => Ok(Timestamp::from_millis(seconds.saturating_mul(1_000))),
+        }
+    }
+
     async fn begin(
         &self,
         range: &FeedRange,
