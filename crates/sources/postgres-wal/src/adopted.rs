@@ -16,6 +16,7 @@ use postrider_store_postgres::internal::{
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use crate::id_watch::IdMark;
 use crate::mapped::RowMapper;
 use crate::mapping::{Mapping, MappingError, TypeCatalog};
 use crate::time_zone::ZoneOffsets;
@@ -43,7 +44,8 @@ const LOAD: &str = "WITH RECURSIVE beneath (oid, base) AS (
             JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
                 AND d.refclassid = 'pg_class'::regclass AND d.refobjid <> c.oid
             WHERE n.nspname = {schema_text} AND c.relname = a.outbox AND c.relkind = 'v'),
-        (a.memberships ->> 'ids_renewed_ms')::bigint
+        (a.memberships ->> 'ids_renewed_ms')::bigint,
+        coalesce(a.memberships ->> 'id_epochs', '[]')
     FROM {schema}.adopted AS a JOIN {schema}.feed AS f ON f.outbox = a.outbox
     WHERE a.outbox = {outbox_text}";
 
@@ -74,6 +76,7 @@ pub(crate) struct AdoptedTable {
     pub(crate) is_from_version_12: bool,
     identity: String,
     ids_renewed_at: Option<Timestamp>,
+    id_epochs: Vec<(i64, String)>,
     /// As the present mapping was written.
     written: String,
     /// The present one, and those of before.
@@ -83,6 +86,8 @@ pub(crate) struct AdoptedTable {
     zone: ZoneOffsets,
     /// Another one after each change.
     pub(crate) version: String,
+    /// Only for a stream, and only if the ids come from a sequence.
+    pub(crate) id_mark: Option<IdMark>,
 }
 
 /// Loads the adopted table of an outbox, or `None` if Postrider created the outbox.
@@ -154,11 +159,16 @@ impl AdoptedTable {
             ids_renewed_at: row
                 .cell::<Option<i64>>(11)?
                 .map(|millis| Timestamp::from_millis(millis.unsigned_abs())),
+            id_epochs: serde_json::from_str(row.cell(12)?).map_err(|error| {
+                Error::corrupt("the epochs of the adopted table's ids can't be read")
+                    .with_source(error)
+            })?,
             written,
             mappings,
             types: TypeCatalog { domains, unlike },
             zone: ZoneOffsets::default(),
             version: row.cell(4)?,
+            id_mark: None,
         })
     }
 
@@ -171,6 +181,7 @@ impl AdoptedTable {
             resolved,
             identity: self.identity.clone(),
             ids_renewed_at: self.ids_renewed_at,
+            id_epochs: self.id_epochs.clone(),
             is_from_version_12: self.is_from_version_12,
             zone: self.zone.clone(),
         };

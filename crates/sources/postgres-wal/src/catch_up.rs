@@ -375,7 +375,7 @@ async fn check_adopted_table(
     // It also names the remedy if the view is gone.
     wal.store.query("catch up", "SELECT {schema}.{outbox_check}(session_user)", &[]).await?;
     locked.map_err(failed("catch up"))?;
-    wal.check_event_ids().await?;
+    wal.check_event_ids(None).await?;
     let rewritten = query_rows(&connection.client, &names.fill(REWRITTEN), &[]).await;
     if rewritten.map_err(failed("catch up"))?.is_empty() {
         return Ok(());

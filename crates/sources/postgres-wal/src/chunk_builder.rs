@@ -16,6 +16,7 @@ use postrider_store_postgres::internal::Decoder;
 use crate::adopted::AdoptedTable;
 use crate::emitted;
 use crate::events::{self, Layout};
+use crate::id_watch::IdWatch;
 use crate::position::WalPosition;
 
 /// One event of the stream.
@@ -94,6 +95,8 @@ pub(crate) struct ChunkBuilder {
     pub(crate) described: Option<(u32, Vec<usize>)>,
     /// Whether the stream ended at a row that the server or this program cannot decode.
     pub(crate) is_undecodable: bool,
+    /// Only for a table whose ids come from a sequence.
+    pub(crate) ids: Option<IdWatch>,
 }
 
 /// Most tables whose layout is remembered; all are described again when there are more.
@@ -103,6 +106,10 @@ impl ChunkBuilder {
     pub(crate) fn new(wanted: EventFilter, system: u64, timeline: u32, start: Lsn) -> Self {
         let is_from_version_12 =
             matches!(&wanted, EventFilter::Adopted(table) if table.is_from_version_12);
+        let ids = match &wanted {
+            EventFilter::Adopted(table) => table.id_mark.clone().map(IdWatch::new),
+            EventFilter::Own { .. } | EventFilter::Messages(_) => None,
+        };
         Self {
             wanted,
             system,
@@ -117,6 +124,7 @@ impl ChunkBuilder {
             unknown: 0,
             described: None,
             is_undecodable: false,
+            ids,
         }
     }
 
@@ -201,6 +209,9 @@ impl ChunkBuilder {
         let position = WalPosition { system, timeline, lsn, ordinal }.encode()?;
         let at = self.committed_at;
         let found = events::read(&mut self.decoder, layout, tuple, position, at)?;
+        if let Some((ids, id)) = self.ids.as_mut().zip(found.id_number) {
+            ids.record(id, at);
+        }
         let xid = found.xid;
         let seq = found.seq;
         let entry = found.entry;
@@ -258,6 +269,11 @@ impl ChunkBuilder {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.events.is_empty()
+    }
+
+    /// Whether the rest of the open transaction could show that these events repeat ids.
+    pub(crate) fn is_awaiting_ids(&self) -> bool {
+        self.ids.is_some() && self.open.is_some()
     }
 
     /// What has come since the last call.

@@ -151,5 +151,5 @@ pub(crate) fn read(
         Some(length) => values.columns.to_oversize(length, position, at),
         None => decoder.decode_entry(&values.columns, |payload| tuple.share(payload), position, at),
     };
-    Ok(DecodedRow { xid: values.xid, seq, entry })
+    Ok(DecodedRow { id_number: None, xid: values.xid, seq, entry })
 }

@@ -18,6 +18,7 @@ mod emitted;
 mod events;
 mod history;
 mod hub;
+mod id_watch;
 #[doc(hidden)]
 pub mod internal;
 mod liveness;

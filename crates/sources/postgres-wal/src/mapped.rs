@@ -33,6 +33,8 @@ pub(crate) struct RowMapper {
     pub(crate) identity: String,
     /// When `init` last changed `identity`, because numbers had restarted.
     pub(crate) ids_renewed_at: Option<Timestamp>,
+    /// Newest first: a number above an epoch's is hashed with its salt (`routines/event_ids.sql`).
+    pub(crate) id_epochs: Vec<(i64, String)>,
     /// Whether JSON that is no object means no headers.
     pub(crate) is_from_version_12: bool,
     /// Of times without a zone.
@@ -115,12 +117,21 @@ fn to_json_object(headers: Vec<(&String, Cow<'_, str>)>) -> String {
 }
 
 impl RowMapper {
+    fn is_before_renewal(&self, committed_at: Timestamp) -> bool {
+        self.ids_renewed_at.is_some_and(|at| committed_at <= at)
+    }
+
     fn parse_id(&self, text: &str, committed_at: Timestamp) -> Option<Uuid> {
         if self.resolved.id_is_number {
             let identity = &self.identity;
+            let number: Option<i64> = text.parse().ok();
             // Pending rows from before and after a restart can have the same number.
-            let named = if self.ids_renewed_at.is_some_and(|at| committed_at <= at) {
+            let named = if self.is_before_renewal(committed_at) {
                 Md5::digest(format!("{identity}/{text}/{}", committed_at.as_millis()))
+            } else if let Some((_, salt)) =
+                self.id_epochs.iter().find(|(last, _)| number > Some(*last))
+            {
+                Md5::digest(format!("{identity}/{salt}/{text}"))
             } else {
                 Md5::digest(format!("{identity}/{text}"))
             };
@@ -209,6 +220,8 @@ impl RowMapper {
         let resolved = &self.resolved;
         let part = |part| texts.text(part);
         let id = part(&resolved.id);
+        let is_drawn = resolved.id_is_number && !self.is_before_renewal(committed_at);
+        let id_number = id.as_ref().filter(|_| is_drawn).and_then(|id| id.parse().ok());
         let key = part(&resolved.key);
         let topic = part(&resolved.topic);
         let event_type = part(&resolved.event_type);
@@ -238,6 +251,7 @@ impl RowMapper {
         let at = self.read_timestamp(&texts).unwrap_or(committed_at);
         let share = |payload: &[u8]| made.clone().unwrap_or_else(|| tuple.share(payload));
         DecodedRow {
+            id_number,
             xid: number(resolved.xid).and_then(|text| text.parse().ok()),
             seq: number(resolved.seq).and_then(|text| text.parse().ok()).unwrap_or(0),
             entry: match self.oversize_bytes(tuple) {
@@ -250,6 +264,8 @@ impl RowMapper {
 
 /// An event with the transaction id and the number of its row.
 pub(crate) struct DecodedRow {
+    /// The integer from which the event's id was made, unless that id is unique without it.
+    pub(crate) id_number: Option<i64>,
     pub(crate) xid: Option<u64>,
     pub(crate) seq: i64,
     pub(crate) entry: Entry,

@@ -429,10 +429,10 @@ impl<'a> Stream<'a> {
             let Some(frame) = self.check_decoding(walsender.buffered())? else { break };
             self.take(walsender, frame).await?;
         }
-        if self.builder.is_empty() {
+        if self.builder.is_empty() || self.is_chunk_held() {
             return Ok(false);
         }
-        self.push();
+        self.push().await?;
         self.events = true;
         Ok(true)
     }
@@ -442,13 +442,24 @@ impl<'a> Stream<'a> {
         received.inspect_err(|error| self.builder.is_undecodable = is_decoding_error(error))
     }
 
-    fn push(&mut self) {
+    fn is_chunk_held(&self) -> bool {
+        self.builder.is_awaiting_ids() && self.builder.bytes() < CHUNK_BYTES
+    }
+
+    async fn push(&mut self) -> Result<()> {
+        if let Some(ids) = &mut self.builder.ids {
+            let report = with_answer_timeout(self.wal, None, ids.report(&self.wal.store));
+            if let Some(mark) = Box::pin(report).await? {
+                self.bases.check_mapping(Some(&mark.version))?;
+            }
+        }
         let chunk = self.builder.take();
         self.pushed = chunk.end;
         self.pushed_at = Instant::now();
         let was_full = chunk.bytes >= CHUNK_BYTES;
         self.pacer.read(chunk.events.len(), was_full, self.pushed_at);
         self.wal.hub.push(chunk);
+        Ok(())
     }
 
     async fn take(&mut self, walsender: &mut SlotStream, frame: Frame) -> Result<()> {
@@ -460,7 +471,8 @@ impl<'a> Stream<'a> {
                     walsender.limit_columns(relation, limits);
                     if self.bases.mapping.is_some() {
                         // The server describes a table again after each TRUNCATE.
-                        with_answer_timeout(self.wal, None, self.wal.check_event_ids()).await?;
+                        with_answer_timeout(self.wal, None, self.wal.check_event_ids(Some(0)))
+                            .await?;
                     }
                     // The rows that follow may come after some that were passed over.
                     let seen = with_answer_timeout(
@@ -512,8 +524,9 @@ impl<'a> Stream<'a> {
         }
         let end = self.builder.end();
         let quiet = end.0.0.saturating_sub(self.pushed.0.0);
-        if quiet >= IDLE_BYTES || quiet > 0 && self.pushed_at.elapsed() >= IDLE_AFTER {
-            self.push();
+        let is_due = quiet >= IDLE_BYTES || quiet > 0 && self.pushed_at.elapsed() >= IDLE_AFTER;
+        if is_due && !self.is_chunk_held() {
+            self.push().await?;
         }
         let due = if self.events { BASE_EVERY } else { CHECK_EVERY };
         if self.asking.is_none() && self.asked_at.elapsed() >= due {

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::delivery::{Base, DeliveryTracker};
 use crate::hub::Hub;
+use crate::id_watch::{IdMark, mark_ids};
 use crate::position::WalPosition;
 use crate::slot_name::SlotName;
 use crate::{WalConfig, adopted, counts, slot};
@@ -51,15 +52,18 @@ impl Wal {
             return Ok(None);
         }
         // The check may change the table's version, so the table is loaded again.
-        self.check_event_ids().await?;
+        let id_mark = self.check_event_ids(Some(0)).await?;
         let Some(mut adopted) = self.load_adopted().await? else { return Ok(None) };
+        adopted.id_mark = id_mark;
         adopted.load_zone(self.store.connections()).await?;
         Ok(Some(adopted))
     }
 
-    /// Fails if new rows of the adopted table would get the ids of earlier events.
-    pub(crate) async fn check_event_ids(&self) -> Result<()> {
-        adopted::check_event_ids(self.store.connections(), self.store.names()).await
+    /// Fails if new rows of the adopted table would get the ids of earlier events. `highest` is
+    /// as for [`mark_ids`].
+    pub(crate) async fn check_event_ids(&self, highest: Option<i64>) -> Result<Option<IdMark>> {
+        adopted::check_event_ids(self.store.connections(), self.store.names()).await?;
+        mark_ids(&self.store, highest, false).await
     }
 
     /// The statement that takes a base; `$1` is the publication.

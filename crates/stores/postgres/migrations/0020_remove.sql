@@ -14,6 +14,9 @@ BEGIN
             DROP FUNCTION IF EXISTS {schema}.{outbox_copied}({schema}.{outbox_tick}, boolean);
         END IF;
         IF EXISTS (SELECT FROM {schema}.adopted WHERE outbox = {outbox_text}) THEN
+            DROP FUNCTION IF EXISTS {schema}.{outbox_ids}(bigint, boolean),
+                {schema}.{outbox_note}(bigint), {schema}.{outbox_digest}(bigint, bigint),
+                {schema}.{outbox_keys}(bigint, bigint);
             BEGIN
                 DROP VIEW IF EXISTS {schema}.{outbox};
                 DROP FUNCTION IF EXISTS {schema}.{outbox_row}(anyelement);
@@ -26,6 +29,8 @@ BEGIN
             DROP TABLE {schema}.allowance;
             DROP TABLE IF EXISTS {schema}.key_lock;
             DROP TABLE IF EXISTS {schema}.log_origin;
+            DROP FUNCTION IF EXISTS {schema}.write_id_mark;
+            DROP TABLE IF EXISTS {schema}.id_mark, {schema}.key_digest, {schema}.rewind;
         END IF;
     END IF;
 END

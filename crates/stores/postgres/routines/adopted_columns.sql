@@ -91,7 +91,8 @@ BEGIN
         -- columns there; a list can have 64 entries more than a table.
         format(E'-- %s\n%s FROM (SELECT o.* FROM (SELECT ($1).*%s) AS postrider_place (%s),'
                 ' LATERAL (SELECT %s FROM (SELECT ($1).*) AS postrider_name) AS o) AS o',
-            header || jsonb_build_object('fields', fields), fields,
+            header || jsonb_build_object('fields', fields),
+            {schema}.salt_event_ids(outbox, fields),
             repeat(', NULL', least(cardinality(live), 64)),
             (SELECT string_agg(quote_ident(l.name), ', ' ORDER BY l.n)
                 FROM unnest(live) WITH ORDINALITY AS l (name, n)),
@@ -197,9 +198,7 @@ BEGIN
             -- Only the functions for headers tell json from jsonb.
             WHEN c.kind <> c.was AND NOT (ARRAY[c.kind, c.was] <@ '{json,jsonb}'
                     AND strpos(header->>'fields', '_typeof(') = 0)
-                THEN format('changed from %s to %s. If that changed the text of keys, pending'
-                    ' events can be skipped, so use postrider replay for them afterwards. To'
-                    ' continue,', c.was, c.kind)
+                THEN format('changed from %s to %s. To continue,', c.was, c.kind)
             -- New rows may have no number in the old column.
             WHEN quote_ident(c.alias) = a.number AND c.name <> c.alias
                     AND {schema}.sequence_of(source, c.alias::name) = to_regclass(a.sequence)

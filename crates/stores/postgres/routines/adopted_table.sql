@@ -421,6 +421,10 @@ BEGIN
     PERFORM {schema}.create_adopted_routines(a);
     PERFORM {schema}.publish_mapped_columns(a, read);
     PERFORM {schema}.accept_adoption(a);
+    IF known.source IS NULL AND add_columns THEN
+        EXECUTE format('SELECT %1$I.%2$I(max(t.stamp)) FROM %1$I.%3$I AS t', {schema_text},
+            a.outbox || '_note', a.outbox || '_tick');
+    END IF;
     PERFORM {schema}.note_routines(there);
     PERFORM {schema}.apply_grants();
     PERFORM {schema}.save_setup();
@@ -451,7 +455,8 @@ BEGIN
     FOR name IN SELECT p.oid::regprocedure::text FROM {schema}.own_routines() AS p
         WHERE p.name IN (SELECT release_table.outbox || '_' || x FROM unnest(ARRAY['tick',
                 'read', 'raise', 'passed', 'prune', 'empty', 'prunable', 'drawing', 'check',
-                'payload', 'problem', 'row', 'unaccounted']) AS x)
+                'payload', 'problem', 'row', 'unaccounted', 'ids', 'digest', 'note',
+                'keys']) AS x)
     LOOP
         EXECUTE 'DROP FUNCTION ' || name;
     END LOOP;

@@ -10,6 +10,7 @@ RETURN CASE part WHEN 'ticks' THEN {ticks_template_text}
     WHEN 'functions' THEN {functions_template_text}
     WHEN 'locks' THEN {locks_template_text}
     WHEN 'ripe' THEN {ripe_template_text}
+    WHEN 'notes' THEN {notes_template_text}
     WHEN 'passed' THEN {passed_template_text}
     WHEN 'retention' THEN {adopted_retention_template_text} END;
 
@@ -25,6 +26,8 @@ BEGIN
             WHEN 'schema_text' THEN quote_literal({schema_text})
             WHEN 'outbox_text' THEN quote_literal(a.outbox)
             WHEN 'outbox_seq_text' THEN quote_literal(a.sequence)
+            WHEN 'outbox_keys_text'
+                THEN quote_literal(format('%I.%I', {schema_text}, a.outbox || '_keys'))
             WHEN 'row_security' THEN 'on'
             WHEN 'payload_out' THEN 'l.payload'
             WHEN 'record_bytes' THEN '{record_bytes}'
@@ -65,6 +68,13 @@ BEGIN
     template := replace(template, '-- Adopted tables check their name here.',
         format('PERFORM {%s}.check_table_name({%s}, {%s});', 'schema', 'outbox_text',
             'outbox_seq_text'));
+    template := replace(template, '-- Adopted tables note their rows here.',
+        format('PERFORM {%s}.{%s}(newest);', 'schema', 'outbox_note'));
+    -- Only relays may call this function.
+    template := replace(template, '-- Adopted tables compare their keys here.',
+        format('IF has_function_privilege({%3$s} || %4$L, %5$L) THEN PERFORM {%1$s}.{%2$s}(base,'
+            ' CASE WHEN seq = t.seq_hi THEN t.stamp ELSE p.stamp END); END IF;', 'schema',
+            'outbox_keys', 'outbox_keys_text', '(bigint, bigint)', 'EXECUTE'));
     template := regexp_replace(template, '^ *--.*', '', 'gn');
     -- Every second piece between dollar quotes is a body.
     EXECUTE (SELECT string_agg(CASE p.n % 2 WHEN 0 THEN quote_literal(f) ELSE f END,
@@ -113,6 +123,7 @@ BEGIN
     PERFORM {schema}.run_template('functions', a);
     PERFORM {schema}.run_template('passed', a);
     PERFORM {schema}.run_template('retention', a);
+    PERFORM {schema}.run_template('notes', a);
     IF NOT a.columns THEN
         PERFORM {schema}.run_template('ripe', a);
     END IF;

@@ -93,7 +93,8 @@ $body$;
 
 -- Repairs an outbox whose sequence was set back (error PR006). It moves the sequence past the
 -- newest tick, and gives new numbers to the rows written since then, in their order. Returns how
--- many rows it changed. Writers and ticks wait until the transaction ends.
+-- many rows it changed. Writers and ticks wait until the transaction ends. If an adopted
+-- table's integer ids were set back too, all its events get new ids.
 --
 -- Errors: undefined_object (42704) if the outbox does not exist; PR007 outside READ COMMITTED, or
 -- for an adopted table without `add_columns`; PR010 if the update could run an untrusted role's
@@ -106,6 +107,7 @@ DECLARE
     r        pg_catalog.record;
     obstacle pg_catalog.text;
     moved    bigint := 0;
+    reused   boolean;
 BEGIN
     PERFORM {schema}.known_outbox(outbox);
     IF n.xid IS NULL OR current_setting('transaction_isolation') <> 'read committed' THEN
@@ -122,6 +124,7 @@ BEGIN
     END IF;
     EXECUTE format('SELECT *, xmin AS version FROM %I.%I ORDER BY stamp DESC LIMIT 1',
         {schema_text}, outbox || '_tick') INTO STRICT p;
+    reused := {schema}.find_reused_ids(outbox) IS NOT NULL;
     -- Ignores the upper half of all numbers: one forged row there would use the sequence up.
     EXECUTE format('SELECT setval($1, greatest(max(o.%1$s), pg_sequence_last_value($1), $2, 1))'
         ' FROM %2$s AS o WHERE o.%1$s < 1::bigint << 62', n.seq, n.source)
@@ -140,6 +143,9 @@ BEGIN
             n.source, n.xid, n.seq) USING r.tableoid, r.ctid;
         moved := moved + 1;
     END LOOP;
+    IF reused THEN
+        PERFORM {schema}.renew_event_ids(outbox);
+    END IF;
     RETURN moved;
 END
 $body$;

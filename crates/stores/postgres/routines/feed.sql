@@ -52,6 +52,13 @@ BEGIN
     -- Adopted tables prepare a tick here.
     -- Adopted tables check their name here.
     wait_ms := 0;
+    IF EXISTS (SELECT FROM {schema}.rewind AS w WHERE w.outbox = {outbox_text}) THEN
+        IF {schema}.apply_rewinds({outbox_text}) THEN
+            -- After a write, this transaction can't make a tick.
+            SELECT 'busy', max(t.stamp) INTO outcome, newest FROM {schema}.{outbox_tick} AS t;
+            RETURN;
+        END IF;
+    END IF;
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} ORDER BY stamp DESC LIMIT 1;
     newest := p.stamp;
     IF coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0) < p.seq_hi
@@ -143,6 +150,7 @@ BEGIN
             WHERE t.stamp = newest;
     END IF;
     -- Adopted tables follow their columns here.
+    -- Adopted tables note their rows here.
     outcome := 'made';
 END
 $body$;
@@ -236,7 +244,8 @@ BEGIN
     SELECT * INTO STRICT p FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1;
     PERFORM {schema}.{outbox_audit}(p);
     IF {schema}.is_log_only({outbox_text}) THEN
-        RETURN {schema}.find_id_problem({outbox_text});
+        RETURN coalesce({schema}.find_id_problem({outbox_text}),
+            {schema}.find_reused_ids({outbox_text}));
     END IF;
     -- The rows first, so that a writer in between raises no alarm.
     SELECT max(l.seq) INTO top FROM {schema}.{outbox} AS l;
@@ -249,7 +258,7 @@ BEGIN
                     top)
                 ELSE format('run SELECT %I.renumber(%L)', {schema_text}, {outbox_text}) END;
     END IF;
-    RETURN NULL;
+    RETURN {schema}.find_reused_ids({outbox_text});
 EXCEPTION WHEN SQLSTATE 'PR006' OR SQLSTATE 'PR010' THEN
     RETURN SQLERRM;
 END
@@ -455,6 +464,7 @@ BEGIN
             USING ERRCODE = CASE WHEN after_stamp = 0 AND after_seq = 0
                 THEN 'serialization_failure' ELSE 'PR003' END;
     END IF;
+    -- Adopted tables compare their keys here.
     IF stamp IS NULL THEN
         stamp := p.stamp;
         seq := p.seq_hi;

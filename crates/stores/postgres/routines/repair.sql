@@ -161,6 +161,7 @@ BEGIN
         AND c.atttypid IN ('smallint'::regtype, 'integer'::regtype, 'bigint'::regtype)
     WHERE k.outbox = renew_event_ids.outbox AND to_regclass(k.source) = c.attrelid;
     IF FOUND THEN
+        DELETE FROM {schema}.id_mark AS m WHERE m.outbox = a.outbox;
         -- The view has the identity in its text.
         UPDATE {schema}.feed AS f SET identity = DEFAULT WHERE f.outbox = a.outbox;
         PERFORM {schema}.adopt_table(target, {schema}.translate_mapping(a), a.columns, a.outbox);
@@ -257,6 +258,19 @@ THEN
 END
 $body$;
 
+-- Whether an adopted table's ids were set back. Leaves alone a table that is unsafe to use.
+CREATE OR REPLACE FUNCTION {schema}.needs_new_ids(outbox text) RETURNS boolean
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    PERFORM {schema}.check_table_trust(({schema}.find_adopted(a.outbox)).source,
+            ARRAY[a.trusted_owner], false)
+        FROM {schema}.adopted AS a WHERE a.outbox = needs_new_ids.outbox;
+    RETURN {schema}.find_reused_ids(outbox) IS NOT NULL;
+EXCEPTION WHEN insufficient_privilege THEN
+    RETURN false;
+END
+$body$;
+
 -- Starts the feeds that have no tick, and returns their names.
 CREATE OR REPLACE FUNCTION {schema}.restart_emptied_feeds() RETURNS SETOF text
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
@@ -297,7 +311,7 @@ BEGIN
     RETURN QUERY SELECT format('started the feed of outbox "%s" at its first event', name)
         FROM {schema}.restart_emptied_feeds() AS name;
     RETURN QUERY SELECT r FROM {schema}.repair_numbers(outbox) AS r WHERE r IS NOT NULL;
-    IF {schema}.find_id_problem(outbox) IS NOT NULL THEN
+    IF {schema}.find_id_problem(outbox) IS NOT NULL OR {schema}.needs_new_ids(outbox) THEN
         PERFORM {schema}.renew_event_ids(outbox);
         RETURN NEXT format('gave the events of outbox "%s" new ids', outbox);
     END IF;
@@ -308,8 +322,8 @@ BEGIN
 END
 $body$;
 
--- Gives the outboxes of earlier versions their default segment. It tries each for 25 ms, so that no
--- writer waits for longer; the next init tries again.
+-- Gives the outboxes of earlier versions their default segment and their trigger. It tries each for
+-- 25 ms, so that no writer waits for longer; the next init tries again.
 CREATE OR REPLACE FUNCTION {schema}.renew_default_segments() RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET lock_timeout = '25ms' AS $body$
 DECLARE
@@ -324,6 +338,7 @@ BEGIN
     LOOP
         BEGIN
             PERFORM {schema}.set_default_segment(name);
+            PERFORM {schema}.watch_keys(name);
         EXCEPTION WHEN lock_not_available THEN
             NULL;
         END;

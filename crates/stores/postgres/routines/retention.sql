@@ -27,6 +27,9 @@ DECLARE
     by_log   bigint;
     oldest   bigint := (SELECT t.stamp FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1);
 BEGIN
+    IF EXISTS (SELECT FROM {schema}.rewind AS w WHERE w.outbox = {outbox_text}) THEN
+        RETURN oldest;
+    END IF;
     SELECT p.stamp, p.seq INTO at_stamp, at_seq
     FROM (SELECT DISTINCT consumer FROM {schema}.checkpoint
         WHERE outbox = {outbox_text} AND partition <> 'wal') AS k

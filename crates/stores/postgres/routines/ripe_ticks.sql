@@ -98,6 +98,13 @@ BEGIN
     -- Adopted tables prepare a tick here.
     PERFORM {schema}.check_table_name({outbox_text}, {outbox_seq_text});
     wait_ms := 0;
+    IF EXISTS (SELECT FROM {schema}.rewind AS w WHERE w.outbox = {outbox_text}) THEN
+        IF {schema}.apply_rewinds({outbox_text}) THEN
+            -- After a write, this transaction can't make a tick.
+            SELECT 'busy', max(t.stamp) INTO outcome, newest FROM {schema}.{outbox_tick} AS t;
+            RETURN;
+        END IF;
+    END IF;
     IF NOT {schema}.try_lock({outbox_text} || '_tick_lock') THEN
         SELECT t.stamp INTO STRICT newest FROM {schema}.{outbox_tick} AS t
             ORDER BY t.stamp DESC LIMIT 1;
@@ -163,6 +170,7 @@ BEGIN
     FROM pg_control_system() AS s,
         {schema}.find_last_row({outbox_text}, coalesce(p.top_seq, 0), c.seq) AS top;
     -- Adopted tables follow their columns here.
+    -- Adopted tables note their rows here.
     outcome := 'made';
 END
 $body$;
@@ -237,6 +245,7 @@ BEGIN
             USING ERRCODE = CASE WHEN after_stamp = 0 AND after_seq = 0
                 THEN 'serialization_failure' ELSE 'PR003' END;
     END IF;
+    -- Adopted tables compare their keys here.
     IF stamp IS NULL THEN
         stamp := p.stamp;
         seq := p.seq_hi;

@@ -59,7 +59,8 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
         WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing', '_check',
             '_payload', '_row', '_problem']
         WHEN 'relay' THEN ARRAY['_passed', '_forgettable', '_leaf', '_occupied', '_settled',
-            '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable', '_unaccounted']
+            '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable', '_unaccounted',
+            '_ids', '_keys']
         ELSE '{}' END
 $body$;
 
@@ -104,6 +105,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'dead_letter'),
             ('{relay}', 'SELECT, INSERT, DELETE', 'history'),
             ('{relay}', 'SELECT, INSERT, DELETE', 'log_origin'),
+            ('{relay}', 'SELECT', 'rewind'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_base'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_after'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_recovery'),

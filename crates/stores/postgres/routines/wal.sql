@@ -42,8 +42,7 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.find_id_problem(outbox text) RETURNS text
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    RETURN (SELECT format('the numbers of %s were restarted, so new rows would repeat earlier'
-            ' event ids; run `postrider init` as the outbox''s owner', a.source)
+    RETURN (SELECT {schema}.describe_reused_ids(a.source)
         FROM {schema}.adopted AS a, {schema}.describe_id_sequence(a.outbox) AS present
         WHERE a.outbox = find_id_problem.outbox AND a.memberships ? 'id_sequence'
             AND a.memberships #> '{id_sequence,definition}' = present->'definition'

@@ -41,6 +41,7 @@ fn find_template(name: &str) -> Option<&'static str> {
         "functions_template_text" => include_str!("../routines/feed.sql"),
         "passed_template_text" => retention.split("-- The table that holds a segment").next()?,
         "ripe_template_text" => include_str!("../routines/ripe_ticks.sql"),
+        "notes_template_text" => include_str!("../routines/adopted_notes.sql"),
         "adopted_retention_template_text" => include_str!("../routines/adopted_retention.sql"),
         _ => return None,
     })

@@ -31,6 +31,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (13, include_str!("../migrations/0013_emitter.sql")),
     (13, include_str!("../migrations/0020_allowance.sql")),
     (13, include_str!("../migrations/0020_key_lock.sql")),
+    (13, include_str!("../migrations/0020_row_notes.sql")),
     (13, include_str!("../migrations/0020_from_version_12.sql")),
     (14, include_str!("../migrations/0014_revoke.sql")),
     (16, include_str!("../migrations/0016_memberships.sql")),
@@ -40,6 +41,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (20, include_str!("../migrations/0020_allowance.sql")),
     (20, include_str!("../migrations/0020_inserter.sql")),
     (20, include_str!("../migrations/0020_key_lock.sql")),
+    (20, include_str!("../migrations/0020_row_notes.sql")),
     (20, include_str!("../migrations/0020_log_origin.sql")),
     (20, include_str!("../migrations/0020_compatibility.sql")),
 ];
@@ -62,6 +64,8 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/wal.sql"),
     include_str!("../routines/upgrade.sql"),
     include_str!("../routines/copies.sql"),
+    include_str!("../routines/event_ids.sql"),
+    include_str!("../routines/moved_keys.sql"),
     include_str!("../routines/setup.sql"),
     include_str!("../routines/repair.sql"),
 ];
@@ -127,7 +131,8 @@ pub(crate) fn create_outbox(names: &Names, partitions: u32) -> String {
          {{payload_type_text}});\nINSERT INTO {{schema}}.generation (outbox, number, \
          partitions, after_stamp) VALUES ({{outbox_text}}, 0, {partitions}, 0);\n"
     ));
-    let default = "DO $do$ BEGIN PERFORM {schema}.set_default_segment({outbox_text}); END $do$;\n";
+    let default = "DO $do$ BEGIN PERFORM {schema}.set_default_segment({outbox_text});
+    PERFORM {schema}.watch_keys({outbox_text}); END $do$;\n";
     register + &upgrade_outbox(names, 0, VERSION) + &names.fill(default)
 }
 

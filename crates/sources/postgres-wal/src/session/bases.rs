@@ -104,8 +104,13 @@ impl BaseTracker {
                  table",
             )
         })?;
-        if seen.mapping == self.mapping {
-            Ok(base)
+        self.check_mapping(seen.mapping.as_ref()).map(|()| base)
+    }
+
+    /// Fails if the adopted table has another version than at the stream's start.
+    pub(super) fn check_mapping(&self, version: Option<&String>) -> Result<()> {
+        if version == self.mapping.as_ref() {
+            Ok(())
         } else {
             Err(Error::transient(
                 "the mapping of the adopted table was changed; continuing with the new mapping",

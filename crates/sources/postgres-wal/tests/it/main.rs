@@ -14,6 +14,7 @@ mod wal_adopted;
 mod wal_bulk;
 mod wal_connection;
 mod wal_copies;
+mod wal_event_ids;
 mod wal_limits;
 mod wal_messages;
 mod wal_mirror;

@@ -35,12 +35,12 @@ fn run(url: &str, script: &str) -> String {
     String::from_utf8(output.stderr).expect("text")
 }
 
-fn run_cleanly(url: &str, script: &str) {
+pub(crate) fn run_cleanly(url: &str, script: &str) {
     let messages = run(url, script);
     assert!(!messages.contains("ERROR"), "{messages}");
 }
 
-fn dump(url: &str, options: &[&str]) -> String {
+pub(crate) fn dump(url: &str, options: &[&str]) -> String {
     let mut dump = Command::new(Version::V15.find_program("pg_dump").expect("installed"));
     let output = dump.args(options).arg(url).output().expect("started");
     assert!(output.status.success());
@@ -56,11 +56,11 @@ fn config(url: &str, outbox: &str) -> PostgresConfig {
     PostgresConfig::new(url).outbox(outbox).tick_interval(Duration::ZERO)
 }
 
-async fn init(url: &str, outbox: &str) -> PostgresStore {
+pub(crate) async fn init(url: &str, outbox: &str) -> PostgresStore {
     PostgresStore::open(config(url, outbox)).await.expect("init")
 }
 
-async fn open(url: &str, outbox: &str) -> Result<PostgresStore> {
+pub(crate) async fn open(url: &str, outbox: &str) -> Result<PostgresStore> {
     PostgresStore::open(config(url, outbox).on_open(SchemaOnOpen::Require)).await
 }
 
