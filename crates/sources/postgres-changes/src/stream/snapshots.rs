@@ -37,9 +37,14 @@ impl Stream<'_> {
         self.snapshots.wake();
     }
 
-    /// Has one row read again.
+    /// Has one row read again. A NULL has no text in `key`, so then the whole table is read.
     pub(super) fn reread(&mut self, id: u32, key: Vec<String>) {
-        self.states.entry(id).or_default().queue_row(key);
+        let state = self.states.entry(id).or_default();
+        if state.schema.as_ref().is_some_and(|schema| schema.key.len() != key.len()) {
+            state.queue_snapshot(None);
+        } else {
+            state.queue_row(key);
+        }
         self.snapshots.wake();
         self.save(id);
     }

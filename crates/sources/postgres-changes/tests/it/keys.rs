@@ -251,6 +251,24 @@ mod slow {
     }
 
     #[tokio::test]
+    async fn a_copy_keeps_its_rows_when_a_deferrable_key_with_a_null_is_swapped() {
+        let setup = "CREATE TABLE items (id int UNIQUE NULLS NOT DISTINCT DEFERRABLE, n int);
+            ALTER TABLE items REPLICA IDENTITY FULL; INSERT INTO items VALUES (1, 1), (NULL, 2)";
+        let fixture = create(setup).await;
+        let mut consumer = fixture.start(configure([items()])).await;
+        consumer.finish_snapshots().await;
+        assert_eq!(consumer.take_ops(2).await, ["read 1", "read null"]);
+        for last in [100, 101] {
+            fixture
+                .sql
+                .run("UPDATE items SET id = CASE WHEN id IS NULL THEN 1 END WHERE n > 0")
+                .await;
+            settle(&fixture, &mut consumer, last).await;
+            assert_eq!(consumer.replica, fixture.read_rows("items").await);
+        }
+    }
+
+    #[tokio::test]
     async fn a_shift_of_more_keys_than_are_read_singly_reads_the_table() {
         let setup = "CREATE TABLE items (id int PRIMARY KEY DEFERRABLE, n int);
             ALTER TABLE items REPLICA IDENTITY FULL;
