@@ -48,6 +48,7 @@ mod state;
 mod stored_rules;
 mod stream;
 mod table;
+mod type_cache;
 mod values;
 mod view;
 

@@ -18,6 +18,7 @@ use uuid::Uuid;
 use crate::config::{ChangesConfig, TableConfigs};
 use crate::guard::{Guard, RuleView};
 use crate::state::TableState;
+use crate::type_cache::TypeCache;
 
 pub(crate) struct SharedState {
     pub(crate) store: Database,
@@ -29,6 +30,7 @@ pub(crate) struct SharedState {
     pub(crate) book: Mutex<RuleBook>,
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
+    pub(crate) types: TypeCache,
     /// Held by the task that publishes new tables. It has the tables that the log has warned of.
     pub(crate) capture: tokio::sync::Mutex<HashSet<String>>,
 }

@@ -33,6 +33,7 @@ use crate::reader::ChangesReader;
 use crate::report::{self, ChangesReport};
 use crate::request::{self, SnapshotRequest};
 use crate::shared::{Progress, SharedState, lock};
+use crate::type_cache::TypeCache;
 use crate::{capture, checkpoints, keys, session};
 
 const CAN_KEEP: &str = "SELECT bool_and(has_table_privilege(c.oid, p))
@@ -66,8 +67,18 @@ impl PostgresChanges {
         let reconnects = AtomicU64::new(0);
         let capture = tokio::sync::Mutex::default();
         let book = Mutex::default();
-        let shared =
-            SharedState { store, config, rules, exclude, book, progress, reconnects, capture };
+        let types = TypeCache::default();
+        let shared = SharedState {
+            store,
+            config,
+            rules,
+            exclude,
+            book,
+            progress,
+            reconnects,
+            types,
+            capture,
+        };
         Ok(Self { shared: Arc::new(shared) })
     }
 

@@ -13,7 +13,7 @@ use postrider_store_postgres::internal::{ReadCell, only_row};
 use sha2::Sha256;
 use tokio_postgres::types::Type;
 
-use crate::catalog::{self, KeyInfo, TableInfo};
+use crate::catalog::{KeyInfo, TableInfo};
 use crate::config::{ChangesConfig, Envelope, TableConfig};
 use crate::key_form::choose_key_order;
 use crate::layout::Layout;
@@ -21,7 +21,7 @@ use crate::names::{fill, fill_topic, name_member};
 use crate::row_key::{KeyChoice, KeyTraits, list_declared};
 use crate::shared::SharedState;
 use crate::state::TableSchema;
-use crate::values::{ColumnType, load_types, write_string};
+use crate::values::{ColumnType, write_string};
 
 /// What an event of a table tells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -193,13 +193,9 @@ impl Table {
             });
         }
         let connections = shared.store.connections();
-        let kinds = load_types(connections, &types, &shared.config).await?;
-        let type_names = catalog::read_type_names(connections, &types).await?;
-        if kinds.len() != types.len() || type_names.len() != types.len() {
-            return Err(Error::corrupt("the server returned an unexpected number of types"));
-        }
-        let columns = relation.columns.iter().zip(visibilities).zip(kinds).zip(type_names);
-        let columns = columns.map(|(((column, visibility), kind), type_name)| TableColumn {
+        let types = shared.types.load(connections, &types, &shared.config).await?;
+        let columns = relation.columns.iter().zip(visibilities).zip(types);
+        let columns = columns.map(|((column, visibility), (kind, type_name))| TableColumn {
             name: column.name.clone(),
             label: to_label(&name_member(&column.name, relation, envelope)),
             kind,

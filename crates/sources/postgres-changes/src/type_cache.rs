@@ -1,0 +1,53 @@
+//! The types of columns, with a memory for PostgreSQL's own.
+//!
+//! What lives here: sparing most tables two queries. What does not: these queries (`values.rs`,
+//! `catalog.rs`).
+//! Invariant: only a type that no statement or setting can change is remembered.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+
+use postrider_core::{Error, Result};
+use postrider_store_postgres::internal::Connections;
+use tokio_postgres::types::Type;
+
+use crate::catalog;
+use crate::config::ChangesConfig;
+use crate::values::{ColumnType, load_types};
+
+/// A type, and its name as SQL writes it.
+type NamedType = (ColumnType, String);
+
+/// By `oid` and modifier.
+#[derive(Default)]
+pub(crate) struct TypeCache(Mutex<HashMap<(u32, i32), NamedType>>);
+
+/// The decimals of `money` depend on `lc_monetary`.
+fn is_fixed(oid: u32) -> bool {
+    Type::from_oid(oid).is_some_and(|known| known != Type::MONEY && known != Type::MONEY_ARRAY)
+}
+
+impl TypeCache {
+    /// Returns one type for each `oid` and modifier.
+    pub(crate) async fn load(
+        &self,
+        connections: &Connections,
+        types: &[(u32, i32)],
+        config: &ChangesConfig,
+    ) -> Result<Vec<NamedType>> {
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known: Option<Vec<_>> = types.iter().map(|one| lock().get(one).cloned()).collect();
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        let kinds = load_types(connections, types, config).await?;
+        let names = catalog::read_type_names(connections, types).await?;
+        if kinds.len() != types.len() || names.len() != types.len() {
+            return Err(Error::corrupt("the server returned an unexpected number of types"));
+        }
+        let loaded: Vec<NamedType> = kinds.into_iter().zip(names).collect();
+        let fixed = types.iter().zip(&loaded).filter(|((oid, _), _)| is_fixed(*oid));
+        lock().extend(fixed.map(|(one, named)| (*one, named.clone())));
+        Ok(loaded)
+    }
+}
