@@ -138,6 +138,10 @@ fn list_inherited(
     names.filter(|name| !rule.columns.contains(name)).cloned().collect()
 }
 
+fn create_hasher(config: &ChangesConfig) -> Option<Hmac<Sha256>> {
+    Hmac::new_from_slice(config.hash_secret.as_ref()?.expose().as_bytes()).ok()
+}
+
 fn describe_form(config: &ChangesConfig, hasher: Option<Hmac<Sha256>>) -> String {
     let hash = hasher.map(|hasher| hasher.finalize().into_bytes()[..4].to_vec());
     let modes = config.to_modes().describe();
@@ -163,9 +167,7 @@ impl Table {
         previous: Option<&TableSchema>,
     ) -> Result<Self> {
         let envelope = shared.config.envelope;
-        let secret = shared.config.hash_secret.as_ref();
-        let hasher =
-            secret.and_then(|secret| Hmac::new_from_slice(secret.expose().as_bytes()).ok());
+        let hasher = create_hasher(&shared.config);
         let mut schema = TableSchema {
             name: format!("{}.{}", relation.namespace, relation.name),
             topic: fill_topic(&rule.topic, relation, envelope),
