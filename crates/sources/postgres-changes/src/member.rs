@@ -14,10 +14,11 @@ use postrider_store_postgres::internal::{
 use serde::Deserialize;
 use tokio_postgres::types::Type;
 
-use crate::catalog::{ColumnInfo, TableInfo, parse_row};
+use crate::catalog::{self, ColumnInfo, TableInfo, parse_row};
 use crate::config::TableConfig;
 use crate::history::{MemberRecord, TableHistory};
 use crate::script::{self, TableChange};
+use crate::selection::ChosenTable;
 
 /// The tables of the publications `$1`. It takes no lock. `to_jsonb` reads what older servers lack.
 const PRESENT: &str = "SELECT json_build_object('table', format('%I.%I', n.nspname, c.relname),
@@ -150,6 +151,40 @@ pub(crate) fn list_held<'a>(
             && rule.hide.iter().any(|hidden| could_have_been(column, hidden))
     };
     facts.columns.iter().filter(is_held).collect()
+}
+
+/// Returns, for each child that is not published yet, a column that a parent's list holds back. The
+/// child has that column too.
+pub(crate) async fn list_held_by_parents(
+    connections: &Connections,
+    chosen: &HashMap<u32, ChosenTable>,
+    present: &HashMap<u32, Vec<PresentMember>>,
+    version: i32,
+) -> Result<HashMap<u32, String>> {
+    let mut children = HashMap::<u32, Vec<u32>>::new();
+    for (id, child) in chosen {
+        for parent in &child.history.parent_ids {
+            let has_list = present.get(parent).into_iter().flatten().any(|m| m.columns.is_some());
+            if has_list && !present.contains_key(id) {
+                children.entry(*parent).or_default().push(*id);
+            }
+        }
+    }
+    let mut all = HashMap::new();
+    if children.is_empty() {
+        return Ok(all);
+    }
+    let ids: Vec<u32> = children.keys().copied().collect();
+    for facts in catalog::describe(connections, &ids, &[]).await? {
+        let Some((parent, present)) = chosen.get(&facts.id).zip(present.get(&facts.id)) else {
+            continue;
+        };
+        if let Some(column) = list_held(&facts, &parent.rule, present, version).first() {
+            let own = children.remove(&facts.id).unwrap_or_default();
+            all.extend(own.into_iter().map(|id| (id, column.name.clone())));
+        }
+    }
+    Ok(all)
 }
 
 /// Returns the change that takes a table out of the publications.

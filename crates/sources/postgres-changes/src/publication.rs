@@ -330,12 +330,22 @@ impl<'a> PublicationSetup<'a> {
         let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
         let tables = catalog::describe(connections, &ids, &config.list_publications()).await?;
         let partitions = Partitions::read(connections, &tables).await?;
+        let held = member::list_held_by_parents(
+            connections,
+            &chosen,
+            &selection.present,
+            selection.version,
+        )
+        .await?;
         for facts in tables {
             let Some(chosen) = chosen.remove(&facts.id) else { continue };
             let name = facts.name();
             let is_exact = chosen.is_exact;
             let kind = UncapturedKind::of(&facts);
-            let mut member = self.choose_member(facts, chosen, &selection, &partitions);
+            let mut member = match held.get(&facts.id) {
+                Some(column) => Err(describe_held(column)),
+                None => self.choose_member(facts, chosen, &selection, &partitions),
+            };
             if let Ok(one) = &member
                 && (scope == Scope::All || one.present != Some(one.wanted.publication))
                 && let Some(text) =

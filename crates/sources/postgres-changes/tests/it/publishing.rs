@@ -160,12 +160,15 @@ async fn a_list_stays_while_it_keeps_back_a_hidden_column_under_a_new_name() {
     let rename =
         "ALTER TABLE person RENAME password TO former; ALTER TABLE person ADD password text";
     fixture.sql.run(rename).await;
+    fixture.sql.run("CREATE TABLE child (PRIMARY KEY (id)) INHERITS (person)").await;
     let mut consumer = fixture.start(configure([person()])).await;
     assert_eq!(consumer.take(1).await[0]["after"], json!({"id": 1, "name": "Ada", "age": 36}));
     let notes = &plan(&fixture, &configure([person()])).await.tables[0].notes;
     assert!(notes[0].contains("keeps column \"former\" back"), "{notes:?}");
+    assert_eq!(fixture.sql.read(PUBLISHED).await, "person", "the child has that column too");
     let corrected = person().hide(texts(&["password", "former"]));
     fixture.open(configure([corrected])).await.prepare().await.unwrap();
+    assert_eq!(fixture.sql.read(PUBLISHED).await, "child person");
     assert_eq!(fixture.sql.read(RESTRICTED).await, "0 0");
 }
 
