@@ -152,9 +152,7 @@ impl TableState {
 
     /// Has one row read again.
     pub(crate) fn queue_row(&mut self, key: Vec<String>) {
-        // A NULL has no text, so such a key can't be looked up.
-        let has_null = self.schema.as_ref().is_some_and(|schema| schema.key.len() != key.len());
-        if has_null || self.reread.len() >= MAX_REREAD_KEYS {
+        if self.reread.len() >= MAX_REREAD_KEYS {
             self.queue_snapshot(None);
         } else if !self.has_new_job(None) {
             self.reread.push(key);
