@@ -11,6 +11,7 @@ mod events;
 mod field;
 mod filter;
 mod keys;
+mod migrations;
 mod publication;
 mod publishing;
 mod recovery;
