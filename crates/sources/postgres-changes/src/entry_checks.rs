@@ -87,7 +87,13 @@ impl EntryCheck<'_> {
                 Ok(Loaded::Unchanged) | Err(_) => {}
             }
         }
-        let protected = self.run(stored.as_ref(), &BTreeSet::new()).await?.protected;
+        let mut protected = self.run(stored.as_ref(), &BTreeSet::new()).await?.protected;
+        protected.ever = stored.as_ref().map(|old| old.protected.ever.clone()).unwrap_or_default();
+        for entry in &self.rules.0 {
+            for column in entry.hide.iter().chain(&entry.hash) {
+                protected.ever.entry(entry.name.clone()).or_default().insert(column.clone());
+            }
+        }
         let rules = stored_rules::describe_rules(self.rules, &self.exclude);
         if stored.is_some_and(|stored| stored.rules == rules && stored.protected == protected) {
             return Ok(Vec::new());

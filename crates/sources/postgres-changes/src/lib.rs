@@ -14,6 +14,7 @@ mod entry_checks;
 mod envelope;
 mod filter;
 mod footprint;
+mod former_columns;
 mod former_relays;
 mod guard;
 mod heap;

@@ -4,7 +4,7 @@
 //! not: writing it (`checkpoints.rs`), and acting on it (`stream/`).
 //! Invariant: the stored state describes the table as of the checkpoint's position.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::Position;
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,8 @@ pub(crate) struct TableState {
     pub(crate) horizon: Option<u64>,
     /// Whether the log has shown a truncate of all its partitions since that look.
     pub(crate) was_truncated: bool,
+    /// The partitions that the log has had changes of, and that look did not find, with names.
+    pub(crate) new_partitions: BTreeMap<u32, String>,
     /// What has changed its rows without an event, since its last whole snapshot.
     pub(crate) stale: Vec<String>,
     /// The schema event that is due for that.

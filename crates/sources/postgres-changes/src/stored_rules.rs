@@ -48,6 +48,9 @@ pub(crate) struct ProtectedColumns {
     /// The cluster in which the tables' `oid`s hold.
     pub(crate) system: u64,
     pub(crate) tables: BTreeMap<u32, BTreeSet<(i16, String)>>,
+    /// By the name of an entry, all that it has ever had in `hide` or `hash`.
+    #[serde(default)]
+    pub(crate) ever: BTreeMap<String, BTreeSet<String>>,
 }
 
 pub(crate) struct StoredRules {
@@ -151,7 +154,8 @@ pub(crate) fn format_store(
     rules: &Value,
     protected: &ProtectedColumns,
 ) -> [String; 2] {
-    let protected = json!({ "system": protected.system, "tables": protected.tables });
+    let ProtectedColumns { system, tables, ever } = protected;
+    let protected = json!({ "system": system, "tables": tables, "ever": ever });
     let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
     [format!("SET LOCAL postrider.entries = {text}"), names.fill(STORE)]
 }
@@ -202,6 +206,14 @@ impl StoredRules {
         let is_extra = |word: &&&str| own.has_operation(word) && !stored.has_operation(word);
         let operation = OPERATIONS.iter().find(is_extra).map(|word| format!("each {word}"));
         own.find_excess(&stored, key).or(operation)
+    }
+
+    /// Returns the names that any entry for a table has ever had in `hide` or `hash`.
+    pub(crate) fn list_ever_protected(&self, names: &TableNames) -> BTreeSet<String> {
+        let is_own =
+            |entry: &str| names.own.iter().chain(&names.parents).any(|name| is_like(entry, name));
+        let own = self.protected.ever.iter().filter(|(entry, _)| is_own(entry));
+        own.flat_map(|(_, columns)| columns).cloned().collect()
     }
 
     /// Returns the protected columns of a table, if the entries were stored in this cluster.

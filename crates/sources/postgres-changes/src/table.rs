@@ -15,6 +15,7 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::{KeyInfo, TableInfo};
 use crate::config::{ChangesConfig, Envelope, TableConfig};
+use crate::former_columns::TablePast;
 use crate::key_form::choose_key_order;
 use crate::layout::Layout;
 use crate::names::{fill, fill_topic, name_member};
@@ -164,8 +165,9 @@ impl Table {
         relation: &Relation,
         now: Option<&TableInfo>,
         rule: &TableConfig,
-        previous: Option<&TableSchema>,
+        past: &TablePast,
     ) -> Result<Self> {
+        let previous = past.schema.as_ref();
         let envelope = shared.config.envelope;
         let hasher = create_hasher(&shared.config);
         let mut schema = TableSchema {
@@ -177,6 +179,7 @@ impl Table {
         };
         schema.follow_renames(relation, now, rule, previous);
         schema.choose_key(&shared.config, relation, now, rule, previous)?;
+        past.hide_gone_columns(&mut schema, relation, now, rule);
         let mut visibilities = Vec::new();
         let mut types = Vec::new();
         for column in &relation.columns {

@@ -12,11 +12,11 @@ use postrider_postgres_replication::pgoutput::Relation;
 
 use super::Stream;
 use crate::catalog::TableInfo;
+use crate::former_columns::TablePast;
 use crate::guard::{EntryUse, RuleView};
 use crate::history::TableHistory;
 use crate::privacy::fold;
 use crate::shared::lock;
-use crate::state::TableSchema;
 use crate::stored_rules::TableNames;
 use crate::table::{Table, Visibility};
 
@@ -61,14 +61,16 @@ impl Stream<'_> {
     }
 
     /// Returns the schema that was last sent, with the columns that `init` found protected.
-    pub(super) fn find_previous(&self, id: u32) -> Option<TableSchema> {
-        let mut previous = self.states.get(&id).and_then(|state| state.schema.clone());
+    pub(super) fn find_past(&self, id: u32, names: [&str; 2], history: &TableHistory) -> TablePast {
+        let mut schema = self.states.get(&id).and_then(|state| state.schema.clone());
         let stored = lock(&self.shared.book).view.as_ref().and_then(|view| view.stored.clone());
-        let numbers = stored.map(|stored| stored.list_protected(self.system.system, id));
-        if let Some(numbers) = numbers.filter(|numbers| !numbers.is_empty()) {
-            previous.get_or_insert_default().numbers.extend(numbers);
+        let Some(stored) = stored else { return TablePast { schema, protected: BTreeSet::new() } };
+        let numbers = stored.list_protected(self.system.system, id);
+        if !numbers.is_empty() {
+            schema.get_or_insert_default().numbers.extend(numbers);
         }
-        previous
+        let names = self.describe_use(id, names, history).names;
+        TablePast { schema, protected: stored.list_ever_protected(&names) }
     }
 
     /// Allows rows to be encoded by `table`, and records that they are.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use postrider_core::Result;
 use postrider_postgres_replication::Lsn;
+use postrider_postgres_replication::pgoutput::Relation;
 use tokio::time::Instant;
 
 use super::Stream;
@@ -95,7 +96,7 @@ impl Stream<'_> {
             let is_same = state.footprint.as_ref().is_some_and(|old| {
                 old.hash == hash && (old.types.is_empty() || old.types_hash == look.overview.types)
             });
-            if !is_same {
+            if !is_same || !state.new_partitions.is_empty() {
                 changed.push((member, hash));
             } else if std::mem::take(&mut state.was_truncated) {
                 self.save(member.id);
@@ -139,7 +140,13 @@ impl Stream<'_> {
                 was_truncated: state.was_truncated,
                 contents: BTreeMap::new(),
             };
-            let Some(changes) = self.find_changes(&mut comparison, end).await else { return };
+            let Some(mut changes) = self.find_changes(&mut comparison, end).await else { return };
+            let gone = state.new_partitions.iter().filter(|(id, _)| !new.files.contains_key(id));
+            changes.extend(gone.map(|(_, name)| SilentChange {
+                cause: format!("partition {name:?} was detached or dropped"),
+                kind: SilentKind::Other,
+                alters_key: false,
+            }));
             self.apply_changes(member, &rule, &changes, comparison.has_other_schema());
             // Neither the log nor a row announces a new label or attribute.
             if old.types_hash != new.types_hash {
@@ -149,6 +156,7 @@ impl Stream<'_> {
         self.watch.postponed.remove(&id);
         let state = self.states.entry(id).or_default();
         (state.footprint, state.was_truncated) = (Some(new), false);
+        state.new_partitions.clear();
         self.save(id);
     }
 
@@ -219,6 +227,19 @@ impl Stream<'_> {
         }
         if needs_snapshot {
             self.restart_snapshot(member.id, false);
+        }
+    }
+
+    /// Records a partition with a change in the log. If it comes and goes between two looks,
+    /// nothing else shows that its rows are gone.
+    pub(super) fn note_partition(&mut self, id: u32, partition: &Relation) {
+        let is_unknown = |state: &&mut TableState| {
+            state.footprint.as_ref().is_some_and(|old| !old.files.contains_key(&partition.id))
+        };
+        let is_sent = self.transaction.as_ref().is_some_and(|t| t.commit < self.pages.place.lsn);
+        if let Some(state) = self.states.get_mut(&id).filter(is_unknown).filter(|_| !is_sent) {
+            state.new_partitions.insert(partition.id, partition.name.clone());
+            self.save(id);
         }
     }
 

@@ -218,6 +218,9 @@ impl<'a> Stream<'a> {
     async fn apply_message(&mut self, payload: Bytes) -> Result<()> {
         let mut message = decode(payload, false)?;
         self.partitions.follow(&mut message);
+        if let Some((id, partition)) = self.partitions.take_written() {
+            self.note_partition(id, &partition);
+        }
         // The rare branches are boxed, because this future is built for each message.
         match message {
             Message::Begin { commit, at, xid } => {

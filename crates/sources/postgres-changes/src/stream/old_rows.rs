@@ -47,6 +47,7 @@ impl Identity {
 pub(super) struct PartitionIdentities {
     /// The descriptions since the last change.
     described: Vec<Relation>,
+    written: Option<(u32, Relation)>,
     /// For each partitioned table, the partitions that have each identity.
     roots: HashMap<u32, HashMap<Identity, HashSet<u32>>>,
 }
@@ -61,6 +62,11 @@ impl PartitionIdentities {
         };
         let own = || table.columns[index].key;
         self.roots.get(&table.id).map_or_else(own, |all| all.keys().all(has_column))
+    }
+
+    /// Returns the partition that was last described before a change, with its table's id first.
+    pub(super) fn take_written(&mut self) -> Option<(u32, Relation)> {
+        self.written.take()
     }
 
     /// Takes note of a message, and corrects whether its old row is full.
@@ -80,6 +86,7 @@ impl PartitionIdentities {
             let identities = self.roots.entry(id).or_default();
             identities.retain(|_, ids| !(ids.remove(&partition.id) && ids.is_empty()));
             identities.entry(Identity::new(root, partition)).or_default().insert(partition.id);
+            self.written = Some((id, partition.clone()));
         }
         self.described.clear();
         if let Some(old) = old

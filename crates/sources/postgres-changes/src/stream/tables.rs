@@ -69,11 +69,10 @@ impl Stream<'_> {
     ) -> Result<Option<Arc<Table>>> {
         let name = format!("{}.{}", relation.namespace, relation.name);
         let history = self.find_history(relation.id).await?;
-        let rule =
-            self.find_rule(relation.id, [&name, now.map_or("", |facts| &facts.root)], &history);
-        let Some(rule) = rule else { return Ok(None) };
-        let previous = self.find_previous(relation.id);
-        let table = Table::build(&self.shared, relation, now, &rule, previous.as_ref()).await?;
+        let names = [&*name, now.map_or("", |facts| &facts.root)];
+        let Some(rule) = self.find_rule(relation.id, names, &history) else { return Ok(None) };
+        let past = self.find_past(relation.id, names, &history);
+        let table = Table::build(&self.shared, relation, now, &rule, &past).await?;
         self.admit(&table, relation, now, &history).await?;
         Ok(Some(Arc::new(table)))
     }
