@@ -19,9 +19,15 @@ pub(crate) struct TablePast {
     pub(crate) schema: Option<TableSchema>,
     /// The names that its entries have ever had in `hide` or `hash`.
     pub(crate) protected: BTreeSet<String>,
+    /// Its key at the last look at the catalog, or else that of a table of the same name.
+    pub(crate) key: Vec<String>,
 }
 
 impl TablePast {
+    pub(crate) fn find_sent(&self) -> Option<&TableSchema> {
+        self.schema.as_ref().filter(|schema| !schema.columns.is_empty())
+    }
+
     /// Adds such columns of `relation` to those that `new` hides. `new` must have its key.
     pub(crate) fn hide_gone_columns(
         &self,
@@ -31,7 +37,7 @@ impl TablePast {
         rule: &TableConfig,
     ) {
         let is_missing = |name: &String| !relation.columns.iter().any(|one| one.name == *name);
-        let sent = self.schema.as_ref().filter(|schema| !schema.columns.is_empty());
+        let sent = self.find_sent();
         let has_lost_one = match sent {
             Some(sent) => sent.protected.iter().any(is_missing),
             // A pattern also names the columns of other tables.

@@ -178,7 +178,7 @@ impl Table {
             ..TableSchema::default()
         };
         schema.follow_renames(relation, now, rule, previous);
-        schema.choose_key(&shared.config, relation, now, rule, previous)?;
+        schema.choose_key(&shared.config, relation, now, rule, past)?;
         past.hide_gone_columns(&mut schema, relation, now, rule);
         let mut visibilities = Vec::new();
         let mut types = Vec::new();
@@ -373,9 +373,11 @@ impl TableSchema {
         relation: &Relation,
         now: Option<&TableInfo>,
         rule: &TableConfig,
-        previous: Option<&TableSchema>,
+        past: &TablePast,
     ) -> Result<()> {
-        let previous = previous.map_or(&[][..], |schema| &schema.key);
+        let sent = past.find_sent().map(|schema| &schema.key[..]);
+        // With a full identity the log names no key, and the catalog has none of a dropped table.
+        let previous = sent.or(now.is_none().then_some(&past.key)).unwrap_or_default();
         let is_debezium = config.envelope != Envelope::Native;
         let inherited = &self.inherited;
         self.key = KeyChoice { relation, now, rule, previous, inherited, is_debezium }.choose()?;

@@ -64,13 +64,18 @@ impl Stream<'_> {
     pub(super) fn find_past(&self, id: u32, names: [&str; 2], history: &TableHistory) -> TablePast {
         let mut schema = self.states.get(&id).and_then(|state| state.schema.clone());
         let stored = lock(&self.shared.book).view.as_ref().and_then(|view| view.stored.clone());
-        let Some(stored) = stored else { return TablePast { schema, protected: BTreeSet::new() } };
-        let numbers = stored.list_protected(self.system.system, id);
-        if !numbers.is_empty() {
-            schema.get_or_insert_default().numbers.extend(numbers);
+        let mut protected = BTreeSet::new();
+        if let Some(stored) = stored {
+            let numbers = stored.list_protected(self.system.system, id);
+            if !numbers.is_empty() {
+                schema.get_or_insert_default().numbers.extend(numbers);
+            }
+            protected = stored.list_ever_protected(&self.describe_use(id, names, history).names);
         }
-        let names = self.describe_use(id, names, history).names;
-        TablePast { schema, protected: stored.list_ever_protected(&names) }
+        let own = self.states.get(&id).and_then(|state| state.footprint.as_ref());
+        let mut all = self.states.values().filter_map(|state| state.footprint.as_ref());
+        let seen = own.or_else(|| all.find(|other| other.name == names[0]));
+        TablePast { schema, protected, key: seen.map(|seen| seen.key.clone()).unwrap_or_default() }
     }
 
     /// Allows rows to be encoded by `table`, and records that they are.

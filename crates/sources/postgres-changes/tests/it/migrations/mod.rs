@@ -52,7 +52,9 @@ impl Replica {
             ("snapshot_end", _) => self.rows.retain(|key, _| self.seen.contains(key)),
             _ => {}
         }
-        self.seen.insert(key);
+        if event["after"].is_object() {
+            self.seen.insert(key);
+        }
     }
 }
 
@@ -119,6 +121,7 @@ impl Schedule {
                 self.history
                     .push(format!("-- {} {} {}", event["op"], event["key"], event["after"]));
                 assert!(!format!("{event} {entry:?}").contains(SECRET), "exposed: {event}");
+                assert!(!(event["after"].is_object() && event["key"].is_null()), "no key: {event}");
                 self.replica.apply(&event);
             }
         }
