@@ -38,6 +38,7 @@ mod rights;
 mod row_key;
 mod rule_sync;
 mod rules;
+mod sample;
 mod script;
 mod selection;
 mod session;

@@ -2,7 +2,7 @@
 //!
 //! What lives here: telling them from harmless changes, by two footprints. What does not: reading
 //! those (`footprint.rs`), and what follows (`stream/footprints.rs`).
-//! Invariant: a change that can't be told from a silent one counts as one.
+//! Invariant: a change that may be a silent one counts as one.
 
 use std::collections::BTreeMap;
 

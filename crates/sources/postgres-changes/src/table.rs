@@ -305,7 +305,7 @@ impl Table {
 
     fn write_members<'a>(
         &self,
-        row: &[Value<'a>],
+        values: &[Value<'a>],
         indexes: impl Iterator<Item = usize>,
         choose: impl Fn(usize, &TableColumn, Value<'a>) -> Option<Value<'a>>,
         out: &mut Vec<u8>,
@@ -313,7 +313,7 @@ impl Table {
         out.push(b'{');
         let start = out.len();
         for index in indexes {
-            let Some((column, value)) = self.columns.get(index).zip(row.get(index)) else {
+            let Some((column, value)) = self.columns.get(index).zip(values.get(index)) else {
                 continue;
             };
             let is_sent = column.visibility != Visibility::Hidden;

@@ -324,8 +324,8 @@ pub(crate) struct Predicate {
 
 impl Predicate {
     /// Returns the values that it needs, or `None` if one is missing.
-    pub(crate) fn select(&self, row: &[Value<'_>]) -> Option<Texts> {
-        self.indexes.iter().map(|index| to_text(*row.get(*index)?).ok()).collect()
+    pub(crate) fn select(&self, values: &[Value<'_>]) -> Option<Texts> {
+        self.indexes.iter().map(|index| to_text(*values.get(*index)?).ok()).collect()
     }
 
     /// Returns a verdict for each row. The inner error says why the condition no longer compiles.

@@ -16,6 +16,7 @@ use postrider_store_postgres::internal::Connection;
 use tokio::time::{Instant, sleep};
 
 use super::changes::Crossing;
+use super::memory::{Judge, RowFilter};
 use super::old_rows::is_known;
 use super::schedule::RowSource;
 use super::{ChangePart, Stream, describe_stray_message};
@@ -26,50 +27,12 @@ use crate::filter::{self, FilterState, Predicate, Texts, Verdict};
 use crate::state::{SnapshotStep, TableState};
 use crate::table::Table;
 
-/// Most frames that are looked at ahead. They have arrived already, so they cost no more memory.
-const AHEAD_FRAMES: usize = 4_096;
 /// A batch takes no further row at this size, in bytes. The known verdicts of a table are forgotten
 /// at the same size.
 const BATCH_BYTES: usize = 1 << 20;
 /// What a row of a batch costs beside its texts, in bytes.
 const ROW_BYTES: usize = 96;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
-
-/// Who decides about the rows of one description of a table.
-enum Judge {
-    Relay(Predicate),
-    /// The publication has filtered them, by a column that the relay can't find.
-    Server,
-    /// They are older than a column of the condition.
-    Nobody,
-}
-
-/// A filter, compiled for the log's description of a table.
-pub(super) struct RowFilter {
-    condition: Option<String>,
-    judge: Judge,
-    /// The condition is immutable, so equal values have the same verdict.
-    verdicts: HashMap<Texts, Verdict>,
-    bytes: usize,
-}
-
-/// What the filters of all tables share.
-#[derive(Default)]
-pub(crate) struct FilterQueue {
-    /// Frames that have arrived after the one in hand.
-    pub(crate) ahead: VecDeque<Frame>,
-    is_in_use: bool,
-    /// The tables and verdicts of which the log has warned.
-    warned: HashSet<(u32, bool)>,
-}
-
-impl FilterQueue {
-    pub(crate) fn has_room(&self) -> bool {
-        self.is_in_use
-            && self.ahead.len() < AHEAD_FRAMES
-            && !matches!(self.ahead.back(), Some(Frame::End))
-    }
-}
 
 /// The rows of one insert, update or delete.
 #[derive(Clone, Copy)]
@@ -100,9 +63,11 @@ impl<'a> Rows<'a> {
             None if self.is_update => Some(new.clone().flatten().filter(|_| is_in_identity)),
             None => None,
             Some(old) => {
-                let row: Vec<_> = old.values.values().collect();
-                let mut needed = predicate.indexes.iter().filter_map(|index| row.get(*index));
-                Some(predicate.select(&row).filter(|_| needed.all(|value| is_known(old, *value))))
+                let values: Vec<_> = old.values.values().collect();
+                let mut needed = predicate.indexes.iter().filter_map(|index| values.get(*index));
+                Some(
+                    predicate.select(&values).filter(|_| needed.all(|value| is_known(old, *value))),
+                )
             }
         };
         [old, new]

@@ -6,7 +6,7 @@
 //! restart finds the same change again or has its consequences.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::Result;
@@ -15,10 +15,11 @@ use postrider_postgres_replication::pgoutput::Relation;
 use tokio::time::Instant;
 
 use super::Stream;
-use crate::catalog::{self, PublishedTable, TableInfo};
+use crate::catalog::{self, PublishedTable};
 use crate::config::{SnapshotMode, TableConfig};
 use crate::envelope::{EventOrigin, EventStamp};
 use crate::footprint::{self, Footprint, Overview};
+use crate::sample::sample_files;
 use crate::silent::{Comparison, SilentChange, SilentKind};
 use crate::state::{Notice, SnapshotStep, TableState};
 use crate::table::{Op, to_relation};
@@ -27,22 +28,6 @@ use crate::table::{Op, to_relation};
 const STORE_HORIZON_EVERY: Duration = Duration::from_secs(60);
 /// A table that stays locked for so many looks is judged without a sample of its rows.
 const MAX_POSTPONED_LOOKS: u32 = 10;
-
-/// What the comparisons keep in memory.
-#[derive(Default)]
-pub(super) struct FootprintWatch {
-    /// The footprints show all that transactions below this id have done.
-    horizon: Option<u64>,
-    horizon_stored_at: Option<Instant>,
-    /// Tables that are compared again: where the log ended at first, and the failed samples.
-    postponed: HashMap<u32, (Lsn, u32)>,
-    /// Schema events that wait until the stream has passed their change.
-    notices: BTreeMap<u32, (Lsn, TableInfo)>,
-    /// None of them is due before this.
-    first_notice: Option<Lsn>,
-    /// When the latest of them was prepared, in the server's microseconds since 1970.
-    noticed_at_us: i64,
-}
 
 /// One look at the catalog.
 pub(super) struct Look {
@@ -172,7 +157,7 @@ impl Stream<'_> {
         let id = comparison.id;
         let connections = self.shared.store.connections();
         let files: Vec<u32> = comparison.new.files.keys().copied().collect();
-        let sampled = footprint::sample_files(connections, id, &files, self.watch.horizon).await;
+        let sampled = sample_files(connections, id, &files, self.watch.horizon).await;
         let (first_end, failures) = self.watch.postponed.entry(id).or_insert((end, 0));
         match sampled {
             Ok(contents) => comparison.contents = contents,

@@ -9,6 +9,7 @@ mod changes;
 mod entries;
 mod filter;
 mod footprints;
+mod memory;
 mod new_keys;
 mod old_rows;
 mod parents;
@@ -42,11 +43,9 @@ use crate::shared::{SharedState, StateUpdate};
 use crate::slot::SessionStart;
 use crate::state::TableState;
 use crate::table::Table;
-use filter::{FilterQueue, RowFilter};
-use footprints::FootprintWatch;
+use memory::{FilterQueue, FootprintWatch, InsertedKeys, RowFilter};
 use old_rows::PartitionIdentities;
 use schedule::SnapshotScheduler;
-use weak_keys::InsertedKeys;
 
 /// A quiet stream hands out its position after this much log, in bytes, or after this time.
 /// Checkpointing it writes log itself.

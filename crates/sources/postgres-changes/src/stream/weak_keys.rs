@@ -3,9 +3,6 @@
 //! Invariant: a row that a consumer may have lost to a duplicate key is read again, and no event
 //! shows a key that the log did not have.
 
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-
 use postrider_core::{Entry, Malformed};
 use postrider_postgres_replication::Value;
 use postrider_postgres_replication::pgoutput::OldRow;
@@ -13,29 +10,6 @@ use postrider_postgres_replication::pgoutput::OldRow;
 use super::old_rows::is_known;
 use super::{ChangePart, Stream};
 use crate::table::{Op, Table};
-
-/// Most keys that are remembered for one transaction, which take about 1 MiB.
-const MAX_INSERTED_KEYS: usize = 1 << 16;
-
-/// The deferrable keys that rows got in the open transaction, as hashes.
-#[derive(Default)]
-pub(super) struct InsertedKeys(BTreeSet<u64>);
-
-impl InsertedKeys {
-    fn hash(table: &Table, key: &[u8]) -> u64 {
-        BuildHasherDefault::<DefaultHasher>::default().hash_one((table.id, key))
-    }
-
-    fn add(&mut self, table: &Table, key: &[u8]) {
-        if self.0.len() < MAX_INSERTED_KEYS {
-            self.0.insert(Self::hash(table, key));
-        }
-    }
-
-    fn can_have(&self, table: &Table, key: &[u8]) -> bool {
-        self.0.len() >= MAX_INSERTED_KEYS || self.0.contains(&Self::hash(table, key))
-    }
-}
 
 impl Stream<'_> {
     /// Looks at the keys of a change, before its events are sent.
