@@ -5,7 +5,7 @@
 //! Invariant: a name that the stored entries have was checked when they were stored, so a table or
 //! column that has gone since is no reason to refuse.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use postrider_core::{Error, Result};
@@ -19,6 +19,7 @@ use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
 use crate::history;
 use crate::matching::{find_entry, is_excluded};
 use crate::privacy::fold;
+use crate::rules::is_like;
 use crate::stored_rules::{self, Loaded, ProtectedColumns, StoredRules};
 
 /// All tables outside the system's schemas and Postrider's own (`$1`). It locks none.
@@ -112,7 +113,7 @@ impl EntryCheck<'_> {
     ) -> Result<CheckedEntries> {
         let mut checked =
             CheckedEntries { warnings: self.rules.list_unreachable(), ..Default::default() };
-        if !self.rules.0.iter().any(TableConfig::is_protective) {
+        if self.exclude.is_empty() && !self.rules.0.iter().any(TableConfig::is_protective) {
             return Ok(checked);
         }
         let params = [(&self.names.schema() as _, Type::TEXT)];
@@ -121,6 +122,8 @@ impl EntryCheck<'_> {
         let rows = self.connections.query("identify the server", SYSTEM, &[]).await?;
         let system = only_row(&rows)?.cell::<i64>(0)?.cast_unsigned();
         checked.protected.system = system;
+        self.check_exclude(stored, &tables)?;
+        checked.protected.names = self.list_protected_names(stored, system, &tables);
         let mut taken = vec![Vec::new(); self.rules.0.len()];
         let ids: Vec<u32> = tables.iter().map(|table| table.id).collect();
         let mut histories = history::read(self.connections, None, &ids).await?;
@@ -163,6 +166,50 @@ impl EntryCheck<'_> {
             }
         }
         Ok(checked)
+    }
+
+    /// A renamed table keeps its former name here while an entry protects only that.
+    fn list_protected_names(
+        &self,
+        stored: Option<&StoredRules>,
+        system: u64,
+        tables: &[TableColumns],
+    ) -> BTreeMap<u32, String> {
+        let is_protected =
+            |name: &&str| self.rules.find(&[name]).is_some_and(TableConfig::is_protective);
+        let find = |table: &TableColumns| {
+            let former = stored.map_or("", |stored| stored.find_protected_name(system, table.id));
+            let present = table.root.as_deref().unwrap_or(&table.name);
+            let mut names = [present, former];
+            names.sort_by_key(|name| self.rules.0.iter().position(|entry| entry.is_match(name)));
+            Some((table.id, names.into_iter().find(is_protected)?.to_owned()))
+        };
+        let is_sent = |table: &&TableColumns| self.list_names(table)[0] == table.name;
+        tables.iter().filter(is_sent).filter_map(find).collect()
+    }
+
+    /// Refuses a new name in `exclude` that misses a captured table by a typo.
+    fn check_exclude(&self, stored: Option<&StoredRules>, tables: &[TableColumns]) -> Result<()> {
+        let is_excluded = |name: &str| self.exclude.iter().any(|pattern| is_like(pattern, name));
+        let sent = tables.iter().map(|table| table.name.as_str());
+        let sent = sent.filter(|name| self.rules.find(&[name]).is_some() && !is_excluded(name));
+        let is_new = |name: &&String| stored.is_none_or(|stored| !stored.exclude.contains(name));
+        for name in self.exclude.iter().filter(is_new) {
+            if tables.iter().any(|table| is_like(name, &table.name)) {
+                continue;
+            }
+            let is_near = |other: &&str| {
+                let has_typo = !name.contains('*') && is_misspelt(name, other);
+                has_typo || is_like(&fold(name), &fold(other))
+            };
+            if let Some(near) = sent.clone().find(is_near) {
+                return Err(Error::permanent(format!(
+                    "there is no table {name:?}; in `exclude`, write {near:?} if you mean that \
+                     table. For a table that will be created later, end the name with *"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the name under which the table's rows are sent, and another that finds their entry.
@@ -265,6 +312,15 @@ fn check_columns(
         }
     }
     Ok(warnings)
+}
+
+/// Compares schema and table each by itself, because a long schema would allow more typos.
+fn is_misspelt(name: &str, other: &str) -> bool {
+    let is_near = |one: &str, two: &str| {
+        one == two || one.len() >= MIN_MISSPELT_BYTES && nearest(one, [two]).is_some()
+    };
+    let parts = name.split_once('.').zip(other.split_once('.'));
+    parts.is_some_and(|(one, two)| is_near(one.0, two.0) && is_near(one.1, two.1))
 }
 
 /// Finds a column that differs from `name` by its case, by a typo, or by another word.

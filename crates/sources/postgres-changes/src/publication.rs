@@ -239,6 +239,35 @@ pub fn prepare_removal(database: &PostgresConfig, config: &ChangesConfig) -> Res
     Ok(Removal::new(database, &before, DROP_SLOTS))
 }
 
+/// Refuses a filter that the relay does not have yet, and that does not fit one of its tables.
+pub(crate) async fn check_new_filters(
+    shared: &SharedState,
+    rules: &TableConfigs,
+    exclude: &[String],
+) -> Result<()> {
+    let former = shared.rules();
+    let is_new = |rule: &TableConfig| {
+        let is_same = |old: &TableConfig| old.name == rule.name && old.filter == rule.filter;
+        rule.filter.is_some() && !former.0.iter().any(is_same)
+    };
+    if !rules.0.iter().any(is_new) {
+        return Ok(());
+    }
+    let PublicationSetup { connections, names, config, .. } = PublicationSetup::new(shared);
+    let (mut chosen, _) =
+        selection::choose(connections, (names, Some(names)), config, (rules, exclude)).await?;
+    chosen.retain(|_, table| is_new(&table.rule));
+    let ids: Vec<u32> = chosen.keys().copied().collect();
+    for facts in catalog::describe(connections, &ids, &config.list_publications()).await? {
+        let Some(table) = chosen.get(&facts.id) else { continue };
+        if let Some(problem) = filter::find_problem(connections, &facts, &table.rule).await? {
+            let name = facts.name();
+            return Err(Error::permanent(format!("table {name:?} can't be published: {problem}")));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses publications that are missing or would leave changes out.
 pub(crate) async fn check(shared: &SharedState) -> Result<()> {
     let found = PublicationSetup::new(shared).read_publications().await?;

@@ -17,6 +17,7 @@ use crate::config::TableConfigs;
 use crate::entry_checks::EntryCheck;
 use crate::guard::RuleView;
 use crate::matching::check_partitions;
+use crate::publication::check_new_filters;
 use crate::shared::{Progress, SharedState, lock};
 use crate::stored_rules::{self, Loaded, StoredRules, describe_rules};
 
@@ -137,6 +138,7 @@ impl SharedState {
         self.config.check_tables(&tables, &exclude)?;
         let check = EntryCheck { exclude: Arc::clone(&exclude), ..self.check_entries(&tables) };
         check.plan_store().await?;
+        check_new_filters(self, &tables, &exclude).await?;
         let former = self.rules();
         let former_exclude = self.exclude();
         if exclude != former_exclude {

@@ -31,6 +31,8 @@ pub(crate) struct TableState {
     pub(crate) schema: Option<TableSchema>,
     /// `None` in the state of a release that left filters to the publication.
     pub(crate) filter: Option<FilterState>,
+    /// The entry's `columns`, `hide` and `hash` at the last look. Earlier releases stored none.
+    pub(crate) lists: Option<[Vec<String>; 3]>,
     /// Listed keys before this position have another form.
     pub(crate) key_since: Option<Position>,
     /// The first one is in progress.

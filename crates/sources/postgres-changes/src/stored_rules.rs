@@ -48,6 +48,10 @@ pub(crate) struct ProtectedColumns {
     /// The cluster in which the tables' `oid`s hold.
     pub(crate) system: u64,
     pub(crate) tables: BTreeMap<u32, BTreeSet<(i16, String)>>,
+    /// The name under which each table had an entry that protects it. It serves after a rename, and
+    /// for a backlog from before one.
+    #[serde(default)]
+    pub(crate) names: BTreeMap<u32, String>,
     /// By the name of an entry, all that it has ever had in `hide` or `hash`.
     #[serde(default)]
     pub(crate) ever: BTreeMap<String, BTreeSet<String>>,
@@ -61,14 +65,15 @@ pub(crate) struct StoredRules {
     pub(crate) protected: ProtectedColumns,
     /// Only the keys that decide what is sent.
     pub(crate) tables: TableConfigs,
-    exclude: Vec<String>,
+    pub(crate) exclude: Vec<String>,
 }
 
 /// All names by which a table gets its entry, or is excluded.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TableNames {
-    /// Its present name, its root's, and its first one. The last two may be empty.
-    pub(crate) own: [String; 3],
+    /// Its present name, its root's, its first one, and its protected one. Only the first is never
+    /// empty.
+    pub(crate) own: [String; 4],
     pub(crate) parents: Vec<String>,
     /// The partitioned tables above it.
     pub(crate) levels: Vec<String>,
@@ -154,8 +159,8 @@ pub(crate) fn format_store(
     rules: &Value,
     protected: &ProtectedColumns,
 ) -> [String; 2] {
-    let ProtectedColumns { system, tables, ever } = protected;
-    let protected = json!({ "system": system, "tables": tables, "ever": ever });
+    let ProtectedColumns { system, tables, names: known, ever } = protected;
+    let protected = json!({ "system": system, "tables": tables, "names": known, "ever": ever });
     let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
     [format!("SET LOCAL postrider.entries = {text}"), names.fill(STORE)]
 }
@@ -216,6 +221,12 @@ impl StoredRules {
         own.flat_map(|(_, columns)| columns).cloned().collect()
     }
 
+    /// Returns a table's name in [`ProtectedColumns::names`], or nothing.
+    pub(crate) fn find_protected_name(&self, system: u64, id: u32) -> &str {
+        let found = self.protected.names.get(&id).filter(|_| self.protected.system == system);
+        found.map_or("", String::as_str)
+    }
+
     /// Returns the protected columns of a table, if the entries were stored in this cluster.
     pub(crate) fn list_protected(&self, system: u64, id: u32) -> BTreeSet<(i16, String)> {
         let found = self.protected.tables.get(&id).filter(|_| self.protected.system == system);
@@ -248,7 +259,8 @@ mod tests {
         assert!(!text.contains("xyz") && !text.contains("topic"), "{text}");
         let stored = StoredRules::parse(String::new(), &text).unwrap();
         let excess = |own: &TableConfig, name: &str| {
-            let names = TableNames { own: [name, "", ""].map(str::to_owned), ..Default::default() };
+            let names =
+                TableNames { own: [name, "", "", ""].map(str::to_owned), ..Default::default() };
             stored.find_excess(&TableConfigs(vec![own.clone()]), &names, &[])
         };
         assert_eq!(excess(&entry, "a.b"), None);

@@ -11,11 +11,13 @@ use postrider_core::{Error, Result};
 use postrider_postgres_replication::pgoutput::Relation;
 
 use super::Stream;
-use crate::catalog::TableInfo;
+use crate::catalog::{PublishedTable, TableInfo};
+use crate::config::SnapshotMode;
 use crate::former_columns::TablePast;
 use crate::guard::{EntryUse, RuleView};
 use crate::history::TableHistory;
 use crate::privacy::fold;
+use crate::row_key::is_sent;
 use crate::shared::lock;
 use crate::stored_rules::TableNames;
 use crate::table::{Table, Visibility};
@@ -51,7 +53,12 @@ impl Stream<'_> {
         let [name, root] = names.map(str::to_owned);
         let renamed = history.parent_ids.iter().filter_map(find_first_name);
         let names = TableNames {
-            own: [name, root, find_first_name(&id).unwrap_or_default()],
+            own: [
+                name,
+                root,
+                find_first_name(&id).unwrap_or_default(),
+                self.find_protected_name(id),
+            ],
             parents: history.parents.iter().cloned().chain(renamed).collect(),
             levels: history.levels.iter().cloned().collect(),
         };
@@ -76,6 +83,41 @@ impl Stream<'_> {
         let mut all = self.states.values().filter_map(|state| state.footprint.as_ref());
         let seen = own.or_else(|| all.find(|other| other.name == names[0]));
         TablePast { schema, protected, key: seen.map(|seen| seen.key.clone()).unwrap_or_default() }
+    }
+
+    /// Reads a table again, or warns, if a changed entry sends its present columns differently.
+    pub(super) fn follow_lists(&mut self, member: &PublishedTable) {
+        let id = member.id;
+        let history = self.histories.get(&id);
+        let rule = history.and_then(|one| self.find_rule(id, [&member.name, &member.root], one));
+        let Some((rule, state)) = rule.zip(self.states.get(&id)) else { return };
+        let lists = [&rule.columns, &rule.hide, &rule.hash];
+        if state.lists.as_ref().is_some_and(|old| old.each_ref() == lists) {
+            return;
+        }
+        let mut has_other_columns = false;
+        let mut has_other_hashes = false;
+        if let (Some(_), Some(sent), Some(now)) = (&state.lists, &state.schema, &state.footprint) {
+            for name in now.columns.values().map(|column| &column.name) {
+                let was_sent = sent.columns.iter().any(|(old, ..)| old == name);
+                let is_sent = sent.key.contains(name) || is_sent(&rule, name);
+                has_other_columns |= was_sent != is_sent;
+                has_other_hashes |=
+                    is_sent && sent.protected.contains(name) != rule.is_protected(name);
+            }
+        }
+        let lists = lists.map(Vec::clone);
+        let config = &self.shared.config;
+        let state = self.states.entry(id).or_default();
+        state.lists = Some(lists);
+        if has_other_columns || has_other_hashes {
+            state.mark_stale("its entry sends other columns, or hashes other ones");
+            let is_allowed = has_other_columns && config.snapshot != SnapshotMode::Never;
+            if is_allowed || config.snapshot_on_schema_change {
+                self.restart_snapshot(id, false);
+            }
+        }
+        self.save(id);
     }
 
     /// Allows rows to be encoded by `table`, and records that they are.

@@ -2,7 +2,8 @@
 //!
 //! What lives here: the names and parents under which a table is known. What does not: the choice
 //! among the entries (`matching.rs`).
-//! Invariant: a table keeps the entries of its first name and of every parent that it has had.
+//! Invariant: a table keeps the entries of its first name, of its name at the last `init` or
+//! `reload`, and of every parent that it has had.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -14,6 +15,7 @@ use crate::catalog::PublishedTable;
 use crate::config::TableConfig;
 use crate::history::{self, TableHistory};
 use crate::matching::{find_entry, is_excluded};
+use crate::shared::lock;
 
 impl Stream<'_> {
     /// `names` are the table's own, and that of the partitioned table that it belongs to.
@@ -30,7 +32,15 @@ impl Stream<'_> {
         let first_name = find_first_name(&id).map_or("", String::as_str);
         let renamed = history.parent_ids.iter().filter_map(find_first_name);
         let [name, root] = names;
-        find_entry(&self.rules, &[name, root, first_name], history.parents.iter().chain(renamed))
+        let names = [name, root, first_name, &self.find_protected_name(id)];
+        find_entry(&self.rules, &names, history.parents.iter().chain(renamed))
+    }
+
+    /// Returns the name under which the last `init` or `reload` found the table protected.
+    pub(super) fn find_protected_name(&self, id: u32) -> String {
+        let book = lock(&self.shared.book);
+        let stored = book.view.as_ref().and_then(|view| view.stored.as_ref());
+        stored.map_or("", |stored| stored.find_protected_name(self.system.system, id)).to_owned()
     }
 
     /// A change can arrive before the next look at the catalog has found its table.

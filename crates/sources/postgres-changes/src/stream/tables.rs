@@ -208,6 +208,7 @@ impl Stream<'_> {
             }
         }
         Box::pin(self.compare_footprints(&tables, &Look { horizon, overview, end })).await?;
+        tables.iter().for_each(|member| self.follow_lists(member));
         self.left.retain(|id, _| !followed.contains(id));
         let present = self.states.iter().filter(|(_, state)| state.former_names.is_empty());
         let others: Vec<u32> =

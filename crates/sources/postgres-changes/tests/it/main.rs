@@ -15,6 +15,7 @@ mod migrations;
 mod publication;
 mod publishing;
 mod recovery;
+mod renames;
 mod rules;
 mod scans;
 mod schema;
