@@ -119,7 +119,7 @@ fn a_lost_mirror_and_an_unread_slot_raise_alerts() {
         .wait_for("postrider_confirmed_events == 1 and on () postrider_wal_mirror_behind_seconds");
     check_metrics(
         admin,
-        &["_read_", "_snapshot_", "_tables_", "_cosmos_", "_expires", "_servicebus_"],
+        &["_read_", "_snapshot_", "_table_", "_tables_", "_cosmos_", "_expires", "_servicebus_"],
     );
 
     std::fs::rename(folder.path(), home.path("moved")).expect("moved");

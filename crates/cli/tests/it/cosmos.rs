@@ -245,7 +245,7 @@ fn waiting_and_deleted_events_raise_alerts() {
     monitor.wait_for_alert("PostriderEventsExpireSoon");
     crate::names::check_metrics(
         admin,
-        &["_wal_", "_snapshot_", "_tables_", "_rows_", "_servicebus_"],
+        &["_wal_", "_snapshot_", "_table_", "_tables_", "_rows_", "_servicebus_"],
     );
 }
 

@@ -119,8 +119,16 @@ fn the_page_has_the_metrics_and_log_events_of_a_running_relay() {
     append(&[("bad", "Bad")]);
     wait_for_sample("postrider_published_total{sink=\"jsonl\"} 1\n");
     wait_for_sample("postrider_sink_state{sink=\"halt\"} 2\n");
-    let absent =
-        ["_wal_", "_snapshot_", "_tables_", "_rows_", "_cosmos_", "_expires", "_servicebus_"];
+    let absent = [
+        "_wal_",
+        "_snapshot_",
+        "_table_",
+        "_tables_",
+        "_rows_",
+        "_cosmos_",
+        "_expires",
+        "_servicebus_",
+    ];
     check_metrics(admin, &absent);
     // Waiting for events is no read.
     wait_for_sample("postrider_read_seconds_count{sink=\"jsonl\"} 1\n");
