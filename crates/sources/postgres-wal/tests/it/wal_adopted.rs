@@ -705,20 +705,24 @@ async fn wait_until_blocked(sink: &mut TestConsumer, session: &Client, holder: i
 async fn a_catch_up_that_meets_a_rewritten_table_starts_again(version: Version) {
     let (cluster, session) = adopt_table(version, COLUMNS).await;
     run(&session, &insert("1")).await;
-    let mut sink = start_consumer(&cluster).await;
+    let begin = async |sql: &str| {
+        let client = cluster.connect().await;
+        let pid: i32 = query_value(&client, "SELECT pg_backend_pid()").await;
+        run(&client, &format!("BEGIN; {sql}")).await;
+        (client, pid)
+    };
     // A new slot waits for two rounds of open transactions. Its snapshot leaves out the third.
+    // The first opens before the consumer, which makes its slot at once.
     let write = "SELECT pg_current_xact_id()";
-    let mut open: Option<Client> = None;
-    for sql in [write, write, "ALTER TABLE app.outboxevent ALTER payload TYPE varchar(9)"] {
-        let next = cluster.connect().await;
-        let pid = query_value(&next, "SELECT pg_backend_pid()").await;
-        run(&next, &format!("BEGIN; {sql}")).await;
-        if let Some(previous) = open.replace(next) {
-            run(&previous, "COMMIT").await;
-        }
+    let (mut open, pid) = begin(write).await;
+    let mut sink = start_consumer(&cluster).await;
+    wait_until_blocked(&mut sink, &session, pid).await;
+    for sql in [write, "ALTER TABLE app.outboxevent ALTER payload TYPE varchar(9)"] {
+        let (next, pid) = begin(sql).await;
+        run(&std::mem::replace(&mut open, next), "COMMIT").await;
         wait_until_blocked(&mut sink, &session, pid).await;
     }
-    run(&open.expect("the migration"), "COMMIT").await;
+    run(&open, "COMMIT").await;
     assert_eq!(wait_for_error(&mut sink, &["the table was rewritten"]).await, [""; 0]);
     assert_eq!(sink.take(1).await, ["1"]);
 }
