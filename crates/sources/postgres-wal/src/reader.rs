@@ -81,6 +81,8 @@ pub(crate) struct WalReader {
     mode: ReadMode,
     /// Where it begins is not handed out yet.
     begins: bool,
+    /// As [`StartPosition::needs_slot`].
+    needs_slot: bool,
     /// Whether the consumer was there before.
     is_known: bool,
     /// Where it begins, if it is new there: with what is committed from then on.
@@ -102,7 +104,7 @@ impl WalReader {
         tracker: Arc<SharedTracker>,
         at: StartPosition,
     ) -> Self {
-        let StartPosition { place, publication, is_known, begins, durable } = at;
+        let StartPosition { place, publication, is_known, begins, needs_slot, durable } = at;
         let handle = wal.hub.register(&consumer, durable);
         let whole = tracker.lock().delivered().recoveries.is_empty();
         Self {
@@ -114,6 +116,7 @@ impl WalReader {
             mode: ReadMode::Deciding,
             from_now: begins && !is_known && publication.is_some(),
             begins,
+            needs_slot,
             publication,
             is_known,
             candidate: 0,
@@ -400,7 +403,12 @@ impl BatchBuilder {
 #[async_trait]
 impl Reader for WalReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
-        if std::mem::take(&mut self.begins) {
+        if self.begins {
+            // A checkpoint promises every later commit, so the table or a slot must keep them.
+            if self.needs_slot {
+                self.wal.hub.wait_for_session(&mut self.handle).await.map_err(allow_retry)?;
+            }
+            self.begins = false;
             self.handed = Some(self.place);
             let position = self.place.encode()?;
             return Ok(ReadOutcome::Batch(Batch { entries: Vec::new(), position }));

@@ -13,7 +13,7 @@ use postrider_store_postgres::tables::Database;
 use tokio::sync::Notify;
 
 use crate::delivery::{Base, DeliveryTracker};
-use crate::hub::Hub;
+use crate::hub::{Hub, TableCapabilities};
 use crate::id_watch::{IdMark, mark_ids};
 use crate::slot_name::SlotName;
 use crate::{WalConfig, adopted, counts, slot};
@@ -44,6 +44,13 @@ impl Wal {
             return Ok(None);
         }
         adopted::load(self.store.connections(), self.store.names()).await
+    }
+
+    /// Returns whether the table is known to keep every event that no slot has.
+    pub(crate) async fn has_lasting_rows(&self) -> bool {
+        let adopted = self.load_adopted().await;
+        self.options.messages.is_none()
+            && adopted.is_ok_and(|found| TableCapabilities::from_adopted(found.as_ref()).lasting)
     }
 
     /// Loads the adopted table with all that decoding its rows needs.

@@ -21,6 +21,8 @@ pub(crate) struct StartPosition {
     pub(crate) is_known: bool,
     /// Whether the place is handed out first, so that it becomes durable.
     pub(crate) begins: bool,
+    /// Whether that waits for the slot, because only the log may have the events after it.
+    pub(crate) needs_slot: bool,
     /// What the database has.
     pub(crate) durable: Lsn,
 }
@@ -43,7 +45,14 @@ impl Wal {
             let delivery = DeliveryTracker::from_mirror(DeliveryState::clone(copy));
             let durable = durable.unwrap_or_default();
             let is_known = copy.base.is_some();
-            let at = StartPosition { place, publication, is_known, begins: true, durable };
+            let at = StartPosition {
+                place,
+                publication,
+                is_known,
+                begins: true,
+                needs_slot: false,
+                durable,
+            };
             return Ok((delivery, at));
         }
         let fresh = || DeliveryTracker::new(DeliveryState::default());
@@ -71,7 +80,8 @@ impl Wal {
         };
         // From the oldest on, it begins where the snapshot is that shows it.
         let begins = !is_known && publication.is_some();
+        let needs_slot = begins && !self.has_lasting_rows().await;
         let durable = durable.unwrap_or(place.lsn);
-        Ok((delivery, StartPosition { place, publication, is_known, begins, durable }))
+        Ok((delivery, StartPosition { place, publication, is_known, begins, needs_slot, durable }))
     }
 }

@@ -16,7 +16,6 @@ use tokio::time::sleep;
 use super::undecodable::{FailureCounter, Remedy, choose_remedy};
 use crate::catch_up::EARLY_EVERY;
 use crate::codes;
-use crate::hub::TableCapabilities;
 use crate::shared::Wal;
 
 /// The state that one session passes to the next.
@@ -173,11 +172,7 @@ async fn wait_for_slot<T>(
 ) -> Result<T> {
     let report = async {
         sleep(EARLY_EVERY).await;
-        let is_lasting = wal
-            .load_adopted()
-            .await
-            .is_ok_and(|found| TableCapabilities::from_adopted(found.as_ref()).lasting);
-        if is_lasting && wal.options.messages.is_none() {
+        if wal.has_lasting_rows().await {
             wal.hub.set_forming(system);
         }
         loop {

@@ -27,6 +27,7 @@ on_both_versions! {
     a_table_whose_rows_may_go_waits_for_the_slot_and_names_the_writer
     without_transaction_ids_all_rows_come_again_with_the_same_ids
     now_is_the_slots_start_for_rows_without_transaction_ids
+    a_first_checkpoint_waits_for_the_slot_if_rows_may_go
     a_renamed_column_is_named_and_nothing_is_lost
     a_changed_mapping_counts_for_what_comes_next
     what_can_not_be_read_from_the_log_is_refused_with_the_remedy
@@ -402,6 +403,27 @@ async fn now_is_the_slots_start_for_rows_without_transaction_ids(version: Versio
     wait_until_streaming(&mut sink, &session, "outboxevent").await;
     run(&session, &insert("after")).await;
     assert_eq!(sink.take(1).await, ["after"]);
+}
+
+async fn a_first_checkpoint_waits_for_the_slot_if_rows_may_go(version: Version) {
+    for adopt in [COLUMNS, NUMBERED] {
+        let (cluster, session) = adopt_table(version, adopt).await;
+        let writer = cluster.connect().await;
+        let pid = query_value(&writer, "SELECT pg_backend_pid()").await;
+        run(&writer, "BEGIN; SELECT pg_current_xact_id()").await;
+        let wal = open_wal(&cluster, "outboxevent").await;
+        let mut sink = TestConsumer::from(wal, "sink", StartFrom::Now).await;
+        wait_until_blocked(&mut sink, &session, pid).await;
+        sink.expect_no_events(Duration::from_millis(20)).await;
+        let checkpoint = sink.wal.checkpoint(&sink.consumer, &partition()).await.expect("read");
+        assert!(checkpoint.is_none(), "no slot keeps what follows {checkpoint:?}");
+
+        run(&writer, "COMMIT").await;
+        let first = sink.next().await;
+        sink.confirm(&first.position, 0).await;
+        run(&session, &insert_and_delete("1")).await;
+        assert_eq!(sink.take(1).await, ["1"]);
+    }
 }
 
 /// Waits until the reader returns a transient error. Confirms and returns the events before it.
