@@ -36,6 +36,7 @@ use crate::shared::{SharedTracker, Wal};
 use crate::{codes, slot};
 
 mod early;
+mod resume;
 
 pub(crate) use early::EARLY_EVERY;
 
@@ -84,6 +85,8 @@ pub(crate) struct CatchUpPlan {
     pub(crate) wanted: CatchUpScope,
     /// Whether it reads while it waits for a slot. Needs a table that keeps its rows.
     pub(crate) is_early: bool,
+    /// Where the slot begins, if the table may lack events that the slot has.
+    pub(crate) resumes_from: Option<Lsn>,
 }
 
 /// A running catch-up. Dropping it cancels it.
@@ -208,6 +211,8 @@ struct CatchUpTask<'a> {
     delivered: DeliveryState,
     /// The last early pass. All that its snapshot shows is delivered.
     early: Option<Base>,
+    /// The base of the interrupted catch-up that this one resumes.
+    resumed: Option<Base>,
 }
 
 async fn run(
@@ -237,11 +242,16 @@ async fn run(
         is_from_version_12,
         delivered,
         early: None,
+        resumed: None,
     };
-    let exporter = task.find_exporter().await?;
-    let (base, pid) = task.begin_transaction(Some(&exporter)).await?;
-    let base = Base { lsn: exporter.slot_snapshot().consistent, ..base };
-    drop(exporter);
+    let (base, pid) = match task.resume().await? {
+        Some(resumed) => resumed,
+        None => {
+            let exporter = task.find_exporter().await?;
+            let (base, pid) = task.begin_transaction(Some(&exporter)).await?;
+            (Base { lsn: exporter.slot_snapshot().consistent, ..base }, pid)
+        }
+    };
     let mut reading = task.begin_reading(base, pid);
     if reading.announce().await {
         reading.read_wanted().await?;
@@ -469,7 +479,7 @@ impl SnapshotScan<'_> {
             let Some(row) = row else { break };
             let xid = row.cell::<Option<Xid>>(0)?.map(|xid| xid.0);
             let seq = row.cell(1)?;
-            if delivered.has(self.place.system, xid, seq) {
+            if delivered.has(self.place.system, xid, seq) || self.task.is_in_stream(xid, seq) {
                 continue;
             }
             let Some(entry) = self.read_entry(&row, &mut large)? else { continue };

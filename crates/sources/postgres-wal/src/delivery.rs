@@ -51,7 +51,7 @@ impl Base {
     ///
     /// In another cluster than the base's (a dump was restored there) ids are drawn anew: there
     /// only what was numbered before the base's moment came with the dump.
-    fn has(&self, system: u64, xid: u64, seq: i64) -> bool {
+    pub(crate) fn has(&self, system: u64, xid: u64, seq: i64) -> bool {
         (seq <= self.floor || self.snapshot.sees(xid)) && (self.system == system || seq <= self.seq)
     }
 

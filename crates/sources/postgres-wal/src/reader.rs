@@ -172,19 +172,20 @@ impl WalReader {
     async fn choose_mode(&mut self) -> Result<()> {
         let may_recover = !self.is_known || self.wal.options.recover == Recover::Auto;
         let session = tokio::select! {
-            biased;
-            session = self.wal.hub.wait_for_session(&mut self.handle) => session?,
-            // A new slot begins beyond every checkpoint, so a catch-up is due anyway.
-            server = self.wal.hub.wait_until_creating(), if may_recover => {
-                let plan = CatchUpPlan {
-                    system: server.system,
-                    wanted: CatchUpScope::Missing,
-                    is_early: true,
+                    biased;
+                    session = self.wal.hub.wait_for_session(&mut self.handle) => session?,
+                    // A new slot begins beyond every checkpoint, so a catch-up is due anyway.
+                    server = self.wal.hub.wait_until_creating(), if may_recover => {
+                        let plan = CatchUpPlan {
+                            system: server.system,
+                            wanted: CatchUpScope::Missing,
+                            is_early: true,
+        resumes_from: None,
+                        };
+                        self.begin_catch_up("the slot is being created", plan).await;
+                        return Ok(());
+                    }
                 };
-                self.begin_catch_up("the slot is being created", plan).await;
-                return Ok(());
-            }
-        };
         let gap = match self.find_gap(&session) {
             Some(gap) => gap,
             None => {
@@ -225,8 +226,9 @@ impl WalReader {
         }
         let wanted = self.catch_up_scope(&session);
         let is_early = wanted == CatchUpScope::Missing && session.table.lasting;
-        self.begin_catch_up(&gap, CatchUpPlan { system: session.system.system, wanted, is_early })
-            .await;
+        let resumes_from = (!session.table.lasting).then_some(session.start);
+        let plan = CatchUpPlan { system: session.system.system, wanted, is_early, resumes_from };
+        self.begin_catch_up(&gap, plan).await;
         Ok(())
     }
 

@@ -85,7 +85,9 @@ impl CatchUpTask<'_> {
 }
 
 /// Waits for a short statement. The catch-up's connection has no time-out of its own.
-async fn answer<T>(statement: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T> {
+pub(super) async fn answer<T>(
+    statement: impl Future<Output = Result<T, tokio_postgres::Error>>,
+) -> Result<T> {
     match timeout(IMPORT_WITHIN, statement).await {
         Ok(answered) => answered.map_err(failed("catch up")),
         Err(_) => Err(Error::transient("catch up: no answer in time; reconnecting")

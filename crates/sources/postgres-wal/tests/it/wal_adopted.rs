@@ -28,6 +28,8 @@ on_both_versions! {
     without_transaction_ids_all_rows_come_again_with_the_same_ids
     now_is_the_slots_start_for_rows_without_transaction_ids
     a_first_checkpoint_waits_for_the_slot_if_rows_may_go
+    an_interrupted_catch_up_skips_nothing_that_the_slot_has
+    an_interrupted_catch_up_reads_what_a_changed_publication_left_out
     a_renamed_column_is_named_and_nothing_is_lost
     a_changed_mapping_counts_for_what_comes_next
     what_can_not_be_read_from_the_log_is_refused_with_the_remedy
@@ -424,6 +426,40 @@ async fn a_first_checkpoint_waits_for_the_slot_if_rows_may_go(version: Version) 
         run(&session, &insert_and_delete("1")).await;
         assert_eq!(sink.take(1).await, ["1"]);
     }
+}
+
+/// Stops a new consumer after the first of the table's rows "1" and "2".
+async fn interrupt_catch_up(cluster: &Cluster, session: &Client) {
+    run(session, &format!("{}; {}", insert("1"), insert("2"))).await;
+    let mut sink = start_consumer(cluster).await;
+    let begun = read_records(&mut sink, 2).await;
+    sink.confirm(&begun[0].position, 1).await;
+}
+
+async fn an_interrupted_catch_up_skips_nothing_that_the_slot_has(version: Version) {
+    let cases = [(COLUMNS, &["2", "3", "4"][..]), (NUMBERED, &["1", "2", "4", "3", "4"])];
+    for (adopt, expected) in cases {
+        let (cluster, session) = adopt_table(version, adopt).await;
+        interrupt_catch_up(&cluster, &session).await;
+        for sql in [&insert("3"), "DELETE FROM app.outboxevent WHERE payload = '3'", &insert("4")] {
+            run(&session, sql).await;
+        }
+        let mut sink = start_consumer(&cluster).await;
+        assert_eq!(sink.take(expected.len()).await, expected);
+        run(&session, &insert("5")).await;
+        assert_eq!(sink.take(1).await, ["5"]);
+    }
+}
+
+async fn an_interrupted_catch_up_reads_what_a_changed_publication_left_out(version: Version) {
+    let (cluster, session) = adopt_table(version, COLUMNS).await;
+    interrupt_catch_up(&cluster, &session).await;
+    let alter =
+        |verb| format!("ALTER PUBLICATION postrider_outboxevent {verb} TABLE app.outboxevent");
+    for sql in [alter("DROP"), insert("3"), alter("ADD")] {
+        run(&session, &sql).await;
+    }
+    assert_eq!(start_consumer(&cluster).await.take(2).await, ["2", "3"]);
 }
 
 /// Waits until the reader returns a transient error. Confirms and returns the events before it.

@@ -1,0 +1,59 @@
+//! Resumes an interrupted catch-up of a table whose rows the application may delete.
+//!
+//! A new snapshot would meet the stream later, and skip the rows that came and went meanwhile.
+//! Invariant: while the slot has everything after a catch-up's snapshot, the stream goes on there.
+
+use postrider_core::Result;
+use postrider_postgres_replication::Lsn;
+use postrider_postgres_session::{Param, ReadCell, query_rows};
+use tokio_postgres::types::Type;
+
+use super::CatchUpTask;
+use super::early::answer;
+use crate::delivery::{Base, MAX_RECOVERIES};
+
+/// The transactions that last changed publication `$1`, the table's membership, and its mapping.
+/// Takes no lock that a writer would meet.
+const LAST_CHANGES: &str = "SELECT greatest(x::text::bigint + age(x::xid) - age(c.id), 0)
+    FROM pg_publication AS p
+    JOIN {schema}.adopted AS a ON a.outbox = {outbox_text}
+    LEFT JOIN pg_publication_rel AS r
+        ON r.prpubid = p.oid AND r.prrelid = {schema}.log_table({outbox_text})
+    CROSS JOIN LATERAL (VALUES (p.xmin), (r.xmin), (a.xmin)) AS c (id)
+    CROSS JOIN pg_snapshot_xmax(pg_current_snapshot()) AS x
+    WHERE p.pubname = $1";
+
+impl CatchUpTask<'_> {
+    /// Begins a transaction for the rest of the interrupted catch-up, if it can be resumed.
+    /// Returns that catch-up's base, and the process of the server that reads.
+    pub(super) async fn resume(&mut self) -> Result<Option<(Base, i32)>> {
+        let recoveries = &self.delivered.recoveries;
+        // A full list may lack the latest one.
+        let last = recoveries.last().filter(|_| recoveries.len() < MAX_RECOVERIES);
+        let (Some(last), Some(place)) = (last, self.delivered.place) else { return Ok(None) };
+        // The positions of a catch-up lie just below its end.
+        let end = Lsn(place.lsn.0 + 1);
+        if self.plan.resumes_from.is_none_or(|start| end < start) {
+            return Ok(None);
+        }
+        let (now, pid) = self.begin_transaction(None).await?;
+        let client = &self.connection.client;
+        let params: [Param<'_>; 1] = [(&self.wal.options.publication, Type::TEXT)];
+        let sql = self.wal.store.names().fill(LAST_CHANGES);
+        let mut is_same = (now.system, now.timeline) == (place.system, place.timeline);
+        for row in answer(query_rows(client, &sql, &params)).await? {
+            is_same &= last.snapshot.sees(row.cell::<i64>(0)?.cast_unsigned());
+        }
+        if !is_same {
+            return answer(client.batch_execute("COMMIT")).await.map(|()| None);
+        }
+        let base = Base { snapshot: last.snapshot.clone(), floor: last.floor, lsn: end, ..now };
+        self.resumed = Some(base.clone());
+        Ok(Some((base, pid)))
+    }
+
+    /// Returns whether the row came after a resumed catch-up's snapshot, so that the stream has it.
+    pub(super) fn is_in_stream(&self, xid: Option<u64>, seq: i64) -> bool {
+        self.resumed.as_ref().zip(xid).is_some_and(|(base, xid)| !base.has(base.system, xid, seq))
+    }
+}
