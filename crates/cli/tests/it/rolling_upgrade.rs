@@ -152,6 +152,8 @@ impl Fixture {
 
     fn await_delivery(&self, step: &str, ids: &[Uuid]) {
         eventually(step, || {
+            // Each look copies all deliveries while the receiver waits.
+            std::thread::sleep(Duration::from_millis(200));
             let arrived: HashSet<_> =
                 self.receiver.accepted().into_iter().map(|one| one.id).collect();
             ids.iter().all(|id| arrived.contains(&id.to_string())).then_some(())
