@@ -57,6 +57,11 @@ pub fn event_with_id(id: EventId, key_text: &str, number: u64) -> NewEvent {
     with_payload(key_text, number.to_string()).id(id).build().expect(VALID)
 }
 
+/// Event `number` of a key under a given id, which waits until `due`.
+pub fn later_event(id: EventId, key_text: &str, number: u64, due: Timestamp) -> NewEvent {
+    event_with_id(id, key_text, number).with_not_before(due).expect(VALID)
+}
+
 fn with_payload(key_text: &str, payload: impl Into<Bytes>) -> postrider_core::NewEventBuilder {
     let topic = Topic::new("orders").expect(VALID);
     let json = ContentType::new("application/json").expect(VALID);

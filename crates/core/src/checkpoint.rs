@@ -1,7 +1,9 @@
-//! Checkpoints: durable positions. Everything up to one is confirmed or among the dead letters.
+//! Checkpoints: durable positions. Everything up to one is confirmed, filtered or a dead letter.
 //!
 //! What lives here: the `Checkpoints` trait. What does not: when to write a checkpoint.
 //! Invariant: a checkpoint never moves back, and is only written under a held lease.
+
+use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 
@@ -19,7 +21,7 @@ pub struct Tally {
 /// A consumer's durable position in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Everything up to here is confirmed or among the dead letters.
+    /// Everything up to here is confirmed, filtered or among the dead letters.
     pub position: Position,
     /// The number of events confirmed since the consumer started, including released dead letters.
     pub published: u64,
@@ -75,6 +77,26 @@ pub trait Checkpoints: Send + Sync {
         to: &Position,
         tally: Tally,
     ) -> Result<()>;
+
+    /// Like [`advance`](Self::advance), and adds the number of events that the consumer's filter
+    /// left out, in the same write. The default counts them as published, so the totals balance.
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
+        let tally = Tally { published: tally.published + filtered, ..tally };
+        self.advance(lease, consumer, to, tally).await
+    }
+
+    /// Returns how many events each consumer's filter has left out, over all partitions including
+    /// ended ones. Consumers without any are not listed.
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        Ok(BTreeMap::new())
+    }
 
     /// Ends the consumer's work on the lease's partition: marks it finished and creates the
     /// successors' checkpoints, in one fenced write. Idempotent.

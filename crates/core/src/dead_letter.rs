@@ -18,8 +18,8 @@ use async_trait::async_trait;
 
 use crate::codes::LETTERS_OVERSIZE;
 use crate::{
-    BatchLimit, ConsumerName, Entry, Error, HeldLease, Key, Malformed, Notice, PartitionId,
-    Position, Result, Timestamp,
+    AttemptLog, BatchLimit, ConsumerName, Entry, Error, Event, EventId, EventType, HeldLease, Key,
+    Malformed, Notice, PartitionId, Position, Result, Timestamp,
 };
 
 /// The number of a dead letter within its store. Later dead letters have higher numbers.
@@ -138,6 +138,60 @@ impl DeadLetter {
     }
 }
 
+/// A stored dead letter without its headers and payload, for lists and groups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadLetterHead {
+    /// Its number.
+    pub id: DeadLetterId,
+    /// The consumer that could not deliver it.
+    pub consumer: ConsumerName,
+    /// Its state.
+    pub state: DeadLetterState,
+    /// See [`DeadLetter::reason`].
+    pub reason: String,
+    /// The number of attempts, including those after a requeue.
+    pub attempts: u32,
+    /// When it was first written, in the database's time.
+    pub parked_at: Timestamp,
+    /// When its state or reason last changed, in the database's time.
+    pub updated_at: Timestamp,
+    /// The event's id, unless it is malformed.
+    pub event_id: Option<EventId>,
+    /// The event's key, if that could be read.
+    pub key: Option<Key>,
+    /// The event's type, unless it is malformed.
+    pub event_type: Option<EventType>,
+}
+
+impl DeadLetterHead {
+    /// See [`DeadLetter::code_id`].
+    pub fn code_id(&self) -> Option<&str> {
+        split_reason(&self.reason).map(|(id, _)| id).filter(|id| !id.is_empty())
+    }
+
+    /// See [`DeadLetter::reason_text`].
+    pub fn reason_text(&self) -> &str {
+        split_reason(&self.reason).map_or(&self.reason, |(_, text)| text)
+    }
+}
+
+impl From<&DeadLetter> for DeadLetterHead {
+    fn from(letter: &DeadLetter) -> Self {
+        Self {
+            id: letter.id,
+            consumer: letter.consumer.clone(),
+            state: letter.state,
+            reason: letter.reason.clone(),
+            attempts: letter.attempts,
+            parked_at: letter.parked_at,
+            updated_at: letter.updated_at,
+            event_id: letter.entry.event().map(Event::id),
+            key: letter.entry.key().cloned(),
+            event_type: letter.entry.event().map(Event::event_type).cloned(),
+        }
+    }
+}
+
 impl Notice {
     /// Returns it as a dead letter's reason: `[the.code] text`, or the text if there is no code.
     pub fn to_reason(&self) -> String {
@@ -181,6 +235,9 @@ pub struct DeadLetterFilter {
     pub state: Option<DeadLetterState>,
 }
 
+/// Dead letters include their payloads, so a page of them is small.
+const PAGE_LETTERS: usize = 16;
+
 /// Stores dead letters, in the source's own database.
 #[async_trait]
 pub trait DeadLetters: Send + Sync {
@@ -197,6 +254,19 @@ pub trait DeadLetters: Send + Sync {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64>;
+
+    /// Like [`park`](Self::park), and saves `logs[i]` with `letters[i]` in the same write. `logs`
+    /// may be shorter than `letters`. The default saves no log.
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
+        let _ = logs;
+        self.park(lease, consumer, letters).await
+    }
 
     /// Returns those of `keys` that are blocked: they have a dead letter that is not `Skipped`.
     async fn blocked_keys(
@@ -274,6 +344,27 @@ pub trait DeadLetters: Send + Sync {
         attempts: u32,
     ) -> Result<()>;
 
+    /// Like [`refuse`](Self::refuse), and replaces the dead letter's log in the same write, unless
+    /// `log` is empty. The default saves no log.
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
+        let _ = log;
+        self.refuse(lease, id, state, reason, attempts).await
+    }
+
+    /// Returns a dead letter's failed attempts. The log is empty if the dead letter is gone.
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        let _ = id;
+        Ok(AttemptLog::default())
+    }
+
     /// Returns at most `limit` matching dead letters with numbers above `after`, ordered by number.
     async fn list(
         &self,
@@ -282,14 +373,31 @@ pub trait DeadLetters: Send + Sync {
         limit: usize,
     ) -> Result<Vec<DeadLetter>>;
 
+    /// Like [`list`](Self::list), without headers and payloads. The default reads them, so a
+    /// database should override it.
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        mut after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let mut heads = Vec::new();
+        while heads.len() < limit {
+            let page = self.list(filter, after, PAGE_LETTERS.min(limit - heads.len())).await?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.id);
+            heads.extend(page.iter().map(DeadLetterHead::from));
+        }
+        Ok(heads)
+    }
+
     /// Counts the matching dead letters. The default reads them all, so a database should override
     /// it.
     async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
         let mut count = 0;
         let mut after = None;
         loop {
-            // Dead letters include their payloads, so a page is small.
-            let page = self.list(filter, after, 16).await?;
+            let page = self.list(filter, after, PAGE_LETTERS).await?;
             let Some(last) = page.last() else { return Ok(count) };
             after = Some(last.id);
             count += page.len() as u64;

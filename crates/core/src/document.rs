@@ -274,4 +274,10 @@ pub trait DocumentStore: Send + Sync {
     /// # Errors
     /// The error of the first operation that fails; see [`DocumentError`].
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError>;
+
+    /// Returns whether [`commit`](Self::commit) honours [`NewEvent::not_before`]. If not, a unit of
+    /// work refuses such an event, so that it is never published early.
+    fn can_delay_events(&self) -> bool {
+        false
+    }
 }

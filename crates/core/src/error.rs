@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::code::{Code, Notice};
+use crate::{Evidence, FailedAttempt, Timestamp};
 
 /// The result of a call to a store, a source or a sink.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -54,19 +55,20 @@ impl fmt::Display for ErrorKind {
 /// cause.
 ///
 /// `Display` shows this layer only; walk [`StdError::source`] (or use [`Error::chain`]) for the
-/// rest. Never holds a payload or a secret. Clones share the cause.
+/// rest. Never shows a payload or a secret. Clones share the cause.
 #[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
     code: Option<&'static Code>,
     context: Cow<'static, str>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
+    evidence: Option<Arc<Evidence>>,
 }
 
 impl Error {
     /// Creates an error without a cause. `context` says what failed, why, and what to do.
     pub fn new(kind: ErrorKind, context: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, code: None, context: context.into(), source: None }
+        Self { kind, code: None, context: context.into(), source: None, evidence: None }
     }
 
     /// Adds the cause.
@@ -85,8 +87,30 @@ impl Error {
 
     /// Returns the code of this error, or else of the nearest cause that has one.
     pub fn code(&self) -> Option<&'static Code> {
+        self.layers().find_map(|layer| layer.code)
+    }
+
+    fn layers(&self) -> impl Iterator<Item = &Self> {
         let layers = std::iter::successors(Some(self as &dyn StdError), |layer| (*layer).source());
-        layers.filter_map(|layer| layer.downcast_ref::<Self>()).find_map(|layer| layer.code)
+        layers.filter_map(|layer| layer.downcast_ref::<Self>())
+    }
+
+    /// Attaches what the receiver answered, for the dead letter. No text of the error shows it.
+    #[must_use]
+    pub fn with_evidence(mut self, evidence: Evidence) -> Self {
+        self.evidence = Some(Arc::new(evidence));
+        self
+    }
+
+    /// Returns the evidence of this error, or else of the nearest cause that has some.
+    pub fn evidence(&self) -> Option<&Evidence> {
+        self.layers().find_map(|layer| layer.evidence.as_deref())
+    }
+
+    /// Returns its code and evidence as an attempt that failed at this time.
+    pub fn to_attempt(&self, at: Timestamp) -> FailedAttempt {
+        let code = self.code_id().map(str::to_owned);
+        FailedAttempt { at, code, evidence: self.evidence().cloned() }
     }
 
     /// Returns the id of the [code](Self::code), for a log line or JSON.
@@ -193,5 +217,14 @@ mod tests {
         assert_eq!(outer.to_string(), "read page of partition 3");
         assert_eq!(outer.chain(), "read page of partition 3: connection reset");
         assert_eq!(outer.kind(), ErrorKind::Permanent);
+    }
+
+    #[test]
+    fn evidence_survives_a_layer_and_appears_in_no_text() {
+        let inner = Error::permanent("refused").with_evidence(Evidence::new(422, "s3cret"));
+        let outer = Error::permanent("publish").with_source(inner);
+        let attempt = outer.to_attempt(Timestamp::default());
+        assert_eq!(attempt.evidence.as_ref().map(Evidence::answer), Some("s3cret"));
+        assert!(!format!("{outer} {outer:?} {} {attempt:?}", outer.chain()).contains("s3cret"));
     }
 }

@@ -7,17 +7,19 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::limits::{
-    MAX_HEADER_NAME_BYTES, MAX_HEADER_VALUE_BYTES, MAX_HEADERS, MAX_PAYLOAD_BYTES,
+    MAX_HEADER_NAME_BYTES, MAX_HEADER_VALUE_BYTES, MAX_HEADERS, MAX_NOT_BEFORE_MS,
+    MAX_PAYLOAD_BYTES,
 };
 use crate::names::check_text;
 use crate::trace::{TRACEPARENT, TRACESTATE};
-use crate::{ContentType, Error, EventType, Key, Result, Topic, TraceContext};
+use crate::{ContentType, Error, EventType, Key, Result, Timestamp, Topic, TraceContext};
 
 /// The id of an event. It is the same on every delivery, so that brokers and inboxes can drop
 /// duplicates.
@@ -144,6 +146,7 @@ pub struct NewEvent {
     content_type: ContentType,
     headers: Headers,
     payload: Bytes,
+    not_before: Option<Timestamp>,
 }
 
 impl NewEvent {
@@ -157,12 +160,26 @@ impl NewEvent {
             content_type: None,
             headers: Headers::new(),
             payload: Bytes::new(),
+            not_before: None,
         }
     }
 
     /// Returns the id, if the caller set one.
     pub fn id(&self) -> Option<EventId> {
         self.id
+    }
+
+    /// Returns the time before which it is not published, if the caller set one.
+    pub fn not_before(&self) -> Option<Timestamp> {
+        self.not_before
+    }
+
+    /// Makes it an event for later, as [`NewEventBuilder::not_before`] does.
+    ///
+    /// # Errors
+    /// `Permanent` for a time outside the years 1970 to 9999.
+    pub fn with_not_before(self, time: impl Into<SystemTime>) -> Result<Self> {
+        Ok(Self { not_before: Some(to_due_time(time.into())?), ..self })
     }
 
     /// Counts the bytes of key, topic, type, headers and payload.
@@ -206,12 +223,22 @@ pub struct NewEventBuilder {
     content_type: Option<ContentType>,
     headers: Headers,
     payload: Bytes,
+    not_before: Option<SystemTime>,
 }
 
 impl NewEventBuilder {
     /// Sets the id. Without one, `append` generates a UUIDv7.
     pub fn id(mut self, id: EventId) -> Self {
         self.id = Some(id);
+        self
+    }
+
+    /// Makes it an event for later: it waits in the database until `time`, by the database's clock,
+    /// and then takes its place in its key's order. Until then the outbox can cancel it.
+    ///
+    /// The time is rounded up to a millisecond. Cosmos DB refuses such an event.
+    pub fn not_before(mut self, time: impl Into<SystemTime>) -> Self {
+        self.not_before = Some(time.into());
         self
     }
 
@@ -244,7 +271,7 @@ impl NewEventBuilder {
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) if the payload is larger than
-    /// [`MAX_PAYLOAD_BYTES`].
+    /// [`MAX_PAYLOAD_BYTES`], or `not_before` is outside the years 1970 to 9999.
     pub fn build(self) -> Result<NewEvent> {
         if self.payload.len() > MAX_PAYLOAD_BYTES {
             return Err(Error::permanent(format!(
@@ -267,8 +294,18 @@ impl NewEventBuilder {
             content_type,
             headers: self.headers,
             payload: self.payload,
+            not_before: self.not_before.map(to_due_time).transpose()?,
         })
     }
+}
+
+/// Rounds up, so that no event is early.
+fn to_due_time(time: SystemTime) -> Result<Timestamp> {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).ok();
+    let ms = since.and_then(|since| u64::try_from(since.as_nanos().div_ceil(1_000_000)).ok());
+    ms.filter(|ms| *ms <= MAX_NOT_BEFORE_MS).map(Timestamp::from_millis).ok_or_else(|| {
+        Error::permanent("not_before is outside the years 1970 to 9999; check the time's unit")
+    })
 }
 
 /// An appended event. Clones share its data.
@@ -322,6 +359,17 @@ impl Event {
         let headers = self.headers();
         let state = headers.get(TRACESTATE).map(str::to_owned);
         TraceContext::new(headers.get(TRACEPARENT)?, state).ok()
+    }
+
+    /// Returns the time that a store must wait for. An event that was read from a feed has none.
+    pub fn not_before(&self) -> Option<Timestamp> {
+        self.0.new.not_before
+    }
+
+    /// Returns a copy without [`not_before`](Self::not_before), as a feed shows it.
+    #[must_use]
+    pub fn to_due(&self) -> Self {
+        NewEvent { not_before: None, ..self.0.new.clone() }.identified(|| self.id())
     }
 
     /// Returns a copy with another id, for a replay that asks for new ids.
@@ -409,5 +457,16 @@ mod tests {
         let event = event.identified(|| EventId::from_uuid(Uuid::nil()));
         assert_eq!(event.trace(), Some(trace));
         assert!(TraceContext::new("00-zz-b7ad6b7169203331-01", None).is_err());
+    }
+
+    #[test]
+    fn a_time_is_rounded_up_and_must_be_in_the_years_that_every_store_has() {
+        let due = |time: SystemTime| builder().not_before(time).build().ok()?.not_before();
+        let moment = std::time::Duration::from_micros(1);
+        let last = Timestamp::from_millis(MAX_NOT_BEFORE_MS);
+        assert_eq!(due(SystemTime::UNIX_EPOCH + moment), Some(Timestamp::from_millis(1)));
+        assert_eq!(due(last.into()), Some(last));
+        assert!(builder().not_before(SystemTime::from(last) + moment).build().is_err());
+        assert!(builder().not_before(SystemTime::UNIX_EPOCH - moment).build().is_err());
     }
 }

@@ -3,11 +3,13 @@
 //! What lives here: the `Feed` trait. What does not: waiting and polling (`feed_source.rs`).
 //! Invariant: the contract on the trait; the store suite of `conformance` checks each clause.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 
 use crate::{
-    BatchLimit, ConsumerName, Entry, Error, ListedPartition, PartitionId, Position, Result,
-    Successor, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, LaterEvents, ListedPartition, PartitionId, Position,
+    Result, Successor, Timestamp,
 };
 
 /// One page of a feed.
@@ -120,5 +122,10 @@ pub trait Feed: Send + Sync {
     /// this process. If so, readers do not need to poll.
     fn watches(&self) -> bool {
         false
+    }
+
+    /// Returns the events that wait to enter this feed, or `None` if the store refuses such events.
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
     }
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    Batch, BatchLimit, Clock, ConsumerName, ErrorKind, Feed, FeedPage, PartitionId, Position,
-    ReadOutcome, Reader, Result, Source, StartFrom, Successor, Timestamp,
+    Batch, BatchLimit, Clock, ConsumerName, ErrorKind, Feed, FeedPage, LaterEvents, PartitionId,
+    Position, ReadOutcome, Reader, Result, Source, StartFrom, Successor, Timestamp,
 };
 
 /// How long a reader at the head waits between polls.
@@ -109,6 +109,10 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
             reading: None,
             record: self.timer.as_ref().map(|timer| timer(consumer)),
         }))
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.feed.later_events()
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Error, GroupName, PartitionId, RelayId, Result};
+use crate::{ConsumerName, Error, GroupName, PartitionId, RelayId, Result};
 
 /// A fencing number; grows with each new holder of one lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -192,4 +192,21 @@ pub trait Leases: Send + Sync {
 
     /// Returns every lease of the group, ordered by partition.
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>>;
+
+    /// Reserves `cost` of a consumer's sending time, which all its relays share, and returns how
+    /// far ahead that time is now reserved. Returns `None` if the store does not keep it.
+    ///
+    /// The store keeps one time for each consumer, in microseconds of the database's clock, and
+    /// atomically sets `until = clamp(until, now, now + max_ahead) + cost`. So `max_ahead` bounds
+    /// the wait after a clock was set back or a rate was raised. A caller passes `events / rate` as
+    /// the cost, and waits for the result less `burst / rate`.
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let _ = (consumer, cost, max_ahead);
+        Ok(None)
+    }
 }

@@ -16,13 +16,17 @@ mod document;
 mod entra;
 mod error;
 mod event;
+mod evidence;
 mod feed;
 mod feed_source;
+mod filter;
 mod history;
 mod inbox;
 mod key;
+mod later;
 mod lease;
 pub mod limits;
+mod mover;
 mod names;
 mod partition;
 mod position;
@@ -46,7 +50,8 @@ pub use clock::Clock;
 pub use code::{Code, Level, Notice, Step};
 pub use control::{ActiveControl, Control};
 pub use dead_letter::{
-    DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, NewDeadLetter,
+    DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
+    NewDeadLetter,
 };
 pub use document::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
@@ -55,12 +60,16 @@ pub use document::{
 pub use entra::EntraCredential;
 pub use error::{Error, ErrorKind, Result};
 pub use event::{Event, EventId, Headers, NewEvent, NewEventBuilder, OnDuplicate};
+pub use evidence::{AttemptLog, Evidence, FailedAttempt};
 pub use feed::{Feed, FeedPage};
 pub use feed_source::{FeedSource, PollInterval};
+pub use filter::{EventField, EventFilter, Pattern};
 pub use history::{Action, History, HistoryEntry, HistoryRow};
 pub use inbox::{Handled, InboxOptions};
 pub use key::Key;
+pub use later::{LaterCounts, LaterEvent, LaterEvents, Moved};
 pub use lease::{Acquired, Epoch, Heartbeat, HeldLease, LeaseInfo, Leases, News, Renewal};
+pub use mover::move_due_events;
 pub use names::{ConsumerName, ContentType, EventType, GroupName, RelayId, Topic};
 pub use partition::{ListedPartition, PartitionId, PartitionState, key_hash};
 pub use position::Position;

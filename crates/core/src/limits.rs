@@ -55,3 +55,15 @@ pub const MAX_HISTORY_ENTRY_BYTES: usize = 128 * 1024;
 
 /// Longest actor, detail or reason in the history, in bytes of UTF-8.
 pub const MAX_HISTORY_TEXT_BYTES: usize = 2_000;
+
+/// Latest time that an event can wait for, in milliseconds since 1970: the end of the year 9999.
+pub const MAX_NOT_BEFORE_MS: u64 = 253_402_300_799_999;
+
+/// How much of a receiver's answer a failed attempt keeps, in bytes of UTF-8.
+pub const MAX_ANSWER_BYTES: usize = 2 * 1024;
+
+/// How much of a receiver's status a failed attempt keeps, in bytes of UTF-8.
+pub const MAX_STATUS_BYTES: usize = 128;
+
+/// Most failed attempts that a dead letter keeps.
+pub const MAX_LOGGED_ATTEMPTS: usize = 10;

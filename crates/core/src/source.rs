@@ -6,10 +6,13 @@
 //! order. The exception is a table's snapshot, whose rows are read again with new positions.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::{Batch, BatchLimit, ConsumerName, PartitionId, Position, Result, Timestamp};
+use crate::{
+    Batch, BatchLimit, ConsumerName, LaterEvents, PartitionId, Position, Result, Timestamp,
+};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,6 +73,12 @@ pub trait Source: Send + Sync {
         partition: &PartitionId,
         from: StartFrom,
     ) -> Result<Box<dyn Reader>>;
+
+    /// Returns the events that wait to enter this source, if it can have any. A source that wraps
+    /// another must pass this on, or its relay never publishes them.
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        None
+    }
 }
 
 /// Ends when a reader's records may no longer be sent; see [`Reader::watch_recall`].

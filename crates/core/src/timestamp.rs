@@ -1,9 +1,9 @@
 //! A point in time, in milliseconds.
 //!
-//! What lives here: the newtype. What does not: reading a clock, or calendars.
+//! What lives here: the newtype and its text. What does not: reading a clock, or time zones.
 //! Invariant: only a database or a `Clock` makes a timestamp of "now".
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Milliseconds since 1970-01-01T00:00:00Z, never negative.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -36,8 +36,59 @@ impl Timestamp {
     }
 }
 
+impl From<Timestamp> for SystemTime {
+    fn from(time: Timestamp) -> Self {
+        Self::UNIX_EPOCH + Duration::from_millis(time.0)
+    }
+}
+
 impl std::fmt::Debug for Timestamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}ms", self.0)
+    }
+}
+
+/// Shows RFC 3339 in UTC, such as `2027-01-31T09:00:00.000Z`, as the stores' SQL takes it.
+impl std::fmt::Display for Timestamp {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (year, month, day) = to_date(self.0 / 86_400_000);
+        let [hour, minute, second, ms] =
+            [self.0 / 3_600_000 % 24, self.0 / 60_000 % 60, self.0 / 1_000 % 60, self.0 % 1_000];
+        write!(f, "{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
+    }
+}
+
+/// Converts days since 1970. `jiff` would not do: its timestamps end before the year 9999 does.
+fn to_date(days: u64) -> (u64, u64, u64) {
+    const DAYS_IN_400_YEARS: u64 = 146_097;
+    let mut year = 1970 + days / DAYS_IN_400_YEARS * 400;
+    let mut rest = days % DAYS_IN_400_YEARS;
+    loop {
+        let february =
+            28 + u64::from(year.is_multiple_of(if year.is_multiple_of(100) { 400 } else { 4 }));
+        for (month, length) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
+            if rest < length {
+                return (year, month, rest + 1);
+            }
+            rest -= length;
+        }
+        year += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_shown_in_utc_with_the_leap_years() {
+        for (ms, text) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_782_400_001, "2000-02-29T00:00:00.001Z"),
+            (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
+            (253_402_300_799_999, "9999-12-31T23:59:59.999Z"),
+        ] {
+            assert_eq!(Timestamp::from_millis(ms).to_string(), text);
+        }
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use postrider_core::{
-    BatchLimit, ConsumerName, Error, PartitionId, Position, ReadOutcome, Reader, Result, Source,
-    StartFrom,
+    BatchLimit, ConsumerName, Error, EventId, LaterCounts, LaterEvent, LaterEvents, Moved,
+    PartitionId, Position, ReadOutcome, Reader, Result, Source, StartFrom,
 };
 
 use super::{FaultInjector, Faulty, InjectedFault};
@@ -33,6 +33,25 @@ impl<S: Source + ?Sized> Source for Faulty<S> {
         let opened = self.inner.open(consumer, partition, from);
         let inner = self.call_with_faults("opening a reader", opened).await?;
         Ok(Box::new(FaultyReader { inner, injector: Arc::clone(&self.injector), kept: None }))
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        Some(Arc::new(Faulty::new(self.inner.later_events()?, Arc::clone(&self.injector))))
+    }
+}
+
+#[async_trait]
+impl<S: LaterEvents + ?Sized> LaterEvents for Faulty<S> {
+    async fn move_due(&self, limit: u32) -> Result<Moved> {
+        self.call_with_faults("moving due events", self.inner.move_due(limit)).await
+    }
+
+    async fn count_later(&self) -> Result<LaterCounts> {
+        self.call_with_faults("counting events for later", self.inner.count_later()).await
+    }
+
+    async fn find_later(&self, id: EventId) -> Result<Option<LaterEvent>> {
+        self.call_with_faults("finding an event for later", self.inner.find_later(id)).await
     }
 }
 

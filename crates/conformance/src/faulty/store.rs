@@ -3,14 +3,15 @@
 //! What lives here: the five store traits for the wrapper. What does not: choosing faults.
 //! Invariant: a write whose answer is lost did take effect; the relay cannot know that.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
-    DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, GroupName, HeldLease, History,
-    HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, PartitionId, Position, Pruned, RelayId,
-    Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
+    Acquired, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress,
+    DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
+    GroupName, HeldLease, History, HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, PartitionId,
+    Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy, Successor, Tally,
 };
 
 use super::Faulty;
@@ -51,6 +52,16 @@ impl<S: Leases + ?Sized> Leases for Faulty<S> {
 
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {
         self.call_with_faults("listing leases", self.inner.leases(group)).await
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let call = self.inner.reserve_rate(consumer, cost, max_ahead);
+        self.call_with_faults("reserving a rate", call).await
     }
 }
 
@@ -95,6 +106,23 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
 
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         self.call_with_faults("removing a consumer", self.inner.remove_consumer(consumer)).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
+        let call = self.inner.advance_filtered(lease, consumer, to, tally, filtered);
+        self.call_with_faults("moving a checkpoint", call).await
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        let call = self.inner.count_filtered();
+        self.call_with_faults("counting filtered events", call).await
     }
 }
 
@@ -189,6 +217,45 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
     ) -> Result<Option<DeadLetter>> {
         self.call_with_faults("reading a letter", self.inner.at(consumer, partition, position))
             .await
+    }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
+        let call = self.inner.park_with_logs(lease, consumer, letters, logs);
+        self.call_with_faults("parking", call).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
+        let call = self.inner.refuse_with_log(lease, id, state, reason, attempts, log);
+        self.call_with_faults("refusing a letter", call).await
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        let call = self.inner.attempt_log(id);
+        self.call_with_faults("reading attempts", call).await
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let call = self.inner.list_heads(filter, after, limit);
+        self.call_with_faults("listing letters", call).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! What every store promises of checkpoints and of a consumer's progress.
 //!
 //! What lives here: positions, tallies, progress and removal. What does not: fencing, retention.
-//! Invariant: published + parked + dropped + pending = appended, at every moment.
+//! Invariant: published + filtered + parked + dropped + pending = appended, at every moment.
 
 use postrider_core::{
     Checkpoints, ConsumerProgress, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Key,
@@ -151,4 +151,24 @@ async fn read_counts<C: Checkpoints + ?Sized>(store: &C) -> [u64; 4] {
         panic!("one consumer in one partition, not {progress:?}");
     };
     [checkpoint.published, *parked, *dropped, *pending]
+}
+
+/// A repeated write counts nothing twice, and a write without a filter keeps the count.
+pub async fn filtered_events_are_counted_once_and_apart<H: StoreHarness>() {
+    let harness = H::fresh(1).await;
+    append(&harness, &[1, 2, 3, 4, 5, 6, 7].map(|number| event("a", number))).await;
+    let store = harness.store();
+    let only = partition(0, 1);
+    let sink = consumer("sink");
+    let records = read_all(&*store, &only).await;
+    let held = acquire_lease(&harness, &only, "one", TTL).await;
+    let tally = Tally { published: 1, parked: 0 };
+    for at in [2, 2, 5, 5] {
+        store.advance_filtered(&held, &sink, &records[at].position, tally, 2).await.expect("moved");
+    }
+    advance(&harness, &held, &sink, &records[6].position, 1).await;
+    advance(&harness, &held, &consumer("other"), &records[6].position, 7).await;
+    let kept = store.checkpoint(&sink, &only).await.expect("readable").expect("written");
+    assert_eq!(kept.published, 3);
+    assert_eq!(Vec::from_iter(store.count_filtered().await.expect("counted")), [(sink, 4)]);
 }

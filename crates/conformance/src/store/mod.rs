@@ -9,11 +9,14 @@ pub mod append;
 pub mod checkpoints;
 pub mod dead_letters;
 pub mod documents;
+pub mod evidence;
 pub mod feed;
 pub mod fencing;
 pub mod history;
+pub mod later;
 pub mod leases;
 pub mod partitions;
+pub mod rate;
 pub mod retention;
 
 use std::sync::Arc;
@@ -21,9 +24,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoints, ConsumerName, DeadLetters, DocumentStore, Entry, EventId,
-    Feed, HeldLease, History, Leases, NewEvent, PartitionId, Position, Record, Result, Retention,
-    Tally,
+    Acquired, BatchLimit, Checkpoints, ConsumerName, DeadLetters, DocumentStore, Entry, Error,
+    EventId, Feed, HeldLease, History, Leases, NewEvent, PartitionId, Position, Record, Result,
+    Retention, Tally,
 };
 
 use crate::samples::{WHOLE, group, relay};
@@ -123,6 +126,12 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
         transaction: &mut Self::Transaction,
         events: &[NewEvent],
     ) -> Result<Vec<EventId>>;
+
+    /// Cancels an event for later within a transaction.
+    async fn cancel(&self, transaction: &mut Self::Transaction, id: EventId) -> Result<bool> {
+        let _ = (transaction, id);
+        Err(Error::unsupported("this harness cannot cancel; implement StoreHarness::cancel"))
+    }
 
     /// Writes a row of the application's own table within the transaction.
     async fn write_row(&self, transaction: &mut Self::Transaction, id: &str, value: &str);
@@ -322,7 +331,8 @@ macro_rules! store_suite {
                 consumers_have_checkpoints_of_their_own
                 progress_accounts_for_every_event
                 a_removed_consumer_is_forgotten
-                a_consumer_at_work_is_not_removed;
+                a_consumer_at_work_is_not_removed
+                filtered_events_are_counted_once_and_apart;
             dead_letters:
                 a_letter_is_kept_whole
                 parking_again_adds_nothing
@@ -342,6 +352,23 @@ macro_rules! store_suite {
                 letters_are_listed_by_filter_and_page
                 consumers_have_letters_of_their_own
                 a_letter_outlives_its_event;
+            evidence:
+                a_log_is_kept_until_it_is_replaced_or_its_letter_leaves
+                the_largest_logs_stay_with_their_letters
+                heads_agree_with_whole_letters;
+            later:
+                an_event_waits_for_its_time_and_holds_no_other_back
+                due_events_move_by_time_and_then_by_append
+                a_moved_event_is_unchanged_and_in_its_keys_partition
+                a_cancellation_shares_the_fate_of_its_transaction
+                a_cancelled_id_can_be_given_another_time
+                an_id_is_unique_among_waiting_and_other_events
+                an_open_cancellation_holds_back_only_its_key
+                racing_moves_and_cancellations_agree
+                a_batch_of_documents_honours_a_time_or_is_refused;
+            rate:
+                reservations_follow_each_other_up_to_their_bound
+                an_idle_or_removed_consumer_starts_afresh;
             retention:
                 nothing_is_pruned_without_a_consumer
                 nothing_is_pruned_past_the_slowest_consumer

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::headers::{HeaderValues, decode_headers};
+use super::numbers::to_timestamp;
 use crate::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES, OVERSIZE_HEAD_BYTES};
 use crate::{
-    ContentType, DeadLetter, DeadLetterId, Entry, Error, Event, EventId, EventType, Key, Malformed,
-    NewEvent, Position, Record, Result, Timestamp, Topic,
+    ContentType, DeadLetter, DeadLetterHead, DeadLetterId, Entry, Error, Event, EventId, EventType,
+    Key, LaterEvent, Malformed, NewEvent, Position, Record, Result, Timestamp, Topic,
 };
 
 /// The cells of one row. Each method reads the column with index `at`, returns `None` for NULL, and
@@ -222,6 +223,43 @@ impl RowDecoder {
             attempts: u32::try_from(number(6, "attempts")?).unwrap_or(u32::MAX),
             parked_at: Timestamp::from_millis(number(7, "parked_ms")?),
             updated_at: Timestamp::from_millis(number(8, "updated_ms")?),
+        })
+    }
+
+    /// Reads a head from `number, consumer, state, reason, attempts, parked_ms, updated_ms, id,
+    /// key, type`.
+    ///
+    /// # Errors
+    /// If one of the dead letter's own columns is missing or invalid.
+    pub fn read_head(&mut self, row: &impl Cells) -> Result<DeadLetterHead> {
+        let text = |at, name| require(name, row.text(at, name)?);
+        let number =
+            |at, name| require(name, row.number(at, name)?).map(|n| n.max(0).unsigned_abs());
+        Ok(DeadLetterHead {
+            id: DeadLetterId::new(number(0, "number")?),
+            consumer: text(1, "consumer")?.parse()?,
+            state: text(2, "state")?.parse()?,
+            reason: text(3, "reason")?.to_owned(),
+            attempts: u32::try_from(number(4, "attempts")?).unwrap_or(u32::MAX),
+            parked_at: Timestamp::from_millis(number(5, "parked_ms")?),
+            updated_at: Timestamp::from_millis(number(6, "updated_ms")?),
+            event_id: row.uuid(7, "id").ok().flatten().map(EventId::from_uuid),
+            key: text(8, "key").and_then(str::parse).ok(),
+            event_type: text(9, "type").and_then(|name| intern(&mut self.types, name)).ok(),
+        })
+    }
+
+    /// Reads an event for later from `not_before_ms, key, topic, type`.
+    ///
+    /// # Errors
+    /// If a column is missing or invalid.
+    pub fn read_later(&mut self, row: &impl Cells) -> Result<LaterEvent> {
+        let text = |at, name| require(name, row.text(at, name)?);
+        Ok(LaterEvent {
+            not_before: to_timestamp(require("not_before", row.number(0, "not_before")?)?),
+            key: text(1, "key")?.parse()?,
+            topic: intern(&mut self.topics, text(2, "topic")?)?,
+            event_type: intern(&mut self.types, text(3, "type")?)?,
         })
     }
 
