@@ -6,7 +6,6 @@
 
 use std::collections::HashSet;
 
-use ahash::AHashSet;
 use postrider_core::limits::MAX_APPEND_EVENTS;
 use postrider_core::{
     DocumentError, DocumentOperation, Error, Event, EventId, NewEvent, OnDuplicate, Result,
@@ -29,6 +28,16 @@ pub struct MemoryTransaction {
     /// Ids that the caller gave; the store's own can't repeat.
     given: HashSet<EventId>,
     operations: Vec<(String, DocumentOperation)>,
+    /// The waiting events that it deletes at commit.
+    cancelled: HashSet<EventId>,
+}
+
+impl Drop for MemoryTransaction {
+    fn drop(&mut self) {
+        for id in &self.cancelled {
+            self.store.inner.outbox_mut().later.locked.remove(id);
+        }
+    }
 }
 
 impl MemoryStore {
@@ -39,6 +48,7 @@ impl MemoryStore {
             events: Vec::new(),
             given: HashSet::new(),
             operations: Vec::new(),
+            cancelled: HashSet::new(),
         }
     }
 
@@ -51,6 +61,12 @@ impl MemoryStore {
         let ids = transaction.append(events)?;
         transaction.commit()?;
         Ok(ids)
+    }
+
+    /// Cancels an event for later in a transaction of its own; see [`MemoryTransaction::cancel`].
+    pub fn cancel(&self, id: EventId) -> bool {
+        let mut transaction = self.begin();
+        transaction.cancel(id) && transaction.commit().is_ok()
     }
 }
 
@@ -83,7 +99,8 @@ impl MemoryTransaction {
             let mut fresh = HashSet::new();
             let outbox = inner.outbox();
             let mut taken = |id: &EventId| {
-                self.given.contains(id) || outbox.ids.contains(id) || !fresh.insert(*id)
+                let is_kept = outbox.ids.contains(id) && !self.cancelled.contains(id);
+                self.given.contains(id) || is_kept || !fresh.insert(*id)
             };
             if let Some(id) = given().find(|id| taken(id)) {
                 return Err(duplicate_error(id));
@@ -100,6 +117,25 @@ impl MemoryTransaction {
             }
         }
         Ok(ids)
+    }
+
+    /// Cancels an event for later. Returns `false` if it does not wait, or if another open
+    /// transaction has cancelled it.
+    pub fn cancel(&mut self, id: EventId) -> bool {
+        let mut outbox = self.store.inner.outbox_mut();
+        let is_cancelled = if outbox.ids.contains(&id) && !self.cancelled.contains(&id) {
+            outbox.later.find(id).is_some()
+                && outbox.later.locked.insert(id)
+                && self.cancelled.insert(id)
+        } else {
+            let mut staged = self.events.iter().map(|staged| &staged.event);
+            staged.any(|event| event.id() == id && event.not_before().is_some())
+        };
+        if is_cancelled {
+            self.events.retain(|staged| staged.event.id() != id);
+            self.given.remove(&id);
+        }
+        is_cancelled
     }
 
     /// Stages a write to a document; it is checked at commit.
@@ -128,7 +164,7 @@ impl MemoryTransaction {
     pub fn rollback(self) {}
 
     /// Applies documents and events under their locks, or nothing.
-    pub(crate) fn save(self) -> Result<Vec<SavedDocument>, DocumentError> {
+    pub(crate) fn save(mut self) -> Result<Vec<SavedDocument>, DocumentError> {
         let inner = &self.store.inner;
         let now = inner.clock.now();
         let random = inner.ten_random_bytes();
@@ -138,7 +174,12 @@ impl MemoryTransaction {
             None => Default::default(),
         };
         let mut outbox = inner.outbox_mut();
-        let events = remove_duplicates(self.events, &outbox.ids)?;
+        let is_kept = |id| outbox.ids.contains(&id) && !self.cancelled.contains(&id);
+        let events = remove_duplicates(std::mem::take(&mut self.events), is_kept)?;
+        for id in self.cancelled.drain() {
+            outbox.later.remove(id);
+            outbox.ids.remove(&id);
+        }
         let news = !events.is_empty();
         for staged in events {
             outbox.push(staged.event, staged.key_hash, now, random);
@@ -159,9 +200,9 @@ impl MemoryTransaction {
 /// Returns the staged events whose ids are new. Fails for a duplicate that may not be ignored.
 fn remove_duplicates(
     events: Vec<StagedEvent>,
-    kept: &AHashSet<EventId>,
+    is_kept: impl Fn(EventId) -> bool,
 ) -> Result<Vec<StagedEvent>, DocumentError> {
-    let repeated = |staged: &StagedEvent| kept.contains(&staged.event.id());
+    let repeated = |staged: &StagedEvent| is_kept(staged.event.id());
     let failing =
         |staged: &&StagedEvent| staged.on_duplicate == OnDuplicate::Fail && repeated(staged);
     if let Some(staged) = events.iter().find(failing) {

@@ -4,6 +4,8 @@
 //! their own files over the same tables.
 //! Invariant: a checkpoint never moves back and is only written under the newest epoch.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::ulid::Ulid;
@@ -33,6 +35,17 @@ impl Checkpoints for MemoryStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         let to = to.to_ulid()?;
         let now = self.inner.clock.now();
         let mut tables = self.inner.tables();
@@ -45,11 +58,20 @@ impl Checkpoints for MemoryStore {
         let row = tables.consumer_row_mut(consumer, lease.partition());
         if row.position != Some(to) {
             row.published += tally.published;
+            row.filtered += filtered;
         }
         row.position = Some(to);
         row.updated_at = now;
         row.advanced_under = Some((lease.group().clone(), lease.epoch()));
         Ok(())
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        let tables = self.inner.tables();
+        let sums = tables.consumers.iter().map(|(consumer, rows)| {
+            (consumer.clone(), rows.values().map(|row| row.filtered).sum::<u64>())
+        });
+        Ok(sums.filter(|(_, sum)| *sum > 0).collect())
     }
 
     async fn finish(
@@ -115,6 +137,7 @@ impl Checkpoints for MemoryStore {
                 return Err(still_active_error(consumer.as_str(), partition.as_str()));
             }
         }
+        tables.rates.remove(consumer);
         let known = tables.consumers.remove(consumer).is_some();
         Ok(tables.letters.remove(consumer) || known)
     }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use postrider_core::store::{StateChange, find_successor};
 use postrider_core::{
-    ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, Key,
-    NewDeadLetter, PartitionId, Position, Successor, Timestamp,
+    AttemptLog, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry,
+    Key, NewDeadLetter, PartitionId, Position, Successor, Timestamp,
 };
 
 /// The dead letters of one consumer in one partition.
@@ -23,6 +23,7 @@ pub(crate) struct DeadLetterIndex {
 pub(crate) struct DeadLetterTable {
     last_id: u64,
     pub(crate) by_id: BTreeMap<DeadLetterId, DeadLetter>,
+    pub(crate) logs: BTreeMap<DeadLetterId, AttemptLog>,
     indexes: BTreeMap<ConsumerName, BTreeMap<PartitionId, DeadLetterIndex>>,
     /// Dead letters from a finished partition, whose checkpoint has passed their positions.
     pub(crate) followed: BTreeSet<DeadLetterId>,
@@ -71,10 +72,10 @@ impl DeadLetterTable {
         partition: &PartitionId,
         new: &NewDeadLetter,
         now: Timestamp,
-    ) -> bool {
+    ) -> Option<DeadLetterId> {
         let index = self.find_index(consumer, partition);
         if index.is_some_and(|index| index.places.contains_key(new.entry.position())) {
-            return false;
+            return None;
         }
         self.last_id += 1;
         let letter = DeadLetter {
@@ -90,17 +91,19 @@ impl DeadLetterTable {
         };
         self.add_to_index(&letter);
         self.by_id.insert(letter.id, letter);
-        true
+        Some(DeadLetterId::new(self.last_id))
     }
 
     pub(crate) fn take(&mut self, id: DeadLetterId) -> Option<DeadLetter> {
         let letter = self.by_id.remove(&id)?;
+        self.logs.remove(&id);
         self.remove_from_index(&letter);
         Some(letter)
     }
 
     pub(crate) fn change(&mut self, id: DeadLetterId, change: impl FnOnce(&mut DeadLetter)) {
-        if let Some(mut letter) = self.take(id) {
+        if let Some(mut letter) = self.by_id.remove(&id) {
+            self.remove_from_index(&letter);
             change(&mut letter);
             self.add_to_index(&letter);
             self.by_id.insert(id, letter);
@@ -182,6 +185,7 @@ impl DeadLetterTable {
     pub(crate) fn remove(&mut self, consumer: &ConsumerName) -> bool {
         let before = self.by_id.len();
         self.by_id.retain(|_, letter| letter.consumer != *consumer);
+        self.logs.retain(|id, _| self.by_id.contains_key(id));
         self.indexes.remove(consumer);
         self.by_id.len() < before
     }

@@ -7,7 +7,7 @@
 use async_trait::async_trait;
 use postrider_core::store::StateChange;
 use postrider_core::{
-    BatchLimit, Checkpoint, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId,
+    AttemptLog, BatchLimit, Checkpoint, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId,
     DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
 };
 
@@ -22,14 +22,27 @@ impl DeadLetters for MemoryStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
+        self.park_with_logs(lease, consumer, letters, &[]).await
+    }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
         let now = self.inner.clock.now();
         let mut tables = self.inner.tables();
         tables.fence(lease)?;
         // From its first dead letter on, the consumer is known and holds back retention.
         tables.consumer_row_mut(consumer, lease.partition());
         let mut added = 0;
-        for letter in letters {
-            added += u64::from(tables.letters.add(consumer, lease.partition(), letter, now));
+        for (at, letter) in letters.iter().enumerate() {
+            if let Some(id) = tables.letters.add(consumer, lease.partition(), letter, now) {
+                tables.letters.logs.extend(logs.get(at).map(|log| (id, log.clone())));
+                added += 1;
+            }
         }
         Ok(added)
     }
@@ -115,6 +128,18 @@ impl DeadLetters for MemoryStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
+        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
         state.check_refused()?;
         let now = self.inner.clock.now();
         let mut tables = self.inner.tables();
@@ -122,6 +147,9 @@ impl DeadLetters for MemoryStore {
         let letter = tables.letters.by_id.get(&id);
         if letter.is_none_or(|letter| letter.partition != *lease.partition()) {
             return Ok(());
+        }
+        if !log.as_slice().is_empty() {
+            tables.letters.logs.insert(id, log.clone());
         }
         tables.letters.change(id, |letter| {
             // If an operator skipped it meanwhile, it stays skipped.
@@ -144,6 +172,10 @@ impl DeadLetters for MemoryStore {
         let tables = self.inner.tables();
         let later = |letter: &&DeadLetter| after.is_none_or(|after| letter.id > after);
         Ok(tables.letters.select(filter).filter(later).take(limit).cloned().collect())
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        Ok(self.inner.tables().letters.logs.get(&id).cloned().unwrap_or_default())
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {

@@ -63,6 +63,10 @@ impl DocumentStore for MemoryStore {
         }
         transaction.save()
     }
+
+    fn can_delay_events(&self) -> bool {
+        true
+    }
 }
 
 /// The text that carries a page's end to the next page: opaque, and checked when it comes back.

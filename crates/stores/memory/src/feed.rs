@@ -4,9 +4,11 @@
 //! (`outbox.rs`).
 //! Invariant: a page is copied (its events are shared) and the lock let go before it is returned.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use postrider_core::{
-    BatchLimit, ConsumerName, Feed, FeedPage, PartitionId, Position, Result, Timestamp,
+    BatchLimit, ConsumerName, Feed, FeedPage, LaterEvents, PartitionId, Position, Result, Timestamp,
 };
 
 use crate::MemoryStore;
@@ -48,5 +50,9 @@ impl Feed for MemoryStore {
 
     async fn changed(&self) {
         self.inner.news.notified().await;
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        Some(Arc::new(self.clone()))
     }
 }

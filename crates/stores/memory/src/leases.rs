@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId, Renewal, Result,
+    Acquired, ConsumerName, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId,
+    Renewal, Result,
 };
 
 use crate::MemoryStore;
@@ -103,5 +104,19 @@ impl Leases for MemoryStore {
             remaining: row.remaining(now),
         });
         Ok(infos.collect())
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let mut tables = self.inner.tables();
+        let now = self.inner.clock.elapsed();
+        let until = tables.rates.entry(consumer.clone()).or_default();
+        let ahead = until.saturating_sub(now).min(max_ahead).saturating_add(cost);
+        *until = now.saturating_add(ahead);
+        Ok(Some(ahead))
     }
 }

@@ -13,6 +13,8 @@ mod document_table;
 mod documents;
 mod feed;
 mod history;
+mod later;
+mod later_table;
 mod leases;
 mod outbox;
 mod partitions;

@@ -14,6 +14,8 @@ use postrider_core::{
     Successor, Timestamp,
 };
 
+use crate::later_table::LaterTable;
+
 pub(crate) const START: Ulid = Ulid::from_bytes([0; 16]);
 
 /// One event at its place.
@@ -188,8 +190,9 @@ pub(crate) struct Outbox {
     by_id: HashMap<PartitionId, usize>,
     /// Where the newest generation begins in `partitions`.
     newest_from: usize,
-    /// Ids of all rows that are kept.
+    /// Ids of all rows that are kept, and of the events for later.
     pub(crate) ids: AHashSet<EventId>,
+    pub(crate) later: LaterTable,
 }
 
 impl Outbox {
@@ -199,6 +202,7 @@ impl Outbox {
             by_id: HashMap::new(),
             newest_from: 0,
             ids: AHashSet::new(),
+            later: LaterTable::default(),
         };
         for index in 0..count {
             outbox.add(PartitionId::numbered(index, count), None, Timestamp::default());
@@ -225,11 +229,14 @@ impl Outbox {
         Ok(&self.partitions[*index])
     }
 
-    /// Writes one event to its key's partition.
+    /// Writes one event to its key's partition, or lets it wait if it names a time.
     pub(crate) fn push(&mut self, event: Event, hash: u32, now: Timestamp, random: [u8; 10]) {
         let index = self.newest_from + (hash % self.count()) as usize;
         self.ids.insert(event.id());
-        self.partitions[index].push(event, now, random);
+        match event.not_before() {
+            Some(due) => self.later.insert(due, event),
+            None => self.partitions[index].push(event, now, random),
+        }
     }
 
     /// Ends the newest generation and begins one of `count` partitions, a multiple of the old.

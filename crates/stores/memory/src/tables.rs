@@ -20,6 +20,7 @@ use crate::outbox::START;
 pub(crate) struct ConsumerRow {
     pub(crate) position: Option<Ulid>,
     pub(crate) published: u64,
+    pub(crate) filtered: u64,
     pub(crate) dropped: u64,
     pub(crate) updated_at: Timestamp,
     pub(crate) ended: bool,
@@ -33,6 +34,8 @@ pub(crate) struct RelayTables {
     pub(crate) leases: BTreeMap<GroupName, BTreeMap<PartitionId, LeaseRow>>,
     pub(crate) members: BTreeMap<GroupName, BTreeMap<RelayId, Duration>>,
     pub(crate) consumers: BTreeMap<ConsumerName, BTreeMap<PartitionId, ConsumerRow>>,
+    /// Until when each consumer's sending time is reserved, on the monotonic clock.
+    pub(crate) rates: BTreeMap<ConsumerName, Duration>,
     pub(crate) letters: DeadLetterTable,
     pub(crate) history: BTreeMap<u64, HistoryRow>,
 }

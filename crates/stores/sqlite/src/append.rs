@@ -5,7 +5,7 @@
 //! Invariant: the first statement is a write, so that it takes SQLite's one write lock before
 //! `seq` and `at_ms` are chosen: the order of writing is the order of the feed.
 
-use postrider_core::store::{check_append_count, encode_headers};
+use postrider_core::store::{check_append_count, encode_headers, to_i64};
 use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result, key_hash};
 use rusqlite::Connection;
 use uuid::Uuid;
@@ -16,25 +16,22 @@ use crate::seed::SEED;
 /// Takes the write lock if it is not held, then chooses: `seq` is one above the largest (the
 /// largest row is never deleted), `at_ms` never falls behind the last one, and the partition is
 /// of the generation that is current under this lock.
-const APPEND: &str = "INSERT INTO main.postrider_outbox
+pub(crate) const APPEND: &str = "INSERT INTO main.postrider_outbox
         (partition, id, key, topic, type, content_type, headers, payload, at_ms)
     VALUES ((SELECT first_partition + ?1 % partition_count FROM main.postrider_state),
         ?2, ?3, ?4, ?5, ?6, ?7, ?8,
         max(?9, ifnull((SELECT at_ms FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))";
 
-/// [`APPEND`], but an id that is there already is passed over; other refusals stay errors.
-const APPEND_OR_IGNORE: &str = "INSERT INTO main.postrider_outbox
-        (partition, id, key, topic, type, content_type, headers, payload, at_ms)
-    VALUES ((SELECT first_partition + ?1 % partition_count FROM main.postrider_state),
-        ?2, ?3, ?4, ?5, ?6, ?7, ?8,
-        max(?9, ifnull((SELECT at_ms FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))
-    ON CONFLICT (id) DO NOTHING";
+/// Takes the write lock, and the parameters of [`APPEND`] with the event's own time as the last.
+/// Inserts nothing if the outbox has the id.
+const APPEND_LATER: &str = "INSERT INTO main.postrider_later
+        (id, key, topic, type, content_type, headers, payload, not_before_ms)
+    SELECT ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9
+    WHERE ?1 IS NOT NULL AND NOT EXISTS (SELECT 1 FROM main.postrider_outbox WHERE id = ?2)";
 
-const fn choose_statement(on_duplicate: OnDuplicate) -> &'static str {
-    match on_duplicate {
-        OnDuplicate::Fail => APPEND,
-        OnDuplicate::Ignore => APPEND_OR_IGNORE,
-    }
+/// Returns the statement for an event, and its last parameter.
+fn choose_statement(event: &NewEvent, now_ms: i64) -> (&'static str, i64) {
+    event.not_before().map_or((APPEND, now_ms), |due| (APPEND_LATER, to_i64(due.as_millis())))
 }
 
 pub(crate) fn append_at(
@@ -76,12 +73,15 @@ fn insert_all(
     now_ms: i64,
 ) -> Result<Vec<EventId>> {
     let place = "append events";
-    let mut statement =
-        tx.prepare_cached(choose_statement(on_duplicate)).map_err(map_error(place))?;
+    let mut ordinary = tx.prepare_cached(APPEND).map_err(map_error(place))?;
     let mut ids = Vec::with_capacity(events.len());
     for event in events {
         let id = event.id().unwrap_or_else(|| EventId::from_uuid(Uuid::now_v7()));
+        let (sql, time_ms) = choose_statement(event, now_ms);
         let event = event.clone().identified(|| id);
+        let later = event.not_before().map(|_| tx.prepare_cached(sql));
+        let mut later = later.transpose().map_err(map_error(place))?;
+        let statement = later.as_mut().unwrap_or(&mut ordinary);
         let mut insert = || {
             statement.execute((
                 key_hash(event.key()),
@@ -92,16 +92,21 @@ fn insert_all(
                 event.content_type().as_str(),
                 encode_headers(event.headers()),
                 event.payload().as_ref(),
-                now_ms,
+                time_ms,
             ))
         };
         let inserted = match insert() {
             Err(error) if is_unseeded(&error) => tx.execute_batch(SEED).and_then(|()| insert()),
             inserted => inserted,
         };
-        inserted.map_err(|error| {
-            if is_duplicate(&error) { duplicate_error(id) } else { sqlite_error(place, error) }
-        })?;
+        // SQLite undoes only the statement that met a duplicate, so the transaction goes on.
+        let is_new = match inserted {
+            Err(error) if is_duplicate(&error) => false,
+            inserted => inserted.map_err(map_error(place))? > 0,
+        };
+        if !is_new && on_duplicate == OnDuplicate::Fail {
+            return Err(duplicate_error(id));
+        }
         ids.push(id);
     }
     Ok(ids)
@@ -128,9 +133,10 @@ pub(crate) async fn append_sqlx(
     let mut ids = Vec::with_capacity(events.len());
     for event in events {
         let id = event.id().unwrap_or_else(|| EventId::from_uuid(Uuid::now_v7()));
+        let (sql, time_ms) = choose_statement(event, now_ms);
         let event = event.clone().identified(|| id);
         let insert = || {
-            sqlx::query(choose_statement(on_duplicate))
+            sqlx::query(sql)
                 .bind(i64::from(key_hash(event.key())))
                 .bind(id.as_uuid().as_bytes().as_slice())
                 .bind(event.key().as_str())
@@ -139,7 +145,7 @@ pub(crate) async fn append_sqlx(
                 .bind(event.content_type().as_str())
                 .bind(encode_headers(event.headers()))
                 .bind(event.payload().as_ref())
-                .bind(now_ms)
+                .bind(time_ms)
         };
         let mut inserted = insert().execute(&mut *part).await;
         let cause = inserted.as_ref().err().and_then(sqlx::Error::as_database_error);
@@ -148,10 +154,14 @@ pub(crate) async fn append_sqlx(
             seeded.map_err(|error| convert_sqlx_error(place, error))?;
             inserted = insert().execute(&mut *part).await;
         }
-        inserted.map_err(|error| {
-            let twice = error.as_database_error().is_some_and(|e| e.is_unique_violation());
-            if twice { duplicate_error(id) } else { convert_sqlx_error(place, error) }
-        })?;
+        let is_new = match inserted {
+            Ok(done) => done.rows_affected() > 0,
+            Err(sqlx::Error::Database(cause)) if cause.is_unique_violation() => false,
+            Err(error) => return Err(convert_sqlx_error(place, error)),
+        };
+        if !is_new && on_duplicate == OnDuplicate::Fail {
+            return Err(duplicate_error(id));
+        }
         ids.push(id);
     }
     part.commit().await.map_err(|error| convert_sqlx_error(place, error))?;

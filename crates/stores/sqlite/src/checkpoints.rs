@@ -3,7 +3,9 @@
 //! What lives here: the store's methods on `postrider_checkpoint`. What does not: dead letters,
 //! whose number is counted where they stand.
 //! Invariant: a checkpoint never moves back; it moves in the same IMMEDIATE transaction that has
-//! checked its lease; published + parked + dropped + pending = appended.
+//! checked its lease; published + filtered + parked + dropped + pending = appended.
+
+use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use postrider_core::store::{
@@ -62,15 +64,17 @@ fn advance(
     consumer: &str,
     to: &Position,
     published: u64,
+    filtered: u64,
     now_ms: i64,
 ) -> Result<()> {
     fence(tx, lease)?;
     let partition = lease.partition().as_str();
     let sql = "INSERT INTO main.postrider_checkpoint
-            (consumer, partition, position, published, lease_group, updated_ms)
-        VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+            (consumer, partition, position, published, lease_group, updated_ms, filtered)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
         ON CONFLICT (consumer, partition) DO UPDATE SET position = excluded.position,
             published = published + iif(position IS excluded.position, 0, excluded.published),
+            filtered = filtered + iif(position IS excluded.position, 0, excluded.filtered),
             lease_group = excluded.lease_group, updated_ms = excluded.updated_ms
         WHERE position IS NULL OR position <= excluded.position";
     let moved = prepare(tx, "move the checkpoint", sql)?.execute((
@@ -80,6 +84,7 @@ fn advance(
         to_i64(published),
         lease.group().as_str(),
         now_ms,
+        to_i64(filtered),
     ))?;
     if moved == 0 {
         return Err(moved_back_error(consumer, lease.partition(), to));
@@ -214,13 +219,37 @@ impl Checkpoints for SqliteStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         to.to_ulid()?;
         let lease = copy(lease);
         let consumer = consumer.clone();
         let to = to.clone();
         let now_ms = self.inner.clock.wall_ms();
         self.write_tx(move |tx| {
-            advance(tx, &lease, consumer.as_str(), &to, tally.published, now_ms)
+            advance(tx, &lease, consumer.as_str(), &to, tally.published, filtered, now_ms)
+        })
+        .await
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        self.read_tx(|tx| {
+            let sql = "SELECT consumer, sum(filtered) FROM main.postrider_checkpoint
+                WHERE filtered > 0 GROUP BY consumer";
+            let sums: Vec<(String, i64)> = prepare(tx, "count the filtered events", sql)?
+                .read_all([], |row| row.try_into())?;
+            sums.into_iter()
+                .map(|(name, sum)| Ok((ConsumerName::new(name)?, sum.unsigned_abs())))
+                .collect()
         })
         .await
     }
@@ -263,6 +292,8 @@ fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) 
             return Err(still_active_error(consumer, &partition));
         }
     }
+    let sql = "DELETE FROM main.postrider_rate WHERE consumer = ?1";
+    tx.execute(sql, [consumer]).map_err(map_error(place))?;
     let mut forgotten = 0;
     for sql in [
         "DELETE FROM main.postrider_checkpoint WHERE consumer = ?1",

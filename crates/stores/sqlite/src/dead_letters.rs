@@ -7,8 +7,9 @@
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, StateChange, encode_headers, to_i64};
 use postrider_core::{
-    BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
+    AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
+    DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
+    Position, Result,
 };
 use rusqlite::{Connection, Params, Transaction, params_from_iter};
 
@@ -24,10 +25,13 @@ const COLUMNS: &str = "d.number, d.consumer, d.partition, d.position, d.state, d
      d.attempts, d.parked_ms, d.updated_ms, d.at_ms, d.malformed, d.id, d.key, d.topic, d.type, \
      d.content_type, d.headers, d.payload";
 
+const HEAD: &str = "d.number, d.consumer, d.state, d.reason, d.attempts, d.parked_ms, \
+     d.updated_ms, d.id, d.key, d.type";
+
 const PARK: &str = "INSERT INTO main.postrider_dead_letter
         (consumer, partition, position, state, reason, attempts, parked_ms, updated_ms, at_ms,
-         malformed, id, key, topic, type, content_type, headers, payload)
-    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)
+         malformed, id, key, topic, type, content_type, headers, payload, attempt_log)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, ?17)
     ON CONFLICT (consumer, partition, position) DO NOTHING";
 
 fn insert(
@@ -35,6 +39,7 @@ fn insert(
     consumer: &str,
     partition: &str,
     letter: &NewDeadLetter,
+    log: Option<&AttemptLog>,
     now_ms: i64,
 ) -> Result<usize> {
     let entry = &letter.entry;
@@ -57,6 +62,7 @@ fn insert(
         event.map(|event| event.content_type().as_str()),
         event.and_then(|event| encode_headers(event.headers())),
         entry.payload(),
+        log.and_then(AttemptLog::encode),
     ])
 }
 
@@ -81,6 +87,16 @@ fn build_clause(filter: &DeadLetterFilter) -> (String, Vec<String>) {
     also(" AND d.key = ?", filter.key.as_ref().map(Key::as_str));
     also(" AND d.state = ?", filter.state.map(DeadLetterState::as_str));
     (text, values)
+}
+
+fn build_page_clause(
+    filter: &DeadLetterFilter,
+    after: Option<DeadLetterId>,
+    limit: usize,
+) -> (String, Vec<String>) {
+    let (clause, values) = build_clause(filter);
+    let after = after.map_or(0, |id| to_i64(id.get()));
+    (format!("{clause} AND d.number > {after} ORDER BY d.number LIMIT {}", to_i64(limit)), values)
 }
 
 /// Runs in an IMMEDIATE transaction: what matched cannot change before it is moved.
@@ -164,9 +180,20 @@ impl DeadLetters for SqliteStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
+        self.park_with_logs(lease, consumer, letters, &[]).await
+    }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
         let lease = copy(lease);
         let consumer = consumer.clone();
         let letters = letters.to_vec();
+        let logs = logs.to_vec();
         let now_ms = self.inner.clock.wall_ms();
         self.write_tx(move |tx| {
             fence(tx, &lease)?;
@@ -175,8 +202,8 @@ impl DeadLetters for SqliteStore {
             // From its first dead letter on, the consumer is known and pins retention.
             checkpoints::count(tx, consumer, partition, 0, 0, now_ms)?;
             let mut added = 0;
-            for letter in &letters {
-                added += insert(tx, consumer, partition, letter, now_ms)? as u64;
+            for (at, letter) in letters.iter().enumerate() {
+                added += insert(tx, consumer, partition, letter, logs.get(at), now_ms)? as u64;
             }
             Ok(added)
         })
@@ -288,9 +315,22 @@ impl DeadLetters for SqliteStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
+        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
         state.check_refused()?;
         let lease = copy(lease);
         let reason = reason.to_owned();
+        let log = log.encode();
         let now_ms = self.inner.clock.wall_ms();
         self.write_tx(move |tx| {
             fence(tx, &lease)?;
@@ -299,10 +339,11 @@ impl DeadLetters for SqliteStore {
             // A person who gave it up meanwhile has the last word.
             let sql = "UPDATE main.postrider_dead_letter SET
                     state = CASE state WHEN 'skipped' THEN state ELSE ?3 END,
-                    reason = ?4, attempts = min(attempts + ?5, 4294967295), updated_ms = ?6
+                    reason = ?4, attempts = min(attempts + ?5, 4294967295), updated_ms = ?6,
+                    attempt_log = ifnull(?7, attempt_log)
                 WHERE number = ?1 AND partition = ?2";
             prepare(tx, "park the dead letter again", sql)?
-                .execute((number, partition, state.as_str(), reason, attempts, now_ms))
+                .execute((number, partition, state.as_str(), reason, attempts, now_ms, log))
                 .map(drop)
         })
         .await
@@ -316,10 +357,7 @@ impl DeadLetters for SqliteStore {
     ) -> Result<Vec<DeadLetter>> {
         let filter = filter.clone();
         self.read_tx(move |tx| {
-            let (clause, values) = build_clause(&filter);
-            let after = after.map_or(0, |id| to_i64(id.get()));
-            let limit = to_i64(limit);
-            let tail = format!("{clause} AND d.number > {after} ORDER BY d.number LIMIT {limit}");
+            let (tail, values) = build_page_clause(&filter, after, limit);
             select(tx, "read the dead letters", &tail, params_from_iter(values), usize::MAX)
         })
         .await
@@ -333,6 +371,37 @@ impl DeadLetters for SqliteStore {
             tx.query_row(&sql, params_from_iter(values), |row| row.get(0))
                 .map(i64::unsigned_abs)
                 .map_err(map_error("count the dead letters"))
+        })
+        .await
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let filter = filter.clone();
+        self.read_tx(move |tx| {
+            let (tail, values) = build_page_clause(&filter, after, limit);
+            let sql = format!("SELECT {HEAD} FROM main.postrider_dead_letter d WHERE {tail}");
+            let heads = prepare(tx, "list the dead letters", &sql)?
+                .read_all(params_from_iter(values), |row| {
+                    Ok(RowDecoder::default().read_head(&RowCells(row)))
+                })?;
+            heads.into_iter().collect()
+        })
+        .await
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        self.read_tx(move |tx| {
+            let sql = "SELECT attempt_log FROM main.postrider_dead_letter WHERE number = ?1";
+            let log = prepare(tx, "read the dead letter's attempts", sql)?
+                .find_row([to_i64(id.get())], |row| {
+                    Ok(AttemptLog::decode(row.get_ref(0)?.as_str().ok()))
+                })?;
+            Ok(log.unwrap_or_default())
         })
         .await
     }

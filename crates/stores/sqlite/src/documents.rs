@@ -164,7 +164,8 @@ fn commit(
         .collect::<Result<Vec<_>, _>>()?;
     for event in &batch.events {
         let Some(id) = event.id() else { continue };
-        let sql = "SELECT 1 FROM main.postrider_outbox WHERE id = ?1";
+        let sql = "SELECT 1 FROM main.postrider_outbox WHERE id = ?1
+            UNION ALL SELECT 1 FROM main.postrider_later WHERE id = ?1";
         let twice = prepare(tx, "look up the event's id", sql)?
             .has_row([id.as_uuid().as_bytes().as_slice()])?;
         if twice {
@@ -216,5 +217,9 @@ impl DocumentStore for SqliteStore {
         }
         let clock = self.inner.clock.clone();
         self.transaction(move |tx| commit(tx, &batch, clock.wall_ms())).await
+    }
+
+    fn can_delay_events(&self) -> bool {
+        true
     }
 }

@@ -5,14 +5,14 @@
 //! Invariant: a page is read from one snapshot, together with the head and the horizon that judge
 //! it, and rows are written in `seq` order only, so nothing can appear behind the reader.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::store::{RowDecoder, to_i64, to_timestamp};
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Error, ErrorKind, Feed, FeedPage, PartitionId, Position,
-    Result, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, ErrorKind, Feed, FeedPage, LaterEvents, PartitionId,
+    Position, Result, Timestamp,
 };
 use rusqlite::{Connection, Row};
 
@@ -226,6 +226,10 @@ impl Feed for SqliteStore {
 
     async fn changed(&self) {
         self.inner.wakeup.wait_for_change().await;
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        Some(Arc::new(self.clone()))
     }
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::store::{fenced_error, to_duration, to_i64};
 use postrider_core::{
-    Acquired, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId, Renewal, Result,
+    Acquired, ConsumerName, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId,
+    Renewal, Result,
 };
 use rusqlite::{Connection, Transaction};
 
@@ -259,6 +260,32 @@ impl Leases for SqliteStore {
                     })
                 })
                 .collect()
+        })
+        .await
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let consumer = consumer.clone();
+        let clock = self.inner.clock.clone();
+        // A quarter of the range each, so that their sum fits an integer.
+        let [cost_us, max_us] = [cost, max_ahead].map(|time| to_i64(time.as_micros()).min(1 << 61));
+        self.write_tx(move |tx| {
+            // Read under the write lock, so that the wait for it is not counted twice.
+            let time = clock.lease_time();
+            let sql = "INSERT INTO main.postrider_rate (consumer, boot_id, until_us)
+                VALUES (?1, ?2, ?3 + ?4)
+                ON CONFLICT (consumer) DO UPDATE SET boot_id = ?2,
+                    until_us = iif(boot_id = ?2, min(max(until_us, ?3), ?3 + ?5), ?3) + ?4
+                RETURNING until_us - ?3";
+            let values = (consumer.as_str(), &*time.boot_id, time.now_ms * 1_000, cost_us, max_us);
+            let ahead_us: i64 =
+                prepare(tx, "reserve the sink's rate", sql)?.read_row(values, |row| row.get(0))?;
+            Ok(Some(Duration::from_micros(ahead_us.unsigned_abs())))
         })
         .await
     }

@@ -21,6 +21,7 @@ mod history;
 mod inbox;
 #[cfg(feature = "kind")]
 pub mod kind;
+mod later;
 mod leases;
 mod migrate;
 mod outbox;

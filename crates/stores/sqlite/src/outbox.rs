@@ -57,6 +57,15 @@ impl Outbox {
         tx.append(events, on_duplicate, self.now())
     }
 
+    /// Cancels an event for later, and frees its id. If it returns `true` and `tx` commits, the
+    /// event is never published. Returns `false` if no such event waits.
+    ///
+    /// # Errors
+    /// `Transient` when the database is locked.
+    pub fn cancel<'a, T: OutboxTransaction<'a>>(&self, tx: T, id: EventId) -> T::Output<bool> {
+        tx.cancel(id)
+    }
+
     /// Records in `tx` that `consumer` handles the event, and returns whether it is the first time.
     /// If not, skip the handler and commit.
     ///

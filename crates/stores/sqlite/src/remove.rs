@@ -95,7 +95,8 @@ impl SqliteStore {
     ///
     /// # Errors
     /// `Permanent` while a relay runs, the tables are newer, or the application has data in them or
-    /// an object that depends on them. Also if the newest event is no longer `last_seq`.
+    /// an object that depends on them. Also if the newest event is no longer `last_seq`, or if
+    /// that is given and events wait for later.
     #[doc(hidden)]
     pub async fn remove(&self, last_seq: Option<i64>) -> Result<()> {
         let time = self.inner.clock.lease_time();
@@ -114,6 +115,12 @@ impl SqliteStore {
                 return Err(Error::permanent(
                     "events were appended during the removal; stop the appends, and let a relay \
                      deliver the new events",
+                ));
+            }
+            if last_seq.is_some() && crate::later::read_next_due_ms(tx)?.is_some() {
+                return Err(Error::permanent(
+                    "events for later still wait in postrider_later; let a relay deliver them, or \
+                     cancel them",
                 ));
             }
             tx.execute_batch(&removal_sql()).map_err(map_error(PLACE))

@@ -25,9 +25,9 @@ const HEAD: &str = "SELECT seq, id FROM main.postrider_outbox ORDER BY seq DESC 
 const HAS_EVENT: &str = "SELECT ifnull((SELECT id = ?2 FROM main.postrider_outbox WHERE seq = ?1),
     ?1 <= (SELECT ifnull(max(horizon_seq), 0) FROM main.postrider_partition))";
 
-/// A number that grows with each event that is delivered or parked, and the highest epoch.
+/// A number that grows with each event that is delivered, filtered or parked; the highest epoch.
 const PROGRESS: &str = "SELECT
-    (SELECT total(published) + total(dropped) FROM main.postrider_checkpoint)
+    (SELECT total(published) + total(dropped) + total(filtered) FROM main.postrider_checkpoint)
         + (SELECT total(seq) FROM main.sqlite_sequence WHERE name = 'postrider_dead_letter'),
     (SELECT ifnull(max(epoch), 0) FROM main.postrider_lease)";
 

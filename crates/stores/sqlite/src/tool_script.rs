@@ -24,7 +24,8 @@ pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
     sql += &format_trigger_sql();
     for line in sql.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("--")) {
         // The statements within a trigger are indented.
-        let is_start = ["CREATE ", "DROP ", "INSERT "].iter().any(|verb| line.starts_with(verb));
+        let is_start =
+            ["ALTER ", "CREATE ", "DROP ", "INSERT "].iter().any(|verb| line.starts_with(verb));
         if is_start && script.trim_end().ends_with(';') {
             script += SEPARATOR;
         }

@@ -33,6 +33,9 @@ pub trait OutboxTransaction<'a> {
         id: EventId,
         now: OutboxTime,
     ) -> Self::Output<bool>;
+
+    #[doc(hidden)]
+    fn cancel(self, id: EventId) -> Self::Output<bool>;
 }
 
 /// The outbox's time in milliseconds. Other crates can't name this type, which seals the trait.
@@ -58,6 +61,10 @@ impl<'a> OutboxTransaction<'a> for &rusqlite::Transaction<'_> {
     ) -> Result<bool> {
         insert_id(self, consumer, id, now.0)
     }
+
+    fn cancel(self, id: EventId) -> Result<bool> {
+        crate::later::cancel(self, id)
+    }
 }
 
 impl<'a> OutboxTransaction<'a> for &mut rusqlite::Transaction<'_> {
@@ -79,6 +86,10 @@ impl<'a> OutboxTransaction<'a> for &mut rusqlite::Transaction<'_> {
         now: OutboxTime,
     ) -> Result<bool> {
         (&*self).insert_inbox_id(consumer, id, now)
+    }
+
+    fn cancel(self, id: EventId) -> Result<bool> {
+        crate::later::cancel(self, id)
     }
 }
 
@@ -102,5 +113,9 @@ impl<'a> OutboxTransaction<'a> for &'a mut sqlx::Transaction<'_, sqlx::Sqlite> {
         now: OutboxTime,
     ) -> Self::Output<bool> {
         Box::pin(crate::inbox::insert_id_sqlx(self, consumer, id, now.0))
+    }
+
+    fn cancel(self, id: EventId) -> Self::Output<bool> {
+        Box::pin(crate::later::cancel_sqlx(self, id))
     }
 }

@@ -66,6 +66,10 @@ impl StoreHarness for MemoryHarness {
         transaction.append_with(events, OnDuplicate::Ignore)
     }
 
+    async fn cancel(&self, transaction: &mut MemoryTransaction, id: EventId) -> Result<bool> {
+        Ok(transaction.cancel(id))
+    }
+
     async fn write_row(&self, transaction: &mut MemoryTransaction, id: &str, value: &str) {
         let row = Document {
             id: id.to_owned(),

@@ -94,3 +94,18 @@ fn the_statements_of_the_page_run() {
         assert_eq!(connection.query_row(count, [], |row| row.get(0)), Ok(handled));
     }
 }
+
+#[tokio::test]
+async fn a_batch_may_mix_ordinary_events_and_events_for_later() {
+    let fixture = Fixture::new(1).await;
+    let connection = fixture.connect();
+    let later = r#""key":"later","not_before":"2020-01-01T00:00:00.000Z""#;
+    let now = r#""key":"now","not_before":null"#;
+    append(&connection, &[(1, later), (1, now), (2, now), (2, later)], "ignore").unwrap();
+    for repeated in [(1, now), (1, later), (2, later)] {
+        let error = append(&connection, &[(3, later), repeated], "fail").unwrap_err();
+        assert!(error.to_string().contains("[append.duplicate]"), "{error}");
+    }
+    assert_eq!(list_appended(&connection), "now=00FF later=00FF");
+    assert_eq!(fixture.store.move_due(10).await.unwrap().events, 1);
+}

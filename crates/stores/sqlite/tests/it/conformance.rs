@@ -131,6 +131,11 @@ impl StoreHarness for SqliteHarness {
         open.run(move |tx| store.outbox().append_with(tx, &events, OnDuplicate::Ignore))
     }
 
+    async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
+        let outbox = self.0.store.outbox();
+        open.run(move |tx| outbox.cancel(tx, id))
+    }
+
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {
         let values = (id.to_owned(), value.to_owned());
         open.run(move |tx| tx.execute("INSERT INTO application VALUES (?1, ?2)", values))

@@ -9,6 +9,7 @@ mod emptied;
 mod errors;
 mod feed;
 mod inbox;
+mod later;
 mod load;
 mod plain_sql;
 mod processes;

@@ -139,3 +139,22 @@ async fn an_inbox_note_shares_the_fate_of_its_sqlx_transaction() {
         if commit { tx.commit().await } else { tx.rollback().await }.expect("end");
     }
 }
+
+#[tokio::test]
+async fn events_for_later_wait_and_can_be_cancelled() {
+    let fixture = Fixture::new(1).await;
+    let mut tx = open_pool(&fixture, 1).await.begin().await.expect("begin");
+    let outbox = Outbox::default();
+    let events =
+        ["a", "b"].map(|key| builder(key).not_before(Timestamp::default()).build().unwrap());
+    let ids = outbox.append(&mut tx, &events).await.expect("append");
+    let again = [builder("c").id(ids[1]).build().expect("valid")];
+    outbox.append_with(&mut tx, &again, OnDuplicate::Ignore).await.expect("ignored");
+    for expected in [true, false] {
+        assert_eq!(outbox.cancel(&mut tx, ids[0]).await.expect("cancel"), expected);
+    }
+    tx.commit().await.expect("commit");
+    assert!(fixture.drain().await.is_empty());
+    assert_eq!(fixture.store.move_due(10).await.expect("move").events, 1);
+    assert_eq!(fixture.drain().await[0].event.id(), ids[1]);
+}

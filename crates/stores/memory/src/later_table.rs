@@ -1,0 +1,59 @@
+//! The events that wait for their time.
+//!
+//! What lives here: the data. What does not: the trait (`later.rs`).
+//! Invariant: an event that an open transaction has cancelled stays until that transaction ends,
+//! and no later event of its key passes it.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use postrider_core::{Event, EventId, Timestamp};
+
+/// An event's time, then the number of its append.
+type Place = (Timestamp, u64);
+
+#[derive(Default)]
+pub(crate) struct LaterTable {
+    last_number: u64,
+    events: BTreeMap<Place, Event>,
+    places: HashMap<EventId, Place>,
+    /// The events that open transactions have cancelled.
+    pub(crate) locked: HashSet<EventId>,
+}
+
+impl LaterTable {
+    pub(crate) fn insert(&mut self, due: Timestamp, event: Event) {
+        self.last_number += 1;
+        self.places.insert(event.id(), (due, self.last_number));
+        self.events.insert((due, self.last_number), event);
+    }
+
+    pub(crate) fn find(&self, id: EventId) -> Option<(Timestamp, &Event)> {
+        self.places.get(&id).map(|place| (place.0, &self.events[place]))
+    }
+
+    pub(crate) fn remove(&mut self, id: EventId) -> Option<Event> {
+        self.locked.remove(&id);
+        self.events.remove(&self.places.remove(&id)?)
+    }
+
+    pub(crate) fn take_due(&mut self, now: Timestamp, limit: usize) -> Vec<Event> {
+        let mut held_keys = HashSet::new();
+        let due = self.events.range(..=(now, u64::MAX)).map(|(_, event)| event);
+        let free = due.filter(|event| {
+            if self.locked.contains(&event.id()) {
+                held_keys.insert(event.key().clone());
+            }
+            !held_keys.contains(event.key())
+        });
+        let ids: Vec<EventId> = free.take(limit).map(Event::id).collect();
+        ids.into_iter().filter_map(|id| self.remove(id)).collect()
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.events.len() as u64
+    }
+
+    pub(crate) fn next_due_at(&self) -> Option<Timestamp> {
+        self.events.keys().next().map(|(due, _)| *due)
+    }
+}
