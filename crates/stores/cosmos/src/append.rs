@@ -54,7 +54,8 @@ impl Outbox {
     ///
     /// # Errors
     /// `Permanent` for an event whose key is not the batch's partition key, and for more events
-    /// than a batch may have. A failed call leaves `tx` unchanged.
+    /// than a batch may have. `Unsupported` for an event for later. A failed call
+    /// leaves `tx` unchanged.
     pub fn append(&self, tx: &mut CosmosTransaction, events: &[NewEvent]) -> Result<Vec<EventId>> {
         let count = tx.events.len() + events.len();
         if count > MAX_COMMIT_OPERATIONS {
@@ -116,6 +117,12 @@ impl CosmosTransaction {
 
 /// Returns an event's document, not yet numbered.
 pub(crate) fn to_document(inner: &Inner, event: &Event) -> Result<Value> {
+    if event.not_before().is_some() {
+        return Err(Error::unsupported(
+            "the event has not_before, but Cosmos DB has no events for later; save the time in a \
+             document and append the event when it is due, see docs/later.md",
+        ));
+    }
     let document = encode_event(event, inner.event_ttl_seconds, 0, inner.default_topic.as_str());
     inner.keys.add_levels(document, event.key().as_str())
 }

@@ -22,6 +22,9 @@ pub(crate) struct CheckpointDocument {
     /// In base64. `None` if the consumer only has dead letters here.
     pub(crate) position: Option<String>,
     pub(crate) published: u64,
+    /// An older relay drops it when it writes the document; nothing is decided by it.
+    #[serde(default)]
+    pub(crate) filtered: u64,
     pub(crate) dropped: u64,
     pub(crate) ended: bool,
     /// The group whose lease last moved the checkpoint.

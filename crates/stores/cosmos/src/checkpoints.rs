@@ -5,6 +5,8 @@
 //! Invariant: a checkpoint moves in the batch that has checked its lease, never back; places of one
 //! range are ordered by the documents that one consumer passed.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use postrider_core::store::{moved_back_error, still_active_error};
 use postrider_core::{
@@ -73,6 +75,17 @@ impl Checkpoints for CosmosStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         let ahead = FeedPosition::read(to)?.ordinal();
         let partition = lease.partition().as_str();
         let control = &self.inner.control;
@@ -90,7 +103,10 @@ impl Checkpoints for CosmosStore {
                 Some(there) if FeedPosition::read(&there)?.ordinal() > ahead => {
                     return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
                 }
-                _ => checkpoint.published = checkpoint.published.saturating_add(tally.published),
+                _ => {
+                    checkpoint.published = checkpoint.published.saturating_add(tally.published);
+                    checkpoint.filtered = checkpoint.filtered.saturating_add(filtered);
+                }
             }
             checkpoint.position = Some(encode(to));
             // A range that was merged again before it had ended is read on.
@@ -103,6 +119,18 @@ impl Checkpoints for CosmosStore {
                 return Ok(());
             }
         }
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        let mut sums = BTreeMap::new();
+        for found in list_checkpoints(&self.inner.control, None).await? {
+            let CheckpointDocument { consumer, filtered, .. } = found.body;
+            if filtered > 0 {
+                let sum: &mut u64 = sums.entry(ConsumerName::new(consumer)?).or_default();
+                *sum = sum.saturating_add(filtered);
+            }
+        }
+        Ok(sums)
     }
 
     async fn finish(

@@ -10,8 +10,9 @@ use std::collections::HashSet;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use postrider_core::{
-    ConsumerName, DeadLetter, DeadLetterId, Entry, Error, HeldLease, Key, Malformed, NewDeadLetter,
-    PartitionId, Result, Timestamp, Topic,
+    AttemptLog, ConsumerName, DeadLetter, DeadLetterHead, DeadLetterId, Entry, Error, Event,
+    EventId, EventType, HeldLease, Key, Malformed, NewDeadLetter, PartitionId, Result, Timestamp,
+    Topic,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -61,7 +62,16 @@ pub(crate) struct DeadLetterDocument {
     /// The entry's size, as batch limits count it.
     #[serde(default)]
     pub(crate) bytes: usize,
+    /// The event's id and type, for lists. An older relay writes neither them nor the log.
+    pub(crate) event_id: Option<EventId>,
+    pub(crate) event_type: Option<EventType>,
+    pub(crate) attempt_log: Option<String>,
 }
+
+/// The properties of a [`DeadLetterDocument`] without its content and its log.
+pub(crate) const SUMMARY: &str = "c.id, c.number, c.consumer, c.partition, c.position, c.state, \
+    c.reason, c.attempts, c.parked_ms, c.at_ms, c.key, c.malformed, c.event_id, c.event_type, \
+    c._etag, c._ts";
 
 /// The properties that are needed to select a dead letter.
 #[derive(Debug, Clone, Deserialize)]
@@ -119,6 +129,7 @@ impl DeadLetterDocument {
         consumer: &str,
         partition: &str,
         new: &NewDeadLetter,
+        log: Option<&AttemptLog>,
     ) -> PreparedDeadLetter {
         let (at, malformed, content) = match &new.entry {
             Entry::Record(record) => {
@@ -148,6 +159,9 @@ impl DeadLetterDocument {
             raw: None,
             parts: 0,
             bytes: new.entry.cost_bytes(),
+            event_id: new.entry.event().map(Event::id),
+            event_type: new.entry.event().map(Event::event_type).cloned(),
+            attempt_log: log.and_then(AttemptLog::encode),
         };
         if content.len() <= MAX_PART_BYTES {
             return PreparedDeadLetter { letter: letter.with_content(&content), beside: None };
@@ -210,6 +224,14 @@ pub(crate) fn decode_dead_letter(kept: &Versioned<DeadLetterDocument>) -> Result
     })
 }
 
+/// Decodes a [`SUMMARY`]. Returns `None` if only the content has the event's id and type.
+pub(crate) fn decode_head(kept: Versioned<DeadLetterDocument>) -> Result<Option<DeadLetterHead>> {
+    let head = DeadLetterHead::from(&decode_dead_letter(&kept)?);
+    let DeadLetterDocument { event_id, event_type, malformed, .. } = kept.body;
+    let is_complete = event_id.is_some() || malformed.is_some();
+    Ok(is_complete.then_some(DeadLetterHead { event_id, event_type, ..head }))
+}
+
 /// Returns whether any consumer has a requeued dead letter.
 pub(crate) async fn is_any_requeued(control: &ControlContainer) -> Result<bool> {
     let clause = "AND c.state = 'requeued'";
@@ -242,6 +264,7 @@ pub(crate) async fn park(
     lease: &HeldLease,
     consumer: &ConsumerName,
     letters: &[NewDeadLetter],
+    logs: &[AttemptLog],
 ) -> Result<(Vec<Write>, u64)> {
     let partition = lease.partition().as_str();
     let mut writes = Vec::new();
@@ -255,7 +278,7 @@ pub(crate) async fn park(
     let first = numbers.as_ref().map_or(0, |found| found.body.last);
     let mut last = first;
     let mut met = HashSet::new();
-    for new in letters {
+    for (at, new) in letters.iter().enumerate() {
         let id = build_letter_id(consumer.as_str(), &new.entry);
         if !met.insert(id.clone()) {
             continue;
@@ -269,7 +292,8 @@ pub(crate) async fn park(
             continue;
         }
         last += 1;
-        let made = DeadLetterDocument::prepare(consumer.as_str(), partition, new).letter;
+        let made =
+            DeadLetterDocument::prepare(consumer.as_str(), partition, new, logs.get(at)).letter;
         let letter = DeadLetterDocument { number: last, ..made };
         writes.push(Write::Create(control.build_document(LETTER, &id, &letter)?));
     }

@@ -9,8 +9,9 @@ use std::collections::HashSet;
 use async_trait::async_trait;
 use postrider_core::store::StateChange;
 use postrider_core::{
-    BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, Successor,
+    AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
+    DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
+    Position, Result, Successor,
 };
 use serde_json::{Value, json};
 
@@ -18,7 +19,8 @@ use crate::CosmosStore;
 use crate::checkpoint_document::{CheckpointUpdate, encode};
 use crate::control::{MAX_BATCH_BYTES, Versioned, Write, WriteOutcome};
 use crate::dead_letter_document::{
-    DeadLetterDocument, DeadLetterHeader, HEAD, LETTER, decode_dead_letter, park, plan_update,
+    DeadLetterDocument, DeadLetterHeader, HEAD, LETTER, SUMMARY, decode_dead_letter, decode_head,
+    park, plan_update,
 };
 use crate::dead_letter_parts::{self, load_content, plan_removal};
 use crate::position::FeedPosition;
@@ -41,6 +43,28 @@ const BLOCKS: &str = "AND c.state IN ('parked', 'waiting', 'requeued')";
 
 fn build_parameters<'a>(consumer: &ConsumerName, partition: &PartitionId) -> Vec<(&'a str, Value)> {
     vec![("@consumer", json!(consumer.as_str())), ("@partition", json!(partition.as_str()))]
+}
+
+/// Returns the clause for the matching dead letters with numbers above `after`, and its values.
+fn build_clause(filter: &DeadLetterFilter, after: u64) -> (String, Vec<(&'static str, Value)>) {
+    let mut clause = String::from("AND c.number > @after");
+    let mut values = vec![("@after", json!(after))];
+    if !filter.ids.is_empty() {
+        let numbers: Vec<u64> = filter.ids.iter().map(|id| id.get()).collect();
+        clause.push_str(" AND ARRAY_CONTAINS(@numbers, c.number)");
+        values.push(("@numbers", json!(numbers)));
+    }
+    let mut also = |text: &str, name: &'static str, value: Option<&str>| {
+        if let Some(value) = value {
+            clause.push_str(text);
+            values.push((name, json!(value)));
+        }
+    };
+    let consumer = filter.consumer.as_ref().map(ConsumerName::as_str);
+    also(" AND c.consumer = @consumer", "@consumer", consumer);
+    also(" AND c.key = @key", "@key", filter.key.as_ref().map(Key::as_str));
+    also(" AND c.state = @state", "@state", filter.state.map(DeadLetterState::as_str));
+    (clause, values)
 }
 
 /// What an operator does to dead letters.
@@ -77,23 +101,7 @@ impl CosmosStore {
         after: u64,
         most: usize,
     ) -> Result<Vec<Versioned<DeadLetterDocument>>> {
-        let mut clause = String::from("AND c.number > @after");
-        let mut values = vec![("@after", json!(after))];
-        if !filter.ids.is_empty() {
-            let numbers: Vec<u64> = filter.ids.iter().map(|id| id.get()).collect();
-            clause.push_str(" AND ARRAY_CONTAINS(@numbers, c.number)");
-            values.push(("@numbers", json!(numbers)));
-        }
-        let mut also = |text: &str, name: &'static str, value: Option<&str>| {
-            if let Some(value) = value {
-                clause.push_str(text);
-                values.push((name, json!(value)));
-            }
-        };
-        let consumer = filter.consumer.as_ref().map(ConsumerName::as_str);
-        also(" AND c.consumer = @consumer", "@consumer", consumer);
-        also(" AND c.key = @key", "@key", filter.key.as_ref().map(Key::as_str));
-        also(" AND c.state = @state", "@state", filter.state.map(DeadLetterState::as_str));
+        let (mut clause, values) = build_clause(filter, after);
         clause.push_str(" ORDER BY c.number");
         self.inner.control.query(LETTER, &clause, &values, most).await
     }
@@ -228,10 +236,10 @@ fn split_into_batches(writes: Vec<Write>) -> Vec<Vec<Write>> {
 }
 
 /// Counts how many of the first dead letters fit into one batch.
-fn count_fitting(consumer: &ConsumerName, letters: &[NewDeadLetter]) -> usize {
+fn count_fitting(consumer: &ConsumerName, letters: &[NewDeadLetter], logs: &[AttemptLog]) -> usize {
     let mut bytes = 0usize;
-    let fits = letters.iter().take(AT_ONCE).take_while(|letter| {
-        let made = DeadLetterDocument::prepare(consumer.as_str(), "", letter);
+    let fits = letters.iter().take(AT_ONCE).enumerate().take_while(|(at, letter)| {
+        let made = DeadLetterDocument::prepare(consumer.as_str(), "", letter, logs.get(*at));
         bytes = bytes.saturating_add(made.letter.estimate_bytes());
         bytes <= MAX_BATCH_BYTES
     });
@@ -246,12 +254,23 @@ impl DeadLetters for CosmosStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
+        self.park_with_logs(lease, consumer, letters, &[]).await
+    }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
         let mut added = 0;
         let mut rest = letters;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(count_fitting(consumer, rest));
+            let logs = logs.get(letters.len() - rest.len()..).unwrap_or_default();
+            let (now, later) = rest.split_at(count_fitting(consumer, rest, logs));
             for new in now {
-                let made = DeadLetterDocument::prepare(consumer.as_str(), "", new);
+                let made = DeadLetterDocument::prepare(consumer.as_str(), "", new, None);
                 if let Some(content) = made.beside {
                     let control = &self.inner.control;
                     let mut under = self.begin_fenced_write(lease);
@@ -261,7 +280,7 @@ impl DeadLetters for CosmosStore {
             }
             let mut under = self.begin_fenced_write(lease);
             added += loop {
-                let (writes, new) = park(&self.inner.control, lease, consumer, now).await?;
+                let (writes, new) = park(&self.inner.control, lease, consumer, now, logs).await?;
                 if under.write(writes).await? {
                     break new;
                 }
@@ -403,6 +422,18 @@ impl DeadLetters for CosmosStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
+        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
         state.check_refused()?;
         let control = &self.inner.control;
         let mut under = self.begin_fenced_write(lease);
@@ -420,6 +451,7 @@ impl DeadLetters for CosmosStore {
                 }
                 reason.clone_into(&mut next.reason);
                 next.attempts = next.attempts.saturating_add(attempts);
+                next.attempt_log = log.encode().or(next.attempt_log);
                 writes.push(plan_update(control, kept, next)?);
             }
             if under.write(writes).await? {
@@ -440,6 +472,41 @@ impl DeadLetters for CosmosStore {
             all.push(decode_dead_letter(&load_content(&self.inner.control, found).await?)?);
         }
         Ok(all)
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let control = &self.inner.control;
+        let (mut clause, values) = build_clause(filter, after.map_or(0, DeadLetterId::get));
+        clause.push_str(" ORDER BY c.number");
+        let page: Vec<Versioned<DeadLetterDocument>> =
+            control.query_properties(LETTER, SUMMARY, &clause, &values, limit.max(1)).await?;
+        let mut heads = Vec::new();
+        for found in page.into_iter().take(limit) {
+            let id = found.body.id.clone();
+            if let Some(head) = decode_head(found)? {
+                heads.push(head);
+            } else if let Some(whole) = control.read(&id).await? {
+                let letter = decode_dead_letter(&load_content(control, whole).await?)?;
+                heads.push(DeadLetterHead::from(&letter));
+            }
+        }
+        Ok(heads)
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        let (clause, values) = build_clause(filter, 0);
+        self.inner.control.count(LETTER, &clause, &values).await
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        let only = DeadLetterFilter { ids: vec![id], ..DeadLetterFilter::default() };
+        let found = self.find_matching(&only, 0, 1).await?.pop();
+        Ok(AttemptLog::decode(found.and_then(|found| found.body.attempt_log).as_deref()))
     }
 
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64> {

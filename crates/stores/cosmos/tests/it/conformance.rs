@@ -4,6 +4,7 @@
 //! Positions are no ULIDs here, and the same record may be met at places that are written
 //! differently: behaviours that compare positions have siblings in `feed.rs`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,13 +17,13 @@ use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
 use postrider_core::{
-    Acquired, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, DeadLetter,
-    DeadLetterFilter, DeadLetterId, DeadLetterState, DeadLetters, DocumentBatch, DocumentError,
-    DocumentOperation, DocumentPage, DocumentRead, DocumentStore, ETag, Error, EventId, Feed,
-    FeedPage, FeedSource, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key, LeaseInfo,
-    Leases, NewDeadLetter, NewEvent, PageRequest, PartitionId, PollInterval, Position, Pruned,
-    RelayId, Renewal, Result, Retention, RetentionPolicy, SavedDocument, Source, Successor, Tally,
-    Timestamp,
+    Acquired, AttemptLog, BatchLimit, Checkpoint, Checkpoints, ConsumerName, ConsumerProgress,
+    DeadLetter, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters,
+    DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead, DocumentStore,
+    ETag, Error, EventId, Feed, FeedPage, FeedSource, GroupName, Heartbeat, HeldLease, History,
+    HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, NewEvent, PageRequest, PartitionId,
+    PollInterval, Position, Pruned, RelayId, Renewal, Result, Retention, RetentionPolicy,
+    SavedDocument, Source, Successor, Tally, Timestamp,
 };
 use postrider_store_cosmos::{CosmosStore, azure_data_cosmos};
 use serde_json::Value;
@@ -221,6 +222,21 @@ impl Checkpoints for NumberedStore {
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         self.0.remove_consumer(consumer).await
     }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
+        self.0.advance_filtered(&Self::to_range_lease(lease), consumer, to, tally, filtered).await
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        self.0.count_filtered().await
+    }
 }
 
 #[async_trait]
@@ -314,6 +330,45 @@ impl DeadLetters for NumberedStore {
         let letter = self.0.at(consumer, &Self::to_range(partition), position).await?;
         Ok(letter.map(Self::renumber_dead_letter))
     }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
+        self.0.park_with_logs(&Self::to_range_lease(lease), consumer, letters, logs).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
+        self.0.refuse_with_log(&Self::to_range_lease(lease), id, state, reason, attempts, log).await
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        self.0.attempt_log(id).await
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        self.0.list_heads(filter, after, limit).await
+    }
+
+    async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
+        self.0.count(filter).await
+    }
 }
 
 #[async_trait]
@@ -369,6 +424,9 @@ fn replace_key(event: &NewEvent, key: &str) -> NewEvent {
         .headers(fields.headers().clone());
     if let Some(id) = id {
         keyed = keyed.id(id);
+    }
+    if let Some(time) = event.not_before() {
+        keyed = keyed.not_before(time);
     }
     keyed.build().expect("it was within the limits before")
 }
@@ -529,7 +587,8 @@ postrider_conformance::listed_tests! { suite, store, CosmosHarness;
         a_checkpoint_never_moves_back
         progress_accounts_for_every_event
         a_removed_consumer_is_forgotten
-        a_consumer_at_work_is_not_removed;
+        a_consumer_at_work_is_not_removed
+        filtered_events_are_counted_once_and_apart;
     dead_letters:
         a_letter_is_kept_whole
         parking_again_adds_nothing
@@ -548,6 +607,12 @@ postrider_conformance::listed_tests! { suite, store, CosmosHarness;
         a_page_of_released_letters_keeps_to_its_limits
         letters_are_listed_by_filter_and_page
         consumers_have_letters_of_their_own;
+    evidence:
+        a_log_is_kept_until_it_is_replaced_or_its_letter_leaves
+        the_largest_logs_stay_with_their_letters
+        heads_agree_with_whole_letters;
+    later:
+        a_batch_of_documents_honours_a_time_or_is_refused;
     documents:
         a_document_is_created_once
         a_write_needs_the_current_version
