@@ -6,12 +6,13 @@
 
 #[doc(inline)]
 pub use postrider_core::{
-    Acquired, Action, ActiveControl, Batch, BatchLimit, Capabilities, Chain, Checkpoint,
-    Checkpoints, ConsumerProgress, Control, DeadLetter, DeadLetterFilter, DeadLetterId,
-    DeadLetterState, DeadLetters, Document, DocumentBatch, DocumentOperation, DocumentPage,
-    DocumentRead, Entry, Epoch, Feed, FeedPage, FeedSource, Heartbeat, HeldLease, History,
-    HistoryEntry, HistoryRow, LeaseInfo, Leases, ListedPartition, Malformed, NewDeadLetter, News,
-    Outcome, PageRequest, PartitionState, PollInterval, Pruned, Publish, ReadOutcome, Reader,
+    Acquired, Action, ActiveControl, AttemptLog, Batch, BatchLimit, Capabilities, Chain,
+    Checkpoint, Checkpoints, ConsumerProgress, Control, DeadLetter, DeadLetterFilter,
+    DeadLetterHead, DeadLetterId, DeadLetterState, DeadLetters, Document, DocumentBatch,
+    DocumentOperation, DocumentPage, DocumentRead, Entry, Epoch, Evidence, FailedAttempt, Feed,
+    FeedPage, FeedSource, Heartbeat, HeldLease, History, HistoryEntry, HistoryRow, LaterCounts,
+    LaterEvent, LaterEvents, LeaseInfo, Leases, ListedPartition, Malformed, Moved, NewDeadLetter,
+    News, Outcome, PageRequest, PartitionState, PollInterval, Pruned, Publish, ReadOutcome, Reader,
     Recall, RelayStore, Renewal, Retention, SavedDocument, Sink, Source, Step, Successor, Tally,
     by_key, key_hash, store, ulid,
 };

@@ -8,7 +8,9 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 
-pub use postrider_core::{OnFailure, RelayId, RetentionPolicy, RetryPolicy, StartFrom};
+pub use postrider_core::{
+    EventField, EventFilter, OnFailure, Pattern, RelayId, RetentionPolicy, RetryPolicy, StartFrom,
+};
 pub use postrider_relay::*;
 pub use tokio_util::sync::CancellationToken;
 
@@ -70,6 +72,16 @@ impl EmbeddedRelay {
     /// Adds a sink with options.
     pub fn sink_with(self, options: SinkOptions, sink: Arc<dyn Sink>) -> Self {
         Self { builder: self.builder.sink(options, sink) }
+    }
+
+    /// Adds a sink with options, a filter and a rate.
+    pub fn sink_with_rules(
+        self,
+        options: SinkOptions,
+        rules: SinkRules,
+        sink: Arc<dyn Sink>,
+    ) -> Self {
+        Self { builder: self.builder.sink_with_rules(options, rules, sink) }
     }
 
     /// Builds the relay, so that you can read its status or stop it with a token.

@@ -6,6 +6,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeSet, HashSet};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use postrider_core::limits::{MAX_COMMIT_BYTES, MAX_COMMIT_OPERATIONS};
@@ -90,6 +91,20 @@ impl Changes {
     /// Adds an event that belongs to no entity. Its key must be the unit of work's partition key.
     pub fn raise<E: DomainEvent + Send + Sync + 'static>(&mut self, event: E) {
         self.raised.push(RaisedEvent::new(event));
+    }
+
+    /// Like [`raise`](Self::raise), for an event that is not published before a time. Returns the
+    /// id by which the store's outbox can cancel it. Its handlers run in this commit.
+    pub fn raise_at<E: DomainEvent + Send + Sync + 'static>(
+        &mut self,
+        event: E,
+        not_before: impl Into<SystemTime>,
+    ) -> EventId {
+        let mut raised = RaisedEvent::new(event);
+        raised.tag.not_before = Some(not_before.into());
+        let id = raised.tag.id;
+        self.raised.push(raised);
+        id
     }
 
     /// Returns an entity of this unit of work.
@@ -242,7 +257,11 @@ fn to_event(
 ) -> Result<NewEvent> {
     let event = &raised.event;
     let data = encode_event_data(raised, raised.tag.at.unwrap_or(now))?;
-    let builder = builder(event.topic(), event.event_type(), event.version(), &event.key(), data)?;
+    let mut builder =
+        builder(event.topic(), event.event_type(), event.version(), &event.key(), data)?;
+    if let Some(time) = raised.tag.not_before {
+        builder = builder.not_before(time);
+    }
     let builder = builder.id(raised.tag.id);
     match trace {
         Some(trace) => builder.trace(trace)?.build(),
@@ -252,7 +271,7 @@ fn to_event(
 
 fn event_bytes(event: &NewEvent) -> Result<usize> {
     let id = event.id().expect("a pending event has an id");
-    let event: Event = event.clone().identified(|| id);
+    let event: Event = event.clone().identified(|| id).to_due();
     Envelope::of_event(&event, i64::MAX)?.json_bytes()
 }
 

@@ -7,6 +7,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use postrider_core::{EventId, Timestamp};
 use serde::Serialize;
@@ -65,17 +66,18 @@ struct CreatedEvent<T> {
     make: CreatedEventFactory<T>,
 }
 
-/// An event's id and time.
+/// An event's id and times.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tag {
     pub(crate) id: EventId,
     /// Set by the first commit that tries to save the event, and kept by all later ones.
     pub(crate) at: Option<Timestamp>,
+    pub(crate) not_before: Option<SystemTime>,
 }
 
 impl Tag {
     pub(crate) fn new() -> Self {
-        Self { id: EventId::from_uuid(Uuid::now_v7()), at: None }
+        Self { id: EventId::from_uuid(Uuid::now_v7()), at: None, not_before: None }
     }
 }
 

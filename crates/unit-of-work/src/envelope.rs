@@ -60,7 +60,13 @@ impl<'a> Envelope<'a> {
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`](postrider_core::ErrorKind::Corrupt) if its payload is not JSON.
+    /// `Unsupported` for an event for later, because an envelope has no member for its time.
     pub fn of_event(event: &'a Event, ttl_seconds: i64) -> Result<Self> {
+        if event.not_before().is_some() {
+            return Err(Error::unsupported(
+                "the event has not_before, which an event document cannot hold; see docs/later.md",
+            ));
+        }
         let id = event.id().to_string();
         Ok(Self {
             data: parse_raw(&id, event.payload())?,

@@ -9,8 +9,11 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::SystemTime;
 
-use postrider_core::{Clock, DocumentStore, ETag, Error, EventId, SavedDocument, TraceContext};
+use postrider_core::{
+    Clock, DocumentBatch, DocumentStore, ETag, Error, EventId, SavedDocument, TraceContext,
+};
 
 use crate::changes::{TrackedEntity, take_entity};
 use crate::domain_event::AnyEvent;
@@ -99,6 +102,15 @@ impl<S: DocumentStore + ?Sized> UnitOfWork<S> {
         self.changes.raise(event);
     }
 
+    /// See [`Changes::raise_at`].
+    pub fn raise_at<E: DomainEvent + Send + Sync + 'static>(
+        &mut self,
+        event: E,
+        not_before: impl Into<SystemTime>,
+    ) -> EventId {
+        self.changes.raise_at(event, not_before)
+    }
+
     /// See [`Changes::entity`].
     pub fn entity<T: Entity>(&self, id: &str) -> Option<&T> {
         self.changes.entity(id)
@@ -128,6 +140,15 @@ impl<S: DocumentStore + ?Sized> UnitOfWork<S> {
         let now = self.clock.now();
         self.changes.stamp(now);
         let plan = self.changes.plan(now, self.trace.as_ref())?;
+        let has_time =
+            |batch: &DocumentBatch| batch.events.iter().any(|e| e.not_before().is_some());
+        if !self.store.can_delay_events() && plan.as_ref().is_some_and(|plan| has_time(&plan.batch))
+        {
+            return Err(CommitError::Invalid(Error::unsupported(
+                "an event was raised for later, but this store has no events for later; save the \
+                 time in a document and raise the event when it is due, see docs/later.md",
+            )));
+        }
         let (documents, events) = match plan {
             None => (Vec::new(), Vec::new()),
             Some(plan) => (self.store.commit(plan.batch).await?, plan.events),

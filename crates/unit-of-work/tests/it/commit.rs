@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{DocumentError, ETag, Error, ErrorKind, TraceContext};
-use postrider_unit_of_work::{CommitError, Committed, Removal};
+use postrider_core::{DocumentError, ETag, Error, ErrorKind, LaterEvents, Timestamp, TraceContext};
+use postrider_unit_of_work::{CommitError, Committed, Removal, UnitOfWork};
 
 use crate::contact::{Account, Contact, Name, NoteAdded};
-use crate::fixture::{Fault, Fixture, json};
+use crate::fixture::{Fault, Fixture, NOW_MS, json};
 
 fn john() -> Contact {
     Contact::new("c1", Name::new("John", "Doe"))
@@ -415,4 +415,27 @@ async fn events_carry_the_callers_span() {
     work.create(john());
     work.commit().await.unwrap();
     assert_eq!(fixture.events().await[0].trace(), Some(span));
+}
+
+#[tokio::test]
+async fn an_event_for_later_waits_or_is_refused_by_a_store_that_would_not_let_it() {
+    let fixture = Fixture::new();
+    let note = || NoteAdded { text: "call back".into(), about: "c1".into() };
+    let due = Timestamp::from_millis(NOW_MS + 1);
+    let mut work = fixture.unit_of_work();
+    work.raise_at(note(), due);
+    let Err(CommitError::Invalid(error)) = work.commit().await else { panic!("committed") };
+    assert_eq!((error.kind(), fixture.commits()), (ErrorKind::Unsupported, 0));
+
+    let mut work = UnitOfWork::new(Arc::new(fixture.model.clone()), fixture.clock.clone());
+    let id = work.raise_at(note(), due);
+    work.commit().await.unwrap();
+    for published in [vec![], vec![id]] {
+        fixture.model.move_due(10).await.unwrap();
+        assert_eq!(
+            fixture.events().await.iter().map(|one| one.id()).collect::<Vec<_>>(),
+            published
+        );
+        fixture.advance_one_hour();
+    }
 }

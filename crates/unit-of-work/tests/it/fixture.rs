@@ -45,8 +45,8 @@ pub(crate) enum Fault {
 }
 
 pub(crate) struct Fixture {
-    model: MemoryStore,
-    clock: Arc<ManualClock>,
+    pub(crate) model: MemoryStore,
+    pub(crate) clock: Arc<ManualClock>,
     commits: AtomicUsize,
     fault: Mutex<Option<Fault>>,
 }
