@@ -16,7 +16,7 @@
 //! | the record's time is refused: a wrong clock causes this for every event | transient |
 //! | no broker can be reached, login refused, the producer gave up, anything else | transient |
 
-use postrider_core::{Error, ErrorKind, Unroutable};
+use postrider_core::{Error, ErrorKind, Evidence, Unroutable};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 use crate::codes;
@@ -26,7 +26,16 @@ const UNKNOWN: &str = "the event may or may not be stored";
 /// Returns the error for an event whose topic does not exist.
 pub(crate) fn unroutable_error(how: Unroutable, topic: &str) -> Error {
     let text = format!("the topic {topic} does not exist; create it, or set create_topics = true");
-    how.to_error(text).with_code(codes::SINK_DESTINATION)
+    add_evidence(how.to_error(text), Code::UnknownTopicOrPartition)
+        .with_code(codes::SINK_DESTINATION)
+}
+
+/// Attaches a broker's code. Those below -1 are the client's own, so no broker has answered.
+pub(crate) fn add_evidence(error: Error, code: Code) -> Error {
+    match code as i32 {
+        ..-1 => error,
+        number => error.with_evidence(Evidence::new(number, code.to_string())),
+    }
 }
 
 /// Returns the error for an event that is too large, with the limit if the broker reports it.
@@ -74,6 +83,10 @@ pub(crate) fn is_missing(code: Code) -> bool {
 /// Returns the error for an event that was not confirmed. `health` says whether all brokers are
 /// down, and has the client's last error.
 pub(crate) fn delivery_error(code: Code, topic: &str, health: (bool, Option<String>)) -> Error {
+    add_evidence(classify_delivery(code, topic, health), code)
+}
+
+fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) -> Error {
     let (all_down, complaint) = health;
     let error = match code {
         // The next look tells whether it stays missing.
@@ -169,9 +182,15 @@ pub(crate) fn create_error(error: &KafkaError) -> Error {
         .with_source(text)
 }
 
-/// Returns an error with the same text and code, and this kind.
+/// Returns an error with the same text, code and evidence, and this kind.
 fn change_kind(error: &Error, kind: ErrorKind) -> Error {
-    Error::new(kind, error.chain()).with_code(error.code())
+    let changed = Error::new(kind, error.chain()).with_code(error.code());
+    error.evidence().cloned().into_iter().fold(changed, Error::with_evidence)
+}
+
+/// Returns the same error as one that parks no event.
+pub(crate) fn throttle_error(error: &Error) -> Error {
+    change_kind(error, ErrorKind::Throttled { retry_after: None })
 }
 
 /// Returns a topic's error as one of the start check, which writes nothing.
@@ -240,6 +259,16 @@ mod tests {
         let of = |code| delivery_error(code, "orders", health()).chain();
         assert!(of(Code::MessageTimedOut).ends_with(": sasl: wrong password"));
         assert!(!of(Code::InvalidRecord).contains("sasl"));
+    }
+
+    #[test]
+    fn only_a_brokers_code_is_evidence() {
+        let of = |code| delivery_error(code, "orders", (false, Some("a complaint".into())));
+        let denied = throttle_error(&of(Code::TopicAuthorizationFailed));
+        let evidence = denied.evidence().unwrap();
+        assert_eq!(evidence.status(), Some("29"));
+        assert!(evidence.answer().contains("Topic authorization failed"));
+        assert_eq!(of(Code::MessageTimedOut).evidence(), None);
     }
 
     #[test]

@@ -24,8 +24,8 @@ use crate::config::{KafkaConfig, RecordTime};
 use crate::connect::{Link, OutgoingRecord, SendResult};
 use crate::encode::{build_headers, find_topic_problem, is_tombstone};
 use crate::error::{
-    client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing, is_size,
-    too_large_error, unroutable_error,
+    add_evidence, client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing,
+    is_size, throttle_error, too_large_error, unroutable_error,
 };
 use crate::inspect::{self, TopicStatus};
 use crate::login::{BatchMode, Login};
@@ -165,7 +165,7 @@ impl Kafka {
         if let Some(transactions) = &self.transactions {
             let own = [Ok(transactions.topic.clone())];
             if let Some(error) = self.check_topics(link, &own).await?.remove(&transactions.topic) {
-                return Err(Error::throttled(error.chain()).with_code(error.code()));
+                return Err(throttle_error(&error));
             }
         }
         self.check_topics(link, topics).await
@@ -224,7 +224,7 @@ impl Kafka {
         }
         let _one_at_a_time = self.asking.lock().await;
         let limit = inspect::fetch_size_limit(&self.login, topic).await;
-        Err(too_large_error(topic, bytes, limit.as_deref()))
+        Err(add_evidence(too_large_error(topic, bytes, limit.as_deref()), code))
     }
 
     /// Builds the record for an event.

@@ -12,6 +12,7 @@ use rdkafka::producer::Producer;
 
 use crate::codes;
 use crate::connect::Link;
+use crate::error::add_evidence;
 
 /// Ends the transaction that an earlier producer with this id left open, and fences that producer.
 pub(crate) fn init(link: &Link, patience: Duration) -> Result<()> {
@@ -76,14 +77,17 @@ fn transaction_error(error: &KafkaError, link: &Link) -> Error {
         return fenced_error();
     }
     if codes.contains(&Some(Code::TransactionalIdAuthorizationFailed)) {
-        return Error::throttled(
+        let denied = Error::throttled(
             "the user may not use the transactional id; grant it Write and Describe on all ids \
              that start with the value of `transactions`",
         )
         .with_code(codes::SINK_RIGHTS);
+        return add_evidence(denied, Code::TransactionalIdAuthorizationFailed);
     }
     let (_, complaint) = link.health();
     let text = "the transaction's outcome is unknown; the sink checks it before the next \
          transaction";
-    Error::transient(text).with_source(complaint.unwrap_or_else(|| error.to_string()))
+    let unknown =
+        Error::transient(text).with_source(complaint.unwrap_or_else(|| error.to_string()));
+    codes.into_iter().flatten().fold(unknown, add_evidence)
 }

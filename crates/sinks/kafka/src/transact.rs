@@ -28,7 +28,9 @@ use tokio::time::Instant;
 
 use crate::committed::{CommittedIds, NOTES_PARTITION, encode_note};
 use crate::connect::{Link, OutgoingRecord};
-use crate::error::{delivery_error, is_batch_wide, is_size, too_large_error};
+use crate::error::{
+    add_evidence, delivery_error, is_batch_wide, is_size, throttle_error, too_large_error,
+};
 use crate::inspect;
 use crate::login::Login;
 use crate::results::{
@@ -297,7 +299,7 @@ impl TransactionCall<'_> {
         let error = delivery_error(code, &self.own.topic, link.health());
         match error.kind() {
             // It is no event's fault.
-            ErrorKind::Permanent => Error::throttled(error.chain()).with_code(error.code()),
+            ErrorKind::Permanent => throttle_error(&error),
             _ => error,
         }
     }
@@ -478,7 +480,7 @@ impl TransactionCall<'_> {
         let patience = own.login.connect_timeout();
         let limit =
             wait_for(patience + GRACE, inspect::fetch_size_limit(&own.login, topic)).flatten();
-        too_large_error(topic, event.bytes, limit.as_deref())
+        add_evidence(too_large_error(topic, event.bytes, limit.as_deref()), code)
     }
 
     /// Fails the first event of each key with this error, if that event is still open.

@@ -16,7 +16,7 @@
 
 use std::borrow::Cow;
 
-use postrider_core::{Error, ErrorKind, Unroutable};
+use postrider_core::{Error, ErrorKind, Evidence, Unroutable};
 
 use crate::codes;
 use crate::jetstream::ApiError;
@@ -80,7 +80,7 @@ pub(crate) fn stream_limit_error(error: RequestError, limit: Option<i32>) -> Err
         Some(bytes) => format!("{text} of {bytes} bytes").into(),
         None => text.into(),
     };
-    Error::permanent(text).with_source(error).with_code(codes::NATS_SIZE)
+    add_cause(Error::permanent(text), error).with_code(codes::NATS_SIZE)
 }
 
 /// Returns the error for an event that is larger than the server takes; the cause has the limit.
@@ -96,12 +96,18 @@ pub(crate) fn no_stream_error(subject: &str, how: Unroutable) -> Error {
         "no stream matches the subject {subject}, or its stream has no leader; if there is no \
          such stream, create it"
     );
-    how.to_error(text).with_code(codes::SINK_DESTINATION)
+    how.to_error(text)
+        .with_code(codes::SINK_DESTINATION)
+        .with_evidence(Evidence::new(503, "no responders"))
 }
 
 /// Returns the error for an answer in which a stream refuses an event. The broker's own text
 /// follows: it holds names and limits, and nothing of the event.
 pub(crate) fn answer_error(answer: &ApiError, how: Unroutable) -> Error {
+    classify_answer(answer, how).with_evidence(answer.to_evidence()).with_source(answer.to_string())
+}
+
+fn classify_answer(answer: &ApiError, how: Unroutable) -> Error {
     let throttled = ErrorKind::Throttled { retry_after: None };
     let (kind, meaning) = match answer.code {
         STREAM_HEADER_EXCEEDS_MAXIMUM => {
@@ -109,14 +115,14 @@ pub(crate) fn answer_error(answer: &ApiError, how: Unroutable) -> Error {
         }
         STREAM_NOT_MATCH => {
             let text = "the subject belongs to a different stream than the one set in `stream`";
-            return how.to_error(text).with_source(answer.to_string());
+            return how.to_error(text);
         }
         MESSAGE_INCR_MISSING
         | MESSAGE_INCR_INVALID
         | MESSAGE_INCR_PAYLOAD
         | MESSAGE_COUNTER_BROKEN => {
             let text = "the subject belongs to a counter stream, which does not accept events";
-            return how.to_error(text).with_source(answer.to_string());
+            return how.to_error(text);
         }
         STREAM_STORE_FAILED
         | STORAGE_RESOURCES_EXCEEDED
@@ -125,7 +131,7 @@ pub(crate) fn answer_error(answer: &ApiError, how: Unroutable) -> Error {
         | INSUFFICIENT_RESOURCES
         | NO_LIMITS => {
             let error = Error::throttled("the stream or its storage is full");
-            return error.with_code(codes::NATS_FULL).with_source(answer.to_string());
+            return error.with_code(codes::NATS_FULL);
         }
         STREAM_SEALED => (throttled, "the stream does not accept events now"),
         STREAM_DUPLICATE_MESSAGE_CONFLICT => {
@@ -137,7 +143,7 @@ pub(crate) fn answer_error(answer: &ApiError, how: Unroutable) -> Error {
         _ if answer.status >= SERVERS_FAULT => (throttled, "the stream does not accept events now"),
         _ => (ErrorKind::Transient, "the stream did not accept the event"),
     };
-    Error::new(kind, meaning).with_source(answer.to_string())
+    Error::new(kind, meaning)
 }
 
 /// Adds the text of the server's `-ERR`, which has no number, as the cause.
@@ -145,7 +151,7 @@ pub(crate) fn add_complaint(error: Error, text: String) -> Error {
     let causes =
         [(PUBLISH_DENIED, codes::NATS_PUBLISH_RIGHT), (SUBSCRIPTION_DENIED, codes::SINK_RIGHTS)];
     let code = causes.into_iter().find_map(|(part, code)| text.contains(part).then_some(code));
-    error.with_code(code).with_source(text)
+    error.with_code(code).with_evidence(Evidence::new("-ERR", &text)).with_source(text)
 }
 
 /// Returns the subject to which an `-ERR` forbids publishing.
@@ -161,7 +167,17 @@ pub(crate) fn api_error(usual: Error, cause: RequestError) -> Error {
         }
         _ => usual,
     };
-    error.with_source(cause)
+    add_cause(error, cause)
+}
+
+/// Adds the cause, and what the server said in it as evidence.
+fn add_cause(error: Error, cause: RequestError) -> Error {
+    match &cause {
+        RequestError::Refused(answer) => error.with_evidence(answer.to_evidence()),
+        RequestError::Denied(text) => error.with_evidence(Evidence::new("-ERR", text)),
+        _ => error,
+    }
+    .with_source(cause)
 }
 
 /// Returns the error for a JetStream API that is silent.
@@ -180,7 +196,7 @@ pub(crate) fn no_jetstream_error(domain: Option<&str>) -> Error {
 pub(crate) fn login_error(text: &str) -> Option<Error> {
     let error = Error::transient("connect to NATS: the login is refused");
     text.eq_ignore_ascii_case("authorization violation")
-        .then(|| error.with_code(codes::NET_LOGIN).with_source(text.to_owned()))
+        .then(|| add_complaint(error.with_code(codes::NET_LOGIN), text.to_owned()))
 }
 
 #[cfg(test)]
@@ -192,7 +208,9 @@ mod tests {
     fn answers_are_distinguished_by_their_codes() {
         let error_for = |status: usize, code: u64, how: Unroutable| {
             let text = format!(r#"{{"code":{status},"err_code":{code},"description":"why"}}"#);
-            answer_error(&serde_json::from_str(&text).expect("an answer"), how)
+            let error = answer_error(&serde_json::from_str(&text).expect("an answer"), how);
+            assert_eq!(error.evidence().map(Evidence::answer), Some("why"));
+            error
         };
         let throttled = ErrorKind::Throttled { retry_after: None };
         for (status, code) in [

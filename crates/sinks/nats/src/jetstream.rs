@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use postrider_core::Evidence;
 use serde::Deserialize;
 
 /// Why JetStream refused a request.
@@ -18,6 +19,13 @@ pub(crate) struct ApiError {
     #[serde(default, rename = "err_code")]
     pub(crate) code: u64,
     description: Option<String>,
+}
+
+impl ApiError {
+    pub(crate) fn to_evidence(&self) -> Evidence {
+        let status = if self.code == 0 { self.status } else { self.code };
+        Evidence::new(status, self.description.as_deref().unwrap_or_default())
+    }
 }
 
 impl fmt::Display for ApiError {

@@ -16,10 +16,14 @@
 
 use lapin::ErrorKind as Failure;
 use lapin::message::BasicReturnMessage;
-use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
-use postrider_core::{Error, Unroutable};
+use lapin::protocol::{AMQPError, AMQPErrorKind, AMQPHardError, AMQPSoftError};
+use postrider_core::{Error, Evidence, Unroutable};
 
 use crate::codes;
+
+fn to_evidence(said: &AMQPError) -> Evidence {
+    Evidence::new(said.get_id(), said.get_message().as_str())
+}
 
 /// Returns the error for an event that the broker returned. Its text is the broker's own:
 /// `NO_ROUTE`.
@@ -32,6 +36,7 @@ pub(crate) fn returned_error(message: &BasicReturnMessage, how: Unroutable) -> E
     );
     how.to_error(text)
         .with_code(codes::RABBITMQ_BINDING)
+        .with_evidence(Evidence::new(message.reply_code, message.reply_text.as_str()))
         .with_source(message.reply_text.to_string())
 }
 
@@ -42,12 +47,14 @@ pub(crate) fn nack_error() -> Error {
          failed",
     )
     .with_code(codes::RABBITMQ_QUEUE_FULL)
+    .with_evidence(Evidence::new("basic.nack", ""))
 }
 
 /// Returns the error for an event that was not sent, since the broker takes none now.
 pub(crate) fn blocked_error(reason: &str) -> Error {
     Error::throttled("the broker is blocking publishers; check its memory and disk alarms")
         .with_code(codes::RABBITMQ_ALARM)
+        .with_evidence(Evidence::new("connection.blocked", reason))
         .with_source(reason.to_owned())
 }
 
@@ -89,6 +96,7 @@ pub(crate) fn channel_limit_error(reason: &str) -> Error {
          that limit",
     )
     .with_code(codes::RABBITMQ_CHANNELS)
+    .with_evidence(Evidence::new("connection.close", reason))
     .with_source(reason.to_owned())
 }
 
@@ -117,7 +125,7 @@ pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unrouta
             Error::transient("the broker closed the connection; the event may or may not be stored")
         }
     };
-    error.with_source(said.get_message().to_string())
+    error.with_evidence(to_evidence(said)).with_source(said.get_message().to_string())
 }
 
 /// Returns the error for a connection that could not be made.
@@ -139,6 +147,7 @@ pub(crate) fn connect_error(failure: &lapin::Error) -> Error {
     };
     Error::transient(format!("connect to RabbitMQ: {meaning}"))
         .with_code(code)
+        .with_evidence(to_evidence(said))
         .with_source(said.get_message().to_string())
 }
 
@@ -153,7 +162,10 @@ pub(crate) fn topology_error(failure: &lapin::Error, what: &str) -> Error {
         AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => Some(codes::SINK_RIGHTS),
         AMQPErrorKind::Soft(_) | AMQPErrorKind::Hard(_) => None,
     };
-    error.with_code(code).with_source(said.get_message().to_string())
+    error
+        .with_code(code)
+        .with_evidence(to_evidence(said))
+        .with_source(said.get_message().to_string())
 }
 
 /// Returns whether a declaration failed because what exists has another type, or is not durable.
@@ -167,11 +179,19 @@ pub(crate) fn is_other_type(failure: &lapin::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lapin::protocol::AMQPError;
     use postrider_core::ErrorKind;
 
     fn failure(kind: impl Into<AMQPErrorKind>) -> lapin::Error {
         Failure::ProtocolError(AMQPError::new(kind.into(), "what it said".into())).into()
+    }
+
+    #[test]
+    fn a_reply_is_evidence() {
+        let denied = failure(AMQPSoftError::ACCESSREFUSED);
+        let published = publish_error(&denied, "e", Unroutable::Park);
+        for error in [published, connect_error(&denied), topology_error(&denied, "e")] {
+            assert_eq!(error.evidence(), Some(&Evidence::new(403, "what it said")));
+        }
     }
 
     #[test]

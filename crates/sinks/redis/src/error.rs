@@ -15,7 +15,7 @@
 //! | anything transient at one of several shards | throttled |
 //! | anything else: read-only, loading, busy, no replicas, refused, connection lost | transient |
 
-use postrider_core::{Error, ErrorKind, Unroutable};
+use postrider_core::{Error, ErrorKind, Evidence, Unroutable};
 use redis::RedisError;
 
 use crate::codes;
@@ -176,7 +176,8 @@ pub(crate) fn connect_error(error: RedisError) -> Error {
         _ if error.detail().is_some_and(is_select_unknown) => sentinel_error(),
         _ => return redis_error("connect to Redis", &error),
     };
-    meaning.with_source(describe_error(&error))
+    let text = describe_error(&error);
+    meaning.with_evidence(Evidence::new(error.code().unwrap_or_default(), &text)).with_source(text)
 }
 
 fn is_select_unknown(detail: &str) -> bool {
@@ -227,7 +228,8 @@ fn from_server(what: &str, code: &str, detail: &str, stream: Option<&str>) -> Er
         "CROSSSLOT" => cluster_error("the server has slots like a Redis Cluster; retrying by slot"),
         _ => Error::transient(what.to_owned()),
     };
-    error.with_source(format!("{code} {}", without_arguments(detail)))
+    let detail = without_arguments(detail);
+    error.with_evidence(Evidence::new(code, detail)).with_source(format!("{code} {detail}"))
 }
 
 /// Describes a missing permission. With a stream, other streams may still work; without one,

@@ -30,6 +30,7 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fe2o3_amqp::connection::{ConnectionStopReason, OpenError};
@@ -41,7 +42,7 @@ use fe2o3_amqp::types::definitions::{self, ErrorCondition};
 use fe2o3_amqp::types::messaging::Outcome;
 use fe2o3_amqp::types::primitives::Symbol;
 use fe2o3_amqp_management::error::{AttachError, Error as ManagementError};
-use postrider_core::{Code, Error, ErrorKind};
+use postrider_core::{Code, Error, ErrorKind, Evidence};
 use postrider_transport::{describe_network_error, find_code};
 
 use crate::codes;
@@ -61,6 +62,7 @@ pub(crate) struct Failure {
     text: String,
     code: Option<&'static Code>,
     rejection: Option<Rejection>,
+    evidence: Option<Arc<Evidence>>,
 }
 
 /// The cause of an error if the service itself, and not the sink, refused a message for good.
@@ -70,7 +72,11 @@ pub(crate) struct Rejection;
 
 impl Failure {
     pub(crate) fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
-        Self { kind, text: text.into(), code: None, rejection: None }
+        Self { kind, text: text.into(), code: None, rejection: None, evidence: None }
+    }
+
+    fn with_evidence(self, status: impl fmt::Display, description: Option<&str>) -> Self {
+        Self { evidence: Some(Arc::new(Evidence::new(status, drop_tokens(description)))), ..self }
     }
 
     fn with_code(self, code: impl Into<Option<&'static Code>>) -> Self {
@@ -102,6 +108,7 @@ impl Failure {
     pub(crate) fn to_error(&self) -> Error {
         let error =
             Error::new(self.kind, format!("servicebus: {}", self.text)).with_code(self.code);
+        let error = self.evidence.as_deref().cloned().into_iter().fold(error, Error::with_evidence);
         match self.rejection.clone() {
             Some(cause) => error.with_source(cause),
             None => error,
@@ -227,7 +234,8 @@ fn from_condition(error: &definitions::Error, about: ErrorScope, what: &str) -> 
     let meaning = explain_condition(&condition);
     let text = format!("{what}: {meaning} ({condition}{})", sanitize_description(description));
     let rejection = (kind == ErrorKind::Permanent).then_some(Rejection);
-    Failure { kind, text, code: find_condition_code(&condition), rejection }
+    Failure { kind, text, code: find_condition_code(&condition), rejection, evidence: None }
+        .with_evidence(&condition, Some(description))
 }
 
 fn condition_name(condition: &ErrorCondition) -> String {
@@ -241,11 +249,14 @@ fn condition_name(condition: &ErrorCondition) -> String {
     clean(symbol.as_str())
 }
 
-/// Formats the service's description, which holds tracking ids for Microsoft's support. Drops it if
-/// it may hold a token.
+/// Drops a description that may hold a token, which must be neither logged nor stored.
+fn drop_tokens(description: Option<&str>) -> &str {
+    description.filter(|text| !text.contains("sig=") && !text.contains("Bearer ")).unwrap_or("")
+}
+
+/// Formats the service's description, which holds tracking ids for Microsoft's support.
 fn sanitize_description(description: &str) -> String {
-    // Whoever puts a token into a text shall not make us log it.
-    if description.is_empty() || description.contains("sig=") || description.contains("Bearer ") {
+    if drop_tokens(Some(description)).is_empty() {
         return String::new();
     }
     format!(": {}", clean(description))
@@ -511,7 +522,9 @@ pub(crate) fn from_put_token_error(error: &ManagementError) -> Option<TokenFailu
     };
     let meaning = explain_condition(condition);
     let text = format!("the service answered {code} to the token request: {meaning}{description}");
-    let failure = Failure::new(kind, text).with_code(find_condition_code(condition));
+    let failure = Failure::new(kind, text)
+        .with_code(find_condition_code(condition))
+        .with_evidence(code, status.description.as_deref());
     Some(TokenFailure { failure, may_ask_again: true })
 }
 

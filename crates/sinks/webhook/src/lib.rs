@@ -6,10 +6,12 @@
 //! Invariant: only a 2xx confirms; no secret and no payload ever reaches a log or an error.
 
 mod address;
+mod answer;
 mod build;
 pub mod codes;
 mod concurrency;
 mod config;
+mod credentials;
 mod encode;
 mod error;
 mod io_thread;

@@ -20,15 +20,17 @@ use postrider_encoding::Encoder;
 use postrider_transport::tls::{self, Verify};
 use postrider_transport::{Reload, Reloading};
 use postrider_transport::{connect_to_any, network_error};
+use reqwest::Client;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Response};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::answer::{discard_body, read_evidence};
 use crate::codes;
 use crate::concurrency::permits_for_host;
 use crate::config::WebhookConfig;
+use crate::credentials::Credentials;
 use crate::encode::{add_event_headers, build_fixed_headers};
 use crate::error::{resolve_error, status_error, transport_error};
 use crate::io_thread::IoThread;
@@ -36,10 +38,6 @@ use crate::resolve::GuardedResolver;
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
 use crate::target::{Target, parse_proxy};
 
-/// An answer's body is read only so that its connection can be used again.
-const MAX_ANSWER_BYTES: usize = 64 * 1024;
-/// A slow body is not waited for: a new connection costs less.
-const ANSWER_WAIT: Duration = Duration::from_millis(250);
 /// Room for the headers of a usual request, with those that the client adds.
 const USUAL_HEADERS: usize = 12;
 const USER_AGENT: &str = concat!("postrider/", env!("CARGO_PKG_VERSION"));
@@ -72,6 +70,7 @@ struct Endpoint {
     target: Target,
     keys: Vec<SigningKey>,
     fixed_headers: HeaderMap,
+    credentials: Credentials,
     client: Client,
     resolver: GuardedResolver,
 }
@@ -93,6 +92,7 @@ impl Reload for Endpoint {
         Ok(Self {
             keys: parse_signing_keys(config)?,
             fixed_headers: build_fixed_headers(&config.headers)?,
+            credentials: Credentials::new(config),
             client: build_client(config, &target, resolver)?,
             resolver,
             target,
@@ -148,36 +148,45 @@ impl Webhook {
         add_event_headers(record, &message, headers)?;
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         // Signed after the wait for a permit: receivers refuse old times.
-        self.sign(&endpoint.keys, record, &message.body, headers);
+        let signatures = self.sign(&endpoint.keys, record, &message.body, headers);
         let response = self.io_thread.enter(endpoint.client.execute(request)).await;
         let response = response.map_err(transport_error)?;
         let status = response.status();
-        let result = if status.is_success() {
-            Ok(())
-        } else {
-            Err(status_error(status, response.headers(), self.clock.now(), self.standard_backoff))
-        };
         // Whatever becomes of the body, the status has decided.
-        if response.content_length() != Some(0) {
-            let _ = timeout(ANSWER_WAIT, drain(response)).await;
+        if status.is_success() {
+            discard_body(response).await;
+            return Ok(());
         }
-        result
+        let error =
+            status_error(status, response.headers(), self.clock.now(), self.standard_backoff);
+        // With the signature, a reader of the evidence could repeat the request.
+        let mut credentials = endpoint.credentials.clone();
+        credentials.add_header(&signatures);
+        Err(error.with_evidence(read_evidence(response, &credentials).await))
     }
 
-    fn sign(&self, keys: &[SigningKey], record: &Record, body: &[u8], headers: &mut HeaderMap) {
+    /// Adds the headers of Standard Webhooks, and returns the signatures.
+    fn sign(
+        &self,
+        keys: &[SigningKey],
+        record: &Record,
+        body: &[u8],
+        headers: &mut HeaderMap,
+    ) -> String {
         let id = record.event.id().to_string();
         let timestamp = self.clock.now().as_millis() / 1_000;
         let mut insert = |name, text: &str| {
             let value = HeaderValue::from_str(text).expect("ids, digits and base 64 are ASCII");
             headers.insert(HeaderName::from_static(name), value);
         };
+        let signatures: Vec<_> = keys.iter().map(|key| key.sign(&id, timestamp, body)).collect();
+        let signatures = signatures.join(" ");
         if !keys.is_empty() {
-            let signatures: Vec<String> =
-                keys.iter().map(|key| key.sign(&id, timestamp, body)).collect();
-            insert(SIGNATURE_HEADER, &signatures.join(" "));
+            insert(SIGNATURE_HEADER, &signatures);
         }
         insert(WEBHOOK_ID_HEADER, &id);
         insert(TIMESTAMP_HEADER, &timestamp.to_string());
+        signatures
     }
 }
 
@@ -209,17 +218,6 @@ fn build_client(
     builder.build().map_err(|cause| {
         Error::permanent("set up the HTTP client").with_source(cause.without_url())
     })
-}
-
-/// Reads the rest of an answer, up to a bound; beyond it the connection is dropped.
-async fn drain(mut response: Response) {
-    let mut read = 0;
-    while let Ok(Some(chunk)) = response.chunk().await {
-        read += chunk.len();
-        if read > MAX_ANSWER_BYTES {
-            return;
-        }
-    }
 }
 
 impl fmt::Debug for Webhook {

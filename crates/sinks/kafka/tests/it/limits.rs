@@ -37,6 +37,10 @@ async fn an_event_above_the_topics_limit_parks_with_the_limit_named() {
     let outcomes = publish(&sink, &events).await;
     let reason = expect_permanent(&outcomes[1]);
     assert!(reason.contains("20000") && reason.contains("max.message.bytes"), "{reason}");
+    let Outcome::Failed(error) = &outcomes[1] else { panic!("{outcomes:?}") };
+    let evidence = error.evidence().expect("the server answered");
+    assert_eq!(evidence.status(), Some("10"));
+    assert!(evidence.answer().contains("too large"), "{}", evidence.answer());
     assert!(matches!(outcomes[2], Outcome::HeldBack), "{outcomes:?}");
     let mut found = read_stored_ids(&broker).await;
     found.sort();

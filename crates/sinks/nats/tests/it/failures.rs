@@ -125,6 +125,10 @@ async fn an_event_above_a_limit_parks_with_the_limit_named(version: Version) {
     };
     assert!(permanent(&outcomes[1]).contains("65536"), "{outcomes:?}");
     assert!(permanent(&outcomes[2]).contains("max_msg_size of 10000 bytes"), "{outcomes:?}");
+    let Outcome::Failed(error) = &outcomes[2] else { panic!("{outcomes:?}") };
+    let evidence = error.evidence().expect("the server answered");
+    assert_eq!(evidence.status(), Some("10054"));
+    assert!(evidence.answer().contains("exceeds maximum"), "{}", evidence.answer());
     assert!(matches!(outcomes[3], Outcome::HeldBack), "{outcomes:?}");
     let expected = [events[0].event.id(), events[4].event.id()];
     assert_eq!(ids(&read_stored(&context).await), expected);

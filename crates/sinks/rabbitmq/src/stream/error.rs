@@ -17,7 +17,7 @@
 use std::io;
 use std::time::Duration;
 
-use postrider_core::{Error, Unroutable};
+use postrider_core::{Error, Evidence, Unroutable};
 
 use super::wire::{
     ACCESS_REFUSED, Code, FRAME_TOO_LARGE, LOGIN_REFUSED, LOGIN_REFUSED_LOOPBACK, NO_MECHANISM,
@@ -78,6 +78,7 @@ pub(crate) fn connect_error(code: Code) -> Error {
     };
     Error::transient(format!("connect to RabbitMQ: {meaning}"))
         .with_code(cause)
+        .with_evidence(Evidence::new(code, describe_code(code)))
         .with_source(describe_code(code))
 }
 
@@ -111,7 +112,7 @@ pub(crate) fn request_error(
         .with_code(codes::SINK_RIGHTS),
         _ => Error::throttled(format!("the stream {stream:?} cannot be used now")),
     };
-    error.with_source(describe_code(code))
+    error.with_evidence(Evidence::new(code, describe_code(code))).with_source(describe_code(code))
 }
 
 /// The operation that was requested on a stream.
@@ -129,7 +130,9 @@ pub(crate) fn connection_lost_error(cause: io::Error) -> Error {
 
 /// Returns the error for a connection that the server closed.
 pub(crate) fn closed_error(reason: &str) -> Error {
-    Error::transient("RabbitMQ closed the connection").with_source(reason.to_owned())
+    Error::transient("RabbitMQ closed the connection")
+        .with_evidence(Evidence::new("close", reason))
+        .with_source(reason.to_owned())
 }
 
 /// Returns the error for a stream that was deleted or has a new leader.
@@ -207,6 +210,13 @@ pub(crate) fn fenced_error(reference: &str) -> Error {
 mod tests {
     use super::*;
     use postrider_core::ErrorKind;
+
+    #[test]
+    fn a_response_code_is_evidence() {
+        let refusal = RequestError::Answer(NO_STREAM);
+        let error = request_error(refusal, "s", Operation::Publish, Unroutable::Park);
+        assert_eq!(error.evidence(), Some(&Evidence::new(2, "stream does not exist")));
+    }
 
     #[test]
     fn each_answer_has_its_kind() {

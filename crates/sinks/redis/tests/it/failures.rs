@@ -112,6 +112,9 @@ async fn a_key_of_another_type_is_named_and_mended() {
     let error = expect_first_failed(&outcomes);
     assert_eq!(error.kind(), WAITS);
     assert!(error.chain().contains("the key orders is not a stream"), "{}", error.chain());
+    let evidence = error.evidence().expect("the server answered");
+    assert_eq!(evidence.status(), Some("WRONGTYPE"));
+    assert!(evidence.answer().contains("wrong kind of value"), "{}", evidence.answer());
     let error = sink.check().await.expect_err("a string").chain();
     assert!(error.contains("the key orders holds a string"), "{error}");
     run(&mut admin, "DEL orders").await;

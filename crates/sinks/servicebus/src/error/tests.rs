@@ -20,6 +20,15 @@ fn classify_both(condition: &str) -> [ErrorKind; 2] {
 }
 
 #[test]
+fn a_condition_is_evidence_with_its_whole_description_but_no_token() {
+    let long = "why ".repeat(MAX_SHOWN_CHARS);
+    for (said, kept) in [(long.as_str(), long.as_str()), ("sr=a&sig=hunter2", "")] {
+        let failure = from_condition(&error("amqp:not-allowed", said), ErrorScope::Delivery, "no");
+        assert_eq!(failure.to_error().evidence(), Some(&Evidence::new("amqp:not-allowed", kept)));
+    }
+}
+
+#[test]
 fn every_row_of_the_table() {
     for condition in [
         "amqp:link:message-size-exceeded",

@@ -6,6 +6,7 @@
 //! Invariant: every server listens on a port of its own that the system chose.
 
 mod delivery;
+mod evidence;
 mod failures;
 mod guide;
 mod hostile;

@@ -1,0 +1,103 @@
+//! Reads the body of an answer, and turns that of a failure into evidence.
+//!
+//! Invariant: a body costs bounded bytes and time, and never changes what the status decided.
+
+use std::io::Read;
+use std::time::Duration;
+
+use flate2::bufread::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
+use postrider_core::Evidence;
+use reqwest::Response;
+use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName};
+use tokio::time::timeout;
+
+use crate::credentials::Credentials;
+
+/// A body up to this size is read to its end, so that its connection can be used again.
+const MAX_READ_BYTES: usize = 64 * 1024;
+/// More than the evidence keeps, because UTF-16 and long tokens shrink.
+const MAX_KEPT_BYTES: usize = 16 * 1024;
+/// After a success, a new connection costs less than a slow body.
+const SUCCESS_WAIT: Duration = Duration::from_millis(250);
+/// Enough for a lost packet to be sent again.
+const FAILURE_WAIT: Duration = Duration::from_secs(1);
+
+/// Drops the body of a success.
+pub(crate) async fn discard_body(mut response: Response) {
+    if response.content_length() != Some(0) {
+        let _ = timeout(SUCCESS_WAIT, read_body(&mut response, |_| {})).await;
+    }
+}
+
+/// Returns the status, and as much of the body as came in time.
+pub(crate) async fn read_evidence(mut response: Response, credentials: &Credentials) -> Evidence {
+    let mut body = Vec::<u8>::new();
+    let keep = |chunk: &[u8]| body.extend(chunk.iter().take(MAX_KEPT_BYTES - body.len()));
+    let has_ended = timeout(FAILURE_WAIT, read_body(&mut response, keep)).await.unwrap_or(false);
+    let read_header = |name: HeaderName| {
+        let value = response.headers().get(name).and_then(|value| value.to_str().ok());
+        value.unwrap_or_default().to_ascii_lowercase()
+    };
+    let status = response.status().as_u16();
+    let Some((plain, is_whole)) = decompress(&body, &read_header(CONTENT_ENCODING)) else {
+        return Evidence::new(status, "[Postrider cannot decompress this answer]");
+    };
+    let text = decode_text(&plain, &read_header(CONTENT_TYPE));
+    Evidence::new(status, credentials.redact(&text, has_ended && is_whole))
+}
+
+/// Returns whether the body ended within the bound.
+async fn read_body(response: &mut Response, mut take: impl FnMut(&[u8])) -> bool {
+    let mut read = 0;
+    while read <= MAX_READ_BYTES {
+        match response.chunk().await {
+            Ok(Some(chunk)) => {
+                read += chunk.len();
+                take(&chunk);
+            }
+            end => return end.is_ok(),
+        }
+    }
+    false
+}
+
+/// Returns the start of the content, and whether that is all. Some servers compress unasked.
+fn decompress(body: &[u8], coding: &str) -> Option<(Vec<u8>, bool)> {
+    let read = |decoder: &mut dyn Read| {
+        let mut plain = Vec::new();
+        let end = decoder.take(MAX_KEPT_BYTES as u64).read_to_end(&mut plain);
+        let is_whole = end.is_ok_and(|bytes| bytes < MAX_KEPT_BYTES);
+        (is_whole || !plain.is_empty()).then_some((plain, is_whole))
+    };
+    let decoded = match coding {
+        "" | "identity" => read(&mut &*body),
+        "gzip" | "x-gzip" => read(&mut MultiGzDecoder::new(body)),
+        // Some servers leave out the zlib wrapper.
+        "deflate" => {
+            read(&mut ZlibDecoder::new(body)).or_else(|| read(&mut DeflateDecoder::new(body)))
+        }
+        _ => None,
+    };
+    // A proxy may decompress and leave the header.
+    decoded.or_else(|| read(&mut str::from_utf8(body).ok()?.as_bytes()))
+}
+
+/// Decodes UTF-16 and Latin-1 if they are declared, and anything else as UTF-8.
+fn decode_text(bytes: &[u8], content_type: &str) -> String {
+    let from_utf16 = |bytes: &[u8], to_unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(to_unit).collect();
+        String::from_utf16_lossy(&units)
+    };
+    let charset = content_type.split(';').find_map(|part| part.trim().strip_prefix("charset="));
+    match (bytes, charset.unwrap_or_default().trim_matches('"')) {
+        ([0xef, 0xbb, 0xbf, rest @ ..], _) => String::from_utf8_lossy(rest).into_owned(),
+        ([0xfe, 0xff, rest @ ..], _) | (rest, "utf-16be") => from_utf16(rest, u16::from_be_bytes),
+        ([0xff, 0xfe, rest @ ..], _) | (rest, "utf-16" | "utf-16le") => {
+            from_utf16(rest, u16::from_le_bytes)
+        }
+        (_, "iso-8859-1" | "latin1" | "windows-1252") if str::from_utf8(bytes).is_err() => {
+            bytes.iter().copied().map(char::from).collect()
+        }
+        _ => String::from_utf8_lossy(bytes).into_owned(),
+    }
+}
