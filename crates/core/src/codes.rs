@@ -121,6 +121,12 @@ crate::codes! {
         Optional Note CONFIG_IGNORED "config.ignored"
             "a parameter that only concerns another driver has no effect"
             or "remove the parameter, unless an application shares the address";
+        Optional Warning CONFIG_VARIABLE "config.variable"
+            "the variable looks like a setting, but has no effect"
+            or "write two underscores between section and key, or unset the variable";
+        Optional Problem LATER_OVERDUE "later.overdue"
+            "events whose time has come are not published"
+            or "run a relay of this version, check its log, and end long transactions";
         Optional Problem FILE_FOLDER "file.folder" "the relay does not create folders"
             or "create the folder";
         Optional Problem FILE_RIGHTS "file.rights"

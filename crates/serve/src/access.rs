@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::config::{ReaderConfig, ServeConfig};
-use crate::filter::Filter;
+use crate::filter::Scope;
 use crate::problem::{ApiResult, BAD_TOKEN, NO_TOKEN, RATE_LIMIT, REQUEST_LIMIT, SLOW_READERS};
 
 /// The name of all readers without a token. No configured name has brackets.
@@ -36,7 +36,7 @@ const BURST: Duration = Duration::from_secs(1);
 /// The client behind one token, or all clients without a token.
 pub(crate) struct Reader {
     pub(crate) labels: Vec<metrics::Label>,
-    pub(crate) scope: Filter,
+    pub(crate) scope: Scope,
     pub(crate) consumer: Option<ConsumerName>,
     /// The time that each request uses up.
     request_cost: Duration,
@@ -66,7 +66,7 @@ impl Reader {
         let requests = config.and_then(|config| config.max_requests).unwrap_or(serve.max_requests);
         Arc::new(Self {
             labels: serve.make_labels(config.map_or(ANONYMOUS, |config| &config.name)),
-            scope: config.map(Filter::from_reader).unwrap_or_default(),
+            scope: config.map(Scope::from_reader).unwrap_or_default(),
             consumer: config.and_then(ReaderConfig::consumer),
             request_cost: Duration::from_secs(1) / rate,
             used_until: Mutex::new(Instant::now()),

@@ -3,7 +3,7 @@
 //! What lives here: the scope of a token and the filter of a request. What does not: tokens.
 //! Invariant: a request can only narrow its token's scope, because an event must match both.
 
-use postrider_core::{Event, Key};
+use postrider_core::{EventField, EventFilter, Pattern};
 
 use crate::config::ReaderConfig;
 use crate::problem::{ApiResult, OUT_OF_SCOPE, Problem};
@@ -11,99 +11,106 @@ use crate::query::Query;
 
 /// The most values of all filters of one request. Each is compared with each event.
 const MAX_VALUES: usize = 100;
+const BAD_HEADER: &str = "include-header and exclude-header need a header; send NAME=PATTERN";
 
-/// An event matches if it has one of the values of each list. An empty list matches all.
+/// What a token may read. An empty list allows all.
 #[derive(Default)]
-pub(crate) struct Filter {
+pub(crate) struct Scope {
     topics: Vec<String>,
     types: Vec<String>,
-    keys: Vec<String>,
     key_prefixes: Vec<String>,
-    /// FeedAPI's `event-types` and `skip-event-types`, which ignore case.
-    caseless_types: Vec<String>,
-    skipped_types: Vec<String>,
+    pub(crate) filter: EventFilter,
 }
 
 fn is_allowed(list: &[String], is_match: impl Fn(&str) -> bool) -> bool {
     list.is_empty() || list.iter().any(|value| is_match(value))
 }
 
-impl Filter {
-    /// Returns the scope of a token.
-    pub(crate) fn from_reader(config: &ReaderConfig) -> Self {
-        Self {
-            topics: config.topics.clone().unwrap_or_default(),
-            types: config.types.clone().unwrap_or_default(),
-            key_prefixes: config.key_prefixes.clone().unwrap_or_default(),
-            ..Self::default()
-        }
+/// Asks for one of the values, if there are any.
+fn narrow(
+    filter: EventFilter,
+    field: EventField,
+    values: &[String],
+    read: fn(&str) -> Pattern,
+) -> EventFilter {
+    if values.is_empty() {
+        return filter;
+    }
+    filter.include(field, values.iter().map(|value| read(value)))
+}
+
+impl Scope {
+    fn new(topics: Vec<String>, types: Vec<String>, key_prefixes: Vec<String>) -> Self {
+        let filter = narrow(EventFilter::default(), EventField::Topic, &topics, Pattern::exact);
+        let filter = narrow(filter, EventField::Type, &types, Pattern::exact);
+        let filter = narrow(filter, EventField::Key, &key_prefixes, Pattern::prefix);
+        Self { topics, types, key_prefixes, filter }
     }
 
-    /// Reads the filter of a request. A value outside `scope` is refused, because the reader
-    /// would wait for its events for ever.
-    pub(crate) fn parse(query: &Query, scope: &Self) -> ApiResult<Self> {
-        let list = |name| query.list(name).map(str::to_owned).collect::<Vec<_>>();
-        let split = |name| {
+    pub(crate) fn from_reader(config: &ReaderConfig) -> Self {
+        let list = |values: &Option<Vec<String>>| values.clone().unwrap_or_default();
+        Self::new(list(&config.topics), list(&config.types), list(&config.key_prefixes))
+    }
+
+    /// Reads the filter of a request. A plain value outside the scope is refused, because the
+    /// reader would wait for its events for ever.
+    pub(crate) fn parse_filter(&self, query: &Query) -> ApiResult<EventFilter> {
+        // FeedAPI's own two, which ignore case.
+        let [caseless, skipped] = ["event-types", "skip-event-types"].map(|name| {
             let parts = query.list(name).flat_map(|value| value.split(';'));
-            parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
+            parts.filter(|part| !part.is_empty()).map(str::to_owned).collect::<Vec<_>>()
+        });
+        let mut count = caseless.len() + skipped.len();
+        let mut list = |name: &str| {
+            count += query.list(name).count();
+            query.list(name).map(str::to_owned).collect::<Vec<_>>()
         };
-        let filter = Self {
-            topics: list("topic"),
-            types: list("type"),
-            keys: list("key"),
-            key_prefixes: list("key-prefix"),
-            caseless_types: split("event-types"),
-            skipped_types: split("skip-event-types"),
-        };
-        if filter.count_values() > MAX_VALUES {
+        let keys = list("key");
+        let Self { topics, types, key_prefixes, filter } =
+            Self::new(list("topic"), list("type"), list("key-prefix"));
+        let filter = add_patterns(filter, &mut list)?;
+        if count > MAX_VALUES {
             return Err(Problem::bad_parameter(
                 "the filters have too many values; send at most 100 in total",
             ));
         }
-        if !filter.caseless_types.is_empty() && !filter.skipped_types.is_empty() {
+        if !caseless.is_empty() && !skipped.is_empty() {
             return Err(Problem::bad_parameter("send event-types or skip-event-types, not both"));
         }
         let overlaps = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
-        let is_within = filter.topics.iter().all(|a| is_allowed(&scope.topics, |b| a == b))
-            && filter.types.iter().all(|a| is_allowed(&scope.types, |b| a == b))
-            && (filter.caseless_types.iter())
-                .all(|a| is_allowed(&scope.types, |b| a.eq_ignore_ascii_case(b)))
-            && filter.keys.iter().all(|a| is_allowed(&scope.key_prefixes, |b| a.starts_with(b)))
-            && filter
-                .key_prefixes
-                .iter()
-                .all(|a| is_allowed(&scope.key_prefixes, |b| overlaps(a, b)));
+        let is_within = topics.iter().all(|a| is_allowed(&self.topics, |b| a == b))
+            && types.iter().all(|a| is_allowed(&self.types, |b| a == b))
+            && caseless.iter().all(|a| is_allowed(&self.types, |b| a.eq_ignore_ascii_case(b)))
+            && keys.iter().all(|a| is_allowed(&self.key_prefixes, |b| a.starts_with(b)))
+            && key_prefixes.iter().all(|a| is_allowed(&self.key_prefixes, |b| overlaps(a, b)));
+        let filter = narrow(filter, EventField::Key, &keys, Pattern::exact);
+        let filter = narrow(filter, EventField::Type, &caseless, Pattern::caseless)
+            .exclude(EventField::Type, skipped.iter().map(|name| Pattern::caseless(name)));
         is_within.then_some(filter).ok_or(OUT_OF_SCOPE)
     }
+}
 
-    fn count_values(&self) -> usize {
-        let Self { topics, types, keys, key_prefixes, caseless_types, skipped_types } = self;
-        let lists = [topics, types, keys, key_prefixes, caseless_types, skipped_types];
-        lists.map(Vec::len).iter().sum()
+/// Adds the parameters that a sink has as settings.
+fn add_patterns(
+    mut filter: EventFilter,
+    list: &mut dyn FnMut(&str) -> Vec<String>,
+) -> ApiResult<EventFilter> {
+    for (field, include, exclude) in [
+        (EventField::Topic, "include-topic", "exclude-topic"),
+        (EventField::Type, "include-type", "exclude-type"),
+        (EventField::Key, "include-key", "exclude-key"),
+    ] {
+        filter = narrow(filter, field.clone(), &list(include), |text| text.into());
+        filter = filter.exclude(field, list(exclude));
     }
-
-    /// Returns whether every event matches.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.count_values() == 0
+    let mut read = |name| {
+        EventField::parse_headers(&list(name)).map_err(|_| Problem::bad_parameter(BAD_HEADER))
+    };
+    for (header, patterns) in read("include-header")? {
+        filter = filter.include(header, patterns);
     }
-
-    /// Returns whether the key alone decides.
-    pub(crate) fn has_only_keys(&self) -> bool {
-        self.count_values() == self.keys.len() + self.key_prefixes.len()
+    for (header, patterns) in read("exclude-header")? {
+        filter = filter.exclude(header, patterns);
     }
-
-    pub(crate) fn matches_key(&self, key: &Key) -> bool {
-        let key = key.as_str();
-        is_allowed(&self.keys, |wanted| key == wanted)
-            && is_allowed(&self.key_prefixes, |prefix| key.starts_with(prefix))
-    }
-
-    pub(crate) fn matches(&self, event: &Event) -> bool {
-        let event_type = event.event_type().as_str();
-        is_allowed(&self.topics, |topic| event.topic().as_str() == topic)
-            && is_allowed(&self.types, |wanted| event_type == wanted)
-            && is_allowed(&self.caseless_types, |wanted| event_type.eq_ignore_ascii_case(wanted))
-            && !self.skipped_types.iter().any(|skipped| event_type.eq_ignore_ascii_case(skipped))
-            && self.matches_key(event.key())
-    }
+    Ok(filter)
 }

@@ -11,14 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use postrider_core::{Entry, FeedPage, PartitionId, PartitionState, Position, Record, Timestamp};
+use postrider_core::{
+    Entry, EventFilter, FeedPage, PartitionId, PartitionState, Position, Record, Timestamp,
+};
 use postrider_settings::parse_switch;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
 use crate::batch::{Batch, Capacity};
 use crate::cursor::{Cursor, FeedPosition};
-use crate::filter::Filter;
 use crate::format::{Format, describe_malformed};
 use crate::pages::FULL_PAGE;
 use crate::problem::{ApiResult, Problem, REDISCOVER};
@@ -66,7 +67,7 @@ pub(crate) struct ReadSession {
     pub(crate) capacity: Capacity,
     /// `None` reads one partition to its end. A slice goes on into the successors.
     slice: Option<Slice>,
-    filter: Filter,
+    filter: EventFilter,
     is_compacting: bool,
     /// After this time, a chunk ends with the page that is being read.
     scan_until: Instant,
@@ -115,7 +116,7 @@ impl ReadSession {
         let is_compacting =
             compact.ok_or(Problem::bad_parameter("compact must be true or false"))?;
         Ok(Self {
-            filter: Filter::parse(&call.query, &call.reader.scope)?,
+            filter: call.reader.scope.parse_filter(&call.query)?,
             call: Arc::clone(call),
             cursor,
             format,
@@ -202,8 +203,9 @@ impl ReadSession {
     /// Reads a page of each place in turn.
     async fn fill(&mut self, batch: &mut Batch) -> ApiResult<StopReason> {
         let state = Arc::clone(&self.call.state);
-        let is_selective =
-            self.is_compacting || !self.filter.is_empty() || !self.call.reader.scope.is_empty();
+        let is_selective = self.is_compacting
+            || !self.filter.is_empty()
+            || !self.call.reader.scope.filter.is_empty();
         let mut pages = 0;
         let mut at_head = 0;
         while !self.cursor.is_end && at_head < self.cursor.places.len() {
@@ -281,18 +283,18 @@ impl ReadSession {
         if self.slice.is_some_and(|slice| !slice.has_key(id, entry.key())) {
             return Ok(None);
         }
-        let filters = [&self.call.reader.scope, &self.filter];
+        let filters = [&self.call.reader.scope.filter, &self.filter];
         let malformed = match entry {
             Entry::Record(record) => {
-                let is_wanted = filters.iter().all(|filter| filter.matches(&record.event));
+                let is_wanted = filters.iter().all(|filter| filter.is_match(&record.event));
                 return Ok(is_wanted.then_some(Cow::Borrowed(record)));
             }
             Entry::Malformed(malformed) => malformed,
         };
         // Its topic and type are unknown, so its key may be outside the token's scope.
-        let key = entry.key().filter(|_| self.call.reader.scope.has_only_keys());
-        if entry.key().is_some_and(|key| !self.call.reader.scope.matches_key(key))
-            || key.is_some_and(|key| !self.filter.matches_key(key))
+        let key = entry.key().filter(|_| self.call.reader.scope.filter.has_only_keys());
+        if entry.key().is_some_and(|key| !self.call.reader.scope.filter.is_key_match(key))
+            || key.is_some_and(|key| !self.filter.is_key_match(key))
         {
             return Ok(None);
         }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
-use postrider_core::{Clock, Feed, PollInterval, RelayStore, Result};
+use postrider_core::{Clock, Feed, PollInterval, RelayStore, Result, move_due_events};
 use postrider_encoding::{Encoder, Encoding};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::Readers;
@@ -23,7 +24,8 @@ use crate::watch::Watches;
 
 /// Serves one feed over HTTP. Cloning shares the server.
 ///
-/// Any number of servers may serve the same feed: they accept each other's cursors.
+/// Any number of servers may serve the same feed: they accept each other's cursors. Until it
+/// is stopped or dropped, each moves events for later into the feed when they are due.
 #[derive(Clone)]
 pub struct FeedServer(Arc<State>);
 
@@ -45,15 +47,24 @@ impl FeedServer {
         Box::pin(async move {
             config.check()?;
             let cursors = CursorCodec::new(&feed.identity());
+            let later = feed.later_events();
             let pages = Arc::new(Pages::new(Database::new(feed)));
             let consumers =
                 Consumers::new(store, config.readers.iter().filter_map(ReaderConfig::consumer))?;
             consumers.register(&pages.database).await?;
+            let stop = CancellationToken::new();
+            let mut mover = JoinSet::new();
+            if let Some(later) = later {
+                let clock = Arc::clone(&clock);
+                let moving = async move { move_due_events(&*later, &*clock).await };
+                mover.spawn(stop.clone().run_until_cancelled_owned(moving));
+            }
             Ok(Self(Arc::new(State {
                 readers: Readers::new(&config),
                 watches: Watches::new(Arc::clone(&pages), poll),
                 encoder: Encoder::from_settings(Encoding::CloudEventsBinary, Some(&config.source))?,
-                stop: CancellationToken::new(),
+                stop,
+                _mover: mover,
                 pages,
                 consumers,
                 cursors,

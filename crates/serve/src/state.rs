@@ -8,6 +8,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use postrider_core::Clock;
 use postrider_encoding::Encoder;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -32,6 +33,8 @@ pub(crate) struct State {
     pub(crate) clock: Arc<dyn Clock>,
     /// Ends streams and long polls.
     pub(crate) stop: CancellationToken,
+    /// Moves due events, because no relay may be running.
+    pub(crate) _mover: JoinSet<Option<()>>,
 }
 
 impl State {

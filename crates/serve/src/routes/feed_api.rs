@@ -63,7 +63,11 @@ pub(super) async fn discover(call: &Call) -> ApiResult<Response> {
         // A reader that starts again after a restore sees events a second time.
         "exactlyOnce": false,
         "stream": true,
-        "filters": ["topic", "type", "key", "key-prefix", "event-types", "skip-event-types"],
+        "filters": [
+            "topic", "type", "key", "key-prefix", "event-types", "skip-event-types",
+            "include-topic", "include-type", "include-key", "include-header",
+            "exclude-topic", "exclude-type", "exclude-key", "exclude-header",
+        ],
     });
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     Ok((headers, format!("{discovery}\n")).into_response())

@@ -51,6 +51,7 @@ async fn a_token_sees_only_its_scope_whatever_it_asks_for() {
         "key-prefix=e",
         "event-types=placed;",
         "skip-event-types=none",
+        "include-topic=*&include-key=*",
         "topics=salaries&scope=all&reader=all",
     ];
     let refused = [
@@ -99,6 +100,11 @@ async fn filters_narrow_what_a_token_sees() {
     let (_store, server) = start().await;
     for (filter, count) in [
         ("topic=orders", 3),
+        ("topic=orders*", 0),
+        ("include-topic=orders*", 4),
+        ("include-topic=orders*&exclude-type=Aud*&exclude-key=us-*", 2),
+        ("include-header=region", 0),
+        ("exclude-header=region=eu", 7),
         ("type=Audited", 1),
         ("type=audited", 0),
         ("event-types=audited;other", 1),

@@ -12,9 +12,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use axum::Router;
 use postrider_core::{
-    BatchLimit, ConsumerName, ContentType, Error, EventType, Feed, FeedPage, Key, ListedPartition,
-    NewEvent, NewEventBuilder, PartitionId, PollInterval, Position, RelayStore, Result,
-    RetentionPolicy, Timestamp, Topic,
+    BatchLimit, ConsumerName, ContentType, Error, EventType, Feed, FeedPage, Key, LaterEvents,
+    ListedPartition, NewEvent, NewEventBuilder, PartitionId, PollInterval, Position, RelayStore,
+    Result, RetentionPolicy, Timestamp, Topic,
 };
 use postrider_http::ServerOptions;
 use postrider_relay::SystemClock;
@@ -213,6 +213,10 @@ impl Feed for CountingFeed {
 
     async fn changed_after(&self, after: &Position) {
         self.feed.changed_after(after).await;
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.feed.later_events()
     }
 
     fn watches(&self) -> bool {

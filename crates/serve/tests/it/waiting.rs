@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::harness::{Server, Store, Stream, assert_complete, on_stores, open_config};
+use crate::harness::{
+    Server, Store, Stream, assert_complete, build_event, on_stores, open_config, with_json,
+};
 
 /// Longer than a test's deadline, so that only an event can end a wait.
 const SILENT: Duration = Duration::from_secs(300);
@@ -110,4 +112,13 @@ async fn a_stream_ends_with_its_partition_and_at_a_stop() {
     server.server.stop();
     while whole.next_line().await.is_some() {}
     assert!(client.get("/cloudevents?timeout=300000").await.lines().is_empty());
+}
+
+#[tokio::test]
+async fn a_server_without_a_relay_serves_an_event_that_has_become_due() {
+    let store = Store::sqlite().await;
+    let due = build_event("t", "e", "k").not_before(std::time::UNIX_EPOCH);
+    store.append_events(vec![with_json(due, "{}")]).await;
+    let server = Server::start(&store, open_config().heartbeat_interval(SILENT)).await;
+    assert_eq!(server.client(None).get("/cloudevents?timeout=300000").await.lines().len(), 1);
 }
