@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, Backoff, Clock, Error, ErrorKind, LeaseInfo, Notice, PartitionId, RelayId,
-    RelayStore, Result, Retry,
+    Acquired, Backoff, Clock, Error, ErrorKind, LaterEvents, LeaseInfo, Notice, PartitionId,
+    RelayId, RelayStore, Result, Retry,
 };
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -60,6 +60,9 @@ pub(crate) trait Work: Send + Sync + 'static {
     async fn has_begun(&self) -> Result<bool> {
         Ok(false)
     }
+
+    /// Returns the source's events for later, if it can have any.
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>>;
 
     /// Returns a number that changes when the list of partitions may have changed.
     fn revision(&self) -> u64 {

@@ -5,13 +5,17 @@
 //! Invariant: a lane's items leave from its head, in order. A lane in flight is never ready.
 //! Retries and first attempts never share a call.
 
-use std::collections::{HashSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashSet, VecDeque};
 use std::time::Duration;
 
 use hashbrown::HashTable;
-use postrider_core::{Capabilities, Chain, Code, DeadLetterId, Entry, Key};
+use postrider_core::{
+    AttemptLog, Capabilities, Chain, Code, DeadLetterId, Entry, FailedAttempt, Key,
+};
 use slab::Slab;
 
+use crate::store_ops::measure_log;
 use crate::window::Seq;
 
 /// Where an item came from, and so what finishing it means.
@@ -37,6 +41,14 @@ pub(crate) struct Item {
 }
 
 impl Item {
+    /// Returns its place in the feed. Released dead letters have none, and so sort first.
+    pub(crate) fn seq(&self) -> Option<Seq> {
+        match self.origin {
+            Origin::Feed(seq) => Some(seq),
+            Origin::DeadLetter(_) => None,
+        }
+    }
+
     fn can_be_sent(&self) -> bool {
         self.sendable && !self.withheld
     }
@@ -83,6 +95,8 @@ struct Lane {
     tail: usize,
     state: LaneState,
     tries: LaneAttempts,
+    /// The failures of its head, for a dead letter.
+    log: AttemptLog,
 }
 
 /// How sure it is that an event fails by itself, and not because the sink is down.
@@ -121,6 +135,8 @@ pub(crate) struct LaneAttempts {
     /// The last error, as the reason of a dead letter.
     pub(crate) reason: String,
     pub(crate) code: Option<&'static Code>,
+    /// Whether a log line has said that it keeps failing.
+    pub(crate) is_reported: bool,
 }
 
 /// Items of one call, by lane, in the order of the call.
@@ -142,6 +158,8 @@ pub(crate) struct Lanes {
     bytes: usize,
     dead_letters: usize,
     unsendable: usize,
+    log_bytes: usize,
+    is_oldest_first: bool,
 }
 
 /// The argument of `push`.
@@ -155,6 +173,12 @@ pub(crate) struct NewItem {
 }
 
 impl Lanes {
+    /// Returns lanes that go by the age of their heads instead of in turn. Under a rate limit,
+    /// quiet keys would otherwise run minutes ahead of the checkpoint.
+    pub(crate) fn oldest_first() -> Self {
+        Self { is_oldest_first: true, ..Self::default() }
+    }
+
     /// Puts an entry at the end of its key's lane.
     ///
     /// # Panics
@@ -176,11 +200,23 @@ impl Lanes {
         }
         let state = LaneState::Ready;
         let tries = LaneAttempts::default();
-        let lane = self.lanes.insert(Lane { hash, head: item, tail: item, state, tries });
+        let log = AttemptLog::default();
+        let lane = self.lanes.insert(Lane { hash, head: item, tail: item, state, tries, log });
         let lanes = &self.lanes;
         self.by_key.insert_unique(hash, lane, |&lane| lanes[lane].hash);
+        self.enqueue(lane);
+    }
+
+    fn enqueue(&mut self, lane: usize) {
         let kind = self.call_kind(lane);
-        self.queue_mut(kind).push_back(lane);
+        // Retries stay in turn, or old events that always fail could use up the rate.
+        if self.is_oldest_first && kind == CallKind::First {
+            let seq = |lane| self.head(LaneId(lane)).seq();
+            let at = self.ready.partition_point(|&other| seq(other) <= seq(lane));
+            self.ready.insert(at, lane);
+        } else {
+            self.queue_mut(kind).push_back(lane);
+        }
     }
 
     /// Returns whether the lane's next call is a retry. Attempts that a released dead letter had
@@ -231,6 +267,7 @@ impl Lanes {
     ) -> Chains {
         let mut chains = Chains::default();
         let mut bytes = 0;
+        let mut passed = 0;
         for lanes_left in (1..=self.queue_mut(kind).len()).rev() {
             if records.len() >= limits.max_batch_records || bytes >= limits.max_batch_bytes {
                 break;
@@ -262,12 +299,55 @@ impl Lanes {
             }
             if taken == 0 {
                 self.queue_mut(kind).push_back(lane);
+                passed += 1;
                 continue;
             }
             self.lanes[lane].state = LaneState::InFlight;
             chains.taken.push((LaneId(lane), taken));
         }
+        if self.is_oldest_first {
+            self.queue_mut(kind).rotate_right(passed);
+        }
         chains
+    }
+
+    /// Lists the items that one call could carry, oldest first, whatever their size.
+    pub(crate) fn list_sendable(
+        &self,
+        kind: CallKind,
+        limits: &Capabilities,
+        fits: impl Fn(&Item) -> bool,
+    ) -> impl Iterator<Item = &Item> {
+        let Capabilities { max_batch_records: most, chain, .. } = *limits;
+        let rank = move |at: usize| {
+            let item = &self.items[at];
+            (item.can_be_sent() && fits(item)).then(|| Reverse((item.seq(), at)))
+        };
+        let queue = if kind == CallKind::First { &self.ready } else { &self.again };
+        let heads = queue.iter().filter_map(|&lane| rank(self.lanes[lane].head));
+        let mut next: BinaryHeap<_> = heads.take(most).collect();
+        let merged = std::iter::from_fn(move || {
+            let Reverse((_, at)) = next.pop()?;
+            next.extend(self.items[at].next.filter(|_| chain != Chain::One).and_then(&rank));
+            Some(&self.items[at])
+        });
+        merged.take(most)
+    }
+
+    /// Keeps a failure of a lane's head, unless all logs together have `max_bytes` already.
+    pub(crate) fn log_attempt(&mut self, lane: LaneId, attempt: FailedAttempt, max_bytes: usize) {
+        if self.log_bytes < max_bytes {
+            let mut log = self.take_log(lane);
+            log.push(attempt);
+            self.log_bytes += measure_log(&log);
+            self.lanes[lane.0].log = log;
+        }
+    }
+
+    pub(crate) fn take_log(&mut self, lane: LaneId) -> AttemptLog {
+        let log = std::mem::take(&mut self.lanes[lane.0].log);
+        self.log_bytes -= measure_log(&log);
+        log
     }
 
     /// Marks exactly the entries that `is_withheld` selects, and ends the wait of such a head.
@@ -297,6 +377,9 @@ impl Lanes {
     /// Removes the head of a lane that is not ready: it was confirmed or becomes a dead letter.
     /// Returns it, and whether the lane has more items. If not, the lane's number can be reused.
     pub(crate) fn pop(&mut self, lane: LaneId) -> (Item, bool) {
+        if self.log_bytes > 0 {
+            self.take_log(lane);
+        }
         let state = &mut self.lanes[lane.0];
         let item = self.items.remove(state.head);
         state.tries = LaneAttempts::default();
@@ -350,8 +433,7 @@ impl Lanes {
             && state.state != LaneState::Ready
         {
             state.state = LaneState::Ready;
-            let kind = self.call_kind(lane.0);
-            self.queue_mut(kind).push_back(lane.0);
+            self.enqueue(lane.0);
         }
     }
 
@@ -479,6 +561,11 @@ impl Lanes {
             CallKind::First => !self.ready.is_empty(),
             CallKind::Again => !self.again.is_empty(),
         }
+    }
+
+    /// Counts the ready lanes whose head was not tried yet.
+    pub(crate) fn count_untried(&self) -> usize {
+        self.ready.len()
     }
 
     /// Counts the lanes that wait for another attempt.

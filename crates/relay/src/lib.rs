@@ -3,7 +3,7 @@
 //!
 //! What lives here: leases and the trust window, lanes per key, publishing, retries, parking,
 //! checkpoints, hand-over, retention, replay and subscriptions. What does not: any store or broker.
-//! Invariant: a checkpoint covers only what a sink confirmed or what is among the dead letters.
+//! Invariant: a checkpoint covers only what is confirmed, filtered or among the dead letters.
 //!
 //! ```text
 //! coordinator: join ▸ acquire ▸ [worker per partition] ▸ hand over
@@ -21,6 +21,7 @@ mod failpoint;
 mod free_partition;
 mod keeper;
 mod lanes;
+mod limiter;
 mod log_limit;
 mod metrics;
 mod options;
@@ -35,6 +36,7 @@ mod replay;
 mod reserve;
 mod retaining;
 mod rollback;
+mod rules;
 mod shared;
 mod shares;
 mod sinks;
@@ -48,9 +50,10 @@ mod worker;
 pub use clock::SystemClock;
 pub use options::{Keeper, RelayOptions, Retain, SinkOptions};
 pub use relay::{Relay, RelayBuilder};
-pub use replay::{Replay, ReplayProgress, ReplayReport};
+pub use replay::{Replay, ReplayDetails, ReplayProgress, ReplayReport};
 pub use retaining::RETENTION_LEASE;
+pub use rules::{RateLimit, SinkRules};
 pub use shared::Shared;
 pub use sinks::RelaySinks;
-pub use status::{Fault, RelayStatus, SinkSnapshot, SinkState, Snapshot};
+pub use status::{Fault, RecentFailure, RelayStatus, SinkSnapshot, SinkState, Snapshot};
 pub use subscription::{Delivery, Subscription, SubscriptionOptions};

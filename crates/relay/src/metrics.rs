@@ -8,6 +8,8 @@
 //!
 //! - `postrider_published_total{sink}`: events confirmed since the start
 //! - `postrider_duplicates_total{sink}`: confirmed events that the broker already had
+//! - `postrider_filtered_total{sink}`: events that the sink's filter left out since the start
+//! - `postrider_rate_limited{sink}`: 1 while events wait for the sink's `max_rate`
 //! - `postrider_parked_total{sink}`: events written to the dead letters since the start
 //! - `postrider_parked_alarm{sink}`: 1 while over 1 % of the last minute's events went to the dead
 //!   letters, waiting ones included; also logged once a minute
@@ -63,6 +65,8 @@ pub(crate) fn export(labels: &Labels, snapshot: &Snapshot) {
         let label = labels.with_sink(&sink.name);
         counter!("postrider_published_total", label.iter()).absolute(sink.published);
         counter!("postrider_duplicates_total", label.iter()).absolute(sink.duplicates);
+        counter!("postrider_filtered_total", label.iter()).absolute(sink.filtered);
+        gauge!("postrider_rate_limited", label.iter()).set(f64::from(sink.is_rate_limited));
         counter!("postrider_parked_total", label.iter()).absolute(sink.parked);
         counter!("postrider_publish_calls_total", label.iter()).absolute(sink.calls);
         gauge!("postrider_outstanding_events", label.iter()).set(as_f64(sink.outstanding));
@@ -97,6 +101,7 @@ pub(crate) fn clear_removed_sinks(labels: &Labels, before: &Snapshot, now: &Snap
             "postrider_seconds_since_progress",
             "postrider_source_state",
             "postrider_pauses",
+            "postrider_rate_limited",
             "postrider_sink_state",
             "postrider_parked_alarm",
         ] {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use futures_util::future::BoxFuture;
-use postrider_core::{Clock, RelayId, RelayStore, Result, Sink, Source};
+use postrider_core::{Clock, RelayId, RelayStore, Result, Sink, Source, move_due_events};
 use rand::TryRng;
 use rand::rngs::SysRng;
 use tokio::task::JoinSet;
@@ -20,7 +20,8 @@ use crate::keeper;
 use crate::metrics::Labels;
 use crate::options::{RelayOptions, SinkOptions};
 use crate::retaining;
-use crate::sinks::{RelaySinks, check_sinks};
+use crate::rules::SinkRules;
+use crate::sinks::{NewSink, RelaySinks, check_sinks};
 use crate::status::RelayStatus;
 use crate::worker::RelayWork;
 
@@ -31,7 +32,7 @@ pub struct RelayBuilder {
     store: RelayStore,
     options: RelayOptions,
     clock: Arc<dyn Clock>,
-    sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
+    sinks: Vec<NewSink>,
 }
 
 impl RelayBuilder {
@@ -42,8 +43,18 @@ impl RelayBuilder {
     }
 
     /// Adds a sink. Each sink has its own checkpoints, stored under its name.
-    pub fn sink(mut self, options: SinkOptions, sink: Arc<dyn Sink>) -> Self {
-        self.sinks.push((options, sink));
+    pub fn sink(self, options: SinkOptions, sink: Arc<dyn Sink>) -> Self {
+        self.sink_with_rules(options, SinkRules::default(), sink)
+    }
+
+    /// Adds a sink with a filter or a rate limit.
+    pub fn sink_with_rules(
+        mut self,
+        options: SinkOptions,
+        rules: SinkRules,
+        sink: Arc<dyn Sink>,
+    ) -> Self {
+        self.sinks.push((options, rules, sink));
         self
     }
 
@@ -56,7 +67,7 @@ impl RelayBuilder {
         let Self { source, store, options, clock, sinks } = self;
         options.check()?;
         check_sinks(&sinks)?;
-        let names = sinks.iter().map(|(options, _)| options.name.clone()).collect();
+        let names = sinks.iter().map(|(options, ..)| options.name.clone()).collect();
         let status = RelayStatus::new(Arc::clone(&clock), names);
         let labels = Labels::new(&options);
         let sinks = RelaySinks::new(sinks, status.clone(), Arc::clone(&clock), labels);
@@ -132,8 +143,8 @@ impl Relay {
     }
 }
 
-/// Runs `work` together with the group's other relays, plus lease renewal and retention. The future
-/// is boxed, so that the engine is compiled here and not in every crate that runs it.
+/// Runs `work` together with the group's other relays, renews leases, prunes and moves due events.
+/// The future is boxed, so that the engine is compiled here and not in every crate that runs it.
 #[inline(never)]
 pub(crate) fn run_group(
     store: RelayStore,
@@ -152,6 +163,14 @@ pub(crate) fn run_group(
         let stop_with_us = stop_keeper.clone().drop_guard();
         let keeper = keeper::start(context.clone(), &options, stop_keeper)?;
         let mut beside = JoinSet::new();
+        if let Some(later) = work.later_events() {
+            let clock = Arc::clone(&context.clock);
+            let stop = stop.clone();
+            let moving = async move {
+                stop.run_until_cancelled(move_due_events(&*later, &*clock)).await;
+            };
+            beside.spawn(moving.in_current_span());
+        }
         if let Some(retain) = options.retention {
             beside.spawn(
                 retaining::run(context, options, retain, work, stop.clone()).in_current_span(),

@@ -4,20 +4,24 @@
 //! checkpoints, which a replay neither needs nor moves.
 //! Invariant: ids stay the same unless new ones are asked for; a key's order is the feed's.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesOrdered, StreamExt};
 use postrider_core::{
-    Attempt, Clock, ConsumerName, DeadLetters, Entry, Error, EventId, Feed, Jitter, Key,
-    PartitionId, Position, Publish, Reaction, Record, Result, RetryPolicy, Sink, StartFrom,
-    Successor, Timestamp, react,
+    Attempt, Clock, ConsumerName, DeadLetters, Entry, Error, EventFilter, EventId, Feed, Jitter,
+    Key, Leases, Outcome, PartitionId, Position, Publish, Reaction, Record, Result, RetryPolicy,
+    Sink, StartFrom, Successor, Timestamp, react,
 };
 
-use crate::lanes::{CallKind, Lanes, NewItem, Origin};
+use crate::lanes::{CallKind, Chains, Lanes, NewItem, Origin};
+use crate::limiter::RateLimiter;
 use crate::pause::describe_pause;
 use crate::reading::PAGE;
+use crate::rules::RateLimit;
 
 /// Sends a range of a feed to a sink again.
 #[non_exhaustive]
@@ -41,6 +45,9 @@ pub struct Replay {
     pub new_ids: Option<Box<dyn Fn() -> EventId + Send + Sync>>,
     /// How failed events are retried. After its last attempt, an event is reported and skipped.
     pub retry: RetryPolicy,
+    /// Only events that pass it are sent. Give it the sink's own.
+    pub filter: EventFilter,
+    limit: Option<(RateLimiter, Arc<dyn Leases>)>,
     letters: Option<SinkDeadLetters>,
 }
 
@@ -97,11 +104,37 @@ pub struct ReplayReport {
     pub failures: u64,
 }
 
-impl ReplayReport {
-    fn record_failure(&mut self, position: &Position, reason: &str) {
-        self.failures += 1;
-        if self.failed.len() < MAX_REPORTED {
-            self.failed.push((position.clone(), reason.to_owned()));
+/// What a replay did or would do, with the keys.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct ReplayDetails {
+    /// The totals and the failures. Blocked events are failures unless the replay only counts.
+    pub report: ReplayReport,
+    /// Events that only the filter kept from matching.
+    pub filtered: u64,
+    /// The first 1,000 keys that a dead letter blocks, and how many of their events match.
+    pub blocked: BTreeMap<Key, u64>,
+    /// How many keys are blocked.
+    pub blocked_keys: u64,
+    /// How many matching events they have.
+    pub blocked_events: u64,
+    /// The key of each of [`ReplayReport::failed`].
+    pub failed_keys: Vec<Key>,
+}
+
+impl ReplayDetails {
+    fn record_failure(&mut self, position: &Position, key: &Key, reason: &str) {
+        self.report.failures += 1;
+        if self.failed_keys.len() < MAX_REPORTED {
+            self.report.failed.push((position.clone(), reason.to_owned()));
+            self.failed_keys.push(key.clone());
+        }
+    }
+
+    fn record_blocked(&mut self, key: &Key) {
+        self.blocked_events += 1;
+        if self.blocked.len() < MAX_REPORTED || self.blocked.contains_key(key) {
+            *self.blocked.entry(key.clone()).or_default() += 1;
         }
     }
 }
@@ -126,6 +159,8 @@ impl Replay {
             key: None,
             new_ids: None,
             retry: RetryPolicy::default(),
+            filter: EventFilter::default(),
+            limit: None,
             letters: None,
         }
     }
@@ -143,6 +178,21 @@ impl Replay {
         self.letters = Some(SinkDeadLetters { store, sink, partitions });
     }
 
+    /// Shares the rate limit of `sink` with its relays, through their `store`.
+    ///
+    /// # Errors
+    /// `Permanent` if the limit is out of range.
+    pub fn limit_rate(
+        &mut self,
+        store: Arc<dyn Leases>,
+        sink: ConsumerName,
+        rate: RateLimit,
+    ) -> Result<()> {
+        rate.check()?;
+        self.limit = Some((RateLimiter::new(rate, sink), store));
+        Ok(())
+    }
+
     /// Sends the range, partition by partition, calling `progress` after each page.
     ///
     /// # Errors
@@ -150,9 +200,21 @@ impl Replay {
     pub async fn run(
         &self,
         consumer: &ConsumerName,
-        mut progress: impl FnMut(&ReplayProgress) + Send,
+        progress: impl FnMut(&ReplayProgress) + Send,
     ) -> Result<ReplayReport> {
-        let mut report = ReplayReport::default();
+        Ok(self.run_with_details(consumer, progress).await?.report)
+    }
+
+    /// Like [`run`](Self::run), and names the keys that failed or are blocked.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn run_with_details(
+        &self,
+        consumer: &ConsumerName,
+        mut progress: impl FnMut(&ReplayProgress) + Send,
+    ) -> Result<ReplayDetails> {
+        let mut details = ReplayDetails::default();
         let begun = self.feed.partitions(consumer).await?;
         let mut partitions: Vec<_> = begun.into_iter().map(|begun| (begun, None)).collect();
         // A key stays here even if its dead letters are released: the rest would follow a gap.
@@ -165,7 +227,7 @@ impl Replay {
                 None => self.from.locate(&*self.feed, &partition).await?,
             };
             let successors = self
-                .replay_partition(&partition, after, &mut blocked, &mut report, &mut progress)
+                .replay_partition(&partition, after, &mut blocked, &mut details, &mut progress)
                 .await?;
             for Successor { partition, from } in successors {
                 if partitions.iter().all(|(known, _)| *known != partition) {
@@ -173,7 +235,8 @@ impl Replay {
                 }
             }
         }
-        Ok(report)
+        details.blocked_keys = blocked.len() as u64;
+        Ok(details)
     }
 
     /// Sends a partition's records after a position, and returns its successors.
@@ -183,7 +246,7 @@ impl Replay {
         partition: &'a PartitionId,
         mut after: Position,
         blocked: &'a mut HashSet<Key>,
-        report: &'a mut ReplayReport,
+        details: &'a mut ReplayDetails,
         progress: &'a mut (dyn FnMut(&ReplayProgress) + Send),
     ) -> BoxFuture<'a, Result<Vec<Successor>>> {
         Box::pin(async move {
@@ -206,27 +269,31 @@ impl Replay {
                         past_the_end = true;
                         break;
                     }
-                    report.progress.read += 1;
-                    report.progress.at = record.appended_at;
-                    if self.key.as_ref().is_none_or(|key| key == record.event.key()) {
-                        report.progress.matched += 1;
+                    details.report.progress.read += 1;
+                    details.report.progress.at = record.appended_at;
+                    if self.key.as_ref().is_some_and(|key| key != record.event.key()) {
+                        continue;
+                    }
+                    if self.filter.is_match(&record.event) {
+                        details.report.progress.matched += 1;
                         records.push(self.prepare_record(record));
+                    } else {
+                        details.filtered += 1;
+                    }
+                }
+                if let Some(letters) = &self.letters {
+                    blocked.extend(letters.find_blocked_keys(partition, &records).await?);
+                }
+                for held in records.extract_if(.., |record| blocked.contains(record.event.key())) {
+                    details.record_blocked(held.event.key());
+                    if self.sink.is_some() {
+                        details.record_failure(&held.position, held.event.key(), KEY_IS_BLOCKED);
                     }
                 }
                 if let Some(sink) = &self.sink {
-                    if let Some(letters) = &self.letters {
-                        blocked.extend(letters.find_blocked_keys(partition, &records).await?);
-                    }
-                    records.retain(|record| {
-                        let is_blocked = blocked.contains(record.event.key());
-                        if is_blocked {
-                            report.record_failure(&record.position, KEY_IS_BLOCKED);
-                        }
-                        !is_blocked
-                    });
-                    self.send(&**sink, partition, records, report).await;
+                    self.send(&**sink, partition, records, details, progress).await?;
                 }
-                progress(&report.progress);
+                progress(&details.report.progress);
                 if past_the_end {
                     return Ok(Vec::new());
                 }
@@ -255,8 +322,9 @@ impl Replay {
         sink: &dyn Sink,
         partition: &PartitionId,
         records: Vec<Record>,
-        report: &mut ReplayReport,
-    ) {
+        details: &mut ReplayDetails,
+        progress: &mut (dyn FnMut(&ReplayProgress) + Send),
+    ) -> Result<()> {
         let mut lanes = Lanes::default();
         for (seq, record) in records.into_iter().enumerate() {
             let entry = Entry::Record(record);
@@ -272,27 +340,13 @@ impl Replay {
         // Consecutive rounds in which some event failed.
         let mut failed_rounds = 0u32;
         while lanes.has_ready_where(|_| true) {
-            let limits = sink.capabilities();
-            let mut calls = Vec::new();
-            while calls.len() < limits.max_in_flight.max(1) {
-                let mut records = Vec::new();
-                let kind = if lanes.has_ready(CallKind::First) {
-                    CallKind::First
-                } else {
-                    CallKind::Again
-                };
-                let chains = lanes.take(kind, &limits, &mut records, |_| true);
-                if records.is_empty() {
-                    break;
-                }
-                calls.push((chains, records));
-            }
-            let sending =
-                calls.iter().map(|(_, records)| sink.publish(Publish::new(partition, records)));
-            let outcomes = futures_util::future::join_all(sending).await;
             let mut waits = Vec::new();
-            for ((chains, _), outcomes) in calls.into_iter().zip(outcomes) {
-                waits.extend(self.settle(&mut lanes, chains, outcomes, report));
+            for (chains, outcomes) in self.send_round(sink, partition, &mut lanes).await? {
+                waits.extend(self.settle(&mut lanes, chains, outcomes, details));
+            }
+            if self.limit.is_some() {
+                // A page may take minutes.
+                progress(&details.report.progress);
             }
             let again = waits.into_iter().rev().max_by_key(|(wait, _)| *wait);
             failed_rounds = if again.is_some() { failed_rounds.saturating_add(1) } else { 0 };
@@ -315,17 +369,55 @@ impl Replay {
                 self.clock.sleep(pause).await;
             }
         }
+        Ok(())
+    }
+
+    /// Makes as many calls as the sink takes at once, each as soon as the rate permits it.
+    async fn send_round(
+        &self,
+        sink: &dyn Sink,
+        partition: &PartitionId,
+        lanes: &mut Lanes,
+    ) -> Result<Vec<(Chains, Vec<Outcome>)>> {
+        let mut calls = FuturesOrdered::new();
+        let mut done = Vec::new();
+        for _ in 0..sink.capabilities().max_in_flight.max(1) {
+            let mut kinds = [CallKind::First, CallKind::Again].into_iter();
+            let Some(kind) = kinds.find(|kind| lanes.has_ready(*kind)) else { break };
+            let mut limits = sink.capabilities();
+            while let Some((limiter, store)) = &self.limit {
+                let wanted = lanes.list_sendable(kind, &limits, |_| true).count().max(1);
+                let mut request = pin!(limiter.acquire(wanted, &**store, &*self.clock));
+                let permitted = loop {
+                    tokio::select! {
+                        biased;
+                        Some(call) = calls.next() => done.push(call),
+                        permitted = &mut request => break permitted,
+                    }
+                };
+                if !permitted.as_ref().is_err_and(Error::is_retryable) {
+                    limits.max_batch_records = permitted?;
+                    break;
+                }
+            }
+            let mut records = Vec::new();
+            let chains = lanes.take(kind, &limits, &mut records, |_| true);
+            calls.push_back(async move {
+                (chains, sink.publish(Publish::new(partition, &records)).await)
+            });
+        }
+        done.extend(calls.collect::<Vec<_>>().await);
+        Ok(done)
     }
 
     /// Applies one call's outcomes; returns how long each failed key must wait, and why.
     fn settle(
         &self,
         lanes: &mut Lanes,
-        chains: crate::lanes::Chains,
-        outcomes: Vec<postrider_core::Outcome>,
-        report: &mut ReplayReport,
+        chains: Chains,
+        outcomes: Vec<Outcome>,
+        details: &mut ReplayDetails,
     ) -> Vec<(Duration, Error)> {
-        use postrider_core::Outcome;
         let mut outcomes = outcomes.into_iter();
         let mut again = Vec::new();
         for (lane, taken) in chains.taken {
@@ -339,7 +431,7 @@ impl Replay {
                     Outcome::Confirmed | Outcome::Duplicate => {
                         left = lanes.pop(lane).1;
                         done += 1;
-                        report.progress.duplicates +=
+                        details.report.progress.duplicates +=
                             u64::from(matches!(outcome, Outcome::Duplicate));
                     }
                     Outcome::Failed(error) => failure = Some(error),
@@ -350,16 +442,17 @@ impl Replay {
                     }
                 }
             }
-            report.progress.published += done;
+            details.report.progress.published += done;
             if let Some(error) = failure {
                 let tries = lanes.attempts_mut(lane);
                 tries.all = tries.all.saturating_add(1);
                 match react(error.kind(), Attempt(tries.all), &self.retry, Jitter::NONE) {
                     Reaction::RetryAfter(wait) => again.push((wait, error)),
                     Reaction::Park | Reaction::Skip | Reaction::Halt | Reaction::StepDown => {
+                        let key = lanes.key(lane).clone();
                         let (item, more) = lanes.pop(lane);
                         left = more;
-                        report.record_failure(item.entry.position(), &error.chain());
+                        details.record_failure(item.entry.position(), &key, &error.chain());
                     }
                 }
             }

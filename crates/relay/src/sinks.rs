@@ -11,18 +11,24 @@ use std::time::Duration;
 use postrider_core::{Clock, Error, Result, Sink};
 use tokio::sync::{Mutex, watch};
 
+use crate::limiter::RateLimiter;
 use crate::metrics::Labels;
 use crate::options::SinkOptions;
 use crate::outage::SharedOutage;
 use crate::reserve::MemoryReserve;
+use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
 
 /// A drained sink has nothing left to send. If closing it hangs, its successor must still start.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+pub(crate) type NewSink = (SinkOptions, SinkRules, Arc<dyn Sink>);
+
 /// One sink, with what its pipelines share.
 pub(crate) struct SinkEntry {
     pub(crate) options: SinkOptions,
+    pub(crate) rules: SinkRules,
+    pub(crate) limiter: Option<Arc<RateLimiter>>,
     pub(crate) sink: Arc<dyn Sink>,
     pub(crate) reserve: MemoryReserve,
     pub(crate) outage: SharedOutage,
@@ -31,11 +37,12 @@ pub(crate) struct SinkEntry {
 }
 
 impl SinkEntry {
-    fn new((options, sink): (SinkOptions, Arc<dyn Sink>)) -> Arc<Self> {
+    fn new((options, rules, sink): NewSink) -> Arc<Self> {
         let reserve = MemoryReserve::new(options.budget_bytes);
         let outage = SharedOutage::default();
         let users = watch::Sender::new(());
-        Arc::new(Self { options, sink, reserve, outage, users })
+        let limiter = rules.rate.map(|rate| Arc::new(RateLimiter::new(rate, options.name.clone())));
+        Arc::new(Self { options, rules, limiter, sink, reserve, outage, users })
     }
 
     async fn close(&self) {
@@ -81,7 +88,7 @@ pub struct RelaySinks {
 
 impl RelaySinks {
     pub(crate) fn new(
-        sinks: Vec<(SinkOptions, Arc<dyn Sink>)>,
+        sinks: Vec<NewSink>,
         status: RelayStatus,
         clock: Arc<dyn Clock>,
         labels: Labels,
@@ -98,7 +105,8 @@ impl RelaySinks {
     /// Makes `sinks` the relay's sinks. Returns when the removed sinks are drained and closed.
     ///
     /// A sink with the same name and the same `Arc` keeps running with its old options. A new sink
-    /// continues at the checkpoint of its name. The relay keeps its leases throughout.
+    /// continues at the checkpoint of its name, and with that name's [`SinkRules`]. The relay keeps
+    /// its leases throughout.
     ///
     /// # Errors
     /// As [`RelayBuilder::build`](crate::RelayBuilder::build); then nothing has changed.
@@ -106,18 +114,39 @@ impl RelaySinks {
     /// # Cancellation
     /// The new sinks wait until the next call completes.
     pub async fn replace(&self, sinks: Vec<(SinkOptions, Arc<dyn Sink>)>) -> Result<()> {
+        let old = self.list.borrow().entries.clone();
+        let add_rules = |(options, sink): (SinkOptions, Arc<dyn Sink>)| {
+            let before = old.iter().find(|entry| entry.options.name == options.name);
+            (options, before.map(|entry| entry.rules.clone()).unwrap_or_default(), sink)
+        };
+        let sinks = sinks.into_iter().map(add_rules).collect();
+        drop(old);
+        self.replace_with_rules(sinks).await
+    }
+
+    /// Like [`replace`](Self::replace), with a filter and a rate limit for each sink. A sink with
+    /// the same `Arc` and other rules is drained, and continues without being closed.
+    ///
+    /// # Errors
+    /// As [`replace`](Self::replace).
+    pub async fn replace_with_rules(
+        &self,
+        sinks: Vec<(SinkOptions, SinkRules, Arc<dyn Sink>)>,
+    ) -> Result<()> {
         check_sinks(&sinks)?;
         let mut closing = self.closing.lock().await;
         let old = self.list.borrow().clone();
-        let keep_or_make = |(options, sink): (SinkOptions, Arc<dyn Sink>)| {
+        let keep_or_make = |(options, rules, sink): NewSink| {
             let is_same = |entry: &&Arc<SinkEntry>| {
-                entry.options.name == options.name && Arc::ptr_eq(&entry.sink, &sink)
+                entry.options.name == options.name
+                    && Arc::ptr_eq(&entry.sink, &sink)
+                    && entry.rules == rules
             };
             old.entries
                 .iter()
                 .find(is_same)
                 .cloned()
-                .unwrap_or_else(|| SinkEntry::new((options, sink)))
+                .unwrap_or_else(|| SinkEntry::new((options, rules, sink)))
         };
         let entries: Vec<_> = sinks.into_iter().map(keep_or_make).collect();
         let names = entries.iter().map(|entry| entry.options.name.clone()).collect();
@@ -126,8 +155,11 @@ impl RelaySinks {
         self.list.send_replace(SinkList { entries, waiting, revision: old.revision + 1 });
         while let Some(entry) = closing.last() {
             entry.users.closed().await;
+            let is_same = |new: &Arc<SinkEntry>| Arc::ptr_eq(&new.sink, &entry.sink);
+            let is_kept = self.list.borrow().entries.iter().any(is_same);
             tokio::select! {
-                () = entry.close() => {}
+                () = std::future::ready(()), if is_kept => {}
+                () = entry.close(), if !is_kept => {}
                 () = self.clock.sleep(CLOSE_TIMEOUT) => {
                     tracing::warn!(
                         event = "sink_close_timed_out",
@@ -155,14 +187,15 @@ impl RelaySinks {
     }
 }
 
-pub(crate) fn check_sinks(sinks: &[(SinkOptions, Arc<dyn Sink>)]) -> Result<()> {
+pub(crate) fn check_sinks(sinks: &[NewSink]) -> Result<()> {
     if sinks.is_empty() {
         return Err(Error::permanent("the relay has no sink; add at least one"));
     }
-    for (at, (options, _)) in sinks.iter().enumerate() {
+    for (at, (options, rules, _)) in sinks.iter().enumerate() {
         options.check()?;
+        rules.rate.map_or(Ok(()), RateLimit::check)?;
         let name = &options.name;
-        if sinks[..at].iter().any(|(other, _)| other.name == *name) {
+        if sinks[..at].iter().any(|(other, ..)| other.name == *name) {
             return Err(Error::permanent(format!("two sinks are named {name}; rename one")));
         }
     }

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt;
 use postrider_core::{
-    Backoff, Clock, ConsumerName, Control, DeadLetterFilter, DeadLetterId, DeadLetterState, Error,
-    ErrorKind, HeldLease, Key, NewDeadLetter, Position, RelayStore, Result, Retry, Successor,
-    Tally,
+    AttemptLog, Backoff, Clock, ConsumerName, Control, DeadLetterFilter, DeadLetterId,
+    DeadLetterState, Error, ErrorKind, Evidence, FailedAttempt, HeldLease, Key, NewDeadLetter,
+    Position, RelayStore, Result, Retry, Successor, Tally,
 };
 
 use crate::failpoint::failpoint;
@@ -30,6 +30,10 @@ pub(crate) const STORE_BACKOFF: Backoff =
         .max_requested(Duration::from_secs(4));
 /// The most dead letters in one write.
 const MAX_LETTERS: usize = 1_000;
+/// While more bytes of attempts wait to be written, the sink gets no call that could add to them.
+const MAX_LOG_BYTES: usize = 256 * 1024;
+/// An attempt without its answer, roughly.
+const ATTEMPT_BYTES: usize = 256;
 
 /// Makes a permanent error retryable: an operator can fix a password or a privilege while the relay
 /// runs.
@@ -45,6 +49,8 @@ pub(crate) enum StoreOp {
     /// Dead letters to write, with the records (by number) and keys that they settle.
     Park {
         letters: Vec<NewDeadLetter>,
+        /// One for each letter.
+        logs: Vec<AttemptLog>,
         seqs: Vec<Seq>,
         keys: Vec<Key>,
     },
@@ -56,6 +62,8 @@ pub(crate) enum StoreOp {
         state: DeadLetterState,
         reason: String,
         attempts: u32,
+        /// The attempts since the release.
+        log: AttemptLog,
     },
     /// Follows the parking of a paused key. `resume` ends the pause and then requeues; this parks
     /// and then looks at the pause. So one of the two always sees the other.
@@ -65,6 +73,7 @@ pub(crate) enum StoreOp {
     Advance {
         to: Position,
         tally: Tally,
+        filtered: u64,
     },
     Finish {
         successors: Vec<Successor>,
@@ -87,9 +96,9 @@ impl StoreWriter {
         let consumer = &self.consumer;
         let check = || watch.check(&*self.store.checkpoints, consumer, lease.partition());
         match op {
-            StoreOp::Park { letters, .. } => {
+            StoreOp::Park { letters, logs, .. } => {
                 failpoint!("relay::before_park");
-                self.store.dead_letters.park(lease, consumer, letters).await?;
+                self.store.dead_letters.park_with_logs(lease, consumer, letters, logs).await?;
                 failpoint!("relay::after_park");
                 watch.record_parking();
                 Ok(())
@@ -98,8 +107,11 @@ impl StoreWriter {
                 failpoint!("relay::before_resolve");
                 self.store.dead_letters.resolve(lease, consumer, ids).await
             }
-            StoreOp::Refuse { id, state, reason, attempts } => {
-                self.store.dead_letters.refuse(lease, *id, *state, reason, *attempts).await
+            StoreOp::Refuse { id, state, reason, attempts, log } => {
+                let letters = &self.store.dead_letters;
+                let mut all = letters.attempt_log(*id).await?;
+                all.merge(log);
+                letters.refuse_with_log(lease, *id, *state, reason, *attempts, &all).await
             }
             StoreOp::RequeueIfResumed { key } => {
                 let pause = Control::PauseKey { sink: consumer.clone(), key: key.clone() };
@@ -115,10 +127,13 @@ impl StoreWriter {
                 };
                 self.store.dead_letters.requeue(&filter).await.map(drop)
             }
-            StoreOp::Advance { to, tally } => {
+            StoreOp::Advance { to, tally, filtered } => {
                 check().await?;
                 failpoint!("relay::before_checkpoint");
-                self.store.checkpoints.advance(lease, consumer, to, *tally).await?;
+                self.store
+                    .checkpoints
+                    .advance_filtered(lease, consumer, to, *tally, *filtered)
+                    .await?;
                 failpoint!("relay::after_checkpoint");
                 check().await
             }
@@ -175,6 +190,7 @@ pub(crate) struct StoreOps {
     pub(crate) pace: CheckpointPace,
     /// The size of the dead letters that are queued or being written.
     bytes: usize,
+    log_bytes: usize,
     /// Records up to the checkpoints that wait or are being written.
     records: u64,
 }
@@ -182,6 +198,20 @@ pub(crate) struct StoreOps {
 fn cost_bytes(op: &StoreOp) -> usize {
     let StoreOp::Park { letters, .. } = op else { return 0 };
     letters.iter().map(|letter| letter.entry.cost_bytes()).sum()
+}
+
+/// Returns the memory that a log takes.
+pub(crate) fn measure_log(log: &AttemptLog) -> usize {
+    let answer = |one: &FailedAttempt| one.evidence.as_ref().map_or("", Evidence::answer).len();
+    log.as_slice().iter().map(|one| ATTEMPT_BYTES + answer(one)).sum()
+}
+
+fn measure_logs(op: &StoreOp) -> usize {
+    match op {
+        StoreOp::Park { logs, .. } => logs.iter().map(measure_log).sum(),
+        StoreOp::Refuse { log, .. } => measure_log(log),
+        _ => 0,
+    }
 }
 
 /// Counts the records that a checkpoint write covers.
@@ -200,6 +230,7 @@ impl StoreOps {
             began: Duration::ZERO,
             pace: CheckpointPace::default(),
             bytes: 0,
+            log_bytes: 0,
             records: 0,
         }
     }
@@ -207,13 +238,15 @@ impl StoreOps {
     /// Queues a write. It is merged into the last queued write if that is of the same kind.
     pub(crate) fn push(&mut self, op: StoreOp) {
         self.bytes += cost_bytes(&op);
+        self.log_bytes += measure_logs(&op);
         self.records += covered_records(&op);
         match (self.queue.back_mut(), op) {
             (
-                Some(StoreOp::Park { letters, seqs, keys }),
-                StoreOp::Park { letters: more, seqs: more_seqs, keys: more_keys },
+                Some(StoreOp::Park { letters, logs, seqs, keys }),
+                StoreOp::Park { letters: more, logs: more_logs, seqs: more_seqs, keys: more_keys },
             ) if letters.len() + more.len() <= MAX_LETTERS => {
                 letters.extend(more);
+                logs.extend(more_logs);
                 seqs.extend(more_seqs);
                 keys.extend(more_keys);
             }
@@ -223,12 +256,13 @@ impl StoreOps {
                 ids.extend(more);
             }
             (
-                Some(StoreOp::Advance { to, tally }),
-                StoreOp::Advance { to: further, tally: more },
+                Some(StoreOp::Advance { to, tally, filtered }),
+                StoreOp::Advance { to: further, tally: more, filtered: more_filtered },
             ) => {
                 *to = further;
                 tally.published += more.published;
                 tally.parked += more.parked;
+                *filtered += more_filtered;
             }
             (_, op) => self.queue.push_back(op),
         }
@@ -248,6 +282,7 @@ impl StoreOps {
             self.pace.record(self.writer.clock.elapsed().saturating_sub(self.began));
         }
         self.bytes -= cost_bytes(&done.0);
+        self.log_bytes -= measure_logs(&done.0);
         self.records -= covered_records(&done.0);
         done
     }
@@ -260,6 +295,10 @@ impl StoreOps {
     /// Counts the records whose checkpoint is queued or being written.
     pub(crate) fn records(&self) -> usize {
         usize::try_from(self.records).unwrap_or(usize::MAX)
+    }
+
+    pub(crate) fn has_room_for_logs(&self) -> bool {
+        self.log_bytes < MAX_LOG_BYTES
     }
 
     pub(crate) fn is_idle(&self) -> bool {

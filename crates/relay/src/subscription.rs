@@ -13,8 +13,8 @@ use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{
     Attempt, Batch, Clock, ConsumerName, DeadLetterState, Entry, Error, ErrorKind, GroupName,
-    HeldLease, Jitter, NewDeadLetter, PartitionId, Position, Reaction, ReadOutcome, Record,
-    RelayId, RelayStore, Result, Retry, RetryPolicy, Source, StartFrom, Tally, react,
+    HeldLease, Jitter, LaterEvents, NewDeadLetter, PartitionId, Position, Reaction, ReadOutcome,
+    Record, RelayId, RelayStore, Result, Retry, RetryPolicy, Source, StartFrom, Tally, react,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -155,6 +155,10 @@ struct SubscriptionWork {
 
 #[async_trait]
 impl Work for SubscriptionWork {
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.source.later_events()
+    }
+
     async fn list_partitions(&self) -> Result<Vec<PartitionId>> {
         self.source.partitions(&self.options.name).await
     }

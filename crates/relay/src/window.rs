@@ -2,7 +2,7 @@
 //!
 //! What lives here: finding the contiguous prefix of finished records, and its position and tally.
 //! What does not: when to write a checkpoint.
-//! Invariant: the prefix never passes a record that is neither confirmed nor a dead letter.
+//! Invariant: the prefix never passes a record unless it is confirmed, filtered or a dead letter.
 
 use std::collections::VecDeque;
 
@@ -20,6 +20,8 @@ pub(crate) enum RecordState {
     Waiting,
     /// A position without a record.
     Passed,
+    /// So many records in a row that the sink's filter has left out.
+    Filtered(u32),
 }
 
 #[derive(Debug)]
@@ -36,9 +38,11 @@ pub(crate) struct Window {
     /// End of the contiguous prefix, if it moved since it was last taken.
     prefix: Option<Position>,
     tally: Tally,
+    filtered: u64,
     /// Highest number that was published or parked, plus one.
     high: Seq,
-    /// The same of `Parked` alone, and of `Waiting`.
+    /// The same of `Published` alone, of `Parked`, and of `Waiting`.
+    published_high: Seq,
     parked_high: Seq,
     waiting_high: Seq,
 }
@@ -59,6 +63,20 @@ impl Window {
         self.advance();
     }
 
+    /// Adds a record that the filter has left out. A run of them takes one slot, so that they do
+    /// not crowd out the wanted ones.
+    pub(crate) fn push_filtered(&mut self, position: Position) {
+        if let Some(last) = self.slots.back_mut()
+            && let RecordState::Filtered(count) = last.state
+            && count < u32::MAX
+        {
+            *last = Slot { position, state: RecordState::Filtered(count + 1) };
+            return;
+        }
+        self.slots.push_back(Slot { position, state: RecordState::Filtered(1) });
+        self.advance();
+    }
+
     /// Finishes a record.
     pub(crate) fn finish(&mut self, seq: Seq, state: RecordState) {
         assert!(state != RecordState::Open, "a finished record has a fate");
@@ -74,6 +92,8 @@ impl Window {
         }
         if state == RecordState::Parked {
             self.parked_high = self.parked_high.max(seq + 1);
+        } else if state == RecordState::Published {
+            self.published_high = self.published_high.max(seq + 1);
         }
         if index == 0 {
             self.advance();
@@ -87,6 +107,7 @@ impl Window {
                 RecordState::Published => self.tally.published += 1,
                 RecordState::Parked | RecordState::Waiting => self.tally.parked += 1,
                 RecordState::Passed => {}
+                RecordState::Filtered(count) => self.filtered += u64::from(count),
             }
             let front = self.slots.pop_front().expect("there is a front");
             self.prefix = Some(front.position);
@@ -98,6 +119,11 @@ impl Window {
     pub(crate) fn take_prefix(&mut self) -> Option<(Position, Tally)> {
         let position = self.prefix.take()?;
         Some((position, std::mem::take(&mut self.tally)))
+    }
+
+    /// Takes the number of filtered records in the prefix.
+    pub(crate) fn take_filtered(&mut self) -> u64 {
+        std::mem::take(&mut self.filtered)
     }
 
     pub(crate) fn has_prefix(&self) -> bool {
@@ -129,10 +155,15 @@ impl Window {
         self.waiting_high > self.base
     }
 
-    /// Every finished record has a number below this, except those that are `Waiting`: reading one
-    /// of those again sends nothing.
+    /// Every finished record has a number below this, except those that are `Waiting` or
+    /// `Filtered`: reading one of those again sends nothing.
     pub(crate) fn high(&self) -> Seq {
         self.high
+    }
+
+    /// Every confirmed record has a number below this.
+    pub(crate) fn published_high(&self) -> Seq {
+        self.published_high
     }
 }
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    ActiveControl, Clock, ConsumerName, Control, PartitionId, RelayStore, Result, Source,
+    ActiveControl, Clock, ConsumerName, Control, LaterEvents, PartitionId, RelayStore, Result,
+    Source,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -85,6 +86,10 @@ impl RelayWork {
             news: Arc::clone(&held.news),
             controls: self.status.controls().subscribe(),
             options: options.clone(),
+            filter: entry.rules.filter.clone(),
+            limiter: entry.limiter.clone(),
+            partitions,
+            failures: self.status.failures(&options.name),
             labels: Labels::new(&self.options),
             budget: Budget::claim(share, self.options.shared.clone()),
             reserve,
@@ -121,6 +126,10 @@ impl Work for RelayWork {
             }
         }
         Ok(true)
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        self.source.later_events()
     }
 
     fn revision(&self) -> u64 {

@@ -4,6 +4,7 @@
 //! Invariant: a scenario is a function of its seed, so that a failure can be reproduced.
 
 mod checks;
+mod later;
 mod scenario;
 mod simulation;
 

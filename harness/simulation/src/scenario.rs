@@ -8,21 +8,23 @@ use std::time::Duration;
 
 use postrider_conformance::faulty::FaultRates;
 use postrider_conformance::oracle::Verdict;
-use postrider_conformance::samples::{consumer, event, group, key};
+use postrider_conformance::samples::{consumer, group, key};
 use postrider_core::{
     Action, Checkpoints, Control, DeadLetterFilter, DeadLetterState, DeadLetters, ErrorKind, Event,
-    Feed, History, Leases,
+    Feed, History, Leases, NewEvent,
 };
 use postrider_sink_memory::{Fault, MemorySink};
 use postrider_store_memory::MemoryTransaction;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use crate::checks::{InvariantChecker, compute_verdict};
+use crate::checks::{InvariantChecker, check_rules, compute_verdict};
+use crate::later::Schedule;
 use crate::simulation::{GROUP, RunningRelay, SINKS, Simulation};
 
 const STEPS: u32 = 150;
 const KEYS: u64 = 12;
+const TYPES: [&str; 3] = ["order.placed", "order.paid", "invoice.paid"];
 /// How long a simulation may take to settle after the faults end, in virtual time.
 const SETTLE: Duration = Duration::from_secs(600);
 
@@ -69,8 +71,9 @@ struct Scenario {
     checker: InvariantChecker,
     relays: Vec<RunningRelay>,
     open: Vec<OpenTransaction>,
-    /// Everything committed, in the order of commits: what must arrive.
+    /// Everything committed, in the order in which it entered the outbox: what must arrive.
     committed: Vec<Event>,
+    later: Schedule,
     next: u64,
     /// A calm scenario has only planned stops and rejections, so it allows no duplicates.
     calm: bool,
@@ -87,6 +90,7 @@ impl Scenario {
             relays: Vec::new(),
             open: Vec::new(),
             committed: Vec::new(),
+            later: Schedule::default(),
             next: 0,
             calm: seed.is_multiple_of(4),
             has_operator: seed % 8 >= 4,
@@ -99,10 +103,28 @@ impl Scenario {
             self.step().await;
             let pause = self.simulation.rng.random_range(1..120);
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            self.checker.check(&self.simulation).await?;
+            self.check().await?;
         }
         self.settle().await?;
+        check_rules(&self.simulation, &self.committed).await?;
         Ok(compute_verdict(&self.simulation, &self.committed))
+    }
+
+    async fn check(&mut self) -> Result<(), String> {
+        self.committed.extend(self.later.take_moved(&self.simulation).await);
+        self.checker.check(&self.simulation).await
+    }
+
+    fn make_event(&mut self) -> postrider_core::Result<NewEvent> {
+        let rng = &mut self.simulation.rng;
+        let key = key(&format!("k{}", rng.random_range(0..KEYS)));
+        let event_type = TYPES.choose(rng).expect("there are types").parse()?;
+        let mut builder = NewEvent::builder(key, "orders".parse()?, event_type)
+            .payload("application/json".parse()?, self.next.to_string());
+        if rng.random_ratio(1, 6) {
+            builder = builder.not_before(self.later.choose_time(&mut self.simulation));
+        }
+        builder.build()
     }
 
     async fn step(&mut self) {
@@ -129,7 +151,7 @@ impl Scenario {
             90..94 => self.requeue().await,
             94 if self.raises < 2 => self.raise(),
             95.. if self.has_operator => self.operate().await,
-            _ => {}
+            _ => self.later.cancel_one(&mut self.simulation),
         }
     }
 
@@ -173,8 +195,7 @@ impl Scenario {
     fn append(&mut self) {
         let mut open = OpenTransaction { tx: self.simulation.store.begin(), events: Vec::new() };
         for _ in 0..self.simulation.rng.random_range(1..8u32) {
-            let at = self.simulation.rng.random_range(0..KEYS);
-            let new = event(&format!("k{at}"), self.next);
+            let new = self.make_event().expect("a valid event");
             let ids = open.tx.append(std::slice::from_ref(&new)).expect("a valid event");
             open.events.push(new.identified(|| ids[0]));
             self.next += 1;
@@ -188,7 +209,12 @@ impl Scenario {
 
     fn commit(&mut self, open: OpenTransaction) {
         open.tx.commit().expect("the memory store commits");
-        self.committed.extend(open.events);
+        for event in open.events {
+            match event.not_before() {
+                Some(time) => self.later.waiting.extend([(time, event)]),
+                None => self.committed.push(event),
+            }
+        }
     }
 
     fn commit_or_roll_back(&mut self) {
@@ -303,9 +329,10 @@ impl Scenario {
         while quiet < 20 {
             self.requeue().await;
             tokio::time::sleep(Duration::from_millis(250)).await;
-            self.checker.check(&self.simulation).await?;
+            self.check().await?;
             let progress = self.simulation.store.progress().await.map_err(|error| error.chain())?;
             let left: u64 = progress.iter().map(|one| one.pending + one.parked).sum();
+            let left = left + self.later.waiting.len() as u64;
             quiet = if left == 0 && !progress.is_empty() { quiet + 1 } else { 0 };
             if self.next == 0 {
                 break;

@@ -3,7 +3,7 @@
 //! What lives here: set-up and the relays' handles. What does not: the steps of a scenario.
 //! Invariant: all randomness comes from the seed, and all time is Tokio's paused time.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,10 +11,12 @@ use postrider_conformance::clock::TokioClock;
 use postrider_conformance::faulty::{FaultInjector, FaultRates, Faulty};
 use postrider_conformance::samples::{consumer, group, relay as relay_id};
 use postrider_core::{
-    Capabilities, Chain, Clock, FeedSource, Outcome, PollInterval, Publish, Result,
-    RetentionPolicy, RetryPolicy, Sink,
+    Capabilities, Chain, Clock, EventField, EventFilter, FeedSource, Outcome, PollInterval,
+    Publish, Result, RetentionPolicy, RetryPolicy, Sink,
 };
-use postrider_relay::{Keeper, Relay, RelayOptions, RelayStatus, Retain, SinkOptions};
+use postrider_relay::{
+    Keeper, RateLimit, Relay, RelayOptions, RelayStatus, Retain, SinkOptions, SinkRules,
+};
 use postrider_sink_memory::MemorySink;
 use postrider_store_memory::MemoryStore;
 use rand::rngs::StdRng;
@@ -27,11 +29,16 @@ pub(crate) const GROUP: &str = "relays";
 /// The relay's sinks; each has checkpoints of its own.
 pub(crate) const SINKS: [&str; 2] = ["broker", "second"];
 
+/// When each event was handed to a sink.
+type Attempts = Arc<Mutex<Vec<Duration>>>;
+
 pub(crate) struct Simulation {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) store: MemoryStore,
     /// One behind each of the relay's sinks.
     pub(crate) brokers: [MemorySink; SINKS.len()],
+    pub(crate) rules: [SinkRules; SINKS.len()],
+    pub(crate) attempts: [Attempts; SINKS.len()],
     /// Events older than this are pruned, if any are.
     keep: Option<Duration>,
     pub(crate) injector: Arc<FaultInjector>,
@@ -55,6 +62,18 @@ impl RunningRelay {
     }
 }
 
+fn choose_rules(rng: &mut StdRng) -> SinkRules {
+    let mut rules = SinkRules::default();
+    if rng.random() {
+        rules.filter = EventFilter::default()
+            .include(EventField::Type, [["order.*", "*.paid"][rng.random_range(0..2)]])
+            .exclude(EventField::Key, [format!("k{}*", rng.random_range(0..4))]);
+    }
+    // A scenario appends about 25 events a second.
+    rules.rate = rng.random::<bool>().then(|| RateLimit::new(rng.random_range(5..40)));
+    rules
+}
+
 impl Simulation {
     pub(crate) fn new(seed: u64) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(TokioClock::default());
@@ -76,6 +95,8 @@ impl Simulation {
         Self {
             store: MemoryStore::seeded(partitions, Arc::clone(&clock), rng.random()),
             brokers,
+            rules: SINKS.map(|_| choose_rules(&mut rng)),
+            attempts: Default::default(),
             keep,
             injector: FaultInjector::new(rng.random(), FaultRates::CALM, Arc::clone(&clock)),
             sink_injector: FaultInjector::new(rng.random(), FaultRates::CALM, Arc::clone(&clock)),
@@ -105,15 +126,19 @@ impl Simulation {
             options,
         )
         .clock(Arc::clone(&self.clock));
-        for (name, broker) in SINKS.iter().zip(self.brokers.clone()) {
+        for (at, name) in SINKS.iter().enumerate() {
             let mut sink = SinkOptions::new(consumer(name));
             sink.publish_timeout = Duration::from_secs(2);
             sink.retry = RetryPolicy::default()
                 .max_attempts(self.rng.random_range(2..=6))
                 .max_delay(Duration::from_secs(2));
-            let broker = Arc::new(SharedSink(broker));
-            builder =
-                builder.sink(sink, Arc::new(Faulty::new(broker, Arc::clone(&self.sink_injector))));
+            let broker = Arc::new(self.brokers[at].clone());
+            let shared = SharedSink {
+                broker: Faulty::new(broker, Arc::clone(&self.sink_injector)),
+                clock: Arc::clone(&self.clock),
+                attempts: Arc::clone(&self.attempts[at]),
+            };
+            builder = builder.sink_with_rules(sink, self.rules[at].clone(), Arc::new(shared));
         }
         let relay = builder.build().expect("the simulation's options are valid");
         let stop = CancellationToken::new();
@@ -125,20 +150,26 @@ impl Simulation {
 }
 
 /// One broker behind the sinks of several relays: a relay that ends closes only its own.
-struct SharedSink(MemorySink);
+struct SharedSink {
+    broker: Faulty<MemorySink>,
+    clock: Arc<dyn Clock>,
+    attempts: Attempts,
+}
 
 #[async_trait]
 impl Sink for SharedSink {
     fn capabilities(&self) -> Capabilities {
-        self.0.capabilities()
+        self.broker.capabilities()
     }
 
     async fn publish(&self, batch: Publish<'_>) -> Vec<Outcome> {
-        self.0.publish(batch).await
+        let times = std::iter::repeat_n(self.clock.elapsed(), batch.records().len());
+        self.attempts.lock().expect("no holder panics").extend(times);
+        self.broker.publish(batch).await
     }
 
     async fn check(&self) -> Result<()> {
-        self.0.check().await
+        self.broker.check().await
     }
 
     async fn close(&self) -> Result<()> {

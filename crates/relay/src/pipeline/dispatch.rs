@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use postrider_core::{Error, Outcome, Publish, Sink};
+use postrider_core::{Chain, Error, Outcome, Publish, Record, Sink};
 use tracing::Instrument;
 
 use super::{CallResult, Pipeline};
 use crate::failpoint::failpoint;
-use crate::lanes::{CallKind, Item, Origin};
+use crate::lanes::{CallKind, Chains, Item, Origin};
 use crate::window::Seq;
 
 /// A sink may start sending during a third of a call's time; the rest is for the answers.
@@ -61,13 +61,11 @@ impl Pipeline {
 
     /// Starts a call without asking the circuit. Returns false if no lane may go.
     pub(super) fn start_call(&mut self, kind: CallKind, now: Duration) -> bool {
-        let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.window.high() };
-        let fits = |item: &Item| match item.origin {
-            Origin::Feed(seq) => seq < gaps_below,
-            Origin::DeadLetter(_) => gaps_below == Seq::MAX,
-        };
+        if !self.ops.has_room_for_logs() {
+            return false;
+        }
         let mut records = Vec::new();
-        let chains = self.lanes.take(kind, &self.limits, &mut records, fits);
+        let chains = self.take_events(kind, &mut records, now);
         if records.is_empty() {
             return false;
         }
@@ -94,6 +92,34 @@ impl Pipeline {
         };
         self.publishes.spawn(call.in_current_span());
         true
+    }
+
+    /// Takes the events of one call. Without a permit it takes none, and asks for some.
+    fn take_events(&mut self, kind: CallKind, records: &mut Vec<Record>, now: Duration) -> Chains {
+        let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.gaps_below() };
+        let fits = |item: &Item| match item.origin {
+            Origin::Feed(seq) => seq < gaps_below,
+            Origin::DeadLetter(_) => gaps_below == Seq::MAX,
+        };
+        let mut limits = self.limits;
+        let Some(permits) = &mut self.permits else {
+            return self.lanes.take(kind, &limits, records, fits);
+        };
+        if permits.count(now) == 0 {
+            if !permits.is_waiting()
+                && let wanted @ 1.. = self.lanes.list_sendable(kind, &limits, fits).count()
+            {
+                permits.request(wanted, &self.context.writer, now);
+            }
+            return Chains::default();
+        }
+        limits.max_batch_records = limits.max_batch_records.min(permits.count(now));
+        let newest = self.lanes.list_sendable(kind, &limits, fits).filter_map(Item::seq).max();
+        // One long chain would take all permits, and run far ahead of the other keys.
+        let is_old = |item: &Item| limits.chain != Chain::Many || item.seq() <= newest;
+        let chains = self.lanes.take(kind, &limits, records, |item| fits(item) && is_old(item));
+        permits.spend(records.len());
+        chains
     }
 
     /// Returns when a timer allows the next call. Any other condition wakes the loop itself.

@@ -12,6 +12,7 @@ use postrider_core::Error;
 use super::{Exit, Phase, Pipeline};
 use crate::lanes::{Item, Origin};
 use crate::store_ops::StoreOp;
+use crate::window::Seq;
 
 impl Pipeline {
     /// Stops reading. A halted sink sends nothing more; a planned stop fills the gaps first.
@@ -34,16 +35,28 @@ impl Pipeline {
         self.begin_drain(None);
     }
 
+    /// Returns the number below which a planned stop settles every record.
+    pub(super) fn gaps_below(&self) -> Seq {
+        // A paused key is parked as soon as it is read, which may be minutes ahead of the rate.
+        if self.permits.is_some() { self.window.published_high() } else { self.window.high() }
+    }
+
+    /// Returns until when a drain sends under a rate limit. The rest of its time is for writes.
+    pub(super) fn last_permit_at(&self) -> Option<Duration> {
+        let Phase::Draining { until, .. } = self.phase else { return None };
+        self.permits.as_ref().map(|_| until.saturating_sub(self.context.drain_timeout / 4))
+    }
+
     /// Advances a drain, and ends it when nothing is left to wait for.
     pub(super) fn drain_tick(&mut self, now: Duration) {
         let Phase::Draining { until, .. } = self.phase else { return };
         let is_halted = self.phase.is_halting();
-        let high = self.window.high();
+        let high = self.gaps_below();
         let is_gap = |item: &Item| matches!(item.origin, Origin::Feed(seq) if seq < high);
         if !is_halted && now < until {
             // A lane in backoff would leave a gap below confirmed events. So would a lane that an
-            // open circuit blocks.
-            if self.outage.circuit.is_open() {
+            // open circuit or the rate limit blocks.
+            if self.outage.circuit.is_open() || self.last_permit_at().is_some_and(|at| at <= now) {
                 self.lanes.make_ready_wait(is_gap);
             }
             for lane in self.lanes.list_waiting(is_gap) {

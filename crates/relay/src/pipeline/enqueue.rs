@@ -1,12 +1,14 @@
 //! Puts batches into the lanes.
 //!
-//! What lives here: looking up blocked keys, and parking their events. What does not: sending.
+//! What lives here: the filter, and parking the events of blocked keys. What does not: sending.
 //! Invariant: a record never enters a lane ahead of its key's dead letters.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
-use postrider_core::{Batch, DeadLetterState, Entry, Error, ErrorKind, Key, NewDeadLetter, Result};
+use postrider_core::{
+    AttemptLog, Batch, DeadLetterState, Entry, Error, ErrorKind, Key, NewDeadLetter, Result,
+};
 
 use super::{Exit, Lookup, Pipeline};
 use crate::lanes::{LaneId, NewItem, Origin};
@@ -20,11 +22,13 @@ impl Pipeline {
             let up_to = last.appended_at.as_millis();
             self.context.status.read_up_to_ms.store(up_to, Ordering::Relaxed);
         }
-        if !self.letters.begin_lookup() {
+        let filter = &self.context.filter;
+        let mut wanted = batch.entries.iter().filter(|one| filter.is_entry_match(one)).peekable();
+        if (!filter.is_empty() && wanted.peek().is_none()) || !self.letters.begin_lookup() {
             self.enqueue(batch, &HashSet::new());
             return;
         }
-        let keys: HashSet<Key> = batch.entries.iter().filter_map(Entry::key).cloned().collect();
+        let keys: HashSet<Key> = wanted.filter_map(Entry::key).cloned().collect();
         let keys: Vec<Key> = keys.into_iter().collect();
         let writer = self.context.writer.clone();
         let look_up = async move {
@@ -48,7 +52,15 @@ impl Pipeline {
     }
 
     fn enqueue(&mut self, batch: Batch, blocked: &HashSet<Key>) {
+        let has_filter = !self.context.filter.is_empty();
+        let mut filtered = 0;
         for entry in batch.entries {
+            // First of all: an unwanted event must not become a dead letter behind its key.
+            if has_filter && !self.context.filter.is_entry_match(&entry) {
+                self.window.push_filtered(entry.position().clone());
+                filtered += 1;
+                continue;
+            }
             let seq = self.window.push(entry.position().clone());
             let Some(key) = entry.key() else {
                 self.park_keyless(entry, seq);
@@ -60,7 +72,7 @@ impl Pipeline {
                 let reason = "waits behind an earlier event of its key".to_owned();
                 let state = DeadLetterState::Waiting;
                 let letter = NewDeadLetter { entry, state, reason, attempts: 0 };
-                self.park(vec![letter], vec![seq], Some(key));
+                self.park(vec![letter], vec![seq], Some(key), AttemptLog::default());
                 continue;
             }
             let sendable = self.is_sendable(&entry);
@@ -68,6 +80,7 @@ impl Pipeline {
             let withheld = self.withheld.find(&entry).is_some();
             self.lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable, withheld });
         }
+        self.context.status.filtered.fetch_add(filtered, Ordering::Relaxed);
         self.window.push_position(batch.position);
     }
 
@@ -85,14 +98,24 @@ impl Pipeline {
         );
         let reason = reason.to_reason();
         let state = DeadLetterState::Skipped;
-        self.park(vec![NewDeadLetter { entry, state, reason, attempts: 0 }], vec![seq], None);
+        let letter = NewDeadLetter { entry, state, reason, attempts: 0 };
+        self.park(vec![letter], vec![seq], None, AttemptLog::default());
     }
 
-    /// Queues a write of dead letters. Their records are settled when it completes.
-    pub(super) fn park(&mut self, letters: Vec<NewDeadLetter>, seqs: Vec<u64>, key: Option<Key>) {
+    /// Queues a write of dead letters. Their records are settled when it completes. `log` belongs
+    /// to the first one.
+    pub(super) fn park(
+        &mut self,
+        letters: Vec<NewDeadLetter>,
+        seqs: Vec<u64>,
+        key: Option<Key>,
+        log: AttemptLog,
+    ) {
+        let mut logs = vec![log];
+        logs.resize(letters.len(), AttemptLog::default());
         let blocks = |letter: &&NewDeadLetter| letter.state != DeadLetterState::Skipped;
         self.letters.begin_park(key.as_ref(), letters.iter().filter(blocks).count() as u64);
-        self.ops.push(StoreOp::Park { letters, seqs, keys: key.into_iter().collect() });
+        self.ops.push(StoreOp::Park { letters, logs, seqs, keys: key.into_iter().collect() });
     }
 
     fn is_sendable(&self, entry: &Entry) -> bool {
@@ -127,7 +150,7 @@ impl Pipeline {
             return;
         }
         match op {
-            StoreOp::Park { letters, seqs, keys } => {
+            StoreOp::Park { letters, seqs, keys, .. } => {
                 for (seq, letter) in seqs.into_iter().zip(&letters) {
                     let is_waiting = letter.state == DeadLetterState::Waiting;
                     let state = if is_waiting { RecordState::Waiting } else { RecordState::Parked };

@@ -11,6 +11,7 @@ mod drain;
 mod enqueue;
 mod letters;
 mod outage_state;
+mod permits;
 mod phase;
 mod probe;
 mod release;
@@ -29,8 +30,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{
-    Backoff, Batch, Capabilities, DeadLetter, Error, ErrorKind, Jitter, Key, Outcome, PartitionId,
-    ReadOutcome, Result, Retry, Sink, Source, StartFrom,
+    Backoff, Batch, Capabilities, DeadLetter, Error, ErrorKind, EventFilter, Jitter, Key, Outcome,
+    PartitionId, ReadOutcome, Result, Retry, Sink, Source, StartFrom,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -41,6 +42,7 @@ use crate::control_filter::ControlFilter;
 use crate::controls::ControlWatch;
 use crate::keeper::LatestNews;
 use crate::lanes::{Blame, CallKind, Chains, LaneId, Lanes};
+use crate::limiter::RateLimiter;
 use crate::log_limit::LogLimit;
 use crate::metrics::{CallHistograms, Labels};
 use crate::options::SinkOptions;
@@ -48,13 +50,14 @@ use crate::outage::SharedOutage;
 use crate::reading::{self, LargeEventGuard, Page, ReaderHandle, ReaderTask};
 use crate::reserve::MemoryReserve;
 use crate::shared::Budget;
-use crate::status::{PipelineStatus, SinkState};
+use crate::status::{PipelineStatus, RecentFailures, SinkState};
 use crate::store_ops::{StoreOp, StoreOps, StoreWriter};
 use crate::trust::Trust;
 use crate::window::{Seq, Window};
 use calls::CallScheduler;
 use letters::LetterState;
 use outage_state::OutageState;
+use permits::{Permits, REPORT_EVERY};
 use phase::Phase;
 use release_schedule::RELEASE_EVERY;
 
@@ -72,6 +75,11 @@ pub(crate) struct PipelineContext {
     pub(crate) news: Arc<LatestNews>,
     pub(crate) controls: ControlWatch,
     pub(crate) options: SinkOptions,
+    pub(crate) filter: EventFilter,
+    pub(crate) limiter: Option<Arc<RateLimiter>>,
+    /// How many partitions the source has.
+    pub(crate) partitions: usize,
+    pub(crate) failures: RecentFailures,
     pub(crate) labels: Labels,
     /// This partition's share of the sink's budget.
     pub(crate) budget: Budget,
@@ -128,6 +136,9 @@ struct Pipeline {
     // From the lanes to the sink.
     limits: Capabilities,
     calls: CallScheduler,
+    permits: Option<Permits>,
+    /// Whether a probe waits for a permit.
+    is_probe_delayed: bool,
     histograms: CallHistograms,
     publishes: JoinSet<CallResult>,
 
@@ -205,7 +216,9 @@ impl Pipeline {
         let now = context.writer.clock.elapsed();
         Ok(Self {
             limits: context.sink.capabilities(),
-            lanes: Lanes::default(),
+            lanes: if context.limiter.is_some() { Lanes::oldest_first() } else { Lanes::default() },
+            permits: context.limiter.clone().map(|one| Permits::new(one, context.partitions)),
+            is_probe_delayed: false,
             withheld: ControlFilter::default(),
             window: Window::default(),
             outage: OutageState::new(context.outage.clone()),
@@ -270,6 +283,8 @@ impl Pipeline {
         let trust = Arc::clone(&self.context.trust);
         let lookup = &mut self.lookup;
         let release = &mut self.release;
+        let permits = &mut self.permits;
+        let writer = &self.context.writer;
         tokio::select! {
            biased;
             () = self.recalled.cancelled(), if running => Signal::Recalled,
@@ -277,6 +292,9 @@ impl Pipeline {
             // The top of the loop then notices that the trust window has ended.
             () = trust.wait_until_lost() => Signal::Timer,
             () = self.context.controls.wait_for_change() => Signal::ControlsChanged,
+            // Early, because other partitions may wait for their turn behind this one.
+            () = async { permits.as_mut().expect("guarded").wait(writer).await },
+                if permits.is_some() => Signal::Timer,
             (op, result) = self.ops.wait_for_write() => Signal::Written(op, result),
             Some(done) = self.publishes.join_next(), if !self.publishes.is_empty() => {
                 done.map_or(Signal::SinkPanicked, Signal::Published)
@@ -358,7 +376,7 @@ impl Pipeline {
         let is_due = now >= self.checkpoint_at || last_call || many || is_awaited;
         if self.window.has_prefix() && is_due {
             let (to, tally) = self.window.take_prefix().expect("just asked");
-            self.ops.push(StoreOp::Advance { to, tally });
+            self.ops.push(StoreOp::Advance { to, tally, filtered: self.window.take_filtered() });
             self.checkpoint_at = now + self.ops.pace.next_interval(self.context.checkpoint_every);
         }
         self.poll_released(now);
@@ -375,6 +393,10 @@ impl Pipeline {
         if let Phase::Draining { until, .. } = self.phase {
             next = next.min(until);
         }
+        if self.is_waiting_for_rate() {
+            next = next.min(now + REPORT_EVERY);
+            next = self.last_permit_at().filter(|at| *at > now).map_or(next, |at| next.min(at));
+        }
         // While writes are under way their end wakes the loop.
         next = self.release_due_at().map_or(next, |at| next.min(at));
         next = self.next_probe_at(now).map_or(next, |at| next.min(at));
@@ -384,7 +406,8 @@ impl Pipeline {
     fn can_read(&self) -> bool {
         let Some(reading) = &self.reading else { return false };
         let has_room = self.uncheckpointed() < WINDOW_RECORDS
-            && self.lanes.bytes() + self.ops.bytes() < self.context.budget.bytes();
+            && self.lanes.bytes() + self.ops.bytes() < self.context.budget.bytes()
+            && (self.permits.is_none() || self.lanes.count_untried() < reading::PAGE.records);
         // A large event is in memory already, and other partitions may wait for its loan.
         self.lookup.is_none() && (has_room || reading.has_loan())
     }
@@ -409,12 +432,20 @@ impl Pipeline {
         self.window.len() + self.window.finished() + self.ops.records()
     }
 
-    fn report(&self, now: Duration) {
+    fn report(&mut self, now: Duration) {
         let status = &self.context.status;
         status.set_outstanding(self.lanes.len() as u64, now);
+        status.set_next_retry(self.next_retry_at(now));
+        if let Some(permits) = &mut self.permits {
+            permits.report(status, now);
+        }
         let bytes = self.lanes.bytes() + self.ops.bytes();
         status.in_flight_bytes.store(bytes as u64, Ordering::Relaxed);
         status.has_uncovered.store(self.uncheckpointed() > 0, Ordering::Relaxed);
+    }
+
+    fn is_waiting_for_rate(&self) -> bool {
+        self.permits.as_ref().is_some_and(Permits::is_waiting)
     }
 
     fn partition(&self) -> &PartitionId {

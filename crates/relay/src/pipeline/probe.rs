@@ -17,6 +17,8 @@ const QUICK_RETRIES: u32 = 4;
 /// is down in all of them. A probe still waits while hanging calls use all the concurrency that
 /// the sink allows, or all that retries may use.
 const HANGS_AFTER: Duration = Duration::from_secs(2);
+/// How many timers the status looks at. The earliest are at the top of their heap.
+const TIMERS_SHOWN: usize = 15;
 
 impl Pipeline {
     /// Makes the lanes ready whose backoff is over, except those that are left to the probes.
@@ -42,16 +44,16 @@ impl Pipeline {
     pub(super) fn probe_sink(&mut self, now: Duration) {
         let is_due =
             self.outage.take_probe(now) || self.call_hangs_at().is_some_and(|at| at <= now);
-        if is_due && self.can_probe(now) {
+        let was_delayed = std::mem::take(&mut self.is_probe_delayed);
+        if (is_due || was_delayed) && self.can_probe(now) {
             let can_retry = self.calls.has_place_for_retry(self.limits.max_in_flight);
             if can_retry && !self.lanes.has_ready(CallKind::Again) {
                 self.lanes.make_longest_waiting_ready(self.limits.max_batch_records);
             }
-            for kind in [self.calls.last.other(), self.calls.last] {
-                if (kind == CallKind::First || can_retry) && self.start_call(kind, now) {
-                    break;
-                }
-            }
+            let mut kinds = [self.calls.last.other(), self.calls.last].into_iter();
+            let is_sent = kinds
+                .any(|kind| (kind == CallKind::First || can_retry) && self.start_call(kind, now));
+            self.is_probe_delayed = !is_sent && self.is_waiting_for_rate();
         }
         if self.outage.is_sink_down() && self.can_probe(now) {
             self.outage.reserve_probe(&self.context.options.retry, now);
@@ -73,6 +75,17 @@ impl Pipeline {
             && !self.outage.circuit.is_paused(now)
             && (self.lanes.has_ready(CallKind::First)
                 || (self.calls.has_place_for_retry(most) && self.lanes.can_retry_early()))
+    }
+
+    /// Returns about when a failed event is tried again, for the status.
+    pub(super) fn next_retry_at(&self, now: Duration) -> Option<Duration> {
+        let timers = self.retries.iter().take(TIMERS_SHOWN).filter(|Reverse((at, lane))| {
+            self.lanes.is_waiting(*lane) && self.lanes.attempts(*lane).retry_at == *at
+        });
+        let ready = self.lanes.has_ready(CallKind::Again).then_some(now);
+        let backoff = ready.or_else(|| timers.map(|Reverse((at, _))| *at).min());
+        let circuit = self.outage.circuit.opens_at(false).unwrap_or_default();
+        backoff.map(|at| at.max(circuit)).into_iter().chain(self.outage.probe_at()).min()
     }
 
     /// Returns when a probe is due, or when the sink will count as down.

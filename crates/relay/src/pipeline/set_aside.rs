@@ -75,10 +75,7 @@ impl Pipeline {
             tries.all > LOG_FROM_ATTEMPT
                 && self.outage.is_to_blame(tries, Blame::Likely, &self.limits)
         });
-        lanes.sort_unstable_by_key(|lane| match self.lanes.head(*lane).origin {
-            Origin::Feed(seq) => Some(seq),
-            Origin::DeadLetter(_) => None,
-        });
+        lanes.sort_unstable_by_key(|lane| self.lanes.head(*lane).seq());
         for lane in lanes {
             if self.lanes.bytes() < self.context.budget.bytes() / 2 {
                 return;
@@ -113,7 +110,11 @@ impl Pipeline {
         // A dead letter with no attempts would be sent among the new events.
         let attempts = tries.counted.max(u32::from(tries.all > 0));
         let reason = &tries.reason;
-        let text = if reason.is_empty() {
+        let text = if reason.is_empty() && !self.outage.circuit.is_open() {
+            "the event waited for the rate limit when the relay stopped; the next relay sends it \
+             automatically"
+                .to_owned()
+        } else if reason.is_empty() {
             "the sink was unavailable when the relay stopped; the next relay sends this event \
              automatically"
                 .to_owned()

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, DeadLetterState, Entry, Error, ErrorKind, Jitter, NewDeadLetter, Notice, Outcome,
-    Reaction, react,
+    Attempt, DeadLetterState, Entry, Error, ErrorKind, Event, Jitter, NewDeadLetter, Notice,
+    Outcome, Reaction, react,
 };
 
 use super::{CallResult, Exit, Pipeline};
@@ -18,12 +18,14 @@ use crate::circuit::Failure;
 use crate::lanes::{CallKind, Item, LaneId, Origin};
 use crate::metrics::count_failures;
 use crate::pause::describe_pause;
-use crate::status::SinkState;
+use crate::status::{RecentFailure, SinkState};
 use crate::store_ops::StoreOp;
 use crate::window::RecordState;
 
 /// Earlier failures are not logged, because most problems end within a second.
 pub(super) const LOG_FROM_ATTEMPT: u32 = 4;
+/// The attempts of events that are still retried may take one part in this many of the budget.
+const LOG_SHARE: usize = 4;
 
 /// Returns the id of the trace in which an event was appended: 32 hexadecimal digits.
 fn find_trace_id(entry: &Entry) -> Option<String> {
@@ -49,6 +51,11 @@ impl Pipeline {
             }
         }
         self.calls.record_end(kind, confirmed, failures.len(), now);
+        if let Some(permits) = &self.permits
+            && (confirmed > 0 || failures.iter().any(|(_, error)| !error.is_retryable()))
+        {
+            permits.limiter.record_answer(now);
+        }
         // A failure in a call where other events succeeded says nothing about the sink.
         let began = (confirmed == 0).then_some(self.outage.circuit.successes());
         if confirmed > 0 {
@@ -58,8 +65,8 @@ impl Pipeline {
                 self.lanes.make_waiting_ready(|tries| !tries.asked);
                 self.calls.retried_at = now;
             }
-            let after = self.outage.circuit.measure_outage(now);
-            if self.outage.circuit.record_success(confirmed, now) {
+            self.outage.circuit.record_success(confirmed, now);
+            if let Some(after) = self.context.status.end_outage(now) {
                 tracing::info!(
                     event = "sink_recovered",
                     partition = %self.partition(), sink = %self.context.writer.consumer,
@@ -122,6 +129,14 @@ impl Pipeline {
 
     /// Removes a confirmed head. Returns whether the lane has more items.
     fn confirm_head(&mut self, lane: LaneId) -> bool {
+        if self.lanes.attempts(lane).is_reported && !self.outage.circuit.is_outage() {
+            tracing::info!(
+                event = "delivery_recovered",
+                partition = %self.partition(), sink = %self.context.writer.consumer,
+                position = %self.lanes.head(lane).entry.position(),
+                "an event that kept failing is delivered"
+            );
+        }
         let (item, left) = self.lanes.pop(lane);
         match item.origin {
             Origin::Feed(seq) => self.window.finish(seq, RecordState::Published),
@@ -140,7 +155,7 @@ impl Pipeline {
         let jitter = self.jitter();
         let policy = self.context.options.retry.clone();
         self.update_circuit(lane, &error, began, jitter, now);
-        self.report_failure(&error, now);
+        self.report_failure(lane, &error, now);
         if self.withhold_head(lane) {
             return;
         }
@@ -179,6 +194,8 @@ impl Pipeline {
                 if self.forget_swept(lane, now + wait) {
                     return;
                 }
+                let attempt = error.to_attempt(self.context.writer.clock.now());
+                self.lanes.log_attempt(lane, attempt, self.context.budget.bytes() / LOG_SHARE);
                 self.log_failure(lane, all, &error, now);
                 self.lanes.make_wait(lane);
                 self.lanes.attempts_mut(lane).retry_at = now + wait;
@@ -222,6 +239,7 @@ impl Pipeline {
             jitter,
             now,
         ) {
+            self.context.status.begin_outage(now - self.outage.circuit.measure_outage(now));
             // Once for an outage: it may last for days.
             tracing::warn!(
                 event = "sink_unavailable",
@@ -237,8 +255,12 @@ impl Pipeline {
     }
 
     /// Shows a failure in the status, and logs a long wait that the sink asked for.
-    fn report_failure(&mut self, error: &Error, now: Duration) {
-        let pause = describe_pause(error, self.context.writer.clock.now());
+    fn report_failure(&mut self, lane: LaneId, error: &Error, now: Duration) {
+        let at = self.context.writer.clock.now();
+        let key = self.lanes.key(lane).clone();
+        let event_id = self.lanes.head(lane).entry.event().map(Event::id);
+        self.context.failures.push(RecentFailure { at, key, event_id, error: error.clone() });
+        let pause = describe_pause(error, at);
         if let Some(pause) = &pause
             && self.pauses.is_due(now)
         {
@@ -276,11 +298,13 @@ impl Pipeline {
         if !is_logged || self.outage.circuit.is_open() || !self.failures.is_due(now) {
             return;
         }
+        self.lanes.attempts_mut(lane).is_reported = true;
         tracing::warn!(
             event = "delivery_failed",
             partition = %self.partition(), sink = %self.context.writer.consumer,
             position = %self.lanes.head(lane).entry.position(), attempt, error = %error.chain(),
             code = error.code_id(),
+            event_id = self.lanes.head(lane).entry.event().map(|event| event.id().to_string()),
             keys_waiting = self.lanes.count_waiting() + 1,
             trace_id = find_trace_id(&self.lanes.head(lane).entry),
             "event delivery failed; later events of this key wait while it is retried"
@@ -289,6 +313,7 @@ impl Pipeline {
 
     fn park_head(&mut self, lane: LaneId, state: DeadLetterState, error: &Error) {
         let reason = error.to_notice().to_reason();
+        self.lanes.log_attempt(lane, error.to_attempt(self.context.writer.clock.now()), usize::MAX);
         let item = self.lanes.head(lane);
         // The store adds these to a dead letter's earlier attempts.
         let attempts = self.lanes.attempts(lane).counted;
@@ -297,6 +322,7 @@ impl Pipeline {
             partition = %self.partition(), sink = %self.context.writer.consumer,
             position = %item.entry.position(), error = %error.chain(), code = error.code_id(),
             attempt = item.earlier_attempts.saturating_add(attempts),
+            event_id = item.entry.event().map(|event| event.id().to_string()),
             trace_id = find_trace_id(&item.entry),
             "an event can't be delivered and becomes a dead letter"
         );
@@ -310,16 +336,17 @@ impl Pipeline {
 
     /// Turns the head into a skipped dead letter, and continues with the lane.
     pub(super) fn skip_head(&mut self, lane: LaneId, reason: String, attempts: u32) {
+        let log = self.lanes.take_log(lane);
         let (item, left) = self.lanes.pop(lane);
         let state = DeadLetterState::Skipped;
         match item.origin {
             Origin::Feed(seq) => {
                 let letter = NewDeadLetter { entry: item.entry, state, reason, attempts };
-                self.park(vec![letter], vec![seq], None);
+                self.park(vec![letter], vec![seq], None, log);
             }
             Origin::DeadLetter(id) => {
                 self.letters.record_removed();
-                self.ops.push(StoreOp::Refuse { id, state, reason, attempts });
+                self.ops.push(StoreOp::Refuse { id, state, reason, attempts, log });
             }
         }
         if left {
@@ -336,6 +363,7 @@ impl Pipeline {
         attempts: u32,
     ) {
         let key = self.lanes.key(lane).clone();
+        let mut log = self.lanes.take_log(lane);
         let mut items = self.lanes.pop_all(lane).into_iter();
         let head = items.next().expect("a lane has a head");
         let mut letters = Vec::new();
@@ -347,7 +375,8 @@ impl Pipeline {
             }
             Origin::DeadLetter(id) => {
                 self.letters.record_removed();
-                self.ops.push(StoreOp::Refuse { id, state, reason, attempts });
+                let log = std::mem::take(&mut log);
+                self.ops.push(StoreOp::Refuse { id, state, reason, attempts, log });
             }
         }
         for Item { entry, origin, .. } in items {
@@ -362,7 +391,7 @@ impl Pipeline {
             seqs.push(seq);
         }
         if !letters.is_empty() {
-            self.park(letters, seqs, Some(key));
+            self.park(letters, seqs, Some(key), log);
         }
     }
 }

@@ -70,12 +70,19 @@ pub(crate) struct PipelineStatus {
     pub(crate) published: AtomicU64,
     pub(crate) duplicates: AtomicU64,
     pub(crate) parked: AtomicU64,
+    pub(crate) filtered: AtomicU64,
     pub(crate) failures: AtomicU64,
     pub(crate) calls: AtomicU64,
     pub(crate) outstanding: AtomicU64,
     pub(crate) in_flight_bytes: AtomicU64,
     /// `elapsed` of the clock, in milliseconds, when something last moved.
     pub(crate) progress_ms: AtomicU64,
+    /// The same of the next retry; 0 without one.
+    retry_ms: AtomicU64,
+    /// Until when the rate limit counts as holding events back.
+    limited_until_ms: AtomicU64,
+    /// When an outage began whose end is not logged yet. It outlasts a reload or a pause.
+    outage_since: Mutex<Option<Duration>>,
     /// Append time of the last record read.
     pub(crate) read_up_to_ms: AtomicU64,
     /// Whether records were read that no checkpoint covers yet.
@@ -98,10 +105,44 @@ pub(crate) struct PipelineStatus {
     failed_reads: Mutex<Option<FailedReads>>,
 }
 
+fn to_millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl PipelineStatus {
+    pub(crate) fn begin_outage(&self, since: Duration) {
+        self.outage_since.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(since);
+    }
+
+    /// Returns how long the outage has lasted, if there was one.
+    pub(crate) fn end_outage(&self, now: Duration) -> Option<Duration> {
+        let since = self.outage_since.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        Some(now.saturating_sub(since))
+    }
+
+    pub(crate) fn set_next_retry(&self, at: Option<Duration>) {
+        self.retry_ms.store(at.map_or(0, to_millis), Ordering::Relaxed);
+    }
+
+    pub(super) fn next_retry(&self, now: Duration) -> Option<Duration> {
+        let at = self.retry_ms.load(Ordering::Relaxed);
+        (at > 0).then(|| Duration::from_millis(at).saturating_sub(now))
+    }
+
+    /// Records a wait for the rate limit, and takes `excused` off the time without progress.
+    pub(crate) fn record_rate_wait(&self, excused: Duration, until: Duration, now: Duration) {
+        let moved = Duration::from_millis(self.progress_ms.load(Ordering::Relaxed));
+        self.record_progress(now.min(moved + excused));
+        self.limited_until_ms.store(to_millis(until), Ordering::Relaxed);
+    }
+
+    pub(super) fn is_rate_limited(&self, now: Duration) -> bool {
+        to_millis(now) < self.limited_until_ms.load(Ordering::Relaxed)
+    }
+
     /// Records why a delivery failed, to explain a stall.
     pub(crate) fn record_failure(&self, now: Duration, reason: Notice, is_pause: bool) {
-        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let now = to_millis(now);
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((now, reason, is_pause));
     }
@@ -204,7 +245,8 @@ impl PipelineStatus {
     }
 
     pub(super) fn count_finished(&self) -> u64 {
-        self.published.load(Ordering::Relaxed) + self.parked.load(Ordering::Relaxed)
+        let counters = [&self.published, &self.parked, &self.filtered];
+        counters.iter().map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
     pub(super) fn is_waiting_for_source(&self) -> bool {
@@ -238,6 +280,7 @@ impl PipelineStatus {
         if running {
             self.is_halted_by_sink.store(false, Ordering::Relaxed);
         } else {
+            self.set_next_retry(None);
             self.clear_write_failure();
             self.has_uncovered.store(false, Ordering::Relaxed);
             self.clear_failed_reads();
@@ -256,7 +299,7 @@ impl PipelineStatus {
     }
 
     pub(crate) fn record_progress(&self, now: Duration) {
-        let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let now = to_millis(now);
         self.progress_ms.store(now, Ordering::Relaxed);
     }
 }

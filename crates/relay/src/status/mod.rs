@@ -5,8 +5,10 @@
 //! and reads of the source do not keep failing.
 
 mod counters;
+mod failures;
 mod faults;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,6 +22,8 @@ use crate::controls::{Controls, SharedControls};
 
 pub use counters::SinkState;
 pub(crate) use counters::{PipelineStatus, STALL_AFTER};
+pub use failures::RecentFailure;
+pub(crate) use failures::RecentFailures;
 pub use faults::Fault;
 use faults::{Pipelines, UNREAD, add_pipeline_faults};
 
@@ -33,6 +37,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     pipelines: Mutex<Pipelines>,
     sinks: Mutex<Vec<ConsumerName>>,
+    failures: Mutex<BTreeMap<ConsumerName, RecentFailures>>,
     controls: SharedControls,
     /// Since when and why the relay can't reach its database or share the partitions.
     group_problem: Mutex<Option<(Duration, Notice)>>,
@@ -66,6 +71,12 @@ pub struct SinkSnapshot {
     pub duplicates: u64,
     /// Events written to the dead letters.
     pub parked: u64,
+    /// Events that its filter left out.
+    pub filtered: u64,
+    /// Whether events have just had to wait for its rate limit.
+    pub is_rate_limited: bool,
+    /// About how long it is until a failed event is tried again, if one waits.
+    pub next_retry: Option<Duration>,
     /// Failed attempts.
     pub failures: u64,
     /// Calls made.
@@ -95,6 +106,7 @@ impl RelayStatus {
                 clock,
                 pipelines: Mutex::new(Pipelines::new()),
                 sinks: Mutex::new(sinks),
+                failures: Mutex::default(),
                 controls: SharedControls::default(),
                 group_problem: Mutex::new(None),
                 source_problems: Mutex::default(),
@@ -110,6 +122,17 @@ impl RelayStatus {
     ) -> Arc<PipelineStatus> {
         let mut pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(pipelines.entry((sink.clone(), partition.clone())).or_default())
+    }
+
+    pub(crate) fn failures(&self, sink: &ConsumerName) -> RecentFailures {
+        let mut failures = self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.entry(sink.clone()).or_default().clone()
+    }
+
+    /// Returns this relay's last 20 failed attempts at a sink, newest first.
+    pub fn list_failures(&self, sink: &ConsumerName) -> Vec<RecentFailure> {
+        let failures = self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.get(sink).map(RecentFailures::list).unwrap_or_default()
     }
 
     pub(crate) fn controls(&self) -> &SharedControls {
@@ -235,6 +258,9 @@ fn sum(
         published: 0,
         duplicates: 0,
         parked: 0,
+        filtered: 0,
+        is_rate_limited: false,
+        next_retry: None,
         failures: 0,
         calls: 0,
         outstanding: 0,
@@ -250,6 +276,9 @@ fn sum(
         total.published += read(&status.published);
         total.duplicates += read(&status.duplicates);
         total.parked += read(&status.parked);
+        total.filtered += read(&status.filtered);
+        total.is_rate_limited |= status.is_rate_limited(now);
+        total.next_retry = total.next_retry.into_iter().chain(status.next_retry(now)).min();
         total.failures += read(&status.failures);
         total.calls += read(&status.calls);
         total.outstanding += read(&status.outstanding);

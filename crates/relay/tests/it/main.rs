@@ -1,5 +1,6 @@
 //! The relay over the memory store and sink, in virtual time.
 
+mod attempts;
 mod beginning;
 mod cases;
 mod controls;
@@ -19,5 +20,6 @@ mod readiness;
 mod replaying;
 mod restores;
 mod routes;
+mod rules;
 mod subscribing;
 mod supervision;

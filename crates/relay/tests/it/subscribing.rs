@@ -133,3 +133,20 @@ async fn a_stop_does_not_wait_for_a_database_in_trouble() {
     let (ended, ()) = tokio::join!(ended, stopping);
     ended.expect("it ends").expect("ends well");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_subscription_alone_gets_an_event_for_later_at_its_time() -> Result<(), Error> {
+    let fixture = Fixture::new(1);
+    let due = fixture.clock.now().plus(Duration::from_millis(30_500));
+    let builder = postrider_core::NewEvent::builder("k".parse()?, "t".parse()?, "e".parse()?);
+    fixture.append(&[builder.not_before(due).build()?]);
+    let stop = CancellationToken::new();
+    let enough = stop.clone();
+    let handler = move |delivery: Delivery| {
+        assert_eq!(delivery.records[0].appended_at, due);
+        enough.cancel();
+        async { Ok(()) }
+    };
+    let run = subscription(&fixture, "billing", "a").run(handler, stop);
+    tokio::time::timeout(Duration::from_secs(32), run).await.expect("it arrives")
+}

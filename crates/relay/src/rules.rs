@@ -1,0 +1,76 @@
+//! Which events a sink gets, and how fast.
+
+use std::fmt;
+use std::time::Duration;
+
+use postrider_core::{Error, EventFilter, Result};
+
+/// Stores count in microseconds.
+const MAX_EVENTS: u32 = 1_000_000;
+
+/// A sink's filter and rate limit. By default it gets all events, as fast as it takes them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct SinkRules {
+    /// The events that the sink gets. Its checkpoint passes the others, and counts them.
+    pub filter: EventFilter,
+    /// The limit for all relays together. Retries count too.
+    pub rate: Option<RateLimit>,
+}
+
+impl SinkRules {
+    /// Sets the filter.
+    #[must_use]
+    pub fn filter(self, filter: EventFilter) -> Self {
+        Self { filter, ..self }
+    }
+
+    /// Sets the rate limit.
+    #[must_use]
+    pub fn rate(self, rate: RateLimit) -> Self {
+        Self { rate: Some(rate), ..self }
+    }
+}
+
+/// A limit in events a second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RateLimit {
+    /// The steady rate, from 1 to 1,000,000.
+    pub per_second: u32,
+    /// How many events may go at once after a quiet time, from 1 to 1,000,000.
+    pub burst: u32,
+}
+
+impl RateLimit {
+    /// Creates a limit whose burst is a tenth of the rate.
+    pub fn new(per_second: u32) -> Self {
+        Self { per_second, burst: (per_second / 10).max(1) }
+    }
+
+    /// Sets the burst.
+    #[must_use]
+    pub fn burst(self, burst: u32) -> Self {
+        Self { burst, ..self }
+    }
+
+    pub(crate) fn check(self) -> Result<()> {
+        if [self.per_second, self.burst].iter().all(|n| (1..=MAX_EVENTS).contains(n)) {
+            return Ok(());
+        }
+        Err(Error::permanent(format!(
+            "the rate limit is {self}; use numbers from 1 to {MAX_EVENTS}, or set no limit"
+        )))
+    }
+
+    /// Returns the time that one event uses up.
+    pub(crate) fn interval(self) -> Duration {
+        Duration::from_secs(1) / self.per_second
+    }
+}
+
+impl fmt::Display for RateLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} a second, with a burst of {}", self.per_second, self.burst)
+    }
+}
