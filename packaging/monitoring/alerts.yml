@@ -74,11 +74,19 @@ groups:
         expr: >-
           max by (job, sink) (postrider_lag_seconds) > 300
           unless max by (job, sink) (postrider_pauses) > 0
+          unless max by (job, sink) (postrider_rate_limited) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The oldest pending event of sink {{ $labels.sink }} is over five minutes old.
           runbook: docs/runbook.md#postriderlaghigh
+      - alert: PostriderEventsOverdue
+        expr: max by (job) (postrider_later_overdue_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: An event of {{ $labels.job }} was due over five minutes ago, and still waits.
+          runbook: docs/runbook.md#postridereventsoverdue
       - alert: PostriderDeadLetters
         expr: max by (job, sink, partition) (postrider_dead_letters) > 0
         for: 5m

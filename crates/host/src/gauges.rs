@@ -11,6 +11,8 @@
 //! - `postrider_dead_letters{sink, partition}`: dead letters that are kept
 //! - `postrider_dropped_events{sink, partition}`: dead letters that a person deleted
 //! - `postrider_confirmed_events{sink, partition}`: events confirmed since the consumer began
+//! - `postrider_later_events`: events that wait for their time; above 10,000 it may be an estimate
+//! - `postrider_later_overdue_seconds`: how long ago the earliest of them was due; 0 if none is
 //! - `postrider_table_entries_differ`: `postgres-changes` only: 1 if the relay's `[[source.table]]`
 //!   entries are not those of the last `init` or `reload`
 //! - `postrider_wal_slot_state`: 0 active, 1 idle, 2 missing, 3 forming, 4 lost, 5 foreign
@@ -110,6 +112,13 @@ async fn record_progress(watched: &RunningRelay, known: bool, shown: &mut Gauges
         }
         gauges.extend(values.into_iter().map(|(name, value)| ((name, labels.clone()), value)));
     }
+    let (waiting, overdue) = match watched.progress.borrow().later {
+        Some(later) => (to_f64(later.waiting), later.overdue.as_secs_f64()),
+        None if watched.opened.source.later_events().is_some() => (f64::NAN, f64::NAN),
+        None => (0.0, 0.0),
+    };
+    gauges.insert(("postrider_later_events", Vec::new()), waiting);
+    gauges.insert(("postrider_later_overdue_seconds", Vec::new()), overdue);
     replace_gauges(watched, shown, gauges);
     if let Some(tables) = &watched.opened.tables
         && let Ok(is_stored) = tables.has_stored_entries().await

@@ -12,7 +12,7 @@ use postrider_adapter::OpenSource;
 use postrider_adapter::text::format_duration;
 use postrider_core::{
     ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
-    DeadLetterState, GroupName, LeaseInfo, Notice, RelayId, Timestamp, codes,
+    DeadLetterState, GroupName, LaterCounts, LeaseInfo, Notice, RelayId, Timestamp, codes,
 };
 use postrider_relay::SystemClock;
 
@@ -33,6 +33,8 @@ const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct Total {
     /// Events that the sink confirmed.
     pub published: u64,
+    /// Events that its filter left out. Only the sums of a [`Progress`] have them.
+    pub filtered: u64,
     /// Dead letters that are kept.
     pub parked: u64,
     /// Dead letters that an operator deleted.
@@ -47,7 +49,7 @@ pub struct Total {
 impl Total {
     /// Returns the sum of all counts.
     pub fn appended(&self) -> u64 {
-        self.published + self.parked + self.dropped + self.pending
+        self.published + self.filtered + self.parked + self.dropped + self.pending
     }
 
     /// Returns the age of the oldest pending event.
@@ -92,6 +94,16 @@ pub(crate) fn describe_unknown_consumers(
         .collect()
 }
 
+/// A role from before events for later may lack the right, and must still get the other figures.
+pub(crate) async fn count_later(opened: &OpenSource) -> Option<LaterCounts> {
+    opened.source.later_events()?.count_later().await.ok()
+}
+
+fn describe_consumer(name: &ConsumerName, config: &Config) -> String {
+    let kind = if config.find_rules(name).is_some() { "sink" } else { "consumer" };
+    format!("{kind} {:?}", name.as_str())
+}
+
 /// A group's leases and all checkpoints, at one moment.
 pub struct Progress {
     /// The relays' group.
@@ -108,6 +120,10 @@ pub struct Progress {
     pub relays: Vec<RelayId>,
     /// Whether a dead letter waits for an operator.
     pub any_parked: bool,
+    /// How many events each consumer's filter has left out.
+    pub filtered: BTreeMap<ConsumerName, u64>,
+    /// The events for later, if the source has any and they can be counted.
+    pub later: Option<LaterCounts>,
 }
 
 impl Progress {
@@ -130,6 +146,9 @@ impl Progress {
         let leases = opened.store.leases.leases(&group).await.source_context("read leases")?;
         let Standing { own, whole: consumers } =
             read_standing(opened).await.source_context("read checkpoints")?;
+        let filtered = opened.store.checkpoints.count_filtered().await;
+        let filtered = filtered.source_context("read checkpoints")?;
+        let later = count_later(opened).await;
         let state = Some(DeadLetterState::Parked);
         let filter = DeadLetterFilter { state, ..DeadLetterFilter::default() };
         // One is enough to know: each comes with its payload.
@@ -138,7 +157,10 @@ impl Progress {
         let (_, controls) = opened.store.history.latest().await.source_context("read controls")?;
         let relays = opened.store.leases.relays(&group).await.source_context("list relays")?;
         let now = SystemClock.now();
-        Ok((Self { group, now, leases, consumers, controls, relays, any_parked }, own))
+        Ok((
+            Self { group, now, leases, consumers, controls, relays, any_parked, filtered, later },
+            own,
+        ))
     }
 
     /// Returns whether a relay of the group holds a lease.
@@ -148,7 +170,16 @@ impl Progress {
 
     /// Sums each consumer's partitions.
     pub fn sum_by_consumer(&self) -> BTreeMap<&ConsumerName, Total> {
-        sum_by_consumer(&self.consumers)
+        self.sum_rows(&self.consumers)
+    }
+
+    /// Sums each consumer's rows, and adds its filtered events.
+    pub fn sum_rows<'a>(&self, rows: &'a [ConsumerProgress]) -> BTreeMap<&'a ConsumerName, Total> {
+        let mut totals = sum_by_consumer(rows);
+        for (name, total) in &mut totals {
+            total.filtered = self.filtered.get(*name).copied().unwrap_or(0);
+        }
+        totals
     }
 
     /// Returns the warnings, one sentence each, with the remedy. The caller reports why the sinks
@@ -173,6 +204,7 @@ impl Progress {
         for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
             let still = self.now.since(total.moved);
             if total.pending > 0 && still > STALE_AFTER {
+                let who = describe_consumer(name, config);
                 let name = name.as_str();
                 let dead = if still > DEAD_AFTER {
                     format!(
@@ -183,7 +215,7 @@ impl Progress {
                     String::new()
                 };
                 warnings.push(codes::CONSUMER_STALLED.notice(format!(
-                    "the checkpoint of consumer {name:?} has not advanced for {}, and {} events \
+                    "the checkpoint of {who} has not advanced for {}, and {} events \
                      are pending; check the relay's log and /readyz{dead}",
                     format_duration(still),
                     total.pending
@@ -207,7 +239,19 @@ impl Progress {
                  postrider dead-letters list --state parked"
             )));
         }
+        warnings.extend(self.describe_overdue());
         warnings
+    }
+
+    fn describe_overdue(&self) -> Option<Notice> {
+        let overdue = self.later?.overdue;
+        (overdue > STALE_AFTER).then(|| {
+            codes::LATER_OVERDUE.notice(format!(
+                "an event for later was due {} ago, and is not in the outbox yet; {}",
+                format_duration(overdue),
+                codes::LATER_OVERDUE.remedy
+            ))
+        })
     }
 
     fn describe_drain(&self, active: &ActiveControl) -> Option<Notice> {
@@ -230,7 +274,12 @@ impl Progress {
 
     /// Names the consumer's stalled partitions, even if its others move.
     fn describe_stall(&self, name: &ConsumerName, config: &Config) -> Option<Notice> {
-        let limit = STALLED_AFTER + config.relay.checkpoint_every;
+        // Under a rate limit, a partition waits for a turn of every other one, and of a replay.
+        let busy = self.consumers.iter().filter(|one| one.consumer == *name && one.pending > 0);
+        let turns = Duration::from_secs(2 * busy.count() as u64);
+        let rate = config.find_rules(name).and_then(|rules| rules.rate);
+        let wait = rate.map_or(Duration::ZERO, |rate| turns / rate.per_second);
+        let limit = STALLED_AFTER + config.relay.checkpoint_every + wait;
         let is_old = |time: Timestamp| self.now.since(time) > limit;
         let stalled: Vec<&str> = self
             .consumers
@@ -241,9 +290,9 @@ impl Progress {
             .collect();
         (!stalled.is_empty()).then(|| {
             codes::CONSUMER_STALLED.notice(format!(
-                "consumer {:?} is stuck: its checkpoint has not advanced for over {}, and events \
+                "{} is stuck: its checkpoint has not advanced for over {}, and events \
                  are pending in partition {}; check the relay's log and /readyz",
-                name.as_str(),
+                describe_consumer(name, config),
                 format_duration(limit),
                 stalled.join(", ")
             ))

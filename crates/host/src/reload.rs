@@ -118,7 +118,8 @@ impl Reloader {
                 left_out.push(error);
             }
         }
-        if let Err(error) = self.handle.replace(sinks.clone()).await {
+        let with_rules = sinks.iter().map(|sink| merged.add_rules(sink)).collect();
+        if let Err(error) = self.handle.replace_with_rules(with_rules).await {
             if let Some(tables) = tables.filter(|_| is_changed) {
                 tables.replace(&old.source.section).await?;
             }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use postrider_adapter::OpenSource;
 use postrider_core::{Clock, EventId, Key, Position, StartFrom, Timestamp};
-use postrider_relay::{Replay, SinkOptions, SystemClock};
+use postrider_relay::{Replay, SystemClock};
 
 use crate::config::SinkConfig;
 use crate::error::{SourceContext, Usage};
@@ -51,7 +51,7 @@ impl Range {
     pub async fn prepare(
         self,
         opened: &OpenSource,
-        sink: &SinkOptions,
+        SinkConfig { options: sink, rules, .. }: &SinkConfig,
         has_new_ids: bool,
     ) -> Result<Replay> {
         let mut replay = Replay::new(Arc::clone(&opened.feed), self.from, Arc::new(SystemClock));
@@ -68,6 +68,10 @@ impl Range {
             replay.new_ids = Some(Box::new(|| EventId::from_uuid(uuid::Uuid::now_v7())));
         }
         replay.retry = sink.retry.clone();
+        replay.filter = rules.filter.clone();
+        if let Some(rate) = rules.rate {
+            replay.limit_rate(Arc::clone(&opened.store.leases), sink.name.clone(), rate)?;
+        }
         let partitions = opened.source.partitions(&sink.name).await;
         let partitions = partitions.source_context("list partitions")?;
         let letters = Arc::clone(&opened.store.dead_letters);

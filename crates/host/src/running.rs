@@ -4,15 +4,19 @@
 //! progress is read (`admin.rs`).
 //! Invariant: each read of progress is shared, so that watching it costs no query.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::{LogStatus, OpenSource};
-use postrider_core::{Clock, ConsumerProgress, Notice, RelayId, Result, Timestamp};
+use postrider_core::{
+    Clock, ConsumerName, ConsumerProgress, Error, LaterCounts, Notice, RelayId, Result, Timestamp,
+};
 use postrider_relay::{Relay, RelayStatus, SystemClock};
 use tokio::sync::watch;
 
 use crate::partitions::add_successors;
+use crate::progress::count_later;
 
 /// For how long events in raised partitions are counted. Delivery shares the connections.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -46,6 +50,10 @@ pub struct ProgressSnapshot {
     pub at: Option<Timestamp>,
     /// A row for each consumer and partition.
     pub rows: Arc<[ConsumerProgress]>,
+    /// How many events each consumer's filter has left out.
+    pub filtered: BTreeMap<ConsumerName, u64>,
+    /// The events for later, if the source has any and they can be counted.
+    pub later: Option<LaterCounts>,
     /// Why the latest read failed. `rows` are then older.
     pub error: Option<Notice>,
 }
@@ -64,14 +72,30 @@ impl RunningRelay {
     /// Reads the progress of all consumers, and shares the result through `progress`.
     pub async fn read_progress(&self) -> Result<Vec<ConsumerProgress>> {
         let at = Some(SystemClock.now());
-        let read = self.read_rows().await;
-        self.progress.send_modify(|progress| match &read {
-            Ok(rows) => {
-                *progress = ProgressSnapshot { at, rows: rows.as_slice().into(), error: None }
-            }
-            Err(error) => progress.error = Some(error.to_notice()),
+        let read = async { Ok((self.read_rows().await?, self.read_filtered().await?)) };
+        let (rows, filtered) = read.await.inspect_err(|error: &Error| {
+            self.progress.send_modify(|progress| progress.error = Some(error.to_notice()));
+        })?;
+        let later = count_later(&self.opened).await;
+        let shared = rows.as_slice().into();
+        self.progress.send_replace(ProgressSnapshot {
+            at,
+            rows: shared,
+            filtered,
+            later,
+            error: None,
         });
-        read
+        Ok(rows)
+    }
+
+    /// Where nothing was ever filtered, only the first call costs a query.
+    async fn read_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        let known = self.progress.borrow().clone();
+        let has_filtered = self.status.snapshot().sinks.iter().any(|sink| sink.filtered > 0);
+        if known.at.is_some() && known.filtered.is_empty() && !has_filtered {
+            return Ok(known.filtered);
+        }
+        self.opened.store.checkpoints.count_filtered().await
     }
 
     async fn read_rows(&self) -> Result<Vec<ConsumerProgress>> {

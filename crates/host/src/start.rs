@@ -170,8 +170,8 @@ pub fn build_relay(
         policy: RetentionPolicy { keep, batch: config.relay.prune_batch, dry_run: false },
     });
     let mut builder = Relay::builder(Arc::clone(&opened.source), opened.store.clone(), options);
-    for (options, sink) in sinks {
-        builder = builder.sink(options.clone(), Arc::clone(sink));
+    for (options, rules, sink) in sinks.iter().map(|sink| config.add_rules(sink)) {
+        builder = builder.sink_with_rules(options, rules, sink);
     }
     builder.build().context("build the relay")
 }

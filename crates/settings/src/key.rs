@@ -187,7 +187,11 @@ impl Key {
     /// Returns whether this is a text that its doc comment declares as "separated by commas". It
     /// may also be written as a list.
     pub fn is_comma_list(&self) -> bool {
-        self.shape == Shape::Text && self.doc.contains("separated by commas")
+        self.shape == Shape::Text && self.has_comma_separator()
+    }
+
+    pub(crate) fn has_comma_separator(&self) -> bool {
+        self.doc.contains("separated by commas")
     }
 
     /// Returns the default as TOML, which is also valid JSON.

@@ -12,6 +12,7 @@ use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
 use crate::references::{Lookup, has_reference, resolve};
+use crate::setting::split_at_commas;
 use crate::value_file::is_url;
 use crate::{Key, Place, Problem, Problems, Section, Settings, Shape, TableKeys, Value, nearest};
 
@@ -258,6 +259,9 @@ impl<'a> Reader<'a> {
                     Shape::Secret => {
                         key.parse(found.expose())?;
                         return Ok(Some(Value::Secret(found)));
+                    }
+                    Shape::Texts if key.has_comma_separator() => {
+                        return Ok(Some(Value::Texts(split_at_commas(found.expose()))));
                     }
                     Shape::Secrets | Shape::Texts if !found.expose().is_empty() => {
                         let unclear = "found a string whose comma may or may not separate items";

@@ -64,6 +64,23 @@ fn a_dead_receiver_raises_outage_and_lag_and_a_pause_ends_the_lag_alert() {
 }
 
 #[test]
+fn a_due_event_that_cannot_move_raises_an_alert_and_a_rate_limit_none() {
+    let server = Options::new(Version::V18).launch().expect("a server");
+    let run = |sql: &str| server.psql("shop", sql).expect(sql);
+    let home = create_outbox(&server, "shop", "kind = 'postgres-feed'");
+    home.write("postrider.toml", home.read_lines("postrider.toml") + "max_rate = 1");
+    let (_relay, _, monitor) = start_watched(&home);
+    append(&server, "shop", 1_000);
+    run("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END';
+        CREATE TRIGGER refuse BEFORE DELETE ON postrider.outbox_later EXECUTE FUNCTION refuse();
+        SELECT postrider.append_json_at(now(), 'k', 't', 'T', '{}')");
+    monitor.wait_for_alert("PostriderEventsOverdue");
+    monitor.wait_for(
+        "postrider_lag_seconds > 3 unless on () ALERTS{alertname!='PostriderEventsOverdue'}",
+    );
+}
+
+#[test]
 fn a_forgotten_pause_and_drain_raise_their_own_alerts() {
     let home = Home::with_outbox();
     home.write("postrider.toml", SQLITE_TO_FILE);

@@ -142,6 +142,8 @@ impl Plan {
             };
             scratch.set.extend([("name", own_name.into()), ("from", "oldest".into())]);
             let mut table = table.as_table().cloned().unwrap_or_default();
+            // A filter would leave out the probe's events, and a limit would be all it measures.
+            table.retain(|key, _| !postrider_host::config::is_rule_key(key));
             sinks.push(apply(&mut table, scratch, format_sink_subject(sink), to.is_none()));
             tables.push(Value::Table(table));
         }

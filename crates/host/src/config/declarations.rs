@@ -92,7 +92,8 @@ fn every_time_and_size_is_a_text_with_a_unit_and_has_bounds() {
                 "'99999d'"
             }
             Shape::Size => {
-                assert_eq!(read(key, "'32MiB'"), Ok(32_u64 << 20), "{name}");
+                let kib = (key.range.end() >> 10).min(32 << 10);
+                assert_eq!(read(key, &format!("'{kib}KiB'")), Ok(kib << 10), "{name}");
                 "'9999999GiB'"
             }
             Shape::Integer => "9999999999",

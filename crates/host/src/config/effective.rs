@@ -7,7 +7,8 @@ use postrider_core::StartFrom;
 use postrider_settings::{Key, Section, Shape, Value};
 use serde_json::{Value as Json, json};
 
-use super::model::{AdapterSection, Config};
+use super::model::{AdapterSection, Config, SinkConfig};
+use super::rules::is_rule_key;
 use super::sections::KIND;
 use super::serve::READER;
 
@@ -25,6 +26,34 @@ impl Config {
             || key.name.ends_with("command")
             || text.contains(['@', '='])
             || text.contains("://")
+    }
+
+    /// Says where a sink's events go, without secrets: `broker:9092, topic orders`.
+    pub fn describe_destination(&self, sink: &SinkConfig) -> String {
+        let AdapterSection { adapter, section, .. } = &sink.chosen;
+        let destinations = adapter.list_destinations(section);
+        let named = section.list_values().filter_map(|(key, value)| match value {
+            _ if self.is_hidden(section, key, &value) || key.name == "name" => None,
+            Value::Text(text) if destinations.contains(&text) || key.name == "exchange" => {
+                (!text.is_empty()).then(|| format!("{} {text}", key.name))
+            }
+            Value::Text(_) if key.name == "path" => Some("standard output".to_owned()),
+            Value::Path(path) if key.name == "path" => Some(path.display().to_string()),
+            _ => None,
+        });
+        adapter.list_hosts(section).into_iter().chain(named).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Says which events a sink gets, unless a pattern comes from a variable or a file.
+    pub fn describe_filter(&self, sink: &SinkConfig) -> String {
+        let section = &sink.chosen.section;
+        let keys = section.list_values().map(|(key, _)| key);
+        let lists = keys.filter(|key| is_rule_key(key.name) && key.shape == Shape::Texts);
+        let mut places = lists.filter_map(|key| section.place_of(key.name));
+        if places.any(|place| self.references.contains(&place.line)) {
+            return "hidden, because a pattern comes from a variable or a file".to_owned();
+        }
+        sink.rules.filter.to_string()
     }
 
     /// Returns every setting with its value or default, laid out like the file.

@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use postrider_core::{Notice, codes};
 use postrider_settings::{ENVIRONMENT, Problem, Problems};
 use toml::{Table, Value};
 
 const PREFIX: &str = "POSTRIDER_";
 const SECRETS: [&str; 4] = ["_PASSWORD", "_SECRET", "_TOKEN", "_KEY"];
+const SECTIONS: [&str; 7] = ["SOURCE", "SINK", "RELAY", "ADMIN", "LOG", "TRACE", "SERVE"];
 /// The lists of tables. Their first entry needs no number.
 const LISTS: [&[&str]; 3] = [&["sink"], &["source", "table"], &["serve", "reader"]];
 
@@ -29,6 +31,30 @@ pub(super) fn check_unused(file: &Path, text: &str) -> Result<(), Problems> {
                   it in the file as \"env:NAME\", or use --config env:";
     let unused = list_variables().into_keys().filter(|name| !text.contains(name));
     Problems::check(file, unused.map(|name| refuse(&name, remedy)).collect())
+}
+
+/// Warns of each variable that looks like a setting with one underscore, unless `text` uses it.
+pub(super) fn describe_misspelt(text: &str) -> Vec<Notice> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let describe = |name: String| {
+        let meant = correct_name(&name).filter(|_| !text.contains(&name))?;
+        Some(codes::CONFIG_VARIABLE.notice(format!(
+            "the variable {name} is ignored; put the setting in the file, or without a file write \
+             two underscores between the levels: {meant}"
+        )))
+    };
+    names.filter_map(describe).collect()
+}
+
+fn correct_name(name: &str) -> Option<String> {
+    let (section, key) = name.strip_prefix(PREFIX)?.split_once('_')?;
+    let is_of_kubernetes = key.ends_with("SERVICE_HOST") || key.split('_').any(|it| it == "PORT");
+    let key = match key.split_once('_') {
+        Some((number, key)) if number.parse::<usize>().is_ok() => &format!("{number}__{key}"),
+        _ => key,
+    };
+    (SECTIONS.contains(&section) && !name.contains("__") && !is_of_kubernetes)
+        .then(|| format!("{PREFIX}{section}__{key}"))
 }
 
 fn refuse(name: &str, text: &str) -> Problem {
@@ -146,6 +172,16 @@ mod tests {
             sink = [{ headers.x-api-key = "007" }, { librdkafka."linger.ms" = "[5]" },
                     { servers = ["{topic}"] }]"#;
         assert_eq!(found.expect("valid"), file.parse().expect("TOML"));
+    }
+
+    #[test]
+    fn one_underscore_is_noticed_unless_the_variable_has_another_purpose() {
+        let correct = |name: &str| correct_name(&format!("{PREFIX}{name}"));
+        assert_eq!(correct("SINK_MAX_RATE").as_deref(), Some("POSTRIDER_SINK__MAX_RATE"));
+        assert_eq!(correct("SINK_1_URL").as_deref(), Some("POSTRIDER_SINK__1__URL"));
+        for name in ["LOG", "SINK__URL", "DB_URL", "ADMIN_PORT_80_TCP", "RELAY_EU_SERVICE_HOST"] {
+            assert_eq!(correct(name), None);
+        }
     }
 
     #[test]

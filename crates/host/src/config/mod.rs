@@ -13,6 +13,7 @@ mod effective;
 mod environment;
 mod model;
 mod parse;
+mod rules;
 pub mod schema;
 mod sections;
 mod serve;
@@ -31,6 +32,7 @@ use postrider_settings::{ENVIRONMENT, Lookup, Problem, Problems, decode_text, fi
 pub use admin::{AdminConfig, Listen, USUAL};
 pub use model::{AdapterSection, Config, OpenSink, SinkConfig};
 pub use parse::Requirement;
+pub use rules::is_rule_key;
 
 pub use sections::{
     ListenConfig, LogConfig, LogFormat, RelayConfig, SpanRelation, TraceConfig, check_level,
@@ -60,8 +62,14 @@ pub fn load(
     requirement: Requirement,
     lookup: Lookup,
 ) -> Result<Config, Problems> {
-    let text = read_text(file, requirement)?;
+    let text = read_text(file, requirement).map_err(|problems| {
+        // Without a file, such variables were probably meant as the configuration.
+        let notices = environment::describe_misspelt("").into_iter();
+        let hints = notices.map(|one| Problem { place: None, key: String::new(), text: one.text });
+        Problems::new(file, problems.list().iter().cloned().chain(hints).collect())
+    })?;
     let mut config = parse::parse(kinds, &text, file, requirement, lookup)?;
+    config.weak.extend(environment::describe_misspelt(&text));
     if file == Path::new(ENVIRONMENT) {
         config.weak.retain(|notice| notice.code != Some(codes::CONFIG_SECRET));
     } else {

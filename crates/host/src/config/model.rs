@@ -12,12 +12,13 @@ use std::time::Duration;
 use axum::http::Uri;
 use postrider_adapter::{Kinds, OpenSource, Opening, SinkAdapter, SourceAdapter};
 use postrider_core::{ConsumerName, Error, GroupName, Notice, SchemaOnOpen, Sink};
-use postrider_relay::{SinkOptions, SystemClock};
+use postrider_relay::{SinkOptions, SinkRules, SystemClock};
 use postrider_settings::units::{format_duration, to_millis};
 use postrider_settings::{Lookup, Problem, Problems, Reader, Section, Settings, SinkContext};
 use postrider_transport::check_plain_text;
 
 use super::admin::AdminConfig;
+use super::rules::read_rules;
 use super::sections::{
     DeliveryConfig, ListenConfig, LogConfig, RelayConfig, TraceConfig, check_level,
 };
@@ -90,6 +91,8 @@ impl AdapterSection<dyn SourceAdapter> {
 pub struct SinkConfig {
     /// What the relay needs to know of it.
     pub options: SinkOptions,
+    /// Its filter and rate limit.
+    pub rules: SinkRules,
     /// Its kind and its keys.
     pub chosen: AdapterSection<dyn SinkAdapter>,
 }
@@ -154,13 +157,25 @@ impl Config {
         let mut problems = Reader::new("", &self.file, Lookup::Leave);
         let mut sinks = Vec::new();
         for config in &self.sinks {
-            let SinkConfig { options, chosen: AdapterSection { adapter, section, .. } } = config;
+            let SinkConfig { options, chosen: AdapterSection { adapter, section, .. }, .. } =
+                config;
             match adapter.build(section, config.make_context()) {
                 Ok(sink) => sinks.push((options.clone(), sink)),
                 Err(error) => problems.report_coded(config.locate(&error), error.code()),
             }
         }
         problems.check().map(|()| sinks)
+    }
+
+    /// Returns the filter and the rate limit of the sink with this name.
+    pub(crate) fn find_rules(&self, name: &ConsumerName) -> Option<&SinkRules> {
+        self.sinks.iter().find(|sink| sink.options.name == *name).map(|sink| &sink.rules)
+    }
+
+    pub(crate) fn add_rules(&self, sink: &OpenSink) -> (SinkOptions, SinkRules, Arc<dyn Sink>) {
+        let (options, sink) = sink.clone();
+        let rules = self.find_rules(&options.name).cloned().unwrap_or_default();
+        (options, rules, sink)
     }
 
     /// Applies the source's own rules, unless a value is unknown because it was not looked up.
@@ -221,7 +236,7 @@ impl Config {
     pub(super) fn check_sinks(&self) -> Vec<Problem> {
         let partitions = self.source.section.find("partitions").unwrap_or(1);
         let mut problems = Vec::new();
-        for (index, SinkConfig { options, chosen }) in self.sinks.iter().enumerate() {
+        for (index, SinkConfig { options, chosen, .. }) in self.sinks.iter().enumerate() {
             let AdapterSection { kind, adapter, section, .. } = chosen;
             let from = section.place_of("from").map(|_| &options.from);
             if let Err(text) = self.source.adapter.check_start(from) {
@@ -268,8 +283,8 @@ pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>)
     let trace = rules.read_trace(trace);
     let mut sinks = Vec::new();
     for chosen in parts.sinks {
-        if let Some(options) = rules.read_sink(&chosen, &sinks) {
-            sinks.push(SinkConfig { options, chosen });
+        if let Some((options, rules)) = rules.read_sink(&chosen, &sinks) {
+            sinks.push(SinkConfig { options, rules, chosen });
         }
     }
     let serve = ServeSettings::new(parts.serve, relay.retention, reader);
@@ -368,11 +383,12 @@ impl Validator<'_, '_> {
         &mut self,
         chosen: &AdapterSection<dyn SinkAdapter>,
         earlier: &[SinkConfig],
-    ) -> Option<SinkOptions> {
+    ) -> Option<(SinkOptions, SinkRules)> {
         let section = &chosen.section;
         let delivery = DeliveryConfig::read(section);
         self.check_delays(section, &delivery);
         self.check_timeout(section, delivery.publish_timeout);
+        let rules = read_rules(delivery.rules, section, &mut self.reader.problems);
         let from = self.accept(section, "from", parse_start(&delivery.from));
         let name = delivery.name.as_deref().unwrap_or(chosen.kind);
         let is_known = |section: &Section| !section.unresolved.contains(&"name");
@@ -396,7 +412,7 @@ impl Validator<'_, '_> {
         options.retry.on_failure = delivery.on_failure;
         options.publish_timeout = delivery.publish_timeout;
         options.budget_bytes = delivery.budget;
-        Some(options)
+        Some((options, rules))
     }
 
     /// Checks the sink's `timeout`. A publish keeps sending for a third of `publish_timeout`, which

@@ -97,6 +97,7 @@ fn suggest_kind(given: &str, built: &[&str]) -> String {
     let family = match given.as_str() {
         "pg" | "pgsql" | "psql" | "postgresql" => "postgres",
         "mssql" | "azuresql" | "azure-sql" => "sqlserver",
+        "mariadb" => "mysql",
         "http" | "https" => "webhook",
         "file" | "stdout" => "jsonl",
         other => other,

@@ -12,6 +12,8 @@ use postrider_settings::units::{DAY, DECADE, GIB, HOUR, MIB, MINUTE, MS};
 use postrider_settings::{Key, Settings, choices, suggest};
 use tracing_subscriber::EnvFilter;
 
+use super::rules::RulesConfig;
+
 /// The key that selects the kind of a source or sink.
 pub(super) const KIND: &str = "kind";
 
@@ -58,6 +60,9 @@ pub(super) struct DeliveryConfig {
     /// The maximum amount of data that the relay reads ahead of this sink's checkpoint.
     #[setting(default = "32MiB", shape = Size, range = MIB..=1_024 * GIB)]
     pub(super) budget: usize,
+    /// The filter and the rate limit.
+    #[setting(flatten)]
+    pub(super) rules: RulesConfig,
 }
 
 /// The engine: leases, checkpoints, retention.

@@ -1,0 +1,96 @@
+//! The keys of a sink's filter and rate limit.
+//!
+//! Invariant: a list that could only be a mistake is refused, because a filter drops in silence.
+
+use postrider_core::EventField;
+use postrider_relay::{RateLimit, SinkRules};
+use postrider_settings::{Problem, Section, Settings};
+
+/// Which events a sink gets, and how fast.
+#[derive(Settings)]
+pub(super) struct RulesConfig {
+    /// The topics that the sink gets, as a list or separated by commas; by default all. In each
+    /// filter, `*` stands for any characters.
+    #[setting(shape = Texts)]
+    include_topics: Option<Vec<String>>,
+    /// The topics to leave out, as a list or separated by commas.
+    #[setting(shape = Texts)]
+    exclude_topics: Vec<String>,
+    /// The event types that the sink gets, as a list or separated by commas; by default all.
+    #[setting(shape = Texts)]
+    include_types: Option<Vec<String>>,
+    /// The event types to leave out, as a list or separated by commas.
+    #[setting(shape = Texts)]
+    exclude_types: Vec<String>,
+    /// The keys that the sink gets; by default all.
+    #[setting(shape = Texts)]
+    include_keys: Option<Vec<String>>,
+    /// The keys to leave out.
+    #[setting(shape = Texts)]
+    exclude_keys: Vec<String>,
+    /// The headers that an event must have, each as `name=pattern` or `name`.
+    #[setting(shape = Texts)]
+    include_headers: Vec<String>,
+    /// The headers that an event must not have.
+    #[setting(shape = Texts)]
+    exclude_headers: Vec<String>,
+    /// The maximum number of events per second, from all relays together. Retries count too.
+    #[setting(range = 1..=1_000_000)]
+    max_rate: Option<u32>,
+    /// How many events may go at once after a quiet time; by default a tenth of `max_rate`.
+    #[setting(range = 1..=1_000_000)]
+    burst: Option<u32>,
+}
+
+/// Returns whether a key of `[[sink]]` belongs to its filter or rate limit.
+pub fn is_rule_key(name: &str) -> bool {
+    RulesConfig::keys().iter().any(|key| key.name == name)
+}
+
+pub(super) fn read_rules(
+    config: RulesConfig,
+    section: &Section,
+    problems: &mut Vec<Problem>,
+) -> SinkRules {
+    let mut refuse = |key: &str, text: &str| problems.push(section.refuse(key, text));
+    let mut rules = SinkRules::default();
+    for (field, name, included, excluded) in [
+        (EventField::Topic, "topics", config.include_topics, config.exclude_topics),
+        (EventField::Type, "types", config.include_types, config.exclude_types),
+        (EventField::Key, "keys", config.include_keys, config.exclude_keys),
+    ] {
+        if let Some(included) = included {
+            if let Some(text) = find_mistake(name, &included, &excluded) {
+                refuse(&format!("include_{name}"), &text);
+            }
+            rules.filter = rules.filter.include(field.clone(), included);
+        }
+        rules.filter = rules.filter.exclude(field, excluded);
+    }
+    let mut read_headers = |key: &str, items: &[String]| {
+        let headers = EventField::parse_headers(items);
+        headers.inspect_err(|error| refuse(key, &error.chain())).unwrap_or_default()
+    };
+    for (header, patterns) in read_headers("include_headers", &config.include_headers) {
+        rules.filter = rules.filter.include(header, patterns);
+    }
+    for (header, patterns) in read_headers("exclude_headers", &config.exclude_headers) {
+        rules.filter = rules.filter.exclude(header, patterns);
+    }
+    let rate = config.max_rate.map(RateLimit::new);
+    if config.burst.is_some() && rate.is_none() && !section.unresolved.contains(&"max_rate") {
+        refuse("burst", "has no effect without max_rate; set max_rate, or remove burst");
+    }
+    rules.rate = rate.map(|rate| rate.burst(config.burst.unwrap_or(rate.burst)));
+    rules
+}
+
+fn find_mistake(name: &str, included: &[String], excluded: &[String]) -> Option<String> {
+    if included.is_empty() {
+        let text = "is empty, so the sink would get nothing; add a pattern, or remove the setting";
+        return Some(text.to_owned());
+    }
+    let is_cancelled = |item: &String| excluded.iter().any(|other| other == item || other == "*");
+    let number = included.iter().position(is_cancelled)? + 1;
+    Some(format!("exclude_{name} cancels item {number}, as exclusions win; remove one of the two"))
+}
