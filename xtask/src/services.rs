@@ -12,7 +12,7 @@ use std::process::{Child, ExitCode, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use postrider_servers::{kafka, postgres, rabbitmq};
+use postrider_servers::{kafka, mysql, postgres, rabbitmq};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -36,6 +36,9 @@ pub(crate) enum Command {
         /// Start Apache Kafka as well, which takes a few seconds.
         #[arg(long)]
         kafka: bool,
+        /// Start MySQL 8.0 as well as MySQL 9 and MariaDB.
+        #[arg(long)]
+        mysql_8: bool,
         /// The command and its arguments, after `--`.
         #[arg(last = true)]
         command: Vec<OsString>,
@@ -45,26 +48,31 @@ pub(crate) enum Command {
 /// The servers that tests share. They end with this value.
 pub(crate) struct SharedServers {
     postgres: postgres::SharedServers,
+    mysql: mysql::SharedServers,
     rabbitmq: Option<rabbitmq::SharedServer>,
     kafka: Option<kafka::SharedBroker>,
 }
 
 impl SharedServers {
     /// Starts those that the environment does not name already.
-    pub(crate) fn start(with_rabbitmq: bool, with_kafka: bool) -> Result<Self> {
+    pub(crate) fn start(with_rabbitmq: bool, with_kafka: bool, with_mysql_8: bool) -> Result<Self> {
         let starting = with_rabbitmq.then(|| std::thread::spawn(rabbitmq::SharedServer::start));
         let postgres = postgres::SharedServers::start()?;
+        let mut versions = mysql::Version::ALL.to_vec();
+        versions.retain(|version| with_mysql_8 || *version != mysql::Version::V8);
+        let mysql = mysql::SharedServers::start(&versions)?;
         let kafka = with_kafka.then(kafka::SharedBroker::start).transpose()?;
         let started = starting
             .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        Ok(Self { postgres, rabbitmq: started.transpose()?, kafka })
+        Ok(Self { postgres, mysql, rabbitmq: started.transpose()?, kafka })
     }
 
     /// What a test process needs in its environment to find them.
     pub(crate) fn environment(&self) -> Vec<(&'static str, String)> {
         let rabbitmq = self.rabbitmq.as_ref().and_then(rabbitmq::SharedServer::environment);
         let kafka = self.kafka.as_ref().and_then(kafka::SharedBroker::environment);
-        self.postgres.environment().into_iter().chain(rabbitmq).chain(kafka).collect()
+        let databases = self.postgres.environment().into_iter().chain(self.mysql.environment());
+        databases.chain(rabbitmq).chain(kafka).collect()
     }
 }
 
@@ -75,10 +83,10 @@ pub(crate) fn run(command: &Command) -> Result<ExitCode> {
             crate::test::install_all(&Workspace::locate()?)?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Run { rabbitmq, kafka, command } => {
+        Command::Run { rabbitmq, kafka, mysql_8, command } => {
             // Before the servers start: from then on nothing but their end ends this process.
             let mut signals = Signals::new([SIGINT, SIGTERM]).context("watch for signals")?;
-            let servers = SharedServers::start(*rabbitmq, *kafka)?;
+            let servers = SharedServers::start(*rabbitmq, *kafka, *mysql_8)?;
             match command.split_first() {
                 Some((program, arguments)) => {
                     run_with_servers(&servers, &mut signals, program, arguments)

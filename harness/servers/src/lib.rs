@@ -1,5 +1,5 @@
-//! Real servers for tests: PostgreSQL, PgBouncer, NATS, RabbitMQ, Redis, Apache Kafka,
-//! Prometheus, a TCP proxy that misbehaves on demand, and hostile peers.
+//! Real servers for tests: PostgreSQL, PgBouncer, MySQL, MariaDB, NATS, RabbitMQ, Redis,
+//! Apache Kafka, Prometheus, a TCP proxy that misbehaves on demand, and hostile peers.
 //!
 //! What lives here: finding a server's programs, starting it on a free port in a folder of its own,
 //! ending it. What does not: installing anything (`cargo xtask services install`), and the tests.
@@ -10,6 +10,7 @@
 //! takes about a second; a test that runs something else meanwhile needs a thread for it.
 
 mod address;
+pub mod aws;
 pub mod certificate;
 pub mod cosmos;
 pub mod cosmos_sdk;
@@ -17,6 +18,7 @@ mod error;
 mod folder;
 pub mod hostile;
 pub mod kafka;
+pub mod mysql;
 pub mod nats;
 pub mod pages;
 pub mod pgbouncer;

@@ -47,7 +47,7 @@ impl Target {
 const FILTER: &str = "a filter before the client library";
 const DECODER: &str = "our own decoder";
 
-pub(super) const TARGETS: [Target; 13] = [
+pub(super) const TARGETS: [Target; 15] = [
     Target {
         name: "webhook",
         protocol: Protocol::Http,
@@ -69,6 +69,18 @@ pub(super) const TARGETS: [Target; 13] = [
             connection_string = 'Endpoint=sb://127.0.0.1:{port};SharedAccessKeyName=a;\
             SharedAccessKey=a;UseDevelopmentEmulator={mode}'",
         bound: FILTER,
+    },
+    Target {
+        name: "sqs",
+        protocol: Protocol::Http,
+        role: Role::Sink,
+        modes: ["http", "https"],
+        settings: "kind = 'sqs'
+            queue_url = '{mode}://127.0.0.1:{port}/1/a.fifo'
+            region = 'eu-west-1'
+            access_key_id = 'dummy'
+            secret_access_key = 'dummy'",
+        bound: "the library limits the head; the sink limits the body",
     },
     Target {
         name: "nats",
@@ -156,6 +168,15 @@ pub(super) const TARGETS: [Target; 13] = [
         modes: ["DANGER_PLAINTEXT", "true"],
         settings: "kind = 'sqlserver'
             url = 'Server=127.0.0.1,{port};Database=a;User ID=a;Password=a;Encrypt={mode}'",
+        bound: FILTER,
+    },
+    Target {
+        name: "mysql",
+        protocol: Protocol::MySql,
+        role: Role::Store,
+        modes: ["DISABLED", "VERIFY_IDENTITY"],
+        settings: "kind = 'mysql'
+            url = 'mysql://a:a@127.0.0.1:{port}/a?ssl-mode={mode}'",
         bound: FILTER,
     },
     Target {

@@ -160,7 +160,7 @@ fn run_steps(
         for _ in 0..if step.repeats { plan.times } else { 1 } {
             reports.push(time_step(step.name, step.what, || {
                 if step.repeats {
-                    start(&mut servers, &mut workspace)?;
+                    start(&mut servers, &mut workspace, plan)?;
                 }
                 (step.run)(&workspace, plan)
             }));
@@ -185,9 +185,13 @@ fn time_step(name: &'static str, what: &str, run: impl FnOnce() -> Result<Outcom
 }
 
 /// Starts the servers that tests share, unless they run.
-fn start(servers: &mut Option<SharedServers>, workspace: &mut Workspace) -> Result<()> {
+fn start(
+    servers: &mut Option<SharedServers>,
+    workspace: &mut Workspace,
+    plan: &Plan,
+) -> Result<()> {
     if servers.is_none() {
-        let started = SharedServers::start(true, true)?;
+        let started = SharedServers::start(true, true, plan.is_full)?;
         workspace.environment = started.environment();
         *servers = Some(started);
     }

@@ -13,8 +13,11 @@ use crate::workspace::Workspace;
 /// Set inside the namespace, to the milliseconds that the set-up took outside it.
 const SETUP_MS: &str = "POSTRIDER_XTASK_SETUP_MS";
 /// These name servers that the user started, which the namespace would hide.
-const OWN_SERVERS: [&str; 5] = [
+const OWN_SERVERS: [&str; 8] = [
     "POSTRIDER_TEST_KAFKA",
+    "POSTRIDER_TEST_MARIADB",
+    "POSTRIDER_TEST_MYSQL_8",
+    "POSTRIDER_TEST_MYSQL_9",
     "POSTRIDER_TEST_POSTGRES_15",
     "POSTRIDER_TEST_POSTGRES_18",
     "POSTRIDER_TEST_RABBITMQ",

@@ -6,7 +6,7 @@
 use std::process::Command;
 
 use anyhow::Result;
-use postrider_servers::{cosmos, kafka};
+use postrider_servers::{cosmos, kafka, mysql};
 
 use self::Tier::{Full, Lint, Test};
 use super::outcome::{Outcome, build_test_binaries, run_and_tally};
@@ -100,6 +100,7 @@ pub(super) const STEPS: &[Step] = &[
         .needs(COMPILERS),
     Step::new(Test, "test", "unit and integration tests", run_tests).with_servers(),
     Step::new(Test, "kafka", "the tests have Apache Kafka, not its stand-in", |_, _| check_kafka()),
+    Step::new(Test, "mysql", "the tests have MySQL, not only MariaDB", |_, _| check_mysql()),
     Step::new(Test, "sqlserver", "the store on the SQL Server that is named", |at, _| {
         run_sqlserver_tests(at)
     })
@@ -111,6 +112,7 @@ pub(super) const STEPS: &[Step] = &[
     })
     .with_servers(),
     Step::new(Test, "clients", "the kit, on the packages of five languages", test_clients)
+        .with_servers()
         .needs(&[Need::Compilers, Need::Servers, Need::Clients]),
     Step::new(Test, "faults", "schedules of faults for each source and sink", run_faults)
         .with_servers(),
@@ -272,6 +274,14 @@ fn check_kafka() -> Result<Outcome> {
     }
     let reason = "there is no Java, so noida-db stands in for Kafka; transactions, restarts, \
                   replicas, logins, quotas, fault schedules and Debezium were not tried";
+    Ok(Outcome::NotRun(reason.to_owned()))
+}
+
+fn check_mysql() -> Result<Outcome> {
+    if !mysql::is_stand_in() {
+        return Ok(Outcome::Passed(Tally::default()));
+    }
+    let reason = "there is no micromamba to install MySQL, so MariaDB stands in for it";
     Ok(Outcome::NotRun(reason.to_owned()))
 }
 

@@ -10,8 +10,10 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
-use postrider_servers::{kafka, nats, pgbouncer, postgres::Version, python, rabbitmq, redis};
+use anyhow::{Context, Result, bail, ensure};
+use postrider_servers::{
+    aws, kafka, mysql, nats, pgbouncer, postgres::Version, python, rabbitmq, redis,
+};
 
 use super::{connect, sdks};
 use crate::process;
@@ -81,9 +83,14 @@ pub(crate) fn install_servers() -> Result<String> {
         done.push("zeroeventhub");
     }
     done.extend(sdks::install()?);
+    done.extend(install_mysql()?.then_some("mysql-server"));
     if !kafka::is_stand_in() && !kafka::is_installed() {
         kafka::install().context("install Apache Kafka, which needs Java 17 or later")?;
         done.push("harness/servers/kafka-pom.xml");
+    }
+    if !kafka::is_stand_in() && !aws::is_elasticmq_installed() {
+        aws::install_elasticmq().context("install ElasticMQ")?;
+        done.push("harness/servers/elasticmq-pom.xml");
     }
     Ok(if done.is_empty() {
         "everything is there".to_owned()
@@ -92,12 +99,29 @@ pub(crate) fn install_servers() -> Result<String> {
     })
 }
 
+/// Installs each missing version of MySQL, which Debian lacks. Returns whether there was one.
+fn install_mysql() -> Result<bool> {
+    let is_wanted = |version: &mysql::Version| !version.is_installed() && !mysql::is_stand_in();
+    let missing = Vec::from_iter(mysql::Version::ALL.into_iter().filter(is_wanted));
+    for version in &missing {
+        let Some((release, folder)) = version.conda_release() else { continue };
+        let packages = ["server", "client"].map(|part| format!("mysql-{part}={release}"));
+        install_conda_packages(&folder, &packages);
+        ensure!(version.is_installed(), "MySQL {release} could not be installed with micromamba");
+    }
+    Ok(!missing.is_empty())
+}
+
 /// Installs what the slow tests need beside the servers.
 pub(super) fn install_for_slow_tests() -> Result<()> {
     let needs_debezium = !kafka::is_stand_in() && !connect::is_installed();
     let mut missing = list_missing(PROGRAMS_OF_SLOW_TESTS);
     missing.extend((needs_debezium && find_on_path("mvn").is_none()).then_some("maven"));
     install_debian_packages(&missing)?;
+    if !aws::is_moto_installed() {
+        let (folder, receipt) = aws::locate_moto();
+        install_python_packages(&folder, aws::MOTO_REQUIREMENTS, &receipt)?;
+    }
     if needs_debezium {
         connect::install().context("install Debezium, which needs Java 17 or later")?;
     }
@@ -113,6 +137,10 @@ fn install_packages() -> Result<Vec<&'static str>> {
     if find_on_path("apt-get").is_some() && !Path::new(POSTGIS).exists() {
         missing.push("postgresql-15-postgis-3");
         missing.push("postgresql-15-postgis-3-scripts");
+    }
+    if !mysql::Version::MariaDb.is_installed() {
+        // Unlike `mariadb-server`, these start no service.
+        missing.extend(["mariadb-server-core", "mariadb-client"]);
     }
     if pgbouncer::find_program().is_err() {
         missing.push("pgbouncer");
@@ -131,7 +159,8 @@ fn install_packages() -> Result<Vec<&'static str>> {
         missing.push("default-jre-headless");
     }
     let gets_java = !kafka::is_stand_in() || find_on_path("apt-get").is_some();
-    if gets_java && !kafka::is_installed() && find_on_path("mvn").is_none() {
+    let has_jars = kafka::is_installed() && aws::is_elasticmq_installed();
+    if gets_java && !has_jars && find_on_path("mvn").is_none() {
         missing.push("maven");
     }
     if python::find_program().is_err() && !has_virtual_environments() {

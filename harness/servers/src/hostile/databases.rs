@@ -1,4 +1,4 @@
-//! Scripts for PostgreSQL and SQL Server.
+//! Scripts for PostgreSQL, SQL Server and MySQL.
 //!
 //! What lives here: their bytes. What does not: attacks that are alike everywhere (`attack.rs`).
 //! Invariant: a peer accepts any login, and knows no SQL.
@@ -117,5 +117,54 @@ pub(super) fn build_tds(attack: Attack) -> Vec<Script> {
             start_rows(16).repeat(encode_packet(MORE, &[0xd2, 0xff, 0xff].repeat(1_000))),
         ],
         _ => attack.build_generic(open(), &encode_prelogin(2)),
+    }
+}
+
+/// A packet of this size is continued by the next one.
+const FULL_MYSQL_PACKET: usize = 0xff_ffff;
+const MYSQL_OK: [u8; 7] = [0, 0, 0, 2, 0, 0, 0];
+
+fn encode_mysql_packet(sequence: u64, body: &[u8]) -> Vec<u8> {
+    let [_, high, middle, low] = encode_length(body.len());
+    [&[low, middle, high, sequence.to_le_bytes()[0]], body].concat()
+}
+
+pub(super) fn build_mysql(attack: Attack) -> Vec<Script> {
+    // It offers protocol 4.1, TLS, several results and login plugins.
+    let capabilities = b"\x0f\xaa\xff\x02\0\x0f\0\x15\0\0\0\0\0\0\0\0\0\0";
+    let start = b"\x0a8.0.33\0\x01\0\0\0aaaaaaaa\0";
+    let greeting = [&start[..], capabilities, b"aaaaaaaaaaaa\0mysql_native_password\0"].concat();
+    let greeting = encode_mysql_packet(0, &greeting);
+    let greet = || Script::new().send(&greeting);
+    let log_in = || greet().receive().send(encode_mysql_packet(2, &MYSQL_OK)).receive();
+    // Sequence numbers wrap after 256 packets.
+    let flood = |start: Script, first: u64, body: &[u8]| {
+        let packets = (first..first + 256).flat_map(|number| encode_mysql_packet(number, body));
+        start.repeat(Vec::from_iter(packets))
+    };
+    // One column of type text.
+    let column = b"\x03def\0\0\0\x01a\0\x0c\xff\0\xff\xff\0\0\xfd\0\0\0\0\0";
+    let start_rows = || {
+        let columns = [encode_mysql_packet(1, &[1]), encode_mysql_packet(2, column)].concat();
+        log_in().send(columns).send(encode_mysql_packet(3, &[0xfe, 0, 0, 2, 0]))
+    };
+    match attack {
+        Attack::EndlessFrame => {
+            vec![Script::new().generate(|n| encode_mysql_packet(n, &vec![10; FULL_MYSQL_PACKET]))]
+        }
+        // The server asks again and again for another way to log in.
+        Attack::PreLoginFlood => {
+            vec![flood(greet().receive(), 2, b"\xfemysql_native_password\0aaaaaaaaaaaaaaaaaaaa\0")]
+        }
+        Attack::ReplayedAnswer => vec![log_in().replay(encode_mysql_packet(1, &MYSQL_OK))],
+        Attack::WrongCertificate => vec![greet().push(Step::Tls(Framing::MySql))],
+        Attack::EndlessFrameAfterLogin => {
+            vec![start_rows().generate(|n| encode_mysql_packet(4 + n, &vec![1; FULL_MYSQL_PACKET]))]
+        }
+        Attack::FloodAfterLogin => vec![
+            flood(start_rows(), 4, &[&[0xfc, 0xa0, 0x0f][..], &[b'a'; 4_000]].concat()),
+            flood(start_rows(), 4, &[0]),
+        ],
+        _ => attack.build_generic(Script::new(), &greeting),
     }
 }

@@ -14,6 +14,8 @@ pub enum Protocol {
     Postgres,
     /// SQL Server.
     Tds,
+    /// MySQL and MariaDB.
+    MySql,
     /// HTTP/1.1: webhooks, Cosmos DB and Entra ID.
     Http,
     /// AMQP 0-9-1: RabbitMQ's exchanges.
@@ -41,6 +43,7 @@ impl Protocol {
         match self {
             Self::Postgres => databases::build_postgres(attack),
             Self::Tds => databases::build_tds(attack),
+            Self::MySql => databases::build_mysql(attack),
             Self::Http => text::build_http(attack),
             Self::Amqp091 => brokers::build_amqp091(attack),
             Self::Amqp10 => brokers::build_amqp10(attack),

@@ -32,6 +32,8 @@ pub(super) enum Framing {
     Bare,
     /// The handshake is inside prelogin packets.
     Tds,
+    /// The client asks for TLS in a packet of 36 bytes, and waits for no answer.
+    MySql,
 }
 
 impl Script {

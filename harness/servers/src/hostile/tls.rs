@@ -86,6 +86,9 @@ pub(super) fn forward(client: &TcpStream, port: u16, framing: Framing) -> io::Re
 }
 
 fn copy_requests(mut from: &TcpStream, mut to: &TcpStream, framing: Framing) -> io::Result<u64> {
+    if framing == Framing::MySql {
+        from.read_exact(&mut [0; 36])?;
+    }
     let mut header = [0; 8];
     while framing == Framing::Tds && from.peek(&mut header)? > 0 && header[0] == PRELOGIN {
         from.read_exact(&mut header)?;
