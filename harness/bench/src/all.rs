@@ -13,13 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::figure::{Figure, Options, Size};
 
-const BENCHMARKS: [&str; 9] = [
+const BENCHMARKS: [&str; 11] = [
     "end-to-end",
     "sinks",
     "servicebus",
     "postgres-wal",
     "postgres-changes",
     "postgres-feed",
+    "mysql",
+    "routing",
     "relay",
     "cosmos",
     "serve",

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use postrider_core::{
     Clock, ConsumerName, ContentType, EventType, Feed, FeedSource, GroupName, Key, NewEvent,
-    PollInterval, RelayId, RelayStore, Sink, Source, Topic,
+    NewEventBuilder, PollInterval, RelayId, RelayStore, Sink, Source, Topic,
 };
 use postrider_relay::{Relay, RelayOptions, RelayStatus, SinkOptions, SystemClock};
 use postrider_store_memory::MemoryStore;
@@ -42,8 +42,12 @@ impl EventFactory {
     }
 
     pub(crate) fn event(&self, key: &str) -> Result<NewEvent> {
+        Ok(self.start_event(key)?.build()?)
+    }
+
+    pub(crate) fn start_event(&self, key: &str) -> Result<NewEventBuilder> {
         let new = NewEvent::builder(Key::new(key)?, self.topic.clone(), self.kind.clone());
-        Ok(new.payload(self.json.clone(), self.payload.clone()).build()?)
+        Ok(new.payload(self.json.clone(), self.payload.clone()))
     }
 
     /// Events `from..to`, dealt out to `keys` keys.

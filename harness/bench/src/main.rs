@@ -2,19 +2,22 @@
 //!
 //! What lives here: the command line. What does not: how figures are judged (`figure.rs`) and what
 //! is measured (`relay/`, `postgres/`, `wal/`, `changes/`, `cosmos/`, `servicebus.rs`,
-//! `sinks/`, `end_to_end/`, `serve/`).
+//! `sinks/`, `end_to_end/`, `serve/`, `mysql/`, `routing.rs`).
 //! Invariant: a goal is judged on a median, and a ratio's baseline is taken in the same run.
 
 mod all;
 mod changes;
 mod cosmos;
+mod drain_process;
 mod end_to_end;
 mod figure;
 mod fixtures;
 mod machine;
+mod mysql;
 mod postgres;
 mod receiver;
 mod relay;
+mod routing;
 mod serve;
 mod servicebus;
 mod sinks;
@@ -60,6 +63,12 @@ enum Bench {
     /// Every change of a table as a source: inserts and updates against pg_recvlogical, a snapshot
     /// against COPY, one large transaction, memory; into NATS and Kafka against Debezium.
     PostgresChanges(changes::Args),
+    /// MySQL or MariaDB: draining against a SKIP LOCKED poller, memory, latency, and whether
+    /// writers wait for the relay's locks.
+    Mysql(mysql::Args),
+    /// Draining beside a million events for later, and through a filter that passes 1 %; on SQLite,
+    /// PostgreSQL and MySQL.
+    Routing,
     /// Azure Cosmos DB as a source, against Microsoft's emulator: draining against the SDK's change
     /// feed by itself, and the request charges of draining, idling and saving an event.
     Cosmos,
@@ -91,6 +100,9 @@ enum Bench {
         /// How many events it holds.
         events: u64,
     },
+    /// Part of `mysql` and `routing`: a relay in a process of its own.
+    #[command(hide = true)]
+    StoreDrain(drain_process::Args),
     /// Part of `postgres-wal`: a relay in a process of its own, which prints its measurements.
     #[command(hide = true)]
     WalDrain(wal::DrainArgs),
@@ -123,6 +135,8 @@ fn main() -> Result<ExitCode> {
         Bench::PostgresChanges(args) => {
             measure("postgres-changes", &|report| changes::run(report, &args, runs, smoke))
         }
+        Bench::Mysql(args) => measure("mysql", &|report| mysql::run(report, &args, runs)),
+        Bench::Routing => measure("routing", &|report| routing::run(report, runs)),
         Bench::Cosmos => measure("cosmos", &|report| cosmos::run(report, runs, smoke)),
         Bench::Servicebus => measure("servicebus", &|report| servicebus::run(report, runs, smoke)),
         Bench::Sinks => measure("sinks", &|report| sinks::run(report, runs, smoke)),
@@ -131,6 +145,7 @@ fn main() -> Result<ExitCode> {
         }
         Bench::Serve => measure("serve", &|report| serve::run(report, runs, smoke)),
         Bench::FeedServer { url } => serve::serve_until_input_ends(&url).map(succeed),
+        Bench::StoreDrain(args) => drain_process::drain_and_report(&args).map(succeed),
         Bench::WalDrain(args) => wal::drain_and_report(&args).map(succeed),
         Bench::ChangesRelay(args) => changes::run_relay(&args).map(succeed),
         Bench::RelayProcess(args) => end_to_end::relay_until_input_ends(&args).map(succeed),

@@ -105,8 +105,9 @@ fn to_micros(time: Duration) -> Result<u64> {
     Ok(u64::try_from(time.as_micros())?)
 }
 
+/// Includes the events that a filter left out.
 fn count_published(status: &RelayStatus) -> u64 {
-    status.snapshot().sinks.iter().map(|sink| sink.published).sum()
+    status.snapshot().sinks.iter().map(|sink| sink.published + sink.filtered).sum()
 }
 
 /// Waits for so many.
