@@ -143,6 +143,8 @@ impl Stream<'_> {
             }
             if is_stale {
                 self.restart_snapshot(id, false);
+                // The catalog shows this change too. A look after the snapshot would repeat it.
+                self.poll_at = Instant::now();
             }
         }
         self.save(id);

@@ -95,9 +95,7 @@ async fn a_key_in_another_form_causes_no_deletes_and_a_first_key_brings_a_snapsh
         let expected = ["update", "read"].map(|op| format!("{op} \"{id}\""));
         assert_eq!(consumer.take_ops(2).await, expected);
         consumer.finish_snapshots().await;
-        // The log and the catalog each show the change, and the later one restarts the snapshot.
-        let rest = consumer.take_ops(consumer.entries.len()).await;
-        assert!(rest.is_empty() || rest == expected[1..], "{rest:?}");
+        assert_eq!(consumer.entries.front().map(parse), None);
     }
 }
 
