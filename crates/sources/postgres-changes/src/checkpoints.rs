@@ -69,11 +69,14 @@ const ADVANCE: &str = concat!(
         FROM pg_control_system() AS s),
     moved AS (
         INSERT INTO {schema}.checkpoint AS c
-            (outbox, consumer, partition, position, published, lease_group)
-        SELECT {outbox_text}, $5, $2, $6, $7, $1 FROM fence CROSS JOIN place WHERE place.known
+            (outbox, consumer, partition, position, published, lease_group, filtered)
+        SELECT {outbox_text}, $5, $2, $6, $7, $1, $15
+        FROM fence CROSS JOIN place WHERE place.known
         ON CONFLICT (outbox, consumer, partition) DO UPDATE SET position = excluded.position,
             published = c.published + CASE WHEN c.position = excluded.position
                 THEN 0 ELSE excluded.published END,
+            filtered = c.filtered + CASE WHEN c.position = excluded.position
+                THEN 0 ELSE excluded.filtered END,
             lease_group = excluded.lease_group, updated_at = clock_timestamp()
         WHERE c.position IS NULL
             OR substring(c.position FOR 8) <> substring(excluded.position FOR 8)
@@ -147,6 +150,7 @@ pub(crate) async fn advance(
     progress: &Progress,
     position: &Position,
     tally: Tally,
+    filtered: u64,
 ) -> Result<()> {
     let to = WalPosition::decode(position)?;
     let is_due = |(after, _): &(WalPosition, StateUpdate)| after.key() < to.key();
@@ -166,7 +170,7 @@ pub(crate) async fn advance(
     let from = progress.durable.borrow().filter(|from| from.system == to.system);
     let from = from.map(|from| from.encode()).transpose()?;
     let from = from.as_ref().map(Position::as_bytes);
-    let own: [Param<'_>; 10] = [
+    let own: [Param<'_>; 11] = [
         (&consumer.as_str(), Type::TEXT),
         (&position.as_bytes(), Type::BYTEA),
         (&to_i64(tally.published), Type::INT8),
@@ -177,6 +181,7 @@ pub(crate) async fn advance(
         (&ids, Type::OID_ARRAY),
         (&states, Type::TEXT_ARRAY),
         (&requests, Type::UUID_ARRAY),
+        (&to_i64(filtered), Type::INT8),
     ];
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &own).await?;
     if !only_row(&rows)?.cell::<bool>(1)? {

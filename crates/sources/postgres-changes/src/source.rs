@@ -4,6 +4,7 @@
 //! (`session.rs`).
 //! Invariant: a reader starts only at its consumer's checkpoint.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -335,13 +336,29 @@ impl Checkpoints for PostgresChanges {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         let progress = lock(&self.shared.progress).get(consumer).map(Arc::clone);
         let progress = progress.ok_or_else(|| {
             Error::permanent(format!(
                 "internal error: this process is not reading for consumer {consumer}"
             ))
         })?;
-        checkpoints::advance(&self.shared.store, (lease, consumer), &progress, to, tally).await
+        checkpoints::advance(&self.shared.store, (lease, consumer), &progress, to, tally, filtered)
+            .await
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        self.store().count_filtered().await
     }
 
     async fn finish(&self, _: &HeldLease, _: &ConsumerName, _: &[Successor]) -> Result<()> {

@@ -73,13 +73,18 @@ const ADVANCE: &str = concat!(
         FROM pg_control_system() AS s),
     moved AS (
         INSERT INTO {schema}.checkpoint AS c
-            (outbox, consumer, partition, position, published, lease_group)
-        SELECT {outbox_text}, $5, $2, $6, $7, $1 FROM fence CROSS JOIN place WHERE place.known
+            (outbox, consumer, partition, position, published, lease_group, filtered)
+        SELECT {outbox_text}, $5, $2, $6, $7, $1, $27
+        FROM fence CROSS JOIN place WHERE place.known
         ON CONFLICT (outbox, consumer, partition) DO UPDATE SET position = excluded.position,
             published = c.published + CASE
                 WHEN substring(c.position FOR 8) = substring(excluded.position FOR 8)
                     AND substring(c.position FROM 12) = substring(excluded.position FROM 12)
                 THEN 0 ELSE excluded.published END,
+            filtered = c.filtered + CASE
+                WHEN substring(c.position FOR 8) = substring(excluded.position FOR 8)
+                    AND substring(c.position FROM 12) = substring(excluded.position FROM 12)
+                THEN 0 ELSE excluded.filtered END,
             lease_group = excluded.lease_group, updated_at = clock_timestamp()
         WHERE c.position IS NULL
             OR substring(c.position FOR 8) <> substring(excluded.position FOR 8)
@@ -246,6 +251,7 @@ pub(crate) async fn advance(
     from: Option<WalPosition>,
     step: &CheckpointStep,
     tally: Tally,
+    filtered: u64,
 ) -> Result<()> {
     // After a dump, the stored place may be of either cluster: an earlier try may have been done.
     let from = from.filter(|from| from.system == step.to.system);
@@ -257,7 +263,7 @@ pub(crate) async fn advance(
     let recovery = step.recovery.as_ref();
     let (numbers, blocks): (Vec<i64>, Vec<&[u8]>) =
         step.blocks.iter().map(|(number, bytes)| (to_i64(*number), bytes.as_slice())).unzip();
-    let params: [Param<'_>; 22] = [
+    let params: [Param<'_>; 23] = [
         (&consumer.as_str(), Type::TEXT),
         (&position.as_bytes(), Type::BYTEA),
         (&to_i64(tally.published), Type::INT8),
@@ -280,6 +286,7 @@ pub(crate) async fn advance(
         (&base.map(|base| base.floor), Type::INT8),
         (&recovery.map(|one| one.floor), Type::INT8),
         (&from, Type::BYTEA),
+        (&to_i64(filtered), Type::INT8),
     ];
     let rows = store.query_under("move the checkpoint", lease, ADVANCE, &params).await?;
     let row = only_row(&rows)?;

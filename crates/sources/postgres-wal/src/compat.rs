@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{
-    Acquired, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId,
-    DeadLetterState, DeadLetters, GroupName, Heartbeat, HeldLease, History, HistoryRow, Key,
-    LeaseInfo, Leases, NewDeadLetter, PartitionId, Position, RelayId, Renewal, Result,
+    Acquired, AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
+    DeadLetterId, DeadLetterState, DeadLetters, GroupName, Heartbeat, HeldLease, History,
+    HistoryRow, Key, LeaseInfo, Leases, NewDeadLetter, PartitionId, Position, RelayId, Renewal,
+    Result,
 };
 
 use crate::{MirrorReport, PostgresWal};
@@ -47,6 +48,7 @@ delegate! {
         renew(leases: &[&HeldLease], ttl: Duration) -> Vec<Renewal>;
         heartbeat(group: &GroupName, leases: &[&HeldLease], ttl: Duration) -> Heartbeat;
         leases(group: &GroupName) -> Vec<LeaseInfo>;
+        reserve_rate(of: &ConsumerName, cost: Duration, max_ahead: Duration) -> Option<Duration>;
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
@@ -70,6 +72,17 @@ delegate! {
         list(
             filter: &DeadLetterFilter, after: Option<DeadLetterId>, limit: usize
         ) -> Vec<DeadLetter>;
+        park_with_logs(
+            lease: &HeldLease, of: &ConsumerName, letters: &[NewDeadLetter], logs: &[AttemptLog]
+        ) -> u64;
+        refuse_with_log(
+            lease: &HeldLease, id: DeadLetterId, state: DeadLetterState, reason: &str,
+            attempts: u32, log: &AttemptLog
+        ) -> ();
+        attempt_log(id: DeadLetterId) -> AttemptLog;
+        list_heads(
+            filter: &DeadLetterFilter, after: Option<DeadLetterId>, limit: usize
+        ) -> Vec<DeadLetterHead>;
         count(filter: &DeadLetterFilter) -> u64;
         requeue(filter: &DeadLetterFilter) -> u64;
         skip(filter: &DeadLetterFilter) -> u64;

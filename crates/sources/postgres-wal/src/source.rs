@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use postrider_core::{
-    ConsumerName, Error, Feed, PartitionId, Position, Reader, Result, Source, StartFrom,
+    ConsumerName, Error, Feed, LaterEvents, PartitionId, Position, Reader, Result, Source,
+    StartFrom,
 };
 use postrider_postgres_session::log::{PARTITION, WalPosition};
 use postrider_store_postgres::PostgresStore;
@@ -67,6 +68,11 @@ impl PostgresWal {
 impl Source for PostgresWal {
     fn identity(&self) -> String {
         format!("{}-wal", Feed::identity(self.store()))
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        // With `messages`, the table's rows are not this source's events.
+        self.store().later_events().filter(|_| self.wal.options.messages.is_none())
     }
 
     async fn partitions(&self, _consumer: &ConsumerName) -> Result<Vec<PartitionId>> {

@@ -4,6 +4,7 @@
 //! does not: their SQL (`checkpoints.rs`).
 //! Invariant: a checkpoint and what it says of transactions are written in one statement.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +51,17 @@ impl Checkpoints for PostgresWal {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         let to = WalPosition::decode(to)?;
         let tracker = self.wal.trackers().get(consumer).map(Arc::clone).ok_or_else(|| {
             Error::permanent(format!(
@@ -59,7 +71,7 @@ impl Checkpoints for PostgresWal {
         })?;
         let adoption = tracker.lock().adoption_steps();
         for step in &adoption {
-            checkpoints::advance(&self.wal.store, lease, consumer, None, step, Tally::default())
+            checkpoints::advance(&self.wal.store, lease, consumer, None, step, Tally::default(), 0)
                 .await?;
         }
         if !adoption.is_empty() {
@@ -68,12 +80,17 @@ impl Checkpoints for PostgresWal {
         let stands = tracker.lock().delivered().place;
         if adoption.is_empty() || stands.is_none_or(|stands| stands.key() != to.key()) {
             let step = tracker.lock().plan(to)?;
-            checkpoints::advance(&self.wal.store, lease, consumer, stands, &step, tally).await?;
+            checkpoints::advance(&self.wal.store, lease, consumer, stands, &step, tally, filtered)
+                .await?;
             tracker.lock().apply_step(step);
         }
         tracker.written.notify_waiters();
         self.mirrors.record_checkpoint(consumer, &tracker, lease);
         Ok(())
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        self.store().count_filtered().await
     }
 
     async fn finish(&self, _: &HeldLease, _: &ConsumerName, _: &[Successor]) -> Result<()> {

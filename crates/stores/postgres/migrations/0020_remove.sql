@@ -15,12 +15,24 @@ BEGIN
         IF EXISTS (SELECT FROM {schema}.feed WHERE outbox = {outbox_text}) THEN
             DROP FUNCTION IF EXISTS {schema}.{outbox_copied}({schema}.{outbox_tick}, boolean);
             FOR form IN SELECT p.oid FROM {schema}.own_routines() AS p,
-                    unnest(ARRAY['append_json', 'append_many', 'appended']) AS suffix
+                    unnest(ARRAY['append_json', 'append_many', 'appended', 'append_at',
+                        'append_json_at', 'append_all_at', 'append_later', 'resume_later', 'cancel',
+                        'lock_due', 'move_due']) AS suffix
                 WHERE p.name = {outbox_text} || '_' || suffix
                     OR p.name = suffix AND {outbox_text} = 'outbox'
             LOOP
                 EXECUTE format('DROP FUNCTION %s', form);
             END LOOP;
+        END IF;
+        IF to_regclass({outbox_later_by_time_text}) IS NOT NULL THEN
+            LOCK TABLE {schema}.{outbox_later} IN ACCESS EXCLUSIVE MODE;
+            IF current_setting('postrider.counted', true) <> ''
+                AND EXISTS (SELECT FROM {schema}.{outbox_later})
+            THEN
+                RAISE EXCEPTION 'events are waiting for later; cancel them, or pass --force to lose'
+                    ' them' USING ERRCODE = 'PR007';
+            END IF;
+            DROP TABLE {schema}.{outbox_later}, {schema}.{outbox_later_lock};
         END IF;
         IF EXISTS (SELECT FROM {schema}.adopted WHERE outbox = {outbox_text}) THEN
             DROP FUNCTION IF EXISTS {schema}.{outbox_ids}(bigint, boolean),
@@ -36,11 +48,12 @@ BEGIN
         END IF;
         IF to_regclass({schema_ident_text} || '.change_setup') IS NOT NULL THEN
             DELETE FROM {schema}.change_setup WHERE outbox = {outbox_text};
+            DELETE FROM {schema}.sink_rate WHERE outbox = {outbox_text};
         END IF;
         IF NOT EXISTS (SELECT FROM {schema}.feed WHERE outbox <> {outbox_text}) THEN
             DROP TABLE {schema}.allowance;
             DROP TABLE IF EXISTS {schema}.key_lock;
-            DROP TABLE IF EXISTS {schema}.log_origin, {schema}.change_setup;
+            DROP TABLE IF EXISTS {schema}.log_origin, {schema}.change_setup, {schema}.sink_rate;
             DROP FUNCTION IF EXISTS {schema}.write_id_mark;
             DROP TABLE IF EXISTS {schema}.id_mark, {schema}.key_digest, {schema}.rewind;
         END IF;

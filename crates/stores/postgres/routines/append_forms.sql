@@ -1,14 +1,18 @@
 -- The forms of `append` that take what drivers and ORMs send. Each ends in a function of
--- append.sql.
+-- append.sql or later.sql.
 --
 -- Invariant: a call that fits a function of append.sql resolves to it, and to nothing here.
 -- PostgreSQL prefers a parameter of type text to a domain over text, whatever the argument is. So
 -- each further family of overloads has one more domain, and is chosen only if no earlier one fits.
 
--- append_json(key, topic, type, payload, headers, id, on_duplicate) RETURNS uuid
+-- append_json(key, topic, type, payload, headers, id, on_duplicate), append_at(not_before, …),
+-- append_json_at(not_before, …) RETURNS uuid
 --
--- Like `append`, but the payload is JSON without a cast. `payload` and `headers` may be text, json
--- or jsonb. Text is checked, and stored unchanged. Each outbox has it as `NAME_append_json`.
+-- `append_json` is like `append`, but the payload is JSON without a cast. `payload` and `headers`
+-- may be text, json or jsonb. Text is checked, and stored unchanged.
+--
+-- The forms with `_at` take a `timestamptz` first, and the event waits until then. Each outbox has
+-- all three with the prefix `NAME_`.
 --
 -- Errors: those of `append`; invalid_text_representation (22P02) for text that is not JSON.
 DO $do$
@@ -16,14 +20,17 @@ DECLARE
     form pg_catalog.record;
 BEGIN
     FOR form IN
-        SELECT n.prefix || f.name AS name, f.parameters, f.arguments
+        SELECT n.prefix || f.name || t.suffix AS name, t.first, f.parameters, f.arguments,
+            f.later_arguments
         FROM (SELECT {outbox_text} || '_' UNION ALL SELECT '' WHERE {outbox_text} = 'outbox')
-            AS n (prefix), (
+            AS n (prefix),
+            (VALUES ('', ''), ('_at', 'not_before timestamptz, ')) AS t (suffix, first), (
             SELECT 'append', format('topic %s, type %s.event_type, payload %s,'
                     ' content_type text DEFAULT %L, headers %s DEFAULT NULL',
                     h.topic, {schema_ident_text}, p.type, CASE {payload_type_text} WHEN 'json'
                         THEN 'application/json' ELSE p.content_type END, h.type),
-                'payload, content_type'
+                'payload, content_type', 'content_type, headers::json, ' || CASE p.type
+                    WHEN 'bytea' THEN 'payload' ELSE 'convert_to(payload::text, ''UTF8'')' END
             FROM (VALUES ('bytea', 'application/octet-stream'), ('json', 'application/json'),
                     ('jsonb', 'application/json'), ('text', 'text/plain; charset=utf-8'))
                     AS p (type, content_type),
@@ -31,15 +38,17 @@ BEGIN
                     AS h (type, topic)
             UNION ALL
             SELECT 'append_json', format('topic text, type text, payload %s, headers %s', p, h),
-                'payload::json, ''application/json'''
+                'payload::json, ''application/json''',
+                '''application/json'', headers::json, convert_to(payload::json::text, ''UTF8'')'
             FROM unnest(ARRAY['text', 'json', 'jsonb']) AS p,
                 unnest(ARRAY['text DEFAULT NULL', 'json', 'jsonb']) AS h
-        ) AS f (name, parameters, arguments)
+        ) AS f (name, parameters, arguments, later_arguments)
     LOOP
         -- With the caller's rights, because the key's type may have a cast that the caller wrote.
         -- Other types are refused: the text of a time or a fraction depends on the session.
         EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.'
-            || quote_ident(form.name) || '(key anycompatible, ' || form.parameters || $text$,
+            || quote_ident(form.name) || '(' || form.first || 'key anycompatible, '
+            || form.parameters || $text$,
                 id uuid DEFAULT NULL, on_duplicate text DEFAULT 'fail'
             ) RETURNS uuid LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
             BEGIN
@@ -50,9 +59,15 @@ BEGIN
                     RAISE EXCEPTION 'the key has type %; pass text, an integer or a UUID'
                         ' [append.invalid]', pg_typeof(key) USING ERRCODE = 'datatype_mismatch';
                 END IF;
+            $text$ || CASE form.first WHEN '' THEN $text$
                 RETURN {schema}.{outbox_append}(key::text, topic::text COLLATE "C",
                     type::text, $text$ || form.arguments || $text$,
                     headers::json, id, on_duplicate);
+            $text$ ELSE $text$
+                RETURN {schema}.{outbox_append_later}(not_before, id, key::text,
+                    topic::text COLLATE "C", type::text, $text$ || form.later_arguments || $text$,
+                    on_duplicate);
+            $text$ END || $text$
             END
             $body$
             $text$;
@@ -64,7 +79,7 @@ $do$;
 -- and returns only text, so it works through every driver.
 --
 -- `events` is a JSON array of objects. Each has `key`, `topic`, `type` and the payload in `base64`,
--- and may have `content_type`, `headers` and `id`.
+-- and may have `content_type`, `headers`, `id` and `not_before` (RFC 3339).
 --
 -- Errors: those of `append`, with a code such as `[append.invalid]` in the message.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_append_many}(
@@ -89,12 +104,13 @@ BEGIN
             array_agg(coalesce(e.content_type, {content_type_text})
                 ::{schema}.event_content_type::text) AS content_types,
             array_agg(e.headers::{schema}.event_headers::text) AS headers,
-            array_agg(e.payload) AS payloads,
+            array_agg(e.payload) AS payloads, count(e.not_before) AS later,
+            array_agg({schema}.parse_not_before(e.not_before)) AS times,
             count(({payload_in})::{schema}.event_{payload}) AS checked
         INTO batch
         FROM (SELECT r.*, decode(r.base64, 'base64') AS payload
             FROM json_to_recordset(events::json) AS r (id uuid, key text, topic text, type text,
-                content_type text, headers json, base64 text) OFFSET 0) AS e;
+                content_type text, headers json, base64 text, not_before text) OFFSET 0) AS e;
     EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
         -- A domain's check is named by what a refusal should say.
         GET STACKED DIAGNOSTICS rule = CONSTRAINT_NAME;
@@ -104,7 +120,11 @@ BEGIN
                 WHEN SQLSTATE = '22P05' THEN 'a text has a NUL character; remove it'
                 ELSE SQLERRM END USING ERRCODE = SQLSTATE;
     END;
-    IF batch.events = 1 THEN
+    IF batch.later > 0 THEN
+        RETURN array_to_string({schema}.{outbox_append_all_at}(batch.ids, NULL, batch.keys,
+            batch.topics, batch.types, batch.content_types, batch.headers, batch.payloads,
+            on_duplicate, batch.times), ',');
+    ELSIF batch.events = 1 THEN
         RETURN {schema}.{outbox_append}(batch.keys[1], batch.topics[1], batch.types[1],
             batch.payloads[1], batch.content_types[1], batch.headers[1]::json, batch.ids[1],
             on_duplicate);

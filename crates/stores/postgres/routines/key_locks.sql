@@ -132,3 +132,23 @@ BEGIN
     END IF;
 END
 $body$;
+
+-- Locks a key if that takes at most `ms` milliseconds. It never spills, so call it for few keys.
+CREATE OR REPLACE FUNCTION {schema}.lock_key_within(class integer, key text, ms integer)
+RETURNS boolean LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '1ms' AS $body$
+BEGIN
+    IF ms > 0 THEN
+        PERFORM set_config('lock_timeout', ms::text, true);
+        PERFORM pg_advisory_xact_lock(class, hashtext(key COLLATE "C"));
+    ELSIF NOT pg_try_advisory_xact_lock(class, hashtext(key COLLATE "C")) THEN
+        RETURN false;
+    END IF;
+    IF NOT {schema}.is_spill_flag_down(class) THEN
+        PERFORM {schema}.lock_key_by_index(class, key);
+    END IF;
+    RETURN true;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN false;
+END
+$body$;

@@ -323,7 +323,7 @@ END
 $body$;
 
 -- Gives the outboxes of earlier versions their default segment and their trigger. It tries each for
--- 25 ms, so that no writer waits for longer; the next init tries again.
+-- 25 ms, so that no writer waits for longer; a relay or the next init tries again.
 CREATE OR REPLACE FUNCTION {schema}.renew_default_segments() RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET lock_timeout = '25ms' AS $body$
 DECLARE
@@ -344,4 +344,12 @@ BEGIN
         END;
     END LOOP;
 END
+$body$;
+
+-- Lets a relay do that after a migration tool's upgrade. In the tool's transaction, the lock would
+-- stop all appends until the commit.
+CREATE OR REPLACE FUNCTION {schema}.finish_upgrade() RETURNS void
+LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT {schema}.limit_idle_time(interval '5 seconds');
+    SELECT {schema}.renew_default_segments()
 $body$;

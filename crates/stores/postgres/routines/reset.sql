@@ -24,6 +24,10 @@ BEGIN
     FOR name IN SELECT o.outbox FROM {schema}.list_built_outboxes() AS o
         WHERE o.payload IS NOT NULL ORDER BY 1
     LOOP
+        -- First, so that a move under way leaves no event behind.
+        EXECUTE format('DELETE FROM %I.%I', {schema_text}, name || '_later');
+        GET DIAGNOSTICS deleted = ROW_COUNT;
+        total := total + deleted;
         EXECUTE format('DELETE FROM %I.%I', {schema_text}, name);
         GET DIAGNOSTICS deleted = ROW_COUNT;
         total := total + deleted;

@@ -45,7 +45,7 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
         WHEN 'writer' THEN ARRAY['append', 'uuid7', 'headers_allowed', 'append_change',
             'lock_feed', 'next_ulid', 'ulid_plus', 'ulid_text', 'ulid_of_text', 'ulid_time',
             'position_text', 'position_bits', 'partition_of', 'check_settings', 'setting_ms',
-            'append_json', 'appended']
+            'append_json', 'appended', 'append_at', 'append_json_at', 'cancel']
         WHEN 'inbox' THEN ARRAY['first_time', 'prune_inbox']
         WHEN 'reader' THEN ARRAY['tick', 'head', 'position_at', 'read_feed', 'partitions',
             'outboxes', 'successors', 'generation_of', 'known_outbox', 'position_halves',
@@ -58,13 +58,14 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'find_untrusted_object', 'check_table_trust', 'find_adopted', 'list_hooks',
             'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'find_mapped_columns',
-            'check_event_ids', 'remove_expired_documents']
+            'check_event_ids', 'remove_expired_documents', 'finish_upgrade']
         ELSE '{}' END,
     CASE part
         WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',
-            '_append_json', '_append_many', '_appended']
+            '_append_json', '_append_many', '_appended', '_append_at', '_append_json_at',
+            '_append_all_at', '_append_later', '_cancel']
         WHEN 'reader' THEN ARRAY['_tick', '_due', '_ended', '_read', '_place', '_drawing', '_check',
-            '_payload', '_row', '_problem']
+            '_payload', '_row', '_problem', '_move_due']
         WHEN 'relay' THEN ARRAY['_passed', '_forgettable', '_leaf', '_occupied', '_settled',
             '_count', '_next_segment', '_rotate', '_prune', '_empty', '_prunable', '_unaccounted',
             '_ids', '_keys']
@@ -96,6 +97,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{reader,relay}', '_tick', 'SELECT'),
             ('{reader,relay}', '_seq', 'SELECT'),
             ('{relay}', '_ring', 'SELECT'),
+            ('{relay}', '_later', 'SELECT'),
             ('{relay}', '_segment', 'SELECT'),
             ('{documents}', '_given', 'SELECT')
         ) AS g (parts, suffix, privilege)
@@ -110,6 +112,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'relay'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'checkpoint'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'dead_letter'),
+            ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'sink_rate'),
             ('{relay}', 'SELECT, INSERT, DELETE', 'history'),
             ('{relay}', 'SELECT, INSERT, DELETE', 'log_origin'),
             ('{relay}', 'SELECT', 'rewind'),
@@ -235,7 +238,7 @@ $body$;
 -- functions that are created later. Call them as the schema's owner. The role name is
 -- case-sensitive.
 --
--- - `grant_writer`: append events, and read only those of its open transaction.
+-- - `grant_writer`: append and cancel events, and read only those of its open transaction.
 -- - `grant_inserter`: write events with a plain `INSERT`, which locks no key and checks no id.
 -- - `grant_emitter`: call `emit`.
 -- - `grant_reader`: read the feeds.

@@ -18,7 +18,7 @@ $body$;
 -- the schema's owner. `allowed => false` turns the protection on again. `what` is one of:
 --
 -- - 'shared_ids': `on_duplicate => 'ignore'` also ignores an id that another role gave. Any writer
---   can then suppress another writer's event by giving its id first.
+--   can then suppress another writer's event by giving its id first, or by `cancel`.
 -- - 'idle_writers': a transaction that has locked the whole outbox may stay idle for more than
 --   20 s. All other writers wait meanwhile.
 --

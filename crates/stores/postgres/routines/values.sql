@@ -83,3 +83,16 @@ BEGIN
     RETURN substring(bits FROM 3);
 END
 $body$;
+
+-- Reads a time of RFC 3339. A cast would also take 'tomorrow', or guess the session's time zone.
+CREATE OR REPLACE FUNCTION {schema}.parse_not_before(value text) RETURNS timestamptz
+LANGUAGE plpgsql STABLE STRICT SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    IF value !~* '^[0-9]{4}(-[0-9]{2}){2}[T ][0-9]{2}(:[0-9]{2}){2}([.][0-9]+)?(Z|[-+][0-9:]+)$'
+    THEN
+        RAISE EXCEPTION 'not_before must be a time with its zone, such as 2030-01-31T09:00:00Z'
+            USING ERRCODE = 'invalid_datetime_format';
+    END IF;
+    RETURN value::timestamptz;
+END
+$body$;

@@ -9,11 +9,11 @@ use std::collections::HashSet;
 
 use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
 use postrider_core::{Event, EventId, NewEvent, OnDuplicate, Result};
-use postrider_postgres_session::{Param, Session};
+use postrider_postgres_session::{Param, ReadCell, Session, only_row};
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
-use crate::error::append_error;
+use crate::error::{append_error, failed};
 use crate::names::Names;
 
 /// Returns the choice as the SQL functions take it.
@@ -30,8 +30,16 @@ pub(crate) const APPEND_ONE: &str =
 
 /// Several events: locks their keys in one order for all writers until the transaction ends, then
 /// inserts in the order given.
-pub(crate) const APPEND_ALL: &str =
-    "SELECT {schema}.{outbox_append_all}($1, $2, $3, $4, $5, $6, $7, $8, $9)";
+const APPEND_ALL: &str = "SELECT {schema}.{outbox_append_all}($1, $2, $3, $4, $5, $6, $7, $8, $9)";
+
+/// The same with a time for each event. An older schema lacks the function, and so refuses.
+const APPEND_ALL_AT: &str = "SELECT {schema}.{outbox_append_all_at}($1, $2, $3, $4, $5, $6, $7, $8,
+    $9, $10::pg_catalog.timestamptz[])";
+
+/// Locks the waiting event until the transaction ends, and waits for a move of it.
+pub(crate) const CANCEL: &str = "SELECT {schema}.{outbox_cancel}($1)";
+
+pub(crate) const CANCEL_PLACE: &str = "cancel the event";
 
 /// Takes the locks of the keys, for events that go in several statements.
 pub(crate) const LOCK_KEYS: &str = "SELECT {schema}.{outbox_lock_keys}($1)";
@@ -62,9 +70,10 @@ pub(crate) fn split_events(events: &[IdentifiedEvent]) -> Vec<&[IdentifiedEvent]
     split_by_bytes(events, MAX_STATEMENT_BYTES, |new| new.event.payload().len() + EVENT_BYTES)
 }
 
-/// Returns the distinct keys of the events.
+/// Returns the distinct keys of the events that are not for later.
 pub(crate) fn distinct_keys(events: &[IdentifiedEvent]) -> Vec<&str> {
-    let keys: HashSet<&str> = events.iter().map(|e| e.event.key().as_str()).collect();
+    let immediate = events.iter().filter(|e| e.event.not_before().is_none());
+    let keys: HashSet<&str> = immediate.map(|e| e.event.key().as_str()).collect();
     keys.into_iter().collect()
 }
 
@@ -82,6 +91,8 @@ pub(crate) struct Columns<'a> {
     pub(crate) content_types: Vec<&'a str>,
     pub(crate) headers: Vec<Option<String>>,
     pub(crate) payloads: Vec<&'a [u8]>,
+    /// The last parameter, if any event is for later.
+    pub(crate) times: Option<Vec<Option<String>>>,
 }
 
 impl<'a> Columns<'a> {
@@ -96,7 +107,14 @@ impl<'a> Columns<'a> {
             content_types: each().map(|event| event.content_type().as_str()).collect(),
             headers: each().map(|event| encode_headers(event.headers())).collect(),
             payloads: each().map(|event| event.payload().as_ref()).collect(),
+            times: each().any(|event| event.not_before().is_some()).then(|| {
+                each().map(|event| event.not_before().map(|time| time.to_string())).collect()
+            }),
         }
+    }
+
+    pub(crate) fn format_sql(&self, names: &Names) -> String {
+        names.fill(if self.times.is_some() { APPEND_ALL_AT } else { APPEND_ALL })
     }
 }
 
@@ -112,7 +130,7 @@ pub(crate) async fn append_in(
     let events = assign_ids(events);
     match &events[..] {
         [] => {}
-        [IdentifiedEvent { event, given }] => {
+        [IdentifiedEvent { event, given }] if event.not_before().is_none() => {
             let id = *event.id().as_uuid();
             let params: [Param<'_>; 9] = [
                 (&id, Type::UUID),
@@ -134,10 +152,9 @@ pub(crate) async fn append_in(
                 let keys = distinct_keys(&events);
                 session.query(&sql, &[(&keys, Type::TEXT_ARRAY)]).await.map_err(append_error)?;
             }
-            let sql = names.fill(APPEND_ALL);
             for part in parts {
                 let columns = Columns::from_events(part);
-                let params: [Param<'_>; 9] = [
+                let params: [Param<'_>; 10] = [
                     (&columns.ids, Type::UUID_ARRAY),
                     (&columns.given, Type::BOOL_ARRAY),
                     (&columns.keys, Type::TEXT_ARRAY),
@@ -147,10 +164,18 @@ pub(crate) async fn append_in(
                     (&columns.headers, Type::TEXT_ARRAY),
                     (&columns.payloads, Type::BYTEA_ARRAY),
                     (&to_sql(on_duplicate), Type::TEXT),
+                    (&columns.times, Type::TEXT_ARRAY),
                 ];
-                session.query(&sql, &params).await.map_err(append_error)?;
+                let params = &params[..9 + usize::from(columns.times.is_some())];
+                session.query(&columns.format_sql(names), params).await.map_err(append_error)?;
             }
         }
     }
     Ok(collect_ids(&events))
+}
+
+pub(crate) async fn cancel_in(session: Session<'_>, names: &Names, id: EventId) -> Result<bool> {
+    let params: [Param<'_>; 1] = [(id.as_uuid(), Type::UUID)];
+    let rows = session.query(&names.fill(CANCEL), &params).await.map_err(failed(CANCEL_PLACE))?;
+    only_row(&rows)?.cell(0)
 }

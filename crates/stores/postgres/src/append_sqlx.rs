@@ -10,10 +10,10 @@ use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Connection as _, Postgres};
 
 use crate::append::{
-    APPEND_ALL, APPEND_ONE, Columns, IdentifiedEvent, LOCK_KEYS, assign_ids, collect_ids,
+    APPEND_ONE, CANCEL, CANCEL_PLACE, Columns, IdentifiedEvent, LOCK_KEYS, assign_ids, collect_ids,
     distinct_keys, split_events, to_sql,
 };
-use crate::error::append_sqlx_error;
+use crate::error::{append_sqlx_error, from_sqlx_error};
 use crate::names::Names;
 
 pub(crate) async fn append_sqlx(
@@ -26,14 +26,13 @@ pub(crate) async fn append_sqlx(
     let events = assign_ids(events);
     match &events[..] {
         [] => {}
-        [event] => {
+        [event] if event.event.not_before().is_none() => {
             run(connection, bind_one(names.fill(APPEND_ONE), event, on_duplicate)).await?;
         }
         _ => {
-            let sql = names.fill(APPEND_ALL);
             let parts = split_events(&events);
             if let [part] = parts[..] {
-                run(connection, bind_all(sql, Columns::from_events(part), on_duplicate)).await?;
+                run(connection, bind_all(names, Columns::from_events(part), on_duplicate)).await?;
                 return Ok(collect_ids(&events));
             }
             // On a connection without a transaction, all parts or none; else a savepoint.
@@ -41,13 +40,21 @@ pub(crate) async fn append_sqlx(
             let lock = sqlx::query(AssertSqlSafe(names.fill(LOCK_KEYS)));
             run(&mut whole, lock.bind(distinct_keys(&events))).await?;
             for part in parts {
-                run(&mut whole, bind_all(sql.clone(), Columns::from_events(part), on_duplicate))
-                    .await?;
+                run(&mut whole, bind_all(names, Columns::from_events(part), on_duplicate)).await?;
             }
             whole.commit().await.map_err(append_sqlx_error)?;
         }
     }
     Ok(collect_ids(&events))
+}
+
+pub(crate) async fn cancel_sqlx(
+    connection: &mut PgConnection,
+    names: &Names,
+    id: EventId,
+) -> Result<bool> {
+    let statement = sqlx::query_scalar(AssertSqlSafe(names.fill(CANCEL))).bind(*id.as_uuid());
+    statement.fetch_one(connection).await.map_err(|error| from_sqlx_error(CANCEL_PLACE, error))
 }
 
 type Statement<'q> = Query<'q, Postgres, PgArguments>;
@@ -69,8 +76,8 @@ fn bind_one(
         .bind(to_sql(on_duplicate))
 }
 
-fn bind_all(sql: String, columns: Columns<'_>, on_duplicate: OnDuplicate) -> Statement<'_> {
-    sqlx::query(AssertSqlSafe(sql))
+fn bind_all<'q>(names: &Names, columns: Columns<'q>, on_duplicate: OnDuplicate) -> Statement<'q> {
+    let statement = sqlx::query(AssertSqlSafe(columns.format_sql(names)))
         .bind(columns.ids)
         .bind(columns.given)
         .bind(columns.keys)
@@ -79,7 +86,11 @@ fn bind_all(sql: String, columns: Columns<'_>, on_duplicate: OnDuplicate) -> Sta
         .bind(columns.content_types)
         .bind(columns.headers)
         .bind(columns.payloads)
-        .bind(to_sql(on_duplicate))
+        .bind(to_sql(on_duplicate));
+    match columns.times {
+        Some(times) => statement.bind(times),
+        None => statement,
+    }
 }
 
 async fn run(connection: &mut PgConnection, statement: Statement<'_>) -> Result<()> {

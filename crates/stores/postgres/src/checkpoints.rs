@@ -3,7 +3,10 @@
 //! What lives here: access to the table `checkpoint`, and what is pending beyond it. What does not:
 //! dead letters, whose number is counted where they stand.
 //! Invariant: a checkpoint never moves back, names a place that this database knows, and moves in
-//! the statement that checks its lease; published + parked + dropped + pending = appended.
+//! the statement that checks its lease.
+//! published + filtered + parked + dropped + pending = appended.
+
+use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, moved_back_error, still_active_error, to_i64, to_timestamp};
@@ -34,11 +37,14 @@ const ADVANCE: &str = concat!(
         SELECT $9 OR EXISTS (SELECT FROM {schema}.{outbox_tick} AS t WHERE t.stamp = $8) AS known),
     moved AS (
         INSERT INTO {schema}.checkpoint AS c
-            (outbox, consumer, partition, position, published, lease_group)
-        SELECT {outbox_text}, $5, $2, $6, $7, $1 FROM fence CROSS JOIN place WHERE place.known
+            (outbox, consumer, partition, position, published, lease_group, filtered)
+        SELECT {outbox_text}, $5, $2, $6, $7, $1, $10
+        FROM fence CROSS JOIN place WHERE place.known
         ON CONFLICT (outbox, consumer, partition) DO UPDATE SET position = excluded.position,
             published = c.published + CASE WHEN c.position IS NOT DISTINCT FROM excluded.position
                 THEN 0 ELSE excluded.published END,
+            filtered = c.filtered + CASE WHEN c.position = excluded.position
+                THEN 0 ELSE excluded.filtered END,
             lease_group = excluded.lease_group, updated_at = clock_timestamp()
         WHERE c.position IS NULL OR c.position <= excluded.position
         RETURNING 1)
@@ -73,6 +79,10 @@ const FINISH: &str = concat!(
                 ELSE {schema}.partition_of(d.key, successor.count) = successor.index END)
     SELECT count(*) FROM fence"
 );
+
+/// Locks nothing.
+const FILTERED: &str = "SELECT consumer, sum(filtered)::bigint FROM {schema}.checkpoint
+    WHERE outbox = {outbox_text} AND filtered > 0 GROUP BY 1";
 
 /// The eight columns of checkpoint `c` that `parse_progress` reads.
 #[doc(hidden)]
@@ -210,6 +220,9 @@ const REMOVE: &str = "WITH advanced AS MATERIALIZED (
     recovery AS (
         DELETE FROM {schema}.wal_recovery AS r USING at_work
         WHERE r.outbox = {outbox_text} AND r.consumer = $1 AND at_work.partition IS NULL),
+    rate AS (
+        DELETE FROM {schema}.sink_rate AS r USING at_work
+        WHERE r.outbox = {outbox_text} AND r.consumer = $1 AND at_work.partition IS NULL),
     seal AS (
         DELETE FROM {schema}.wal_seal AS s USING at_work
         WHERE s.outbox = {outbox_text} AND s.consumer = $1 AND at_work.partition IS NULL)
@@ -290,11 +303,23 @@ impl Checkpoints for PostgresStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         let place = FeedPosition::decode(to)?;
         let key = LeaseKey::from_lease(lease);
         let consumer_name = consumer.as_str();
         let bytes = to.as_bytes();
         let published = to_i64(tally.published);
+        let filtered = to_i64(filtered);
         let is_time = to.to_ulid()?.is_plain_time();
         let params = bind_lease(
             &key,
@@ -304,6 +329,7 @@ impl Checkpoints for PostgresStore {
                 (&published, Type::INT8),
                 (&place.stamp, Type::INT8),
                 (&is_time, Type::BOOL),
+                (&filtered, Type::INT8),
             ],
         );
         let sql = self.inner.names.fill(ADVANCE);
@@ -322,6 +348,14 @@ impl Checkpoints for PostgresStore {
             return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
         }
         Ok(())
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        let rows = self.query("count the filtered events", FILTERED, &[]).await?;
+        let read = |row: &Row| {
+            Ok((ConsumerName::new(row.cell::<&str>(0)?)?, row.cell::<i64>(1)?.unsigned_abs()))
+        };
+        rows.iter().map(read).collect()
     }
 
     async fn finish(

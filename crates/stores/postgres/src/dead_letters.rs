@@ -7,12 +7,13 @@
 use std::collections::HashSet;
 
 use async_trait::async_trait;
-use postrider_core::store::{StateChange, count_fitting, encode_headers, to_i64};
+use postrider_core::store::{RowDecoder, StateChange, count_fitting, encode_headers, to_i64};
 use postrider_core::{
-    BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
+    AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
+    DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
+    Position, Result,
 };
-use postrider_postgres_session::{Param, ReadCell, only_row, to_column};
+use postrider_postgres_session::{Param, ReadCell, RowCells, only_row, to_column};
 use postrider_transport::AnswerSize;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -44,14 +45,15 @@ const PARK: &str = concat!(
     added AS (
         INSERT INTO {schema}.dead_letter
             (outbox, consumer, partition, position, state, reason, attempts, appended_ms,
-                malformed, id, key, topic, type, content_type, headers, payload)
+                malformed, id, key, topic, type, content_type, headers, payload, attempt_log)
         SELECT {outbox_text}, $5, $2, n.position, n.state, n.reason, n.attempts, n.appended_ms,
-            n.malformed, n.id, n.key, n.topic, n.type, n.content_type, n.headers::json, n.payload
+            n.malformed, n.id, n.key, n.topic, n.type, n.content_type, n.headers::json, n.payload,
+            n.attempt_log
         FROM fence CROSS JOIN unnest($6::bytea[], $7::text[], $8::text[], $9::integer[],
                 $10::bigint[], $11::text[], $12::uuid[], $13::text[], $14::text[], $15::text[],
-                $16::text[], $17::text[], $18::bytea[])
+                $16::text[], $17::text[], $18::bytea[], $19::text[])
             WITH ORDINALITY AS n (position, state, reason, attempts, appended_ms, malformed, id,
-                key, topic, type, content_type, headers, payload, place)
+                key, topic, type, content_type, headers, payload, attempt_log, place)
         WHERE NOT ($2 = 'wal' AND EXISTS (SELECT FROM {schema}.dead_letter AS d
             WHERE d.outbox = {outbox_text} AND d.consumer = $5 AND d.partition = 'wal'
                 AND d.id = n.id))
@@ -139,7 +141,7 @@ const REFUSE: &str = concat!(
         UPDATE {schema}.dead_letter AS d
         SET state = CASE d.state WHEN 'skipped' THEN d.state ELSE $6 END, reason = $7,
             attempts = least(d.attempts + $8::bigint, 2147483647)::integer,
-            updated_at = clock_timestamp()
+            attempt_log = coalesce($9, d.attempt_log), updated_at = clock_timestamp()
         FROM fence
         WHERE d.number = $5 AND d.outbox = {outbox_text} AND d.partition = $2)
     SELECT count(*) FROM fence"
@@ -152,6 +154,20 @@ const LIST: &str = concat!(
     matches_filter!(),
     " AND d.number > $5 ORDER BY d.number LIMIT $6"
 );
+
+/// Locks nothing.
+const LIST_HEADS: &str = concat!(
+    "SELECT d.number, d.consumer, d.state, d.reason, d.attempts::bigint,
+        (extract(epoch FROM d.parked_at) * 1000)::bigint,
+        (extract(epoch FROM d.updated_at) * 1000)::bigint, d.id, d.key, d.type
+    FROM {schema}.dead_letter AS d WHERE ",
+    matches_filter!(),
+    " AND d.number > $5 ORDER BY d.number LIMIT $6"
+);
+
+/// Locks nothing.
+const ATTEMPT_LOG: &str =
+    "SELECT attempt_log FROM {schema}.dead_letter WHERE outbox = {outbox_text} AND number = $1";
 
 /// Locks nothing.
 const COUNT: &str =
@@ -227,9 +243,21 @@ impl DeadLetters for PostgresStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
+        self.park_with_logs(lease, consumer, letters, &[]).await
+    }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
         let entries = to_column(letters, |letter| &letter.entry);
         let events = to_column(letters, |letter| letter.entry.event());
-        let params: [Param<'_>; 14] = [
+        // `unnest` fills a shorter array with NULL.
+        let logs = Vec::from_iter(logs.iter().take(letters.len()).map(AttemptLog::encode));
+        let params: [Param<'_>; 15] = [
             (&consumer.as_str(), Type::TEXT),
             (&to_column(&entries, |entry| entry.position().as_bytes()), Type::BYTEA_ARRAY),
             (&to_column(letters, |letter| letter.state.as_str()), Type::TEXT_ARRAY),
@@ -247,6 +275,7 @@ impl DeadLetters for PostgresStore {
             (&to_column(&events, |&event| Some(event?.content_type().as_str())), Type::TEXT_ARRAY),
             (&to_column(&events, |&event| encode_headers(event?.headers())), Type::TEXT_ARRAY),
             (&to_column(&entries, |entry| entry.payload()), Type::BYTEA_ARRAY),
+            (&logs, Type::TEXT_ARRAY),
         ];
         let rows = self.query_under("park dead letters", lease, PARK, &params).await?;
         Ok(only_row(&rows)?.cell::<i64>(1)?.unsigned_abs())
@@ -324,14 +353,48 @@ impl DeadLetters for PostgresStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
+        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
         state.check_refused()?;
-        let params: [Param<'_>; 4] = [
+        let params: [Param<'_>; 5] = [
             (&to_i64(id.get()), Type::INT8),
             (&state.as_str(), Type::TEXT),
             (&replace_nul(reason), Type::TEXT),
             (&i64::from(attempts), Type::INT8),
+            (&log.encode(), Type::TEXT),
         ];
         self.query_under("park the dead letter again", lease, REFUSE, &params).await.map(drop)
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        let params: [Param<'_>; 1] = [(&to_i64(id.get()), Type::INT8)];
+        let rows = self.query("read a dead letter's attempts", ATTEMPT_LOG, &params).await?;
+        Ok(AttemptLog::decode(rows.first().map_or(Ok(None), |row| row.cell(0))?))
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let after = after.map_or(0, |id| to_i64(id.get()));
+        let limit = to_i64(limit);
+        let own: [Param<'_>; 2] = [(&after, Type::INT8), (&limit, Type::INT8)];
+        let read = self.query_matching("read the dead letters", LIST_HEADS, filter, &own);
+        let rows = AnswerSize::Unbounded.apply_to(read).await?;
+        let mut decoder = RowDecoder::default();
+        rows.iter().map(|row| decoder.read_head(&RowCells(row))).collect()
     }
 
     async fn list(

@@ -324,6 +324,10 @@ impl DocumentStore for PostgresStore {
         Ok(pager.into_page(rows.iter().map(from_row).collect::<Result<_>>()?))
     }
 
+    fn can_delay_events(&self) -> bool {
+        true
+    }
+
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
         batch.check()?;
         if batch.is_empty() {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, ListedPartition, PartitionId, Position,
-    Result, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, LaterEvents, ListedPartition,
+    PartitionId, Position, Result, Timestamp,
 };
 use postrider_postgres_session::{
     Connections, LargeEvent, ReadCell, RowEvent, is_unknown_position, only_row,
@@ -168,6 +168,10 @@ impl PostgresStore {
 impl Feed for PostgresStore {
     fn identity(&self) -> String {
         self.inner.identity.clone()
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        (!self.inner.is_adopted).then(|| Arc::new(self.clone()) as _)
     }
 
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {

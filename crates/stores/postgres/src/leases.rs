@@ -8,12 +8,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use postrider_core::store::{LeaseKey, fenced_error, to_duration};
+use postrider_core::store::{LeaseKey, fenced_error, to_duration, to_i64};
 use postrider_core::{
-    Acquired, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News, PartitionId,
-    RelayId, Renewal, Result,
+    Acquired, ConsumerName, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News,
+    PartitionId, RelayId, Renewal, Result,
 };
-use postrider_postgres_session::{Param, ReadCell, only_row, to_column};
+use postrider_postgres_session::{Frequency, Param, ReadCell, only_row, to_column};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -120,6 +120,15 @@ const RELEASE: &str = "UPDATE {schema}.lease SET released = true
 const LIST: &str = "SELECT partition, holder, epoch, CASE WHEN released THEN 0
         ELSE (extract(epoch FROM expires_at - clock_timestamp()) * 1000)::bigint END
     FROM {schema}.lease WHERE outbox = {outbox_text} AND group_name = $1 ORDER BY partition";
+
+/// Locks the consumer's row, and reads the clock under that lock. The commit does not wait for the
+/// disk: a crash forgets at most a moment's reservations.
+const RESERVE_RATE: &str = "INSERT INTO {schema}.sink_rate AS r (outbox, consumer, at_us, ahead_us)
+    VALUES ({outbox_text}, $1, extract(epoch FROM clock_timestamp()) * 1000000, $2)
+    ON CONFLICT (outbox, consumer) DO UPDATE SET (at_us, ahead_us) = (
+        SELECT now_us, least(greatest(r.at_us + r.ahead_us - now_us, 0), $3) + $2
+        FROM int8(extract(epoch FROM clock_timestamp()) * 1000000) AS now_us)
+    RETURNING ahead_us, set_config('synchronous_commit', 'off', true)";
 
 /// How often an acquisition looks again whose row came or went under its eyes.
 const ACQUIRE_TRIES: usize = 3;
@@ -258,6 +267,22 @@ impl Leases for PostgresStore {
     async fn release(&self, lease: &HeldLease) -> Result<()> {
         let key = LeaseKey::from_lease(lease);
         self.query("release the lease", RELEASE, &bind_lease(&key, &[])).await.map(drop)
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let [cost, max_ahead] = [cost, max_ahead].map(|time| to_i64(time.as_micros()));
+        let params: [Param<'_>; 3] =
+            [(&consumer.as_str(), Type::TEXT), (&cost, Type::INT8), (&max_ahead, Type::INT8)];
+        let sql = self.inner.names.fill(RESERVE_RATE);
+        let pool = &self.inner.connections;
+        let rows =
+            pool.query_with("reserve the rate", None, &sql, &params, Frequency::Often).await?;
+        Ok(Some(Duration::from_micros(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())))
     }
 
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {

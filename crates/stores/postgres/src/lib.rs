@@ -24,12 +24,14 @@ mod history;
 mod inbox;
 #[cfg(feature = "kind")]
 pub mod kind;
+mod later;
 mod leases;
 mod letters;
 mod migrate;
 mod names;
 mod outbox;
 mod partitions;
+mod pending_upgrade;
 mod positions;
 mod remove;
 mod repair;
@@ -97,6 +99,7 @@ impl PostgresStore {
                 changes,
                 head: head::FeedHead::new(options.tick_interval),
                 partitions: partitions::Partitions::default(),
+                upgrade: pending_upgrade::PendingUpgrade::new(),
             };
             Ok(Self { inner: Arc::new(inner) })
         })

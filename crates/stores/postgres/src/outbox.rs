@@ -8,9 +8,9 @@ use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
 use postrider_postgres_session::Session;
 
 use crate::PostgresStore;
-use crate::append::append_in;
+use crate::append::{append_in, cancel_in};
 #[cfg(feature = "sqlx")]
-use crate::append_sqlx::append_sqlx;
+use crate::append_sqlx::{append_sqlx, cancel_sqlx};
 use crate::config::{PayloadType, PostgresConfig};
 use crate::driver::{Driver, OutboxTransaction};
 use crate::names::Names;
@@ -100,9 +100,32 @@ impl Outbox {
     ) -> BoxFuture<'a, Result<Vec<EventId>>> {
         tx.into_driver().append(self, events, on_duplicate)
     }
+
+    /// Cancels an event for later when `tx` commits, and frees its id. Returns `false` if no event
+    /// with this id waits, for example because it has entered the outbox.
+    ///
+    /// # Errors
+    /// `Permanent` for an event that another role appended; otherwise as [`append`](Self::append).
+    pub fn cancel<'a>(
+        &'a self,
+        tx: impl OutboxTransaction<'a>,
+        id: EventId,
+    ) -> BoxFuture<'a, Result<bool>> {
+        tx.into_driver().cancel(&self.names, id)
+    }
 }
 
 impl<'a> Driver<'a> {
+    fn cancel(self, names: &'a Names, id: EventId) -> BoxFuture<'a, Result<bool>> {
+        match self {
+            Self::TokioPostgres(tx, _) => {
+                Box::pin(cancel_in(Session { client: tx.client(), cache: None }, names, id))
+            }
+            #[cfg(feature = "sqlx")]
+            Self::Sqlx(tx) => Box::pin(cancel_sqlx(tx, names, id)),
+        }
+    }
+
     fn append(
         self,
         Outbox { names, keeps_prepared }: &'a Outbox,

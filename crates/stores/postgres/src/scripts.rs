@@ -38,6 +38,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (17, include_str!("../migrations/0017_history.sql")),
     (18, include_str!("../migrations/0018_compatibility.sql")),
     (19, include_str!("../migrations/0019_changes.sql")),
+    (20, include_str!("../migrations/0020_sink_state.sql")),
     (20, include_str!("../migrations/0020_allowance.sql")),
     (20, include_str!("../migrations/0020_inserter.sql")),
     (20, include_str!("../migrations/0020_key_lock.sql")),
@@ -80,12 +81,16 @@ const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
     (1, include_str!("../migrations/0020_first_tick.sql")),
     (13, include_str!("../migrations/0013_outbox_locks.sql")),
     (13, include_str!("../migrations/0013_outbox_claims.sql")),
+    (13, include_str!("../migrations/0020_outbox_later.sql")),
     (14, include_str!("../migrations/0020_outbox_revoke.sql")),
+    (20, include_str!("../migrations/0020_outbox_later.sql")),
 ];
 
 const OUTBOX_ROUTINES: &[&str] = &[
     include_str!("../routines/feed.sql"),
     include_str!("../routines/append.sql"),
+    include_str!("../routines/later.sql"),
+    include_str!("../routines/due.sql"),
     include_str!("../routines/append_forms.sql"),
     include_str!("../routines/appended.sql"),
     include_str!("../routines/retention.sql"),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use postrider_postgres_session::Connections;
 
 use crate::names::Names;
-use crate::{chunks, head, partitions};
+use crate::{chunks, head, partitions, pending_upgrade};
 
 /// One outbox of a database. Cloning shares its connections.
 #[derive(Clone)]
@@ -29,6 +29,7 @@ pub(crate) struct Inner {
     pub(crate) chunks: chunks::ChunkCache,
     pub(crate) head: head::FeedHead,
     pub(crate) partitions: partitions::Partitions,
+    pub(crate) upgrade: pending_upgrade::PendingUpgrade,
 }
 
 impl std::fmt::Debug for PostgresStore {

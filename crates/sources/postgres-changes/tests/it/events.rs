@@ -228,3 +228,18 @@ async fn a_relay_checkpoints_at_once_at_a_barrier() {
     let both = async { tokio::join!(relay.run(stop.clone()), watch).0 };
     tokio::time::timeout(PATIENCE, both).await.expect("all three came").unwrap();
 }
+
+#[tokio::test]
+async fn filtered_changes_are_counted_once() {
+    let fixture =
+        Fixture::new("CREATE TABLE items (id int PRIMARY KEY); INSERT INTO items VALUES (1)").await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    let to = consumer.read().await.expect("a batch").position;
+    let source = &consumer.source;
+    for _ in 0..2 {
+        let advance =
+            source.advance_filtered(&consumer.lease, &consumer.name, &to, Tally::default(), 3);
+        advance.await.expect("advanced");
+    }
+    assert_eq!(source.count_filtered().await.expect("counted")[&consumer.name], 3);
+}

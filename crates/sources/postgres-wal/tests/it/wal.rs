@@ -214,3 +214,25 @@ async fn write_dead_letter(sink: &TestConsumer, record: &Record, state: DeadLett
     let parked = sink.wal.store().park(&sink.lease, &sink.consumer, &[letter]).await;
     parked.expect("parked")
 }
+
+#[tokio::test]
+async fn a_due_event_comes_through_the_log_and_counts_as_filtered_once() {
+    let cluster = Cluster::new(Version::V15).await;
+    let mut sink = cluster.start_consumer("sink").await;
+    cluster.database.psql("SELECT postrider.append_at(now(), 'a', 't', 'T', '2')").expect("stored");
+    cluster.append(&[("a", "1")]).await;
+    assert_eq!(sink.take(1).await, ["1"]);
+    let later = sink.wal.later_events().expect("an own table");
+    assert_eq!(later.move_due(9).await.expect("moved").events, 1);
+    let mut batch = sink.next().await;
+    while batch.entries.is_empty() {
+        batch = sink.next().await;
+    }
+    assert_eq!(batch.entries[0].payload(), b"2");
+    let TestConsumer { wal, lease, consumer, .. } = &sink;
+    for _ in 0..2 {
+        let advance = wal.advance_filtered(lease, consumer, &batch.position, Tally::default(), 1);
+        advance.await.expect("advanced");
+    }
+    assert_eq!(wal.count_filtered().await.expect("counted")[consumer], 1);
+}

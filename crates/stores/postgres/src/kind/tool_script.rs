@@ -2,6 +2,7 @@
 //!
 //! Invariant: the statement is atomic with or without a transaction around it. It skips the steps
 //! that a database has, leaves no setting behind, and has no character that a tool would replace.
+//! It locks no outbox: see `pending_upgrade.rs`.
 
 use postrider_adapter::Migration;
 use postrider_core::{Error, Result};
@@ -43,9 +44,6 @@ const IS_OUTBOX_DUE: &str = "SELECT NOT EXISTS (
     SELECT FROM {schema}.migration WHERE part = {outbox_text} AND version >= {to}
     UNION ALL SELECT FROM {schema}.adopted WHERE outbox = {outbox_text})";
 
-/// Comes last, because appends wait from here until the commit.
-const RENEW_SEGMENTS: &str = "SELECT {schema}.renew_default_segments()";
-
 /// Returns the script that `init --sql` prints.
 ///
 /// # Errors
@@ -76,7 +74,7 @@ pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> 
             let step = format_execute(&step);
             script += &format!("{question} INTO is_due;\nIF is_due THEN\n{step};\nEND IF;\n");
         }
-        script.extend([scripts::FINISH, RENEW_SEGMENTS].map(run));
+        script += &run(scripts::FINISH);
     }
     script += RESTORE_SETTINGS;
     for statement in migration.statements {

@@ -132,6 +132,11 @@ impl<const VERSION: u32> StoreHarness for PostgresHarness<VERSION> {
         .await
     }
 
+    async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
+        let outbox = self.0.store.outbox();
+        open.run(move |tx| Box::pin(async move { outbox.cancel(tx, id).await })).await
+    }
+
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {
         let id = id.to_owned();
         let value = value.to_owned();

@@ -16,6 +16,7 @@ const SECTIONS: &[(&str, &str)] = &[
         "Append events",
         "append append_json NAME_append_many NAME_append_all NAME_lock_keys NAME_lock_all uuid7",
     ),
+    ("Events for later", "cancel NAME_move_due"),
     ("Handle an event once", "first_time prune_inbox"),
     ("Test an application", "appended reset_for_tests"),
     ("Emit events without a table", "emit"),

@@ -26,6 +26,7 @@ mod function_pages;
 mod hostile;
 mod hostile_names;
 mod inbox;
+mod later;
 mod leases;
 mod locks;
 mod many_keys;
@@ -48,6 +49,8 @@ mod shadows;
 mod support;
 mod table_trust;
 mod tls;
+#[cfg(feature = "kind")]
+mod tool_upgrade;
 mod upgrade;
 mod upgrade_keys;
 mod upgrade_rights;

@@ -1,0 +1,85 @@
+//! Moving, counting and finding the events that wait for their time.
+//!
+//! What lives here: the relay's calls. What does not: their order and locks (`routines/due.sql`),
+//! appending and cancelling (`append.rs`).
+
+use async_trait::async_trait;
+use postrider_core::store::{RowDecoder, to_duration, to_timestamp};
+use postrider_core::{EventId, LaterCounts, LaterEvent, LaterEvents, Moved, Result};
+use postrider_postgres_session::{Frequency, Param, ReadCell, RowCells, only_row};
+use tokio_postgres::types::Type;
+
+use crate::PostgresStore;
+
+/// Locks nothing unless an event is due.
+const MOVE: &str = "SELECT moved, wait_ms, busy_key FROM {schema}.{outbox_move_due}($1, $2)";
+
+/// Locks nothing. Above 10,000 events it takes the server's count, which a crash resets, or else
+/// the planner's.
+const COUNT: &str = "SELECT CASE WHEN l.events <= 10000 THEN l.events ELSE (
+            SELECT CASE WHEN live > 10000 THEN live ELSE greatest(c.reltuples::bigint, l.events) END
+            FROM pg_class AS c, pg_stat_get_live_tuples(c.oid) AS live
+            WHERE c.oid = {outbox_later_text}::regclass) END,
+        ceil(extract(epoch FROM l.first) * 1000)::bigint,
+        coalesce(extract(epoch FROM clock_timestamp() - l.first) * 1000, 0)::bigint
+    FROM (SELECT count(*) AS events, min(not_before) AS first FROM (
+        SELECT not_before FROM {schema}.{outbox_later} ORDER BY 1 LIMIT 10001) AS l) AS l";
+
+/// Locks nothing.
+const FIND: &str = "SELECT ceil(extract(epoch FROM not_before) * 1000)::bigint, key::text,
+        topic::text, type::text
+    FROM {schema}.{outbox_later} WHERE id = $1";
+
+impl PostgresStore {
+    /// Also returns a key that writers have kept from the move. It queues for `busy_key` first.
+    async fn move_once(
+        &self,
+        limit: u64,
+        busy_key: Option<String>,
+    ) -> Result<(Moved, Option<String>)> {
+        let most = i32::try_from(limit).unwrap_or(i32::MAX);
+        let params: [Param<'_>; 2] = [(&most, Type::INT4), (&busy_key, Type::TEXT)];
+        let sql = self.inner.names.fill(MOVE);
+        let pool = &self.inner.connections;
+        let rows =
+            pool.query_with("move due events", None, &sql, &params, Frequency::Often).await?;
+        let row = only_row(&rows)?;
+        let events = u64::from(row.cell::<i32>(0)?.unsigned_abs());
+        if events > 0 {
+            self.ring();
+        }
+        let next_due_in = row.cell::<Option<i64>>(1)?.map(to_duration);
+        Ok((Moved { events, next_due_in }, row.cell(2)?))
+    }
+}
+
+#[async_trait]
+impl LaterEvents for PostgresStore {
+    async fn move_due(&self, limit: u32) -> Result<Moved> {
+        // Every relay makes this call regularly, and no command that only reads does.
+        self.inner.upgrade.finish(&self.inner.connections, &self.inner.names).await?;
+        let (first, busy_key) = self.move_once(limit.into(), None).await?;
+        let room = u64::from(limit).saturating_sub(first.events);
+        if busy_key.is_none() || room == 0 {
+            return Ok(first);
+        }
+        let (second, _) = self.move_once(room, busy_key).await?;
+        Ok(Moved { events: first.events + second.events, ..second })
+    }
+
+    async fn count_later(&self) -> Result<LaterCounts> {
+        let rows = self.query("count the events for later", COUNT, &[]).await?;
+        let row = only_row(&rows)?;
+        Ok(LaterCounts {
+            waiting: row.cell::<i64>(0)?.unsigned_abs(),
+            next_due_at: row.cell::<Option<i64>>(1)?.map(to_timestamp),
+            overdue: to_duration(row.cell(2)?),
+        })
+    }
+
+    async fn find_later(&self, id: EventId) -> Result<Option<LaterEvent>> {
+        let params: [Param<'_>; 1] = [(id.as_uuid(), Type::UUID)];
+        let rows = self.query("look for an event for later", FIND, &params).await?;
+        rows.first().map(|row| RowDecoder::default().read_later(&RowCells(row))).transpose()
+    }
+}

@@ -1,0 +1,47 @@
+//! The step of an upgrade that a migration tool's script leaves to the relay: it locks the outbox.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use postrider_core::Result;
+use postrider_postgres_session::{Connections, ReadCell, only_row};
+use tokio::time::Instant;
+
+use crate::names::Names;
+
+/// Each try can stop appends for 25 ms.
+const RETRY_SECONDS: u64 = 10;
+
+/// Reads only the catalogue.
+const IS_PENDING: &str = "SELECT NOT pg_is_in_recovery()
+    AND has_function_privilege({schema_ident_text} || '.finish_upgrade()', 'EXECUTE')
+    AND NOT EXISTS (SELECT FROM pg_trigger
+        WHERE tgrelid = to_regclass({outbox_table_text}) AND tgname = 'note_moved_keys')";
+
+pub(crate) struct PendingUpgrade {
+    opened: Instant,
+    /// When to look next, in seconds after `opened`.
+    next: AtomicU64,
+}
+
+impl PendingUpgrade {
+    pub(crate) fn new() -> Self {
+        Self { opened: Instant::now(), next: AtomicU64::new(0) }
+    }
+
+    /// Tries the step if it is time. Once nothing is pending, it sends no more statements.
+    pub(crate) async fn finish(&self, connections: &Connections, names: &Names) -> Result<()> {
+        let now = self.opened.elapsed().as_secs();
+        if now < self.next.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.next.store(now + RETRY_SECONDS, Ordering::Relaxed);
+        let place = "finish the upgrade";
+        let rows = connections.query(place, &names.fill(IS_PENDING), &[]).await?;
+        if only_row(&rows)?.cell::<bool>(0)? {
+            connections.query(place, &names.fill("SELECT {schema}.finish_upgrade()"), &[]).await?;
+        } else {
+            self.next.store(u64::MAX, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
