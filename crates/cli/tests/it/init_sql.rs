@@ -145,7 +145,8 @@ fn the_upgrade_of_sql_server_has_only_the_new_steps_and_parses() {
 
     let home = Home::new();
     let script = print(&home, &["--database", "sqlserver", "--from-version", "5"]);
-    assert!(script.contains("[postrider].[append_many]") && !script.contains("create table"));
+    assert!(script.contains("[postrider].[append_many]"));
+    assert!(!script.contains("create table [postrider].[outbox]"));
     home.write("upgrade.sql", script);
     for grammar in Grammar::ALL {
         assert_eq!(find_syntax_errors(&home.path("upgrade.sql"), grammar).expect("a parser"), None);

@@ -8,6 +8,7 @@
 use std::cmp::Ordering;
 use std::collections::HashSet;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::io::{AsyncRead, AsyncWrite};
 use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
 use postrider_core::{Error, Event, EventId, NewEvent, OnDuplicate, Result};
@@ -20,9 +21,10 @@ use uuid::Uuid;
 
 use crate::SqlServerStore;
 use crate::config::check_schema;
-use crate::connections::Param;
-use crate::error::{is_duplicate, sqlserver_error};
+use crate::connections::{Param, ResultSets};
+use crate::error::{is_duplicate, short_answer_error, sqlserver_error};
 use crate::names::SchemaName;
+use crate::row::get_text;
 use crate::sql;
 
 /// Most bytes of payloads in one statement (32 MiB): the server holds them several times over.
@@ -110,18 +112,56 @@ impl Outbox {
     {
         check_append_count(events)?;
         let (ids, events) = assign_ids(events, on_duplicate);
+        if events.iter().any(|(event, _)| event.not_before().is_some()) {
+            let choice = if on_duplicate == OnDuplicate::Ignore { "ignore" } else { "fail" };
+            // Base 64 in UTF-16 has nearly three bytes for each.
+            let size = |(event, _): &(Event, bool)| 3 * event.payload().len();
+            for part in split_by_bytes(&events, MAX_STATEMENT_BYTES, size) {
+                let answer =
+                    self.send(client, sql::APPEND_AT, &[&encode_with_times(part), &choice]).await;
+                answer.map_err(|error| append_error(error, on_duplicate))?;
+            }
+            return Ok(ids);
+        }
         let keys = sort_keys(&events);
         let locks = encode_keys(&keys);
         let ignore = i32::from(on_duplicate == OnDuplicate::Ignore);
-        let text = self.names.fill(sql::APPEND);
         for part in build_statements(&events, &keys) {
             let params: [Param<'_>; 4] = [&part.json, &part.payloads, &ignore, &locks];
-            let asked =
-                Box::pin(async { client.query(&*text, &params).await?.into_results().await });
-            let answer = asked.with_subscriber(Dispatch::none()).await;
+            let answer = self.send(client, sql::APPEND, &params).await;
             answer.map_err(|error| append_error(error, on_duplicate))?;
         }
         Ok(ids)
+    }
+
+    /// Cancels an event for later in the transaction that `client` has open, and frees its id.
+    /// Returns `false` if no event with this id waits, for example because it is in the outbox.
+    ///
+    /// # Errors
+    /// As [`Outbox::append`].
+    pub async fn cancel<S>(&self, client: &mut Client<S>, id: EventId) -> Result<bool>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send,
+    {
+        let place = "cancel the event";
+        let answer = self.send(client, sql::CANCEL, &[&id.to_string()]).await;
+        let sets = answer.map_err(|error| sqlserver_error(place, error))?;
+        let row = sets.iter().flatten().next().ok_or_else(|| short_answer_error(place))?;
+        Ok(get_text(row, 0, "result")? == "true")
+    }
+
+    async fn send<S>(
+        &self,
+        client: &mut Client<S>,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<ResultSets, DriverError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send,
+    {
+        let text = self.names.fill(sql);
+        let asked = Box::pin(async { client.query(&*text, params).await?.into_results().await });
+        asked.with_subscriber(Dispatch::none()).await
     }
 }
 
@@ -193,6 +233,23 @@ fn build_statement(events: &[(Event, bool)], keys: &[&str]) -> AppendStatement {
         json: serde_json::to_string(&rows).expect("texts always serialise"),
         payloads,
     }
+}
+
+/// Returns the events as `append_many` reads them. `append_batch` would ignore a time.
+fn encode_with_times(events: &[(Event, bool)]) -> String {
+    let rows = events.iter().map(|(event, _)| {
+        serde_json::json!({
+            "id": event.id().as_uuid(),
+            "key": event.key().as_str(),
+            "topic": event.topic().as_str(),
+            "type": event.event_type().as_str(),
+            "content_type": event.content_type().as_str(),
+            "headers": encode_headers(event.headers()),
+            "base64": BASE64_STANDARD.encode(event.payload()),
+            "not_before": event.not_before().map(|time| time.to_string()),
+        })
+    });
+    rows.collect::<serde_json::Value>().to_string()
 }
 
 /// Compares as SQL Server sorts texts bytewise: by UTF-16.

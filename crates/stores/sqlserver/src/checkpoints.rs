@@ -3,7 +3,9 @@
 //! What lives here: the store's methods on `[checkpoint]`. What does not: dead letters, whose
 //! number is counted where they stand.
 //! Invariant: a checkpoint never moves back; it moves in the transaction whose fence holds the
-//! lease's row; published + parked + dropped + pending = appended.
+//! lease's row; published + filtered + parked + dropped + pending = appended.
+
+use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use postrider_core::store::{
@@ -76,17 +78,45 @@ impl Checkpoints for SqlServerStore {
         to: &Position,
         tally: Tally,
     ) -> Result<()> {
+        self.advance_filtered(lease, consumer, to, tally, 0).await
+    }
+
+    async fn advance_filtered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        to: &Position,
+        tally: Tally,
+        filtered: u64,
+    ) -> Result<()> {
         to.to_ulid()?;
         check_no_trailing_space("consumer", consumer.as_str())?;
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
         let published = to_i64(tally.published);
-        let params: [Param<'_>; 7] =
-            [&group, &partition, &holder, &epoch, &consumer.as_str(), &to.as_bytes(), &published];
+        let params: [Param<'_>; 8] = [
+            &group,
+            &partition,
+            &holder,
+            &epoch,
+            &consumer.as_str(),
+            &to.as_bytes(),
+            &published,
+            &to_i64(filtered),
+        ];
         let row = self.read_row("move the checkpoint", sql::CHECKPOINT_ADVANCE, &params).await?;
         if get_number(&row, 0, "moved")? == 0 {
             return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
         }
         Ok(())
+    }
+
+    async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
+        let sets = self.run("count the filtered events", sql::CHECKPOINT_FILTERED, &[]).await?;
+        let read = |row: &Row| {
+            let consumer = ConsumerName::new(get_text(row, 0, "consumer")?)?;
+            Ok((consumer, get_number(row, 1, "filtered")?.unsigned_abs()))
+        };
+        sets.iter().flatten().map(read).collect()
     }
 
     async fn finish(

@@ -5,7 +5,7 @@
 //! found.
 
 use postrider_core::store::{RowDecoder, encode_headers, split_by_bytes};
-use postrider_core::{DeadLetter, Key, NewDeadLetter, Result, key_hash};
+use postrider_core::{AttemptLog, DeadLetter, Key, NewDeadLetter, Result, key_hash};
 use serde::Serialize;
 use tiberius::Row;
 use uuid::Uuid;
@@ -33,6 +33,8 @@ struct DeadLetterRow<'a> {
     d: Option<String>,
     o: usize,
     l: usize,
+    /// The log of its attempts.
+    g: Option<String>,
 }
 
 /// Dead letters of one statement.
@@ -45,21 +47,30 @@ pub(crate) struct ParkStatement {
 impl ParkStatement {
     /// Splits the dead letters into as few statements as their payloads allow, in order. Returns at
     /// least one.
-    pub(crate) fn build_all(letters: &[NewDeadLetter]) -> Result<Vec<Self>> {
+    pub(crate) fn build_all(letters: &[NewDeadLetter], logs: &[AttemptLog]) -> Result<Vec<Self>> {
+        let mut logs = logs.iter();
         if letters.is_empty() {
-            return Ok(vec![Self::build(letters)?]);
+            return Ok(vec![Self::build(letters, &mut logs)?]);
         }
         let parts = split_by_bytes(letters, MAX_STATEMENT_BYTES, |new| new.entry.payload().len());
-        parts.into_iter().map(Self::build).collect()
+        parts.into_iter().map(|part| Self::build(part, &mut logs)).collect()
     }
 
-    fn build(letters: &[NewDeadLetter]) -> Result<Self> {
+    fn build(
+        letters: &[NewDeadLetter],
+        logs: &mut std::slice::Iter<'_, AttemptLog>,
+    ) -> Result<Self> {
         let mut payloads = Vec::new();
         let mut positions = Vec::new();
         let mut rows = Vec::with_capacity(letters.len());
         for (n, letter) in letters.iter().enumerate() {
             positions.extend(letter.entry.position().to_ulid()?.to_bytes());
-            rows.push(build_row(n, letter, payloads.len()));
+            rows.push(build_row(
+                n,
+                letter,
+                payloads.len(),
+                logs.next().and_then(AttemptLog::encode),
+            ));
             payloads.extend_from_slice(letter.entry.payload());
         }
         let json = serde_json::to_string(&rows).expect("texts always serialise");
@@ -67,7 +78,7 @@ impl ParkStatement {
     }
 }
 
-fn build_row(n: usize, letter: &NewDeadLetter, o: usize) -> DeadLetterRow<'_> {
+fn build_row(n: usize, letter: &NewDeadLetter, o: usize, g: Option<String>) -> DeadLetterRow<'_> {
     let entry = &letter.entry;
     let event = entry.event();
     DeadLetterRow {
@@ -86,6 +97,7 @@ fn build_row(n: usize, letter: &NewDeadLetter, o: usize) -> DeadLetterRow<'_> {
         d: event.and_then(|event| encode_headers(event.headers())),
         o,
         l: entry.payload().len(),
+        g,
     }
 }
 

@@ -5,10 +5,11 @@
 //! Invariant: numbers only grow, and within a key dead letters leave in the order of their numbers.
 
 use async_trait::async_trait;
-use postrider_core::store::{LeaseKey, StateChange, count_fitting, to_i64};
+use postrider_core::store::{LeaseKey, RowDecoder, StateChange, count_fitting, to_i64};
 use postrider_core::{
-    BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState,
-    DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result, key_hash,
+    AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
+    DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
+    Position, Result, key_hash,
 };
 use postrider_transport::AnswerSize;
 use serde::Serialize;
@@ -18,7 +19,7 @@ use crate::connections::Param;
 use crate::dead_letter_rows::{ParkStatement, decode_dead_letters};
 use crate::error::short_answer_error;
 use crate::names::check_no_trailing_space;
-use crate::row::get_number;
+use crate::row::{RowCells, get_number, get_optional_text};
 use crate::sql;
 
 /// A key as `dead_letter_blocked.sql` reads it.
@@ -89,12 +90,23 @@ impl DeadLetters for SqlServerStore {
         consumer: &ConsumerName,
         letters: &[NewDeadLetter],
     ) -> Result<u64> {
+        self.park_with_logs(lease, consumer, letters, &[]).await
+    }
+
+    async fn park_with_logs(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        letters: &[NewDeadLetter],
+        logs: &[AttemptLog],
+    ) -> Result<u64> {
         check_no_trailing_space("consumer", consumer.as_str())?;
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
         let consumer = consumer.as_str();
         let mut added = 0;
         // All in one statement where they fit, as they always do after one batch.
-        for ParkStatement { json, payloads, positions } in ParkStatement::build_all(letters)? {
+        for ParkStatement { json, payloads, positions } in ParkStatement::build_all(letters, logs)?
+        {
             let params: [Param<'_>; 8] =
                 [&group, &partition, &holder, &epoch, &consumer, &json, &payloads, &positions];
             let row = self.read_row("park dead letters", sql::DEAD_LETTER_PARK, &params).await?;
@@ -182,14 +194,51 @@ impl DeadLetters for SqlServerStore {
         reason: &str,
         attempts: u32,
     ) -> Result<()> {
+        self.refuse_with_log(lease, id, state, reason, attempts, &AttemptLog::default()).await
+    }
+
+    async fn refuse_with_log(
+        &self,
+        lease: &HeldLease,
+        id: DeadLetterId,
+        state: DeadLetterState,
+        reason: &str,
+        attempts: u32,
+        log: &AttemptLog,
+    ) -> Result<()> {
         state.check_refused()?;
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
         let id = to_i64(id.get());
         let state = state.as_str();
         let attempts = i64::from(attempts);
-        let params: [Param<'_>; 8] =
-            [&group, &partition, &holder, &epoch, &id, &state, &reason, &attempts];
+        let log = log.encode().unwrap_or_default();
+        let params: [Param<'_>; 9] =
+            [&group, &partition, &holder, &epoch, &id, &state, &reason, &attempts, &log];
         self.run("park the dead letter again", sql::DEAD_LETTER_REFUSE, &params).await.map(drop)
+    }
+
+    async fn attempt_log(&self, id: DeadLetterId) -> Result<AttemptLog> {
+        let params: [Param<'_>; 1] = [&to_i64(id.get())];
+        let sets =
+            self.run("read a dead letter's attempts", sql::DEAD_LETTER_ATTEMPTS, &params).await?;
+        let Some(row) = sets.iter().flatten().next() else { return Ok(AttemptLog::default()) };
+        Ok(AttemptLog::decode(get_optional_text(row, 0, "attempt_log")?))
+    }
+
+    async fn list_heads(
+        &self,
+        filter: &DeadLetterFilter,
+        after: Option<DeadLetterId>,
+        limit: usize,
+    ) -> Result<Vec<DeadLetterHead>> {
+        let after = after.map_or(0, |id| to_i64(id.get()));
+        let limit = to_i64(limit);
+        let wanted = FilterParams::from_filter(filter);
+        let params = wanted.params(&[&after, &limit]);
+        let read = self.run("list the dead letters", sql::DEAD_LETTER_HEADS, &params);
+        let sets = AnswerSize::Unbounded.apply_to(read).await?;
+        let mut decoder = RowDecoder::default();
+        sets.iter().flatten().map(|row| decoder.read_head(&RowCells(row))).collect()
     }
 
     async fn list(

@@ -257,6 +257,10 @@ impl DocumentStore for SqlServerStore {
         Ok(pager.into_page(rows.iter().map(from_row).collect::<Result<_>>()?))
     }
 
+    fn can_delay_events(&self) -> bool {
+        true
+    }
+
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
         batch.check()?;
         check_names(&batch)?;

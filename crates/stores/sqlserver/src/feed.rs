@@ -5,12 +5,14 @@
 //! Invariant: an empty page's position comes from what was read before it (`sql/feed_read.sql`), so
 //! that neither an end nor a quiet partition's position ever passes an event by.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, to_i64, to_timestamp, unknown_partition_error};
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, PartitionId, Position, Result,
-    Successor, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, LaterEvents, PartitionId, Position,
+    Result, Successor, Timestamp,
 };
 use postrider_transport::AnswerSize;
 use tiberius::Row;
@@ -155,6 +157,10 @@ impl SqlServerStore {
 impl Feed for SqlServerStore {
     fn identity(&self) -> String {
         self.inner.identity.clone()
+    }
+
+    fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
+        Some(Arc::new(self.clone()))
     }
 
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use postrider_core::store::{LeaseKey, to_duration};
+use postrider_core::store::{LeaseKey, to_duration, to_i64};
 use postrider_core::{
-    Acquired, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News, PartitionId,
-    RelayId, Renewal, Result,
+    Acquired, ConsumerName, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News,
+    PartitionId, RelayId, Renewal, Result,
 };
 use serde::Serialize;
 use tiberius::Row;
@@ -161,6 +161,19 @@ impl Leases for SqlServerStore {
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
         let params: [Param<'_>; 4] = [&group, &partition, &holder, &epoch];
         self.run("release the lease", sql::LEASE_RELEASE, &params).await.map(drop)
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let [cost, max_ahead] = [cost, max_ahead].map(|time| to_i64(time.as_micros()));
+        check_no_trailing_space("consumer", consumer.as_str())?;
+        let params: [Param<'_>; 3] = [&consumer.as_str(), &cost, &max_ahead];
+        let row = self.read_row("reserve the rate", sql::RATE_RESERVE, &params).await?;
+        Ok(Some(Duration::from_micros(get_number(&row, 0, "ahead_us")?.unsigned_abs())))
     }
 
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {

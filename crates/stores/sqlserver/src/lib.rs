@@ -26,6 +26,7 @@ mod inbox;
 mod keywords;
 #[cfg(feature = "kind")]
 pub mod kind;
+mod later;
 mod leases;
 mod migrate;
 mod names;

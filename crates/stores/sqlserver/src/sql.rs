@@ -18,18 +18,23 @@ macro_rules! texts {
 texts! {
     ADVICE = "advice";
     APPEND = "append";
+    APPEND_AT = "append_at";
     APPEND_KNOWN = "append_known";
     BEGIN = "begin";
+    CANCEL = "cancel";
     CHECKPOINT_ADVANCE = "checkpoint_advance";
+    CHECKPOINT_FILTERED = "checkpoint_filtered";
     CHECKPOINT_FINISH = "checkpoint_finish";
     CHECKPOINT_PROGRESS = "checkpoint_progress";
     CHECKPOINT_READ = "checkpoint_read";
     CHECKPOINT_REMOVE = "checkpoint_remove";
     COMMIT = "commit";
     DEAD_LETTER_AT = "dead_letter_at";
+    DEAD_LETTER_ATTEMPTS = "dead_letter_attempts";
     DEAD_LETTER_BLOCKED = "dead_letter_blocked";
     DEAD_LETTER_BLOCKING = "dead_letter_blocking";
     DEAD_LETTER_DISCARD = "dead_letter_discard";
+    DEAD_LETTER_HEADS = "dead_letter_heads";
     DEAD_LETTER_LIST = "dead_letter_list";
     DEAD_LETTER_PARK = "dead_letter_park";
     DEAD_LETTER_REFUSE = "dead_letter_refuse";
@@ -50,6 +55,9 @@ texts! {
     INBOX_PRUNE = "inbox_prune";
     INIT_LOCK = "init_lock";
     KEEP_INSERTS = "keep_inserts";
+    LATER_COUNT = "later_count";
+    LATER_FIND = "later_find";
+    LATER_MOVE = "later_move";
     LEASE_ACQUIRE = "lease_acquire";
     LEASE_HEARTBEAT = "lease_heartbeat";
     LEASE_JOIN = "lease_join";
@@ -61,6 +69,7 @@ texts! {
     PARTITION_RAISE = "partition_raise";
     PARTITION_SUCCESSORS = "partition_successors";
     PARTITIONS_OF_CONSUMER = "partitions_of_consumer";
+    RATE_RESERVE = "rate_reserve";
     RETENTION_PRUNE = "retention_prune";
     ROLLBACK = "rollback";
     SESSION = "session";

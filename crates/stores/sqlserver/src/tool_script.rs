@@ -14,7 +14,6 @@ exec sp_set_session_context N'postrider.options', @options;
 go
 ";
 
-/// `quoted_identifier` stays on, because the parser applies it whatever the condition is.
 const RESTORE_OPTIONS: &str =
     "declare @options int = convert(int, session_context(N'postrider.options'));
 exec sp_set_session_context N'postrider.options', null;
@@ -25,6 +24,35 @@ if @options & 16384 = 0
 go
 ";
 
+/// These cannot be restored: `rowcount` cannot be read, and the parser applies `quoted_identifier`
+/// whatever the condition is. In dynamic SQL they end with the call.
+const SCOPED_OPTIONS: [&str; 2] = ["set quoted_identifier on;", "set rowcount 0;"];
+
+/// The lines that must act on the session itself.
+const SESSION_LINES: [&str; 5] =
+    ["go", "set ansi_nulls on;", "set xact_abort on;", "begin transaction;", "commit transaction;"];
+
+/// Turns all other statements into dynamic SQL under [`SCOPED_OPTIONS`]. There are two levels,
+/// because `create procedure` must begin its batch.
+fn scope_options(script: &str) -> String {
+    let options = SCOPED_OPTIONS.join(" ");
+    let lines = Vec::from_iter(script.lines().filter(|line| !SCOPED_OPTIONS.contains(line)));
+    let is_plain =
+        |line: &&str| line.is_empty() || line.starts_with("--") || SESSION_LINES.contains(line);
+    let mut scoped = String::new();
+    for run in lines.chunk_by(|a, b| SESSION_LINES.contains(a) == SESSION_LINES.contains(b)) {
+        let mut text = run.join("\n");
+        if !run.iter().all(is_plain) {
+            text = format!(
+                "exec sp_executesql N'{options} exec (@sql);', N'@sql nvarchar(max)', N'{}\n';",
+                text.replace('\'', "''")
+            );
+        }
+        scoped.extend([&text, "\n"]);
+    }
+    scoped
+}
+
 /// Returns the script that `init --sql` prints.
 pub(crate) fn format_tool_script(
     config: &SqlServerConfig,
@@ -32,7 +60,30 @@ pub(crate) fn format_tool_script(
 ) -> Result<String> {
     let heading = migration.format_heading("SQL Server", SCHEMA_VERSION)?;
     let scripts = select_scripts(migration.from.into());
-    let scripts = SchemaName::new(&config.schema).fill(&scripts).into_owned();
+    let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
     let partitions = format_first_partitions(config);
     Ok(format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}{partitions}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_transactions_and_options_that_are_restored_reach_the_session() {
+        let script = select_scripts(0);
+        let scoped = scope_options(&script);
+        let code = Vec::from_iter(scoped.lines().filter(|line| !line.starts_with("--"))).join("\n");
+        let outside: String = code.split('\'').step_by(2).collect();
+        for line in outside.lines().filter(|line| !line.is_empty()) {
+            assert!(
+                line == "exec sp_executesql N, N, N;" || SESSION_LINES.contains(&line),
+                "{line}"
+            );
+        }
+        for line in SESSION_LINES {
+            let count = |text: &str| text.lines().filter(|one| *one == line).count();
+            assert_eq!(count(&outside), count(&script), "{line}");
+        }
+    }
 }

@@ -15,6 +15,7 @@ begin
     set @gone = @gone + @@rowcount;
     delete from [changefeed].[checkpoint] where consumer = @P1;
     set @gone = @gone + @@rowcount;
+    delete from [changefeed].[sink_rate] where consumer = @P1;
 end;
 commit transaction;
 select @busy as busy, @gone as gone;

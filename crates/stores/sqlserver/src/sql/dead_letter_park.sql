@@ -20,11 +20,12 @@ declare @letters table (
     content_type nvarchar(255) null,
     headers nvarchar(max) null,
     payload_at int not null,
-    payload_bytes int not null);
+    payload_bytes int not null,
+    attempt_log nvarchar(max) null);
 insert into @letters (n, [position], state, reason, attempts, appended_ms, malformed, key_hash, id,
-    [key], topic, [type], content_type, headers, payload_at, payload_bytes)
+    [key], topic, [type], content_type, headers, payload_at, payload_bytes, attempt_log)
 select n, convert(binary(16), substring(@P8, n * 16 + 1, 16)), s, r, a, m, w, h, i, k, t, e, c, d,
-    o, l
+    o, l, g
 from openjson(@P6) with (
     n int '$.n',
     s varchar(8) '$.s',
@@ -40,16 +41,17 @@ from openjson(@P6) with (
     c nvarchar(255) '$.c',
     d nvarchar(max) '$.d',
     o int '$.o',
-    l int '$.l');
+    l int '$.l',
+    g nvarchar(max) '$.g');
 declare @added int;
 begin transaction;
 exec [changefeed].[fence] @P1, @P2, @P3, @P4;
 insert into [changefeed].[dead_letter]
     (consumer, [partition], [position], state, reason, attempts, parked_at, updated_at, appended_ms,
-    malformed, key_hash, id, [key], topic, [type], content_type, headers, payload)
+    malformed, key_hash, id, [key], topic, [type], content_type, headers, payload, attempt_log)
 select @P5, @P2, n.[position], n.state, n.reason, n.attempts, @now, @now, n.appended_ms,
     n.malformed, n.key_hash, convert(uniqueidentifier, n.id), n.[key], n.topic, n.[type],
-    n.content_type, n.headers, substring(@P7, n.payload_at + 1, n.payload_bytes)
+    n.content_type, n.headers, substring(@P7, n.payload_at + 1, n.payload_bytes), n.attempt_log
 from @letters as n
 where not exists (select 1 from [changefeed].[dead_letter] as d
     where d.consumer = @P5 and d.[partition] = @P2 and d.[position] = n.[position])

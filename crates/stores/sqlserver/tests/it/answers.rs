@@ -446,9 +446,9 @@ async fn a_checkpoint_is_read_moved_and_refused_to_move_back() {
     assert_eq!(store.checkpoint(&sink, &p(0, 8)).await.expect("read"), None);
     let to: Position = ulid(9, 9).into();
     let tally = Tally { published: 3, parked: 1 };
-    store.advance(&lease(), &sink, &to, tally).await.expect("moved");
+    store.advance_filtered(&lease(), &sink, &to, tally, 4).await.expect("moved");
     let request = expect_last_request(&mock, "checkpoint_advance");
-    assert_eq!(request.values()[4..], [text("sink"), bytes(to.as_bytes()), int(3)]);
+    assert_eq!(request.values()[4..], [text("sink"), bytes(to.as_bytes()), int(3), int(4)]);
     let back = store.advance(&lease(), &sink, &to, tally).await.expect_err("back");
     assert_eq!(back.kind(), ErrorKind::Permanent);
     assert!(back.to_string().contains("move back"), "{back}");
@@ -649,7 +649,7 @@ async fn dead_letters_are_written_moved_and_counted() {
     assert_eq!(expect_last_request(&mock, "dead_letter_resolve").values()[5], text("[{\"i\":5}]"));
     let skipped = DeadLetterState::Skipped;
     store.refuse(&lease(), ids[0], skipped, "again", 2).await.expect("refused");
-    let values = [int(5), text("skipped"), text("again"), int(2)];
+    let values = [int(5), text("skipped"), text("again"), int(2), text("")];
     assert_eq!(expect_last_request(&mock, "dead_letter_refuse").values()[4..], values);
     let waiting = DeadLetterState::Waiting;
     assert!(store.refuse(&lease(), ids[0], waiting, "", 0).await.is_err());

@@ -9,6 +9,7 @@ mod encryption;
 mod faults;
 mod history;
 mod hostile;
+mod later;
 mod others;
 mod server;
 mod sql;

@@ -136,6 +136,10 @@ impl StoreHarness for SqlServerHarness {
         self.store.outbox().append_with(&mut open.0, events, OnDuplicate::Ignore).await
     }
 
+    async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
+        self.store.outbox().cancel(&mut open.0, id).await
+    }
+
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {
         let schema = &self.schema;
         let insert = format!("insert into [{schema}].application (id, value) values (@P1, @P2)");

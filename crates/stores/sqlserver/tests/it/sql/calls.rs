@@ -234,8 +234,15 @@ fn collect_tables() -> BTreeMap<String, Vec<String>> {
         }
     }
     // Added by `alter table` since version 5.
-    let feed: &mut Vec<String> = tables.get_mut("feed").expect("the table of feeds");
-    feed.extend(["both_modes", "positions"].map(str::to_owned));
+    for (table, column) in [
+        ("feed", "both_modes"),
+        ("feed", "positions"),
+        ("checkpoint", "filtered"),
+        ("dead_letter", "attempt_log"),
+    ] {
+        let columns: &mut Vec<String> = tables.get_mut(table).expect(table);
+        columns.push(column.to_owned());
+    }
     tables
 }
 

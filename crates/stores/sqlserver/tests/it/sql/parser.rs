@@ -66,8 +66,8 @@ fn every_function_that_is_made_for_one_engine_parses() {
 #[test]
 fn what_the_third_file_runs_by_exec_parses() {
     let mut texts = find_literals(FILES[2].1);
-    texts.retain(|text| text.contains("transaction_id()"));
-    assert_eq!(texts.len(), 2);
+    texts.retain(|text| text.starts_with("alter table") || text.starts_with("create "));
+    assert_eq!(texts.len(), 4);
     assert_all_parse("run by exec", texts);
 }
 

@@ -90,8 +90,9 @@ pub(super) fn read_grants(role: &str) -> Rights {
         }
     }
     let rows = find_literals(cut_between(FILES[2].1, "insert into @grants", "\nwhile"));
-    let own = rows.chunks(2).filter(|row| row[0] == role);
-    rights.extend(own.map(|row| ("execute".into(), row[1].clone())));
+    for row in rows.chunks(3).filter(|row| row[0] == role) {
+        rights.extend(row[1].split(", ").map(|verb| (verb.to_owned(), row[2].clone())));
+    }
     rights
 }
 
@@ -100,7 +101,7 @@ fn is_sent_by(statement: &str, role: &str) -> bool {
         "version" | "identity" => !["public", "readers:outbox"].contains(&role),
         // Only the owner sends these.
         "keep_inserts" | "partition_first" | "partition_raise" => false,
-        "append" | "append_known" => role == "writers:outbox",
+        "append" | "append_at" | "append_known" | "cancel" => role == "writers:outbox",
         "document_page" | "document_read" | "document_save" => role == "documents",
         "inbox_first_time" | "inbox_prune" => role == "inbox",
         _ => role == "relay",
@@ -110,7 +111,7 @@ fn is_sent_by(statement: &str, role: &str) -> bool {
 /// Finds the rights that a role's statements use, and adds the routines that the guide offers it.
 fn find_needs(role: &str) -> Rights {
     let offered: &[&str] = match role {
-        "writers:outbox" => &["append", "append_json", "append_many", "appended", "lock_key"],
+        "writers:outbox" => &["append", "append_at", "append_json", "appended", "lock_key"],
         "inbox" => &["first_time", "prune_inbox"],
         "readers:outbox" => &["read_feed:outbox", "read_page:outbox", "position_at:outbox"],
         "relay" => &["read_page:outbox"],

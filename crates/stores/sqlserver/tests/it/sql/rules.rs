@@ -39,6 +39,8 @@ fn nothing_is_used_that_an_engine_lacks_or_does_otherwise() {
         let code = strip_comments(file).replace("ltrim(", "");
         // A transaction that reads only its own rows skips none of them.
         let code = code.replace("(readpast, readcommittedlock) where transaction_id = @mine", "");
+        // These rows only name keys; `move_first` reads them again under a lock.
+        let code = code.replace("[later] as w with (readpast, readcommittedlock)", "");
         for (word, why) in shunned {
             assert!(!code.contains(word), "{name} has {word:?}: {why}");
         }
@@ -218,7 +220,7 @@ fn statements_lock_letters_before_checkpoints_and_hold_no_row_of_a_relay() {
 fn readpast_comes_with_readcommittedlock() {
     let all: String = list_texts().into_iter().map(|(_, text)| text).collect();
     let pairs = all.matches("(readpast, readcommittedlock)").count();
-    assert_eq!((pairs, all.matches("readpast").count()), (4, 4));
+    assert_eq!((pairs, all.matches("readpast").count()), (10, 10));
 }
 
 #[test]
@@ -289,4 +291,20 @@ fn the_guides_writers_of_both_modes_write_their_rows_before_lock_feed() {
     let writers = all.iter().filter(|(_, text)| text.contains("insert into changefeed.[feed:"));
     let is_in_order = |text: &str| text.rfind("insert into myservice.") < text.find("[lock_feed:");
     assert_eq!(writers.map(|(_, text)| is_in_order(text)).collect::<Vec<_>>(), [true, true]);
+}
+
+#[test]
+fn a_move_takes_the_same_locks_as_writers_and_skips_no_row_under_them() {
+    let find_name = |file: &'static str| {
+        let rest = file.split_once("declare @hash varbinary(32) = hashbytes('SHA2_256', @text);");
+        rest.expect("the name of a lock").1.split(';').next()
+    };
+    assert_eq!(find_name(FILES[1].1), find_name(FILES[2].1));
+    let all = split_batches(FILES[2].1);
+    let first = all.iter().find(|it| it.contains("create procedure [changefeed].[move_first]"));
+    let mut rest = first.expect("move_first is there").as_str();
+    assert!(!rest.contains("readpast"));
+    for step in ["N'later'", "select top (1)", "N'key'", "insert into", "delete from"] {
+        rest = rest.split_once(step).unwrap_or_else(|| panic!("{step} is missing")).1;
+    }
 }

@@ -1,0 +1,12 @@
+-- Moves at most @P1 due events, and tells when the next one is due. Takes no lock that lasts
+-- unless one is due.
+set nocount on;
+declare @moved int = 0, @next datetime2(7);
+set @next = (select min(not_before) from [changefeed].[later] with (readpast, readcommittedlock));
+if @next <= sysutcdatetime()
+begin
+    exec [changefeed].[move_due] @P1, @moved output;
+    set @next = (select min(not_before)
+        from [changefeed].[later] with (readpast, readcommittedlock));
+end;
+select @moved as moved, datediff_big(millisecond, sysutcdatetime(), @next) as wait_ms;
