@@ -8,7 +8,7 @@ use crate::config::TlsConfig;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Audience {
-    /// PostgreSQL. A token of AWS is valid for one host, port and user.
+    /// PostgreSQL or MySQL, which take the same tokens. One of AWS is for one host, port and user.
     Postgres {
         /// The server's host.
         host: String,
@@ -35,6 +35,8 @@ pub enum Audience {
     Cosmos,
     /// Azure SQL.
     SqlServer,
+    /// An API of AWS. The token is the key's id, its secret and its session token, a line each.
+    AwsApi,
 }
 
 impl Audience {

@@ -65,6 +65,12 @@ pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<Ac
     let chain = DefaultCredentialsChain::builder().configure(providers).region(region.clone());
     let keys = chain.build().await.provide_credentials().await;
     let keys = keys.map_err(|error| convert(&error, exchange.take_failure()))?;
+    if matches!(audience, Audience::AwsApi) {
+        let end = keys.expiry().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let parts = [keys.access_key_id(), keys.secret_access_key()].join("\n");
+        let secret = format!("{parts}\n{}", keys.session_token().unwrap_or_default()).into();
+        return Ok(AccessToken { secret, expires_at: end.map(from_unix_time) });
+    }
     let request = describe_request(config, audience, region.as_ref())?;
     sign(request, keys, region.as_ref(), read_clock())
         .map_err(|cause| refusal_error(format!("cannot sign for this host: {cause}")))
@@ -148,6 +154,7 @@ fn describe_request(
         Audience::Kafka { .. } => {
             Ok((MSK, format!("kafka.{region}.amazonaws.com/?Action=kafka-cluster%3AConnect")))
         }
+        Audience::AwsApi => Ok(Default::default()),
         _ => refuse("auth: Azure's services do not accept \"aws-iam\"; use \"entra\""),
     }
 }

@@ -68,6 +68,7 @@ fn find_scope(audience: &Audience) -> String {
         Audience::ServiceBus(_) => "servicebus.azure.net",
         Audience::Cosmos => "cosmos.azure.com",
         Audience::SqlServer => "database.windows.net",
+        Audience::AwsApi => return String::new(),
     };
     format!("https://{resource}/.default")
 }
