@@ -1,0 +1,287 @@
+//! Reads `url` in the forms that MySQL's drivers use.
+//!
+//! Invariant: no error repeats a part of it, and no parameter about TLS is ignored.
+
+use percent_encoding::percent_decode_str;
+use postrider_core::{Error, Result, Secret};
+use postrider_transport::tls::{Verify, has_files};
+use postrider_transport::{TlsConfig, check_plain_text, is_loopback};
+use url::Url;
+
+/// Where and as whom to connect.
+#[derive(Debug)]
+pub(crate) struct Address {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) socket: Option<String>,
+    pub(crate) database: String,
+    pub(crate) user: String,
+    pub(crate) password: Option<Secret>,
+    /// `None` for plain text.
+    pub(crate) verify: Option<Verify>,
+    /// The settings, with the files that `url` names.
+    pub(crate) tls: TlsConfig,
+    /// The parameters that only concern other drivers.
+    pub(crate) ignored: Vec<String>,
+}
+
+type Pairs = Vec<(String, String)>;
+
+fn url_error(text: &str) -> Error {
+    Error::permanent(format!("url: {text}"))
+}
+
+impl Address {
+    pub(crate) fn parse(text: &str, tls: &TlsConfig) -> Result<Self> {
+        let text = text.trim();
+        let pairs = split_dsn(text).or_else(|| split_url(text)).or_else(|| split_keywords(text));
+        let pairs = pairs.ok_or_else(|| {
+            url_error(
+                "is not a MySQL address; write mysql://user:password@host:3306/database with one \
+                 host, and percent-encode the password",
+            )
+        })?;
+        let mut address = Self {
+            host: "localhost".to_owned(),
+            port: 3306,
+            socket: None,
+            database: String::new(),
+            user: String::new(),
+            password: None,
+            verify: None,
+            tls: tls.clone(),
+            ignored: Vec::new(),
+        };
+        let mut modes = Vec::new();
+        for (name, value) in pairs.into_iter().filter(|(_, value)| !value.is_empty()) {
+            address.apply(&name, value, &mut modes)?;
+        }
+        if address.host.contains(',') {
+            return Err(url_error("has several hosts; name only the primary, or a proxy for it"));
+        }
+        if address.user.is_empty() || address.database.is_empty() {
+            return Err(url_error("needs a user and a database, as in mysql://user@host/database"));
+        }
+        address.tls.check()?;
+        address.verify = address.choose_tls(&modes)?;
+        Ok(address)
+    }
+
+    fn apply(&mut self, name: &str, value: String, modes: &mut Vec<String>) -> Result<()> {
+        match simplify(name).as_str() {
+            "host" | "server" if value.starts_with('/') => self.socket = Some(value),
+            "host" | "server" | "datasource" => {
+                self.host = value.trim_matches(['[', ']']).to_owned();
+            }
+            "port" => {
+                let port = value.parse().ok().filter(|port| *port > 0);
+                self.port = port.ok_or_else(|| url_error("the port must be from 1 to 65535"))?;
+            }
+            "socket" | "unixsocket" | "socketpath" => self.socket = Some(value),
+            "database" | "initialcatalog" => self.database = value,
+            "user" | "userid" | "username" | "uid" => self.user = value,
+            "password" | "pwd" => self.password = Some(value.into()),
+            "sslmode" | "ssl" | "tls" | "usessl" | "requiressl" | "sslaccept" => {
+                modes.push(simplify(&value));
+            }
+            "verifyservercertificate"
+            | "sslverifycert"
+            | "sslverifyidentity"
+            | "verifyca"
+            | "verifyidentity"
+                if simplify(&value) == "true" =>
+            {
+                modes.push("true".to_owned());
+            }
+            "sslca" => _ = self.tls.ca_file.get_or_insert(value.into()),
+            "sslcert" => _ = self.tls.client_certificate_file.get_or_insert(value.into()),
+            "sslkey" => _ = self.tls.client_key_file.get_or_insert(value.into()),
+            other if ["ssl", "tls", "cert", "verify"].iter().any(|word| other.contains(word)) => {
+                return Err(url_error(
+                    "has an unknown parameter about TLS; use ssl-mode, ssl-ca, ssl-cert or ssl-key",
+                ));
+            }
+            _ => self.ignored.push(name.escape_debug().to_string()),
+        }
+        Ok(())
+    }
+
+    /// Returns whether the connection stays on this host.
+    pub(crate) fn is_local(&self) -> bool {
+        self.socket.is_some() || is_loopback(&self.host)
+    }
+
+    /// The strictest mode wins. `PREFERRED` is the default, which never falls back to plain text.
+    fn choose_tls(&self, modes: &[String]) -> Result<Option<Verify>> {
+        const LEVELS: [Option<Verify>; 4] =
+            [None, Some(Verify::Nothing), Some(Verify::Authority), Some(Verify::Full)];
+        let default = if self.is_local() && !has_files(&self.tls) { 0 } else { 3 };
+        let mut level = None;
+        for mode in modes {
+            level = level.max(Some(match mode.as_str() {
+                "preferred" | "prefer" => default,
+                "disabled" | "disable" | "none" | "false" | "0" => 0,
+                "required" | "require" | "trust" | "skipverify" | "acceptinvalidcerts" => {
+                    1 + usize::from(self.tls.ca_file.is_some())
+                }
+                "verifyca" => 2,
+                "verifyidentity"
+                | "verifyfull"
+                | "strict"
+                | "true"
+                | "1"
+                | "rejectunauthorizedtrue" => 3,
+                _ => {
+                    let text = "ssl-mode must be DISABLED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY";
+                    return Err(url_error(text));
+                }
+            }));
+        }
+        let verify = LEVELS[level.unwrap_or(default)];
+        if verify.is_none() && has_files(&self.tls) {
+            return Err(url_error("turns TLS off, but a certificate file is set; remove one"));
+        }
+        if verify == Some(Verify::Authority) && self.tls.ca_file.is_none() {
+            return Err(url_error("VERIFY_CA would accept any public certificate; set ca_file"));
+        }
+        if verify.is_none() && !self.is_local() {
+            let remedy = "use ssl-mode=VERIFY_IDENTITY";
+            check_plain_text("url", &self.host, self.tls.allow_plain, remedy)?;
+        }
+        Ok(verify)
+    }
+}
+
+/// Makes `ssl-mode`, `sslMode` and `SSL Mode` equal.
+fn simplify(word: &str) -> String {
+    word.chars().filter(char::is_ascii_alphanumeric).collect::<String>().to_ascii_lowercase()
+}
+
+fn decode(text: &str) -> Option<String> {
+    percent_decode_str(text).decode_utf8().ok().map(String::from)
+}
+
+fn join_pairs(values: [String; 5], query: &str) -> Option<Pairs> {
+    let names = ["user", "password", "host", "port", "database"].map(String::from);
+    let mut pairs: Pairs = names.into_iter().zip(values).collect();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').filter(|(name, _)| !name.contains('@'))?;
+        pairs.push((decode(name)?, decode(value)?));
+    }
+    Some(pairs)
+}
+
+/// `mysql://…`, also as JDBC, Rails and SQLAlchemy write it.
+fn split_url(text: &str) -> Option<Pairs> {
+    let url = Url::parse(text.strip_prefix("jdbc:").unwrap_or(text)).ok()?;
+    let family = url.scheme().split('+').next()?;
+    // A late `@` or `#` belongs to a password that was not encoded.
+    if !["mysql", "mysql2", "mariadb", "trilogy"].contains(&family)
+        || !url.has_authority()
+        || url.path().contains('@')
+        || url.fragment().is_some()
+    {
+        return None;
+    }
+    let values = [
+        decode(url.username())?,
+        decode(url.password().unwrap_or_default())?,
+        decode(url.host_str().unwrap_or_default())?,
+        url.port().map(|port| port.to_string()).unwrap_or_default(),
+        decode(url.path().trim_matches('/'))?,
+    ];
+    join_pairs(values, url.query().unwrap_or_default())
+}
+
+/// Go's `user:password@tcp(host:port)/database`. Its login is encoded only behind `mysql://`.
+fn split_dsn(text: &str) -> Option<Pairs> {
+    let (login, rest) = text.rsplit_once("@tcp(").or_else(|| text.rsplit_once("@unix("))?;
+    let login = login.strip_prefix("mysql://").map_or_else(|| Some(login.to_owned()), decode)?;
+    let (user, password) = login.split_once(':').unwrap_or((&login, ""));
+    let (server, rest) = rest.split_once(")/")?;
+    let has_port = !server.starts_with('/') && !server.ends_with(']');
+    let (host, port) = server.rsplit_once(':').filter(|_| has_port).unwrap_or((server, ""));
+    let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
+    join_pairs([user, password, host, port, database].map(String::from), query)
+}
+
+/// .NET's `Server=host;User ID=app;Password="a;b"`. Within quotes, a quote is doubled.
+fn split_keywords(mut text: &str) -> Option<Pairs> {
+    let mut pairs = Vec::new();
+    while !text.is_empty() {
+        let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || " _-".contains(c));
+        let (name, rest) = text.split_once('=').filter(|(name, _)| is_name(name))?;
+        text = rest.trim_start();
+        let value = if let Some(quote) = text.get(..1).filter(|first| ["'", "\""].contains(first)) {
+            let mut parts = Vec::new();
+            while let Some(inside) = text.strip_prefix(quote) {
+                let (part, rest) = inside.split_once(quote)?;
+                parts.push(part);
+                text = rest;
+            }
+            parts.join(quote)
+        } else {
+            let (value, rest) = text.split_once(';').unwrap_or((text, ""));
+            text = rest;
+            value.trim_end().to_owned()
+        };
+        pairs.push((name.trim().to_owned(), value));
+        text = text.trim_start_matches(|c: char| c == ';' || c.is_whitespace());
+    }
+    Some(pairs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Address> {
+        Address::parse(text, &TlsConfig::new())
+    }
+
+    #[test]
+    fn the_forms_of_all_drivers_name_the_same_login() {
+        for text in [
+            "mysql://app:p%40;'+@db:3307/shop",
+            " mariadb+pymysql://app:p@;'+@db:3307/shop?charset=utf8mb4\n",
+            "mysql2://app:p%40;'+@db:3307/shop?ssl={\"rejectUnauthorized\":true}",
+            "jdbc:mysql://db:3307/shop?user=app&password=p@;'+&useSSL=true&serverTimezone=UTC",
+            "app:p@;'+@tcp(db:3307)/shop?parseTime=true&tls=true",
+            "mysql://app:p%40;'+@tcp(db:3307)/shop",
+            "Server=db; Port=3307; Database=shop; User ID=app; Password='p@;''+';SslMode=Preferred",
+        ] {
+            let found = parse(text).expect(text);
+            assert_eq!([found.user, found.host, found.database], ["app", "db", "shop"], "{text}");
+            assert_eq!((found.port, found.verify), (3307, Some(Verify::Full)), "{text}");
+            assert_eq!(found.password.unwrap().expose(), "p@;'+", "{text}");
+        }
+    }
+
+    #[test]
+    fn plain_text_stays_on_this_host() {
+        for text in ["mysql://a@[::1]/s", "a@unix(/run/p:r:i)/s", "mysql://a@db/s?socket=/run/m"] {
+            assert_eq!(parse(text).expect(text).verify, None);
+        }
+        let plain = "mysql://a@db/s?useSSL=false";
+        assert_eq!(parse(plain).unwrap_err().code_id(), Some("config.plain-text"));
+        assert!(Address::parse(plain, &TlsConfig::new().allow_plain(true)).is_ok());
+    }
+
+    #[test]
+    fn a_refusal_repeats_nothing() {
+        for text in [
+            "postgres://a:s3cret@db/s",
+            "mysql://a:12/s3cret@db/s",
+            "mysql://a:s3cret#@db/s",
+            "mysql://a:s3cret@db",
+            "mysql://a:s3cret@one,two/s",
+            "mysql://a@db/s?ssl-mode=s3cret",
+            "mysql://a@db/s?ssl-crl=s3cret",
+            "mysql://a:s3cret@db/s?ssl-mode=VERIFY_CA",
+            "Server=db;Uid=a;Database=s;Pwd='s3cret",
+        ] {
+            let said = parse(text).expect_err(text).chain();
+            assert!(said.starts_with("url: ") && !said.contains("s3cret"), "{said}");
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Finds settings of the server, and gaps in a copy, that stop or endanger delivery.
+//!
+//! Invariant: it changes nothing, and needs only a relay's privileges.
+
+use postrider_core::limits::MAX_PAYLOAD_BYTES;
+use postrider_core::store::Advice;
+use postrider_core::{Code, Level, Result};
+
+use crate::codes;
+use crate::migrate::{check_procedures, has_key_locks};
+use crate::store::MySqlStore;
+
+/// Unlike `SELECT @@name`, this leaves out what a server does not have.
+const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format',
+    'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'wsrep_on',
+    'group_replication_single_primary_mode')";
+const OTHER_ENGINES: &str = "SELECT table_name FROM information_schema.tables
+    WHERE table_schema = DATABASE() AND table_name LIKE 'postrider%' AND engine <> 'InnoDB'";
+
+fn judge_variable(name: &str, value: &str, has_binlog: bool) -> Option<&'static Code> {
+    let is_small = value.parse().is_ok_and(|bytes: usize| bytes < MAX_PAYLOAD_BYTES);
+    match (name, value) {
+        ("binlog_format", "STATEMENT") if has_binlog => Some(codes::MYSQL_BINLOG_FORMAT),
+        ("innodb_flush_log_at_trx_commit", "0" | "2") => Some(codes::MYSQL_DURABILITY),
+        ("max_allowed_packet", _) if is_small => Some(codes::MYSQL_PACKET),
+        ("wsrep_on", "ON") | ("group_replication_single_primary_mode", "OFF") => {
+            Some(codes::MYSQL_CLUSTER)
+        }
+        _ => None,
+    }
+}
+
+impl MySqlStore {
+    /// Returns the database's problems and weaknesses, each with its remedy.
+    ///
+    /// # Errors
+    /// As any statement, and so if the account lacks a relay's privileges.
+    pub async fn read_advice(&self) -> Result<Advice> {
+        let mut session = self.connect("check the database's settings").await?;
+        session.run("SELECT 1 FROM postrider_outbox, postrider_feed LIMIT 0").await?;
+        let mut found = Vec::new();
+        if check_procedures(&mut session).await?.is_some() {
+            found.push((codes::MYSQL_PROCEDURES, "the procedures cannot be called".to_owned()));
+        }
+        if !has_key_locks(&mut session).await? {
+            found.push((codes::MYSQL_KEY_LOCKS, "postrider_key_locks lacks rows".to_owned()));
+        }
+        for row in session.run(OTHER_ENGINES).await? {
+            found.push((codes::MYSQL_ENGINE, format!("{:?} is not InnoDB", row.read_text(0)?)));
+        }
+        let rows = session.run(VARIABLES).await?;
+        let variables = rows.iter().map(|row| Ok((row.read_text(0)?, row.read_text(1)?)));
+        let variables = variables.collect::<Result<Vec<_>>>()?;
+        for (name, value) in &variables {
+            let code = judge_variable(name, value, variables.contains(&("log_bin", "ON")));
+            found.extend(code.map(|code| (code, format!("{name} is {value}"))));
+        }
+        let mut advice = Advice::default();
+        for (code, text) in found {
+            let is_problem = code.level == Level::Problem;
+            let list = if is_problem { &mut advice.attention } else { &mut advice.weaker };
+            list.push(code.notice(format!("{text}; {}", code.remedy)));
+        }
+        Ok(advice)
+    }
+}

@@ -1,0 +1,169 @@
+//! Appends and cancels events in the application's transaction, by the installed procedures.
+//!
+//! Invariant: a call that fails appends nothing, even if it needed several statements.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use postrider_core::store::{check_append_count, encode_headers, split_by_bytes};
+use postrider_core::{ConsumerName, Event, EventId, NewEvent, OnDuplicate, Result, key_hash};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::driver::{Argument, Call, OutboxTransaction};
+use crate::store::MySqlStore;
+
+const ACTION: &str = "append the events";
+/// The most bytes of events in one statement, well below any default of `max_allowed_packet`.
+const STATEMENT_BYTES: usize = 1 << 20;
+/// The rows of `postrider_key_locks`.
+const SLOTS: u32 = 65_536;
+
+/// Appends events in the caller's transaction. It holds no connection.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Outbox;
+
+impl MySqlStore {
+    /// Returns the handle that appends.
+    pub fn outbox(&self) -> Outbox {
+        Outbox
+    }
+}
+
+impl Outbox {
+    /// Returns the outbox of whichever database a transaction uses, without opening a store.
+    pub fn new() -> Self {
+        Self
+    }
+
+    /// Appends events in the given order and returns their ids. Their keys stay locked until `tx`
+    /// ends.
+    ///
+    /// # Errors
+    /// `Permanent` for an id that was appended before, too many events, or no open transaction.
+    /// `Transient` after a lock's timeout or a deadlock: retry the whole transaction.
+    ///
+    /// # Cancellation
+    /// A dropped call may leave some of the events in the transaction: roll it back.
+    pub async fn append(
+        &self,
+        tx: &mut impl OutboxTransaction,
+        events: &[NewEvent],
+    ) -> Result<Vec<EventId>> {
+        append(tx, events, OnDuplicate::Fail).await
+    }
+
+    /// Appends like [`append`](Self::append), with a choice for ids that were appended before.
+    pub async fn append_with(
+        &self,
+        tx: &mut impl OutboxTransaction,
+        events: &[NewEvent],
+        on_duplicate: OnDuplicate,
+    ) -> Result<Vec<EventId>> {
+        append(tx, events, on_duplicate).await
+    }
+
+    /// Removes an event that waits for its time, and frees its id. If this returns true and `tx`
+    /// commits, the event is never published.
+    ///
+    /// # Errors
+    /// `Transient` after a lock's timeout or a deadlock.
+    pub async fn cancel(&self, tx: &mut impl OutboxTransaction, id: EventId) -> Result<bool> {
+        tx.call("cancel the event", "CALL postrider_cancel(?)", vec![Argument::from_text(id)]).await
+    }
+
+    /// Records in `tx` that `consumer` handles the event, and returns whether it is the first time.
+    /// It waits for another open handler of the same event.
+    ///
+    /// # Errors
+    /// `Transient` after a lock's timeout or a deadlock.
+    pub async fn first_time(
+        &self,
+        tx: &mut impl OutboxTransaction,
+        consumer: &ConsumerName,
+        id: EventId,
+    ) -> Result<bool> {
+        let arguments = vec![Argument::from_text(consumer), Argument::from_text(id)];
+        tx.call("mark the event as handled", "CALL postrider_first_time(?, ?)", arguments).await
+    }
+}
+
+async fn append(
+    tx: &mut dyn Call,
+    events: &[NewEvent],
+    on_duplicate: OnDuplicate,
+) -> Result<Vec<EventId>> {
+    check_append_count(events)?;
+    let identify = |new: &NewEvent| new.clone().identified(|| EventId::from_uuid(Uuid::now_v7()));
+    let events: Vec<Event> = events.iter().map(identify).collect();
+    let parts = split_by_bytes(&events, STATEMENT_BYTES, Event::cost_bytes);
+    let is_split = parts.len() > 1;
+    if is_split {
+        for keys in format_keys(&events) {
+            tx.call(ACTION, "CALL postrider_lock_keys(?)", vec![keys]).await?;
+        }
+        tx.call(ACTION, "SAVEPOINT postrider_parts", Vec::new()).await?;
+    }
+    for part in parts {
+        let (sql, arguments) = build_call(part, on_duplicate);
+        let result = tx.call(ACTION, sql, arguments).await;
+        if result.is_err() && is_split {
+            // This fails only if the whole transaction is gone.
+            let _ = tx.call(ACTION, "ROLLBACK TO SAVEPOINT postrider_parts", Vec::new()).await;
+        }
+        result?;
+    }
+    Ok(events.iter().map(Event::id).collect())
+}
+
+/// Returns the arguments that lock all keys, in the order of their slots.
+fn format_keys(events: &[Event]) -> Vec<Argument> {
+    let keys = events.iter().filter(|event| event.not_before().is_none()).map(Event::key);
+    let slots: BTreeMap<_, _> = keys.map(|key| (key_hash(key) % SLOTS, key.as_str())).collect();
+    let keys: Vec<Value> = slots.values().map(|key| json!({ "key": key })).collect();
+    keys.chunks(1_000).map(|chunk| Argument::from_text(Value::from(chunk))).collect()
+}
+
+fn format_due_time(event: &Event) -> Option<String> {
+    // A civil time, because jiff's timestamps end a day before the year 9999 does.
+    let since = std::time::Duration::from_millis(event.not_before()?.as_millis());
+    Some(format!("{}Z", jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(since)))
+}
+
+/// A single event goes as bytes, so the largest one fits MariaDB's default packet.
+fn build_call(events: &[Event], on_duplicate: OnDuplicate) -> (&'static str, Vec<Argument>) {
+    let on_duplicate = Argument::from_text(match on_duplicate {
+        OnDuplicate::Fail => "fail",
+        OnDuplicate::Ignore => "ignore",
+    });
+    if let [event] = events {
+        let arguments = vec![
+            Argument::from_text(event.key().as_str()),
+            Argument::from_text(event.topic().as_str()),
+            Argument::from_text(event.event_type().as_str()),
+            Argument::Bytes(event.payload().to_vec()),
+            Argument::from_text(event.content_type().as_str()),
+            Argument::Text(encode_headers(event.headers())),
+            Argument::from_text(event.id()),
+            on_duplicate,
+            Argument::Text(format_due_time(event)),
+        ];
+        return ("CALL postrider_append(?, ?, ?, ?, ?, ?, ?, ?, ?)", arguments);
+    }
+    let encode = |event: &Event| {
+        json!({
+            "id": event.id(),
+            "key": event.key(),
+            "topic": event.topic(),
+            "type": event.event_type(),
+            "content_type": event.content_type(),
+            "headers": encode_headers(event.headers()),
+            "base64": STANDARD.encode(event.payload()),
+            "not_before": format_due_time(event),
+        })
+    };
+    let events = Argument::from_text(events.iter().map(encode).collect::<Value>());
+    ("CALL postrider_append_many(?, ?)", vec![events, on_duplicate])
+}

@@ -1,0 +1,205 @@
+//! Connects the driver to the server through a socket of this process.
+//!
+//! `mysql_async` opens its own sockets, and takes no TLS configuration and no filter. So it talks
+//! to this bridge, which has both. The driver sends a password unencrypted over a Unix socket and
+//! encrypts it over TCP, so the inner socket is of the kind that suits the outer connection.
+//!
+//! Invariant: no other process can use a connection that has TLS or this process's identity.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use mysql_async::{Conn, OptsBuilder};
+use postrider_core::{Error, Result};
+use postrider_transport::tls::{ClientConfig, ServerName};
+use postrider_transport::{
+    AnswerLimit, Filter, FilterHandle, MAX_LOGIN_BYTES, Stream, connect_tcp, describe_violation,
+    network_error,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use uuid::Uuid;
+
+use crate::address::Address;
+use crate::bounds::PacketScanner;
+use crate::codes;
+use crate::error::mysql_error;
+
+const ACTION: &str = "connect to MySQL";
+/// The capability `CLIENT_SSL`, in the second byte of the flags.
+const SSL_FLAG: u8 = 0x08;
+/// A request for TLS is the start of the client's first packet.
+const SSL_REQUEST_BYTES: usize = 32;
+/// The longest real login has four answers.
+const MAX_LOGIN_ANSWERS: usize = 8;
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// A connection that is logged in. Dropping it closes it, and the server rolls back.
+pub(crate) struct Connection {
+    pub(crate) driver: Conn,
+    pub(crate) limit: AnswerLimit,
+    pub(crate) filter: FilterHandle,
+    bridge: JoinSet<()>,
+}
+
+impl Connection {
+    pub(crate) async fn open(
+        address: &Address,
+        tls: Option<Arc<ClientConfig>>,
+        options: OptsBuilder,
+    ) -> Result<Self> {
+        let convert = |cause: io::Error| network_error(ACTION, cause);
+        let server: Stream = match &address.socket {
+            Some(path) => Box::new(UnixStream::connect(path).await.map_err(|cause| {
+                network_error("open the socket that url names", cause).with_code(codes::NET_CONNECT)
+            })?),
+            None => Box::new(connect_tcp(&address.host, address.port).await.map_err(convert)?),
+        };
+        let is_private = tls.is_some() || address.socket.is_some();
+        let (listener, options) = Listener::bind(is_private, options).await.map_err(convert)?;
+        let carry = async {
+            let mut client = listener.accept().await.map_err(convert)?;
+            let server = carry_login(&mut client, server, tls, &address.host).await;
+            Ok::<_, Error>((client, server.map_err(convert)?))
+        };
+        // The driver panics on a malformed key, and on a plugin that it was built without.
+        let login = async {
+            let result = AssertUnwindSafe(Conn::new(options)).catch_unwind().await;
+            let text = "the server's way to log in is not supported; give the account \
+                        caching_sha2_password, mysql_native_password or ed25519";
+            let result = result.map_err(|_| Error::permanent(text).with_code(codes::NET_LOGIN))?;
+            result.map_err(|error| mysql_error("log in to MySQL", error))
+        };
+        let (driver, (mut client, server)) = tokio::try_join!(login, carry)?;
+        let limit = AnswerLimit::default();
+        let (mut server, filter) = Filter::new(server, PacketScanner::new(limit.clone()));
+        filter.finish_login();
+        let mut bridge = JoinSet::new();
+        bridge.spawn(async move {
+            // The driver reports a failure, when it finds its socket closed.
+            let size = BUFFER_BYTES;
+            let _ = copy_bidirectional_with_sizes(&mut client, &mut server, size, size).await;
+        });
+        Ok(Self { driver, limit, filter, bridge })
+    }
+
+    /// Returns whether the bridge has ended, as it does with the runtime that opened it.
+    pub(crate) fn is_closed(&mut self) -> bool {
+        self.bridge.try_join_next();
+        self.bridge.is_empty()
+    }
+}
+
+enum Listener {
+    Unix(UnixListener, String),
+    Tcp(TcpListener),
+}
+
+impl Listener {
+    async fn bind(is_private: bool, options: OptsBuilder) -> io::Result<(Self, OptsBuilder)> {
+        if !is_private {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+            let port = listener.local_addr()?.port();
+            return Ok((Self::Tcp(listener), options.ip_or_hostname("127.0.0.1").tcp_port(port)));
+        }
+        let name = format!("postrider-{}", Uuid::new_v4().simple());
+        // An abstract name needs no writable folder.
+        let path = if cfg!(target_os = "linux") {
+            format!("\0{name}")
+        } else {
+            std::env::temp_dir().join(name).to_string_lossy().into_owned()
+        };
+        Ok((Self::Unix(UnixListener::bind(&path)?, path.clone()), options.socket(Some(path))))
+    }
+
+    async fn accept(&self) -> io::Result<Stream> {
+        match self {
+            Self::Tcp(listener) => {
+                let (stream, _) = listener.accept().await?;
+                stream.set_nodelay(true)?;
+                Ok(Box::new(stream))
+            }
+            Self::Unix(listener, _) => loop {
+                let (stream, _) = listener.accept().await?;
+                if stream.peer_cred()?.pid().map(i32::unsigned_abs) == Some(std::process::id()) {
+                    return Ok(Box::new(stream));
+                }
+            },
+        }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let Self::Unix(_, path) = self {
+            // An abstract name has no file.
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}
+
+/// Passes the login's packets on. The request for TLS is one more, so later numbers differ by one.
+async fn carry_login(
+    client: &mut Stream,
+    mut server: Stream,
+    tls: Option<Arc<ClientConfig>>,
+    host: &str,
+) -> io::Result<Stream> {
+    let (_, greeting) = read_packet(&mut server).await?;
+    if !matches!(greeting.first(), Some(10 | 0xff)) {
+        return Err(describe_violation("a greeting of another protocol"));
+    }
+    write_packet(client, 0, &greeting).await?;
+    let (_, mut response) = read_packet(client).await?;
+    let shift = u8::from(tls.is_some());
+    if let Some(tls) = tls {
+        // The flags follow the version's NUL, an id of 4 bytes, 8 of the nonce, and a filler.
+        let flags = greeting.iter().skip_while(|byte| **byte != 0).nth(15);
+        if flags.is_none_or(|flags| flags & SSL_FLAG == 0) || response.len() < SSL_REQUEST_BYTES {
+            return Err(io::Error::other(
+                "the server does not offer TLS; turn it on there, or add ssl-mode=DISABLED to url",
+            ));
+        }
+        response[1] |= SSL_FLAG;
+        write_packet(&mut server, 1, &response[..SSL_REQUEST_BYTES]).await?;
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        server = Box::new(TlsConnector::from(tls).connect(name, server).await?);
+    }
+    write_packet(&mut server, 1 + shift, &response).await?;
+    for _ in 0..MAX_LOGIN_ANSWERS {
+        let (number, answer) = read_packet(&mut server).await?;
+        write_packet(client, number.wrapping_sub(shift), &answer).await?;
+        match answer[..] {
+            [0x00 | 0xff, ..] => return Ok(server),
+            // The password was in the server's cache, and its verdict follows unasked.
+            [0x01, 0x03] => {}
+            _ => {
+                let (number, reply) = read_packet(client).await?;
+                write_packet(&mut server, number.wrapping_add(shift), &reply).await?;
+            }
+        }
+    }
+    Err(describe_violation("a login that does not end"))
+}
+
+async fn read_packet(stream: &mut Stream) -> io::Result<(u8, Vec<u8>)> {
+    let head = stream.read_u32_le().await?;
+    let length = (head & 0xff_ffff) as usize;
+    if length > MAX_LOGIN_BYTES / MAX_LOGIN_ANSWERS {
+        return Err(describe_violation("a packet that is too long for a login"));
+    }
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await?;
+    Ok((head.to_le_bytes()[3], body))
+}
+
+async fn write_packet(stream: &mut Stream, number: u8, body: &[u8]) -> io::Result<()> {
+    let packet = [&body.len().to_le_bytes()[..3], &[number], body].concat();
+    stream.write_all(&packet).await?;
+    stream.flush().await
+}

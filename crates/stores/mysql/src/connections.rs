@@ -1,0 +1,287 @@
+//! Logins, pools, and statements with a timeout.
+//!
+//! Invariant: a connection returns to its pool only if its last statement succeeded and no
+//! transaction is open. Any other is closed, so a dropped call is rolled back.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, OptsBuilder, Value};
+use postrider_core::{Error, Result, Secret};
+use postrider_transport::tls::{self, ClientConfig, Verify};
+use postrider_transport::{AnswerSize, Credential, Reload, Reloading};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout};
+
+use crate::address::Address;
+use crate::bridge::Connection;
+use crate::codes;
+use crate::config::MySqlConfig;
+use crate::error::{find_answer, mysql_error};
+use crate::row::{Row, shape_error};
+
+/// The session's `wait_timeout`, in seconds.
+const IDLE_SECONDS: usize = 600;
+/// The same within a transaction: the server then ends a frozen relay's locks.
+const FROZEN_SECONDS: usize = 5;
+/// A connection that was idle for longer is pinged before it is used.
+const TRUSTED_FOR: Duration = Duration::from_secs(2);
+/// An administrator may write despite `read_only`, which would split a replica from its primary.
+const IS_WRITABLE: &str =
+    "SELECT CONCAT(@@read_only) IN ('0', 'OFF') AND CONCAT(@@innodb_read_only) IN ('0', 'OFF')";
+
+pub(crate) struct Login {
+    address: Address,
+    tls: Option<Arc<ClientConfig>>,
+    credential: Option<Credential>,
+}
+
+impl Reload for Login {
+    type Config = MySqlConfig;
+    const ADAPTER: &'static str = "mysql";
+
+    fn list_secrets(config: &mut MySqlConfig) -> Vec<&mut Secret> {
+        config.password.iter_mut().chain([&mut config.url]).collect()
+    }
+
+    fn build(config: &MySqlConfig) -> Result<Self> {
+        let address = config.parse_address()?;
+        let tls = address.verify.map(|verify| tls::load(&address.tls, verify)).transpose()?;
+        Ok(Self { credential: config.build_credential(&address)?, tls: tls.map(Arc::new), address })
+    }
+
+    fn has_same_address(&self, other: &Self) -> bool {
+        let [old, new] = [&self.address, &other.address]
+            .map(|one| (&one.host, one.port, &one.socket, &one.database));
+        old == new
+    }
+}
+
+impl Login {
+    async fn connect(&self, patience: Duration) -> Result<Connection> {
+        let Self { address, tls, credential } = self;
+        let token = match credential {
+            Some(credential) => Some(credential.token_within(patience).await?),
+            None => None,
+        };
+        let password = address.password.as_ref().map(Secret::expose);
+        let is_verified = address.verify.is_some_and(|verify| verify != Verify::Nothing);
+        // With the last three, the driver asks the server nothing and opens no other socket.
+        let options = OptsBuilder::default()
+            .user(Some(&address.user))
+            .pass(token.as_ref().map(|token| token.secret().expose()).or(password))
+            .db_name(Some(&address.database))
+            .enable_cleartext_plugin(token.is_some() || is_verified)
+            .client_found_rows(true)
+            .prefer_socket(false)
+            .max_allowed_packet(Some(1 << 30))
+            .wait_timeout(Some(IDLE_SECONDS));
+        let opened = timeout(patience, Connection::open(address, tls.clone(), options)).await;
+        let opened = opened.map_err(|_| timeout_error("connect to MySQL", "connect_timeout"))?;
+        if let (Err(error), Some(credential), Some(token)) = (&opened, credential, &token)
+            && error.code() == Some(codes::NET_LOGIN)
+        {
+            credential.reject(token);
+        }
+        opened
+    }
+}
+
+fn timeout_error(action: &str, key: &str) -> Error {
+    Error::transient(format!("{action}: no answer within {key}")).with_code(codes::NET_CONNECT)
+}
+
+pub(crate) struct Pool {
+    login: Arc<Reloading<Login>>,
+    connect_timeout: Duration,
+    statement_timeout: Duration,
+    permits: Semaphore,
+    idle: Mutex<Vec<(Connection, Instant)>>,
+}
+
+impl Pool {
+    pub(crate) fn new(login: &Arc<Reloading<Login>>, config: &MySqlConfig, size: usize) -> Self {
+        Self {
+            login: Arc::clone(login),
+            connect_timeout: config.connect_timeout,
+            statement_timeout: config.statement_timeout,
+            permits: Semaphore::new(size),
+            idle: Mutex::default(),
+        }
+    }
+
+    fn lock_idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn take_idle(&self) -> Option<Connection> {
+        let (mut connection, since) = self.lock_idle().pop()?;
+        let is_alive = !connection.is_closed()
+            && (since.elapsed() < TRUSTED_FOR
+                || matches!(timeout(TRUSTED_FOR, connection.driver.ping()).await, Ok(Ok(()))));
+        if !is_alive {
+            self.lock_idle().clear();
+        }
+        is_alive.then_some(connection)
+    }
+
+    /// Takes a connection. `action` names the work in errors.
+    pub(crate) async fn take(&self, action: &'static str) -> Result<Session<'_>> {
+        let permit = timeout(self.statement_timeout, self.permits.acquire()).await;
+        let permit = permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| {
+            Error::transient(format!("{action}: all connections are busy; raise `connections`"))
+        })?;
+        let mut session = Session {
+            pool: self,
+            action,
+            connection: self.take_idle().await,
+            patience: self.statement_timeout,
+            is_clean: true,
+            is_reusable: true,
+            _permit: permit,
+        };
+        if session.connection.is_none() {
+            // Boxed, or every caller's future would hold a TLS handshake.
+            let login = self.login.get();
+            session.connection = Some(login.connect(self.connect_timeout).boxed().await?);
+            session.set_up().await?;
+        }
+        session.allow(AnswerSize::Bounded);
+        Ok(session)
+    }
+}
+
+/// A connection that is taken from its pool.
+pub(crate) struct Session<'a> {
+    pool: &'a Pool,
+    action: &'static str,
+    connection: Option<Connection>,
+    /// The timeout of each call.
+    pub(crate) patience: Duration,
+    is_clean: bool,
+    is_reusable: bool,
+    _permit: SemaphorePermit<'a>,
+}
+
+impl Session<'_> {
+    fn connection(&mut self) -> &mut Connection {
+        self.connection.as_mut().expect("a session has its connection until it is dropped")
+    }
+
+    pub(crate) fn driver(&mut self) -> &mut Conn {
+        &mut self.connection().driver
+    }
+
+    pub(crate) fn allow(&mut self, size: AnswerSize) {
+        self.connection().limit.set(size);
+    }
+
+    /// Closes the connection after this session, unless a transaction's end follows.
+    pub(crate) fn retire(&mut self) {
+        self.is_reusable = false;
+    }
+
+    /// Overrides every default of the server that our statements depend on. Under READ COMMITTED
+    /// they lock no gaps, so inserts never wait for them.
+    async fn set_up(&mut self) -> Result<()> {
+        self.retire();
+        let seconds = self.pool.statement_timeout.as_secs().max(1);
+        let sql = format!(
+            "SET NAMES utf8mb4, autocommit = 1, completion_type = 0, sql_safe_updates = 0,
+            sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_big_selects = 1,
+            sql_select_limit = 18446744073709551615, wait_timeout = {IDLE_SECONDS},
+            innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}"
+        );
+        self.run(&sql).await?;
+        self.run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
+        self.require_primary(IS_WRITABLE).await?;
+        self.is_reusable = true;
+        Ok(())
+    }
+
+    async fn require_primary(&mut self, sql: &str) -> Result<()> {
+        if self.query_one(sql, Vec::new()).await?.read_flag(0)? {
+            return Ok(());
+        }
+        self.pool.lock_idle().clear();
+        let text = "the server is read-only; point url at the primary";
+        Err(Error::transient(text).with_code(codes::MYSQL_READ_ONLY))
+    }
+
+    /// Begins a transaction that only the store's own statements use.
+    pub(crate) async fn begin(&mut self) -> Result<()> {
+        self.retire();
+        let sql = format!("START TRANSACTION; SET wait_timeout = {FROZEN_SECONDS}; {IS_WRITABLE}");
+        self.require_primary(&sql).await
+    }
+
+    pub(crate) async fn commit(self) -> Result<()> {
+        self.end("COMMIT").await
+    }
+
+    pub(crate) async fn end(mut self, verb: &str) -> Result<()> {
+        self.run(&format!("{verb}; SET wait_timeout = {IDLE_SECONDS}")).await?;
+        self.is_reusable = true;
+        Ok(())
+    }
+
+    /// Runs statements without parameters, and returns the rows of all.
+    pub(crate) async fn run(&mut self, sql: &str) -> Result<Vec<Row>> {
+        self.query(sql, Vec::new()).await
+    }
+
+    pub(crate) async fn query(&mut self, sql: &str, values: Vec<Value>) -> Result<Vec<Row>> {
+        self.is_clean = false;
+        let action = self.action;
+        let error = match timeout(self.patience, fetch(self.driver(), sql, values)).await {
+            Ok(Ok(rows)) => {
+                self.is_clean = true;
+                return Ok(rows.into_iter().map(Row).collect());
+            }
+            Ok(Err(error)) => self.connection().filter.explain(mysql_error(action, error)),
+            Err(_) => timeout_error(action, "statement_timeout"),
+        };
+        // The other connections lead to the same server.
+        if find_answer(&error).is_none() || error.code() == Some(codes::MYSQL_READ_ONLY) {
+            self.pool.lock_idle().clear();
+        }
+        Err(error)
+    }
+
+    pub(crate) async fn query_one(&mut self, sql: &str, values: Vec<Value>) -> Result<Row> {
+        self.query(sql, values).await?.pop().ok_or_else(|| shape_error("row"))
+    }
+
+    /// Returns the number of rows that the statement matched.
+    pub(crate) async fn execute(&mut self, sql: &str, values: Vec<Value>) -> Result<u64> {
+        self.query(sql, values).await?;
+        Ok(self.driver().affected_rows())
+    }
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        let kept = self.connection.take().filter(|_| self.is_clean && self.is_reusable);
+        self.pool.lock_idle().extend(kept.map(|connection| (connection, Instant::now())));
+    }
+}
+
+/// Only a statement with parameters is prepared.
+pub(crate) async fn fetch(
+    driver: &mut impl Queryable,
+    sql: &str,
+    values: Vec<Value>,
+) -> mysql_async::Result<Vec<mysql_async::Row>> {
+    if !values.is_empty() {
+        return driver.exec(sql, values).await;
+    }
+    let mut results = driver.query_iter(sql).await?;
+    let mut rows = Vec::new();
+    while !results.is_empty() {
+        rows.extend(results.collect::<mysql_async::Row>().await?);
+    }
+    results.drop_result().await?;
+    Ok(rows)
+}

@@ -1,0 +1,72 @@
+//! The inbox: an event's effect exactly once, however often it is delivered.
+//!
+//! Invariant: an id is forgotten only when the broker can no longer deliver it again.
+
+use futures_util::future::BoxFuture;
+use mysql_async::Conn;
+use postrider_core::store::to_i64;
+use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
+
+use crate::append::Outbox;
+use crate::row::{NOW, values};
+use crate::store::MySqlStore;
+
+/// An inbox in the same database as the handler's own tables.
+#[derive(Debug, Clone)]
+pub struct MySqlInbox {
+    store: MySqlStore,
+    options: InboxOptions,
+}
+
+impl MySqlInbox {
+    /// Creates an inbox with these options.
+    ///
+    /// # Errors
+    /// `Permanent` if the window is shorter than the broker's horizon.
+    pub fn new(store: MySqlStore, options: InboxOptions) -> Result<Self> {
+        options.check().map(|()| Self { store, options })
+    }
+
+    /// Runs `handler` once per event, in one transaction with the inbox's entry.
+    ///
+    /// # Errors
+    /// Those of `handler`, after which the event counts as not seen, and the store's own.
+    pub async fn handle<T: Send, E: From<Error> + Send>(
+        &self,
+        consumer: &ConsumerName,
+        id: EventId,
+        handler: impl for<'c> FnOnce(&'c mut Conn) -> BoxFuture<'c, Result<T, E>> + Send + 'static,
+    ) -> Result<Handled<T>, E> {
+        let consumer = consumer.clone();
+        let handled = self.store.transaction(move |tx| {
+            Box::pin(async move {
+                if !Outbox.first_time(tx, &consumer, id).await? {
+                    return Ok(Handled::Before);
+                }
+                handler(tx).await.map(Handled::Now)
+            })
+        });
+        handled.await
+    }
+
+    /// Deletes up to `batch` ids that are older than the window, and returns how many. Ids from
+    /// `oldest_redeliverable` on are kept: the time of the broker's oldest message, if it is known.
+    ///
+    /// # Errors
+    /// As any statement.
+    pub async fn prune(
+        &self,
+        consumer: &ConsumerName,
+        oldest_redeliverable: Option<Timestamp>,
+        batch: u32,
+    ) -> Result<u64> {
+        let mut session = self.store.connect("prune the inbox").await?;
+        // Two seconds cover the rounding, and the time until the procedure reads the clock.
+        let sql =
+            format!("CALL postrider_prune_inbox(?, GREATEST(?, ({NOW} - ?) DIV 1000 + 2), ?)");
+        let window = to_i64(self.options.dedup_window.as_millis().div_ceil(1_000));
+        let oldest = oldest_redeliverable.map_or(i64::MAX, |time| to_i64(time.as_millis()));
+        let values = values![consumer.as_str(), window, oldest, batch];
+        session.query_one(&sql, values).await?.read_count(0)
+    }
+}

@@ -1,0 +1,146 @@
+//! Moves due events into the outbox.
+//!
+//! Invariant: an event moves only under the locks of its row and its key, and only together with or
+//! after those of its key that are due before it. No lock is waited for.
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use postrider_core::store::{Cells, RowDecoder, count_fitting, to_duration, to_timestamp};
+use postrider_core::{EventId, LaterCounts, LaterEvent, LaterEvents, Moved, Result};
+
+use crate::connections::Session;
+use crate::row::{BATCH_BYTES, EVENT, NOW, join_list, shape_error, values};
+use crate::store::MySqlStore;
+
+/// Beyond so many events, their number is InnoDB's estimate.
+const EXACT_UP_TO: u64 = 10_000;
+/// The rows of a JSON array of ids. Each is reached by its primary key, as a cancellation does it:
+/// through another index, the two could deadlock.
+const CHOSEN: &str =
+    "JSON_TABLE(?, '$[*]' COLUMNS (n FOR ORDINALITY, item CHAR(32) CHARSET ascii PATH '$')) j
+    STRAIGHT_JOIN postrider_later l FORCE INDEX (PRIMARY) ON l.id = UNHEX(j.item)";
+
+struct DueEvent {
+    /// In hexadecimal.
+    id: String,
+    /// It changes if the event is cancelled and appended again.
+    number: i64,
+    slot: i64,
+    size: usize,
+}
+
+async fn read_set(session: &mut Session<'_>, sql: &str) -> Result<BTreeSet<i64>> {
+    session.run(sql).await?.iter().map(|row| row.read_signed(0)).collect()
+}
+
+/// Returns the earliest time, and the milliseconds until then.
+async fn find_next(session: &mut Session<'_>) -> Result<Option<(i64, i64)>> {
+    let sql = format!(
+        "SELECT not_before_ms, not_before_ms - {NOW} FROM postrider_later
+        WHERE not_before_ms >= 0 ORDER BY not_before_ms LIMIT 1"
+    );
+    let rows = session.run(&sql).await?;
+    rows.first().map(|row| Ok((row.read_signed(0)?, row.read_signed(1)?))).transpose()
+}
+
+/// Locks due events and returns their ids in order. Looks further while keys are held.
+async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> {
+    // No slot is negative, and SQL has no empty list.
+    let mut held = BTreeSet::from([-1]);
+    loop {
+        let passed = join_list(&held);
+        let sql = format!(
+            "SELECT number, slot, size, id FROM postrider_later FORCE INDEX (by_time)
+            WHERE not_before_ms BETWEEN 0 AND {NOW} AND slot NOT IN ({passed})
+            ORDER BY not_before_ms, number LIMIT {limit}"
+        );
+        let mut due = Vec::new();
+        for row in session.run(&sql).await? {
+            due.push(DueEvent {
+                number: row.read_signed(0)?,
+                slot: row.read_signed(1)?,
+                size: row.read_size(2)?,
+                id: row.uuid(3, "id")?.ok_or_else(|| shape_error("id"))?.simple().to_string(),
+            });
+        }
+        due.truncate(count_fitting(&due, BATCH_BYTES, |event| event.size));
+        if due.is_empty() {
+            return Ok(Vec::new());
+        }
+        let slots = join_list(due.iter().map(|event| event.slot));
+        let sql = format!("SELECT slot FROM postrider_key_locks WHERE slot IN ({slots})");
+        // A slot whose row is missing must not count as held for ever.
+        let present = read_set(session, &sql).await?;
+        let locked = read_set(session, &(sql + " FOR UPDATE SKIP LOCKED")).await?;
+        held.extend(present.difference(&locked));
+        let ids = join_list(due.iter().map(|event| format!("x'{}'", event.id)));
+        let sql = format!(
+            "SELECT number FROM postrider_later FORCE INDEX (PRIMARY) WHERE id IN ({ids})
+            FOR UPDATE SKIP LOCKED"
+        );
+        let locked = read_set(session, &sql).await?;
+        let mut chosen = Vec::new();
+        for event in &due {
+            if locked.contains(&event.number) && !held.contains(&event.slot) {
+                chosen.push(event.id.clone());
+            } else {
+                held.insert(event.slot);
+            }
+        }
+        if !chosen.is_empty() {
+            return Ok(chosen);
+        }
+    }
+}
+
+#[async_trait]
+impl LaterEvents for MySqlStore {
+    async fn move_due(&self, limit: u32) -> Result<Moved> {
+        let mut session = self.connect("move the due events").await?;
+        let mut next = find_next(&mut session).await?;
+        let mut events = 0;
+        if next.is_some_and(|(_, wait)| wait <= 0) {
+            session.begin().await?;
+            let ids = lock_due(&mut session, limit.min(10_000)).await?;
+            let ids = serde_json::Value::from(ids).to_string();
+            // Sorting only the list keeps the payloads out of a temporary table.
+            let sql = format!(
+                "INSERT INTO postrider_outbox (appended_ms, {EVENT})
+                SELECT {NOW}, {EVENT} FROM {CHOSEN} ORDER BY j.n"
+            );
+            events = session.execute(&sql, values![ids.as_str()]).await?;
+            session.execute(&format!("DELETE l FROM {CHOSEN}"), values![ids]).await?;
+            next = find_next(&mut session).await?;
+            session.commit().await?;
+            self.ring();
+        }
+        Ok(Moved { events, next_due_in: next.map(|(_, wait)| to_duration(wait)) })
+    }
+
+    async fn count_later(&self) -> Result<LaterCounts> {
+        let mut session = self.connect("count the events for later").await?;
+        let Some((due, wait)) = find_next(&mut session).await? else {
+            return Ok(LaterCounts::default());
+        };
+        let sql = "SELECT COUNT(*) FROM (SELECT 1 FROM postrider_later LIMIT ?) l";
+        let mut waiting = session.query_one(sql, values![EXACT_UP_TO + 1]).await?.read_count(0)?;
+        if waiting > EXACT_UP_TO {
+            // MySQL's information_schema keeps its estimate for a day.
+            let sql = "EXPLAIN FORMAT = TRADITIONAL SELECT number FROM postrider_later";
+            let plan = session.query_one(sql, Vec::new()).await?;
+            let at = plan.0.columns_ref().iter().position(|column| column.name_ref() == b"rows");
+            let estimate = plan.number(at.ok_or_else(|| shape_error("estimate"))?, "estimate")?;
+            waiting = waiting.max(estimate.unwrap_or(0).unsigned_abs());
+        }
+        let overdue = to_duration(wait.saturating_neg());
+        Ok(LaterCounts { waiting, next_due_at: Some(to_timestamp(due)), overdue })
+    }
+
+    async fn find_later(&self, id: EventId) -> Result<Option<LaterEvent>> {
+        let mut session = self.connect("find the event for later").await?;
+        let sql = "SELECT not_before_ms, `key`, topic, type FROM postrider_later WHERE id = ?";
+        let rows = session.query(sql, values![id.as_uuid().into_bytes()]).await?;
+        rows.first().map(|row| RowDecoder::default().read_later(row)).transpose()
+    }
+}

@@ -1,0 +1,216 @@
+//! Leases, the live relays, shared rates, and the fence of every write under a lease.
+//!
+//! Invariant: a write commits only while it has locked its lease's row, with its own epoch and with
+//! every write that the database has acknowledged under that epoch.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use mysql_async::Value;
+use postrider_core::store::{LeaseKey, fenced_error, to_duration, to_i64};
+use postrider_core::{
+    Acquired, ConsumerName, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId,
+    Renewal, Result,
+};
+
+use crate::connections::Session;
+use crate::row::{NOW, NOW_US, Row, values};
+use crate::store::MySqlStore;
+
+const IS_HELD: &str = "group_name = ? AND partition_id = ? AND holder = ? AND epoch = ?
+    AND writes >= ? AND expires_ms > 0";
+
+fn to_values(lease: &HeldLease, writes: u64) -> Vec<Value> {
+    let key = LeaseKey::from_lease(lease);
+    values![key.group, key.partition, key.holder, key.epoch, writes]
+}
+
+fn select_leases() -> String {
+    format!(
+        "SELECT partition_id, holder, epoch, expires_ms - {NOW} FROM postrider_leases
+        WHERE group_name = ?"
+    )
+}
+
+fn read_lease(row: &Row) -> Result<LeaseInfo> {
+    Ok(LeaseInfo {
+        partition: row.read_name(0)?,
+        holder: row.read_name(1)?,
+        epoch: Epoch::new(row.read_count(2)?),
+        remaining: to_duration(row.read_signed(3)?),
+    })
+}
+
+/// Returns what the last statement gave to `LAST_INSERT_ID`. If the table has a trigger, its answer
+/// lacks that, and `sql` reads it.
+async fn read_returned(session: &mut Session<'_>, sql: &str, values: Vec<Value>) -> Result<u64> {
+    match session.driver().last_insert_id() {
+        Some(number) => Ok(number),
+        None => session.query_one(sql, values).await?.read_count(0),
+    }
+}
+
+impl MySqlStore {
+    /// Commits if the lease is still held. The fence comes last, so that a long write does not keep
+    /// a renewal waiting; a new holder sees none of the write before it commits.
+    pub(crate) async fn commit_fenced(
+        &self,
+        mut session: Session<'_>,
+        lease: &HeldLease,
+    ) -> Result<()> {
+        let writes = self.pass_fence(&mut session, lease).await?;
+        session.commit().await?;
+        self.losses().record_writes(lease, writes);
+        Ok(())
+    }
+
+    /// Locks the lease's row, and returns the new count of its writes.
+    pub(crate) async fn pass_fence(
+        &self,
+        session: &mut Session<'_>,
+        lease: &HeldLease,
+    ) -> Result<u64> {
+        let values = to_values(lease, self.losses().count_writes(lease));
+        let sql = format!(
+            "UPDATE postrider_leases SET writes = LAST_INSERT_ID(writes + 1) WHERE {IS_HELD}"
+        );
+        if session.execute(&sql, values.clone()).await? != 1 {
+            return Err(fenced_error(lease));
+        }
+        let sql = format!("SELECT writes FROM postrider_leases WHERE {IS_HELD}");
+        read_returned(session, &sql, values).await
+    }
+
+    /// Returns whether all were renewed.
+    async fn renew_all(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
+        let any = vec![IS_HELD; leases.len()].join(" OR ");
+        let sql = format!("UPDATE postrider_leases SET expires_ms = {NOW} + ? WHERE {any}");
+        let mut values = values![to_i64(ttl.as_millis())];
+        for lease in leases {
+            values.extend(to_values(lease, self.losses().count_writes(lease)));
+        }
+        let mut session = self.inner.lease_pool.take("renew the leases").await?;
+        Ok(session.execute(&sql, values).await? == leases.len() as u64)
+    }
+}
+
+#[async_trait]
+impl Leases for MySqlStore {
+    async fn join(
+        &self,
+        group: &GroupName,
+        relay: &RelayId,
+        ttl: Duration,
+    ) -> Result<Vec<RelayId>> {
+        let mut session = self.connect("join the group").await?;
+        let sql = format!(
+            "INSERT INTO postrider_relays (group_name, relay_id, expires_ms)
+            VALUES (?, ?, {NOW} + ?) ON DUPLICATE KEY UPDATE expires_ms = {NOW} + ?"
+        );
+        let ttl = to_i64(ttl.as_millis());
+        // An update counts as two rows. Each newcomer clears away those who have crashed.
+        if session.execute(&sql, values![group.as_str(), relay.as_str(), ttl, ttl]).await? == 1 {
+            session.run(&format!("DELETE FROM postrider_relays WHERE expires_ms < {NOW}")).await?;
+        }
+        drop(session);
+        let mut relays = self.relays(group).await?;
+        if let Err(at) = relays.binary_search_by(|other| other.as_str().cmp(relay.as_str())) {
+            relays.insert(at, relay.clone());
+        }
+        Ok(relays)
+    }
+
+    async fn relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
+        let mut session = self.connect("list the relays").await?;
+        let sql = format!(
+            "SELECT relay_id FROM postrider_relays WHERE group_name = ? AND expires_ms > {NOW}
+            ORDER BY relay_id"
+        );
+        let rows = session.query(&sql, values![group.as_str()]).await?;
+        rows.iter().map(|row| row.read_name(0)).collect()
+    }
+
+    async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
+        let mut session = self.connect("leave the group").await?;
+        let sql = "DELETE FROM postrider_relays WHERE group_name = ? AND relay_id = ?";
+        session.execute(sql, values![group.as_str(), relay.as_str()]).await.map(drop)
+    }
+
+    async fn acquire(
+        &self,
+        group: &GroupName,
+        partition: &PartitionId,
+        relay: &RelayId,
+        ttl: Duration,
+    ) -> Result<Acquired> {
+        let mut session = self.begin("acquire the lease").await?;
+        let key = values![group.as_str(), partition.as_str()];
+        // Locks the row, whether it exists or not.
+        let sql = "INSERT INTO postrider_leases
+            (group_name, partition_id, holder, epoch, writes, expires_ms) VALUES (?, ?, ?, 0, 0, 0)
+            ON DUPLICATE KEY UPDATE epoch = epoch";
+        session.execute(sql, [key.clone(), values![relay.as_str()]].concat()).await?;
+        let sql = select_leases() + " AND partition_id = ?";
+        let last = read_lease(&session.query_one(&sql, key.clone()).await?)?;
+        if last.holder != *relay && !last.remaining.is_zero() {
+            session.commit().await?;
+            return Ok(Acquired::Busy { holder: last.holder, remaining: last.remaining });
+        }
+        // A failover may have lost this process's last epoch.
+        let epoch = last.epoch.get().max(self.losses().find_lease(group, partition).0) + 1;
+        let sql = format!(
+            "UPDATE postrider_leases SET holder = ?, epoch = ?, writes = 0, expires_ms = {NOW} + ?
+            WHERE group_name = ? AND partition_id = ?"
+        );
+        let values = values![relay.as_str(), epoch, to_i64(ttl.as_millis())];
+        session.execute(&sql, [values, key].concat()).await?;
+        session.commit().await?;
+        let epoch = Epoch::new(epoch);
+        let lease = HeldLease::granted(group.clone(), partition.clone(), relay.clone(), epoch);
+        self.losses().record_writes(&lease, 0);
+        Ok(Acquired::Held(lease))
+    }
+
+    async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
+        let mut renewals = vec![Renewal::Renewed; leases.len()];
+        if !leases.is_empty() && !self.renew_all(leases, ttl).await? {
+            for (lease, renewal) in leases.iter().zip(&mut renewals) {
+                if !self.renew_all(&[*lease], ttl).await? {
+                    *renewal = Renewal::Lost;
+                }
+            }
+        }
+        Ok(renewals)
+    }
+
+    async fn release(&self, lease: &HeldLease) -> Result<()> {
+        let mut session = self.connect("release the lease").await?;
+        let sql = format!("UPDATE postrider_leases SET expires_ms = 0 WHERE {IS_HELD}");
+        session.execute(&sql, to_values(lease, 0)).await.map(drop)
+    }
+
+    async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {
+        let mut session = self.connect("list the leases").await?;
+        let sql = select_leases() + " ORDER BY partition_id";
+        session.query(&sql, values![group.as_str()]).await?.iter().map(read_lease).collect()
+    }
+
+    async fn reserve_rate(
+        &self,
+        consumer: &ConsumerName,
+        cost: Duration,
+        max_ahead: Duration,
+    ) -> Result<Option<Duration>> {
+        let mut session = self.connect("reserve a share of the rate").await?;
+        let sql = format!(
+            "INSERT INTO postrider_rates (consumer, until_us)
+            VALUES (?, {NOW_US} + LAST_INSERT_ID(?)) ON DUPLICATE KEY UPDATE
+            until_us = {NOW_US} + LAST_INSERT_ID(LEAST(GREATEST(until_us - {NOW_US}, 0), ?) + ?)"
+        );
+        let [cost, ahead] = [cost, max_ahead].map(|time| to_i64(time.as_micros()).min(1 << 60));
+        session.execute(&sql, values![consumer.as_str(), cost, ahead, cost]).await?;
+        let sql = format!("SELECT until_us - {NOW_US} FROM postrider_rates WHERE consumer = ?");
+        let ahead = read_returned(&mut session, &sql, values![consumer.as_str()]).await?;
+        Ok(Some(Duration::from_micros(ahead)))
+    }
+}

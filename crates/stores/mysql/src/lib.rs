@@ -1,0 +1,47 @@
+//! Outbox, feed and everything a relay keeps, in MySQL and MariaDB.
+//!
+//! What lives here: the relay's statements, and calls of the procedures in `migrations/`. What does
+//! not: sinks, the relay, and the binlog, which it never reads.
+//! Invariant: an event gets its position after its commit, from one mover at a time (`mover.rs`).
+
+mod address;
+mod advice;
+mod append;
+mod bounds;
+mod bridge;
+mod checkpoints;
+pub mod codes;
+mod config;
+mod connections;
+mod dead_letters;
+mod documents;
+mod driver;
+mod error;
+mod feed;
+mod history;
+mod inbox;
+#[cfg(feature = "kind")]
+pub mod kind;
+mod later;
+mod leases;
+mod losses;
+mod migrate;
+mod mover;
+mod progress;
+mod retention;
+mod row;
+mod state;
+mod store;
+
+pub use append::Outbox;
+pub use config::MySqlConfig;
+pub use driver::OutboxTransaction;
+pub use error::mysql_error;
+pub use inbox::MySqlInbox;
+pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use mysql_async;
+pub use postrider_core::SchemaOnOpen;
+pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
+#[cfg(feature = "sqlx")]
+pub use sqlx;
+pub use store::MySqlStore;

@@ -1,0 +1,189 @@
+//! Gives committed events their positions, by moving them from the outbox to the feed.
+//!
+//! Invariant: the events of a round come from one snapshot, which has a key's earlier event if it
+//! has a later one. A locking read has no snapshot: with `SKIP LOCKED` it can pass an open event
+//! and then find the next one of that key.
+
+use std::time::Duration;
+
+use postrider_core::store::{Cells, check_raise, count_fitting};
+use postrider_core::{Error, Result};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use uuid::Uuid;
+
+use crate::connections::Session;
+use crate::row::{BATCH_BYTES, EVENT, NOW, join_list, values};
+use crate::state::{KEY_HASH, State, build_next, format_generations};
+use crate::store::{MySqlStore, Round};
+
+/// Half a page of the relay for each of eight partitions.
+const ROUND_EVENTS: usize = 4_096;
+/// At the head, rounds begin at least this far apart, so that events share a commit.
+const PACE: Duration = Duration::from_millis(10);
+const SIZE: &str = "LENGTH(`key`) + LENGTH(topic) + LENGTH(type) + IFNULL(LENGTH(headers), 0)
+    + LENGTH(payload)";
+/// Reaches each chosen row by its primary key. A range or an `IN` may scan, and so wait for the
+/// row of an open writer.
+const CHOSEN: &str = "JSON_TABLE(?, '$[*]' COLUMNS (number BIGINT PATH '$[0]',
+        position CHAR(32) CHARSET ascii PATH '$[1]')) j
+    STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY) ON o.number = j.number";
+
+/// What was in the outbox at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct Backlog {
+    pub(crate) newest: i64,
+    /// A time after that moment.
+    pub(crate) seen_at: Instant,
+}
+
+/// Runs a task to its end even while the caller's future is not polled, so that it never sits on a
+/// lock or a connection. Dropping the future cancels it.
+pub(crate) async fn run_detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let mut task = JoinSet::new();
+    task.spawn(work);
+    let ended = task.join_next().await.expect("the set has a task");
+    ended.map_err(|cause| Error::transient("read the feed").with_source(cause))?
+}
+
+impl MySqlStore {
+    /// Waits for a round, which the readers of this process share. Returns whether all of `backlog`
+    /// is in the feed.
+    pub(crate) async fn move_some(&self, backlog: Backlog) -> Result<bool> {
+        let asked_at = Instant::now();
+        let is_done = |round: Round| {
+            round.began > backlog.seen_at
+                && round.left_from.is_none_or(|number| number > backlog.newest)
+        };
+        let mut last = self.inner.last_round.lock().await;
+        match *last {
+            Some(round) if is_done(round) || round.ended > asked_at => return Ok(is_done(round)),
+            Some(round) if round.left_from.is_none() => sleep_until(round.began + PACE).await,
+            _ => {}
+        }
+        let began = Instant::now();
+        let session = self.connect("number the new events").await?;
+        let left_from = run_round(session, &format_scan()).await?;
+        self.ring();
+        Ok(is_done(*last.insert(Round { began, ended: Instant::now(), left_from })))
+    }
+
+    /// Moves everything that is committed now.
+    pub(crate) async fn move_all(&self) -> Result<()> {
+        let sql = "SELECT MAX(number) FROM postrider_outbox";
+        let row = self.connect("look for new events").await?.query_one(sql, Vec::new()).await?;
+        if let Some(newest) = row.number(0, "number")? {
+            let backlog = Backlog { newest, seen_at: Instant::now() };
+            while !self.move_some(backlog).await? {}
+        }
+        Ok(())
+    }
+
+    /// Ends the partitions and opens `count` new ones. Writers and relays may keep running.
+    ///
+    /// # Errors
+    /// `Permanent` unless `count` is a larger multiple of the current number.
+    pub async fn raise_partitions(&self, count: u32) -> Result<()> {
+        self.move_all().await?;
+        let mut session = self.connect("raise the number of partitions").await?;
+        let mut state = State::lock(&mut session).await?;
+        check_raise(state.count_open(), count)?;
+        state.generations.push((count, state.head));
+        let sql = "UPDATE postrider_state SET generations = ?";
+        session.execute(sql, values![format_generations(&state.generations)]).await?;
+        session.commit().await
+    }
+}
+
+/// The snapshot read. It bounds a time from a wrong clock, which all later positions would keep.
+fn format_scan() -> String {
+    format!(
+        "SELECT number, LEAST(appended_ms, {NOW} + 60000), {SIZE} FROM postrider_outbox
+        ORDER BY number LIMIT ?"
+    )
+}
+
+/// Returns the first number that it had to leave.
+async fn run_round(mut session: Session<'_>, scan: &str) -> Result<Option<i64>> {
+    let state = State::lock(&mut session).await?;
+    let rows = session.query(scan, values![ROUND_EVENTS + 1]).await?;
+    let sizes = rows.iter().take(ROUND_EVENTS).map(|row| row.read_size(2));
+    let count = count_fitting(&sizes.collect::<Result<Vec<_>>>()?, BATCH_BYTES, |size| *size);
+    let tag = Uuid::new_v4().as_fields().0;
+    let mut head = state.head;
+    let mut chosen = Vec::with_capacity(count);
+    for row in &rows[..count] {
+        head = build_next(head, row.read_time(1)?, tag);
+        let position = u128::from_be_bytes(head.to_bytes());
+        chosen.push(format!("[{},\"{position:032x}\"]", row.read_signed(0)?));
+    }
+    if count > 0 {
+        let chosen = format!("[{}]", join_list(chosen));
+        let open = state.count_open();
+        let copy = format!(
+            "INSERT INTO postrider_feed (position, partition_number, size, appended_ms, {EVENT})
+            SELECT UNHEX(j.position), {open} + {KEY_HASH} % {open}, {SIZE}, appended_ms, {EVENT}
+            FROM {CHOSEN}"
+        );
+        for sql in [copy, format!("DELETE o FROM {CHOSEN}")] {
+            if session.execute(&sql, values![chosen.as_str()]).await? != count as u64 {
+                return Err(Error::transient("somebody else deleted rows of postrider_outbox"));
+            }
+        }
+    }
+    session.commit().await?;
+    rows.get(count).map(|row| row.read_signed(0)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_servers::mysql::{Version, shared};
+
+    use super::*;
+    use crate::MySqlConfig;
+
+    /// The scan passes a key's open event and halts. That event and the next commit, and the scan
+    /// goes on. Returns their order in the feed.
+    async fn race_slowed_scan(version: Version, locking: &str) -> String {
+        let database = shared(version).unwrap();
+        let store = MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
+        let append = |key, n| format!("CALL postrider_append_json('{key}', 't', 'T', '{n}')");
+        let mut writer = store.connect("write").await.unwrap();
+        let first = format!("DO GET_LOCK(DATABASE(), 60); BEGIN; {}", append("a", 1));
+        writer.run(&first).await.unwrap();
+        database.sql(&format!("BEGIN; {}; COMMIT", append("halt", 0))).unwrap();
+        let halt = "WHERE IF(`key` = 'halt', GET_LOCK(DATABASE(), 60), TRUE) ORDER BY";
+        let scan = format_scan().replace("ORDER BY", halt) + locking;
+        let write = async {
+            let halted = "SELECT 1 FROM information_schema.processlist
+                WHERE db = DATABASE() AND state = 'User lock'";
+            while writer.run(halted).await?.is_empty() {}
+            let second = append("a", 2);
+            writer.run(&format!("BEGIN; {second}; COMMIT; DO RELEASE_LOCK(DATABASE())")).await
+        };
+        let session = store.connect("move").await.unwrap();
+        tokio::try_join!(run_round(session, &scan), write).unwrap();
+        store.move_all().await.unwrap();
+        let sql = "SELECT payload + 0 FROM postrider_feed WHERE `key` = 'a' ORDER BY position";
+        database.sql(sql).unwrap().split_whitespace().collect()
+    }
+
+    #[tokio::test]
+    async fn a_slowed_scan_keeps_a_keys_order() {
+        assert_eq!(race_slowed_scan(Version::V9, "").await, "12");
+    }
+
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn a_slowed_scan_breaks_the_order_only_with_skip_locked() {
+            for version in Version::ALL {
+                assert_eq!(race_slowed_scan(version, "").await, "12");
+                assert_eq!(race_slowed_scan(version, " FOR UPDATE SKIP LOCKED").await, "21");
+            }
+        }
+    }
+}

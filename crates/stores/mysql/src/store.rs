@@ -1,0 +1,132 @@
+//! The handle that all parts of the store share.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::future::BoxFuture;
+use mysql_async::Conn;
+use postrider_core::{Error, Result};
+use postrider_transport::{AnswerSize, Reloading};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::config::MySqlConfig;
+use crate::connections::{Pool, Session};
+use crate::losses::LossWatch;
+use crate::migrate;
+
+/// The outbox of one database. Cloning shares its connections.
+#[derive(Clone)]
+pub struct MySqlStore {
+    pub(crate) inner: Arc<Inner>,
+}
+
+pub(crate) struct Inner {
+    pool: Pool,
+    /// Renewals have their own thread, and must not wait for other work.
+    pub(crate) lease_pool: Pool,
+    /// An application may change its session, so the store's statements never follow it.
+    application_pool: Pool,
+    pub(crate) identity: String,
+    repairs: Vec<String>,
+    losses: Mutex<LossWatch>,
+    pub(crate) last_round: tokio::sync::Mutex<Option<Round>>,
+    /// Keeps the partitions from each fetching a large event at the same moment.
+    pub(crate) large_read: tokio::sync::Mutex<()>,
+    pub(crate) bell: Notify,
+}
+
+/// One transaction of the mover.
+#[derive(Clone, Copy)]
+pub(crate) struct Round {
+    pub(crate) began: Instant,
+    pub(crate) ended: Instant,
+    /// The first number that it left in the outbox, if it left any.
+    pub(crate) left_from: Option<i64>,
+}
+
+impl std::fmt::Debug for MySqlStore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("MySqlStore").field(&self.inner.identity).finish()
+    }
+}
+
+impl MySqlStore {
+    /// Connects, and creates or checks the tables as the settings say.
+    ///
+    /// # Errors
+    /// `Corrupt` for newer, incompatible tables; `Permanent` for impossible settings, missing
+    /// tables or a refused login; `Transient` if the server can't be reached or is read-only.
+    pub fn open(config: MySqlConfig) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            config.check()?;
+            let login = Arc::new(Reloading::new(config.clone(), &config.parse_address()?.tls)?);
+            let pool = Pool::new(&login, &config, config.connections);
+            let (identity, repairs) =
+                migrate::open(&mut pool.take("open the outbox").await?, &config).await?;
+            let inner = Inner {
+                pool,
+                lease_pool: Pool::new(&login, &config, 2),
+                application_pool: Pool::new(&login, &config, config.connections),
+                identity,
+                repairs,
+                losses: Mutex::default(),
+                last_round: tokio::sync::Mutex::default(),
+                large_read: tokio::sync::Mutex::default(),
+                bell: Notify::new(),
+            };
+            Ok(Self { inner: Arc::new(inner) })
+        })
+    }
+
+    /// Returns a sentence for each repair that opening has made.
+    pub fn repairs(&self) -> &[String] {
+        &self.inner.repairs
+    }
+
+    /// Wakes this process's readers. Call it after committing an append; otherwise they see the
+    /// events at their next poll.
+    pub fn ring(&self) {
+        self.inner.bell.notify_waiters();
+    }
+
+    /// Runs `work` in one READ COMMITTED transaction. If it succeeds, commits and wakes this
+    /// process's readers.
+    ///
+    /// # Errors
+    /// Those of `work`, and the store's own.
+    ///
+    /// # Cancellation
+    /// A dropped call is rolled back, unless the commit was under way.
+    pub async fn transaction<T, E: From<Error>>(
+        &self,
+        work: impl for<'c> FnOnce(&'c mut Conn) -> BoxFuture<'c, Result<T, E>> + Send,
+    ) -> Result<T, E> {
+        let mut session = self.inner.application_pool.take("run the transaction").await?;
+        session.allow(AnswerSize::Unbounded);
+        session.retire();
+        session.run("START TRANSACTION").await?;
+        let result = work(session.driver()).await;
+        if result.is_ok() {
+            session.commit().await?;
+            self.ring();
+        } else {
+            // If this fails, closing the connection rolls back.
+            let _ = session.end("ROLLBACK").await;
+        }
+        result
+    }
+
+    pub(crate) async fn connect(&self, action: &'static str) -> Result<Session<'_>> {
+        self.inner.pool.take(action).await
+    }
+
+    pub(crate) async fn begin(&self, action: &'static str) -> Result<Session<'_>> {
+        let mut session = self.connect(action).await?;
+        session.begin().await?;
+        Ok(session)
+    }
+
+    pub(crate) fn losses(&self) -> MutexGuard<'_, LossWatch> {
+        self.inner.losses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,140 @@
+//! What an application meets: its drivers, its session's settings, refusals and privileges.
+
+use std::time::Duration;
+
+use mysql_async::TxOpts;
+use mysql_async::prelude::Queryable;
+use postrider_conformance::samples::{consumer, event, event_with_id, fresh_id, sized_event};
+use postrider_core::{Error, Handled, InboxOptions, Position, Timestamp};
+use postrider_servers::mysql::Version;
+use postrider_store_mysql::{MySqlInbox, Outbox};
+use serde_json::{Value, json};
+
+use crate::support::{Account, Fixture, connect};
+
+on_all_servers! {
+    a_refused_batch_adds_nothing_and_says_why
+    a_sessions_settings_change_no_event
+    a_writer_appends_whole_calls_and_reads_nothing
+    the_inbox_handles_an_event_once
+}
+
+async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let mut tx = fixture.begin().await;
+    tx.query_drop("SET sql_mode = ''").await.unwrap();
+    let good = json!({ "key": "k", "topic": "t", "type": "T", "base64": "" });
+    for (field, value, word) in [
+        ("key", json!("é".repeat(513)), "1026 bytes"),
+        ("topic", json!("a\u{85}"), "control"),
+        ("type", Value::Null, "type"),
+        ("base64", json!("!"), "base64"),
+        ("id", json!(7), "UUID"),
+        ("headers", json!([]), "object"),
+        ("headers", json!({ "a": 1 }), "string"),
+        ("headers", json!({ "a b": "" }), "name"),
+        ("headers", json!({ "a": "1", "A": "2" }), "case"),
+        ("not_before", json!({}), "zone"),
+        ("not_before", json!("2027-01-01T00:00:00"), "zone"),
+        ("not_before", json!("2027-02-30T00:00:00Z"), "zone"),
+    ] {
+        let mut events = json!([good, good]);
+        events[1][field] = value;
+        let call = tx.exec_drop("CALL postrider_append_many(?, 'fail')", (events.to_string(),));
+        let said = call.await.expect_err(field).to_string();
+        assert!(said.contains(word) && said.contains("[append.invalid]"), "{said}");
+    }
+    tx.query_drop("COMMIT").await.unwrap();
+    let outside = Outbox::new().append(&mut tx, &[event("a", 1)]).await.unwrap_err();
+    assert!(outside.chain().contains("[append.transaction]"), "{outside:?}");
+    assert!(fixture.read_after(&Position::START).await.is_empty());
+}
+
+async fn a_sessions_settings_change_no_event(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let said = fixture.sql(
+        "SET NAMES latin1, time_zone = '+13:00', autocommit = 0, sql_safe_updates = 1,
+            auto_increment_increment = 7, sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES';
+        INSERT INTO orders (n) VALUES (500), (NULL);
+        CALL postrider_append_json(_latin1 x'C920', 't', 'T', '{\"b\":1,  \"a\":2.50}');
+        CALL postrider_append('k', 't', 'T', '', NULL, NULL, NULL, NULL,
+            '1970-01-01T00:00:00.0001-00:30');
+        SELECT LAST_INSERT_ID() > 500, not_before_ms,
+            ABS(appended_ms / 1000 - UNIX_TIMESTAMP()) < 99
+        FROM postrider_later, postrider_outbox;
+        COMMIT;
+        CREATE TRIGGER placed AFTER INSERT ON orders FOR EACH ROW
+            CALL postrider_append_json(NEW.id, 't', 'T', '{}');
+        SET autocommit = 1;
+        INSERT INTO orders (id) VALUES ('by trigger')",
+    );
+    assert_eq!(said, "1|1800001|1");
+    let read = fixture.read_after(&Position::START).await;
+    let keys: Vec<_> = read.iter().map(|entry| entry.key().unwrap().as_str()).collect();
+    assert_eq!(keys, ["É ", "by trigger"]);
+    let first = read[0].event().unwrap();
+    assert_eq!(first.payload(), "{\"b\":1,  \"a\":2.50}");
+    assert_eq!(first.id().as_uuid().get_version_num(), 7);
+}
+
+async fn a_writer_appends_whole_calls_and_reads_nothing(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let writer = Account::create(&fixture.database, &["writer"]);
+    let mut connection = connect(&writer.url).await;
+    let mut tx = connection.start_transaction(TxOpts::new()).await.unwrap();
+    let events = [event("a", 1), sized_event("b", 2, 2 << 20), event_with_id(fresh_id(), "a", 3)];
+    Outbox::new().append(&mut tx, &events).await.unwrap();
+    Outbox::new().append(&mut tx, &events).await.expect_err("the last id repeats");
+    tx.commit().await.unwrap();
+    assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3]);
+    let refused = writer.open().await.read_advice().await.unwrap_err();
+    assert_eq!(refused.code_id(), Some("mysql.rights"));
+    let relay = Account::create(&fixture.database, &["relay"]);
+    assert!(relay.open().await.read_advice().await.unwrap().attention.is_empty());
+}
+
+async fn the_inbox_handles_an_event_once(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let store = Account::create(&fixture.database, &["inbox"]).open().await;
+    let options = InboxOptions { dedup_window: Duration::ZERO, broker_horizon: Duration::ZERO };
+    let inbox = MySqlInbox::new(store, options).unwrap();
+    let id = fresh_id();
+    let handle = async |name: &str, result: Result<(), Error>| {
+        inbox.handle(&consumer(name), id, |_| Box::pin(async { result })).await.ok()
+    };
+    assert_eq!(handle("c", Err(Error::permanent("the handler fails"))).await, None);
+    assert_eq!(handle("c", Ok(())).await, Some(Handled::Now(())));
+    assert_eq!(handle("c", Ok(())).await, Some(Handled::Before));
+    assert_eq!(handle("C", Ok(())).await, Some(Handled::Now(())));
+    assert_eq!(inbox.prune(&consumer("c"), Some(Timestamp::from_millis(1)), 9).await.unwrap(), 0);
+    assert_eq!(inbox.prune(&consumer("c"), None, 9).await.unwrap(), 1);
+}
+
+#[cfg(feature = "sqlx")]
+mod with_sqlx {
+    use postrider_conformance::samples::{later_event, rich_event};
+    use sqlx::Connection;
+
+    use super::*;
+
+    on_all_servers!(every_call_works_in_its_transaction);
+
+    async fn every_call_works_in_its_transaction(version: Version) {
+        let fixture = Fixture::quick(version, 1).await;
+        let mut connection = sqlx::MySqlConnection::connect(&fixture.database.url()).await.unwrap();
+        let mut tx = connection.begin().await.unwrap();
+        let outbox = Outbox::new();
+        let later = later_event(fresh_id(), "a", 2, Timestamp::from_millis(1));
+        let events = [event("a", 1), later, sized_event("b", 3, 2 << 20), rich_event(fresh_id())];
+        let ids = outbox.append(&mut tx, &events).await.unwrap();
+        assert!(!outbox.append(&mut tx, &events).await.unwrap_err().is_retryable());
+        for expected in [true, false] {
+            assert_eq!(outbox.cancel(&mut tx, ids[1]).await.unwrap(), expected);
+            assert_eq!(outbox.first_time(&mut tx, &consumer("c"), ids[0]).await.unwrap(), expected);
+        }
+        tx.commit().await.unwrap();
+        let read = fixture.read_after(&Position::START).await;
+        assert_eq!(read.len(), 3);
+        assert_eq!(read[2].event(), Some(&events[3].clone().identified(fresh_id)));
+    }
+}

@@ -1,0 +1,109 @@
+//! The shared suites. The store has only the privileges that `postrider_grant` gives.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
+use postrider_conformance::source::FeedHarness;
+use postrider_conformance::store::{
+    PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
+};
+use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
+use postrider_servers::mysql::Version;
+use postrider_store_mysql::{MySqlStore, Outbox, mysql_error};
+
+use crate::support::{Account, Fixture, connect};
+
+const SERVERS: [Version; 3] = [Version::V9, Version::MariaDb, Version::V8];
+
+struct Harness<const SERVER: usize>(Fixture);
+
+#[async_trait]
+impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
+    type Store = MySqlStore;
+    type Transaction = Conn;
+
+    async fn fresh(partitions: u32) -> Self {
+        let mut fixture = Fixture::quick(SERVERS[SERVER], partitions).await;
+        fixture.store = Account::create(&fixture.database, &["relay", "documents"]).open().await;
+        Self(fixture)
+    }
+
+    fn store(&self) -> Arc<MySqlStore> {
+        Arc::new(self.0.store.clone())
+    }
+
+    fn features(&self) -> StoreFeatures {
+        StoreFeatures {
+            writers: WriterConcurrency::Concurrent,
+            documents: Support::Yes,
+            raising: Support::Yes,
+            pruning: PruneUnit::Events,
+            times: PositionTime::OfTheLook,
+        }
+    }
+
+    async fn begin(&self) -> Conn {
+        let mut tx = connect(&self.0.database.url()).await;
+        tx.query_drop("BEGIN").await.unwrap();
+        tx
+    }
+
+    async fn append(&self, tx: &mut Conn, events: &[NewEvent]) -> Result<Vec<EventId>> {
+        Outbox::new().append(tx, events).await
+    }
+
+    async fn append_ignoring_repeats(
+        &self,
+        tx: &mut Conn,
+        events: &[NewEvent],
+    ) -> Result<Vec<EventId>> {
+        Outbox::new().append_with(tx, events, OnDuplicate::Ignore).await
+    }
+
+    async fn cancel(&self, tx: &mut Conn, id: EventId) -> Result<bool> {
+        Outbox::new().cancel(tx, id).await
+    }
+
+    async fn write_row(&self, tx: &mut Conn, id: &str, value: &str) {
+        tx.exec_drop("INSERT INTO orders (id, value) VALUES (?, ?)", (id, value)).await.unwrap();
+    }
+
+    async fn read_row(&self, id: &str) -> Option<String> {
+        self.begin().await.exec_first("SELECT value FROM orders WHERE id = ?", (id,)).await.unwrap()
+    }
+
+    async fn commit(&self, mut tx: Conn) -> Result<()> {
+        tx.query_drop("COMMIT").await.map_err(|error| mysql_error("commit", error))
+    }
+
+    async fn rollback(&self, mut tx: Conn) {
+        tx.query_drop("ROLLBACK").await.unwrap();
+    }
+
+    async fn advance_time(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    async fn raise_partitions(&self, count: u32) -> Result<()> {
+        self.0.store.raise_partitions(count).await
+    }
+}
+
+postrider_conformance::store_suite!(Harness<0>);
+postrider_conformance::source_suite!(FeedHarness<Harness<0>>);
+
+mod slow {
+    mod mariadb {
+        use super::super::*;
+        postrider_conformance::store_suite!(Harness<1>);
+        postrider_conformance::source_suite!(FeedHarness<Harness<1>>);
+    }
+
+    mod on_8 {
+        use super::super::*;
+        postrider_conformance::store_suite!(Harness<2>);
+    }
+}

@@ -1,0 +1,4 @@
+//! Tests that start servers, or install several times.
+
+mod copies;
+mod servers;
