@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use axum::http::StatusCode;
 use postrider_core::RelayStore;
-use postrider_host::config::Config;
+use postrider_host::config::{Config, SinkConfig};
 use postrider_host::control::Operator;
 use postrider_host::{RunningRelay, StartResult};
 
@@ -36,11 +36,17 @@ pub(crate) struct Call {
     pub(crate) role: Role,
     pub(crate) params: Params,
     pub(crate) is_api: bool,
+    /// The counts that the menu shows, by path.
+    pub(crate) counts: Vec<(&'static str, u64)>,
 }
 
 impl Call {
     pub(crate) fn is_operator(&self) -> bool {
         self.role == Role::Operator
+    }
+
+    pub(crate) fn find_sink(&self, name: &str) -> Option<&SinkConfig> {
+        self.config.sinks.iter().find(|sink| sink.options.name.as_str() == name)
     }
 
     /// Returns the relay, or fails with the reason why its source is not open.

@@ -12,7 +12,7 @@ use postrider_host::control::Scope;
 use postrider_host::error::SourceContext;
 
 use crate::call::{Call, refuse};
-use crate::html::{render_code, render_field};
+use crate::html::{render_code, render_field, render_text};
 use crate::pages::{dead_letters, replay};
 use crate::params::{Input, KEY, PARTITION, Param, REASON, RELAY, SINK, build_link};
 use crate::route::Change;
@@ -27,6 +27,7 @@ const POSITION: Param = Param::new(
 const CONSUMER: Param = Param::new("consumer", "Consumer", Input::Text, "");
 
 const PAUSE: Change = Change {
+    id: "pauseDelivery",
     path: "/pause",
     title: "Pause delivery",
     doc: "All relays stop delivering to the sink, and its events wait. Name a partition or a key \
@@ -40,6 +41,7 @@ const PAUSE: Change = Change {
 pub(crate) const CHANGES: &[Change] = &[
     PAUSE,
     Change {
+        id: "resumeDelivery",
         path: "/resume",
         title: "Resume delivery",
         doc: "Ends every pause that matches. The events that waited are delivered in order.",
@@ -47,6 +49,7 @@ pub(crate) const CHANGES: &[Change] = &[
         ..PAUSE
     },
     Change {
+        id: "skipAnEvent",
         path: "/skip",
         title: "Skip an event",
         doc: "The sink does not get this event. It is kept as a skipped dead letter, which you can \
@@ -56,6 +59,7 @@ pub(crate) const CHANGES: &[Change] = &[
         ..PAUSE
     },
     Change {
+        id: "drainARelay",
         path: "/relays/drain",
         title: "Drain a relay",
         doc: "The relay hands over its partitions and takes no others. If it is the only one, \
@@ -66,6 +70,7 @@ pub(crate) const CHANGES: &[Change] = &[
         run: |call| Box::pin(drain(call)),
     },
     Change {
+        id: "resumeARelay",
         path: "/relays/resume",
         title: "Resume a relay",
         doc: "A drained relay takes its share of the partitions again.",
@@ -75,6 +80,7 @@ pub(crate) const CHANGES: &[Change] = &[
         run: |call| Box::pin(resume_relay(call)),
     },
     Change {
+        id: "reloadAllRelays",
         path: "/relays/reload",
         title: "Reload all relays",
         doc: "Each relay reads its configuration file again. Unchanged sinks keep running.",
@@ -84,6 +90,7 @@ pub(crate) const CHANGES: &[Change] = &[
         run: |call| Box::pin(reload(call)),
     },
     Change {
+        id: "moveAPartition",
         path: "/partitions/move",
         title: "Move a partition",
         doc: "The partition moves to this relay, and stays there while that relay runs.",
@@ -93,6 +100,7 @@ pub(crate) const CHANGES: &[Change] = &[
         run: |call| Box::pin(pin(call)),
     },
     Change {
+        id: "unpinAPartition",
         path: "/partitions/unpin",
         title: "Unpin a partition",
         doc: "Any relay may take this partition again.",
@@ -102,6 +110,7 @@ pub(crate) const CHANGES: &[Change] = &[
         run: |call| Box::pin(unpin(call)),
     },
     Change {
+        id: "removeAConsumer",
         path: "/consumers/remove",
         title: "Remove a consumer",
         doc: "Permanently deletes the consumer's checkpoints and dead letters. Retention may then \
@@ -138,7 +147,7 @@ pub(crate) async fn render_form(call: &Call, change: &Change) -> Result<Markup> 
     Ok(html! {
         form.card.change method="post" action=(change.path) {
             @if let Some(counted) = &counted {
-                p.count { (counted.message) }
+                p.count { (render_text(&counted.message)) }
                 input type="hidden" name="expected" value=(counted.count);
                 ul.chips {
                     @for (name, value) in &hidden { li { (name) " " (render_code(value)) } }

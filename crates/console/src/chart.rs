@@ -44,7 +44,7 @@ impl Chart {
             |ms| format_time(Timestamp::from_millis(ms)).get(11..16).unwrap_or("").to_owned();
         let summary = peak.map_or("no data".to_owned(), |peak| (self.format)(peak));
         let label =
-            format!("{} from {} to {}; peak: {summary}", self.title, clock(start), clock(end));
+            format!("{} from {} to {} UTC; peak: {summary}", self.title, clock(start), clock(end));
         html! {
             figure.card.chart {
                 figcaption { strong { (self.title) } span { (self.note) } }
@@ -64,7 +64,9 @@ impl Chart {
                             }
                         }
                         .x aria-hidden="true" {
-                            @for ms in [start, start.midpoint(end), end] { span { (clock(ms)) } }
+                            @for ms in [start, start.midpoint(end), end] {
+                                span data-ms=(ms) { (clock(ms)) " UTC" }
+                            }
                         }
                     }
                     (self.draw_legend(sinks))

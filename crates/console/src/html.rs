@@ -23,7 +23,7 @@ pub(crate) fn render_text(value: &str) -> Markup {
 /// Shows the start of untrusted text.
 pub(crate) fn render_brief(value: &str) -> Markup {
     match value.char_indices().nth(BRIEF_CHARS) {
-        Some((end, _)) => html! { (render_text(&value[..end])) "…" },
+        Some((end, _)) => render_text(&format!("{}…", &value[..end])),
         None => render_text(value),
     }
 }
@@ -55,9 +55,39 @@ pub(crate) fn format_seconds(value: f64) -> String {
     format_duration(Duration::try_from_secs_f64(value).unwrap_or_default())
 }
 
-/// Shows a time of RFC 3339 to the second.
+/// Shows a time of RFC 3339 to the second. The script makes it relative and local.
 pub(crate) fn render_time(time: &str) -> Markup {
-    html! { time datetime=(time) { (time.get(..19).unwrap_or(time).replace('T', " ")) } }
+    html! { time datetime=(time) { (time.get(..19).unwrap_or(time).replace('T', " ")) " UTC" } }
+}
+
+/// Shows a message, with its times like all others.
+pub(crate) fn render_message(text: &str) -> Markup {
+    let is_time = |word: &str| {
+        let shape = word.chars().map(|c| if c.is_ascii_digit() { '0' } else { c });
+        shape.eq("0000-00-00T00:00:00.000Z".chars())
+    };
+    html! { bdi { @for piece in text.split_inclusive([' ', ',']) {
+        @let (word, rest) = piece.split_at(piece.trim_end_matches([' ', ',']).len());
+        @if is_time(word) { (render_time(word)) (rest) } @else { (escape(piece)) }
+    } } }
+}
+
+/// Shows a sink's name, as a link if this relay has that sink.
+pub(crate) fn render_sink(call: &Call, name: &str) -> Markup {
+    html! {
+        @if call.find_sink(name).is_some() {
+            a href=(build_link("/sink", &[("sink", name)])) { (render_text(name)) }
+        } @else { (render_text(name)) }
+    }
+}
+
+/// Shows figures, each with its name and the address of its details.
+pub(crate) fn render_tiles(tiles: &[(&str, String, &str)]) -> Markup {
+    html! {
+        .tiles { @for (name, value, path) in tiles {
+            a.card href=(path) { span { (name) } " " strong { (value) } }
+        } }
+    }
 }
 
 /// Shows a state as a word. Its colour only repeats the word.
@@ -65,7 +95,7 @@ pub(crate) fn render_badge(state: &str) -> Markup {
     let style = match state {
         "flowing" | "confirmed" | "passed" | "ready" | "done" | "working" | "active" => "good",
         "parked" | "halted" | "outage" | "stalled" | "problem" | "failed" | "not ready" => "bad",
-        "paused" | "waiting" | "requeued" | "warning" | "drained" | "free" | "no sink" => "warn",
+        "paused" | "waiting" | "requeued" | "warning" | "drained" | "free" => "warn",
         "missing" | "lost" | "foreign" => "bad",
         _ => "plain",
     };
@@ -116,8 +146,14 @@ pub(crate) fn render_action(
 pub(crate) fn render_filters(call: &Call, path: &str, params: &[Param], button: &str) -> Markup {
     html! {
         form.card.filters action=(path) role="search" {
-            @for param in params.iter().filter(|param| !param.label.is_empty()) {
-                (render_field(call, param, &[]))
+            @for param in params {
+                @if !param.label.is_empty() {
+                    (render_field(call, param, &[]))
+                } @else if let (Input::Choice(_), Some(tab)) =
+                    (param.input, call.params.get(param.name))
+                {
+                    input type="hidden" name=(param.name) value=(tab);
+                }
             }
             .buttons {
                 button.primary { (button) }
@@ -135,7 +171,7 @@ pub(crate) fn render_field(call: &Call, param: &Param, relays: &[String]) -> Mar
         Input::Choice(words) => words.to_vec(),
         Input::Sink => call.config.sinks.iter().map(|sink| sink.options.name.as_str()).collect(),
         Input::Relay => relays.iter().map(String::as_str).collect(),
-        Input::Text | Input::Switch | Input::Number | Input::Numbers => Vec::new(),
+        Input::Text | Input::Time | Input::Switch | Input::Number | Input::Numbers => Vec::new(),
     };
     // Otherwise the form would drop the value, and select more than the link did.
     choices.extend(value.filter(|value| !choices.is_empty() && !choices.contains(value)));
@@ -149,7 +185,7 @@ pub(crate) fn render_field(call: &Call, param: &Param, relays: &[String]) -> Mar
             } @else if choices.is_empty() {
                 input id=(name) name=(name) value=[value] required[param.is_required]
                     autocomplete="off" autocapitalize="off" spellcheck="false"
-                    aria-describedby=[&hint];
+                    data-time[param.input == Input::Time] aria-describedby=[&hint];
             } @else {
                 select id=(name) name=(name) required[param.is_required] aria-describedby=[&hint] {
                     option value="" { (if param.is_required { "Choose" } else { "All" }) }

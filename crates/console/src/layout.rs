@@ -7,11 +7,13 @@
 use std::sync::LazyLock;
 
 use maud::{DOCTYPE, Markup, html};
+use postrider_core::Clock;
+use postrider_relay::SystemClock;
 use sha2::{Digest, Sha256};
 
 use crate::access::Role;
 use crate::call::Call;
-use crate::html::render_text;
+use crate::html::{count, render_text};
 use crate::route::{API, Page};
 use crate::state::Outcome;
 
@@ -52,7 +54,7 @@ impl Frame<'_> {
                     link rel="stylesheet" href={ "/console.css?" (version) };
                     script defer src={ "/console.js?" (version) } {}
                 }
-                body.alone[!is_known] {
+                body.alone[!is_known] data-now=(SystemClock.now().as_millis()) {
                     a.skip href="#main" { "Skip to content" }
                     header {
                         a.brand href="/" {
@@ -62,6 +64,9 @@ impl Frame<'_> {
                         @if is_known { (self.render_menu(call)) }
                     }
                     main #main tabindex="-1" {
+                        @if let Some(demo) = call.console.demo.as_ref().filter(|_| is_known) {
+                            (demo.greet_visitor(find_count(call, "/dead-letters").is_some()))
+                        }
                         .title {
                             div { h1 { (self.title) } p { (self.doc) } }
                             button #hold hidden type="button" { "Stop updates" }
@@ -83,6 +88,10 @@ impl Frame<'_> {
                         a href=(page.path)
                             aria-current=[(page.path == self.current).then_some("page")] {
                             (page.title)
+                            @if let Some(number) = find_count(call, page.path) {
+                                @let is_bad = page.path != "/consumers";
+                                " " span.badge.bad[is_bad].plain[!is_bad] { (count(number)) }
+                            }
                         }
                     }
                 }
@@ -92,7 +101,8 @@ impl Frame<'_> {
                 @if !call.is_operator() && call.config.admin.keys.operator_token.is_none() {
                     span { "To make changes, set operator_token in [admin]." }
                 }
-                span { "Version " (env!("CARGO_PKG_VERSION")) ", times in UTC" }
+                span { "Version " (env!("CARGO_PKG_VERSION")) }
+                span #zone { "Times in UTC" }
                 a href={ (API) "/openapi.json" } { "API" }
                 @if call.config.admin.has_tokens() {
                     form method="post" action="/logout" { button { "Sign out" } }
@@ -100,6 +110,10 @@ impl Frame<'_> {
             }
         }
     }
+}
+
+fn find_count(call: &Call, path: &str) -> Option<u64> {
+    call.counts.iter().find(|(own, number)| *own == path && *number > 0).map(|(_, number)| *number)
 }
 
 pub(crate) fn render_error(reason: &str) -> Markup {

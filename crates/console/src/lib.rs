@@ -6,9 +6,12 @@
 
 mod access;
 pub mod admin;
+mod body;
 mod call;
 mod changes;
 mod chart;
+mod demo;
+mod grouping;
 mod html;
 mod layout;
 mod mount;
@@ -32,6 +35,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::admin::{Listener, Readiness};
+#[doc(hidden)]
+pub use self::demo::Demo;
 use self::state::Console;
 
 /// Serves the console, probes and metrics of a route on its admin listener, until `stop`.
@@ -46,7 +51,7 @@ pub fn spawn(
     if admin.has_tokens() || !admin.is_exposed() {
         tracing::info!(event = "console_listening", "console at {}/", listener.url);
     }
-    let router = build_router(tasks, route, metrics);
+    let router = build_router(tasks, route, metrics, None);
     tasks.spawn(listener.serve(router, stop));
 }
 
@@ -62,15 +67,22 @@ pub fn router(route: RouteHandle, metrics: Metrics) -> Result<Router> {
     let admin = config.borrow().admin.clone();
     ensure!(admin.has_tokens(), "{}: {}", config.borrow().file.display(), mount::NO_TOKEN);
     let mut tasks = JoinSet::new();
-    let router = build_router(&mut tasks, route, metrics)
+    let router = build_router(&mut tasks, route, metrics, None)
         .layer(axum::middleware::from_fn_with_state(config, mount::answer))
         // The tasks end with the router.
         .layer(Extension(Arc::new(tasks)));
     Ok(postrider_http::guard(router, admin::build_options(&admin)))
 }
 
-fn build_router(tasks: &mut JoinSet<()>, route: RouteHandle, metrics: Metrics) -> Router {
-    let console = Arc::new(Console::new(route.clone()));
+/// Returns the routes for an admin listener. Only `postrider demo` has a `demo`.
+#[doc(hidden)]
+pub fn build_router(
+    tasks: &mut JoinSet<()>,
+    route: RouteHandle,
+    metrics: Metrics,
+    demo: Option<Arc<Demo>>,
+) -> Router {
+    let console = Arc::new(Console::new(route.clone(), demo));
     tasks.spawn(Arc::clone(&console).follow_progress(metrics.clone()));
     // A fallback would not learn where it is nested.
     let all = axum::routing::any(serve::answer);

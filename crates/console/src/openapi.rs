@@ -43,6 +43,7 @@ pub(crate) fn describe_api<'a>(pages: impl Iterator<Item = &'a Page>, changes: &
             let schema = describe_param(param);
             json!({"name": param.name, "in": "query", "required": required, "schema": schema})
         });
+        get["operationId"] = page.id.into();
         get["parameters"] = parameters.collect();
         document["paths"][format!("{API}{}", page.path)]["get"] = get;
     }
@@ -52,6 +53,7 @@ pub(crate) fn describe_api<'a>(pages: impl Iterator<Item = &'a Page>, changes: &
         let mut body = json!({"type": "object", "additionalProperties": false});
         body["required"] = required.map(|param| param.name).collect();
         body["properties"] = change.params.iter().map(|p| (p.name, describe_param(p))).collect();
+        post["operationId"] = change.id.into();
         post["requestBody"] =
             json!({"required": true, "content": {"application/json": {"schema": body}}});
         document["paths"][format!("{API}{}", change.path)]["post"] = post;
@@ -63,8 +65,6 @@ pub(crate) fn describe_api<'a>(pages: impl Iterator<Item = &'a Page>, changes: &
 fn describe_operation(title: &str, doc: &str, answer: &Shape, schemas: &mut Object) -> Json {
     let content = json!({"application/json": {"schema": describe_shape(answer, schemas)}});
     json!({
-        // Generated clients use these ids, so "Drop dead letters" stays `dropLetters`.
-        "operationId": to_camel_case(&title.to_lowercase().replace(" dead ", " ")),
         "summary": title,
         "description": doc,
         "responses": {
@@ -76,7 +76,7 @@ fn describe_operation(title: &str, doc: &str, answer: &Shape, schemas: &mut Obje
 
 fn describe_param(param: &Param) -> Json {
     let mut schema = match param.input {
-        Input::Text | Input::Sink | Input::Relay => json!({"type": "string"}),
+        Input::Text | Input::Time | Input::Sink | Input::Relay => json!({"type": "string"}),
         Input::Choice(words) => json!({"type": "string", "enum": words}),
         Input::Switch => json!({"type": "boolean"}),
         Input::Number => json!({"type": "integer"}),
@@ -115,7 +115,7 @@ fn add_description(schema: &mut Json, doc: &str) {
 }
 
 fn to_camel_case(name: &str) -> String {
-    let mut words = name.split(['_', ' ']);
+    let mut words = name.split('_');
     let mut joined = words.next().unwrap_or_default().to_owned();
     for mut chars in words.map(str::chars) {
         joined.extend(chars.next().map(|first| first.to_ascii_uppercase()));

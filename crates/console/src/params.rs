@@ -6,9 +6,10 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use postrider_core::{StartFrom, Timestamp};
+use postrider_core::{Clock, StartFrom, Timestamp};
 use postrider_host::config::parse_start;
 use postrider_host::error::Usage;
+use postrider_relay::SystemClock;
 use postrider_settings::{find_choice, parse_switch};
 use serde_json::Value as Json;
 use url::form_urlencoded;
@@ -17,6 +18,8 @@ use url::form_urlencoded;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Input {
     Text,
+    /// A time or an age.
+    Time,
     /// One of these words.
     Choice(&'static [&'static str]),
     /// The name of a sink.
@@ -65,8 +68,8 @@ pub(crate) const RELAY: Param = Param::new("relay", "Relay", Input::Relay, "");
 pub(crate) const KEY: Param = Param::new("key", "Key", Input::Text, "The exact key.");
 pub(crate) const PARTITION: Param =
     Param::new("partition", "Partition", Input::Text, "The partition's name, such as 3/8.");
-pub(crate) const FROM: Param = Param::new("from", "From", Input::Text, PLACE);
-pub(crate) const TO: Param = Param::new("to", "To", Input::Text, PLACE);
+pub(crate) const FROM: Param = Param::new("from", "From", Input::Time, PLACE);
+pub(crate) const TO: Param = Param::new("to", "To", Input::Time, PLACE);
 pub(crate) const REASON: Param =
     Param::new("reason", "Reason", Input::Text, "Recorded in the history.");
 pub(crate) const DRY_RUN: Param =
@@ -167,6 +170,16 @@ impl Params {
     /// Reads what the commands take for `--from`.
     pub(crate) fn parse_place(&self, name: &str) -> Result<Option<StartFrom>, Usage> {
         self.get(name).map(parse_start).transpose().map_err(|text| Usage(format!("{name}: {text}")))
+    }
+
+    /// Reads a time or an age.
+    pub(crate) fn parse_time(&self, name: &str) -> Result<Option<Timestamp>, Usage> {
+        match self.parse_place(name)? {
+            None => Ok(None),
+            Some(StartFrom::Now) => Ok(Some(SystemClock.now())),
+            Some(StartFrom::Time(time)) => Ok(Some(time)),
+            Some(_) => Err(Usage(format!("{name}: enter a time or an age"))),
+        }
     }
 
     /// Returns the address of `path` with these values.

@@ -37,6 +37,8 @@ pub(crate) type ViewResult = Result<Box<dyn View>>;
 
 /// Something that a viewer can read with GET.
 pub(crate) struct Page {
+    /// OpenAPI's `operationId`. Generated clients use it, so it never changes.
+    pub(crate) id: &'static str,
     pub(crate) path: &'static str,
     pub(crate) title: &'static str,
     /// One sentence below the title.
@@ -50,6 +52,8 @@ pub(crate) struct Page {
 
 /// Something that an operator can do with POST. In the console, GET shows its form.
 pub(crate) struct Change {
+    /// OpenAPI's `operationId`. Generated clients use it, so it never changes.
+    pub(crate) id: &'static str,
     pub(crate) path: &'static str,
     /// The title of the form, and the text of its button.
     pub(crate) title: &'static str,

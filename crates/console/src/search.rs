@@ -12,9 +12,11 @@ use postrider_core::{
     BatchLimit, ConsumerName, Entry, ErrorKind, EventId, Feed, Key, PartitionId, Position,
     StartFrom, Timestamp, key_hash,
 };
+use postrider_host::config::SinkConfig;
 use postrider_host::error::SourceContext;
 use tokio::time::Instant;
 
+use crate::call::Call;
 use crate::params::subtract;
 use crate::schema::views;
 
@@ -67,6 +69,8 @@ pub(crate) struct Match {
     pub(crate) head: EventHead,
     pub(crate) partition: PartitionId,
     pub(crate) position: Position,
+    /// For each sink, whether its filter passes the event.
+    pub(crate) is_wanted: Vec<bool>,
     /// Only in a search by id.
     pub(crate) entry: Option<Entry>,
 }
@@ -118,6 +122,7 @@ pub(crate) fn is_named(partition: &str, name: &str) -> bool {
 /// One search with its budget.
 pub(crate) struct Search<'a> {
     feed: &'a dyn Feed,
+    sinks: &'a [SinkConfig],
     filter: Filter<'a>,
     partitions: Vec<PartitionId>,
     unread_partitions: u64,
@@ -125,11 +130,9 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub(crate) async fn new(
-        feed: &'a dyn Feed,
-        filter: Filter<'a>,
-        budget: Duration,
-    ) -> Result<Self> {
+    pub(crate) async fn new(call: &'a Call, filter: Filter<'a>, budget: Duration) -> Result<Self> {
+        let feed = &*call.require_running()?.opened.feed;
+        let sinks = &call.config.sinks;
         let listed = feed.partitions(&ConsumerName::new("postrider-console")?).await;
         let mut partitions = listed.source_context("list partitions")?;
         if let Some(name) = filter.partition {
@@ -145,7 +148,14 @@ impl<'a> Search<'a> {
             partitions.truncate(MAX_UNFILTERED_PARTITIONS);
         }
         let unread_partitions = (all - partitions.len()) as u64;
-        Ok(Self { feed, filter, partitions, unread_partitions, deadline: Instant::now() + budget })
+        Ok(Self {
+            feed,
+            sinks,
+            filter,
+            partitions,
+            unread_partitions,
+            deadline: Instant::now() + budget,
+        })
     }
 
     /// Finds the newest events up to `to`, at most `max_age_ms` before `near`.
@@ -248,6 +258,8 @@ impl<'a> Search<'a> {
                 head: EventHead::new(partition, &entry),
                 partition: partition.clone(),
                 position: entry.position().clone(),
+                is_wanted:
+                    self.sinks.iter().map(|one| one.rules.filter.is_entry_match(&entry)).collect(),
                 entry: self.filter.id.map(|_| entry),
             }));
             // The sort is stable, so events of the same millisecond keep the feed's order.

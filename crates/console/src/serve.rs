@@ -25,9 +25,10 @@ use tokio::time::timeout;
 use crate::access::{Role, SESSION_LIFE, find_role, find_role_of_session, start_session};
 use crate::call::{Call, Refusal, refuse};
 use crate::changes::{CHANGES, render_form};
+use crate::demo;
 use crate::layout::{ASSETS, Frame, render_error, render_login, render_outcome};
 use crate::openapi::describe_api;
-use crate::pages::{MENU, list_pages};
+use crate::pages::{MENU, count_for_menu, find_menu_entry, list_pages};
 use crate::params::{Input, Param, Params, build_link};
 use crate::route::{API, Change, Page, ToJson};
 use crate::state::{Console, KEPT, Outcome};
@@ -58,7 +59,7 @@ pub(crate) async fn answer(
     let role = Role::Anonymous;
     let params = Params::default();
     let is_api = path.starts_with("/api/");
-    let mut call = Call { console, config, started, role, params, is_api };
+    let mut call = Call { console, config, started, role, params, is_api, counts: Vec::new() };
     let routed = timeout(ANSWER_TIMEOUT, route(&mut call, &head, &body)).await;
     let answered = routed.unwrap_or_else(|_| {
         let text = "the database did not answer within 30 s; your action may still take effect";
@@ -93,6 +94,10 @@ async fn route(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
     let Ok(_permit) = Arc::clone(&call.console.requests).try_acquire_owned() else {
         return refuse(StatusCode::SERVICE_UNAVAILABLE, "the console is busy; try again");
     };
+    if let Some(demo) = call.console.demo.as_ref().filter(|_| is_post && path == demo::PATH) {
+        demo.set_switches(&Params::from_form(body, &demo::SWITCHES)?);
+        return Ok(Redirect::to("/").into_response());
+    }
     let path = match path.strip_prefix(API) {
         Some("/openapi.json") => return Ok(answer_json(&describe_api(list_pages(), CHANGES))),
         Some(path) if call.is_api => path,
@@ -208,16 +213,19 @@ async fn show_page(call: &mut Call, page: &Page, query: &[u8]) -> Result<Respons
     if call.is_api {
         return Ok(answer_json(&*view));
     }
+    // A change outdates what is cached.
+    call.counts = count_for_menu(call, params.get(DONE.name).is_none()).await;
     let is_named = |(name, _): &&(String, Outcome)| Some(name.as_str()) == params.get(DONE.name);
     let outcome = call.console.lock().outcomes.iter().find(is_named).map(|(_, one)| one.clone());
     let content =
         html! { @if let Some(one) = &outcome { (render_outcome(one)) } (view.render(call)) };
-    Ok(answer_html(call, page.path, page.title, page.doc, content))
+    Ok(answer_html(call, find_menu_entry(page), page.title, page.doc, content))
 }
 
-async fn show_form(call: &Call, change: &Change, error: Option<&str>) -> Result<Response> {
+async fn show_form(call: &mut Call, change: &Change, error: Option<&str>) -> Result<Response> {
     let _permit = call.console.database.acquire().await?;
     let form = render_form(call, change).await?;
+    call.counts = count_for_menu(call, true).await;
     let content = html! { @if let Some(error) = error { (render_error(error)) } (form) };
     Ok(answer_html(call, change.back, change.title, change.doc, content))
 }

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::demo::Demo;
 use crate::params::Params;
 use crate::schema::views;
 use crate::series::{Sample, Series, find_latency};
@@ -77,6 +78,20 @@ views! {
         failures: u64,
         /// The reasons of the first failures.
         errors: Vec<String>,
+        /// Events that the sink's filter leaves out. They do not count as matching.
+        filtered: u64,
+        /// Matching events that are left out because their keys have dead letters.
+        blocked_events: u64,
+        /// The number of those keys.
+        blocked_keys: u64,
+        /// The first of those keys.
+        blocked: Vec<BlockedKey>,
+    }
+
+    #[derive(Clone)]
+    struct BlockedKey {
+        key: String,
+        events: u64,
     }
 }
 
@@ -104,6 +119,7 @@ pub(crate) struct MemoryState {
 /// The console of one route.
 pub(crate) struct Console {
     pub(crate) route: RouteHandle,
+    pub(crate) demo: Option<Arc<Demo>>,
     pub(crate) database: Semaphore,
     pub(crate) requests: Arc<Semaphore>,
     memory: Mutex<MemoryState>,
@@ -112,9 +128,10 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    pub(crate) fn new(route: RouteHandle) -> Self {
+    pub(crate) fn new(route: RouteHandle, demo: Option<Arc<Demo>>) -> Self {
         Self {
             route,
+            demo,
             database: Semaphore::new(DATABASE_PERMITS),
             requests: Arc::new(Semaphore::new(REQUEST_PERMITS)),
             memory: Mutex::default(),

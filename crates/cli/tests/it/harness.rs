@@ -227,6 +227,12 @@ impl RunningProcess {
         self.seen.lock().expect("not poisoned").clone()
     }
 
+    /// Returns the most memory that it has had, in KiB, where the system reports that.
+    pub(crate) fn read_peak_kib(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
+        status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
+    }
+
     pub(crate) fn send_signal(&self, signal: rustix::process::Signal) {
         let pid = i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw);
         rustix::process::kill_process(pid.expect("a process id"), signal).expect("a signal");
@@ -314,11 +320,19 @@ pub(crate) struct Delivery {
     pub(crate) body: String,
 }
 
+/// Which events a receiver refuses, and how.
+#[derive(Clone)]
+struct Refusal {
+    part: Option<String>,
+    status: u16,
+    answer: Arc<[u8]>,
+}
+
 /// A webhook receiver whose answers the test controls.
 pub(crate) struct Receiver {
     pub(crate) address: SocketAddr,
     accepted: Arc<Mutex<Vec<Delivery>>>,
-    refuse: Arc<Mutex<Option<String>>>,
+    refuse: Arc<Mutex<Refusal>>,
 }
 
 impl Receiver {
@@ -327,7 +341,7 @@ impl Receiver {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let address = listener.local_addr().expect("bound");
         let accepted: Arc<Mutex<Vec<Delivery>>> = Arc::default();
-        let refuse: Arc<Mutex<Option<String>>> = Arc::default();
+        let refuse = Arc::new(Mutex::new(Refusal { part: None, status: 422, answer: [].into() }));
         let got = Arc::clone(&accepted);
         let refused = Arc::clone(&refuse);
         std::thread::spawn(move || {
@@ -343,7 +357,14 @@ impl Receiver {
     }
 
     pub(crate) fn refuse_bodies_with(&self, text: Option<&str>) {
-        *self.refuse.lock().expect("not poisoned") = text.map(str::to_owned);
+        self.refuse.lock().expect("not poisoned").part = text.map(str::to_owned);
+    }
+
+    /// Sets the status and the body of its refusals.
+    pub(crate) fn set_answer(&self, status: u16, answer: impl AsRef<[u8]>) {
+        let mut refusal = self.refuse.lock().expect("not poisoned");
+        refusal.status = status;
+        refusal.answer = answer.as_ref().into();
     }
 
     pub(crate) fn accepted(&self) -> Vec<Delivery> {
@@ -354,7 +375,7 @@ impl Receiver {
 fn receive(
     mut stream: TcpStream,
     accepted: &Mutex<Vec<Delivery>>,
-    refuse: &Mutex<Option<String>>,
+    refuse: &Mutex<Refusal>,
 ) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut id = String::new();
@@ -378,11 +399,11 @@ fn receive(
     let mut body = vec![0; length];
     reader.read_exact(&mut body)?;
     let body = String::from_utf8(body).unwrap_or_default();
-    let refused = refuse.lock().expect("not poisoned").as_ref().is_some_and(|t| body.contains(t));
-    if refused {
-        return stream.write_all(
-            b"HTTP/1.1 422 Unprocessable Entity\r\nconnection: close\r\ncontent-length: 0\r\n\r\n",
-        );
+    let Refusal { part, status, answer } = refuse.lock().expect("not poisoned").clone();
+    if part.is_some_and(|part| body.contains(&part)) {
+        let head = format!("connection: close\r\ncontent-length: {}", answer.len());
+        stream.write_all(format!("HTTP/1.1 {status} Refused\r\n{head}\r\n\r\n").as_bytes())?;
+        return stream.write_all(&answer);
     }
     accepted.lock().expect("not poisoned").push(Delivery { id, body });
     stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")

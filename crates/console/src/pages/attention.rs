@@ -14,11 +14,15 @@ use postrider_host::control::split_pause;
 use postrider_host::progress::Progress;
 
 use crate::call::Call;
-use crate::html::{render_action, render_badge, render_code, render_facts, render_text};
+use crate::html::{
+    render_action, render_badge, render_code, render_facts, render_message, render_text,
+};
+use crate::params::build_link;
 use crate::route::{Page, View, ViewResult};
 use crate::schema::{Schema, views};
 
 pub(super) const PAGE: Page = Page {
+    id: "attention",
     path: "/attention",
     title: "Attention",
     doc: "Problems and warnings, why they matter, and what to do.",
@@ -41,6 +45,8 @@ views! {
         /// One of problem, warning and note.
         level: &'static str,
         subject: String,
+        /// The sink that fails, if the finding is about one.
+        sink: Option<String>,
         found: String,
         why: &'static str,
         remedy: String,
@@ -88,6 +94,8 @@ pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Resu
         group,
         now: progress.at.unwrap_or_default(),
         leases: known.leases,
+        filtered: progress.filtered.clone(),
+        later: progress.later,
         consumers: progress.rows.to_vec(),
         controls: running.status.watch_controls().borrow().to_vec(),
         // Listing them would cost a query. Each relay reports its own drain.
@@ -145,6 +153,7 @@ fn describe_reason(Reason { effect, code, sink, text, .. }: &Reason) -> Finding 
         id: code.id,
         level: effect.level.name(),
         subject: sink.as_ref().map_or("this relay".to_owned(), |sink| format!("sink {sink}")),
+        sink: sink.as_ref().map(ToString::to_string),
         found: text.clone(),
         why: if is_named { code.why } else { "events wait while the relay cannot deliver them" },
         remedy: format!("{cure}; {then}"),
@@ -159,6 +168,7 @@ fn collect(checklist: &Checklist) -> Vec<Finding> {
             id: check.id,
             level: level.name(),
             subject: checklist.subject.clone(),
+            sink: None,
             found: one.found,
             why: check.why,
             remedy: one.remedy,
@@ -187,9 +197,13 @@ pub(super) fn list_pauses(controls: &[ActiveControl]) -> Vec<Pause> {
 impl Finding {
     /// Shows a link to the page where the cause can be seen or corrected.
     pub(super) fn render_link(&self) -> Markup {
+        if let Some(sink) = &self.sink {
+            let url = build_link("/sink", &[("sink", sink)]);
+            return html! { a.button href={ (url) "#failures" } { "Show its failures" } };
+        }
         let (label, path) = match self.id {
             "letters.parked" => ("Show parked dead letters", "/dead-letters?state=parked"),
-            "consumer.stray" => ("Show consumers", "/consumers"),
+            "consumer.stray" => ("Show its checkpoint", "/consumers"),
             "consumer.stalled" => ("Show partitions", "/partitions"),
             "relays.running" => ("Show relays", "/relays"),
             _ => return html! {},
@@ -231,7 +245,7 @@ impl View for Attention {
                         span { (render_text(&one.subject)) }
                     }
                     (render_facts(&[
-                        ("Found", render_text(&one.found)),
+                        ("Found", render_message(&one.found)),
                         ("Why it matters", render_text(one.why)),
                         ("Remedy", render_text(&one.remedy)),
                     ]))

@@ -10,13 +10,15 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use maud::{Markup, html};
-use postrider_adapter::text::{escape, format_size, format_time};
+use postrider_adapter::text::{format_size, format_time};
 use postrider_core::{
     ConsumerProgress, DeadLetter, DeadLetterFilter, DeadLetterId, Entry, Key, StartFrom,
 };
 use postrider_host::config::SinkConfig;
 use postrider_host::error::SourceContext;
 
+use super::attempts::Attempt;
+use crate::body::render_body;
 use crate::call::Call;
 use crate::html::{render_code, render_facts, render_text, render_time};
 use crate::params::build_link;
@@ -34,15 +36,18 @@ views! {
     #[derive(Clone)]
     struct Delivery {
         sink: String,
-        /// One of pending, confirmed, passed, unknown, or a dead letter's state. Passed means that
-        /// the event was confirmed or dropped, or is older than the sink's start.
+        /// One of pending, confirmed, filtered, passed, unknown, or a dead letter's state. Passed
+        /// means that the event was confirmed or dropped, or was left out by the sink's start or
+        /// an earlier filter.
         state: &'static str,
-        /// When the checkpoint was last written. A confirmed event was confirmed before that.
+        /// When the checkpoint was last written. This is not the time of the delivery.
         checkpoint_at: Option<String>,
         letter_id: Option<u64>,
         /// Only dead letters keep their attempts.
         attempts: Option<u64>,
         reason: Option<String>,
+        /// A dead letter's latest failure. The tail leaves it null.
+        last_attempt: Option<Attempt>,
     }
 
     struct Letter {
@@ -114,8 +119,10 @@ pub(super) async fn find_deliveries(
 ) -> Result<Vec<Vec<Delivery>>> {
     // Checkpoints first: a dead letter is written before a checkpoint passes its event.
     let rows = call.store()?.checkpoints.progress().await.source_context("read checkpoints")?;
+    let filtered = call.store()?.checkpoints.count_filtered().await;
+    let filtered = filtered.source_context("read checkpoints")?;
     let mut all = vec![Vec::new(); events.len()];
-    for sink in &call.config.sinks {
+    for (index, sink) in call.config.sinks.iter().enumerate() {
         let consumer = Some(sink.options.name.clone());
         let own: Vec<_> = rows.iter().filter(|row| row.consumer == sink.options.name).collect();
         let filter = DeadLetterFilter { consumer, key: key.cloned(), ..Default::default() };
@@ -125,7 +132,6 @@ pub(super) async fn find_deliveries(
             letters.into_iter().filter_map(|one| Some((one.event.id.clone()?, one))).collect();
         for (event, deliveries) in events.iter().zip(&mut all) {
             // Only positions of a SQL feed can be compared; the log and Cosmos DB have others.
-
             let is_of_feed = |row: &&ConsumerProgress| row.partition.to_numbers().is_some();
             let row =
                 own.iter().copied().find(|row| is_of_feed(row) && row.partition == event.partition);
@@ -149,6 +155,12 @@ pub(super) async fn find_deliveries(
                 None if has_more || own.iter().any(|row| row.pending > 0) => "unknown",
                 None => describe_passed(sink, &own),
             };
+            let state = match state {
+                "confirmed" | "passed" | "unknown" if !event.is_wanted[index] => "filtered",
+                // Nothing records which filter was in force for this event.
+                "confirmed" if filtered.contains_key(&sink.options.name) => "passed",
+                state => state,
+            };
             deliveries.push(Delivery {
                 sink: sink.options.name.to_string(),
                 state: letter.as_ref().map_or(state, |letter| letter.state),
@@ -156,6 +168,7 @@ pub(super) async fn find_deliveries(
                 letter_id: letter.as_ref().map(|letter| letter.id),
                 attempts: letter.as_ref().map(|letter| letter.attempts),
                 reason: letter.map(|letter| letter.reason),
+                last_attempt: None,
             });
         }
     }
@@ -219,14 +232,15 @@ impl EventHead {
             }
             h2 { "Payload" }
             @if let Some(payload) = payload {
-                .card {
-                    p.note {
-                        (render_text(payload.content_type.as_deref().unwrap_or("no content type")))
-                        @if payload.is_base64 { ", shown in Base64" }
-                        @if payload.is_cut { ", only the first 16 KiB" }
-                    }
-                    @for header in &payload.headers { p { code { (render_text(header)) } } }
-                    pre { @for line in payload.data.split('\n') { (escape(line)) "\n" } }
+                @let caption = html! {
+                    (render_text(payload.content_type.as_deref().unwrap_or("no content type")))
+                    @if payload.is_base64 { ", shown in Base64" }
+                    @if payload.is_cut { ", only the first 16 KiB" }
+                };
+                .card { (render_body(caption, &payload.data)) }
+                @if !payload.headers.is_empty() {
+                    h2 { "Headers" }
+                    .card { @for line in &payload.headers { p { code { (render_text(line)) } } } }
                 }
             } @else {
                 p.card.empty { "Only operators see payloads and headers." }

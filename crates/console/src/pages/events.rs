@@ -10,14 +10,14 @@ use anyhow::Result;
 use maud::{Markup, html};
 use postrider_adapter::text::{format_size, format_time};
 use postrider_core::{Clock, EventId, Key, StartFrom, Timestamp};
-use postrider_host::error::Usage;
 use postrider_relay::SystemClock;
 
+use super::attempts::read_attempts;
 use super::delivery::{Delivery, Payload, find_deliveries, read_payload};
 use crate::call::Call;
 use crate::html::{
-    format_count, render_action, render_badge, render_brief, render_code, render_filters,
-    render_live, render_table, render_text, render_time,
+    format_count, render_action, render_badge, render_brief, render_code, render_facts,
+    render_filters, render_live, render_sink, render_table, render_text, render_time,
 };
 use crate::params::{FROM, Input, KEY, PARTITION, Param, TO, build_link, subtract};
 use crate::route::{Page, View, ViewResult};
@@ -35,7 +35,12 @@ const ID_SLACK: Duration = Duration::from_secs(5);
 /// The end of a range that reaches the head, whatever the database's clock says.
 const NO_END: Timestamp = Timestamp::from_millis(u64::MAX);
 
+/// What else can explain a checkpoint that has passed an event.
+const UNLESS: &str =
+    ", unless it was dropped as a dead letter, or the sink's start or an old filter left it out";
+
 pub(super) const TAIL: Page = Page {
+    id: "tail",
     path: "/tail",
     title: "Tail",
     doc: "The newest events of the feed. Filter by key to see what each sink has confirmed.",
@@ -54,12 +59,13 @@ pub(super) const TAIL: Page = Page {
 };
 
 pub(super) const EVENT: Page = Page {
+    id: "findAnEvent",
     path: "/event",
     title: "Find an event",
     doc: "Finds an event by its id, and shows its delivery state at each sink.",
     params: &[
         Param::new("id", "Event id", Input::Text, "").required(),
-        Param::new("at", "Appended at", Input::Text, "Optional; it shortens the search."),
+        Param::new("at", "Appended at", Input::Time, "Optional; it shortens the search."),
     ],
     shape: &Life::SHAPE,
     needs_database: true,
@@ -84,7 +90,17 @@ views! {
         deliveries: Vec<Delivery>,
     }
 
+    struct LaterHead {
+        not_before: String,
+        key: String,
+        topic: String,
+        r#type: String,
+    }
+
+    #[derive(Default)]
     struct Life {
+        /// Set while the event waits for its time. It is not in the feed until then.
+        later: Option<LaterHead>,
         /// Null if it was not found.
         event: Option<EventHead>,
         /// Whether the search ran out of time.
@@ -98,8 +114,7 @@ views! {
 fn parse_time(call: &Call, name: &str) -> Result<Option<Timestamp>> {
     match call.params.parse_place(name)? {
         None | Some(StartFrom::Now) => Ok(None),
-        Some(StartFrom::Time(time)) => Ok(Some(time)),
-        Some(_) => Err(Usage(format!("{name}: enter a time or an age")).into()),
+        Some(_) => Ok(call.params.parse_time(name)?),
     }
 }
 
@@ -115,7 +130,7 @@ async fn read_tail(call: &Call) -> ViewResult {
     let (budget, max_age) = if is_live { (LIVE_BUDGET, LIVE_AGE_MS) } else { (BUDGET, u64::MAX) };
     let from = params.parse_place("from")?;
     let to = parse_time(call, "to")?;
-    let search = Search::new(&*call.require_running()?.opened.feed, filter, budget).await?;
+    let search = Search::new(call, filter, budget).await?;
     let end = to.unwrap_or(NO_END);
     let found = match from {
         Some(from) => search.scan(&from, end, ResultEnd::Oldest).await?,
@@ -134,15 +149,28 @@ async fn read_tail(call: &Call) -> ViewResult {
 
 async fn read_life(call: &Call) -> ViewResult {
     call.config.require_outbox("the search for events")?;
-    let mut life = Life { event: None, is_cut: false, deliveries: Vec::new(), payload: None };
+    let mut life = Life::default();
     if call.params.get("id").is_none() && !call.is_api {
         return Ok(Box::new(life));
     }
     let trimmed = call.params.with("id", call.params.get("id").map(str::trim));
     let id: EventId = trimmed.require("id")?;
+    // Before the feed, so that an event that moves meanwhile is found in one of them.
+    // A role from before events for later may lack the right, and must still find the others.
+    if let Some(later) = call.require_running()?.opened.source.later_events()
+        && let Ok(Some(one)) = later.find_later(id).await
+    {
+        life.later = Some(LaterHead {
+            not_before: format_time(one.not_before),
+            key: one.key.to_string(),
+            topic: one.topic.to_string(),
+            r#type: one.event_type.to_string(),
+        });
+        return Ok(Box::new(life));
+    }
     let of_id = id.as_uuid().get_timestamp().map(|made| made.to_unix().0.saturating_mul(1_000));
     let filter = Filter { id: Some(id), ..Filter::default() };
-    let search = Search::new(&*call.require_running()?.opened.feed, filter, BUDGET).await?;
+    let search = Search::new(call, filter, BUDGET).await?;
     let mut found = SearchResult::default();
     if let Some(near) = parse_time(call, "at")?.or(of_id.map(Timestamp::from_millis)) {
         let from = StartFrom::Time(subtract(near, ID_SLACK.as_secs() * 1_000));
@@ -156,6 +184,11 @@ async fn read_life(call: &Call) -> ViewResult {
         life.payload = read_payload(call, entry);
         let deliveries = find_deliveries(call, entry.key(), &found.matches).await?.pop();
         life.deliveries = deliveries.unwrap_or_default();
+    }
+    for delivery in &mut life.deliveries {
+        if let Some(id) = delivery.letter_id {
+            delivery.last_attempt = read_attempts(call, id).await?.pop();
+        }
     }
     life.event = found.matches.pop().map(|one| one.head);
     Ok(Box::new(life))
@@ -176,19 +209,23 @@ impl Delivery {
     fn explain(&self) -> Markup {
         html! {
             @if let Some(reason) = &self.reason {
-                "Not delivered after " (format_count(self.attempts.unwrap_or(0), "attempt")) ". "
+                @if let Some(attempts) = self.attempts.filter(|attempts| *attempts > 0) {
+                    div { "Not delivered after " (format_count(attempts, "attempt")) "." }
+                }
                 (render_brief(reason))
+                @if let Some(attempt) = &self.last_attempt { (attempt.render_excerpt()) }
+            } @else if self.state == "filtered" {
+                "The sink's filter leaves this event out. It was delivered only if the filter was \
+                 different then."
             } @else if self.state == "pending" {
                 "The sink has not processed this event yet."
             } @else if self.state == "unknown" {
                 "The delivery state is unknown: the sink has a backlog, or the event cannot be \
                  read."
             } @else if self.state == "passed" {
-                "Delivered, unless it was dropped as a dead letter or the sink started at a later \
-                 position."
+                "Delivered" (UNLESS) "."
             } @else {
-                "Read, published and confirmed"
-                @if let Some(at) = &self.checkpoint_at { " by " (render_time(at)) } "."
+                "The sink has confirmed this event."
             }
         }
     }
@@ -207,10 +244,7 @@ impl Tail {
                     @if let Some(TailEvent { event, deliveries }) = last {
                         (render_code(event.r#type.as_deref().unwrap_or("")))
                         ", appended " (render_time(&event.appended_at))
-                        @if deliveries[index].state == "passed" {
-                            ", unless it was dropped as a dead letter or the sink started at a \
-                             later position"
-                        }
+                        @if deliveries[index].state == "passed" { (UNLESS) }
                     } @else { "none of these events" }
                 } }
             }
@@ -252,7 +286,8 @@ impl View for Tail {
                 }
             }
             @if is_newest && !self.is_cut { (self.render_last_confirmed(&sinks)) }
-            (render_table("events", &headings.concat(), rows.collect(), "No event matches."))
+            @let empty = if self.is_cut { "No event was found yet." } else { "No event matches." };
+            (render_table("events", &headings.concat(), rows.collect(), empty))
             p.note {
                 "At most " (MAX_FOUND) " events, searched from "
                 @match &self.since { Some(since) => (render_time(since)), None => "the oldest" } "."
@@ -273,7 +308,7 @@ impl View for Life {
             (render_filters(call, EVENT.path, EVENT.params, "Find"))
             @if let Some(event) = &self.event {
                 @let rows = self.deliveries.iter().map(|one| html! {
-                    th scope="row" { (render_text(&one.sink)) }
+                    th scope="row" { (render_sink(call, &one.sink)) }
                     td { (one.render_state()) }
                     td.wide { (one.explain()) }
                     td.n { @if one.state == "pending" && one.checkpoint_at.is_some() {
@@ -288,11 +323,19 @@ impl View for Life {
                 @let headings = ["Sink", "State", "What happened", "#Action"];
                 (render_table("sinks", &headings, rows.collect(), ""))
                 (event.render_details(self.payload.as_ref()))
+            } @else if let Some(later) = &self.later {
+                p.banner.plain { "This event waits for its time. No sink has seen it yet." }
+                .card { (render_facts(&[
+                    ("Due", render_time(&later.not_before)),
+                    ("Key", render_code(&later.key)),
+                    ("Type", render_code(&later.r#type)),
+                    ("Topic", render_code(&later.topic)),
+                ])) }
             } @else if self.is_cut {
                 p.banner.warn { "The search ran out of time. Enter the time when the event was \
                      appended." }
             } @else if call.params.get("id").is_some() {
-                p.card.empty { "The feed has no such event. It was pruned, or never committed." }
+                p.card.empty { "No such event: it was pruned, cancelled or never committed." }
             }
         }
     }

@@ -10,14 +10,14 @@ use maud::{Markup, html};
 use postrider_adapter::text::format_time;
 use postrider_core::{Control, LeaseInfo, PartitionId};
 use postrider_host::error::SourceContext;
-use postrider_host::progress::sum_by_consumer;
 use postrider_host::reload::find_setup;
 use postrider_relay::RETENTION_LEASE;
 
+use super::attention::read_progress;
 use crate::call::Call;
 use crate::html::{
     count, format_count, format_or_dash, format_seconds, render_action, render_badge, render_code,
-    render_filters, render_pager, render_table, render_text, render_time,
+    render_filters, render_pager, render_sink, render_table, render_text, render_time,
 };
 use crate::params::{Input, PARTITION, Param, RELAY, build_link};
 use crate::route::{Page, View, ViewResult};
@@ -30,6 +30,7 @@ const PAGE_SIZE: usize = 50;
 const SETUP_ENTRIES: usize = 50;
 
 pub(super) const PARTITIONS: Page = Page {
+    id: "partitions",
     path: "/partitions",
     title: "Partitions",
     doc: "Which relay holds each partition, and how many events are pending.",
@@ -45,6 +46,7 @@ pub(super) const PARTITIONS: Page = Page {
 };
 
 pub(super) const RELAYS: Page = Page {
+    id: "relays",
     path: "/relays",
     title: "Relays",
     doc: "The running relays of this group. To see whether a relay is ready, open its own console.",
@@ -55,9 +57,10 @@ pub(super) const RELAYS: Page = Page {
 };
 
 pub(super) const CONSUMERS: Page = Page {
+    id: "consumers",
     path: "/consumers",
-    title: "Consumers",
-    doc: "All consumers that have a checkpoint. Retention waits for the slowest one.",
+    title: "Sinks",
+    doc: "How far each sink has come. Retention waits for the slowest one.",
     params: &[],
     shape: &Consumers::SHAPE,
     needs_database: false,
@@ -111,6 +114,8 @@ views! {
         /// Whether it is a sink of this relay.
         is_sink: bool,
         published: u64,
+        /// Events that its filter has left out.
+        filtered: u64,
         /// This and the lag are null for postgres-changes.
         pending: Option<u64>,
         dead_letters: u64,
@@ -211,13 +216,15 @@ async fn read_relays(call: &Call) -> ViewResult {
 }
 
 async fn read_consumers(call: &Call) -> ViewResult {
-    let progress = call.console.refresh_progress(call.require_running()?).await;
+    call.console.refresh_progress(call.require_running()?).await;
+    let progress = read_progress(call, true).await?;
     let is_counted = call.config.source.adapter.has_outbox();
-    let now = progress.at.unwrap_or_default();
-    let consumers = sum_by_consumer(&progress.rows).into_iter().map(|(name, total)| Consumer {
+    let now = progress.now;
+    let consumers = progress.sum_by_consumer().into_iter().map(|(name, total)| Consumer {
         name: name.to_string(),
         is_sink: call.config.sinks.iter().any(|sink| sink.options.name == *name),
         published: total.published,
+        filtered: total.filtered,
         pending: is_counted.then_some(total.pending),
         dead_letters: total.parked,
         dropped: total.dropped,
@@ -303,35 +310,52 @@ impl View for Relays {
     }
 }
 
-impl View for Consumers {
-    fn render(&self, call: &Call) -> Markup {
-        let rows = self.consumers.iter().map(|one| {
+impl Consumers {
+    fn render_rows(&self, call: &Call, is_sink: bool) -> Markup {
+        let rows = self.consumers.iter().filter(|one| one.is_sink == is_sink).map(|one| {
             html! {
                 th scope="row" {
-                    (render_text(&one.name))
-                    @if !one.is_sink { " " (render_badge("no sink")) }
+                    (render_sink(call, &one.name))
+                    @if let Some(sink) = call.find_sink(&one.name) {
+                        small { (render_text(&call.config.describe_destination(sink))) }
+                    } @else if call.is_operator() {
+                        @let url = build_link("/consumers/remove", &[("consumer", &one.name)]);
+                        div { a.button.danger href=(url) { "Remove" } }
+                    }
                 }
                 td.n { (count(one.published)) }
+                td.n { (count(one.filtered)) }
                 td.n { (format_or_dash(one.pending, count)) }
                 td.n { (count(one.dead_letters)) }
                 td.n { (count(one.dropped)) }
                 td.n { (format_or_dash(one.lag_seconds, format_seconds)) }
                 td { (render_time(&one.checkpoint_at)) }
-                td.n { @if !one.is_sink {
-                    (render_action(call, "Remove", "/consumers/remove", &[("consumer", &one.name)]))
-                } }
             }
         });
+        let (label, first) = if is_sink { ("sinks", "Sink") } else { ("others", "Name") };
         let headings = [
-            "Consumer",
+            first,
             "#Published",
+            "#Filtered",
             "#Pending",
             "#Dead letters",
             "#Dropped",
             "#Lag",
-            "Checkpoint",
-            "#Action",
+            "Checkpoint saved",
         ];
-        render_table("consumers", &headings, rows.collect(), "No consumer has a checkpoint yet.")
+        render_table(label, &headings, rows.collect(), "No sink has a checkpoint yet.")
+    }
+}
+
+impl View for Consumers {
+    fn render(&self, call: &Call) -> Markup {
+        html! {
+            (self.render_rows(call, true))
+            @if self.consumers.iter().any(|one| !one.is_sink) {
+                h2 { "Other consumers" }
+                p.note { "They have a checkpoint, but are not sinks of this relay." }
+                (self.render_rows(call, false))
+            }
+        }
     }
 }

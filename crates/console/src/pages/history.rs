@@ -18,6 +18,7 @@ use crate::schema::{Schema, views};
 const PAGE_SIZE: usize = 50;
 
 pub(super) const PAGE: Page = Page {
+    id: "history",
     path: "/history",
     title: "History",
     doc: "Who did what, from the console, the API or the command line.",

@@ -3,26 +3,53 @@
 //! What lives here: their list, in the order of the menu. What does not: changes (`changes.rs`).
 //! Invariant: a page's data holds a payload only if the request is an operator's.
 
+mod attempts;
 mod attention;
 pub(super) mod dead_letters;
 mod delivery;
 mod events;
 mod group;
 mod history;
+mod letter;
+mod letter_list;
 mod overview;
 pub(super) mod replay;
 mod settings;
+mod sink;
 
+use super::call::Call;
 use super::route::Page;
 
 pub(super) const MENU: &[(&str, &[&Page])] = &[
-    ("Health", &[&overview::PAGE, &attention::PAGE]),
-    ("Events", &[&events::TAIL, &events::EVENT, &dead_letters::LIST, &replay::PAGE]),
-    ("Group", &[&group::PARTITIONS, &group::RELAYS, &group::CONSUMERS]),
+    ("Health", &[&overview::PAGE, &attention::PAGE, &group::CONSUMERS]),
+    ("Events", &[&events::TAIL, &events::EVENT, &letter_list::PAGE, &replay::PAGE]),
+    ("Group", &[&group::PARTITIONS, &group::RELAYS]),
     ("Records", &[&history::PAGE, &settings::PAGE]),
 ];
 
 /// Returns all pages, also those that only a link leads to.
 pub(super) fn list_pages() -> impl Iterator<Item = &'static Page> {
-    MENU.iter().flat_map(|(_, pages)| pages.iter().copied()).chain([&dead_letters::DEAD_LETTER])
+    MENU.iter().flat_map(|(_, pages)| pages.iter().copied()).chain([&letter::PAGE, &sink::PAGE])
+}
+
+/// Returns the path of the menu's entry that a page belongs to.
+pub(super) fn find_menu_entry(page: &Page) -> &'static str {
+    match page.path {
+        path if path == letter::PAGE.path => letter_list::PAGE.path,
+        path if path == sink::PAGE.path => group::CONSUMERS.path,
+        path => path,
+    }
+}
+
+/// Counts problems, sinks and dead letters.
+pub(super) async fn count_for_menu(call: &Call, may_be_old: bool) -> Vec<(&'static str, u64)> {
+    let progress = attention::read_progress(call, may_be_old).await.ok();
+    let findings = attention::list_findings(call, progress.as_ref(), &Default::default());
+    let problems = findings.iter().filter(|one| one.level == "problem").count();
+    let rows = progress.iter().flat_map(|progress| &progress.consumers);
+    vec![
+        (attention::PAGE.path, problems as u64),
+        (group::CONSUMERS.path, call.config.sinks.len() as u64),
+        (letter_list::PAGE.path, rows.map(|row| row.parked).sum()),
+    ]
 }

@@ -17,8 +17,9 @@ use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress
 use crate::call::Call;
 use crate::chart::{Chart, MAX_LINES};
 use crate::html::{
-    count, format_count, format_or_dash, format_seconds, render_action, render_badge, render_brief,
-    render_code, render_facts, render_live, render_table, render_text, render_time,
+    count, format_count, format_or_dash, format_seconds, render_action, render_badge, render_code,
+    render_facts, render_live, render_message, render_sink, render_table, render_text,
+    render_tiles, render_time,
 };
 use crate::params::{Input, Param, build_link};
 use crate::route::{Page, View, ViewResult};
@@ -26,24 +27,28 @@ use crate::schema::{Schema, views};
 use crate::series::{Point, Span};
 
 const REFRESH_SECONDS: u32 = 5;
+/// A visitor of the demo waits to see what a switch does.
+const DEMO_REFRESH_SECONDS: u32 = 2;
 /// Progress is read every 10 s. Three missing reads mean that the database does not answer.
 const STALE_AFTER: Duration = Duration::from_secs(35);
 /// The overview must show even when the database hangs.
 const CONTROLS_TIMEOUT: Duration = Duration::from_secs(2);
 
+pub(super) const SPAN: Param =
+    Param::new("span", "", Input::Choice(&["hour", "day"]), "The time span of the charts.");
+pub(super) const CACHED: Param = Param::new(
+    "cached",
+    "",
+    Input::Switch,
+    "Uses cached figures to avoid database queries. Set it for polling.",
+);
+
 pub(super) const PAGE: Page = Page {
+    id: "overview",
     path: "/overview",
     title: "Overview",
     doc: "The source, its sinks and this relay.",
-    params: &[
-        Param::new("span", "", Input::Choice(&["hour", "day"]), "The time span of the charts."),
-        Param::new(
-            "cached",
-            "",
-            Input::Switch,
-            "Uses cached figures to avoid database queries. Set it for polling.",
-        ),
-    ],
+    params: &[SPAN, CACHED],
     shape: &Overview::SHAPE,
     needs_database: false,
     read: |call| Box::pin(read(call)),
@@ -67,7 +72,7 @@ const CHARTS: [Chart; 3] = [
     },
     Chart {
         title: "Latency",
-        note: "mean time from append to confirmation at this relay",
+        note: "mean, from append to confirmation",
         select: |point| point.latency_seconds,
         format: format_seconds,
         tops: DURATIONS,
@@ -93,6 +98,10 @@ views! {
         /// When the checkpoints were read.
         read_at: Option<String>,
         sinks: Vec<Sink>,
+        /// Events that wait for their time; null if the source has no such events.
+        later_events: Option<u64>,
+        /// When the first of them is due.
+        next_due_at: Option<String>,
         /// The copies of the checkpoints of PostgreSQL's log, as this relay writes them.
         mirrors: Vec<Mirror>,
         /// For postgres-changes: each sink's replication slot, read every ten seconds.
@@ -104,9 +113,15 @@ views! {
     struct Sink {
         name: String,
         kind: &'static str,
+        /// Where it delivers, without secrets.
+        destination: String,
         /// At this relay: flowing, paused, stalled, outage, halted or starting.
         state: &'static str,
+        /// Whether events wait for its rate limit at this relay. That is no failure.
+        is_rate_limited: bool,
         published: u64,
+        /// Events that its filter has left out.
+        filtered: u64,
         /// This and the lag are null for postgres-changes.
         pending: Option<u64>,
         dead_letters: u64,
@@ -178,6 +193,7 @@ async fn read(call: &Call) -> ViewResult {
     let own = snapshot.as_ref().map_or(0, |snapshot| snapshot.partitions.len() as u64);
     let holders: BTreeSet<_> = held.chain(running.filter(|_| own > 0).map(|one| &one.id)).collect();
     let source = &call.config.source;
+    let later = progress.as_ref().and_then(|progress| progress.later);
     Ok(Box::new(Overview {
         summary,
         needs_attention: !ready || is_stale || problems > 0 || !pauses.is_empty(),
@@ -189,6 +205,8 @@ async fn read(call: &Call) -> ViewResult {
         partitions_held: own,
         read_at: read_at.map(format_time),
         sinks: list_sinks(call, progress.as_ref(), &pauses),
+        later_events: later.map(|later| later.waiting),
+        next_due_at: later.and_then(|later| later.next_due_at).map(format_time),
         mirrors: list_mirrors(call),
         slots: list_slots(call),
         findings,
@@ -229,7 +247,7 @@ fn list_slots(call: &Call) -> Vec<Slot> {
     slots.collect()
 }
 
-fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
+pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
     let live = call.started.as_ref().map(|one| one.status.snapshot().sinks).unwrap_or_default();
     let mut totals = progress.map(Progress::sum_by_consumer).unwrap_or_default();
     let mut sinks = Vec::new();
@@ -238,12 +256,14 @@ fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec
         let name = config.options.name.as_str();
         let is_whole =
             |one: &Pause| one.sink == name && one.partition.is_none() && one.key.is_none();
-        let state = match live.iter().find(|one| one.name.as_str() == name) {
+        let own = live.iter().find(|one| one.name.as_str() == name);
+        let state = match own {
             None => "starting",
             Some(_) if pauses.iter().any(is_whole) => "paused",
             Some(one) => match one.state {
                 SinkState::Halted { .. } => "halted",
                 SinkState::Outage { .. } => "outage",
+                _ if one.is_rate_limited && !one.is_source_stalled => "flowing",
                 _ if one.is_source_stalled || one.since_progress.as_secs() >= 20 => "stalled",
                 _ => "flowing",
             },
@@ -255,6 +275,9 @@ fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec
             kind: config.chosen.kind,
             state,
             published: total.published,
+            filtered: total.filtered,
+            destination: call.config.describe_destination(config),
+            is_rate_limited: own.is_some_and(|own| own.is_rate_limited),
             pending: is_counted.then_some(total.pending),
             dead_letters: total.parked,
             lag_seconds: is_counted.then_some(lag),
@@ -264,7 +287,7 @@ fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec
     sinks
 }
 
-fn format_rate(rate: f64) -> String {
+pub(super) fn format_rate(rate: f64) -> String {
     match rate {
         10_000.0.. => format!("{:.0}k/s", rate / 1_000.0),
         _ if rate < 10.0 && rate.fract() > 0.0 => format!("{rate:.1}/s"),
@@ -294,17 +317,15 @@ impl Overview {
                 ]
             }
         };
-        let tiles = [
+        let mut tiles = vec![
             backlog,
             lag,
             ("Dead letters", sum(|sink| sink.dead_letters), "/dead-letters"),
             ("Active relays", count(self.relays_at_work), "/relays"),
         ];
-        html! {
-            .tiles { @for (name, value, path) in tiles {
-                a.card href=(path) { span { (name) } " " strong { (value) } }
-            } }
-        }
+        let later = self.later_events.filter(|events| *events > 0);
+        tiles.extend(later.map(|events| ("Events for later", count(events), "#source")));
+        render_tiles(&tiles)
     }
 
     fn render_sinks(&self, call: &Call) -> Markup {
@@ -313,9 +334,12 @@ impl Overview {
             let (label, path) =
                 if sink.state == "paused" { ("Resume", "/resume") } else { ("Pause", "/pause") };
             html! {
-                th scope="row" { (render_text(&sink.name)) small { (sink.kind) } }
-                td { (render_badge(sink.state)) }
-                td.n { (count(sink.published)) }
+                th scope="row" { (render_sink(call, &sink.name)) small { (sink.kind) } }
+                td { (sink.render_state()) }
+                td.n {
+                    (count(sink.published))
+                    @if sink.filtered > 0 { small { (count(sink.filtered)) " filtered" } }
+                }
                 td.n { (format_or_dash(sink.pending, count)) }
                 td.n { (format_or_dash(sink.lag_seconds, format_seconds)) }
                 td.n { a href=(build_link("/dead-letters", &own)) { (count(sink.dead_letters)) } }
@@ -363,24 +387,41 @@ impl Overview {
             (render_table("slots", &headings, rows.collect(), ""))
         } }
     }
+}
 
-    fn render_charts(&self, span: Span) -> Markup {
-        let lines = self.sinks.iter().take(MAX_LINES);
-        let lines: Vec<_> = lines.map(|sink| (sink.name.as_str(), &sink.points[..])).collect();
-        let has_lag = self.find_highest_lag().is_some();
-        let charts = CHARTS.iter().filter(|chart| has_lag || chart.title != "Lag");
-        let tabs = [("Last hour", "/", Span::Hour), ("Last day", "/?span=day", Span::Day)];
-        html! {
-            .heading {
-                h2 { "Delivery" }
-                .tabs { @for (label, path, own) in tabs {
-                    a href=(path) aria-current=[(own == span).then_some("true")] { (label) }
-                } }
-            }
-            .charts { @for chart in charts { (chart.draw(&lines, span.step_ms())) } }
-            @if self.sinks.len() > MAX_LINES {
-                p.note { "The charts show the first " (MAX_LINES) " sinks." }
-            }
+impl Sink {
+    pub(super) fn render_state(&self) -> Markup {
+        let is_limited = self.is_rate_limited && self.state == "flowing";
+        render_badge(if is_limited { "at its rate limit" } else { self.state })
+    }
+}
+
+/// Returns the address that refreshes the page at `path`, and the seconds between refreshes.
+pub(super) fn plan_refresh(call: &Call, path: &str) -> (String, u32) {
+    match call.console.demo {
+        Some(_) => (call.params.to_link(path), DEMO_REFRESH_SECONDS),
+        None => (call.params.with("cached", Some("true")).to_link(path), REFRESH_SECONDS),
+    }
+}
+
+pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
+    let span = read_span(call);
+    let lines = sinks.iter().take(MAX_LINES);
+    let lines: Vec<_> = lines.map(|sink| (sink.name.as_str(), &sink.points[..])).collect();
+    let has_lag = sinks.iter().all(|sink| sink.lag_seconds.is_some());
+    let charts = CHARTS.iter().filter(|chart| has_lag || chart.title != "Lag");
+    let tabs = [("Last hour", None, Span::Hour), ("Last day", Some("day"), Span::Day)];
+    html! {
+        .heading {
+            h2 id="charts" { "Delivery" }
+            .tabs { @for (label, value, own) in tabs {
+                @let url = call.params.with("cached", None).with("span", value).to_link(path);
+                a href=(url) aria-current=[(own == span).then_some("true")] { (label) }
+            } }
+        }
+        .charts { @for chart in charts { (chart.draw(&lines, span.step_ms())) } }
+        @if sinks.len() > MAX_LINES {
+            p.note { "The charts show the first " (MAX_LINES) " sinks." }
         }
     }
 }
@@ -399,6 +440,13 @@ impl View for Overview {
             (format_count(self.partitions_held, "partition"))
         };
         let read_at = self.read_at.as_deref().map_or(html! { "not read yet" }, render_time);
+        let mut facts = vec![
+            ("Source", render_text(&self.source)),
+            ("Group", render_code(&self.group)),
+            ("This relay", relay),
+            ("Last updated", read_at),
+        ];
+        facts.extend(self.next_due_at.as_deref().map(|at| ("Next event due", render_time(at))));
         let content = html! {
             div class={ "banner verdict " (style) } {
                 p { (self.summary) }
@@ -409,7 +457,7 @@ impl View for Overview {
                 @let found = one.found.split(": postrider ").next().unwrap_or_default();
                 .card.line {
                     (render_badge(one.level))
-                    p { (render_brief(found)) }
+                    p { (render_message(found)) }
                     (one.render_link())
                 }
             }
@@ -418,19 +466,11 @@ impl View for Overview {
             h2 { "Sinks" }
             (self.render_sinks(call))
             (self.render_slots())
-            (self.render_charts(read_span(call)))
+            (render_charts(call, "/", &self.sinks))
             (self.render_mirrors())
-            h2 { "Source and relay" }
-            .card { (render_facts(&[
-                ("Source", render_text(&self.source)),
-                ("Group", render_code(&self.group)),
-                ("This relay", relay),
-                ("Last updated", read_at),
-            ])) }
+            h2 id="source" { "Source and relay" }
+            .card { (render_facts(&facts)) }
         };
-        render_live(
-            Some((call.params.with("cached", Some("true")).to_link("/"), REFRESH_SECONDS)),
-            content,
-        )
+        render_live(Some(plan_refresh(call, "/")), content)
     }
 }

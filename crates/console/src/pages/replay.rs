@@ -11,24 +11,27 @@ use postrider_adapter::text::format_time;
 use postrider_core::{Clock, ConsumerName, StartFrom};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::replay::{Range, warn_of_dropping};
-use postrider_relay::{ReplayProgress, SystemClock};
+use postrider_relay::{ReplayDetails, ReplayProgress, SystemClock};
 use tokio_util::sync::CancellationToken;
 
 use crate::call::{Call, refuse};
 use crate::html::{
-    count, format_count, render_action, render_badge, render_brief, render_code, render_field,
-    render_live, render_text, render_time,
+    count, format_count, render_action, render_badge, render_code, render_field, render_live,
+    render_text, render_time,
 };
-use crate::params::{DRY_RUN, FROM, Input, KEY, Param, REASON, SINK, TO};
+use crate::params::{DRY_RUN, FROM, Input, KEY, Param, REASON, SINK, TO, build_link};
 use crate::route::{Change, Page, View, ViewResult};
 use crate::schema::{Schema, views};
-use crate::state::{KEPT, Outcome, ReplayJob};
+use crate::state::{BlockedKey, KEPT, Outcome, ReplayJob};
 
 const RUNNING: &str = "running";
 /// How many reasons of failures a job keeps.
 const MAX_ERRORS: usize = 5;
+/// How many blocked keys a job names.
+const MAX_BLOCKED: usize = 20;
 
 pub(super) const PAGE: Page = Page {
+    id: "replay",
     path: "/replays",
     title: "Replay",
     doc: "Publishes a range of the feed to one sink again. No checkpoint moves.",
@@ -39,6 +42,7 @@ pub(super) const PAGE: Page = Page {
 };
 
 pub(crate) const START: Change = Change {
+    id: "startTheReplay",
     path: "/replays/start",
     title: "Start the replay",
     doc: "The sink gets these events again. This cannot be undone.",
@@ -62,6 +66,7 @@ pub(crate) const START: Change = Change {
 };
 
 pub(crate) const CANCEL: Change = Change {
+    id: "stopTheReplay",
     path: "/replays/cancel",
     title: "Stop the replay",
     doc: "The running replay stops. Events that were already published stay published.",
@@ -165,8 +170,8 @@ async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
     // A sink of its own, as the command has: the relay's may be paused, or closed by a reload.
     let sinks = tokio::task::spawn_blocking(move || config.build_sinks()).await??;
     let own = sinks.into_iter().find(|(options, _)| options.name.as_str() == job.sink);
-    let (options, sink) = own.context("find the sink")?;
-    let mut replay = range.prepare(&call.require_running()?.opened, &options, job.new_ids).await?;
+    let ((_, sink), chosen) = own.zip(call.find_sink(&job.sink)).context("find the sink")?;
+    let mut replay = range.prepare(&call.require_running()?.opened, chosen, job.new_ids).await?;
     if !job.dry_run {
         let key = job.key.as_ref().map(|key| format!(", key {key:?}")).unwrap_or_default();
         let detail = format!("sink {}, from {} to {}{key}", job.sink, job.from, job.to);
@@ -179,13 +184,26 @@ async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
             (job.published, job.duplicates) = (now.published, now.duplicates);
         });
     };
-    let report = replay.run(&ConsumerName::new("postrider-replay")?, show).await;
-    let report = report.source_context("replay")?;
-    let failed = report.failed.iter().take(MAX_ERRORS);
-    let errors: Vec<_> = failed.map(|(position, why)| format!("{position}: {why}")).collect();
-    update(call, &|job| (job.failures, job.errors) = (report.failures, errors.clone()));
+    let details = replay.run_with_details(&ConsumerName::new("postrider-replay")?, show).await;
+    let details = details.source_context("replay")?;
+    update(call, &|job| record_details(job, &details));
     sink.close().await.context("close the sink")?;
-    Ok(report.failures)
+    Ok(details.report.failures)
+}
+
+fn record_details(job: &mut ReplayJob, details: &ReplayDetails) {
+    let mut failed: Vec<_> = details.report.failed.iter().zip(&details.failed_keys).collect();
+    // Blocked keys have a list of their own, so other failures come first.
+    failed.sort_by_key(|(_, key)| details.blocked.contains_key(*key));
+    let errors = failed.iter().map(|((at, why), key)| format!("{at}: key {key}: {why}"));
+    let blocked = details.blocked.iter().take(MAX_BLOCKED);
+    job.errors = errors.take(MAX_ERRORS).collect();
+    job.failures = details.report.failures;
+    job.filtered = details.filtered;
+    job.blocked_events = details.blocked_events;
+    job.blocked_keys = details.blocked_keys;
+    job.blocked =
+        blocked.map(|(key, &events)| BlockedKey { key: key.to_string(), events }).collect();
 }
 
 fn cancel(call: &Call) -> Result<Outcome> {
@@ -197,12 +215,43 @@ fn cancel(call: &Call) -> Result<Outcome> {
     Ok(Outcome { message: "The replay is stopped.".to_owned(), count: job.id, undo: None })
 }
 
+/// Says which events do not reach the sink, and why.
+fn render_left_out(job: &ReplayJob) -> Markup {
+    let others = job.blocked_keys.saturating_sub(job.blocked.len() as u64);
+    html! {
+        @if job.filtered > 0 {
+            p { "The sink's filter leaves out " (format_count(job.filtered, "event")) "." }
+        }
+        @if job.blocked_events > 0 {
+            p.banner.warn {
+                (if job.dry_run { "The replay would leave out " } else { "The replay left out " })
+                (format_count(job.blocked_events, "event")) " of "
+                (format_count(job.blocked_keys, "key")) " with dead letters, which it must not \
+                 overtake. Requeue, skip or drop those, then replay these keys:"
+            }
+            ul.chips {
+                @for one in &job.blocked { li {
+                    @let own = [("sink", job.sink.as_str()), ("key", one.key.as_str())];
+                    a href=(build_link("/dead-letters", &own)) { (render_code(&one.key)) }
+                    " " (format_count(one.events, "event"))
+                } }
+                @if others > 0 { li { "and " (count(others)) " more" } }
+            }
+        }
+        @if job.failures == 0 || job.failures > job.blocked_events {
+            @if job.failures > 0 { p { (format_count(job.failures, "event")) " not published:" } }
+            @for error in &job.errors { p.note { (render_text(error)) } }
+        }
+    }
+}
+
 fn render_job(call: &Call, job: &ReplayJob) -> Markup {
     let memory = call.console.lock();
     // Only the newest job offers to publish, so that nobody does it twice by mistake.
     let newest = memory.replays.front().filter(|(own, ..)| own.id == job.id);
     let params = newest.map(|(.., params)| params);
-    let can_publish = job.dry_run && job.state == "done" && job.matching > 0 && call.is_operator();
+    let free = job.matching.saturating_sub(job.blocked_events);
+    let can_publish = job.dry_run && job.state == "done" && free > 0 && call.is_operator();
     let place = |place: &str| {
         if place.ends_with('Z') && place.contains(':') {
             render_time(place)
@@ -240,11 +289,10 @@ fn render_job(call: &Call, job: &ReplayJob) -> Markup {
             @if job.duplicates > 0 { p { "The broker discarded " (count(job.duplicates)) " as \
                  duplicates." } }
             @if let Some(warning) = &job.warning { p { strong { "Warning: " } (warning) "." } }
-            @if job.failures > 0 { p { (format_count(job.failures, "event")) " not published:" } }
-            @for error in &job.errors { p.note { (render_brief(error)) } }
+            (render_left_out(job))
             @if let Some(params) = params.filter(|_| can_publish) {
                 a.button.primary href=(params.to_link(START.path)) {
-                    "Publish " (format_count(job.matching, "event"))
+                    "Publish " (format_count(free, "event"))
                 }
             }
         }

@@ -16,6 +16,7 @@ use crate::route::{Page, View, ViewResult};
 use crate::schema::{Schema, views};
 
 pub(super) const PAGE: Page = Page {
+    id: "configuration",
     path: "/configuration",
     title: "Configuration",
     doc: "The settings of this relay. Secrets, URLs, and values from env: or file: are hidden.",

@@ -47,6 +47,7 @@ fn every_answer_fits_the_document_and_hides_secrets_and_a_viewers_payloads() {
         let (path, has_payload) = match path.trim_start_matches("/api/v1/") {
             "event" => (format!("event?id={}", id.as_str().expect("an id")), true),
             "dead-letter" => ("dead-letter?id=1".to_owned(), true),
+            "sink" => ("sink?sink=billing".to_owned(), false),
             "tail" => ("tail?key=a".to_owned(), false),
             path => (path.to_owned(), false),
         };
@@ -58,9 +59,14 @@ fn every_answer_fits_the_document_and_hides_secrets_and_a_viewers_payloads() {
             assert_eq!(fixture.call("", &format!("GET {prefix}{path}"), "").0, 401, "{path}");
             let (status, text) = fixture.call(VIEWER, &format!("GET {prefix}{path}"), "");
             assert_eq!(status, 200, "{path}: {text}");
-            for secret in
-                ["0123456789abcdef", "secret-path", "secret-behind", "{&quot;of", "{\\\"of"]
-            {
+            for secret in [
+                "0123456789abcdef",
+                "vat_id",
+                "secret-path",
+                "secret-behind",
+                "{&quot;of",
+                "{\\\"of",
+            ] {
                 assert!(!text.contains(secret), "{path} shows {secret}: {text}");
             }
         }

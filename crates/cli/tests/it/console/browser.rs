@@ -21,6 +21,8 @@ const RUN_AXE: &str = "
     const serious = violations.filter((one) => ['serious', 'critical'].includes(one.impact));
     const found = serious.map((one) => `${one.nodes[0].html} ${one.nodes[0].failureSummary}`);
     const isWide = document.documentElement.scrollWidth > document.documentElement.clientWidth;
+    const hidesColumn = (table) => table.scrollWidth > table.clientWidth;
+    if ([...document.querySelectorAll('.scroll')].some(hidesColumn)) found.push('a hidden column');
     return isWide ? [...found, 'the page scrolls sideways'] : found;";
 
 pub(super) struct Browser {
@@ -78,11 +80,11 @@ impl Browser {
         if is_done { Ok(body["value"].take()) } else { Err(body["value"]["message"].take()) }
     }
 
-    fn run(&self, script: &str) -> Result<Value, Value> {
+    pub(super) fn run(&self, script: &str) -> Result<Value, Value> {
         self.send("/execute/sync", &json!({"script": script, "args": []}))
     }
 
-    fn run_command(&self, name: &str, params: Value) -> Value {
+    pub(super) fn run_command(&self, name: &str, params: Value) -> Value {
         self.send("/goog/cdp/execute", &json!({"cmd": name, "params": params})).expect(name)
     }
 
@@ -104,7 +106,7 @@ impl Browser {
 
     /// Acts on an element as soon as it is there. A refresh may replace it in between.
     #[track_caller]
-    fn act(&self, xpath: &str, action: &str, body: &Value) {
+    pub(super) fn act(&self, xpath: &str, action: &str, body: &Value) {
         eventually(xpath, || {
             let found = self.send("/element", &json!({"using": "xpath", "value": xpath})).ok()?;
             let id = found.as_object()?.values().next()?.as_str()?;
@@ -124,7 +126,10 @@ impl Browser {
         let row =
             if row.is_empty() { String::new() } else { format!("//tr[contains(., '{row}')]") };
         self.run("window.isOld = true").expect("marked");
-        let xpath = format!("{row}//*[self::a or self::button][normalize-space() = '{label}']");
+        // A count may follow the text.
+        let is_named =
+            format!("normalize-space() = '{label}' or normalize-space(text()) = '{label}'");
+        let xpath = format!("{row}//*[self::a or self::button][{is_named}]");
         self.act(&xpath, "click", &json!({}));
         let is_new = "return !window.isOld && document.readyState == 'complete'";
         eventually(label, || self.run(is_new).ok().filter(|is_new| *is_new == true));

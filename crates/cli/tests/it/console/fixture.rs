@@ -11,10 +11,14 @@ use crate::harness::{
 
 pub(super) const VIEWER: &str = "viewer-0123456789abcdef0123456789";
 pub(super) const OPERATOR: &str = "operator-0123456789abcdef0123456789";
+pub(super) const ANSWER: &str = r#"{"error":"vat_id is required"}"#;
+/// An answer that would run a script, command a terminal and forge a line if it were not escaped.
+pub(super) const HOSTILE_ANSWER: &str =
+    "</pre>\"><script>document.title='run'</script><img src=/x>\0\u{1b}[2J\u{9b}\u{202e}\r\nforged";
 pub(super) const ARCHIVE: &str = "[[sink]]\nname = 'archive'\nkind = 'jsonl'\npath = 'out.jsonl'\n";
 
 pub(super) struct Fixture {
-    _relay: RunningProcess,
+    pub(super) relay: RunningProcess,
     pub(super) address: SocketAddr,
     /// Refuses events whose type has `Refund`.
     pub(super) receiver: Receiver,
@@ -23,22 +27,28 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn start() -> Self {
+        Self::start_with("")
+    }
+
+    /// Starts with more settings of `billing`.
+    pub(super) fn start_with(settings: &str) -> Self {
         let home = Home::with_outbox();
         let receiver = Receiver::start();
         receiver.refuse_bodies_with(Some("Refund"));
+        receiver.set_answer(422, ANSWER);
         home.write("type", "secret-behind-a-reference");
         let config = format!(
             "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = '127.0.0.1:0'\n\
              viewer_token = '{VIEWER}'\noperator_token = '{OPERATOR}'\n\
              [trace]\nservice_name = 'file:type'\n{ARCHIVE}\
              [[sink]]\nname = 'billing'\nkind = 'webhook'\nurl = 'http://{}/secret-path'\n\
-             allow_private = true\nunsigned = true\n",
+             allow_private = true\nunsigned = true\n{settings}",
             receiver.address
         );
         home.write("postrider.toml", config);
         let relay = home.start(&["run"]);
         let address = parse_address(&relay.wait_for_line("console at"));
-        let fixture = Self { _relay: relay, address, receiver, home };
+        let fixture = Self { relay, address, receiver, home };
         eventually("it is ready", || (fixture.get("overview")["ready"] == true).then_some(()));
         fixture
     }

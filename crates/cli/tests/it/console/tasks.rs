@@ -7,7 +7,7 @@ use crate::harness::{Home, eventually, parse_address};
 /// A key that would run a script and call another host if it were not escaped.
 const HOSTILE: &str = "<img src=//evil.example/x onerror=alert(1)>\"'\u{202e}";
 
-fn sign_in(fixture: &Fixture) -> Browser {
+pub(super) fn sign_in(fixture: &Fixture) -> Browser {
     let browser = Browser::start(format!("http://{}", fixture.address));
     browser.open("/");
     browser.fill("Token", OPERATOR);
@@ -45,7 +45,7 @@ fn an_operator_follows_a_stuck_key_and_frees_it() {
     for text in [
         "archive confirmed",
         "billing parked Not delivered after 1 attempt",
-        "{\"of\":\"RefundAsked\"}",
+        "{ \"of\": \"RefundAsked\" }",
     ] {
         browser.wait_for_text(text);
     }
@@ -61,7 +61,7 @@ fn an_operator_follows_a_stuck_key_and_frees_it() {
     browser.check("task-01-stuck-key");
 
     browser.click("Skip");
-    browser.wait_for_text("1 dead letter will be skipped.");
+    browser.wait_for_text("1 dead letter will be skipped. Key: order-42");
     browser.click("Skip dead letters");
     browser.check("task-09-skip-and-undo");
     eventually("the key goes on", || (fixture.receiver.accepted().len() == 5).then_some(()));
@@ -122,7 +122,8 @@ fn an_operator_requeues_pauses_and_replays() {
     browser.click("Replay");
     browser.fill("Sink", "archive");
     browser.fill("From", "1d");
-    browser.fill("To", &before_last.as_str().expect("a time").replace('T', " ").replace('Z', ""));
+    browser
+        .fill("To", &before_last.as_str().expect("a time").replace('T', " ").replace('Z', " UTC"));
     browser.click("Count first");
     browser.click("Publish 6 events");
     assert_eq!(count_archived(&fixture.home), 3_007);

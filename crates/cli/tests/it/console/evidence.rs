@@ -1,0 +1,89 @@
+//! A receiver's answer: who sees it, and that it stays bounded text.
+
+use serde_json::json;
+
+use super::fixture::{ANSWER, Fixture, HOSTILE_ANSWER, OPERATOR, VIEWER};
+use crate::harness::eventually;
+
+/// Parks one event. Returns its id, and the addresses that show its answer.
+fn park(fixture: &Fixture) -> (String, Vec<String>) {
+    fixture.home.append(&[("a", "Refund")]);
+    fixture.wait_for_dead_letters("", 1);
+    let id = fixture.get("dead-letters")["letters"][0]["event"]["id"].clone();
+    let id = id.as_str().expect("an id");
+    let pages = format!(
+        "sink?sink=billing dead-letters?by=key dead-letters?by=cause dead-letter?id=1 event?id={id}"
+    );
+    let both = |page| [format!("GET /{page}"), format!("GET /api/v1/{page}")];
+    (id.to_owned(), pages.split(' ').flat_map(both).collect())
+}
+
+#[test]
+fn only_those_who_see_payloads_see_the_answer() {
+    let fixture = Fixture::start();
+    let (id, requests) = park(&fixture);
+    for request in requests {
+        for token in [OPERATOR, VIEWER] {
+            let (status, text) = fixture.call(token, &request, "");
+            let is_shown = text.contains("vat_id is required");
+            assert_eq!((status, is_shown), (200, token == OPERATOR), "{request}: {text}");
+        }
+    }
+    for flags in [&[][..], &["--json"], &["--payload"], &["--payload", "--json"]] {
+        let out = fixture.home.postrider(&[&["dead-letters", "show", "1"], flags].concat()).out;
+        assert_eq!(out.contains("vat_id is required"), flags.contains(&"--payload"), "{out}");
+    }
+    assert!(fixture.relay.wait_for_line("dead_letter_created").contains(&id));
+    assert!(!fixture.relay.output().contains("vat_id"));
+
+    fixture.receiver.set_answer(400, "still wrong");
+    fixture.post("dead-letters/requeue", json!({"all": true}));
+    let read_log = || fixture.get("dead-letter?id=1")["attemptLog"].clone();
+    let second = eventually("a second attempt", || read_log().get(1).cloned());
+    assert_eq!([&second["status"], &second["answer"]], ["400", "still wrong"]);
+    assert_eq!(read_log()[0]["answer"], ANSWER);
+}
+
+#[test]
+fn markup_control_characters_and_100_mb_stay_bounded_text() {
+    let fixture = Fixture::start();
+    let mut answer = vec![b'x'; 100_000_000];
+    answer[..HOSTILE_ANSWER.len()].copy_from_slice(HOSTILE_ANSWER.as_bytes());
+    answer[HOSTILE_ANSWER.len()] = 0xff;
+    fixture.receiver.set_answer(422, answer);
+    let before = fixture.relay.read_peak_kib();
+    let (_, requests) = park(&fixture);
+    if let Some((before, after)) = before.zip(fixture.relay.read_peak_kib()) {
+        assert!(after < before + 50_000, "from {before} to {after} KiB");
+    }
+    let attempt = &fixture.get("dead-letter?id=1")["attemptLog"][0];
+    assert_eq!(attempt["answer"].as_str().map(str::len), Some(2_048));
+    assert_eq!(attempt["isCut"], true);
+    let shown = fixture.home.postrider(&["dead-letters", "show", "1", "--payload"]).expect(0).out;
+    assert!(shown.contains("\n  | forged"), "{shown}");
+    let pages = requests.iter().map(|request| fixture.call(OPERATOR, request, "").1);
+    for text in pages.chain([shown]) {
+        assert!(text.len() < 20_000 && text.contains("document.title"), "{text}");
+        assert!(!text.contains(['\0', '\u{1b}', '\u{9b}', '\u{202e}', '\r']), "{text:?}");
+        assert!(!(text.starts_with("<!DOCTYPE") && text.contains("<script>")), "{text}");
+    }
+}
+
+#[test]
+fn an_outage_is_one_problem_and_its_sink_shows_the_answer_and_the_next_retry() {
+    let fixture = Fixture::start();
+    fixture.receiver.set_answer(503, "back at noon");
+    let keys: Vec<_> = (0..40).map(|number| format!("key-{number}")).collect();
+    fixture.home.append(&Vec::from_iter(keys.iter().map(|key| (key.as_str(), "Refund"))));
+    let page = eventually("an outage", || {
+        let page = fixture.get("sink?sink=billing");
+        (page["findings"][0]["sink"] == "billing" && page["nextRetryAt"].is_string())
+            .then_some(page)
+    });
+    assert_eq!(page["failures"][0]["attempt"]["answer"], "back at noon");
+    let destination = page["sink"]["destination"].as_str().expect("text");
+    assert!(destination.contains(&fixture.receiver.address.to_string()), "{destination}");
+    assert_eq!(fixture.get("overview")["findings"].as_array().map(Vec::len), Some(1));
+    assert_eq!(fixture.get("sink?sink=archive")["failures"], json!([]));
+    assert_eq!(fixture.get("sink?sink=other")["status"], 404);
+}

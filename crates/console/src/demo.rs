@@ -1,0 +1,71 @@
+//! The switches that the console shows in `postrider demo`, and nowhere else.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use maud::{Markup, html};
+
+use crate::params::{Input, Param, Params};
+
+pub(crate) const PATH: &str = "/demo";
+pub(crate) const SWITCHES: [Param; 2] =
+    [Param::new("fail", "", Input::Switch, ""), Param::new("quiet", "", Input::Switch, "")];
+
+/// What the demo shares with its console.
+#[derive(Debug, Default)]
+pub struct Demo {
+    /// The address of the sample's page.
+    pub page: String,
+    /// Whether the receiver refuses every event.
+    pub is_failing: Arc<AtomicBool>,
+    /// Whether a person is watching. A script gets no events but its own.
+    pub is_watched: AtomicBool,
+    /// Whether the visitor has stopped the traffic.
+    pub is_quiet: AtomicBool,
+}
+
+impl Demo {
+    /// Returns whether the demo should append events by itself now.
+    pub fn has_traffic(&self) -> bool {
+        self.is_watched.load(Relaxed) && !self.is_quiet.load(Relaxed)
+    }
+
+    pub(crate) fn set_switches(&self, form: &Params) {
+        for (param, switch) in SWITCHES.iter().zip([&*self.is_failing, &self.is_quiet]) {
+            if form.get(param.name).is_some() {
+                switch.store(form.is_on(param.name), Relaxed);
+            }
+        }
+    }
+
+    /// Shows the switches and the visitor's next step, and notes that there is a visitor.
+    pub(crate) fn greet_visitor(&self, has_dead_letters: bool) -> Markup {
+        self.is_watched.store(true, Relaxed);
+        let is_failing = self.is_failing.load(Relaxed);
+        let is_quiet = self.is_quiet.load(Relaxed);
+        html! {
+            form.banner.demo method="post" action=(PATH) {
+                p #step {
+                    strong { "Demo. " }
+                    @if is_failing {
+                        "The receiver refuses events, so the relay parks them. "
+                        a href="/sink?sink=webhook" { "Read its answer" } ", then repair it."
+                    } @else if has_dead_letters {
+                        "The receiver works again, and nothing is lost. "
+                        a href="/dead-letters/requeue?all=true" { "Requeue the dead letters" } "."
+                    } @else {
+                        "This relay delivers the events of a "
+                        a href=(self.page) { "contacts service" } " to a receiver."
+                    }
+                }
+                button.primary name="fail" value=(!is_failing) {
+                    (if is_failing { "Repair the receiver" } else { "Make the receiver fail" })
+                }
+                button name="quiet" value=(!is_quiet) {
+                    (if is_quiet { "Start traffic" } else { "Stop traffic" })
+                }
+            }
+        }
+    }
+}
