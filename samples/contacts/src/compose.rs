@@ -49,6 +49,7 @@ async fn build_service(config: Config) -> anyhow::Result<Service> {
         clock: Arc::new(SystemClock),
         preconditions: config.preconditions,
         hosts: config.hosts,
+        console_url: Default::default(),
         receiver: Receiver::new(verifier, journal),
         draining: CancellationToken::new(),
     }))

@@ -8,6 +8,7 @@
 mod api;
 mod compose;
 mod config;
+mod demo;
 mod domain;
 mod page;
 mod preconditions;

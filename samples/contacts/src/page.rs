@@ -5,6 +5,7 @@
 //! Invariant: no page loads anything from another host, and no script stands inside a page.
 
 use axum::Router;
+use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -19,7 +20,7 @@ const SVG: &str = "image/svg+xml";
 /// The pages and their files.
 pub(crate) fn routes() -> Router<Service> {
     Router::new()
-        .route("/", get(|| async { file(HTML, include_str!("web/index.html")) }))
+        .route("/", get(show_index))
         .route("/docs", get(|| async { file(HTML, include_str!("web/docs.html")) }))
         .route(
             "/assets/contacts.css",
@@ -33,6 +34,12 @@ pub(crate) fn routes() -> Router<Service> {
         .route("/favicon.svg", get(|| async { file(SVG, include_str!("web/favicon.svg")) }))
 }
 
-fn file(media_type: &'static str, text: &'static str) -> Response {
+async fn show_index(State(service): State<Service>) -> Response {
+    let url = service.console_url().get().map(|url| url.replace('"', "%22"));
+    let link = url.map(|url| format!("<a href=\"{url}\">Console</a>")).unwrap_or_default();
+    file(HTML, include_str!("web/index.html").replace("<!-- console -->", &link))
+}
+
+fn file(media_type: &'static str, text: impl IntoResponse) -> Response {
     ([(header::CONTENT_TYPE, media_type)], text).into_response()
 }

@@ -5,7 +5,8 @@
 //! Invariant: a change is made on the version that was read, or not at all: two clients can never
 //! overwrite each other unseen, whether they send `If-Match` or not.
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use postrider::{
@@ -36,6 +37,7 @@ pub(crate) struct Parts {
     pub(crate) preconditions: Preconditions,
     pub(crate) hosts: Vec<String>,
     pub(crate) receiver: Receiver,
+    pub(crate) console_url: OnceLock<String>,
     /// Cancelled when the server drains.
     pub(crate) draining: CancellationToken,
 }
@@ -48,6 +50,16 @@ impl Service {
     /// The events that the receiver gets, from the opening of this service on.
     pub fn received(&self) -> EventStream {
         self.receiver().follow_new(self.draining().clone())
+    }
+
+    /// The switch that makes the receiver refuse every event, for a demonstration.
+    pub fn failure_switch(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.receiver().is_failing)
+    }
+
+    /// The address of the relay's console. Once it is set, the page links to it.
+    pub fn console_url(&self) -> &OnceLock<String> {
+        &self.0.console_url
     }
 
     pub(crate) fn preconditions(&self) -> Preconditions {
@@ -264,6 +276,7 @@ mod tests {
         let documents = Arc::new(FailingStore { commits: AtomicU32::new(0), failure });
         let service = Service::new(Parts {
             hosts: Vec::new(),
+            console_url: OnceLock::new(),
             documents: documents.clone(),
             clock: Arc::new(SystemClock),
             preconditions: Preconditions::default(),

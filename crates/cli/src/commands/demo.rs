@@ -13,13 +13,14 @@ use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use postrider_adapter::text::escape;
-use postrider_console::admin;
+use postrider_console::{Demo, admin};
 use postrider_core::Secret;
 use postrider_host::config::{self as configuration, Config};
 use postrider_host::{Route, RouteOptions};
@@ -144,8 +145,12 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
     let metrics = postrider_telemetry::metrics::install()?;
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().map(|bound| bound.url.clone());
+    let demo = start_traffic(&mut tasks, &service, own, &stop);
     if let Some(listener) = admin_listener {
-        postrider_console::spawn(&mut tasks, listener, route.handle(), metrics, over.clone());
+        service.console_url().get_or_init(|| listener.url.clone());
+        let pages =
+            postrider_console::build_router(&mut tasks, route.handle(), metrics, Some(demo));
+        tasks.spawn(listener.serve(pages, over.clone()));
     }
     print_greeting(own, admin_address, folder, temporary, output)?;
     if let Some(bus) = bus.as_ref().filter(|_| !output.json) {
@@ -173,6 +178,27 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
         output.print_line("Stopped. All events in flight were delivered.")?;
     }
     Ok(())
+}
+
+/// Makes traffic from when somebody opens the console. Sooner, it would scroll the addresses away.
+fn start_traffic(
+    tasks: &mut JoinSet<()>,
+    service: &contacts::Service,
+    address: SocketAddr,
+    stop: &CancellationToken,
+) -> Arc<Demo> {
+    let demo = Arc::new(Demo {
+        page: format!("http://{address}/"),
+        is_failing: service.failure_switch(),
+        ..Demo::default()
+    });
+    let switches = Arc::clone(&demo);
+    let service = service.clone();
+    let stop = stop.clone();
+    tasks.spawn(async move {
+        service.make_traffic(|| switches.has_traffic() && !stop.is_cancelled()).await;
+    });
+    demo
 }
 
 /// Delivers until the end and prints until all of it was received.
@@ -218,23 +244,26 @@ fn print_greeting(
         }))?;
         return Ok(());
     }
-    let strong = |text: String| output.paint(TextStyle::Strong, text);
     output.print_line(
         "A contacts service runs here, and Postrider delivers its events to a receiver.",
     )?;
     output.print_line("")?;
-    output.print_line(format!("  page     {}", strong(format!("http://{address}/"))))?;
-    output.print_line(format!("  API      {}", strong(format!("http://{address}/docs"))))?;
-    if let Some(admin) = admin {
-        output.print_line(format!("  console  {}", strong(format!("{admin}/"))))?;
-        output.print_line(format!("  metrics  {}", strong(format!("{admin}/metrics"))))?;
+    output.print_line(format!("  page     http://{address}/"))?;
+    output.print_line(format!("  API      http://{address}/docs"))?;
+    if let Some(admin) = &admin {
+        output.print_line(format!("  console  {admin}/"))?;
+        output.print_line(format!("  metrics  {admin}/metrics"))?;
     }
     output.print_line(format!("  data     {}", escape(&folder.to_string_lossy())))?;
     if temporary {
         output.print_line("           (removed at the end; keep it with --data FOLDER)")?;
     }
     output.print_line("")?;
-    output.print_line("Create a contact on the page, or with")?;
+    if let Some(admin) = admin {
+        output.print_styled(TextStyle::Strong, format!("Start here: {admin}/"))?;
+        output.print_line("The console starts traffic, and lets you make the receiver fail.\n")?;
+    }
+    output.print_line("Create a contact of your own on the page, or with")?;
     output.print_line("")?;
     output.print_line(format!(
         "  curl -i http://{address}/api/contacts -H 'content-type: application/json' \\\n    \
@@ -242,8 +271,7 @@ fn print_greeting(
          \"companyName\":\"Analytical Engines\"}}'"
     ))?;
     output.print_line("")?;
-    output
-        .print_styled(TextStyle::Faint, "Its events appear here as they arrive. Ctrl-C stops.")?;
+    output.print_styled(TextStyle::Faint, "Events appear here as they arrive. Ctrl-C stops.")?;
     output.print_line("")?;
     Ok(())
 }

@@ -3,6 +3,8 @@
 //! What lives here: verifying and reading a delivery. What does not: keeping it (`receiver`).
 //! Invariant: a body is parsed only after its signature is verified.
 
+use std::sync::atomic::Ordering;
+
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
@@ -70,6 +72,9 @@ async fn receive(
     };
     let body = body.map_err(map_rejection)?;
     verify(verifier, &headers, &body, service.now())?;
+    if receiver.is_failing.load(Ordering::Relaxed) {
+        return Err(Problem::field("vatId", "is required"));
+    }
     receiver.receive(read(&headers, &body)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

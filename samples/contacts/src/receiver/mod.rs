@@ -12,6 +12,7 @@ mod sqlite;
 mod stream;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use postrider::sinks::webhook::verify::Verifier;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -35,6 +36,8 @@ const MAX_STREAMS: usize = 64;
 /// Receives events, keeps them in a journal, and tells those who follow it.
 pub(crate) struct Receiver {
     pub(crate) verifier: Option<Verifier>,
+    /// Set in a demonstration, to show what a refusal does.
+    pub(crate) is_failing: Arc<AtomicBool>,
     journal: Arc<dyn Journal>,
     arrivals: watch::Sender<u64>,
     streams: Arc<Semaphore>,
@@ -44,7 +47,8 @@ impl Receiver {
     /// Without a verifier nothing is received.
     pub(crate) fn new(verifier: Option<Verifier>, journal: Arc<dyn Journal>) -> Self {
         let streams = Arc::new(Semaphore::new(MAX_STREAMS));
-        Self { verifier, journal, arrivals: watch::Sender::new(0), streams }
+        let is_failing = Arc::default();
+        Self { verifier, is_failing, journal, arrivals: watch::Sender::new(0), streams }
     }
 
     pub(crate) fn follow(&self, last: u64, draining: CancellationToken) -> EventStream {
