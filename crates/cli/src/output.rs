@@ -10,8 +10,15 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use postrider_adapter::text::{escape, escape_json, is_color_enabled};
 use serde_json::Value as Json;
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::args::{Color, GlobalArgs};
+
+/// A column is never shortened below this: the longest heading.
+const MIN_COLUMN: usize = 12;
+/// In a pipe, a wider value stays whole, but does not widen the other rows.
+const MAX_PADDED: usize = 64;
+const GAP: usize = 2;
 
 /// How a command prints its results.
 #[derive(Debug, Clone, Copy)]
@@ -103,7 +110,8 @@ impl Output {
         if self.json { self.print_json_line(document) } else { self.print_line(text) }
     }
 
-    /// Prints a table with a heading. The last column is not padded.
+    /// Prints a table with a heading. Long values are shortened to keep all columns on the screen.
+    /// The last column stays whole, and so does everything in a pipe.
     ///
     /// # Errors
     /// As [`print_line`](Self::print_line).
@@ -112,22 +120,36 @@ impl Output {
             heading.iter().map(|text| Cell::styled(text, TextStyle::Strong)).collect();
         let lines = || std::iter::once(&heading).chain(rows);
         let columns = lines().map(Vec::len).max().unwrap_or_default();
+        let screen = measure_screen();
         let width = |column: usize| {
-            lines().filter_map(|row| row.get(column)).map(Cell::width).max().unwrap_or_default()
+            let all = lines().filter_map(|row| row.get(column)).map(Cell::width);
+            all.filter(|width| screen.is_some() || *width <= MAX_PADDED).max().unwrap_or_default()
         };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
+        let mut widths: Vec<usize> = (0..columns).map(width).collect();
+        if let Some(screen) = screen {
+            fit_columns(&mut widths, screen);
+        }
+        let mut is_any_cut = false;
         for row in lines() {
             let mut line = String::new();
             for (index, (cell, width)) in row.iter().zip(&widths).enumerate() {
+                let is_cut = screen.is_some() && index + 1 < row.len() && cell.width() > *width;
+                is_any_cut |= is_cut;
+                let text = if is_cut { shorten(&cell.text, *width) } else { cell.text.clone() };
+                let padding = width.saturating_sub(text.width()) + GAP;
                 match cell.style {
-                    Some(style) => line.push_str(&self.paint(style, cell.text.as_str())),
-                    None => line.push_str(&cell.text),
+                    Some(style) => line.push_str(&self.paint(style, text)),
+                    None => line.push_str(&text),
                 }
-                if index + 1 < row.len() {
-                    line.extend(std::iter::repeat_n(' ', width + 2 - cell.width()));
-                }
+                line.extend(std::iter::repeat_n(' ', padding));
             }
             self.print_line(line.trim_end())?;
+        }
+        if is_any_cut {
+            self.print_styled(
+                TextStyle::Faint,
+                "… marks a shortened value; --json shows it whole",
+            )?;
         }
         Ok(())
     }
@@ -146,6 +168,31 @@ impl Output {
         }
         bar
     }
+}
+
+/// Returns the width of the terminal, or `None` in a pipe.
+fn measure_screen() -> Option<usize> {
+    let measured = terminal_size::terminal_size_of(io::stdout()).map(|(width, _)| width.0.into());
+    // Some terminals report no size.
+    measured.or_else(|| io::stdout().is_terminal().then_some(120))
+}
+
+/// Narrows the widest columns until the last one begins on the screen.
+fn fit_columns(widths: &mut [usize], screen: usize) {
+    let Some((last, others)) = widths.split_last_mut() else { return };
+    let room = screen.saturating_sub((*last).min(MIN_COLUMN) + GAP * others.len());
+    let can_fit = |cap: &usize| others.iter().map(|width| width.min(cap)).sum::<usize>() <= room;
+    let cap = (MIN_COLUMN..=room).rfind(can_fit).unwrap_or(MIN_COLUMN);
+    others.iter_mut().for_each(|width| *width = cap.min(*width));
+}
+
+fn shorten(text: &str, width: usize) -> String {
+    let mut used = 0;
+    let start = text.chars().take_while(|c| {
+        used += c.width().unwrap_or(0);
+        used < width
+    });
+    start.chain(['…']).collect()
 }
 
 /// One cell of a table.
@@ -167,7 +214,7 @@ impl Cell {
     }
 
     fn width(&self) -> usize {
-        self.text.chars().count()
+        self.text.width()
     }
 
     /// A number.
@@ -184,4 +231,24 @@ impl Cell {
 /// Returns whether there is a terminal to ask questions on.
 pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_widest_columns_give_way_to_the_last() {
+        for (screen, key, time) in [(2_000, 900, 24), (120, 76, 24), (60, 20, 20), (1, 12, 12)] {
+            let mut widths = [2, 900, 24, 300];
+            fit_columns(&mut widths, screen);
+            assert_eq!(widths, [2, key, time, 300], "{screen}");
+        }
+    }
+
+    #[test]
+    fn a_wide_character_takes_two_cells() {
+        assert_eq!(shorten("order-42", 6), "order…");
+        assert_eq!(shorten("注文注文", 6), "注文…");
+    }
 }

@@ -302,7 +302,7 @@ pub(crate) enum DeadLettersCommand {
     Show {
         /// The dead letter's number
         id: u64,
-        /// Show headers and payload too
+        /// Show headers, payload and the receiver's answers too
         #[arg(long)]
         payload: bool,
     },

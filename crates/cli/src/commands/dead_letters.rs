@@ -9,7 +9,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use postrider_adapter::text::{escape, format_time};
 use postrider_core::{
-    DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, RelayStore,
+    DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, Evidence, FailedAttempt,
+    RelayStore,
 };
 use postrider_host::control::{Operator, SettleAction};
 use postrider_host::error::{SourceContext, Usage};
@@ -174,8 +175,11 @@ async fn show(
     let Some(letter) = found.first() else {
         bail!("there is no dead letter {}; see postrider dead-letters list", id.get());
     };
-    let document = dead_letter_to_json(letter, payload);
+    let log = store.dead_letters.attempt_log(id).await.source_context("read its attempts")?;
+    let mut document = dead_letter_to_json(letter, payload);
     if output.json {
+        let attempts = log.as_slice().iter().map(|attempt| attempt_to_json(attempt, payload));
+        document["attemptLog"] = attempts.collect();
         output.print_json(&document)?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -188,7 +192,44 @@ async fn show(
         let name = output.paint(TextStyle::Strong, format!("{name:<13}"));
         output.print_line(format!("{name} {value}"))?;
     }
+    for attempt in log.as_slice() {
+        print_attempt(attempt, payload, output)?;
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// An answer may quote the payload, so it is shown only with it.
+fn attempt_to_json(attempt: &FailedAttempt, payload: bool) -> Json {
+    let evidence = attempt.evidence.as_ref();
+    let shown = evidence.filter(|one| payload && !one.answer().is_empty());
+    json!({
+        "at": format_time(attempt.at),
+        "code": attempt.code,
+        "status": evidence.and_then(Evidence::status),
+        "answer": shown.map(Evidence::answer),
+        "isCut": shown.is_some_and(Evidence::is_truncated),
+    })
+}
+
+fn print_attempt(attempt: &FailedAttempt, payload: bool, output: Output) -> Result<()> {
+    let evidence = attempt.evidence.as_ref();
+    let mut facts = vec![format!("failed at {}", format_time(attempt.at))];
+    facts.extend(attempt.code.clone());
+    facts.extend(evidence.and_then(Evidence::status).map(|status| format!("status {status}")));
+    output.print_line("")?;
+    output.print_styled(TextStyle::Strong, escape(&facts.join(", ")))?;
+    let Some(evidence) = evidence.filter(|one| !one.answer().is_empty()) else { return Ok(()) };
+    if !payload {
+        return Ok(output.print_line("  add --payload to see the receiver's answer")?);
+    }
+    // The bar keeps a line of the answer from passing for one of ours.
+    for line in evidence.answer().lines() {
+        output.print_line(format!("  | {}", escape(line)))?;
+    }
+    if evidence.is_truncated() {
+        output.print_styled(TextStyle::Faint, "  only the first 2 KiB of the answer are kept")?;
+    }
+    Ok(())
 }
 
 async fn settle(

@@ -122,7 +122,7 @@ pub(super) fn print(log: &LogStatus, mirrors: &[LogMirror], output: Output) -> i
         return Ok(());
     }
     output.print_line("")?;
-    output.print_table(&["CONSUMER", "POSITION", "BEHIND", "NEXT FROM"], &rows)
+    output.print_table(&["SINK", "POSITION", "BEHIND", "NEXT FROM"], &rows)
 }
 
 /// Says how far the sinks are behind, where each has its own slot.

@@ -15,12 +15,15 @@ use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::replay::{Range, warn_of_dropping};
-use postrider_relay::ReplayReport;
+use postrider_relay::ReplayDetails;
 use serde_json::json;
 
 use super::prepare::{block_on, load_full_config};
 use crate::args::{GlobalArgs, ReplayArgs};
-use crate::output::{Output, TextStyle};
+use crate::output::{Cell, Output, TextStyle};
+
+/// How many blocked keys the text names. JSON has all that the replay keeps.
+const SHOWN_KEYS: usize = 20;
 
 /// Replays, or counts with `--dry-run`.
 ///
@@ -33,20 +36,20 @@ pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Res
     let chosen = choose_sink(&config, args.sink.as_ref())?;
     let name = &chosen.options.name;
     let found = config.build_sinks()?.into_iter().find(|(config, _)| config.name == *name);
-    let (sink_config, sink) = found.expect("the name was chosen among these sinks");
+    let (_, sink) = found.expect("the name was chosen among these sinks");
     block_on(async {
         let opened = open(&config).await?;
-        let mut replay = range.prepare(&opened, &sink_config, args.new_ids).await?;
+        let mut replay = range.prepare(&opened, chosen, args.new_ids).await?;
         replay.sink = (!args.dry_run).then(|| Arc::clone(&sink));
         let remedy = "to deliver them all the same, use --new-ids";
         let warning = if args.new_ids { None } else { warn_of_dropping(chosen, remedy) };
         let bar =
             output.start_progress(if args.dry_run { "events counted" } else { "events published" });
         let consumer = ConsumerName::new("postrider-replay")?;
-        let report = tokio::select! {
-            report = replay.run(&consumer, |progress| {
+        let details = tokio::select! {
+            details = replay.run_with_details(&consumer, |progress| {
                 bar.set_position(if args.dry_run { progress.matched } else { progress.published });
-            }) => report.source_context("replay")?,
+            }) => details.source_context("replay")?,
             interrupted = tokio::signal::ctrl_c() => {
                 interrupted.context("listen for SIGINT")?;
                 anyhow::bail!("the replay was interrupted; some events may already be published");
@@ -54,11 +57,11 @@ pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Res
         };
         bar.finish_and_clear();
         if !args.dry_run {
-            let detail = format!("sink {name}, {} events", report.progress.published);
+            let detail = format!("sink {name}, {} events", details.report.progress.published);
             Operator::from_local_user(&opened, &config, None).record_done("replay", detail).await;
         }
         sink.close().await.context("close the sink")?;
-        print(&report, chosen, warning.as_deref(), args, output)
+        print(&details, chosen, warning.as_deref(), args, output)
     })
 }
 
@@ -76,18 +79,21 @@ fn choose_sink<'a>(config: &'a Config, asked: Option<&ConsumerName>) -> Result<&
 }
 
 fn print(
-    report: &ReplayReport,
+    details: &ReplayDetails,
     sink: &SinkConfig,
     warning: Option<&str>,
     args: &ReplayArgs,
     output: Output,
 ) -> Result<ExitCode> {
     let name = &sink.options.name;
+    let report = &details.report;
+    let failed = report.failed.iter().zip(&details.failed_keys);
     let progress = &report.progress;
     if output.json {
-        let failed = report.failed.iter().map(
-            |(position, reason)| json!({ "position": position.to_string(), "reason": reason }),
-        );
+        let failed = failed.map(|((position, reason), key)| {
+            json!({ "position": position.to_string(), "key": key, "reason": reason })
+        });
+        let blocked = details.blocked.iter().map(|(key, n)| json!({ "key": key, "events": n }));
         output.print_json_line(&json!({
             "sink": name.as_str(),
             "read": progress.read,
@@ -96,6 +102,10 @@ fn print(
             "duplicates": progress.duplicates,
             "failures": report.failures,
             "failed": failed.collect::<Vec<_>>(),
+            "filtered": details.filtered,
+            "blockedEvents": details.blocked_events,
+            "blockedKeys": details.blocked_keys,
+            "blocked": blocked.collect::<Vec<_>>(),
             "dryRun": args.dry_run,
             "warning": warning,
         }))?;
@@ -105,9 +115,9 @@ fn print(
             progress.matched, progress.read
         ))?;
     } else {
-        for (position, reason) in &report.failed {
-            let text = format!("not published: {position}: {}", escape(reason));
-            output.print_styled(TextStyle::Bad, text)?;
+        for ((position, reason), key) in failed {
+            let text = format!("not published: {position}: key {key}: {reason}");
+            output.print_styled(TextStyle::Bad, escape(&text))?;
         }
         let had = match progress.duplicates {
             0 if warning.is_some()
@@ -130,5 +140,30 @@ fn print(
             escape(name.as_str())
         ))?;
     }
+    if !output.json {
+        print_left_out(details, output)?;
+    }
     Ok(if report.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn print_left_out(details: &ReplayDetails, output: Output) -> Result<()> {
+    let ReplayDetails { filtered, blocked, blocked_keys, blocked_events, .. } = details;
+    if *filtered > 0 {
+        output.print_line(format!("events that the sink's filter leaves out: {filtered}"))?;
+    }
+    if *blocked_events == 0 {
+        return Ok(());
+    }
+    let text = format!(
+        "a replay leaves out {blocked_events} of the matching events, because their keys have dead \
+         letters; requeue, skip or drop those, then replay with --key"
+    );
+    output.print_styled(TextStyle::Warn, text)?;
+    let rows = blocked.iter().map(|(key, events)| vec![Cell::number(*events), Cell::plain(key)]);
+    let rows: Vec<_> = rows.take(SHOWN_KEYS).collect();
+    output.print_table(&["EVENTS", "BLOCKED KEY"], &rows)?;
+    if let others @ 1.. = blocked_keys.saturating_sub(rows.len() as u64) {
+        output.print_line(format!("and {others} more; see postrider dead-letters list"))?;
+    }
+    Ok(())
 }

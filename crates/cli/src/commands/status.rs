@@ -2,7 +2,7 @@
 //!
 //! What lives here: one snapshot of partitions, leases, consumers and lag, and what needs
 //! attention. What does not: the live view of one relay (`/readyz`, `/metrics`).
-//! Invariant: read only; published + parked + dropped + pending = appended since a consumer began.
+//! Invariant: read only; a consumer's counts add up to the events appended since it began.
 
 use std::collections::{BTreeSet, HashSet};
 use std::process::ExitCode;
@@ -19,7 +19,7 @@ use postrider_host::config::Config;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::list_open;
-use postrider_host::progress::{Progress, sum_by_consumer};
+use postrider_host::progress::Progress;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
@@ -227,7 +227,7 @@ impl StatusSnapshot {
                 })),
             })
         });
-        let totals = sum_by_consumer(&self.own).into_iter();
+        let totals = self.progress.sum_rows(&self.own).into_iter();
         let consumers = totals.zip(self.progress.sum_by_consumer().into_values());
         let consumers = consumers.map(|((name, total), whole)| {
             let rows = self.own.iter().zip(&self.progress.consumers);
@@ -237,6 +237,7 @@ impl StatusSnapshot {
                 "consumer": name.as_str(),
                 "published": total.published,
                 "parked": total.parked,
+                "filtered": total.filtered,
                 "dropped": total.dropped,
                 "pending": self.is_counted.then_some(total.pending),
                 "pendingWithSuccessors": self.is_counted.then_some(whole.pending),
@@ -253,6 +254,11 @@ impl StatusSnapshot {
             "partitions": partitions.collect::<Vec<_>>(),
             "consumers": consumers.collect::<Vec<_>>(),
             "log": self.log.as_ref().map(|log| log_status::to_json(log, &self.mirrors)),
+            "later": self.progress.later.map(|later| json!({
+                "waiting": later.waiting,
+                "nextDueAt": later.next_due_at.map(format_time),
+                "overdueSeconds": later.overdue.as_secs_f64(),
+            })),
             "relays": self.progress.relays,
             "controls": self.progress.controls,
         })
@@ -319,6 +325,13 @@ impl StatusSnapshot {
         )?;
         output.print_line("")?;
         self.print_consumers(output)?;
+        if let Some(later) = self.progress.later
+            && let Some(due) = later.next_due_at.map(format_time)
+        {
+            let events = later.waiting;
+            output
+                .print_line(format!("\nevents for later: {events}; the first is due at {due}"))?;
+        }
         if let Some(log) = &self.log {
             if self.is_counted {
                 log_status::print(log, &self.mirrors, output)?
@@ -331,10 +344,11 @@ impl StatusSnapshot {
 
     fn print_consumers(&self, output: Output) -> Result<()> {
         let totals = self.progress.sum_by_consumer();
+        let has_filtered = totals.values().any(|total| total.filtered > 0);
         let rows = totals.iter().map(|(name, total)| {
             let style = if total.parked > 0 { TextStyle::Bad } else { TextStyle::Good };
             let lag = self.is_counted.then(|| total.lag(self.progress.now));
-            vec![
+            let mut row = vec![
                 Cell::plain(name.as_str()),
                 Cell::number(total.published),
                 Cell::styled(total.parked.to_string(), style),
@@ -343,18 +357,21 @@ impl StatusSnapshot {
                 Cell::number_or_dash(self.is_counted.then(|| total.appended())),
                 Cell::plain(lag.map_or("-".to_owned(), format_duration)),
                 Cell::plain(format_time(total.moved)),
-            ]
+            ];
+            row.extend(has_filtered.then(|| Cell::number(total.filtered)));
+            row
         });
-        let heading = [
-            "CONSUMER",
+        let mut heading = vec![
+            "SINK",
             "PUBLISHED",
-            "PARKED",
+            "DEAD LETTERS",
             "DROPPED",
             "PENDING",
             "APPENDED",
             "LAG",
             "CHECKPOINT",
         ];
+        heading.extend(has_filtered.then_some("FILTERED"));
         Ok(output.print_table(&heading, &rows.collect::<Vec<_>>())?)
     }
 }

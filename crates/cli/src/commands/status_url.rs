@@ -102,7 +102,7 @@ fn print(overview: &Json, output: Output) -> Result<()> {
             Cell::plain(lag.map_or("-".to_owned(), format_duration)),
         ]
     });
-    let heading = ["SINK", "STATE", "PUBLISHED", "PARKED", "PENDING", "LAG"];
+    let heading = ["SINK", "STATE", "PUBLISHED", "DEAD LETTERS", "PENDING", "LAG"];
     output.print_table(&heading, &rows.collect::<Vec<_>>())?;
     let findings = list("findings").map(|one| Notice {
         code: one["id"].as_str().and_then(|id| KINDS.find_code(id)),

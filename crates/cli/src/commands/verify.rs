@@ -37,8 +37,10 @@ const UNSUPPORTED: &str = "postrider verify does not support Cosmos DB, or event
 struct ConsumerCounts {
     /// Events in the range that its checkpoints have passed.
     passed: u64,
-    /// Events that it has ever published or dropped, and its dead letters.
+    /// Events that it has ever published, filtered or dropped, and its dead letters.
     recorded: u64,
+    /// The part of `recorded` that its filter has left out.
+    filtered: u64,
     /// Events beyond its checkpoints, whatever the range.
     pending: u64,
     is_estimated: bool,
@@ -48,6 +50,8 @@ struct ConsumerCounts {
 struct Counts {
     feed: Option<u64>,
     table: Option<u64>,
+    /// Events that wait for their time. They are in neither the table nor the feed.
+    later: Option<u64>,
     accounts: BTreeMap<String, ConsumerCounts>,
 }
 
@@ -93,6 +97,7 @@ async fn count(
     bar: &ProgressBar,
 ) -> Result<Counts> {
     let mut progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
+    let mut filtered = count_filtered(opened).await?;
     let nobody = ConsumerName::new("postrider-verify")?;
     let first = opened.feed.partitions(&nobody).await.source_context("list partitions")?;
     // Only the SQL stores number their partitions, and only their positions can be compared.
@@ -115,6 +120,7 @@ async fn count(
         let before = count_table(opened, range).await?.ok_or_else(|| Usage(UNSUPPORTED.into()))?;
         bar.set_position(before);
         progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
+        filtered = count_filtered(opened).await?;
         let rows = count_table(opened, range).await?.unwrap_or(before).min(before);
         counts.table = Some(rows);
         for one in &progress {
@@ -132,7 +138,22 @@ async fn count(
         account.recorded += one.checkpoint.published + one.parked + one.dropped;
         account.pending += one.pending;
     }
+    for (name, filtered) in filtered {
+        if let Some(account) = counts.accounts.get_mut(name.as_str()) {
+            account.filtered = filtered;
+            account.recorded += filtered;
+        }
+    }
+    if let Some(later) = opened.source.later_events() {
+        // An older role may lack the right, and the balance does not need this count.
+        counts.later = later.count_later().await.ok().map(|counted| counted.waiting);
+    }
     Ok(counts)
+}
+
+/// Call it after reading the checkpoints: an older count would make events look missing.
+async fn count_filtered(opened: &OpenSource) -> Result<BTreeMap<ConsumerName, u64>> {
+    opened.store.checkpoints.count_filtered().await.source_context("count filtered events")
 }
 
 async fn count_table(opened: &OpenSource, (from, to): (Ulid, Ulid)) -> Result<Option<u64>> {
@@ -263,26 +284,29 @@ fn report(counts: &Counts, config: &Config, output: Output) -> Result<ExitCode> 
                 "unknown"
             }
         };
-        let ConsumerCounts { passed, recorded, pending, .. } = *account;
-        let numbers = [passed, recorded, pending].map(Cell::number);
+        let ConsumerCounts { passed, recorded, pending, filtered, .. } = *account;
+        let numbers = [passed, recorded, pending, filtered].map(Cell::number);
         rows.push([&[name.as_str(), result].map(Cell::plain)[..], &numbers].concat());
         consumers.push(json!({
             "name": name, "result": result, "passed": passed, "recorded": recorded,
-            "pending": pending,
+            "pending": pending, "filtered": filtered,
         }));
     }
     if output.json {
         output.print_json_line(&json!({
             "feedEvents": counts.feed, "tableRows": counts.table, "consumers": consumers,
-            "problems": problems, "unchecked": unchecked,
+            "problems": problems, "unchecked": unchecked, "laterEvents": counts.later,
         }))?;
     } else {
-        for (what, number) in [("in the table", counts.table), ("in the feed", counts.feed)] {
+        let later = ("waiting for later", counts.later.filter(|events| *events > 0));
+        for (what, number) in [("in the table", counts.table), ("in the feed", counts.feed), later]
+        {
             if let Some(number) = number {
                 output.print_line(format!("events {what}: {number}"))?;
             }
         }
-        output.print_table(&["CONSUMER", "RESULT", "PASSED", "RECORDED", "PENDING"], &rows)?;
+        output
+            .print_table(&["SINK", "RESULT", "PASSED", "RECORDED", "PENDING", "FILTERED"], &rows)?;
         for text in &unchecked {
             output.print_line(format!("not checked: {}", escape(text)))?;
         }
