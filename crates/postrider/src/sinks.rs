@@ -4,6 +4,9 @@
 //! they implement, [`Sink`](crate::adapter::Sink).
 //! Invariant: every sink waits for the other side's own confirmation.
 
+#[cfg(any(feature = "sns", feature = "sqs"))]
+#[doc(inline)]
+pub use postrider_sink_aws as aws;
 #[cfg(feature = "jsonl")]
 #[doc(inline)]
 pub use postrider_sink_jsonl as jsonl;

@@ -111,6 +111,13 @@ fn servicebus_follows_the_tls_rules() {
     );
 }
 
+#[cfg(feature = "sqs")]
+#[test]
+fn sqs_follows_the_tls_rules() {
+    Adapter::sink("sqs", postrider_servers::aws::LOGIN, Preamble::None)
+        .check_trust("queue_url = 'https://HOST:PORT/1/q'");
+}
+
 #[test]
 fn nats_follows_the_tls_rules() {
     Adapter::sink("nats", "", Preamble::Nats)

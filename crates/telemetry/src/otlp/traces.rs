@@ -48,7 +48,8 @@ pub(super) fn build_provider(
 
 /// Returns the conventions' name of a kind's broker. Those that they do not list keep ours.
 pub(super) fn name_system(kind: &str) -> &str {
-    if kind == "rabbitmq-stream" { "rabbitmq" } else { kind }
+    let names = [("rabbitmq-stream", "rabbitmq"), ("sqs", "aws_sqs"), ("sns", "aws.sns")];
+    names.into_iter().find(|(ours, _)| *ours == kind).map_or(kind, |(_, theirs)| theirs)
 }
 
 /// A sink whose deliveries are spans.

@@ -5,6 +5,8 @@
 //! Invariant: a cause is seeded alone, and no other problem or warning may show beside it,
 //! except that events wait or are parked.
 
+#[cfg(feature = "sqs")]
+mod aws;
 mod case;
 mod installation;
 #[cfg(feature = "kafka")]

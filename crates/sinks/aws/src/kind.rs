@@ -1,0 +1,117 @@
+//! What a route, the doctor and the probe need to know about these sinks.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use postrider_adapter::Observation::{self, AsAssumed, Inconclusive, Otherwise};
+use postrider_adapter::{
+    Assumptions, Checklist, CodeGroups, Declare, Experiment, ScratchSettings, SinkAdapter,
+    skip_varying_destination,
+};
+use postrider_core::{Error, Outcome, PartitionId, Publish, Record, Result, Sink};
+use postrider_settings::{Section, Settings, SinkSettings};
+
+use crate::codes;
+use crate::config::{SnsConfig, SqsConfig};
+use crate::target::{self, Service, Target};
+
+/// `kind = "sqs"`.
+pub const SQS: AwsKind<SqsConfig> = AwsKind { service: &target::SQS, parse: Target::parse_queue };
+/// `kind = "sns"`.
+pub const SNS: AwsKind<SnsConfig> = AwsKind { service: &target::SNS, parse: Target::parse_topic };
+
+/// The kind that has these settings.
+pub struct AwsKind<C> {
+    service: &'static Service,
+    parse: fn(&C) -> Result<Target>,
+}
+
+impl<C: Settings> AwsKind<C> {
+    fn find_target(&self, section: &Section) -> Option<Target> {
+        (self.parse)(&C::read(section)).ok()
+    }
+}
+
+impl<C: Settings> Declare for AwsKind<C> {
+    type Settings = C;
+    const CODES: CodeGroups = &[codes::NETWORK, codes::REMOTE_SINKS, codes::BROKERS, codes::AWS];
+    const ASSUMPTIONS: Assumptions = &[
+        ("login", "the service accepts the signature"),
+        ("accepted", "the service accepts the sink's batches and attributes"),
+        ("repeat", "the service confirms a message with a repeated id"),
+        ("reconnect", "the service accepts a new connection after a cut"),
+        ("duplicates", "with FIFO, a message that is sent twice in five minutes arrives once"),
+        ("group-order", "with FIFO, receivers get a group's messages in the order of sending"),
+    ];
+}
+
+#[async_trait]
+impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
+    fn list_hosts(&self, section: &Section) -> Vec<String> {
+        Vec::from_iter(self.find_target(section).map(|target| match target.endpoint {
+            Some(url) => url.authority().to_owned(),
+            None => format!("{} in {}", self.service.name, target.region),
+        }))
+    }
+
+    fn describe_dropping(&self, section: &Section) -> Option<String> {
+        let noun = self.service.noun;
+        let text = format!("a FIFO {noun} silently drops events that it got in the last 5m");
+        self.find_target(section)?.is_fifo().then_some(text)
+    }
+
+    fn is_dropping_silent(&self) -> bool {
+        true
+    }
+
+    async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
+        skip_varying_destination(checklist, &self.list_destinations(section).concat());
+        checklist.skip(codes::SINK_RIGHTS, "only sending shows the right to send");
+        true
+    }
+
+    fn list_destinations(&self, section: &Section) -> Vec<String> {
+        Vec::from_iter(section.find(self.service.key))
+    }
+
+    fn plan_probe_to(&self, _: &str, to: &str) -> Result<ScratchSettings> {
+        Ok(ScratchSettings::new(&[(self.service.key, to)], &[]).remaining_in(self.service.name, to))
+    }
+
+    /// One queue has several URLs, so the probe's is compared by region, account and name.
+    async fn find_real_stream(
+        &self,
+        section: &Section,
+        real: &[Section],
+    ) -> Result<Option<String>> {
+        let identify = |section: &Section| {
+            let address: String = section.find(self.service.key)?;
+            let mut parts =
+                address.trim().trim_end_matches('/').rsplit(['/', ':']).map(str::to_owned);
+            Some((parts.next()?, parts.next()?, self.find_target(section)?.region))
+        };
+        let own = identify(section);
+        if own.is_some() && real.iter().any(|other| identify(other) == own) {
+            return Err(Error::permanent("real events go to this destination; choose another one"));
+        }
+        Ok(None)
+    }
+
+    async fn run_experiments(
+        &self,
+        means: Experiment<'_>,
+    ) -> Result<Vec<(&'static str, Observation)>> {
+        let records = [(means.build_record)(0)?];
+        let AsAssumed(_) = observe(means.sink, &records).await? else { return Ok(Vec::new()) };
+        Ok(vec![("repeat", observe(means.sink, &records).await?)])
+    }
+}
+
+async fn observe(sink: &dyn Sink, records: &[Record]) -> Result<Observation> {
+    let partition = PartitionId::new("probe")?;
+    Ok(match sink.publish(Publish::new(&partition, records)).await.pop() {
+        Some(Outcome::Confirmed) => AsAssumed("the service confirmed it".to_owned()),
+        Some(Outcome::Failed(error)) if !error.is_retryable() => Otherwise(error.chain()),
+        _ => Inconclusive("the service neither confirmed nor refused it".to_owned()),
+    })
+}

@@ -1,0 +1,209 @@
+//! Where events go: the service, its region and endpoint, and the queue or topic.
+//!
+//! Invariant: an event can choose only the destination's name, never its host or account.
+
+use postrider_core::{Error, Event, Result};
+use postrider_encoding::{Escape, Template};
+use postrider_transport::check_plain_text;
+use reqwest::Url;
+
+use crate::codes;
+use crate::config::{AwsConfig, SnsConfig, SqsConfig};
+use crate::encode::is_name;
+
+const FIFO: &str = ".fifo";
+/// What the start check asks for when the name depends on the event. It need not exist.
+const CHECKED_NAME: &str = "postrider-check";
+
+/// What differs between the two services, beside their protocols.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Service {
+    pub name: &'static str,
+    /// What it calls a destination.
+    pub noun: &'static str,
+    /// The setting that names the destination.
+    pub key: &'static str,
+    /// With `.fifo`.
+    max_name_bytes: usize,
+}
+
+pub(crate) const SQS: Service =
+    Service { name: "SQS", noun: "queue", key: "queue_url", max_name_bytes: 80 };
+pub(crate) const SNS: Service =
+    Service { name: "SNS", noun: "topic", key: "topic_arn", max_name_bytes: 256 };
+
+#[derive(Debug, Clone)]
+pub(crate) struct Target {
+    pub service: &'static Service,
+    pub region: String,
+    /// `None` lets the SDK choose by the region.
+    pub endpoint: Option<Url>,
+    /// The URL or ARN up to the name.
+    prefix: String,
+    name: Template,
+    /// `.fifo` or nothing.
+    suffix: &'static str,
+}
+
+impl Target {
+    pub(crate) fn parse_queue(config: &SqsConfig) -> Result<Self> {
+        let address = config.queue_url.trim().trim_end_matches('/');
+        let parts =
+            address.rsplit_once('/').and_then(|(base, name)| Some((parse_url(base)?, name)));
+        let Some((mut url, name)) = parts else {
+            return Err(Error::permanent(
+                "queue_url: is not a queue's URL; write it as \
+                 https://sqs.REGION.amazonaws.com/ACCOUNT/NAME, with placeholders only in NAME",
+            ));
+        };
+        url.set_path("");
+        let region = url.host_str().and_then(find_region).map(str::to_owned);
+        let parts = address.split_at(address.len() - name.len());
+        Self::new(&SQS, parts, region, Some(url), &config.aws)
+    }
+
+    pub(crate) fn parse_topic(config: &SnsConfig) -> Result<Self> {
+        let address = config.topic_arn.trim();
+        match Vec::from_iter(address.split(':'))[..] {
+            ["arn", partition, "sns", region, account, name]
+                if [partition, region, account].into_iter().all(is_name) =>
+            {
+                let parts = address.split_at(address.len() - name.len());
+                Self::new(&SNS, parts, Some(region.to_owned()), None, &config.aws)
+            }
+            _ => Err(Error::permanent(
+                "topic_arn: is not a topic's ARN; write it as arn:aws:sns:REGION:ACCOUNT:NAME, \
+                 with placeholders only in NAME",
+            )),
+        }
+    }
+
+    fn new(
+        service: &'static Service,
+        (prefix, name): (&str, &str),
+        region: Option<String>,
+        origin: Option<Url>,
+        config: &AwsConfig,
+    ) -> Result<Self> {
+        let key = service.key;
+        let (stem, suffix) = name.strip_suffix(FIFO).map_or((name, ""), |stem| (stem, FIFO));
+        let template = Template::parse(stem);
+        let target = Self {
+            service,
+            name: template.map_err(|error| Error::permanent(format!("{key}: {error}")))?,
+            region: choose_region(key, region, config)?,
+            endpoint: choose_endpoint(key, origin, config)?,
+            prefix: prefix.to_owned(),
+            suffix,
+        };
+        // Each placeholder stands for at least one character.
+        let parts = stem.split(['{', '}']).step_by(2);
+        let shortest = Vec::from_iter(parts).join("x");
+        target.format_address(&shortest).map(|_| target)
+    }
+
+    pub(crate) fn is_fifo(&self) -> bool {
+        self.suffix == FIFO
+    }
+
+    /// Returns whether the name depends on the event.
+    pub(crate) fn is_varying(&self) -> bool {
+        self.name.constant().is_none()
+    }
+
+    /// Returns the URL or ARN for an event. Topics often have dots, which AWS does not allow.
+    pub(crate) fn render_address(&self, event: &Event) -> Result<String> {
+        let name = self.name.render(event, Escape::None)?.replace('.', "-");
+        self.format_address(&name).map_err(|error| error.with_code(codes::SINK_DESTINATION))
+    }
+
+    /// Returns the URL or ARN that the start check asks for.
+    pub(crate) fn format_checked_address(&self) -> Result<String> {
+        self.format_address(self.name.constant().unwrap_or(CHECKED_NAME))
+    }
+
+    fn format_address(&self, name: &str) -> Result<String> {
+        let Service { key, noun, max_name_bytes, .. } = self.service;
+        if !is_name(name) || name.len() + self.suffix.len() > *max_name_bytes {
+            return Err(Error::permanent(format!(
+                "{key}: AWS does not allow the {noun}'s name; use up to {max_name_bytes} letters, \
+                 digits, - and _"
+            )));
+        }
+        Ok([&self.prefix, name, self.suffix].concat())
+    }
+}
+
+/// Accepts only what is safe to show: no login, and no query.
+fn parse_url(text: &str) -> Option<Url> {
+    let url = Url::parse(text).ok().filter(|_| !text.contains(['{', '@', '?', '#']))?;
+    matches!(url.scheme(), "http" | "https").then_some(url)
+}
+
+/// Finds the region in `sqs.REGION.…`, `sqs-fips.REGION.…`, `vpce-….sqs.REGION.…` or the old
+/// `REGION.queue.…`.
+fn find_region(host: &str) -> Option<&str> {
+    if host == "queue.amazonaws.com" {
+        return Some("us-east-1");
+    }
+    host.split('.').zip(host.split('.').skip(1)).find_map(|labels| match labels {
+        ("sqs" | "sqs-fips", region) | (region, "queue") => {
+            (region.matches('-').count() >= 2).then_some(region)
+        }
+        _ => None,
+    })
+}
+
+fn choose_region(key: &str, found: Option<String>, config: &AwsConfig) -> Result<String> {
+    Err(Error::permanent(match (found, config.region.clone()) {
+        (Some(found), Some(set)) if found != set => {
+            format!("region: differs from {found}, which {key} names; remove it")
+        }
+        (Some(region), _) | (_, Some(region)) if is_name(&region) => return Ok(region),
+        (None, None) => format!("{key}: names no region; set region to a name such as eu-west-1"),
+        _ => "region: is not valid; use a name such as eu-west-1".to_owned(),
+    }))
+}
+
+fn choose_endpoint(key: &str, origin: Option<Url>, config: &AwsConfig) -> Result<Option<Url>> {
+    let invalid = || Error::permanent("endpoint: is not valid; write it as https://HOST");
+    let (key, endpoint) = match &config.endpoint {
+        Some(text) => ("endpoint", Some(parse_url(text).ok_or_else(invalid)?)),
+        None => (key, origin),
+    };
+    if let Some(url) = endpoint.as_ref().filter(|url| url.scheme() == "http") {
+        let host = url.host_str().unwrap_or_default();
+        check_plain_text(key, host, config.tls.allow_plain, "use https://")?;
+    }
+    Ok(endpoint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_text_to_another_host_needs_permission() {
+        let mut config = AwsConfig::new();
+        let origin = || parse_url("http://queue.invalid");
+        let error = choose_endpoint(SQS.key, origin(), &config).unwrap_err();
+        assert_eq!(error.code(), Some(codes::CONFIG_PLAIN_TEXT));
+        config.tls.allow_plain = true;
+        assert_eq!(choose_endpoint(SQS.key, origin(), &config).unwrap(), origin());
+    }
+
+    #[test]
+    fn the_region_is_found_in_every_form_of_host() {
+        for (host, region) in [
+            ("sqs.eu-west-1.amazonaws.com", Some("eu-west-1")),
+            ("sqs.cn-north-1.amazonaws.com.cn", Some("cn-north-1")),
+            ("sqs-fips.us-gov-west-1.api.aws", Some("us-gov-west-1")),
+            ("vpce-1a-2b.sqs.eu-west-1.vpce.amazonaws.com", Some("eu-west-1")),
+            ("eu-west-1.queue.amazonaws.com", Some("eu-west-1")),
+            ("queue.amazonaws.com", Some("us-east-1")),
+            ("sqs.example.com", None),
+        ] {
+            assert_eq!(find_region(host), region, "{host}");
+        }
+    }
+}
