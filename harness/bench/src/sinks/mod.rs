@@ -11,6 +11,7 @@ mod kafka;
 mod nats;
 mod rabbitmq;
 mod redis;
+mod sqs;
 mod webhook;
 
 use std::sync::Arc;
@@ -39,6 +40,7 @@ const COUNTED: u64 = 10_000;
 const MIN_CLIENT_LOAD: f64 = 0.5;
 /// Its three Java processes would double the time of a smoke run.
 const KAFKA_DURABLE: &str = "kafka, durable";
+const SQS_FIFO: &str = "sqs, FIFO";
 
 type StartFn = fn() -> Result<Box<dyn Broker>>;
 /// The least rate and the most processor time, as ratios to the bare client.
@@ -50,10 +52,11 @@ const KAFKA: Goals = (Some(0.9), None);
 const REDIS: Goals = (Some(0.8), None);
 /// `XADD` alone drops no repetitions, so it is not judged.
 const XADD: Goals = (None, None);
+const SQS: Goals = (Some(0.9), None);
 const WEBHOOK: Goals = (Some(0.9), None);
 
 /// Name, server, events and goals. The events take a second or more.
-const CASES: [(&str, StartFn, u64, Goals); 12] = [
+const CASES: [(&str, StartFn, u64, Goals); 13] = [
     ("nats, in memory", || nats::start(StorageMode::Memory), 100_000, NATS),
     ("nats, durable", || nats::start(StorageMode::Durable), 100_000, NATS),
     ("rabbitmq, in memory", || rabbitmq::start(StorageMode::Memory), 50_000, RABBITMQ),
@@ -69,6 +72,7 @@ const CASES: [(&str, StartFn, u64, Goals); 12] = [
         XADD,
     ),
     ("redis beside XADD alone, durable", || redis::start_bare(StorageMode::Durable), 50_000, XADD),
+    (SQS_FIFO, sqs::start, 20_000, SQS),
     ("webhook, HTTP/1.1", || webhook::start(Protocol::Http1), 30_000, WEBHOOK),
     ("webhook, HTTP/2", || webhook::start(Protocol::Http2), 30_000, WEBHOOK),
 ];
@@ -84,7 +88,7 @@ pub(crate) fn run(report: &mut Report, runs: usize, smoke: bool) -> Result<()> {
         if !report.begin_if_selected(&figure) {
             continue;
         }
-        if name == KAFKA_DURABLE && (smoke || is_stand_in()) {
+        if [KAFKA_DURABLE, SQS_FIFO].contains(&name) && (smoke || is_stand_in()) {
             eprintln!("skipping {name}: it needs Java and a run without --smoke");
             continue;
         }

@@ -12,6 +12,7 @@ pub mod rabbitmq;
 pub mod redis;
 pub mod redis_group;
 pub mod servicebus;
+pub mod sqs;
 pub mod webhook;
 
 use clap::builder::PossibleValue;
@@ -29,6 +30,7 @@ pub const ALL: &[SinkKind] = &[
     redis::KIND,
     redis_group::CLUSTER,
     redis_group::SENTINEL,
+    sqs::KIND,
     feed::KIND,
 ];
 
