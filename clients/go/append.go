@@ -10,7 +10,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"strconv"
 	"strings"
+	"time"
+	"unicode/utf16"
 	"unicode/utf8"
 )
 
@@ -24,6 +27,8 @@ type Event struct {
 	Headers     map[string]string
 	// ID is a UUID. Set it if a retry could append the event twice.
 	ID string
+	// NotBefore, unless it is zero, makes the event wait in the database. See [Tx.Cancel].
+	NotBefore time.Time
 }
 
 // row is an event as the database takes it. The database checks the limits.
@@ -34,6 +39,7 @@ type row struct {
 	Type        string            `json:"type"`
 	ContentType string            `json:"content_type"`
 	Headers     map[string]string `json:"headers,omitempty"`
+	NotBefore   string            `json:"not_before,omitempty"`
 	Base64      string            `json:"base64"`
 	*span
 }
@@ -88,6 +94,9 @@ func (tx *Tx) AppendAll(ctx context.Context, events []Event) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+	if tx.database == mysql {
+		text = toASCII(text)
+	}
 	args := []any{string(text), "fail"}
 	if tx.ignoreDuplicates {
 		args[1] = "ignore"
@@ -103,6 +112,34 @@ func (tx *Tx) AppendAll(ctx context.Context, events []Event) ([]string, error) {
 		ids = strings.Split(result, ",")
 	}
 	return ids, nil
+}
+
+// Cancel removes an event that waits for its time. It reports false if none with this id still waits.
+func (tx *Tx) Cancel(ctx context.Context, id string) (bool, error) {
+	arg, err := tx.bindID(id)
+	if err != nil {
+		return false, &Error{ErrInvalid, err}
+	}
+	result, err := tx.run(ctx, cancel, arg)
+	if err != nil {
+		return false, err
+	}
+	return strconv.ParseBool(result)
+}
+
+// toASCII escapes JSON, so that it survives a connection in latin1 or utf8mb3.
+func toASCII(text []byte) []byte {
+	escaped := make([]byte, 0, len(text))
+	for _, r := range string(text) {
+		if r < utf8.RuneSelf {
+			escaped = append(escaped, byte(r))
+			continue
+		}
+		for _, unit := range utf16.AppendRune(nil, r) {
+			escaped = fmt.Appendf(escaped, `\u%04x`, unit)
+		}
+	}
+	return escaped
 }
 
 func encode(e Event, trace map[string]string) (r row, payload []byte, err error) {
@@ -121,6 +158,10 @@ func encode(e Event, trace map[string]string) (r row, payload []byte, err error)
 		return r, nil, errors.New("only the payload may contain bytes that are not UTF-8")
 	}
 	r = row{ID: e.ID, Key: e.Key, Topic: e.Topic, Type: e.Type, Headers: e.Headers}
+	if !e.NotBefore.IsZero() {
+		// Rounded up, so that no event is early.
+		r.NotBefore = e.NotBefore.Add(time.Millisecond - 1).UTC().Format("2006-01-02T15:04:05.000Z")
+	}
 	if len(trace) > 0 {
 		maps.Copy(trace, e.Headers)
 		r.Headers = trace
@@ -143,6 +184,15 @@ func chooseID(given string) ([]byte, error) {
 	_, err := rand.Read(id)
 	id[6], id[8] = id[6]&0x0f|0x40, id[8]&0x3f|0x80
 	return id, err
+}
+
+// bindID returns an id in the form that the database takes.
+func (tx *Tx) bindID(text string) (any, error) {
+	id, err := parseID(text)
+	if err != nil || tx.database == sqlite {
+		return id, err
+	}
+	return formatID(id), nil
 }
 
 func parseID(text string) ([]byte, error) {

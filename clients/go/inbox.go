@@ -12,13 +12,9 @@ func (tx *Tx) FirstTime(ctx context.Context, consumer, id string) (bool, error) 
 	if err := checkConsumer(consumer); err != nil {
 		return false, err
 	}
-	parsed, err := parseID(id)
+	arg, err := tx.bindID(id)
 	if err != nil {
 		return false, &Error{ErrInboxInvalid, err}
-	}
-	var arg any = formatID(parsed)
-	if tx.database == sqlite {
-		arg = parsed
 	}
 	result, err := tx.run(ctx, firstTime, consumer, arg)
 	if err != nil {

@@ -11,10 +11,11 @@ const (
 	postgres database = iota
 	sqlServer
 	sqlite
+	mysql
 )
 
 // A statement has a text for each database. Argument 1 is the schema, and 2 is the outbox.
-type statement [3]string
+type statement [4]string
 
 const nowMs = `CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)`
 
@@ -22,31 +23,42 @@ var (
 	appendMany = statement{
 		postgres:  `SELECT "%[1]s"."%[2]s_append_many"($1, $2)`,
 		sqlServer: `exec [%[1]s].[append_many] @p1, @p2`,
+		mysql:     `CALL postrider_append_many(?, ?)`,
 		sqlite:    `INSERT INTO postrider_append_many (events, on_duplicate, bytes) VALUES (?, ?, ?)`,
+	}
+	cancel = statement{
+		postgres:  `SELECT CAST("%[1]s"."%[2]s_cancel"($1::text) AS text)`,
+		sqlServer: `exec [%[1]s].[cancel] @p1`,
+		mysql:     `CALL postrider_cancel(?)`,
+		sqlite:    `DELETE FROM postrider_later WHERE id = ?`,
 	}
 	firstTime = statement{
 		postgres:  `SELECT CAST("%[1]s".first_time($1, $2) AS text)`,
 		sqlServer: `exec [%[1]s].[first_time] @p1, @p2`,
+		mysql:     `CALL postrider_first_time(?, ?)`,
 		sqlite: `INSERT INTO postrider_inbox (consumer, id, seen_ms) VALUES (?, ?, ` + nowMs + `)
 			ON CONFLICT DO NOTHING`,
 	}
 	pruneInbox = statement{
 		postgres:  `SELECT CAST("%[1]s".prune_inbox($1, $2::text::interval, 10000) AS text)`,
 		sqlServer: `exec [%[1]s].[prune_inbox] @p1, @p2, 10000`,
+		mysql:     `CALL postrider_prune_inbox(?, ?, 10000)`,
 		sqlite: `DELETE FROM postrider_inbox WHERE (consumer, id) IN (
 			SELECT consumer, id FROM postrider_inbox
 			WHERE consumer = ? AND seen_ms <= ` + nowMs + ` - 1000 * ? ORDER BY seen_ms LIMIT 10000)`,
 	}
 	appended = statement{
 		postgres: `SELECT CAST(coalesce(json_agg(e), '[]') AS text) FROM (
-			SELECT id, key, topic, type, content_type, headers, encode(payload, 'hex') AS hex
+			SELECT id, key, topic, type, content_type, headers, not_before, encode(payload, 'hex') AS hex
 			FROM "%[1]s"."%[2]s_appended"()) AS e`,
 		sqlServer: `exec [%[1]s].[appended]`,
+		mysql:     `CALL postrider_appended()`,
 		sqlite:    `SELECT result FROM postrider_appended`,
 	}
 	reset = statement{
 		postgres:  `SELECT CAST("%[1]s".reset_for_tests() AS text)`,
 		sqlServer: `exec [%[1]s].[reset_for_tests]`,
+		mysql:     `CALL postrider_reset_for_tests()`,
 		sqlite: `INSERT INTO postrider_reset_for_tests (file)
 			SELECT file FROM pragma_database_list WHERE name = 'main'`,
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"time"
 )
 
 // Appended lists this transaction's events, for tests. On SQLite it lists the whole outbox.
@@ -14,7 +15,8 @@ func (tx *Tx) Appended(ctx context.Context) ([]Message, error) {
 	}
 	var rows []struct {
 		row
-		Hex string `json:"hex"`
+		NotBefore time.Time `json:"not_before"`
+		Hex       string    `json:"hex"`
 	}
 	if err := json.Unmarshal([]byte(result), &rows); err != nil {
 		return nil, err
@@ -25,7 +27,7 @@ func (tx *Tx) Appended(ctx context.Context) ([]Message, error) {
 		if err != nil {
 			return nil, err
 		}
-		messages[i] = Message{r.ID, r.Key, r.Topic, r.Type, r.ContentType, r.Headers, payload}
+		messages[i] = Message{r.ID, r.Key, r.Topic, r.Type, r.ContentType, r.Headers, payload, r.NotBefore}
 	}
 	return messages, nil
 }

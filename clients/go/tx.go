@@ -1,5 +1,5 @@
 // Package postrider appends events to Postrider's outbox in your own transaction, and receives
-// each event once. Wrap the transaction with [Pgx], [Postgres], [SQLite] or [SQLServer].
+// each event once. Wrap the transaction with [Pgx], [Postgres], [MySQL], [SQLite] or [SQLServer].
 package postrider
 
 import (
@@ -43,6 +43,9 @@ func Pgx[R Row](tx PgxTx[R], options ...Option) *Tx {
 
 // Postgres wraps a transaction of database/sql on PostgreSQL.
 func Postgres(tx SQLTx, options ...Option) *Tx { return wrap(postgres, tx, options) }
+
+// MySQL wraps a transaction of database/sql on MySQL or MariaDB.
+func MySQL(tx SQLTx, options ...Option) *Tx { return wrap(mysql, tx, options) }
 
 // SQLite wraps a transaction of database/sql on SQLite. Begin it with IMMEDIATE.
 func SQLite(tx SQLTx, options ...Option) *Tx { return wrap(sqlite, tx, options) }

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
+	"time"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
@@ -15,6 +16,8 @@ type Message struct {
 
 	Headers map[string]string
 	Payload []byte
+	// NotBefore is set by [Tx.Appended], for an event that waits.
+	NotBefore time.Time
 }
 
 var errKeys = errors.New("postrider: pass the sink's signing_keys, which are whsec_ and base 64")

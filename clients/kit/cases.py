@@ -18,7 +18,9 @@ class Case:
     name: str
     transaction: list[Json]
     delivered: list[int] | None = None
-    databases: list[str] = field(default_factory=lambda: ["postgres", "sqlite", "sqlserver"])
+    databases: list[str] = field(
+        default_factory=lambda: ["postgres", "mysql", "sqlite", "sqlserver"]
+    )
     names: Json = field(default_factory=dict)
     needs: str = ""
     large: bool = False

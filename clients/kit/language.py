@@ -72,7 +72,8 @@ class Language:
     @staticmethod
     def read(name: str) -> "Language":
         table = tomllib.loads((ROOT / "clients" / name / "kit.toml").read_text())
-        drivers = [Driver(**driver) for driver in table.pop("driver", [])]
+        lacks = table.pop("lacks", [])
+        drivers = [Driver(**driver, lacks=lacks) for driver in table.pop("driver", [])]
         return Language(name, drivers=drivers, **table)
 
     @property

@@ -23,7 +23,8 @@ def check_tsql(program: Program, folder: Path) -> None:
         for statement in program.require(op="tsql", schema=schema)
     ]
     script = "\ngo\n".join(statements)
-    for name in ("append_many", "first_time", "prune_inbox", "appended", "reset_for_tests"):
+    names = ("append_many", "cancel", "first_time", "prune_inbox", "appended", "reset_for_tests")
+    for name in names:
         if name not in script:
             raise Failure(f"no statement calls {name}:\n{script}")
     (folder / "sent.sql").write_text(script)
@@ -35,6 +36,7 @@ def check_cosmos(
 ) -> None:
     refused = {name: [one] for name, one in read_events("invalid").items() if not is_large(one)}
     refused["two keys"] = [complete({"key": key}, "two") for key in "ab"]
+    refused["an event for later"] = [complete({"notBefore": "2999-01-01T00:00:00Z"}, "later")]
     refused["100 events"] = [complete({}, "many")] * 100
     for name, events in refused.items():
         with report.case(f"{prefix}/refuses {name}"):

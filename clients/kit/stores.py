@@ -8,14 +8,21 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 from .language import Json
 from .processes import Child, find_free_port, run, start
 
 SQLSERVER = "POSTRIDER_TEST_SQLSERVER"
+# The servers that the kit does not start. `cargo xtask` starts those of MySQL and MariaDB.
+VARIABLES = {
+    "sqlserver": SQLSERVER,
+    "mysql": "POSTRIDER_TEST_MYSQL_9",
+    "mariadb": "POSTRIDER_TEST_MARIADB",
+}
 
 
 @dataclass
@@ -90,10 +97,24 @@ def describe_sqlserver(url: str) -> Json:
     }
 
 
+def describe_mysql(server: str, name: str) -> Json:
+    url = urlsplit(os.environ[VARIABLES[server]])._replace(path=name)
+    db: Json = {"kind": "mysql", "server": server, "url": url.geturl(), "name": name}
+    db.update(host=url.hostname, port=url.port or 3306)
+    db.update(user=unquote(url.username or ""), password=unquote(url.password or ""))
+    return db | {"dsn": "{user}:{password}@tcp({host}:{port})/{name}".format(**db)}
+
+
+def run_mysql(db: Json, sql: str) -> None:
+    login = [f"--{part}={db[part]}" for part in ("host", "port", "user", "password")]
+    run(["mariadb", "--no-defaults", "--protocol=tcp", *login, "--execute", sql])
+
+
 @dataclass
 class Servers:
     folder: Path
     port: int
+    cleanup: ExitStack
 
     def make_folder(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.folder))
@@ -110,6 +131,11 @@ class Servers:
             source = {"kind": kind, "url": f"env:{SQLSERVER}", "partitions": 1}
             db = describe_sqlserver(os.environ[SQLSERVER])
             return Store(folder, source, db, {"schema": name})
+        if kind in ("mysql", "mariadb"):
+            db = describe_mysql(kind, name)
+            run_mysql(db, f"CREATE DATABASE {name}")
+            self.cleanup.callback(run_mysql, db, f"DROP DATABASE {name}")
+            return Store(folder, {"kind": "mysql", "url": db["url"], "partitions": 1}, db)
         Store(folder, {}, describe_postgres(self.port, "postgres")).query(f"CREATE DATABASE {name}")
         db = describe_postgres(self.port, name)
         source = {"kind": "postgres-feed", "url": db["url"], "partitions": 1}
@@ -133,4 +159,5 @@ def start_servers(binary: Path) -> Iterator[Servers]:
         address = ["-h", "127.0.0.1", "-p", str(port)]
         with start(["postgres", "-D", data, "-k", data, "-F", "-N500", *address], **options) as pg:
             pg.wait_until("PostgreSQL", lambda: not subprocess.call(["pg_isready", "-q", *address]))
-            yield Servers(Path(scratch), port)
+            with ExitStack() as cleanup:
+                yield Servers(Path(scratch), port, cleanup)

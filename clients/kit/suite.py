@@ -11,8 +11,8 @@ from .microsoft import check_cosmos, check_tsql
 from .pages import check_page, check_readme
 from .processes import run
 from .report import Report, expect
-from .stores import SQLSERVER, Servers
-from .transactions import Session, check_cases, check_round_trips
+from .stores import VARIABLES, Servers
+from .transactions import Session, check_cases, check_older_schema, check_round_trips
 from .webhooks import check_webhooks
 
 ONLY_IN_FULL = "it runs with --full"
@@ -58,7 +58,7 @@ class Suite:
     def _run_program(self, language: Language, program: Program) -> None:
         report = self.report
         for driver in language.drivers:
-            for kind in driver.databases:
+            for kind in driver.databases + ["mariadb"] * ("mysql" in driver.databases):
                 with report.guard(name := f"{language.name}/{driver.name}/{kind}"):
                     self._run_driver(name, program, driver, kind)
         if report.wants(name := f"{language.name}/webhook"):
@@ -83,13 +83,16 @@ class Suite:
 
     def _run_driver(self, prefix: str, program: Program, driver: Driver, kind: str) -> None:
         report = self.report
-        cases = [case for case in self.cases if kind in case.databases]
+        dialect = "mysql" if kind == "mariadb" else kind
+        cases = [case for case in self.cases if dialect in case.databases]
         # A payload of 16 MiB takes seconds, so only a language's main drivers send one.
-        cases = [case for case in cases if driver.quick or not case.large]
-        if kind == "sqlserver" and not os.getenv(SQLSERVER):
-            report.skip(prefix, f"{SQLSERVER} names no server", len(cases))
+        # MariaDB's default max_allowed_packet has no room for it.
+        sends_large = driver.quick and kind != "mariadb"
+        cases = [case for case in cases if sends_large or not case.large]
+        if kind in VARIABLES and not os.getenv(VARIABLES[kind]):
+            report.skip(prefix, f"{VARIABLES[kind]} names no server", len(cases))
             return
-        if not (self.is_full or driver.quick):
+        if not (self.is_full or (driver.quick and kind != "mariadb")):
             report.skip(prefix, ONLY_IN_FULL, len(cases))
             return
         groups: dict[str, list[Case]] = {}
@@ -106,6 +109,9 @@ class Suite:
         }
         for key, store in stores.items():
             check_cases(report, prefix, Session(program, driver.name, store), groups[key])
+        if kind == "sqlite" and report.wants(name := f"{prefix}/an older schema refuses a time"):
+            with report.case(name):
+                check_older_schema(Session(program, driver.name, self.servers.create(kind)))
         if kind == "postgres" and report.wants(name := f"{prefix}/1,000 events are one round trip"):
             with report.case(name):
                 store = stores.get("") or self.servers.create(kind).init()

@@ -1,10 +1,14 @@
 """Runs the cases through one driver, and judges what the relay delivers."""
 
+import sqlite3
+from contextlib import closing
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Any
 
 from .cases import Case, compare, compare_all, complete, list_step_events
 from .language import Json, Program
+from .processes import ROOT
 from .report import Report, expect
 from .round_trips import record_turns
 from .stores import Store, describe_postgres
@@ -48,6 +52,14 @@ class Session:
         return events if case.delivered is None else [events[at] for at in case.delivered]
 
 
+def _read_time(event: Json) -> datetime | None:
+    return datetime.fromisoformat(event["notBefore"]) if event.get("notBefore") else None
+
+
+def _round_up(time: datetime | None) -> datetime | None:
+    return time + timedelta(microseconds=-time.microsecond % 1000) if time else None
+
+
 def _check_steps(
     steps: list[Json], results: list[Any], trace: str | None, events: list[Json]
 ) -> None:
@@ -59,6 +71,7 @@ def _check_steps(
             expect("number of appended events", len(result), len(step["lists"]))
             for seen, at in zip(result, step["lists"], strict=True):
                 compare(seen, events[at])
+                expect("time", _read_time(seen), _round_up(_read_time(events[at])))
         elif "steps" in step:
             _check_steps(step["steps"], result, trace, events)
         elif appended := list_step_events(step):
@@ -76,8 +89,11 @@ def check_cases(report: Report, prefix: str, session: Session, cases: list[Case]
     for case in cases:
         with report.guard(f"{prefix}/{case.name}"):
             played.append((case, session.play(case)))
-    [last_id] = session.commit({"do": "append", "event": complete({}, "last")})
+    # It enters the outbox behind all other events: those that are due have its key and are older.
+    last = complete({"notBefore": "2020-01-01T00:00:00Z"}, "last")
+    [last_id] = session.commit({"do": "append", "event": last})
     lines = session.store.deliver(last_id)
+    expect("cancel after delivery", session.commit({"do": "cancel", "id": last_id}), [False])
     for case, events in played:
         with report.case(f"{prefix}/{case.name}"):
             topics = {event["topic"] for event in case.list_events()}
@@ -85,6 +101,16 @@ def check_cases(report: Report, prefix: str, session: Session, cases: list[Case]
     topics = {event["topic"] for case in cases for event in case.list_events()}
     others = [line["id"] for line in lines if line["topic"] not in topics]
     expect("events of no case", others, [last_id])
+
+
+def check_older_schema(session: Session) -> None:
+    """The last release without events for later must not take one for an ordinary event."""
+    with closing(sqlite3.connect(session.store.db["path"])) as db:
+        db.executescript((ROOT / "releases/1516d68/stores/sqlite.dump").read_text())
+    session.commit({"do": "sql", "text": "DELETE FROM postrider_inbox"})
+    step = {"do": "append", "event": complete({"notBefore": "2999-01-01T00:00:00Z"}, "older")}
+    answer = session.program.ask(**session.build_request(steps=[step]))
+    expect(f"error in {answer!r:.500}", answer.get("error"), "other")
 
 
 def check_round_trips(session: Session) -> None:

@@ -22,6 +22,7 @@ public static class CosmosOutbox
     {
         Require(events.Count <= 99, "A batch holds at most 99 events beside their entity. Split it.");
         Require(events.All(one => one.Key == events[0].Key), "The events of a batch must have one key. Split it.");
+        Require(events.All(one => one.NotBefore is null), "Cosmos DB cannot delay an event. Remove WithNotBefore.");
         Require(lastSeq >= 0, "lastSeq must be 0 or more.");
         Require(ttlSeconds is > 0 or -1, "ttlSeconds must be over 0, or -1.");
         return [.. events.Select((one, at) => Encode(one, lastSeq + at + 1, ttlSeconds, jsonOptions))];

@@ -50,6 +50,16 @@ public sealed record Outbox
             : Array.ConvertAll(all, one => one.Id!.Value);
     }
 
+    /// <summary>Removes an event that waits for its time. False if none with this id still waits.</summary>
+    public async Task<bool> CancelAsync(
+        DbTransaction transaction, Guid id, CancellationToken cancellationToken = default)
+    {
+        var session = new Session(this, transaction, "append.transaction");
+        object[] values = [session.IsSqlite ? id.ToByteArray(bigEndian: true) : id.ToString()];
+        var result = await session.RunAsync(session.Sql.Cancel, values, cancellationToken).ConfigureAwait(false);
+        return result is "true" or "1";
+    }
+
     /// <summary>Records that a consumer handles an event in this transaction. False if it already has.</summary>
     public async Task<bool> FirstTimeAsync(
         DbTransaction transaction, string consumer, Guid id, CancellationToken cancellationToken = default)
@@ -105,6 +115,7 @@ public sealed record Outbox
             json.WriteString("topic", one.Topic);
             json.WriteString("type", one.Type);
             json.WriteString("content_type", contentType);
+            if (one.NotBefore is { } due) json.WriteString("not_before", FormatTime(due));
             if (one.AddTrace() is { Count: > 0 } headers)
             {
                 json.WriteStartObject("headers");
@@ -130,13 +141,25 @@ public sealed record Outbox
         return Encoding.UTF8.GetString(text.WrittenSpan);
     }
 
+    // Rounds up, so that no event is early.
+    private static string FormatTime(DateTimeOffset time)
+    {
+        var ticks = time.UtcTicks + TimeSpan.TicksPerMillisecond - 1;
+        return ticks <= DateTime.MaxValue.Ticks
+            ? new DateTime(ticks).ToString("yyyy-MM-dd'T'HH:mm:ss.fff'Z'", CultureInfo.InvariantCulture)
+            : throw new PostriderException("append.invalid", "The time must not be after 9999-12-31T23:59:59.999Z.");
+    }
+
     private static StoredEvent Decode(JsonElement row)
     {
         string Text(string name) => row.GetProperty(name).ToString();
         var headers = row.TryGetProperty("headers", out var all) ? all.Deserialize<Dictionary<string, string>>() : null;
         return new(
             Guid.Parse(Text("id")), Text("key"), Text("topic"), Text("type"), Text("content_type"),
-            headers ?? [], Convert.FromHexString(Text("hex")));
+            headers ?? [], Convert.FromHexString(Text("hex")))
+        {
+            NotBefore = row.TryGetProperty("not_before", out var due) ? due.Deserialize<DateTimeOffset?>() : null,
+        };
     }
 
     private static string CheckConsumer(string consumer) => Encoding.UTF8.GetByteCount(consumer) is >= 1 and <= 255

@@ -1,6 +1,7 @@
 using System.Diagnostics;
 using System.Globalization;
 using System.Text.Json;
+using System.Text.Json.Serialization;
 
 namespace Postrider;
 
@@ -29,6 +30,19 @@ public sealed record OutboxEvent(string Key, string Topic, string Type, object? 
 
     /// <summary>Without a <c>traceparent</c> here, the event gets that of <see cref="Activity.Current"/>.</summary>
     public IReadOnlyDictionary<string, string>? Headers { get; init; }
+
+    /// <summary>The time that <see cref="WithNotBefore(DateTimeOffset)"/> has set, in UTC.</summary>
+    // No public setter: C# would convert a DateTime of no kind silently, as local time.
+    [JsonInclude]
+    public DateTimeOffset? NotBefore { get; internal init; }
+
+    /// <summary>Returns a copy that waits in the database until this time, and can be cancelled meanwhile.</summary>
+    public OutboxEvent WithNotBefore(DateTimeOffset time) => this with { NotBefore = time.ToUniversalTime() };
+
+    /// <summary>The same for a time whose kind is UTC or local. An unspecified kind is refused.</summary>
+    public OutboxEvent WithNotBefore(DateTime time) => time.Kind == DateTimeKind.Unspecified
+        ? throw new PostriderException("append.invalid", "The time has no zone. Set it with DateTime.SpecifyKind.")
+        : WithNotBefore(new DateTimeOffset(time.ToUniversalTime()));
 
     internal (byte[] Bytes, string ContentType) EncodePayload(JsonSerializerOptions? options)
     {

@@ -87,6 +87,7 @@ internal sealed class Session
         if (Has("Npgsql") || Has("psqlodbc")) return SqlDialect.Postgres;
         if (Has(".SqlClient.") || Has("msodbcsql")) return SqlDialect.SqlServer;
         if (Has("sqlite")) return SqlDialect.Sqlite;
+        if (Has("MySql") || Has("myodbc") || Has("maodbc")) return SqlDialect.MySql;
         throw new NotSupportedException($"The database behind {name} is unknown. Set Outbox.Dialect.");
     }
 }

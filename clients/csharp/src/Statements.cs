@@ -9,9 +9,12 @@ public enum SqlDialect
     SqlServer,
     /// <summary>SQLite.</summary>
     Sqlite,
+    /// <summary>MySQL and MariaDB.</summary>
+    MySql,
 }
 
-internal sealed record Statements(string Append, string FirstTime, string Prune, string Appended, string Reset)
+internal sealed record Statements(
+    string Append, string Cancel, string FirstTime, string Prune, string Appended, string Reset)
 {
     private const string NowMs = "(julianday('now') - 2440587.5) * 86400000";
 
@@ -24,19 +27,22 @@ internal sealed record Statements(string Append, string FirstTime, string Prune,
         {
             SqlDialect.Postgres => new(
                 $"SELECT {home}.{Quote(outbox + "_append_many")}({a}, {b})",
+                $"SELECT {home}.{Quote(outbox + "_cancel")}({a}::text)::text",
                 $"SELECT {home}.first_time({a}, {b})::text",
                 $"SELECT {home}.prune_inbox({a}, {b}::text::interval, {c}::text::int)::text",
                 "SELECT coalesce(json_agg(e), '[]')::text FROM (SELECT id, key, topic, type, content_type, headers, "
-                    + $"encode(payload, 'hex') AS hex FROM {home}.{Quote(outbox + "_appended")}()) AS e",
+                    + $"not_before, encode(payload, 'hex') AS hex FROM {home}.{Quote(outbox + "_appended")}()) AS e",
                 $"SELECT {home}.reset_for_tests()::text"),
             SqlDialect.SqlServer => new(
                 $"{exec}.[append_many] {a}, {b}",
+                $"{exec}.[cancel] {a}",
                 $"{exec}.[first_time] {a}, {b}",
                 $"{exec}.[prune_inbox] {a}, {b}, {c}",
                 $"{exec}.[appended]",
                 $"{exec}.[reset_for_tests]"),
             SqlDialect.Sqlite => new(
                 $"INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES ({a}, {b}, {c})",
+                $"DELETE FROM postrider_later WHERE id = {a}",
                 "INSERT INTO postrider_inbox (consumer, id, seen_ms) "
                     + $"VALUES ({a}, {b}, CAST({NowMs} AS INTEGER)) ON CONFLICT DO NOTHING",
                 "DELETE FROM postrider_inbox WHERE (consumer, id) IN (SELECT consumer, id FROM postrider_inbox "
@@ -45,6 +51,13 @@ internal sealed record Statements(string Append, string FirstTime, string Prune,
                 "SELECT result FROM postrider_appended",
                 "INSERT INTO postrider_reset_for_tests (file) "
                     + "SELECT file FROM pragma_database_list WHERE name = 'main'"),
+            SqlDialect.MySql => new(
+                $"CALL postrider_append_many({a}, {b})",
+                $"CALL postrider_cancel({a})",
+                $"CALL postrider_first_time({a}, {b})",
+                $"CALL postrider_prune_inbox({a}, {b}, {c})",
+                "CALL postrider_appended()",
+                "CALL postrider_reset_for_tests()"),
             _ => throw new ArgumentOutOfRangeException(nameof(dialect)),
         };
     }

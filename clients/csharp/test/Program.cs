@@ -74,6 +74,9 @@ static Activity StartSpan(string traceparent)
 static DbConnection Connect(JsonNode db) => ((string?)db["kind"] switch
 {
     "postgres" => Providers.OpenPostgres(name => db[name == "database" ? "name" : name]?.ToString()),
+    "mysql" => Providers.Odbc.CreateDataSource(
+        $"Driver=MariaDB Unicode;Server={db["host"]};Port={db["port"]};Database={db["name"]};"
+        + $"Uid={db["user"]};Pwd={db["password"]};Charset=utf8mb4"),
     "sqlite" => Providers.Odbc.CreateDataSource($"Driver=SQLite3;Database={db["path"]};Timeout=30000;JournalMode=WAL"),
     _ => Providers.SqlClient.CreateDataSource((string)db["url"]!),
 }).OpenConnection();
@@ -105,6 +108,8 @@ static async Task<object?> RunStepAsync(Outbox outbox, DbTransaction tx, JsonNod
             return await outbox.AppendAsync(tx, ToEvent(step["event"]!));
         case "appendAll":
             return await outbox.AppendAllAsync(tx, ToEvents(step));
+        case "cancel":
+            return await outbox.CancelAsync(tx, ParseId(step["id"]!, "append.invalid"));
         case "firstTime":
             return await outbox.FirstTimeAsync(tx, consumer, ParseId(step["id"]!, "inbox.invalid"));
         case "pruneInbox":
@@ -124,7 +129,7 @@ static async Task<object?> RunStepAsync(Outbox outbox, DbTransaction tx, JsonNod
             var results = await RunStepsAsync(outbox, tx, step);
             var rollback = isTsql ? $"ROLLBACK TRANSACTION {name}" : $"ROLLBACK TO {name}";
             if ((string?)step["end"] == "rollback") await ExecuteAsync(tx, rollback);
-            if (!isTsql) await ExecuteAsync(tx, $"RELEASE {name}");
+            if (!isTsql) await ExecuteAsync(tx, $"RELEASE SAVEPOINT {name}");
             return results;
         case var other:
             throw new NotSupportedException(other);
@@ -179,6 +184,10 @@ static OutboxEvent ToEvent(JsonNode given)
     OutboxEvent one = given["key"]!.AsValue().TryGetValue(out long number)
         ? new(number, topic, type, payload)
         : new((string)given["key"]!, topic, type, payload);
+    if (given["notBefore"] is { } due)
+    {
+        one = due.ToString().Contains('+') ? one.WithNotBefore((DateTimeOffset)due) : one.WithNotBefore((DateTime)due);
+    }
     return one with
     {
         Id = given["id"] is { } id ? ParseId(id, "append.invalid") : null,
@@ -188,4 +197,4 @@ static OutboxEvent ToEvent(JsonNode given)
 }
 
 static object ToSeen(StoredEvent one) =>
-    new { one.Id, one.Key, one.Topic, one.Type, one.ContentType, one.Headers, Base64 = one.Payload };
+    new { one.Id, one.Key, one.Topic, one.Type, one.ContentType, one.Headers, one.NotBefore, Base64 = one.Payload };

@@ -29,6 +29,7 @@ internal sealed class Recorder : DbConnection
             await call();
         }
         await Answer($"{Guid.Empty}", () => outbox.AppendAsync(tx, new(1, "a", "b", null)));
+        await Answer("true", () => outbox.CancelAsync(tx, Guid.Empty));
         await Answer("true", () => outbox.FirstTimeAsync(tx, "a", Guid.Empty));
         await Answer("0", () => outbox.PruneInboxAsync(tx, "a", TimeSpan.Zero));
         await Answer("[]", () => outbox.AppendedAsync(tx));

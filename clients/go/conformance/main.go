@@ -12,6 +12,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"time"
 
 	"postrider"
 )
@@ -22,6 +23,7 @@ type event struct {
 	Headers                      map[string]string
 	JSON                         any
 	Base64                       *[]byte
+	NotBefore                    time.Time
 }
 
 type step struct {
@@ -37,7 +39,7 @@ type request struct {
 	step
 	Op, Driver, Schema, Outbox, Traceparent string
 
-	DB            struct{ Kind, URL, Path string }
+	DB            struct{ Kind, URL, Path, DSN string }
 	Copies, Count int
 	Keys          []string
 	Headers       map[string]string
@@ -47,7 +49,7 @@ type request struct {
 func (e event) build() postrider.Event {
 	built := postrider.Event{
 		Key: fmt.Sprint(e.Key), Topic: e.Topic, Type: e.Type, Payload: e.JSON,
-		ContentType: e.ContentType, Headers: e.Headers, ID: e.ID,
+		ContentType: e.ContentType, Headers: e.Headers, ID: e.ID, NotBefore: e.NotBefore,
 	}
 	if e.Base64 != nil {
 		built.Payload = *e.Base64
@@ -58,8 +60,12 @@ func (e event) build() postrider.Event {
 func show(messages ...postrider.Message) []any {
 	shown := []any{}
 	for _, m := range messages {
+		var due any
+		if !m.NotBefore.IsZero() {
+			due = m.NotBefore
+		}
 		shown = append(shown, map[string]any{
-			"id": m.ID, "key": m.Key, "topic": m.Topic, "type": m.Type,
+			"id": m.ID, "key": m.Key, "topic": m.Topic, "type": m.Type, "notBefore": due,
 			"contentType": m.ContentType, "headers": m.Headers, "base64": m.Payload,
 		})
 	}

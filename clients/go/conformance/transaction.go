@@ -27,6 +27,9 @@ func transact(ctx context.Context, r request) ([]any, error) {
 	switch r.DB.Kind {
 	case "sqlite":
 		name, url, wrap = "sqlite3", r.DB.Path+"?_txlock=immediate&_timeout=30000", postrider.SQLite
+	case "mysql":
+		// This character set has no emoji.
+		name, url, wrap = "mysql", r.DB.DSN+"?charset=utf8mb3", postrider.MySQL
 	case "sqlserver":
 		name, wrap = "sqlserver", postrider.SQLServer
 	}
@@ -108,6 +111,8 @@ func (s session) do(ctx context.Context, step step) (any, error) {
 			events = append(events, event.build())
 		}
 		return tx.AppendAll(ctx, events)
+	case "cancel":
+		return tx.Cancel(ctx, step.ID)
 	case "firstTime":
 		return tx.FirstTime(ctx, step.Consumer, step.ID)
 	case "pruneInbox":

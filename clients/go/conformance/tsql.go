@@ -31,6 +31,7 @@ func recordTSQL(ctx context.Context, schema string) ([]string, error) {
 	r := &recorder{DB: db}
 	tx := postrider.SQLServer(r, postrider.WithSchema(schema))
 	_, _ = tx.Append(ctx, postrider.Event{})
+	_, _ = tx.Cancel(ctx, "01020304-0506-4708-890a-0b0c0d0e0f01")
 	_, _ = tx.FirstTime(ctx, "c", "01020304-0506-4708-890a-0b0c0d0e0f01")
 	_, _ = tx.PruneInbox(ctx, "c", 0)
 	_, _ = tx.Appended(ctx)

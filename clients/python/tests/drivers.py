@@ -4,8 +4,9 @@ Imports are local, so that a quick run does not load the ORMs.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, closing, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 Json = dict[str, Any]
@@ -66,6 +67,45 @@ async def open_pymssql(db: Json, autocommit: bool, stack: AsyncExitStack) -> Ope
     return wrap_plain(connection, "save transaction s", "rollback transaction s")
 
 
+def describe_login(db: Json, autocommit: bool) -> Json:
+    login = {part: db[part] for part in ("user", "password", "host", "port")}
+    return login | {"autocommit": autocommit}
+
+
+async def open_pymysql(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
+    from pymysql import connect, cursors
+
+    login = describe_login(db, autocommit) | {"database": db["name"], "ssl_disabled": True}
+    return wrap_plain(stack.enter_context(connect(**login, cursorclass=cursors.SSDictCursor)))
+
+
+async def open_mysql_connector(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
+    from mysql.connector import connect
+
+    # This character set has no emoji.
+    login = describe_login(db, autocommit) | {"database": db["name"], "charset": "latin1"}
+    return wrap_plain(stack.enter_context(connect(**login)))
+
+
+async def open_aiomysql(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
+    from aiomysql import connect
+
+    tx = await stack.enter_async_context(connect(**describe_login(db, True), db=db["name"]))
+
+    @asynccontextmanager
+    async def nest(begin: str, commit: str, undo: str) -> AsyncIterator[None]:
+        await tx.query(begin)
+        try:
+            yield
+        except Exception:
+            await tx.query(undo)
+            raise
+        await tx.query(commit)
+
+    savepoint = "SAVEPOINT s", "RELEASE SAVEPOINT s", "ROLLBACK TO s"
+    return Open(tx, tx.query, lambda: nest("BEGIN", "COMMIT", "ROLLBACK"), lambda: nest(*savepoint))
+
+
 async def open_psycopg(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
     import psycopg
 
@@ -93,13 +133,15 @@ async def open_asyncpg(db: Json, autocommit: bool, stack: AsyncExitStack) -> Ope
     return Open(tx, tx.execute, tx.transaction, tx.transaction)
 
 
-def describe_engine(db: Json, autocommit: bool, postgres: str) -> Json:
+def describe_engine(db: Json, autocommit: bool, postgres: str, mysql: str) -> Json:
     from sqlalchemy import URL, NullPool
 
     options = {"poolclass": NullPool} | ({"isolation_level": "AUTOCOMMIT"} if autocommit else {})
     if db["kind"] == "sqlite":
         return options | {"url": f"sqlite:///{db['path']}?timeout=30"}
     scheme = f"postgresql+{postgres}" if db["kind"] == "postgres" else "mssql+pymssql"
+    if db["kind"] == "mysql":
+        scheme = f"{db['server']}+{mysql}"
     parts = (db[part] for part in ("user", "password", "host", "port", "name"))
     return options | {"url": URL.create(scheme, *parts)}
 
@@ -107,7 +149,8 @@ def describe_engine(db: Json, autocommit: bool, postgres: str) -> Json:
 async def open_sqlalchemy(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
     from sqlalchemy import create_engine, event, orm, text
 
-    engine = create_engine(**describe_engine(db, autocommit, "psycopg"))
+    mysql = "mysqlconnector" if db.get("server") == "mysql" else "pymysql"
+    engine = create_engine(**describe_engine(db, autocommit, "psycopg", mysql))
     if db["kind"] == "sqlite" and not autocommit:
         # sqlite3 sends no BEGIN before a savepoint.
         event.listen(engine, "begin", lambda tx: tx.exec_driver_sql("BEGIN IMMEDIATE"))
@@ -119,7 +162,7 @@ async def open_sqlalchemy_async(db: Json, autocommit: bool, stack: AsyncExitStac
     from sqlalchemy import text
     from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-    engine = create_async_engine(**describe_engine(db, autocommit, "asyncpg"))
+    engine = create_async_engine(**describe_engine(db, autocommit, "asyncpg", "aiomysql"))
     tx = await stack.enter_async_context(AsyncSession(engine))
     return Open(tx, lambda sql: tx.execute(text(sql)), tx.begin, tx.begin_nested)
 
@@ -136,18 +179,28 @@ async def open_django(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open
     else:
         database = {key.upper(): value for key, value in db.items()}
         database["ENGINE"] = "django.db.backends.postgresql"
+    if db["kind"] == "mysql":
+        database["ENGINE"] = "django.db.backends.mysql"
+        # mysqlclient has no wheel. The tests use it if you install it.
+        if not find_spec("MySQLdb"):
+            import pymysql
+
+            pymysql.install_as_MySQLdb()
     connections["default"] = ConnectionHandler({"default": database})["default"]
     stack.callback(connection.close)
     return Open(connection, connection.cursor().execute, transaction.atomic, transaction.atomic)
 
 
 OPENERS = {
+    "aiomysql": open_aiomysql,
     "asyncpg": open_asyncpg,
     "django": open_django,
+    "mysql-connector": open_mysql_connector,
     "psycopg": open_psycopg,
     "psycopg-async": open_psycopg_async,
     "psycopg2": open_psycopg2,
     "pymssql": open_pymssql,
+    "pymysql": open_pymysql,
     "sqlalchemy": open_sqlalchemy,
     "sqlalchemy-async": open_sqlalchemy_async,
     "sqlite3": open_sqlite3,

@@ -9,7 +9,7 @@ import traceback
 from base64 import b64decode, b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, nullcontext, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from time import perf_counter_ns
 from typing import Any
 from unittest.mock import Mock
@@ -39,6 +39,7 @@ def read_event(event: Json) -> Event:
         content_type=event.get("contentType"),
         headers=event.get("headers"),
         id=event.get("id"),
+        not_before=datetime.fromisoformat(event["notBefore"]) if "notBefore" in event else None,
     )
 
 
@@ -46,11 +47,12 @@ def show(value: UUID | Message) -> object:
     if isinstance(value, UUID):
         return str(value)
     shown = {name: getattr(value, name) for name in ("id", "key", "topic", "type", "headers")}
+    shown["notBefore"] = value.not_before and value.not_before.isoformat()
     return shown | {"contentType": value.content_type, "base64": b64encode(value.payload).decode()}
 
 
 def call(request: Json, db: Open, step: Json) -> Any:
-    api = aio if "async" in request["driver"] else postrider
+    api = aio if "async" in request["driver"] or request["driver"] == "aiomysql" else postrider
     outbox = Outbox(request.get("schema", "postrider"), request.get("outbox", "outbox"))
     options = {"ignore_duplicates": step.get("ignore", False), "outbox": outbox}
     match step["do"]:
@@ -58,6 +60,8 @@ def call(request: Json, db: Open, step: Json) -> Any:
             return api.append(db.tx, read_event(step["event"]), **options)
         case "appendAll":
             return api.append_all(db.tx, map(read_event, step["events"]), **options)
+        case "cancel":
+            return api.cancel(db.tx, step["id"], outbox=outbox)
         case "firstTime":
             return api.first_time(db.tx, step["consumer"], step["id"], outbox=outbox)
         case "pruneInbox":
@@ -104,10 +108,11 @@ async def transact(request: Json) -> list[Any]:
 
 def record_tsql(outbox: Outbox) -> list[str]:
     id = str(UUID(int=1))
-    cursor = Mock(fetchall=Mock(side_effect=[[(one,)] for one in (id, "true", "0", "[]", "0")]))
+    cursor = Mock(fetchall=Mock(side_effect=[[(one,)] for one in (id, "", "", "0", "[]", "0")]))
     members = {"__module__": "pymssql", "commit": Mock(), "cursor": lambda _: cursor}
     tx = type("Connection", (), members)()
     postrider.append(tx, Event(1, "t", "T", {}), outbox=outbox)
+    postrider.cancel(tx, id, outbox=outbox)
     postrider.first_time(tx, "c", id, outbox=outbox)
     postrider.prune_inbox(tx, "c", timedelta(), outbox=outbox)
     postrider.appended(tx, outbox=outbox)

@@ -57,6 +57,8 @@ class Package(TestCase):
     def test_a_value_without_encoding_is_named_and_the_transaction_goes_on(self) -> None:
         events = [Event(key, "t", "T", {}) for key in (None, True, 1.5, "\ud800")]
         events += [Event(1, "t", "T", payload) for payload in ({1}, float("nan"), "\ud800")]
+        times = (date(2999, 1, 1), "2999-01-01", 0)
+        events += [Event(1, "t", "T", {}, not_before=due) for due in times]
         for event in [*events, Event(1, "t", "T", {}, id="42")]:
             with self.assertRaisesRegex(Error, r"events\[1\].*\[append.invalid\]"):
                 postrider.append_all(self.tx, [EVENT, event])

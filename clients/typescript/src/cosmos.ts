@@ -31,6 +31,7 @@ export function cosmosDocuments(
   if (!Number.isInteger(ttl) || (ttl < 1 && ttl !== -1)) refuse("ttlSeconds must be over 0, or -1");
   return events.map(encodeEvent).map((event, at, [first]) => {
     checkLimits(event);
+    if (event.not_before) refuse("Cosmos DB cannot delay an event; remove notBefore");
     if (event.key !== first?.key) refuse("the events of a batch must have one key; split it");
     return {
       id: event.id ?? randomUUID(),

@@ -1,6 +1,6 @@
 // Recognises each driver's transaction by its shape, so that the package imports none of them.
 
-export type Dialect = "postgres" | "sqlserver" | "sqlite";
+export type Dialect = "postgres" | "mysql" | "sqlserver" | "sqlite";
 export type Parameter = string | Uint8Array;
 
 /** Adapts any other driver. Placeholders are `$1` (PostgreSQL), `@P1` (SQL Server) or `?`. */
@@ -18,7 +18,13 @@ interface PostgresJs {
 }
 interface Drizzle {
   execute(query: string | { getSQL(): unknown }): PromiseLike<unknown>;
-  selectDistinctOn: unknown;
+  selectDistinct: unknown;
+}
+/** A connection of mysql2 or mariadb. */
+interface Mysql {
+  execute(sql: string, values: Parameter[]): unknown;
+  escapeId: unknown;
+  promise?(): Mysql;
 }
 interface Prisma {
   $queryRawUnsafe(sql: string, ...values: Parameter[]): PromiseLike<unknown>;
@@ -41,7 +47,7 @@ interface BetterSqlite {
 
 /** The open transaction of a driver or ORM. */
 export type Transaction =
-  Pg | PostgresJs | Drizzle | Prisma | Knex | Mssql | BetterSqlite | CustomTransaction;
+  Pg | PostgresJs | Drizzle | Prisma | Knex | Mysql | Mssql | BetterSqlite | CustomTransaction;
 
 /** A promise, except with better-sqlite3: its transaction would commit before a rejection. */
 export type Result<Tx, T> = Tx extends BetterSqlite ? T : Promise<T>;
@@ -59,8 +65,11 @@ export interface Driver {
 function parseDialect(name: string): Dialect {
   if (name.startsWith("postgres")) return "postgres";
   if (name.startsWith("sqlite")) return "sqlite";
+  if (name.startsWith("mysql") || name === "mariadb") return "mysql";
   if (name === "mssql" || name === "sqlserver") return "sqlserver";
-  throw new TypeError(`Postrider has no outbox for ${name}; use PostgreSQL, SQL Server or SQLite`);
+  throw new TypeError(
+    `Postrider has no outbox for ${name}; use PostgreSQL, MySQL, SQL Server or SQLite`,
+  );
 }
 
 /** Reads the member, because `in` does not see through every ORM's proxy. */
@@ -87,8 +96,8 @@ export function findDriver(tx: Transaction): Driver {
     const provider = Reflect.get(tx, "_activeProvider") ?? "postgres";
     return driver(provider, !can("$connect"), (sql, values) => tx.$queryRawUnsafe(sql, ...values));
   }
-  if (has(tx, "selectDistinctOn")) {
-    return driver("postgres", can("rollback"), (sql, params) =>
+  if (has(tx, "selectDistinct") && can("execute")) {
+    return driver(can("selectDistinctOn") ? "postgres" : "mysql", can("rollback"), (sql, params) =>
       tx.execute({ getSQL: () => ({ toQuery: () => ({ sql, params }) }) }),
     );
   }
@@ -96,6 +105,12 @@ export function findDriver(tx: Transaction): Driver {
     // A reserved connection may be in a transaction. A client's `prepare: false` overrides ours.
     const isOpen = can("savepoint") || can("release");
     return driver("postgres", isOpen, (sql, values) => tx.unsafe(sql, values, { prepare: true }));
+  }
+  // Before Knex, because a connection of mysql2 may have `raw` too.
+  if (has(tx, "escapeId") && can("execute")) {
+    const connection = tx.promise?.() ?? tx;
+    // Not `query`, whose escaping is wrong under NO_BACKSLASH_ESCAPES.
+    return driver("mysql", !can("getConnection"), (sql, values) => connection.execute(sql, values));
   }
   if (has(tx, "raw")) {
     return {
@@ -116,7 +131,7 @@ export function findDriver(tx: Transaction): Driver {
       return statement.reader ? statement.all(values) : statement.run(values);
     });
   }
-  if (has(tx, "query")) {
+  if (has(tx, "query") && !can("escapeId")) {
     const isOpen = !("totalCount" in tx) && tx.getTransactionStatus?.() !== "I";
     return driver("postgres", isOpen, (sql, values) => tx.query(sql, values));
   }

@@ -1,3 +1,4 @@
+import { isDate } from "node:util/types";
 import { type ErrorCode, PostriderError } from "./error.js";
 import { traceHeaders } from "./trace.js";
 
@@ -14,6 +15,8 @@ export interface OutboxEvent<Payload = unknown> {
   headers?: Readonly<Record<string, string>> | undefined;
   /** Your own UUID. By default the event gets a new one. */
   id?: string | undefined;
+  /** The event waits in the database until this time, and can be cancelled while it does. */
+  notBefore?: Date | null | undefined;
 }
 
 /** An event that was appended or delivered. */
@@ -25,6 +28,8 @@ export interface StoredEvent {
   contentType: string;
   headers: Record<string, string>;
   payload: Uint8Array;
+  /** Set by `appended`, for an event that waits. */
+  notBefore?: Date;
   /** Parses the payload. It does not check that the value is a `T`. */
   json<T = unknown>(): T;
 }
@@ -67,6 +72,12 @@ function checkText(what: string, text: unknown): string {
   return text;
 }
 
+/** A string may lack its zone, and a number may be seconds or milliseconds. */
+function formatTime(time: unknown): string {
+  if (isDate(time) && !Number.isNaN(time.getTime())) return time.toISOString();
+  refuse("notBefore must be a valid Date, such as new Date(Date.now() + 60_000)");
+}
+
 /** Turns an event into text and bytes, and adds the trace context. Checks no limit. */
 export function encodeEvent(event: OutboxEvent) {
   const { key, id } = event;
@@ -82,6 +93,7 @@ export function encodeEvent(event: OutboxEvent) {
     type: checkText("type", event.type),
     content_type: event.contentType ?? `application/${bytes ? "octet-stream" : "json"}`,
     headers: { ...(isTraced ? {} : traceHeaders()), ...event.headers },
+    not_before: event.notBefore == null ? undefined : formatTime(event.notBefore),
     payload: bytes ?? serialise(event.payload),
   };
 }

@@ -19,7 +19,7 @@ export interface AppendOptions {
 
 /** A statement, if one is needed, and how to read the column `result` of its rows. */
 type Call<T> = { sql?: keyof Statements; values?: Parameter[]; read(results: string[]): T };
-type Listed = StoredEvent & { content_type: string; hex: string };
+type Listed = StoredEvent & { content_type: string; hex: string; not_before?: string | null };
 
 /** Names an outbox. It has no connection: each call runs in the transaction that you pass. */
 export class Outbox {
@@ -41,6 +41,16 @@ export class Outbox {
   /** Appends all events or none, in one statement. Returns their ids in the same order. */
   appendAll<Tx extends Transaction>(tx: Tx, all: Iterable<OutboxEvent>, options?: AppendOptions) {
     return this.#run(tx, (driver) => planAppend(driver, [...all], options));
+  }
+
+  /** Removes an event that waits for its time. False if none with this id still waits. */
+  cancel<Tx extends Transaction>(tx: Tx, id: string) {
+    return this.#run(tx, (driver) => {
+      checkOpen(driver, "append");
+      const uuid = parseId(id, "append.invalid");
+      const values = [driver.dialect === "sqlite" ? toBytes(uuid) : uuid];
+      return { sql: "cancel", values, read: ([result]) => result === "true" };
+    });
   }
 
   /** Records that `consumer` handles the event `id` in `tx`. Returns false if it already has. */
@@ -71,8 +81,14 @@ export class Outbox {
 
   /** For tests: lists what `tx` has appended. On SQLite, it lists the whole outbox. */
   appended<Tx extends Transaction>(tx: Tx) {
-    const decode = ({ content_type: contentType, headers, hex, ...names }: Listed) =>
-      toStored({ ...names, contentType, headers: headers ?? {}, payload: toBytes(hex) });
+    const decode = ({ content_type: contentType, headers, hex, not_before, ...names }: Listed) =>
+      toStored({
+        ...names,
+        contentType,
+        headers: headers ?? {},
+        payload: toBytes(hex),
+        ...(not_before ? { notBefore: new Date(not_before) } : {}),
+      });
     const read = (results: string[]): StoredEvent[] => JSON.parse(results.join()).map(decode);
     return this.#run(tx, () => ({ sql: "appended", read }));
   }
@@ -89,7 +105,8 @@ export class Outbox {
       if (!sql) return read([]);
       const style = driver.isPositional ? `${driver.dialect}?` : driver.dialect;
       this.#statements[style] ??= this.#write(driver);
-      const finish = (answer: unknown) => read(readResults(answer));
+      const finish = (answer: unknown) =>
+        read(driver.dialect === "mysql" ? [readFirstValue(answer)] : readResults(answer));
       try {
         const answer = driver.run(this.#statements[style][sql], values);
         return isSynchronous(tx) ? finish(answer) : Promise.resolve(answer).then(finish, rethrow);
@@ -110,19 +127,23 @@ function planAppend(driver: Driver, all: OutboxEvent[], options?: AppendOptions)
   const onDuplicate = options?.onDuplicate ?? "fail";
   const events = all.map(encodeEvent);
   if (driver.dialect !== "sqlite") {
-    const rows = events.map(({ id, key, topic, type, content_type, headers, payload }) => {
-      const some = Object.keys(headers).length > 0 ? headers : undefined;
-      return {
-        id,
-        key,
-        topic,
-        type,
-        content_type,
-        headers: some,
-        base64: payload.toString("base64"),
-      };
-    });
-    const values = [JSON.stringify(rows), onDuplicate];
+    const rows = events.map(
+      ({ id, key, topic, type, content_type, headers, not_before, payload }) => {
+        const some = Object.keys(headers).length > 0 ? headers : undefined;
+        return {
+          id,
+          key,
+          topic,
+          type,
+          content_type,
+          headers: some,
+          not_before,
+          base64: payload.toString("base64"),
+        };
+      },
+    );
+    const json = JSON.stringify(rows);
+    const values = [driver.dialect === "mysql" ? toAscii(json) : json, onDuplicate];
     return { sql: "append", values, read: (results) => results.join().split(",") };
   }
   // SQLite can neither decode base 64 nor return ids, so both go into one blob.
@@ -142,6 +163,22 @@ function readResults(answer: unknown): string[] {
   const rows = Array.isArray(answer) ? answer : ((answer as { rows?: object[] })?.rows ?? []);
   // By position, because an application may have its driver rename columns.
   return rows.map((row) => String(Object.values(row)[0]));
+}
+
+/** Each driver nests the one value of a CALL differently, but always puts it first. */
+function readFirstValue(answer: unknown): string {
+  if (answer instanceof Uint8Array) return Buffer.from(answer).toString();
+  if (typeof answer === "string") return answer;
+  if (answer && typeof answer === "object") return readFirstValue(Object.values(answer)[0]);
+  throw new TypeError("the driver returned no text for a CALL; it must return the rows");
+}
+
+/** ASCII survives a connection in latin1 or utf8mb3. */
+function toAscii(json: string): string {
+  return json.replace(
+    /[^ -~]/g,
+    (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`,
+  );
 }
 
 function toBytes(hex: string): Buffer {

@@ -1,10 +1,14 @@
 import type { Driver } from "./drivers.js";
 
-export type Statements = Record<"append" | "firstTime" | "prune" | "appended" | "reset", string>;
+export type Statements = Record<
+  "append" | "cancel" | "firstTime" | "prune" | "appended" | "reset",
+  string
+>;
 
 const NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 const SQLITE: Statements = {
   append: "INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES (?, ?, ?)",
+  cancel: "DELETE FROM postrider_later WHERE id = ? RETURNING 'true' AS result",
   firstTime: `INSERT INTO postrider_inbox (consumer, id, seen_ms)
     VALUES (?, ?, CAST(${NOW_MS} AS INTEGER)) ON CONFLICT DO NOTHING RETURNING 'true' AS result`,
   prune: `DELETE FROM postrider_inbox WHERE (consumer, id) IN (
@@ -14,16 +18,26 @@ const SQLITE: Statements = {
   reset: `INSERT INTO postrider_reset_for_tests (file)
     SELECT file FROM pragma_database_list WHERE name = 'main'`,
 };
+const MYSQL: Statements = {
+  append: "CALL postrider_append_many(?, ?)",
+  cancel: "CALL postrider_cancel(?)",
+  firstTime: "CALL postrider_first_time(?, ?)",
+  prune: "CALL postrider_prune_inbox(?, ?, ?)",
+  appended: "CALL postrider_appended()",
+  reset: "CALL postrider_reset_for_tests()",
+};
 
 /** Returns the SQL for a driver. Each result has one column of text, named `result`. */
 export function writeStatements(driver: Driver, schema: string, outbox: string): Statements {
   if (driver.dialect === "sqlite") return SQLITE;
+  if (driver.dialect === "mysql") return MYSQL;
   const mark = driver.dialect === "postgres" ? "$" : "@P";
   const [a, b, c] = [1, 2, 3].map((number) => (driver.isPositional ? "?" : mark + number));
   if (driver.dialect === "sqlserver") {
     const exec = `exec [${schema.replaceAll("]", "]]")}]`;
     return {
       append: `${exec}.[append_many] ${a}, ${b}`,
+      cancel: `${exec}.[cancel] ${a}`,
       firstTime: `${exec}.[first_time] ${a}, ${b}`,
       prune: `${exec}.[prune_inbox] ${a}, ${b}, ${c}`,
       appended: `${exec}.[appended]`,
@@ -34,10 +48,11 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
   const own = (suffix: string) => `${home}."${outbox.replaceAll('"', '""')}_${suffix}"`;
   return {
     append: `SELECT ${own("append_many")}(${a}, ${b}) AS result`,
+    cancel: `SELECT ${own("cancel")}(${a}::text)::text AS result`,
     firstTime: `SELECT ${home}.first_time(${a}, ${b})::text AS result`,
     prune: `SELECT ${home}.prune_inbox(${a}, ${b}::text::interval, ${c}::text::int)::text AS result`,
     appended: `SELECT coalesce(json_agg(e), '[]')::text AS result FROM (SELECT id, key, topic, type,
-      content_type, headers, encode(payload, 'hex') AS hex FROM ${own("appended")}()) AS e`,
+      not_before, content_type, headers, encode(payload, 'hex') AS hex FROM ${own("appended")}()) AS e`,
     reset: `SELECT ${home}.reset_for_tests()::text AS result`,
   };
 }

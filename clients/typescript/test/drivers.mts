@@ -7,7 +7,7 @@ import type { TransactionSql } from "postgres";
 import type { Transaction } from "../src/index.js";
 
 export interface Database {
-  kind: "postgres" | "sqlite" | "sqlserver";
+  kind: "postgres" | "mysql" | "sqlite" | "sqlserver";
   url: string;
   path: string;
 }
@@ -21,12 +21,11 @@ export interface Scope {
 type Open = (db: Database) => Promise<Scope & { close(): unknown }>;
 type RawPrisma = Pick<PrismaClient, "$queryRawUnsafe" | "$executeRawUnsafe">;
 interface AnyPrisma extends RawPrisma {
-  $transaction(work: (tx: RawPrisma) => Promise<void>, options: object): Promise<unknown>;
-  $disconnect(): unknown;
+  $transaction(work: (tx: AnyPrisma) => Promise<void>, options: object): Promise<unknown>;
 }
 
 const TIMEOUT_MS = 120_000;
-const SAVEPOINT = ["SAVEPOINT s", "RELEASE s", "ROLLBACK TO s"] as const;
+const SAVEPOINT = ["SAVEPOINT s", "RELEASE SAVEPOINT s", "ROLLBACK TO s"] as const;
 const SAVE_TRANSACTION = ["SAVE TRANSACTION s", "SELECT 1", "ROLLBACK TRANSACTION s"] as const;
 
 function nestBySql(
@@ -72,7 +71,22 @@ export const drivers: Record<string, Open> = {
     };
   },
 
-  async drizzle({ url }) {
+  async mysql2({ url }) {
+    const tx = await (await import("mysql2/promise")).createConnection(url);
+    const scope = nestBySql(tx, (text) => tx.query(text), ["BEGIN", "COMMIT", "ROLLBACK"]);
+    return { ...scope, close: () => tx.end() };
+  },
+
+  async "mysql2-callbacks"({ url: uri }) {
+    const options = { uri, charset: "utf8_general_ci", rowsAsArray: true };
+    const tx = (await import("mysql2")).createConnection(options);
+    const sql = (text: string) => tx.promise().query(text);
+    await sql("SET sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES'");
+    return { ...nestBySql(tx, sql, ["BEGIN", "COMMIT", "ROLLBACK"]), close: () => tx.end() };
+  },
+
+  async drizzle({ kind, url }) {
+    if (kind === "mysql") return openDrizzleOnMysql(url);
     const db = (await import("drizzle-orm/node-postgres")).drizzle(url);
     const wrap = (tx: Omit<typeof db, "$client">): Scope => ({
       tx,
@@ -83,26 +97,23 @@ export const drivers: Record<string, Open> = {
   },
 
   async prisma({ kind, url, path }) {
-    const prisma: AnyPrisma = await (kind === "sqlite"
+    const prisma = await (kind === "sqlite"
       ? openPrismaOnSqlite(path)
-      : openPrisma(url));
-    return {
-      tx: prisma,
-      sql: (text) => prisma.$executeRawUnsafe(text),
-      nest: (work) =>
-        prisma.$transaction((tx) => work(nestBySql(tx, (text) => tx.$executeRawUnsafe(text))), {
-          maxWait: TIMEOUT_MS,
-          timeout: TIMEOUT_MS,
-        }),
-      close: () => prisma.$disconnect(),
-    };
+      : (kind === "mysql" ? openPrismaOnMysql : openPrisma)(url));
+    const patience = { maxWait: TIMEOUT_MS, timeout: TIMEOUT_MS };
+    const wrap = (tx: AnyPrisma): Scope => ({
+      tx,
+      sql: (text) => tx.$executeRawUnsafe(text),
+      nest: (work) => tx.$transaction((inner) => work(wrap(inner)), patience),
+    });
+    return { ...wrap(prisma), close: () => prisma.$disconnect() };
   },
 
   async knex({ kind, url, path }) {
     const db = (await import("knex")).default(
       kind === "sqlite"
         ? { client: "better-sqlite3", connection: { filename: path }, useNullAsDefault: true }
-        : { client: "pg", connection: url },
+        : { client: kind === "mysql" ? "mysql2" : "pg", connection: url },
     );
     const wrap = (tx: Knex): Scope => ({
       tx,
@@ -145,4 +156,21 @@ async function openPrismaOnSqlite(url: string) {
   const { PrismaClient } = await import("generated-sqlite");
   const { PrismaBetterSqlite3 } = await import("@prisma/adapter-better-sqlite3");
   return new PrismaClient({ adapter: new PrismaBetterSqlite3({ url, timeout: TIMEOUT_MS }) });
+}
+
+async function openPrismaOnMysql(url: string) {
+  const { PrismaClient } = await import("generated-mysql");
+  const { PrismaMariaDb } = await import("@prisma/adapter-mariadb");
+  const options = `connectionLimit=1&connectTimeout=${TIMEOUT_MS}&acquireTimeout=${TIMEOUT_MS}`;
+  return new PrismaClient({ adapter: new PrismaMariaDb(`${url}?${options}`) });
+}
+
+async function openDrizzleOnMysql(url: string) {
+  const db = (await import("drizzle-orm/mysql2")).drizzle(url);
+  const wrap = (tx: Omit<typeof db, "$client">): Scope => ({
+    tx,
+    sql: (text) => tx.execute(text),
+    nest: (work) => tx.transaction((inner) => work(wrap(inner))),
+  });
+  return { ...wrap(db), close: () => db.$client.end() };
 }

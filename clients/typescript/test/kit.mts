@@ -9,12 +9,17 @@ import type { OutboxEvent, StoredEvent } from "../src/index.js";
 import { cosmosDocuments, Outbox, outbox, PostriderError, verifyWebhook } from "../src/index.js";
 import { type Database, drivers, type Scope } from "./drivers.mjs";
 
-type Given = Omit<OutboxEvent, "payload"> & { json?: unknown; base64?: string };
+type Given = Omit<OutboxEvent, "payload" | "notBefore"> & {
+  notBefore?: string;
+  json?: unknown;
+  base64?: string;
+};
 type Block = { steps: Step[]; end: "commit" | "rollback" | "none" };
 type Step =
   | { do: "append"; event: Given; ignore?: boolean }
   | { do: "appendAll"; events: Given[]; ignore?: boolean; catch?: boolean }
   | ({ do: "savepoint" } & Block)
+  | { do: "cancel"; id: string }
   | { do: "sql"; text: string }
   | { do: "firstTime"; consumer: string; id: string }
   | { do: "pruneInbox"; consumer: string; seconds: number }
@@ -37,8 +42,12 @@ type Request =
 
 const ROLLBACK = new Error("rollback");
 
-function toEvent({ json, base64, ...event }: Given): OutboxEvent {
-  return { ...event, payload: base64 === undefined ? json : Buffer.from(base64, "base64") };
+function toEvent({ json, base64, notBefore, ...event }: Given): OutboxEvent {
+  return {
+    ...event,
+    notBefore: notBefore ? new Date(notBefore) : undefined,
+    payload: base64 === undefined ? json : Buffer.from(base64, "base64"),
+  };
 }
 
 function toSeen({ payload, ...event }: StoredEvent) {
@@ -61,6 +70,8 @@ async function runStep(outbox: Outbox, scope: Scope, step: Step): Promise<unknow
         if (step.catch) return readCode(error);
         throw error;
       }
+    case "cancel":
+      return outbox.cancel(scope.tx, step.id);
     case "savepoint":
       return runBlock(outbox, scope, step);
     case "sql":
@@ -120,6 +131,7 @@ async function recordTsql(schema: string) {
   const tx = { commit() {}, request: () => ({ input() {}, query }) };
   const outbox = new Outbox({ schema });
   await outbox.append(tx, { key: 1, topic: "a", type: "b", payload: {} });
+  await outbox.cancel(tx, randomUUID());
   await outbox.firstTime(tx, "a", randomUUID());
   await outbox.pruneInbox(tx, "a");
   await outbox.appended(tx);

@@ -54,6 +54,13 @@ test("a BigInt key and a view of a larger buffer keep their values", needsSqlite
   assert.deepEqual(seen, [["9223372036854775808", 2]]);
 });
 
+test("only a valid Date is a time", async () => {
+  const tx: CustomTransaction = { dialect: "postgres", queryRows: () => assert.fail("sent") };
+  for (const notBefore of [new Date(Number.NaN), "2999-01-01T00:00", "", 0] as Date[]) {
+    await assert.rejects(outbox.append(tx, { ...event, notBefore }), { code: "append.invalid" });
+  }
+});
+
 test("pools and unknown objects are refused", async () => {
   const pools = [
     new pg.Pool({ connectionString: url }),
@@ -97,6 +104,7 @@ test("mssql gets each placeholder as a Unicode parameter", async (t) => {
 test("a code in the parameters that an ORM repeats is not taken for ours", async () => {
   for (const error of [
     new Error("Failed query, params: [append.duplicate]", { cause: new Error("deadlock") }),
+    new Error("CALL a('[append.duplicate]') - Deadlock found"),
     new Error("INSERT INTO a VALUES ('[append.duplicate]') - database is locked"),
   ]) {
     const tx: CustomTransaction = { dialect: "postgres", queryRows: () => Promise.reject(error) };

@@ -1,7 +1,8 @@
 """Append events in your own transaction, and receive each event once.
 
 `tx` is Django's `connection`, a `Session` or `Connection` of SQLAlchemy, or a connection of
-psycopg, psycopg2, sqlite3, pymssql or pyodbc. `postrider.aio` has the same functions for asyncio.
+psycopg, psycopg2, sqlite3, mysqlclient, PyMySQL, MySQL Connector, pymssql or pyodbc.
+`postrider.aio` has the same functions for asyncio.
 """
 
 from collections.abc import Iterable
@@ -24,6 +25,7 @@ __all__ = [
     "append",
     "append_all",
     "appended",
+    "cancel",
     "first_time",
     "prune_inbox",
     "reset",
@@ -48,6 +50,11 @@ def append_all(
     """Appends up to 100,000 events in one statement, and returns their ids in order."""
     events = list(events)
     return run(tx, outbox, _calls.Append(events, ignore_duplicates)) if events else []
+
+
+def cancel(tx: Transaction, id: UUID | str, *, outbox: Outbox = DEFAULT) -> bool:
+    """Removes an event that waits for its time. False if none with this id still waits."""
+    return run(tx, outbox, _calls.Cancel(id))
 
 
 def first_time(tx: Transaction, consumer: str, id: UUID | str, *, outbox: Outbox = DEFAULT) -> bool:

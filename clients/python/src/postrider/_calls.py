@@ -4,7 +4,7 @@ import json
 import re
 from base64 import b64encode
 from collections.abc import Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import count
 from typing import ClassVar, Generic, NamedTuple, TypeVar
@@ -24,6 +24,7 @@ class Outbox(NamedTuple):
 
 
 DEFAULT = Outbox()
+MYSQL = ("mysql", "mariadb")
 _NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 
 
@@ -48,15 +49,15 @@ class Call(Generic[T]):
     # The error's code outside a transaction, if the call needs one.
     guard: ClassVar[str | None] = None
 
-    def bind(self, is_sqlite: bool) -> tuple[str | bytes, ...]:
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
         return ()
 
     def read(self, result: str) -> T:
         raise NotImplementedError
 
 
-def _for_each(*, postgresql: str, mssql: str, sqlite: str) -> dict[str, str]:
-    return {"postgresql": postgresql, "mssql": mssql, "microsoft": mssql, "sqlite": sqlite}
+def _for_each(**sql: str) -> dict[str, str]:
+    return sql | {"microsoft": sql["mssql"], "mariadb": sql["mysql"]}
 
 
 class Append(Call[list[UUID]]):
@@ -64,6 +65,7 @@ class Append(Call[list[UUID]]):
     sql = _for_each(
         postgresql='SELECT "{0}"."{1}_append_many"(?, ?) AS result',
         mssql="exec [{0}].[append_many] ?, ?",
+        mysql="CALL postrider_append_many(?, ?)",
         sqlite="INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES (?, ?, ?)",
     )
 
@@ -72,24 +74,52 @@ class Append(Call[list[UUID]]):
         self.on_duplicate = "ignore" if ignore_duplicates else "fail"
         self.ids: list[UUID] = []
 
-    def bind(self, is_sqlite: bool) -> tuple[str | bytes, ...]:
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
         rows = []
         data = bytearray()
         for at, event in enumerate(self.events):
             fields, payload = encode(event, at)
             rows.append(fields)
-            if is_sqlite:  # It can neither decode base 64 nor return ids.
+            if database == "sqlite":  # It can neither decode base 64 nor return ids.
                 self.ids.append(UUID(fields["id"]) if "id" in fields else uuid4())
                 fields.update(at=len(data), length=len(payload))
                 data += self.ids[-1].bytes + payload
             else:
                 fields["base64"] = b64encode(payload).decode()
-        if is_sqlite:
+        if database == "sqlite":
             return to_json(rows), bytes(data), self.on_duplicate
+        if database in MYSQL:  # ASCII survives a connection in latin1 or utf8mb3.
+            return json.dumps(rows), self.on_duplicate
         return to_json(rows), self.on_duplicate
 
     def read(self, result: str) -> list[UUID]:
         return self.ids or list(map(UUID, result.split(",")))
+
+
+def _parse_id(id: UUID | str, code: str) -> UUID:
+    try:
+        return UUID(str(id))
+    except ValueError as error:
+        raise Error(code, "id is not a UUID; pass the event's id") from error
+
+
+class Cancel(Call[bool]):
+    guard = "append.transaction"
+    sql = _for_each(
+        postgresql='SELECT CAST("{0}"."{1}_cancel"(CAST(? AS text)) AS text) AS result',
+        mssql="exec [{0}].[cancel] ?",
+        mysql="CALL postrider_cancel(?)",
+        sqlite="DELETE FROM postrider_later WHERE id = ?",
+    )
+
+    def __init__(self, id: UUID | str) -> None:
+        self.id = _parse_id(id, "append.invalid")
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return (self.id.bytes if database == "sqlite" else str(self.id),)
+
+    def read(self, result: str) -> bool:
+        return result in ("true", "1")
 
 
 def _check_consumer(consumer: str) -> str:
@@ -103,19 +133,17 @@ class FirstTime(Call[bool]):
     sql = _for_each(
         postgresql='SELECT CAST("{0}".first_time(?, ?) AS text) AS result',
         mssql="exec [{0}].[first_time] ?, ?",
+        mysql="CALL postrider_first_time(?, ?)",
         sqlite=f"INSERT INTO postrider_inbox (consumer, id, seen_ms) VALUES (?, ?, {_NOW_MS})"
         " ON CONFLICT DO NOTHING",
     )
 
     def __init__(self, consumer: str, id: UUID | str) -> None:
         self.consumer = _check_consumer(consumer)
-        try:
-            self.id = UUID(str(id))
-        except ValueError as error:
-            raise Error("inbox.invalid", "id is not a UUID; pass the event's id") from error
+        self.id = _parse_id(id, "inbox.invalid")
 
-    def bind(self, is_sqlite: bool) -> tuple[str | bytes, ...]:
-        return self.consumer, self.id.bytes if is_sqlite else str(self.id)
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return self.consumer, self.id.bytes if database == "sqlite" else str(self.id)
 
     def read(self, result: str) -> bool:
         return result in ("true", "1")
@@ -126,6 +154,7 @@ class PruneInbox(Call[int]):
         postgresql='SELECT "{0}".prune_inbox(?, CAST(CAST(? AS text) AS interval), 10000)'
         " AS result",
         mssql="exec [{0}].[prune_inbox] ?, ?, 10000",
+        mysql="CALL postrider_prune_inbox(?, ?, 10000)",
         sqlite="DELETE FROM postrider_inbox WHERE (consumer, id) IN (SELECT consumer, id"
         f" FROM postrider_inbox WHERE consumer = ? AND seen_ms <= {_NOW_MS} - 1000 * ?"
         " ORDER BY seen_ms LIMIT 10000)",
@@ -136,7 +165,7 @@ class PruneInbox(Call[int]):
             raise Error("inbox.invalid", "older_than must not be negative")
         self.parameters = _check_consumer(consumer), str(int(older_than.total_seconds()))
 
-    def bind(self, is_sqlite: bool) -> tuple[str | bytes, ...]:
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
         return self.parameters
 
     def read(self, result: str) -> int:
@@ -146,9 +175,11 @@ class PruneInbox(Call[int]):
 class Appended(Call[list[Message]]):
     sql = _for_each(
         postgresql="SELECT CAST(coalesce(json_agg(e), '[]') AS text) AS result FROM (SELECT id,"
-        " key, topic, type, content_type, headers, encode(payload, 'hex') AS hex"
+        " key, topic, type, content_type, headers, encode(payload, 'hex') AS hex,"
+        """ to_char(not_before AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"') AS not_before"""
         ' FROM "{0}"."{1}_appended"()) AS e',
         mssql="exec [{0}].[appended]",
+        mysql="CALL postrider_appended()",
         sqlite="SELECT result FROM postrider_appended",
     )
 
@@ -157,6 +188,8 @@ class Appended(Call[list[Message]]):
         for row in json.loads(result):
             fields = {name: row[name] for name in ("key", "topic", "type", "content_type")}
             fields.update(headers=row.get("headers") or {}, payload=bytes.fromhex(row["hex"]))
+            if due := row.get("not_before"):  # Python 3.10 cannot read the Z.
+                fields["not_before"] = datetime.fromisoformat(due.replace("Z", "+00:00"))
             messages.append(Message(UUID(row["id"]), **fields))
         return messages
 
@@ -165,6 +198,7 @@ class Reset(Call[None]):
     sql = _for_each(
         postgresql='SELECT "{0}".reset_for_tests() AS result',
         mssql="exec [{0}].[reset_for_tests]",
+        mysql="CALL postrider_reset_for_tests()",
         sqlite="INSERT INTO postrider_reset_for_tests (file)"
         " SELECT file FROM pragma_database_list WHERE name = 'main'",
     )

@@ -6,7 +6,7 @@ from functools import lru_cache
 from inspect import iscoroutinefunction
 from typing import Any, Protocol
 
-from ._calls import Call, Outbox, T, render
+from ._calls import MYSQL, Call, Outbox, T, render
 from ._errors import Error, raise_if_coded
 
 
@@ -16,11 +16,17 @@ class Transaction(Protocol):
     def commit(self) -> None: ...
 
 
-class AsyncTransaction(Protocol):
-    """The same for asyncio."""
-
+class _Executes(Protocol):
     @property
     def execute(self) -> Callable[..., object]: ...
+
+
+class _Commits(Protocol):
+    async def commit(self) -> None: ...
+
+
+# The same for asyncio. asyncpg has no `commit`, and aiomysql no `execute`.
+AsyncTransaction = _Executes | _Commits
 
 
 # The database and the `paramstyle` of each plain driver.
@@ -28,6 +34,7 @@ _PLAIN = {
     "psycopg": ("postgresql", "format"),
     "psycopg2": ("postgresql", "format"),
     "sqlite3": ("sqlite", "qmark"),
+    **dict.fromkeys(("MySQLdb", "pymysql", "mysql", "aiomysql"), ("mysql", "format")),
     "pymssql": ("mssql", "format"),
     "pyodbc": ("mssql", "qmark"),
 }
@@ -50,7 +57,7 @@ def _commits_each_statement(raw: Any, database: str) -> bool:
     if database == "sqlite":
         is_automatic = raw.isolation_level is None or getattr(raw, "autocommit", None) is True
         return is_automatic and not raw.in_transaction
-    # SQL Server's procedures check for themselves. libpq's status 0 is "idle".
+    # The procedures of SQL Server and MySQL check for themselves. libpq's status 0 is "idle".
     if database != "postgresql" or not raw.autocommit:
         return False
     return not hasattr(raw, "info") or bool(raw.info.transaction_status == 0)
@@ -61,17 +68,31 @@ def _prepare(
 ) -> tuple[Any, ...]:
     """Returns the statement, and its parameters if it has any."""
     if database not in call.sql:
-        raise TypeError(f"{database} has no outbox; use PostgreSQL, SQLite or SQL Server")
+        raise TypeError(f"{database} has no outbox; use PostgreSQL, MySQL, SQLite or SQL Server")
     if is_outside and call.guard:
         remedy = "begin one, as with Django's transaction.atomic(), and pass its connection"
         raise Error(call.guard, f"there is no open transaction; {remedy}")
     sql = render(call.sql[database], outbox, style)
-    parameters = call.bind(database == "sqlite")
+    parameters = call.bind(database)
     return (sql, parameters) if parameters else (sql,)
 
 
 def _first_column(_cursor: object) -> Callable[[Any], Any]:
     return lambda values: values[0]
+
+
+def _read_value(rows: Any) -> object:
+    [row] = rows
+    value = row["result"] if isinstance(row, dict) else row[0]
+    return value.decode() if isinstance(value, bytes | bytearray) else value
+
+
+def _fetch(cursor: Any, database: str) -> object:
+    value = _read_value(cursor.fetchall())
+    # A CALL ends with a status of its own, which would answer the caller's next statement.
+    while database in MYSQL and cursor.nextset():
+        pass
+    return value
 
 
 def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
@@ -86,9 +107,13 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
         is_outside = _commits_each_statement(raw, database)
         statement = _prepare(call, outbox, database, tx.dialect.paramstyle, is_outside)
         result = tx.exec_driver_sql(*statement, execution_options={"no_parameters": True})
+        if tx.dialect.driver == "mysqlconnector" and not tx.dialect.is_async:  # Others drain it.
+            with closing(result):
+                return _fetch(result.cursor, database)
         return result.scalar_one() if result.returns_rows else result.rowcount
     if driver == "django":
-        statement = _prepare(call, outbox, tx.vendor, "format", tx.get_autocommit())
+        database = tx.vendor
+        statement = _prepare(call, outbox, database, "format", tx.get_autocommit())
     else:
         database, style = _PLAIN[driver]
         statement = _prepare(call, outbox, database, style, _commits_each_statement(tx, database))
@@ -98,8 +123,7 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
         cursor.execute(*statement)
         if cursor.description is None:
             return cursor.rowcount
-        [row] = cursor.fetchall()
-        return row["result"] if isinstance(row, dict) else row[0]
+        return _fetch(cursor, database)
 
 
 async def _execute_async(tx: Any, outbox: Outbox, call: Call[T]) -> object:
@@ -111,7 +135,14 @@ async def _execute_async(tx: Any, outbox: Outbox, call: Call[T]) -> object:
         is_outside = not (hasattr(tx, "is_in_transaction") and tx.is_in_transaction())
         sql, *rest = _prepare(call, outbox, "postgresql", "numeric_dollar", is_outside)
         return await tx.fetchval(sql, *(rest[0] if rest else ()))
-    statement = _prepare(call, outbox, *_PLAIN[driver], _commits_each_statement(tx, "postgresql"))
+    database, style = _PLAIN[driver]
+    statement = _prepare(call, outbox, database, style, _commits_each_statement(tx, database))
+    if database in MYSQL:
+        async with await tx.cursor() as cursor:
+            await cursor.execute(*statement)
+            value = _read_value(await cursor.fetchall())
+            await cursor.nextset()
+            return value
     return await (await tx.cursor(row_factory=_first_column).execute(*statement)).fetchone()
 
 

@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, asdict, dataclass, is_dataclass
-from datetime import date, time
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -17,7 +17,8 @@ class Event:
     """An event to append. Events of one key are delivered in order.
 
     A payload of bytes is sent as it is. Any other becomes JSON, and may contain dataclasses,
-    dates, decimals and UUIDs. Give an `id` if a retry could append the event twice.
+    dates, decimals and UUIDs. Give an `id` if a retry could append the event twice. An event
+    with `not_before`, which needs a time zone, waits in the database until then.
     """
 
     key: str | int | UUID
@@ -28,6 +29,7 @@ class Event:
     content_type: str | None = None
     headers: Mapping[str, str | int | UUID] | None = None
     id: UUID | str | None = None
+    not_before: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,7 @@ class Message:
     content_type: str
     headers: dict[str, str]
     payload: bytes
+    not_before: datetime | None = None
 
     def json(self) -> Any:
         """Parses the payload."""
@@ -68,6 +71,14 @@ def _to_text(name: str, value: object) -> str:
     if isinstance(value, int | UUID) and not isinstance(value, bool):
         return str(value)
     raise TypeError(f"{name} must be a str, an int or a UUID, not {type(value).__name__}")
+
+
+def _format_time(due: object) -> str:
+    """Rounds up to the millisecond, so that no event is early."""
+    if not isinstance(due, datetime) or due.utcoffset() is None:
+        raise TypeError("not_before must be a datetime with a zone, as datetime.now(timezone.utc)")
+    rounded = due.astimezone(timezone.utc) + timedelta(microseconds=999)
+    return rounded.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _add_trace(headers: dict[str, str]) -> None:
@@ -101,6 +112,8 @@ def encode(event: Event, at: int) -> tuple[dict[str, Any], bytes]:
             fields["headers"] = headers
         if event.id is not None:
             fields["id"] = str(UUID(str(event.id)))
-    except (TypeError, ValueError) as error:
+        if event.not_before is not None:
+            fields["not_before"] = _format_time(event.not_before)
+    except (TypeError, ValueError, OverflowError) as error:
         raise Error("append.invalid", f"events[{at}] cannot be encoded: {error}") from error
     return fields, payload

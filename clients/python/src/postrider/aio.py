@@ -1,4 +1,4 @@
-"""For asyncio: `tx` is a connection of asyncpg, psycopg or SQLAlchemy, or an `AsyncSession`."""
+"""For asyncio: `tx` is a connection or session of asyncpg, psycopg, aiomysql or SQLAlchemy."""
 
 from collections.abc import Iterable
 from datetime import timedelta
@@ -28,6 +28,11 @@ async def append_all(
     """Appends up to 100,000 events in one statement, and returns their ids in order."""
     events = list(events)
     return await run_async(tx, outbox, _calls.Append(events, ignore_duplicates)) if events else []
+
+
+async def cancel(tx: AsyncTransaction, id: UUID | str, *, outbox: Outbox = DEFAULT) -> bool:
+    """Removes an event that waits for its time. False if none with this id still waits."""
+    return await run_async(tx, outbox, _calls.Cancel(id))
 
 
 async def first_time(

@@ -43,6 +43,7 @@ def _require(holds: object, rule: str) -> None:
 
 def _check(place: str, fields: dict[str, Any], payload: bytes) -> None:
     """Cosmos DB would accept an invalid event, and the relay would park it."""
+    _require("not_before" not in fields, f"{place}: Cosmos DB cannot delay it; remove not_before")
     headers = fields.get("headers", {})
     texts = [(name, fields[name], 1, 255) for name in ("topic", "type", "content_type")]
     texts += [(name, value.replace("\t", " "), 0, 8192) for name, value in headers.items()]

@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.Objects.requireNonNull;
 
 import java.nio.ByteBuffer;
+import java.time.Instant;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.LinkedHashMap;
@@ -16,14 +17,21 @@ import java.util.UUID;
  *
  * @param id null in a new event, unless you choose it
  * @param payload is not copied, so do not change it
+ * @param notBefore null, unless the event waits for a time
  */
 public record Event(UUID id, String key, String topic, String type, String contentType,
-    Map<String, String> headers, byte[] payload) {
+    Map<String, String> headers, byte[] payload, Instant notBefore) {
 
   /** Creates an event. The database checks its limits. */
   public Event {
     requireNonNull(payload, "payload");
     headers = Collections.unmodifiableMap(new LinkedHashMap<>(headers));
+  }
+
+  /** Creates an event that waits for no time. */
+  public Event(UUID id, String key, String topic, String type, String contentType,
+      Map<String, String> headers, byte[] payload) {
+    this(id, key, topic, type, contentType, headers, payload, null);
   }
 
   /** Creates an event from JSON text, which is sent as it is. */
@@ -48,19 +56,24 @@ public record Event(UUID id, String key, String topic, String type, String conte
 
   /** Returns a copy with your own id. */
   public Event withId(UUID id) {
-    return new Event(id, key, topic, type, contentType, headers, payload);
+    return new Event(id, key, topic, type, contentType, headers, payload, notBefore);
+  }
+
+  /** Returns a copy that waits in the database until this time. See {@link Outbox#cancel}. */
+  public Event withNotBefore(Instant notBefore) {
+    return new Event(id, key, topic, type, contentType, headers, payload, notBefore);
   }
 
   /** Returns a copy with another content type. */
   public Event withContentType(String contentType) {
-    return new Event(id, key, topic, type, contentType, headers, payload);
+    return new Event(id, key, topic, type, contentType, headers, payload, notBefore);
   }
 
   /** Returns a copy with one more header. */
   public Event withHeader(String name, String value) {
     var more = new LinkedHashMap<>(headers);
     more.put(name, value);
-    return new Event(id, key, topic, type, contentType, more, payload);
+    return new Event(id, key, topic, type, contentType, more, payload, notBefore);
   }
 
   /** Returns the payload, decoded as UTF-8. */
@@ -80,6 +93,7 @@ public record Event(UUID id, String key, String topic, String type, String conte
 
   // A record would compare the array's identity.
   private List<Object> values() {
-    return Arrays.asList(id, key, topic, type, contentType, headers, ByteBuffer.wrap(payload));
+    return Arrays.asList(
+        id, key, topic, type, contentType, headers, ByteBuffer.wrap(payload), notBefore);
   }
 }

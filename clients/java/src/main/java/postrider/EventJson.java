@@ -2,6 +2,9 @@ package postrider;
 
 import java.io.ByteArrayOutputStream;
 import java.nio.ByteBuffer;
+import java.time.Instant;
+import java.time.format.DateTimeFormatter;
+import java.time.format.DateTimeFormatterBuilder;
 import java.util.ArrayList;
 import java.util.Base64;
 import java.util.HexFormat;
@@ -12,6 +15,10 @@ import java.util.UUID;
 
 /** The JSON in which events go to the database and back. Payloads are never parsed. */
 final class EventJson {
+  private static final Instant LAST_TIME = Instant.parse("9999-12-31T23:59:59.999Z");
+  private static final DateTimeFormatter MILLISECONDS =
+      new DateTimeFormatterBuilder().appendInstant(3).toFormatter();
+
   private EventJson() {}
 
   /** Encodes events. SQLite cannot decode base 64, so its ids and payloads go into a blob. */
@@ -31,6 +38,9 @@ final class EventJson {
       if (event.id() != null) {
         write(json, "id", event.id().toString());
       }
+      if (event.notBefore() != null) {
+        write(json, "not_before", formatTime(event.notBefore()));
+      }
       if (blob == null) {
         json.append("\"base64\":\"" + Base64.getEncoder().encodeToString(event.payload()) + "\"}");
       } else {
@@ -40,6 +50,14 @@ final class EventJson {
       }
     }
     return json.append(']').toString();
+  }
+
+  // Rounds up, so that no event is early.
+  private static String formatTime(Instant time) {
+    if (time.isAfter(LAST_TIME)) {
+      throw new PostriderException("append.invalid", "notBefore must be before the year 10000");
+    }
+    return MILLISECONDS.format(time.plusNanos(999_999));
   }
 
   static byte[] toBytes(UUID id) {
@@ -54,7 +72,7 @@ final class EventJson {
     quote(quote(json, name).append(':'), value).append(',');
   }
 
-  // Writes ASCII only, because SQL Server's driver can be set to send strings as varchar.
+  // Writes ASCII only, because drivers can be set to send varchar (SQL Server) or latin1 (MySQL).
   private static StringBuilder quote(StringBuilder json, String text) {
     json.append('"');
     for (char c : text.toCharArray()) {
@@ -88,8 +106,9 @@ final class EventJson {
         name = null;
       } else if (c == '}' && --depth == 0) {
         byte[] payload = HexFormat.of().parseHex(row.get("hex"));
+        Instant due = row.containsKey("not_before") ? Instant.parse(row.get("not_before")) : null;
         events.add(new Event(UUID.fromString(row.get("id")), row.get("key"), row.get("topic"),
-            row.get("type"), row.get("content_type"), headers, payload));
+            row.get("type"), row.get("content_type"), headers, payload, due));
         row.clear();
         headers.clear();
       }

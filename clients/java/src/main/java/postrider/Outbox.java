@@ -27,7 +27,7 @@ public final class Outbox {
     this("postrider", "outbox");
   }
 
-  /** Names another outbox. SQL Server uses only the schema, and SQLite neither. */
+  /** Names another outbox. SQL Server uses only the schema, and MySQL and SQLite neither. */
   public Outbox(String schema, String name) {
     this(Statements.postgres(schema, name), Statements.sqlServer(schema), "fail");
   }
@@ -68,6 +68,15 @@ public final class Outbox {
     return all.stream().map(Event::id).toList();
   }
 
+  /** Removes an event that waits for its time. False if none with this id still waits. */
+  public boolean cancel(Connection tx, UUID id) throws SQLException {
+    checkOpen(tx, "append.transaction");
+    Statements sql = findStatements(tx);
+    return sql == Statements.SQLITE
+        ? run(tx, sql.cancel(), EventJson.toBytes(id)).equals("1")
+        : run(tx, sql.cancel(), id.toString()).equals("true");
+  }
+
   /** Records that a consumer handles an event in this transaction. False if it already has. */
   public boolean firstTime(Connection tx, String consumer, UUID id) throws SQLException {
     checkOpen(tx, "inbox.transaction");
@@ -102,9 +111,10 @@ public final class Outbox {
     return switch (product) {
       case "PostgreSQL" -> postgres;
       case "Microsoft SQL Server" -> sqlServer;
+      case "MySQL", "MariaDB" -> Statements.MYSQL;
       case "SQLite" -> Statements.SQLITE;
       default -> throw new SQLFeatureNotSupportedException(
-          "Postrider has no outbox for " + product + "; use PostgreSQL, SQL Server or SQLite");
+          product + " has no outbox; use PostgreSQL, MySQL, SQL Server or SQLite");
     };
   }
 

@@ -38,6 +38,12 @@ public final class SpringOutbox {
     return jdbc.execute((Connection tx) -> outbox.appendAll(tx, events));
   }
 
+  /** See {@link Outbox#cancel}. */
+  public boolean cancel(UUID id) {
+    checkOpen("append.transaction");
+    return jdbc.execute((Connection tx) -> outbox.cancel(tx, id));
+  }
+
   /** See {@link Outbox#firstTime}. */
   public boolean firstTime(String consumer, UUID id) {
     checkOpen("inbox.transaction");

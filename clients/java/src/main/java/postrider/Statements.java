@@ -1,11 +1,13 @@
 package postrider;
 
 /** The SQL for one database. */
-record Statements(String append, String firstTime, String prune, String appended, String reset) {
+record Statements(
+    String append, String cancel, String firstTime, String prune, String appended, String reset) {
   private static final String NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 
   static final Statements SQLITE = new Statements(
       "INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES (?, ?, ?)",
+      "DELETE FROM postrider_later WHERE id = ?",
       "INSERT INTO postrider_inbox (consumer, id, seen_ms)"
           + " VALUES (?, ?, CAST(" + NOW_MS + " AS INTEGER)) ON CONFLICT DO NOTHING",
       "DELETE FROM postrider_inbox WHERE (consumer, id) IN (SELECT consumer, id"
@@ -15,21 +17,28 @@ record Statements(String append, String firstTime, String prune, String appended
       "INSERT INTO postrider_reset_for_tests (file)"
           + " SELECT file FROM pragma_database_list WHERE name = 'main'");
 
+  static final Statements MYSQL = new Statements(
+      "CALL postrider_append_many(?, ?)", "CALL postrider_cancel(?)",
+      "CALL postrider_first_time(?, ?)", "CALL postrider_prune_inbox(?, ?, ?)",
+      "CALL postrider_appended()", "CALL postrider_reset_for_tests()");
+
   static Statements postgres(String schema, String outbox) {
     String home = quote(schema) + ".";
     return new Statements(
         "SELECT " + home + quote(outbox + "_append_many") + "(?, ?)",
+        "SELECT " + home + quote(outbox + "_cancel") + "(?::text)::text",
         "SELECT " + home + "first_time(?, ?)::text",
         "SELECT " + home + "prune_inbox(?, ?::text::interval, ?::text::int)",
         "SELECT coalesce(json_agg(e), '[]') FROM (SELECT id, key, topic, type, content_type,"
-            + " headers, encode(payload, 'hex') AS hex"
+            + " headers, not_before, encode(payload, 'hex') AS hex"
             + " FROM " + home + quote(outbox + "_appended") + "()) AS e",
         "SELECT " + home + "reset_for_tests()");
   }
 
   static Statements sqlServer(String schema) {
     String exec = "exec [" + schema.replace("]", "]]") + "].";
-    return new Statements(exec + "[append_many] ?, ?", exec + "[first_time] ?, ?",
+    return new Statements(
+        exec + "[append_many] ?, ?", exec + "[cancel] ?", exec + "[first_time] ?, ?",
         exec + "[prune_inbox] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]");
   }
 

@@ -18,6 +18,7 @@ import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Base64;
 import java.util.Collections;
@@ -33,8 +34,10 @@ import java.util.concurrent.Executors;
 final class Kit {
   private static final JsonSerializer<byte[]> BASE64 =
       (bytes, type, context) -> new JsonPrimitive(Base64.getEncoder().encodeToString(bytes));
+  private static final JsonSerializer<Instant> TIME =
+      (time, type, context) -> new JsonPrimitive(time.toString());
   private static final Gson GSON = new GsonBuilder().disableHtmlEscaping()
-      .registerTypeAdapter(byte[].class, BASE64)
+      .registerTypeAdapter(byte[].class, BASE64).registerTypeAdapter(Instant.class, TIME)
       .setFieldNamingStrategy(field -> field.getName().replace("payload", "base64")).create();
 
   public static void main(String[] args) throws IOException {

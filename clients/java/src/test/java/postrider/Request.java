@@ -3,6 +3,7 @@ package postrider;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonPrimitive;
 import com.google.gson.annotations.SerializedName;
+import java.time.Instant;
 import java.util.Base64;
 import java.util.List;
 import java.util.Map;
@@ -19,11 +20,12 @@ record Request(String op, String driver, Database db, String end, List<Step> ste
       @SerializedName("catch") boolean isCaught, List<Step> steps, String end, String text,
       String consumer, String id, long seconds) {}
 
-  record Database(
-      String kind, String host, int port, String user, String password, String name, String path) {
+  record Database(String kind, String server,
+      String host, int port, String user, String password, String name, String path) {
     DataSource open() {
       String url = switch (kind) {
         case "postgres" -> "postgresql://%s:%d/%s?sslmode=disable".formatted(host, port, name);
+        case "mysql" -> "%s://%s:%d/%s?useSSL=false".formatted(server, host, port, name);
         case "sqlite" -> "sqlite:" + path + "?transaction_mode=IMMEDIATE&busy_timeout=30000";
         default -> "sqlserver://%s:%d;databaseName=%s;encrypt=false".formatted(host, port, name);
       };
@@ -32,7 +34,7 @@ record Request(String op, String driver, Database db, String end, List<Step> ste
   }
 
   record Given(JsonPrimitive key, String topic, String type, JsonElement json, String base64,
-      String contentType, Map<String, String> headers, String id) {
+      String contentType, Map<String, String> headers, String id, String notBefore) {
     Event toEvent() {
       Event event;
       if (base64 != null) {
@@ -42,6 +44,8 @@ record Request(String op, String driver, Database db, String end, List<Step> ste
       } else {
         event = Event.json(key.getAsString(), topic, type, String.valueOf(json));
       }
+      // First, so that each later copy must keep it.
+      event = notBefore == null ? event : event.withNotBefore(Instant.parse(notBefore));
       if (headers != null) {
         for (var header : headers.entrySet()) {
           event = event.withHeader(header.getKey(), header.getValue());

@@ -65,6 +65,8 @@ record Steps(DataSource source, Outbox outbox) {
         return chosen.append(tx, step.event().toEvent());
       case "appendAll":
         return chosen.appendAll(tx, step.events().stream().map(Given::toEvent).toList());
+      case "cancel":
+        return chosen.cancel(tx, Request.parseId(step.id(), "append.invalid"));
       case "firstTime":
         return chosen.firstTime(tx, step.consumer(), Request.parseId(step.id(), "inbox.invalid"));
       case "pruneInbox":
@@ -97,6 +99,8 @@ record Steps(DataSource source, Outbox outbox) {
         return chosen.append(step.event().toEvent());
       case "appendAll":
         return chosen.appendAll(step.events().stream().map(Given::toEvent).toList());
+      case "cancel":
+        return chosen.cancel(Request.parseId(step.id(), "append.invalid"));
       case "firstTime":
         return chosen.firstTime(step.consumer(), Request.parseId(step.id(), "inbox.invalid"));
       case "pruneInbox":
