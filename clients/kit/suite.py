@@ -92,7 +92,9 @@ class Suite:
         if kind in VARIABLES and not os.getenv(VARIABLES[kind]):
             report.skip(prefix, f"{VARIABLES[kind]} names no server", len(cases))
             return
-        if not (self.is_full or (driver.quick and kind != "mariadb")):
+        # MySQL's procedures are slow, so a quick run has only the drivers that are made for it.
+        is_quick = driver.quick and (dialect != "mysql" or driver.databases == [kind])
+        if not (self.is_full or is_quick):
             report.skip(prefix, ONLY_IN_FULL, len(cases))
             return
         groups: dict[str, list[Case]] = {}
