@@ -20,9 +20,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
-use postrider_servers::proxy::{Direction, Proxy};
+use postrider_servers::proxy::Proxy;
 
 use crate::disk::Disk;
+use crate::proxies::Proxies;
 use crate::schedule::{PostgresPlan, Schedule, ShutdownMode, Side, WireFault};
 pub(crate) use address::SLOT;
 use address::USER;
@@ -34,8 +35,6 @@ pub const SESSIONS: &str = "fault-";
 /// Longest that SQL is tried again while a server is away.
 const PATIENCE: Duration = Duration::from_secs(20);
 const TRY_EVERY: Duration = Duration::from_millis(50);
-/// Nobody listens there.
-const NOBODY: ([u8; 4], u16) = ([127, 0, 0, 1], 1);
 /// A deadlock is found soon; a client that vanished in a transaction is given up within a schedule.
 const SETTINGS: [&str; 2] =
     ["deadlock_timeout = 100ms", "idle_in_transaction_session_timeout = 6s"];
@@ -110,9 +109,8 @@ pub struct Cluster {
     // Dropped first: fields drop in this order.
     monitor: Option<SlotMonitor>,
     server: Arc<Server>,
-    bouncer: Option<PgBouncer>,
-    relays: Vec<Proxy>,
-    writers: Proxy,
+    _bouncer: Option<PgBouncer>,
+    pub(crate) proxies: Proxies,
     restart: Option<Job>,
     jobs: Vec<Job>,
     copy: Option<JoinHandle<Result<Server>>>,
@@ -143,13 +141,11 @@ impl Cluster {
         };
         let port = bouncer.as_ref().map_or(server.port(), PgBouncer::port);
         let upstream: SocketAddr = ([127, 0, 0, 1], port).into();
-        let proxy = || Proxy::start(upstream).context("start a proxy");
         Ok(Self {
             monitor: None,
-            relays: (0..schedule.relays).map(|_| proxy()).collect::<Result<_>>()?,
-            writers: proxy()?,
+            proxies: Proxies::start(upstream, schedule.relays)?,
             server: Arc::new(server),
-            bouncer,
+            _bouncer: bouncer,
             restart: None,
             jobs: Vec::new(),
             copy: None,
@@ -164,64 +160,18 @@ impl Cluster {
 
     /// The address of each relay's way.
     pub fn relay_urls(&self) -> Vec<String> {
-        let slots = self.relays.iter().enumerate();
+        let slots = self.proxies.relays.iter().enumerate();
         slots.map(|(slot, proxy)| format_url(proxy, &format_session_name(slot))).collect()
     }
 
     /// The address of the writers' way.
     pub fn writer_url(&self) -> String {
-        format_url(&self.writers, &format!("{SESSIONS}writer"))
+        format_url(&self.proxies.writers, &format!("{SESSIONS}writer"))
     }
 
     /// The server that is in place now.
     pub fn server(&self) -> Arc<Server> {
         Arc::clone(&self.server)
-    }
-
-    fn upstream(&self) -> SocketAddr {
-        let port = self.bouncer.as_ref().map_or(self.server.port(), PgBouncer::port);
-        ([127, 0, 0, 1], port).into()
-    }
-
-    fn select_proxies(&self, whose: Side) -> Vec<&Proxy> {
-        match whose {
-            Side::Relay(slot) => vec![&self.relays[slot]],
-            Side::Relays => self.relays.iter().collect(),
-            Side::Writers => vec![&self.writers],
-            Side::All => self.relays.iter().chain([&self.writers]).collect(),
-        }
-    }
-
-    /// Disturbs a way.
-    pub fn disturb(&self, whose: Side, how: WireFault) {
-        for proxy in self.select_proxies(whose) {
-            match how {
-                WireFault::Close => proxy.close_all(),
-                WireFault::Reset => proxy.reset_all(),
-                WireFault::CutAfter(bytes) => proxy.cut_after(Some((Direction::ToClient, bytes))),
-                WireFault::BlackHole => proxy.black_hole(),
-                WireFault::Freeze => proxy.freeze(),
-                WireFault::Delay(milliseconds) => proxy.delay(Duration::from_millis(milliseconds)),
-                WireFault::Refuse => {
-                    proxy.switch_upstream(NOBODY.into());
-                    proxy.reset_all();
-                }
-            }
-        }
-    }
-
-    /// Puts a way right again.
-    pub fn restore(&self, whose: Side, how: WireFault) {
-        for proxy in self.select_proxies(whose) {
-            proxy.thaw();
-            proxy.delay(Duration::ZERO);
-            proxy.cut_after(None);
-            proxy.switch_upstream(self.upstream());
-            if how == WireFault::BlackHole {
-                // The ends of connections were swallowed, too.
-                proxy.close_all();
-            }
-        }
     }
 
     /// Ends the server and starts it again; says whether it does, for it may be at that already.
@@ -351,10 +301,7 @@ impl Cluster {
         if let Some(monitor) = &self.monitor {
             monitor.switch_server(self.server());
         }
-        for proxy in self.select_proxies(Side::All) {
-            proxy.switch_upstream(address(&self.server));
-            proxy.close_all();
-        }
+        self.proxies.switch_upstream(address(&self.server));
         let sessions = format!("{SESSIONS}%");
         let until = Instant::now() + PATIENCE;
         while old.psql(DATABASE, &terminate_sql(&sessions)).context("end the sessions")? != "0" {
@@ -372,7 +319,7 @@ impl Cluster {
         for job in self.restart.take().into_iter().chain(self.jobs.drain(..)) {
             join_job(job)?;
         }
-        self.restore(Side::All, WireFault::Close);
+        self.proxies.restore(Side::All, WireFault::Close);
         Ok(())
     }
 }
@@ -405,7 +352,7 @@ fn run_sql_with_retry(server: &Server, sql: &str) -> Result<String> {
     }
 }
 
-fn join_job<T>(job: JoinHandle<Result<T>>) -> Result<T> {
+pub(crate) fn join_job<T>(job: JoinHandle<Result<T>>) -> Result<T> {
     job.join().map_err(|_| anyhow::anyhow!("a thread that disturbs the server panicked"))?
 }
 

@@ -3,6 +3,7 @@
 //! An error is the machine's or a server's. What a relay does wrong shows in the deliveries.
 
 use anyhow::Result;
+use postrider_core::{EventId, Timestamp};
 
 use crate::allowance::Incidents;
 use crate::deliveries::{Deliveries, Mark};
@@ -21,6 +22,11 @@ pub trait Destination {
 
     /// Everything that arrived.
     fn read_deliveries(&self) -> Result<Deliveries>;
+
+    /// Returns each attempt with its time, refused ones too, if it sees them.
+    fn list_requests(&self) -> Vec<(EventId, Timestamp)> {
+        Vec::new()
+    }
 
     /// Begins or ends an outage, where there can be one.
     fn set_outage(&self, outage: Option<Outage>) -> Result<()>;

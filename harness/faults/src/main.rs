@@ -13,8 +13,8 @@ use clap::{Parser, Subcommand};
 use postrider_faults::figure::print_figures;
 use postrider_faults::run_plan::{self, RunPlan};
 use postrider_faults::schedule::create_rng;
-use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, webhook};
-use postrider_faults::sources::{self, POSTGRES_WAL, SQLITE, SourceKind};
+use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, sqs, webhook};
+use postrider_faults::sources::{self, MYSQL, POSTGRES_FEED, POSTGRES_WAL, SQLITE, SourceKind};
 use postrider_faults::{field, namespace, outage, rolling, writer};
 use postrider_servers::kafka::is_stand_in;
 
@@ -24,6 +24,8 @@ const SMOKE_OF_BROKERS: [u64; 3] = [1, 9, 10];
 /// Sources and sinks with `--control` in the smoke test.
 const SMOKE_OF_CONTROL: [(SourceKind, SinkKind); 2] =
     [(SQLITE, jsonl::KIND), (POSTGRES_WAL, webhook::KIND)];
+/// Sources with `--routing` in the smoke test.
+const SMOKE_OF_ROUTING: [SourceKind; 4] = [SQLITE, POSTGRES_FEED, POSTGRES_WAL, MYSQL];
 /// Schedules per source and sink in the smoke test, evenly spread: with each sink other themes.
 const SMOKE_SCHEDULES: u64 = 4;
 
@@ -45,6 +47,8 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults --source postgres-changes --sink nats --schedules 10 --large
   cargo xtask faults --source postgres-feed --schedules 60 --control         with an operator
   cargo xtask faults --source sqlite --sink http-feed --schedules 60         the feed over HTTP
+  cargo xtask faults --source mariadb --sink webhook --schedules 60          also mysql
+  cargo xtask faults --source postgres-wal --routing --schedules 10          filters, rate, delays
   cargo xtask faults field --source postgres-wal --cause password --schedules 10
   cargo xtask faults field --source postgres-changes --copies --schedules 40 dumps, clones, moves
   cargo xtask faults takeover
@@ -94,6 +98,9 @@ struct ScheduleArgs {
     /// Also run pause, resume, reload, drain and move commands throughout; not for cosmos
     #[arg(long, conflicts_with = "smoke")]
     control: bool,
+    /// Run three relays and four webhooks, with filters, a rate, and events for later
+    #[arg(long, conflicts_with_all = ["smoke", "control", "events", "large"])]
+    routing: bool,
     /// Write 1,000,000 changes and a 1 GB transaction, one schedule at a time. Needs about 5 GB of
     /// memory; only for postgres-changes
     #[arg(long, conflicts_with = "smoke")]
@@ -212,6 +219,9 @@ enum Command {
         #[arg(long)]
         events: Option<u64>,
     },
+    /// Writes events to MySQL, as an application does
+    #[command(hide = true)]
+    MysqlWriter(writer::mysql::WriterTask),
     /// Holds a transaction open that has written events
     #[command(hide = true)]
     PostgresHolder {
@@ -276,6 +286,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
             writer::postgres::run(task, create_rng(seed, index, &name))?;
             Ok(ExitCode::SUCCESS)
         }
+        Some(Command::MysqlWriter(task)) => task.run().map(|()| ExitCode::SUCCESS),
         Some(Command::PostgresHolder { url, length_ms, seed, index, prepared }) => {
             let length = Duration::from_millis(length_ms);
             let rng = create_rng(seed, index, "holder");
@@ -337,7 +348,7 @@ fn find_binary(given: Option<PathBuf>) -> Result<PathBuf> {
     std::path::absolute(path).context("find the relay's binary")
 }
 
-fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
+fn check_flags(args: &ScheduleArgs) -> Result<()> {
     ensure!(args.jobs > 0, "--jobs is 0; run at least one schedule at a time");
     let has_extras = args.control || args.events.is_some();
     let is_feed = args.sink == Some(feed::KIND);
@@ -353,6 +364,13 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
     } else {
         ensure!(!args.large, "--large is for --source postgres-changes, not {}", args.source);
     }
+    let is_webhook = args.sink.is_none_or(|sink| sink == webhook::KIND);
+    ensure!(!args.routing || is_webhook, "--routing is for --sink webhook");
+    Ok(())
+}
+
+fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
+    check_flags(args)?;
     let kafka_nodes = if args.cluster { 3 } else { 1 };
     let binary = find_binary(args.postrider.clone())?;
     namespace::enter()?;
@@ -360,20 +378,23 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
     let is_whole_smoke = args.smoke && !args.short;
     let controlled = SMOKE_OF_CONTROL.into_iter().filter(|_| is_whole_smoke);
     let controlled = controlled.map(|(source, sink)| ((source, sink, vec![0, 4]), true));
-    let ScheduleArgs { seed, events, large, json, .. } = *args;
+    let ScheduleArgs { seed, events, large, json, routing, .. } = *args;
     let jobs = if large { 1 } else { args.jobs };
-    let plans = usual.chain(controlled).map(|((source, sink, indices), control)| RunPlan {
+    let to_plan = |((source, sink, indices), control)| RunPlan {
         source,
         sink,
         seed,
         indices,
         events,
         control,
+        routing,
+        judges_times: !args.smoke,
         large,
         kafka_nodes,
         jobs,
         json,
-    });
+    };
+    let plans = usual.chain(controlled).map(to_plan);
     // A short run has one schedule, so the runs themselves take turns at the jobs.
     let at_once = if args.short { jobs } else { 1 };
     let mut code = run_plan::run_all(&Vec::from_iter(plans), at_once, &binary);
@@ -386,7 +407,11 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
             false,
             &binary,
         )?;
-        let all = [met, field::run_smoke(&binary)?];
+        let routed = SMOKE_OF_ROUTING.map(|source| RunPlan {
+            routing: true,
+            ..to_plan(((source, webhook::KIND, vec![0]), false))
+        });
+        let all = [met, run_plan::run_all(&routed, jobs, &binary), field::run_smoke(&binary)?];
         code = all.into_iter().find(|one| *one != ExitCode::SUCCESS).unwrap_or(code);
     }
     Ok(code)
@@ -409,7 +434,8 @@ fn list_runs(args: &ScheduleArgs) -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
             (args.from..args.from.saturating_add(count)).collect()
         }
     };
-    let sinks = args.sink.map_or(args.source.profile().sinks.to_vec(), |sink| vec![sink]);
+    let sink = args.sink.or(args.routing.then_some(webhook::KIND));
+    let sinks = sink.map_or(args.source.profile().sinks.to_vec(), |sink| vec![sink]);
     sinks.into_iter().map(|sink| (args.source, sink, indices.clone())).collect()
 }
 
@@ -417,9 +443,11 @@ fn list_brokers() -> impl Iterator<Item = SinkKind> {
     sinks::ALL.iter().copied().filter(|sink| sink.is_broker())
 }
 
-/// Leaves Kafka out where only its stand-in exists; `cargo xtask test` names that as skipped.
+/// Leaves Kafka and SQS out where there is no Java; `cargo xtask test` names that as skipped.
 fn list_smoke_brokers() -> Vec<SinkKind> {
-    list_brokers().filter(|sink| *sink != kafka::KIND || !is_stand_in()).collect()
+    list_brokers()
+        .filter(|sink| ![kafka::KIND, sqs::KIND].contains(sink) || !is_stand_in())
+        .collect()
 }
 
 /// A few of every source and every sink.

@@ -21,7 +21,7 @@ use crate::cluster::Templates;
 use crate::control::{Operator, count_effects};
 use crate::deliveries::{Deliveries, Mark};
 use crate::destination::Destination;
-use crate::fixture::{Database, Fixture, ReplacedHistory};
+use crate::fixture::{Fixture, ReplacedHistory};
 use crate::relays::{QUICK_RETRIES, Setup};
 use crate::runner::Runner;
 use crate::schedule::{LEASE_TTL, Schedule};
@@ -29,13 +29,13 @@ use crate::sinks::{SinkKind, jsonl, webhook};
 use crate::verdict::{Evaluation, SourceState};
 
 /// Longest that a healed relay may need for everything left over, also on a busy machine.
-const SETTLE_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const SETTLE_WITHIN: Duration = Duration::from_secs(60);
 /// How often the stage is looked at: bounds how late a take-over is noticed.
-const TICK: Duration = Duration::from_millis(5);
+pub(crate) const TICK: Duration = Duration::from_millis(5);
 /// How often parked events are asked to be sent again while settling.
-const REQUEUE_EVERY: Duration = Duration::from_millis(150);
+pub(crate) const REQUEUE_EVERY: Duration = Duration::from_millis(150);
 /// A drained stop ends well within the relay's own limit of ten seconds.
-const STOP_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const STOP_WITHIN: Duration = Duration::from_secs(15);
 
 /// The outcome of a schedule.
 pub struct ScheduleOutcome {
@@ -68,18 +68,17 @@ pub struct RunContext<'a> {
     pub templates: Templates,
 }
 
-/// Plays a schedule on the database that `create` makes.
+/// Plays a schedule on its fixture.
 ///
 /// # Errors
 /// When the machine refuses what the schedule needs; never for what the relay does.
-pub fn run_schedule<D: Database>(
+pub fn run_schedule(
     schedule: &Schedule,
     context: &RunContext<'_>,
-    create: impl FnOnce(&Path) -> Result<D>,
+    fixture: Fixture,
 ) -> Result<ScheduleOutcome> {
     let RunContext { binary, sink, control, .. } = *context;
     let begun = Instant::now();
-    let fixture = Fixture::create(schedule, create)?;
     let clock = schedule.movable_clock.then(|| ShiftedClock::new(fixture.folder())).transpose()?;
     let destinations = start_destinations(schedule, sink, &fixture)?;
     let setup = build_setup(schedule, binary, &fixture, &destinations, clock);
@@ -89,11 +88,12 @@ pub fn run_schedule<D: Database>(
     let mut evaluation = Evaluation::default();
     let mut evidence = Vec::new();
     let mut counts = BTreeMap::from_iter(runner.destinations()[0].count_own_faults());
+    counts.extend(runner.count_mysql_faults()?);
     if let Some(reader) = runner.destinations()[0].as_reader() {
         counts.extend(reader.count().into_iter().chain(runner.count_disturbances()?));
     }
     for (sink, consumer) in fixture.consumers().iter().enumerate() {
-        let incidents = runner.collect_incidents(sink)?;
+        let incidents = runner.collect_incidents(sink, consumer)?;
         let source_state = read_source_state(&fixture, consumer)?;
         let arrived = runner.destinations()[sink].read_deliveries()?;
         let judged = runner.destinations()[sink].evaluate(&source_state, &arrived, &incidents);

@@ -16,6 +16,7 @@ use postrider_conformance::oracle::{RunInfo, Verdict};
 
 use crate::cluster::Templates;
 use crate::play::{RunContext, ScheduleOutcome};
+use crate::routing;
 use crate::schedule::Schedule;
 use crate::sinks::SinkKind;
 use crate::sources::SourceKind;
@@ -35,6 +36,10 @@ pub struct RunPlan {
     pub events: Option<u64>,
     /// Whether an operator pauses, resumes, reloads and drains meanwhile.
     pub control: bool,
+    /// Whether it has filters, a rate and events for later.
+    pub routing: bool,
+    /// Whether a sink that stays below its rate fails, which needs a quiet machine.
+    pub judges_times: bool,
     /// Whether schedules of `postgres-changes` have their full size.
     pub large: bool,
     /// How many nodes Kafka has, if it is the sink.
@@ -61,7 +66,19 @@ impl RunPlan {
                     (0, 0, 0);
             }
         }
-        schedule
+        if self.routing { routing::adapt(schedule) } else { schedule }
+    }
+
+    fn play(
+        &self,
+        schedule: &Schedule,
+        context: &RunContext<'_>,
+    ) -> anyhow::Result<ScheduleOutcome> {
+        if !self.routing {
+            return self.source.run_schedule(schedule, context);
+        }
+        let fixture = self.source.create_fixture(schedule, context)?;
+        routing::run_schedule(schedule, context, fixture, self.judges_times)
     }
 }
 
@@ -144,7 +161,7 @@ pub fn run(run_plan: &RunPlan, binary: &Path) -> Summary {
                     let at = usize::try_from(at).unwrap_or(usize::MAX);
                     let Some(index) = run_plan.indices.get(at) else { return };
                     let schedule = run_plan.schedule(*index);
-                    let outcome = run_plan.source.run_schedule(&schedule, &context);
+                    let outcome = run_plan.play(&schedule, &context);
                     let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
                     report(&schedule, &outcome, run_plan);
                     sum.add(*index, outcome.ok().as_ref());
@@ -162,6 +179,7 @@ fn report(schedule: &Schedule, outcome: &anyhow::Result<ScheduleOutcome>, run_pl
     let events = schedule.events.filter(|_| !sink.is_feed());
     let events = events.map(|events| format!(" --events {events}")).unwrap_or_default();
     let events = if run_plan.control { events + " --control" } else { events };
+    let events = if run_plan.routing { events + " --routing" } else { events };
     let events = if run_plan.large { events + " --large" } else { events };
     let events = if schedule.kafka_nodes > 1 { events + " --cluster" } else { events };
     let replay = format!(
@@ -214,7 +232,7 @@ fn close(sum: &Summary, run_plan: &RunPlan, begun: Instant) {
         eprintln!("in all schedules: {:?}", sum.counts);
     }
     let mut line = sum.verdict.to_json_line(&sum.run);
-    if run_plan.source.profile().has_replica {
+    if run_plan.source.profile().has_replica || run_plan.routing {
         line.pop();
         line += &format!(",\"counts\":{}}}", serde_json::json!(sum.counts));
     }

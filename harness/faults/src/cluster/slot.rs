@@ -32,7 +32,8 @@ impl Cluster {
     /// # Errors
     /// When there is no runtime.
     pub fn monitor(&mut self, schedule: &Schedule) -> Result<()> {
-        self.monitor = Some(SlotMonitor::start(self.server(), 1 + usize::from(schedule.beside))?);
+        let sinks = 1 + usize::from(schedule.beside) + schedule.filtered_sinks;
+        self.monitor = Some(SlotMonitor::start(self.server(), sinks)?);
         Ok(())
     }
 

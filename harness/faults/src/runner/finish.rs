@@ -34,6 +34,16 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Replaces each relay that may still die at a failpoint.
+    pub(crate) fn disarm(&mut self) -> Result<()> {
+        for slot in 0..self.slots.len() {
+            if matches!(&self.slots[slot], RelayState::Up(relay) if relay.is_armed()) {
+                self.kill(slot, Duration::ZERO, None)?;
+            }
+        }
+        self.tick()
+    }
+
     /// Stops every relay in order.
     ///
     /// # Errors

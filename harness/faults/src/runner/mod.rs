@@ -8,6 +8,7 @@
 
 mod feed;
 mod finish;
+mod mysql;
 mod postgres;
 
 use std::collections::BTreeMap;
@@ -285,7 +286,10 @@ impl<'a> Runner<'a> {
             Action::Resume { slot } => self.resume(slot),
             Action::FreeDisk => self.fixture.free_disk(),
             Action::Restore { whose, how } => {
-                self.fixture.postgres()?.cluster().restore(whose, how);
+                match self.fixture.mysql() {
+                    Some(data) => data.cluster().proxies.restore(whose, how),
+                    None => self.fixture.postgres()?.cluster().proxies.restore(whose, how),
+                }
                 Ok(())
             }
             Action::AwaitCopy { lag } => self.await_copy(lag),
@@ -334,6 +338,7 @@ impl<'a> Runner<'a> {
                 self.schedule_action(length, Action::EndOutage);
                 Ok(())
             }
+            fault if self.fixture.mysql().is_some() => self.disturb_mysql(fault),
             fault if self.schedule.postgres.is_none() => self.disturb_file(fault),
             of_a_server => self.disturb_server(of_a_server),
         }
@@ -410,13 +415,13 @@ impl<'a> Runner<'a> {
         std::mem::take(&mut self.findings)
     }
 
-    /// What happened to leases, as it was for the sink with this number.
+    /// What happened to leases, as it was for the sink with this number and name.
     ///
     /// # Errors
     /// The database's.
-    pub fn collect_incidents(&mut self, sink: usize) -> Result<Incidents> {
+    pub fn collect_incidents(&mut self, sink: usize, name: &str) -> Result<Incidents> {
         self.record_takeovers()?;
-        let mut takeovers = self.fixture.data().read_takeovers(self.fixture.consumers()[sink])?;
+        let mut takeovers = self.fixture.data().read_takeovers(name)?;
         if let Some(replaced) = &self.replaced {
             takeovers.retain(|takeover| takeover.number > replaced.past.shared_takeover);
         }

@@ -31,7 +31,7 @@ impl Runner<'_> {
             }
             Fault::Terminate { whose } => data.cluster().terminate(whose),
             Fault::Wire { whose, how, length } => {
-                data.cluster().disturb(whose, how);
+                data.cluster().proxies.disturb(whose, how);
                 self.schedule_action(length, Action::Restore { whose, how });
             }
             Fault::OpenTransaction { length, prepared } => {
@@ -71,7 +71,11 @@ impl Runner<'_> {
     }
 
     pub(super) fn await_copy(&mut self, lag: Duration) -> Result<()> {
-        if self.fixture.postgres()?.cluster().is_copy_promoted() {
+        let is_ready = match self.fixture.mysql() {
+            Some(data) => data.cluster().is_copy_ready(),
+            None => self.fixture.postgres()?.cluster().is_copy_promoted(),
+        };
+        if is_ready {
             self.schedule_action(lag, Action::Replace)
         } else {
             self.schedule_action(LOOK_EVERY, Action::AwaitCopy { lag })

@@ -91,7 +91,7 @@ pub enum Fault {
         /// How long until its next start.
         down: Duration,
     },
-    /// Sessions are ended by `pg_terminate_backend`.
+    /// Sessions are ended by `pg_terminate_backend` or `KILL`.
     Terminate {
         /// Whose.
         whose: Side,

@@ -7,6 +7,7 @@
 
 mod fault;
 pub(crate) mod http_feed;
+pub(crate) mod mysql;
 pub(crate) mod postgres;
 pub(crate) mod postgres_wal;
 mod sink;
@@ -131,6 +132,8 @@ pub struct Schedule {
     pub postgres: Option<PostgresPlan>,
     /// Whether a sink of the other kind stands beside the first one.
     pub beside: bool,
+    /// How many sinks with a filter stand beside the first one.
+    pub filtered_sinks: usize,
     /// How many events the writers append at least, however long it takes them.
     pub events: Option<u64>,
     /// How many nodes Kafka has, if it is the sink.
@@ -189,6 +192,7 @@ impl Schedule {
             moods: pick_fault_rates(&mut rng, refusing),
             postgres: None,
             beside: false,
+            filtered_sinks: 0,
             events: None,
             kafka_nodes: 1,
             steps: Vec::new(),

@@ -61,6 +61,7 @@ pub(crate) fn derive(seed: u64, index: u64, sink: SinkProfile) -> Schedule {
         moods: pick_fault_rates(&mut rng, refusing),
         postgres: Some(postgres),
         beside: false,
+        filtered_sinks: 0,
         events: None,
         kafka_nodes: 1,
         steps: Vec::new(),

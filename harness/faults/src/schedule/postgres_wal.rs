@@ -75,6 +75,7 @@ pub(crate) fn derive(seed: u64, index: u64, sink: SinkProfile, events: Option<u6
         moods: pick_fault_rates(&mut rng, refusing),
         postgres: Some(postgres),
         beside,
+        filtered_sinks: 0,
         events,
         kafka_nodes: 1,
         steps: Vec::new(),

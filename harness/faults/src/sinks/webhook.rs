@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use postrider_conformance::sink::ReceivedMessage;
-use postrider_core::{EventId, Secret};
+use postrider_core::{Clock, EventId, Secret, Timestamp};
+use postrider_relay::SystemClock;
 use postrider_sink_webhook::verify::Verifier;
 
 use super::kind::{SinkKind, Start};
@@ -57,6 +58,7 @@ struct Shared {
 
 struct State {
     arrived: Deliveries,
+    requests: Vec<(EventId, Timestamp)>,
     count: u64,
     answers: AnswerPicker,
 }
@@ -75,7 +77,8 @@ impl Receiver {
     pub fn start(verifier: Verifier, answers: AnswerPicker) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").context("bind the receiver")?;
         let address = listener.local_addr().context("bind the receiver")?;
-        let state = State { arrived: Deliveries::default(), count: 0, answers };
+        let state =
+            State { arrived: Deliveries::default(), requests: Vec::new(), count: 0, answers };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             verifier,
@@ -130,6 +133,10 @@ impl Destination for Receiver {
 
     fn read_deliveries(&self) -> Result<Deliveries> {
         Ok(self.shared.lock_state().arrived.clone())
+    }
+
+    fn list_requests(&self) -> Vec<(EventId, Timestamp)> {
+        self.shared.lock_state().requests.clone()
     }
 
     fn set_outage(&self, outage: Option<Outage>) -> Result<()> {
@@ -218,6 +225,7 @@ fn take(
             return None;
         }
     };
+    state.requests.push((id, SystemClock.now()));
     let answer = state.answers.choose(*id.as_uuid());
     if answer.is_accepted() {
         state.count += 1;

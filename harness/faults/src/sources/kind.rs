@@ -6,7 +6,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 
-use crate::play::{RunContext, ScheduleOutcome};
+use crate::fixture::Fixture;
+use crate::play::{self, RunContext, ScheduleOutcome};
 use crate::schedule::{Schedule, SinkProfile};
 use crate::sinks::{SinkKind, jsonl, webhook};
 
@@ -21,12 +22,19 @@ pub trait Source: Sync {
     /// Returns the plan of schedule `index` of the run with `seed`, with at least so many `events`.
     fn derive(&self, seed: u64, index: u64, sink: SinkProfile, events: Option<u64>) -> Schedule;
 
+    /// Makes a schedule's database, if the source uses the shared runner.
+    fn create_fixture(&self, _schedule: &Schedule, _context: &RunContext<'_>) -> Result<Fixture> {
+        bail!("these schedules are for an outbox in SQL, not for {}", self.profile().name)
+    }
+
     /// Plays a schedule. It fails when the machine refuses, never for what the relay does.
     fn run_schedule(
         &self,
         schedule: &Schedule,
         context: &RunContext<'_>,
-    ) -> Result<ScheduleOutcome>;
+    ) -> Result<ScheduleOutcome> {
+        play::run_schedule(schedule, context, self.create_fixture(schedule, context)?)
+    }
 
     /// Measures and prints how fast another relay takes over.
     fn measure_takeovers(&self, _binary: &Path, _rounds: usize, _json: bool) -> Result<ExitCode> {
@@ -36,7 +44,7 @@ pub trait Source: Sync {
 
 /// The properties of a kind of source.
 pub struct SourceProfile {
-    /// Its value of `--source`, and its `kind` in a configuration.
+    /// Its value of `--source`; but for `mariadb`, also its `kind` in a configuration.
     pub name: &'static str,
     /// Its line in `--help`.
     pub about: &'static str,

@@ -5,6 +5,7 @@
 
 mod cosmos;
 mod kind;
+mod mysql;
 mod postgres_changes;
 mod postgres_feed;
 mod postgres_wal;
@@ -14,13 +15,15 @@ use clap::builder::PossibleValue;
 
 pub use cosmos::COSMOS;
 pub use kind::{Source, SourceKind, SourceProfile};
+pub use mysql::{MARIADB, MYSQL};
 pub use postgres_changes::POSTGRES_CHANGES;
 pub use postgres_feed::POSTGRES_FEED;
 pub use postgres_wal::POSTGRES_WAL;
 pub use sqlite::SQLITE;
 
 /// Every kind, in the order of `--help`.
-pub const ALL: &[SourceKind] = &[SQLITE, POSTGRES_FEED, POSTGRES_WAL, POSTGRES_CHANGES, COSMOS];
+pub const ALL: &[SourceKind] =
+    &[SQLITE, POSTGRES_FEED, POSTGRES_WAL, POSTGRES_CHANGES, COSMOS, MYSQL, MARIADB];
 
 impl clap::ValueEnum for SourceKind {
     fn value_variants<'a>() -> &'a [Self] {

@@ -3,8 +3,9 @@
 use anyhow::Result;
 
 use super::kind::{Source, SourceKind, SourceProfile};
+use crate::fixture::Fixture;
 use crate::fixture::postgres::PostgresData;
-use crate::play::{self, RunContext, ScheduleOutcome};
+use crate::play::RunContext;
 use crate::schedule::{Schedule, SinkProfile, http_feed, postgres};
 
 /// `--source postgres-feed`.
@@ -25,13 +26,7 @@ impl Source for PostgresFeed {
         http_feed::adapt(postgres::derive(seed, index, sink))
     }
 
-    fn run_schedule(
-        &self,
-        schedule: &Schedule,
-        context: &RunContext<'_>,
-    ) -> Result<ScheduleOutcome> {
-        play::run_schedule(schedule, context, |_| {
-            PostgresData::create(schedule, &context.templates)
-        })
+    fn create_fixture(&self, schedule: &Schedule, context: &RunContext<'_>) -> Result<Fixture> {
+        Fixture::create(schedule, |_| PostgresData::create(schedule, &context.templates))
     }
 }

@@ -3,8 +3,9 @@
 use anyhow::Result;
 
 use super::kind::{Source, SourceKind, SourceProfile};
+use crate::fixture::Fixture;
 use crate::fixture::postgres::PostgresData;
-use crate::play::{self, RunContext, ScheduleOutcome};
+use crate::play::RunContext;
 use crate::schedule::{PostgresPlan, Schedule, SinkProfile, http_feed, postgres, postgres_wal};
 
 /// `--source postgres-wal`.
@@ -32,13 +33,7 @@ impl Source for PostgresWal {
         http_feed::adapt(Schedule { source: self.profile().name, postgres, ..base })
     }
 
-    fn run_schedule(
-        &self,
-        schedule: &Schedule,
-        context: &RunContext<'_>,
-    ) -> Result<ScheduleOutcome> {
-        play::run_schedule(schedule, context, |_| {
-            PostgresData::create(schedule, &context.templates)
-        })
+    fn create_fixture(&self, schedule: &Schedule, context: &RunContext<'_>) -> Result<Fixture> {
+        Fixture::create(schedule, |_| PostgresData::create(schedule, &context.templates))
     }
 }

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 
 use super::kind::{Source, SourceKind, SourceProfile};
+use crate::fixture::Fixture;
 use crate::fixture::sqlite::SqliteData;
-use crate::play::{self, RunContext, ScheduleOutcome};
+use crate::play::RunContext;
 use crate::schedule::{SQLITE_THEMES, Schedule, SinkProfile, http_feed};
 use crate::takeover;
 
@@ -29,14 +30,8 @@ impl Source for Sqlite {
         http_feed::adapt(Schedule::derive_sqlite(seed, index, sink))
     }
 
-    fn run_schedule(
-        &self,
-        schedule: &Schedule,
-        context: &RunContext<'_>,
-    ) -> Result<ScheduleOutcome> {
-        play::run_schedule(schedule, context, |folder| {
-            SqliteData::create(folder, schedule.partitions)
-        })
+    fn create_fixture(&self, schedule: &Schedule, _: &RunContext<'_>) -> Result<Fixture> {
+        Fixture::create(schedule, |folder| SqliteData::create(folder, schedule.partitions))
     }
 
     fn measure_takeovers(&self, binary: &Path, rounds: usize, json: bool) -> Result<ExitCode> {

@@ -4,6 +4,7 @@
 //! `postgres.rs`), starting and killing them.
 //! Invariant: a payload begins with an id of its own, so that two events never say the same.
 
+pub mod mysql;
 pub mod postgres;
 pub mod sqlite;
 

@@ -28,6 +28,7 @@ fn impossible_flags_are_refused() {
     assert_refused(&["--only", "3", "--from", "2"], "cannot be used with");
     assert_refused(&["--source", "oracle"], "sqlite, postgres-feed, postgres-wal");
     assert_refused(&["--events", "100"], "--source postgres-wal");
+    assert_refused(&["--routing", "--sink", "nats"], "--sink webhook");
     assert_refused(&["--large"], "--source postgres-changes");
     assert_refused(&["--source", "postgres-changes", "--sink", "redis"], "--sink nats");
     assert_refused(&["--smoke", "--source", "sqlite"], "cannot be used with");
