@@ -208,7 +208,8 @@ CREATE PROCEDURE IF NOT EXISTS postrider_append_json(
     p_type LONGTEXT CHARSET utf8mb4, p_payload LONGTEXT CHARSET utf8mb4)
 BEGIN
     IF JSON_VALID(p_payload) IS NOT TRUE THEN
-        CALL postrider_refuse('the payload is not JSON; correct it, or call postrider_append',
+        CALL postrider_refuse(
+            'the payload is not JSON, or nested too deeply; correct it, or call postrider_append',
             'append.invalid');
     END IF;
     CALL postrider_append(p_key, p_topic, p_type, p_payload, 'application/json', NULL, NULL, NULL,
@@ -304,10 +305,11 @@ BEGIN
         INSERT INTO postrider_later
             (id, not_before_ms, slot, size, `key`, topic, type, content_type, payload)
         VALUES (v_id, -1, 0, 0, '', '', '', '', '') ON DUPLICATE KEY UPDATE slot = slot;
-        DELETE FROM postrider_later WHERE id = v_id AND not_before_ms >= 0;
+        DELETE l FROM postrider_later l FORCE INDEX (PRIMARY) WHERE id = v_id
+            AND not_before_ms >= 0;
         SET v_count = ROW_COUNT();
         IF v_count = 0 THEN
-            DELETE FROM postrider_later WHERE id = v_id;
+            DELETE l FROM postrider_later l FORCE INDEX (PRIMARY) WHERE id = v_id;
         ELSE
             DELETE FROM postrider_ids WHERE id = v_id;
         END IF;

@@ -12,16 +12,22 @@ use crate::store::MySqlStore;
 
 /// Unlike `SELECT @@name`, this leaves out what a server does not have.
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format',
-    'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'wsrep_on',
+    'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'wsrep_on', 'sync_binlog', 'version',
     'group_replication_single_primary_mode')";
 const OTHER_ENGINES: &str = "SELECT table_name FROM information_schema.tables
     WHERE table_schema = DATABASE() AND table_name LIKE 'postrider%' AND engine <> 'InnoDB'";
 
-fn judge_variable(name: &str, value: &str, has_binlog: bool) -> Option<&'static Code> {
+fn judge_variable(name: &str, value: &str, all: &[(&str, &str)]) -> Option<&'static Code> {
+    let has_binlog = all.contains(&("log_bin", "ON"));
+    let is_mariadb = all.iter().any(|(_, value)| value.contains("MariaDB"));
     let is_small = value.parse().is_ok_and(|bytes: usize| bytes < MAX_PAYLOAD_BYTES);
     match (name, value) {
         ("binlog_format", "STATEMENT") if has_binlog => Some(codes::MYSQL_BINLOG_FORMAT),
         ("innodb_flush_log_at_trx_commit", "0" | "2") => Some(codes::MYSQL_DURABILITY),
+        // After a crash, MySQL rolls back what its binlog lacks.
+        ("sync_binlog", _) if value != "1" && has_binlog && !is_mariadb => {
+            Some(codes::MYSQL_DURABILITY)
+        }
         ("max_allowed_packet", _) if is_small => Some(codes::MYSQL_PACKET),
         ("wsrep_on", "ON") | ("group_replication_single_primary_mode", "OFF") => {
             Some(codes::MYSQL_CLUSTER)
@@ -52,7 +58,7 @@ impl MySqlStore {
         let variables = rows.iter().map(|row| Ok((row.read_text(0)?, row.read_text(1)?)));
         let variables = variables.collect::<Result<Vec<_>>>()?;
         for (name, value) in &variables {
-            let code = judge_variable(name, value, variables.contains(&("log_bin", "ON")));
+            let code = judge_variable(name, value, &variables);
             found.extend(code.map(|code| (code, format!("{name} is {value}"))));
         }
         let mut advice = Advice::default();

@@ -30,7 +30,7 @@ postrider_core::codes! {
             or "run postrider init";
         Advice Warning MYSQL_DURABILITY "mysql.durability"
             "a power cut can lose commits whose events were delivered"
-            or "set innodb_flush_log_at_trx_commit to 1";
+            or "set innodb_flush_log_at_trx_commit and sync_binlog to 1";
         Advice Warning MYSQL_PACKET "mysql.packet" "the server refuses large events"
             or "set max_allowed_packet to 64M";
         Advice Warning MYSQL_CLUSTER "mysql.cluster"

@@ -17,6 +17,7 @@ use crate::support::{Fixture, only};
 on_all_servers! {
     sixteen_writers_and_the_relay_never_wait_for_each_other
     an_open_transaction_holds_only_its_own_key
+    under_read_committed_an_undone_append_blocks_nobody
 }
 
 /// Halts `work` after a change of a table, with all its locks, while sixteen writers commit.
@@ -88,4 +89,15 @@ async fn an_open_transaction_holds_only_its_own_key(version: Version) {
     open.query_drop("COMMIT").await.unwrap();
     fixture.store.move_due(9).await.unwrap();
     assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3, 4, 5, 6]);
+}
+
+async fn under_read_committed_an_undone_append_blocks_nobody(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let mut open = fixture.begin().await;
+    let script = "COMMIT; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; BEGIN;
+        CALL postrider_append_json('z', 't', 'T', '1'); SAVEPOINT x;
+        CALL postrider_append_json('a', 't', 'T', '2'); ROLLBACK TO x";
+    open.query_drop(script).await.unwrap();
+    fixture.append(&[event("b", 3)]).await;
+    assert_eq!(fixture.read_numbers(&Position::START).await, [3]);
 }

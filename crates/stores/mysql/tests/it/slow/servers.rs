@@ -80,7 +80,7 @@ async fn unusual_defaults_are_overridden_or_named(version: Version) {
     assert_eq!(fixture.store.head(&only()).await.unwrap_err().code_id(), Some("mysql.read-only"));
     fixture.sql(
         "SET GLOBAL read_only = OFF, GLOBAL binlog_format = STATEMENT,
-            GLOBAL innodb_flush_log_at_trx_commit = 2;
+            GLOBAL innodb_flush_log_at_trx_commit = 2, GLOBAL sync_binlog = 0;
         TRUNCATE postrider_key_locks; ALTER TABLE postrider_ids ENGINE = MyISAM",
     );
     let refused = fixture.store.head(&only()).await.unwrap_err();
@@ -88,7 +88,8 @@ async fn unusual_defaults_are_overridden_or_named(version: Version) {
     let advice = fixture.store.read_advice().await.unwrap();
     let codes = advice.attention.iter().chain(&advice.weaker).filter_map(|one| one.code_id());
     let expected = "mysql.engine mysql.binlog-format mysql.key-locks mysql.durability mysql.packet";
-    assert_eq!(Vec::from_iter(codes).join(" "), expected);
+    let binlog = if version == Version::MariaDb { "" } else { " mysql.durability" };
+    assert_eq!(Vec::from_iter(codes).join(" "), [expected, binlog].concat());
 }
 
 async fn large_counts_are_estimated_and_bad_rows_are_parked(version: Version) {
