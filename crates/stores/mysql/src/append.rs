@@ -132,7 +132,7 @@ fn format_due_time(event: &Event) -> Option<String> {
     Some(format!("{}Z", jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(since)))
 }
 
-/// A single event goes as bytes, so the largest one fits MariaDB's default packet.
+/// A single event goes as bytes, so a large one needs no room for base64.
 fn build_call(events: &[Event], on_duplicate: OnDuplicate) -> (&'static str, Vec<Argument>) {
     let on_duplicate = Argument::from_text(match on_duplicate {
         OnDuplicate::Fail => "fail",

@@ -154,11 +154,11 @@ mod tests {
         let first = format!("DO GET_LOCK(DATABASE(), 60); BEGIN; {}", append("a", 1));
         writer.run(&first).await.unwrap();
         database.sql(&format!("BEGIN; {}; COMMIT", append("halt", 0))).unwrap();
-        let halt = "WHERE IF(`key` = 'halt', GET_LOCK(DATABASE(), 60), TRUE) ORDER BY";
+        let halt = "WHERE IF(`key` = 'halt',
+            GET_LOCK(CONCAT('halt', DATABASE()), 0) + GET_LOCK(DATABASE(), 60), TRUE) ORDER BY";
         let scan = format_scan().replace("ORDER BY", halt) + locking;
         let write = async {
-            let halted = "SELECT 1 FROM information_schema.processlist
-                WHERE db = DATABASE() AND state = 'User lock'";
+            let halted = "SELECT 1 WHERE IS_USED_LOCK(CONCAT('halt', DATABASE()))";
             while writer.run(halted).await?.is_empty() {}
             let second = append("a", 2);
             writer.run(&format!("BEGIN; {second}; COMMIT; DO RELEASE_LOCK(DATABASE())")).await

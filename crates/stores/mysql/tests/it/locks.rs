@@ -25,9 +25,8 @@ async fn write_during(fixture: &Fixture, change: &str, work: impl Future<Output 
     let mut gate = fixture.begin().await;
     gate.query_drop(format!("DO GET_LOCK(CONCAT(DATABASE(), '{change}'), 60)")).await.unwrap();
     let write = async {
-        let halted = "SELECT 1 FROM information_schema.processlist
-            WHERE db = DATABASE() AND state = 'User lock'";
-        while gate.query_first::<u8, _>(halted).await.unwrap().is_none() {}
+        let halted = format!("SELECT 1 WHERE IS_USED_LOCK(CONCAT('{change}', DATABASE()))");
+        while gate.query_first::<u8, _>(halted.as_str()).await.unwrap().is_none() {}
         let batches: Vec<_> = (0..16).map(|n| vec![event(&format!("k{n}"), n); 2]).collect();
         join_all(batches.iter().map(|events| fixture.append(events))).await;
         gate.disconnect().await.unwrap();
@@ -40,12 +39,15 @@ async fn sixteen_writers_and_the_relay_never_wait_for_each_other(version: Versio
     let store = &fixture.store;
     fixture.sql(
         "CREATE TRIGGER moved AFTER DELETE ON postrider_outbox FOR EACH ROW
-            DO IF(OLD.`key` = 'last', GET_LOCK(CONCAT(DATABASE(), 'moved'), 60), 0);
+            DO IF(OLD.`key` = 'last', GET_LOCK(CONCAT('moved', DATABASE()), 0)
+                + GET_LOCK(CONCAT(DATABASE(), 'moved'), 60), 0);
         CREATE TRIGGER pruned AFTER UPDATE ON postrider_state FOR EACH ROW
-            DO GET_LOCK(CONCAT(DATABASE(), 'pruned'), 60);
+            DO GET_LOCK(CONCAT('pruned', DATABASE()), 0)
+                + GET_LOCK(CONCAT(DATABASE(), 'pruned'), 60);
         CREATE TRIGGER audited AFTER UPDATE ON postrider_leases FOR EACH ROW DO 0;
         CREATE TRIGGER due AFTER DELETE ON postrider_later FOR EACH ROW
-            DO GET_LOCK(CONCAT(DATABASE(), 'due'), 60)",
+            DO GET_LOCK(CONCAT('due', DATABASE()), 0)
+                + GET_LOCK(CONCAT(DATABASE(), 'due'), 60)",
     );
     fixture.append(&Vec::from_iter((0..16).map(|n| event(&format!("k{n}"), n)))).await;
     let mut open = fixture.begin().await;
