@@ -27,6 +27,7 @@ pub static KINDS: Kinds = Kinds {
         "postgres-changes" if "postgres" => postrider_source_postgres_changes::kind::ChangesKind,
         "sqlserver" if "sqlserver" => postrider_store_sqlserver::kind::SqlServerKind,
         "cosmos" if "cosmos" => postrider_store_cosmos::kind::CosmosKind,
+        "mysql" if "mysql" => postrider_store_mysql::kind::MySqlKind,
     },
     sinks: rows! {
         "webhook" if "webhook" => postrider_sink_webhook::kind::WebhookKind,
@@ -36,6 +37,8 @@ pub static KINDS: Kinds = Kinds {
         "rabbitmq" if "rabbitmq" => postrider_sink_rabbitmq::kind::ExchangeKind,
         "rabbitmq-stream" if "rabbitmq" => postrider_sink_rabbitmq::kind::StreamKind,
         "redis" if "redis" => postrider_sink_redis::kind::RedisKind,
+        "sqs" if "sqs" => postrider_sink_aws::kind::SQS,
+        "sns" if "sns" => postrider_sink_aws::kind::SNS,
         "jsonl" if "jsonl" => postrider_sink_jsonl::kind::JsonlKind,
     },
 };

@@ -74,6 +74,8 @@
 //! | `postgres-sqlx` | no | append and inbox inside transactions of `sqlx` |
 //! | `postgres-changes` | no | [`postgres_changes`]: reads every change of tables from the log |
 //! | `postgres-wal` | no | [`postgres_wal`]: reads that outbox from the write-ahead log |
+//! | `mysql` | no | [`mysql`]: the same in MySQL and MariaDB, by `mysql_async` |
+//! | `mysql-sqlx` | no | the same inside a transaction of `sqlx` |
 //! | `sqlserver` | no | [`sqlserver`]: the same in SQL Server and Azure SQL, by `tiberius` |
 //! | `sqlserver-entra` | no | the same with tokens of Microsoft Entra ID |
 //! | `cosmos` | no | [`cosmos`]: documents, feed and inbox in Azure Cosmos DB, by Microsoft's SDK |
@@ -92,6 +94,7 @@
 //! | `jsonl` | yes | [`sinks::jsonl`]: events as JSON lines |
 //! | `webhook` | no | [`sinks::webhook`](sinks): events as signed HTTP requests |
 //! | `kafka` | no | [`sinks::kafka`](sinks): events as records of Apache Kafka; built with C |
+//! | `sqs`, `sns` | no | [`sinks::aws`](sinks): events as messages of Amazon SQS and SNS |
 //! | `nats` | no | [`sinks::nats`](sinks): events as messages of NATS JetStream |
 //! | `rabbitmq` | no | [`sinks::rabbitmq`](sinks): events as messages of RabbitMQ |
 //! | `redis` | no | [`sinks::redis`](sinks): events as entries of Redis streams |
@@ -144,6 +147,9 @@ pub use postrider_source_postgres_wal as postgres_wal;
 #[cfg(feature = "cosmos")]
 #[doc(inline)]
 pub use postrider_store_cosmos as cosmos;
+#[cfg(feature = "mysql")]
+#[doc(inline)]
+pub use postrider_store_mysql as mysql;
 #[cfg(feature = "sqlite")]
 #[doc(inline)]
 pub use postrider_store_sqlite as sqlite;
@@ -173,9 +179,17 @@ mod unit_of_work_guide {}
 #[doc = include_str!("../../../docs/stores/sqlite.md")]
 mod sqlite_guide {}
 
+#[cfg(all(doctest, feature = "sqlite"))]
+#[doc = include_str!("../../../docs/later.md")]
+mod later_guide {}
+
 #[cfg(all(doctest, feature = "feed-client"))]
 #[doc = include_str!("../../../docs/rust/feed-client.md")]
 mod feed_client_guide {}
+
+#[cfg(all(doctest, feature = "mysql"))]
+#[doc = include_str!("../../../docs/stores/mysql.md")]
+mod mysql_guide {}
 
 #[cfg(all(doctest, feature = "sqlserver"))]
 #[doc = include_str!("../../../docs/stores/sqlserver.md")]

@@ -25,4 +25,6 @@ pub(crate) enum Database {
     #[value(alias = "mssql")]
     Sqlserver,
     Sqlite,
+    #[value(alias = "mariadb")]
+    Mysql,
 }

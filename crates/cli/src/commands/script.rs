@@ -40,6 +40,7 @@ fn choose_config(global: &GlobalArgs, database: Option<Database>) -> Result<Conf
         None if is_named || global.config.exists() => return load_source_config(global),
         None | Some(Database::Postgres) => ("postgres-feed", "postgres://app@localhost/app"),
         Some(Database::Sqlserver) => ("sqlserver", "Server=localhost;User ID=app"),
+        Some(Database::Mysql) => ("mysql", "mysql://app@localhost/app"),
         Some(Database::Sqlite) => ("sqlite", "app.db"),
     };
     let text = format!("[source]\nkind = {kind:?}\nurl = {url:?}\n");

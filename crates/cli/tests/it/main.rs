@@ -27,6 +27,7 @@ mod demo_browser;
 mod doctor;
 mod escapes;
 mod failures;
+mod filters;
 mod feed;
 mod harness;
 #[cfg(feature = "postgres")]
@@ -41,6 +42,8 @@ mod kafka;
 mod log_guest;
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 mod monitoring;
+#[cfg(feature = "mysql")]
+mod mysql;
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 mod names;
 #[cfg(feature = "nats")]
