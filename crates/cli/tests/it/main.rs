@@ -27,8 +27,8 @@ mod demo_browser;
 mod doctor;
 mod escapes;
 mod failures;
-mod filters;
 mod feed;
+mod filters;
 mod harness;
 #[cfg(feature = "postgres")]
 mod health;
