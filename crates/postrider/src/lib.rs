@@ -94,7 +94,8 @@
 //! | `jsonl` | yes | [`sinks::jsonl`]: events as JSON lines |
 //! | `webhook` | no | [`sinks::webhook`](sinks): events as signed HTTP requests |
 //! | `kafka` | no | [`sinks::kafka`](sinks): events as records of Apache Kafka; built with C |
-//! | `sqs`, `sns` | no | [`sinks::aws`](sinks): events as messages of Amazon SQS and SNS |
+//! | `sqs` | no | [`sinks::aws`](sinks): events as messages of Amazon SQS |
+//! | `sns` | no | the same for Amazon SNS |
 //! | `nats` | no | [`sinks::nats`](sinks): events as messages of NATS JetStream |
 //! | `rabbitmq` | no | [`sinks::rabbitmq`](sinks): events as messages of RabbitMQ |
 //! | `redis` | no | [`sinks::redis`](sinks): events as entries of Redis streams |
