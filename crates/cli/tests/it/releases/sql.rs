@@ -101,7 +101,8 @@ fn the_procedures_of_sql_server_are_kept() {
     let home = Home::new();
     let url = "Server=127.0.0.1,1;Database=shop;User ID=relay;Password=example";
     home.write("postrider.toml", format!("[source]\nkind = 'sqlserver'\nurl = '{url}'"));
-    let script = run(&home, "init --sql").expect(0).out;
+    // The script runs each definition as a string, in which quotes are doubled.
+    let script = run(&home, "init --sql").expect(0).out.replace("''", "'");
     let code = script.lines().map(|line| line.split("--").next().unwrap_or_default());
     let code = Vec::from_iter(code.flat_map(str::split_whitespace)).join(" ");
     let mut routines = Vec::new();

@@ -307,7 +307,7 @@ async fn run_around_slow_id(fixture: &Fixture) -> Vec<String> {
 async fn a_number_drawn_before_the_transaction_id_is_lost() {
     let swapped = |sql: String| {
         let xid = "    xid          xid8        NOT NULL DEFAULT pg_current_xact_id(),\n";
-        let sql = mutate(&remove_audit(&sql), xid, "");
+        let sql = mutate(&remove_audit(&sql), &format!("{xid}    segment"), "    segment");
         let place = "    created_at   timestamptz NOT NULL DEFAULT clock_timestamp(),\n    id   ";
         mutate(&sql, place, &format!("{xid}{place}"))
     };
