@@ -3,7 +3,9 @@
 use super::version::Version;
 
 /// The flags of every server. Paths start at its data folder.
-const FLAGS: [&str; 9] = [
+const FLAGS: [&str; 10] = [
+    // MariaDB's default of 16 MiB is too small for the largest payload.
+    "--max-allowed-packet=64M",
     "--bind-address=127.0.0.1",
     "--socket=socket",
     "--pid-file=pid",
