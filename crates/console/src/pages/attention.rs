@@ -134,9 +134,10 @@ pub(super) fn list_findings(
     problems.retain(|notice| !notice.code_id().is_some_and(is_shown));
     checklist.record_notices(codes::SOURCE_HEALTH, &problems);
     checklist.record_notices(codes::SOURCE_ADVICE, &advice.weaker);
-    // Cached leases may be older than this relay's own.
+    // Cached leases and checkpoints may be older than this relay's own.
+    let not_started = [codes::RELAYS_RUNNING.id, codes::CONSUMER_NEW.id];
     let is_current =
-        |one: &Finding| one.id != codes::RELAYS_RUNNING.id || snapshot.partitions.is_empty();
+        |one: &Finding| !not_started.contains(&one.id) || snapshot.partitions.is_empty();
     findings.extend(collect(&checklist).into_iter().filter(is_current));
     findings
 }

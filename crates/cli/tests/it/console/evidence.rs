@@ -83,7 +83,8 @@ fn an_outage_is_one_problem_and_its_sink_shows_the_answer_and_the_next_retry() {
     assert_eq!(page["failures"][0]["attempt"]["answer"], "back at noon");
     let destination = page["sink"]["destination"].as_str().expect("text");
     assert!(destination.contains(&fixture.receiver.address.to_string()), "{destination}");
-    assert_eq!(fixture.get("overview")["findings"].as_array().map(Vec::len), Some(1));
+    let findings = &fixture.get("overview")["findings"];
+    assert_eq!(findings.as_array().map(Vec::len), Some(1), "{findings}");
     assert_eq!(fixture.get("sink?sink=archive")["failures"], json!([]));
     assert_eq!(fixture.get("sink?sink=other")["status"], 404);
 }
