@@ -233,6 +233,12 @@ impl DeliveryTracker {
         self.catch_up = Some(CatchUp { base, before });
     }
 
+    /// Counts a new consumer's offered base as delivered. The first checkpoint of the catch-up that
+    /// follows stores it.
+    pub(crate) fn assume_first_base(&mut self) {
+        self.delivered.base = self.candidates.pop();
+    }
+
     /// Offers a base. It is adopted by the checkpoint that passes its place. One taken in a
     /// catch-up, or while another publication was in force than when reading began, is not: the
     /// stream may lack what it sees.
@@ -293,7 +299,7 @@ impl DeliveryTracker {
         let kept = catch_up.before - implied;
         CheckpointStep {
             to,
-            base: None,
+            base: self.delivered.base.clone().filter(|_| self.delivered.place.is_none()),
             after: XidsUpdate::Gains(Vec::new()),
             blocks: Vec::new(),
             partial: self.delivered.partial,

@@ -172,20 +172,20 @@ impl WalReader {
     async fn choose_mode(&mut self) -> Result<()> {
         let may_recover = !self.is_known || self.wal.options.recover == Recover::Auto;
         let session = tokio::select! {
-                    biased;
-                    session = self.wal.hub.wait_for_session(&mut self.handle) => session?,
-                    // A new slot begins beyond every checkpoint, so a catch-up is due anyway.
-                    server = self.wal.hub.wait_until_creating(), if may_recover => {
-                        let plan = CatchUpPlan {
-                            system: server.system,
-                            wanted: CatchUpScope::Missing,
-                            is_early: true,
-        resumes_from: None,
-                        };
-                        self.begin_catch_up("the slot is being created", plan).await;
-                        return Ok(());
-                    }
+            biased;
+            session = self.wal.hub.wait_for_session(&mut self.handle) => session?,
+            // A new slot begins beyond every checkpoint, so a catch-up is due anyway.
+            server = self.wal.hub.wait_until_creating(), if may_recover => {
+                let plan = CatchUpPlan {
+                    system: server.system,
+                    wanted: CatchUpScope::Missing,
+                    is_early: true,
+                    resumes_from: None,
                 };
+                self.begin_catch_up("the slot is being created", plan).await;
+                return Ok(());
+            }
+        };
         let gap = match self.find_gap(&session) {
             Some(gap) => gap,
             None => {
@@ -405,11 +405,17 @@ impl BatchBuilder {
 #[async_trait]
 impl Reader for WalReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
-        if self.begins {
-            // A checkpoint promises every later commit, so the table or a slot must keep them.
-            if self.needs_slot {
-                self.wal.hub.wait_for_session(&mut self.handle).await.map_err(allow_retry)?;
+        // A checkpoint promises every later commit, so the table or a slot must keep them.
+        if self.begins && self.needs_slot {
+            let waited = self.wal.hub.wait_for_session(&mut self.handle).await;
+            let session = waited.map_err(allow_retry)?;
+            if self.place.system == session.system.system && self.place.lsn < session.start {
+                // The first checkpoint is the catch-up's, from which a restart meets the stream.
+                self.tracker.lock().assume_first_base();
+                self.begins = false;
             }
+        }
+        if self.begins {
             self.begins = false;
             self.handed = Some(self.place);
             let position = self.place.encode()?;

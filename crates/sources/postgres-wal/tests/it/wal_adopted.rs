@@ -28,6 +28,7 @@ on_both_versions! {
     without_transaction_ids_all_rows_come_again_with_the_same_ids
     now_is_the_slots_start_for_rows_without_transaction_ids
     a_first_checkpoint_waits_for_the_slot_if_rows_may_go
+    a_crash_after_the_first_checkpoint_skips_no_deleted_row
     an_interrupted_catch_up_skips_nothing_that_the_slot_has
     an_interrupted_catch_up_reads_what_a_changed_publication_left_out
     a_renamed_column_is_named_and_nothing_is_lost
@@ -460,6 +461,26 @@ async fn an_interrupted_catch_up_reads_what_a_changed_publication_left_out(versi
         run(&session, &sql).await;
     }
     assert_eq!(start_consumer(&cluster).await.take(2).await, ["2", "3"]);
+}
+
+async fn a_crash_after_the_first_checkpoint_skips_no_deleted_row(version: Version) {
+    let (cluster, session) = adopt_table(version, COLUMNS).await;
+    run(&session, &insert("before")).await;
+    let writer = cluster.connect().await;
+    let pid = query_value(&writer, "SELECT pg_backend_pid()").await;
+    run(&writer, &format!("BEGIN; {}", insert("before the slot"))).await;
+    let wal = open_wal(&cluster, "outboxevent").await;
+    let mut sink = TestConsumer::from(wal, "sink", StartFrom::Now).await;
+    wait_until_blocked(&mut sink, &session, pid).await;
+    run(&writer, "COMMIT").await;
+    let first = sink.next().await;
+    sink.confirm(&first.position, 0).await;
+    drop(sink);
+
+    run(&session, &insert_and_delete("deleted")).await;
+    run(&session, &insert("kept")).await;
+    let mut sink = start_consumer(&cluster).await;
+    assert_eq!(sink.take(2).await[..2], ["before the slot", "deleted"]);
 }
 
 /// Waits until the reader returns a transient error. Confirms and returns the events before it.
