@@ -1,6 +1,9 @@
 -- What applications call. These are procedures, because a function needs SUPER where the binlog
 -- is on. They run with their creator's rights. A result is one text in the column "result".
 -- A refusal ends in a code in brackets, and has at most 128 characters.
+--
+-- With innodb_snapshot_isolation, MariaDB ends a transaction that locks a row newer than its
+-- snapshot. Each statement that can meet such a row turns that off for itself.
 
 -- A procedure keeps the mode under which it was created, whatever its caller's is.
 SET @postrider_sql_mode = @@SESSION.sql_mode;
@@ -116,13 +119,36 @@ BEGIN
     ROLLBACK TO SAVEPOINT postrider_call;
 END$$
 
+-- Deletes what a refused batch has inserted: [[id, number], ...]. Under REPEATABLE READ, MySQL
+-- locks the gap of an insert that it rolls back, which blocks all appends. This locks only rows.
+CREATE PROCEDURE IF NOT EXISTS postrider_delete_inserted(p_rows LONGTEXT CHARSET utf8mb4)
+BEGIN
+    DECLARE v_id BINARY(16);
+    DECLARE v_number BIGINT;
+    DECLARE v_rows CURSOR FOR SELECT UNHEX(r.id), r.number FROM JSON_TABLE(p_rows, '$[*]'
+        COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', number BIGINT PATH '$[1]')) r;
+    DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+    OPEN v_rows;
+    LOOP
+        FETCH v_rows INTO v_id, v_number;
+        IF v_number IS NULL THEN
+            DELETE l FROM postrider_later l FORCE INDEX (PRIMARY) WHERE id = v_id;
+        ELSE
+            DELETE FROM postrider_outbox WHERE number = v_number;
+        END IF;
+        DELETE FROM postrider_ids WHERE id = v_id;
+    END LOOP;
+END$$
+
 -- Checks and inserts one event. Its number is drawn under its key's lock, so a key's numbers are in
 -- the order of the commits. Every lock is on one row of a primary key, and none is on a gap.
+-- p_row is for postrider_delete_inserted, and NULL for an ignored duplicate.
 CREATE PROCEDURE IF NOT EXISTS postrider_insert(
     p_key LONGTEXT CHARSET utf8mb4, p_topic LONGTEXT CHARSET utf8mb4,
     p_type LONGTEXT CHARSET utf8mb4, p_payload LONGBLOB, p_content_type LONGTEXT CHARSET utf8mb4,
     p_headers LONGTEXT CHARSET utf8mb4, INOUT p_id LONGTEXT CHARSET utf8mb4,
-    p_on_duplicate LONGTEXT CHARSET utf8mb4, p_not_before LONGTEXT CHARSET utf8mb4)
+    p_on_duplicate LONGTEXT CHARSET utf8mb4, p_not_before LONGTEXT CHARSET utf8mb4,
+    OUT p_row VARCHAR(64) CHARSET utf8mb4)
 BEGIN
     DECLARE v_now BIGINT
         DEFAULT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000;
@@ -160,12 +186,14 @@ BEGIN
         CALL postrider_parse_id(p_id, 'append.invalid', v_id);
     END IF;
     IF p_not_before IS NULL THEN
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         INSERT INTO postrider_key_locks (slot) VALUES (v_slot) ON DUPLICATE KEY UPDATE slot = slot;
     ELSE
         CALL postrider_parse_time(p_not_before, v_due);
     END IF;
     BEGIN
         DECLARE CONTINUE HANDLER FOR 1062 SET v_is_new = FALSE;
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         INSERT INTO postrider_ids (id) VALUES (v_id);
     END;
     IF v_is_new AND v_due IS NULL THEN
@@ -173,11 +201,14 @@ BEGIN
             (connection_id, appended_ms, id, `key`, topic, type, content_type, headers, payload)
         VALUES (CONNECTION_ID(), v_now, v_id, p_key, p_topic, p_type, p_content_type, p_headers,
             p_payload);
+        SET p_row = CONCAT('["', HEX(v_id), '",', LAST_INSERT_ID(), ']');
     ELSEIF v_is_new THEN
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         INSERT INTO postrider_later (connection_id, not_before_ms, slot, size, id, `key`, topic,
             type, content_type, headers, payload)
         VALUES (CONNECTION_ID(), v_due, v_slot, LENGTH(p_payload) + IFNULL(LENGTH(p_headers), 0),
             v_id, p_key, p_topic, p_type, p_content_type, p_headers, p_payload);
+        SET p_row = CONCAT('["', HEX(v_id), '"]');
     ELSEIF NOT p_on_duplicate <=> 'ignore' THEN
         CALL postrider_refuse(CONCAT('event ', LOWER(p_id), ' was appended before'),
             'append.duplicate');
@@ -193,12 +224,13 @@ CREATE PROCEDURE IF NOT EXISTS postrider_append(
     p_headers LONGTEXT CHARSET utf8mb4, p_id LONGTEXT CHARSET utf8mb4,
     p_on_duplicate LONGTEXT CHARSET utf8mb4, p_not_before LONGTEXT CHARSET utf8mb4)
 BEGIN
+    DECLARE v_row VARCHAR(64) CHARSET utf8mb4;
     CALL postrider_require_transaction('append.transaction');
     SAVEPOINT postrider_call;
     BEGIN
         DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN CALL postrider_undo(); RESIGNAL; END;
         CALL postrider_insert(p_key, p_topic, p_type, p_payload, p_content_type, p_headers, p_id,
-            p_on_duplicate, p_not_before);
+            p_on_duplicate, p_not_before, v_row);
     END;
     RELEASE SAVEPOINT postrider_call;
 END$$
@@ -219,6 +251,7 @@ END$$
 -- Locks the keys of [{"key": "a"}, ...] in the order of their slots, so two callers can't deadlock.
 CREATE PROCEDURE IF NOT EXISTS postrider_lock_keys(p_events LONGTEXT CHARSET utf8mb4)
 BEGIN
+    /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
     INSERT INTO postrider_key_locks (slot)
     SELECT CAST(CONV(SUBSTRING(SHA2(e.k, 256), 5, 4), 16, 10) AS SIGNED)
     FROM JSON_TABLE(p_events, '$[*]' COLUMNS (k VARCHAR(1024) CHARSET utf8mb4 PATH '$.key',
@@ -234,7 +267,8 @@ CREATE PROCEDURE IF NOT EXISTS postrider_append_many(
 BEGIN
     DECLARE v_key, v_topic, v_type, v_base64, v_content_type, v_headers, v_id, v_due
         LONGTEXT CHARSET utf8mb4;
-    DECLARE v_ids, v_part LONGTEXT CHARSET utf8mb4 DEFAULT '';
+    DECLARE v_ids, v_part, v_rows, v_new_rows LONGTEXT CHARSET utf8mb4 DEFAULT '';
+    DECLARE v_row VARCHAR(64) CHARSET utf8mb4;
     DECLARE v_payload LONGBLOB;
     DECLARE v_left INT;
     -- Optional fields are read as JSON, because a text column turns an array into NULL.
@@ -260,6 +294,14 @@ BEGIN
     SAVEPOINT postrider_call;
     BEGIN
         DECLARE EXIT HANDLER FOR SQLEXCEPTION, NOT FOUND BEGIN CALL postrider_undo(); RESIGNAL; END;
+        DECLARE EXIT HANDLER FOR SQLSTATE '45000' BEGIN
+            BEGIN
+                DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN CALL postrider_undo(); RESIGNAL; END;
+                CALL postrider_delete_inserted(
+                    CONCAT('[', SUBSTRING(CONCAT(v_rows, v_new_rows), 2), ']'));
+            END;
+            RESIGNAL;
+        END;
         OPEN v_events;
         WHILE v_left > 0 DO
             FETCH v_events
@@ -273,12 +315,13 @@ BEGIN
             CALL postrider_insert(v_key, v_topic, v_type, v_payload,
                 JSON_UNQUOTE(NULLIF(v_content_type, 'null')),
                 JSON_UNQUOTE(NULLIF(v_headers, 'null')), v_id, p_on_duplicate,
-                JSON_UNQUOTE(NULLIF(v_due, 'null')));
-            SET v_part = CONCAT(v_part, ',', LOWER(v_id)), v_left = v_left - 1;
+                JSON_UNQUOTE(NULLIF(v_due, 'null')), v_row);
+            SET v_part = CONCAT(v_part, ',', LOWER(v_id)), v_left = v_left - 1,
+                v_new_rows = CONCAT_WS(',', v_new_rows, v_row);
             -- Each addition copies the long text, so it grows by many ids at once.
             IF v_left % 256 = 0 THEN
-                SET v_ids = CONCAT(v_ids, v_part);
-                SET v_part = '';
+                SET v_ids = CONCAT(v_ids, v_part), v_rows = CONCAT(v_rows, v_new_rows);
+                SET v_part = '', v_new_rows = '';
             END IF;
         END WHILE;
         CLOSE v_events;
@@ -302,18 +345,23 @@ BEGIN
     -- Deleting a missing row would lock a gap until the commit, and block other appends. So a
     -- placeholder fills it. Relays pass over a negative time.
     IF v_is_in_transaction THEN
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         INSERT INTO postrider_later
             (id, not_before_ms, slot, size, `key`, topic, type, content_type, payload)
         VALUES (v_id, -1, 0, 0, '', '', '', '', '') ON DUPLICATE KEY UPDATE slot = slot;
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         DELETE l FROM postrider_later l FORCE INDEX (PRIMARY) WHERE id = v_id
             AND not_before_ms >= 0;
         SET v_count = ROW_COUNT();
         IF v_count = 0 THEN
+            /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
             DELETE l FROM postrider_later l FORCE INDEX (PRIMARY) WHERE id = v_id;
         ELSE
+            /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
             DELETE FROM postrider_ids WHERE id = v_id;
         END IF;
     ELSE
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         DELETE l, i FROM postrider_later l LEFT JOIN postrider_ids i USING (id) WHERE l.id = v_id;
         SET v_count = ROW_COUNT();
     END IF;
@@ -332,6 +380,7 @@ BEGIN
     CALL postrider_check_text('consumer', p_consumer, 255, 'inbox.invalid');
     CALL postrider_parse_id(p_id, 'inbox.invalid', v_id);
     CALL postrider_require_transaction('inbox.transaction');
+    /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
     INSERT INTO postrider_inbox (consumer, id, seen_ms)
     VALUES (p_consumer, v_id, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000);
     SELECT v_result AS result;
@@ -367,6 +416,7 @@ BEGIN
         DECLARE EXIT HANDLER FOR NOT FOUND CLOSE v_ids;
         LOOP
             FETCH v_ids INTO v_id;
+            /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
             DELETE FROM postrider_inbox
             WHERE consumer = v_consumer AND id = v_id AND seen_ms + 0 <= v_before;
             SET v_count = v_count + ROW_COUNT();

@@ -8,7 +8,7 @@ postrider_core::codes! {
         Open Problem MYSQL_DATABASE "mysql.database" "Postrider does not create a database"
             => "create the database, or correct its name in url";
         Open Problem MYSQL_VERSION "mysql.version" "older servers lack SQL that Postrider needs"
-            or "use MySQL 8.0.29 or later, or MariaDB 10.11 or later";
+            or "use MySQL 8.0.29 or later, MariaDB 10.11, or MariaDB 11.4.2 or later";
         Open Problem MYSQL_READ_ONLY "mysql.read-only"
             "the relay writes positions and checkpoints, so it cannot use a replica"
             or "point url at the primary";

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use postrider_core::store::{Cells, RowDecoder, count_fitting, to_duration, to_timestamp};
-use postrider_core::{EventId, LaterCounts, LaterEvent, LaterEvents, Moved, Result};
+use postrider_core::{Error, EventId, LaterCounts, LaterEvent, LaterEvents, Moved, Result};
 
 use crate::connections::Session;
 use crate::row::{BATCH_BYTES, EVENT, NOW, join_list, shape_error, values};
@@ -94,6 +94,35 @@ async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> 
     }
 }
 
+/// Inserts empty rows and then fills them, each by its primary key. `INSERT … SELECT` would hold
+/// the table's AUTO-INC lock against all appends, under MariaDB's default lock mode.
+async fn move_locked(session: &mut Session<'_>, ids: Vec<String>) -> Result<u64> {
+    if ids.is_empty() {
+        return Ok(0);
+    }
+    let count = ids.len() as u64;
+    let rows = join_list(ids.iter().map(|id| format!("(0, x'{id}', '', '', '', '', NULL, '')")));
+    // An insert with a known number of rows draws their numbers in one piece.
+    let sql = format!(
+        "INSERT INTO postrider_outbox (appended_ms, {EVENT}) VALUES {rows};
+        SELECT LAST_INSERT_ID(), @@auto_increment_increment"
+    );
+    let drawn = session.query_one(&sql, Vec::new()).await?;
+    let ids = serde_json::Value::from(ids).to_string();
+    let sql = format!(
+        "UPDATE {CHOSEN} STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY)
+            ON o.number = CAST(? + (j.n - 1) * ? AS SIGNED) AND o.id = l.id
+        SET o.appended_ms = {NOW}, o.`key` = l.`key`, o.topic = l.topic, o.type = l.type,
+            o.content_type = l.content_type, o.headers = l.headers, o.payload = l.payload"
+    );
+    let values = values![ids.as_str(), drawn.read_signed(0)?, drawn.read_signed(1)?];
+    if session.execute(&sql, values).await? != count {
+        return Err(Error::transient("the server did not give the due events consecutive numbers"));
+    }
+    session.execute(&format!("DELETE l FROM {CHOSEN}"), values![ids]).await?;
+    Ok(count)
+}
+
 #[async_trait]
 impl LaterEvents for MySqlStore {
     async fn move_due(&self, limit: u32) -> Result<Moved> {
@@ -103,14 +132,7 @@ impl LaterEvents for MySqlStore {
         if next.is_some_and(|(_, wait)| wait <= 0) {
             session.begin().await?;
             let ids = lock_due(&mut session, limit.min(10_000)).await?;
-            let ids = serde_json::Value::from(ids).to_string();
-            // Sorting only the list keeps the payloads out of a temporary table.
-            let sql = format!(
-                "INSERT INTO postrider_outbox (appended_ms, {EVENT})
-                SELECT {NOW}, {EVENT} FROM {CHOSEN} ORDER BY j.n"
-            );
-            events = session.execute(&sql, values![ids.as_str()]).await?;
-            session.execute(&format!("DELETE l FROM {CHOSEN}"), values![ids]).await?;
+            events = move_locked(&mut session, ids).await?;
             next = find_next(&mut session).await?;
             session.commit().await?;
             self.ring();

@@ -70,7 +70,11 @@ pub(crate) async fn open(
 fn check_server(version: &str) -> Result<()> {
     let numbers = version.split(['.', '-']).take(3).map(|part| part.parse().unwrap_or(0));
     let oldest: [u32; 3] = if version.contains("MariaDB") { [10, 11, 0] } else { [8, 0, 29] };
-    if numbers.lt(oldest) {
+    let numbers: Vec<u32> = numbers.collect();
+    // The procedures set innodb_snapshot_isolation from 10.11.8 on, but most of these lack it.
+    let is_early_11 =
+        version.contains("MariaDB") && (vec![11, 0, 0]..vec![11, 4, 2]).contains(&numbers);
+    if is_early_11 || numbers.into_iter().lt(oldest) {
         let text = format!("the server has version {version:?}; {}", codes::MYSQL_VERSION.remedy);
         return Err(Error::permanent(text).with_code(codes::MYSQL_VERSION));
     }
@@ -117,7 +121,8 @@ mod tests {
         for version in ["8.0.29", "8.0.36-28", "9.6.0", "10.11.2-MariaDB-log", "12.0.1-MariaDB"] {
             assert!(check_server(version).is_ok(), "{version}");
         }
-        for version in ["5.7.44-log", "8.0.11-TiDB-v7.5.0", "10.6.18-MariaDB", ""] {
+        for version in ["5.7.44-log", "8.0.11-TiDB-v7.5.0", "10.6.18-MariaDB", "11.3.2-MariaDB", ""]
+        {
             assert!(check_server(version).is_err(), "{version}");
         }
     }

@@ -18,6 +18,9 @@ on_all_servers! {
     sixteen_writers_and_the_relay_never_wait_for_each_other
     an_open_transaction_holds_only_its_own_key
     under_read_committed_an_undone_append_blocks_nobody
+    a_refused_batch_leaves_nothing_and_blocks_nobody
+    writers_do_not_wait_while_due_events_are_inserted
+    rows_newer_than_the_snapshot_fail_no_call
 }
 
 /// Halts `work` after a change of a table, with all its locks, while sixteen writers commit.
@@ -102,4 +105,50 @@ async fn under_read_committed_an_undone_append_blocks_nobody(version: Version) {
     open.query_drop(script).await.unwrap();
     fixture.append(&[event("b", 3)]).await;
     assert_eq!(fixture.read_numbers(&Position::START).await, [3]);
+}
+
+async fn a_refused_batch_leaves_nothing_and_blocks_nobody(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let due = |key, number| later_event(fresh_id(), key, number, Timestamp::from_millis(1));
+    let twice = event_with_id(fresh_id(), "a", 3);
+    let mut open = fixture.begin().await;
+    Outbox::new().append(&mut open, &[event("a", 1)]).await.unwrap();
+    let batch = [twice.clone(), due("a", 9), twice.clone()];
+    assert!(!Outbox::new().append(&mut open, &batch).await.unwrap_err().is_retryable());
+    fixture.append(&[event("b", 2), due("b", 4)]).await;
+    Outbox::new().append(&mut open, &[twice]).await.unwrap();
+    open.query_drop("COMMIT").await.unwrap();
+    fixture.store.move_due(9).await.unwrap();
+    assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3, 4]);
+}
+
+async fn writers_do_not_wait_while_due_events_are_inserted(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    fixture.sql(
+        "CREATE TRIGGER due AFTER INSERT ON postrider_outbox FOR EACH ROW
+            DO IF(NEW.connection_id IS NULL, GET_LOCK(CONCAT('due', DATABASE()), 0)
+                + GET_LOCK(CONCAT(DATABASE(), 'due'), 60), 0)",
+    );
+    let due = |number| later_event(fresh_id(), "due", number, Timestamp::from_millis(1));
+    fixture.append(&[due(98), due(99)]).await;
+    let move_due = async { assert_eq!(fixture.store.move_due(9).await.unwrap().events, 2) };
+    write_during(&fixture, "due", move_due).await;
+    assert!(fixture.read_numbers(&Position::START).await.starts_with(&[98, 99]));
+}
+
+async fn rows_newer_than_the_snapshot_fail_no_call(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let outbox = Outbox::new();
+    let mut old = fixture.begin().await;
+    let script = "SET @unused = 0 /*M!101108 , innodb_snapshot_isolation = 1 */;
+        START TRANSACTION WITH CONSISTENT SNAPSHOT";
+    old.query_drop(script).await.unwrap();
+    let id = fresh_id();
+    let events = [event("a", 1), later_event(id, "a", 2, Timestamp::from_millis(1))];
+    fixture.append(&events).await;
+    fixture.sql(&format!("BEGIN; CALL postrider_first_time('c', '{id}'); COMMIT"));
+
+    outbox.append_with(&mut old, &events, OnDuplicate::Ignore).await.unwrap();
+    assert!(outbox.cancel(&mut old, id).await.unwrap());
+    assert!(!outbox.first_time(&mut old, &consumer("c"), id).await.unwrap());
 }
