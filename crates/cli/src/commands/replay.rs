@@ -124,13 +124,13 @@ fn print(
                 && progress.published > 0
                 && sink.chosen.adapter.is_dropping_silent() =>
             {
-                "; the broker does not say how many of them it discarded as duplicates; use \
-                 --new-ids to avoid this"
+                "; the broker does not say how many of them it discarded as duplicates; \
+                 --new-ids sends them again"
                     .to_owned()
             }
             0 => String::new(),
             some => format!(
-                "; the broker discarded {some} of them as duplicates; use --new-ids to avoid this"
+                "; the broker discarded {some} of them as duplicates; --new-ids sends them again"
             ),
         };
         output.print_line(format!(

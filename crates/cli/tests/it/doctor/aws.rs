@@ -100,7 +100,7 @@ mod slow {
         home.append(&[("a", "First"), ("a", "Second")]);
         stop(installation.deliver(2));
         let replayed = home.postrider(&["replay", "--from", "oldest"]).expect(0);
-        assert!(replayed.out.contains("use --new-ids"), "{}", replayed.out);
+        assert!(replayed.out.contains("--new-ids"), "{}", replayed.out);
         assert_eq!(count("real.fifo"), 2);
         for expected in [4, 6] {
             home.postrider(&["replay", "--from", "oldest", "--new-ids"]).expect(0);
