@@ -59,6 +59,12 @@ pub(super) fn read_rules(
         (EventField::Type, "types", config.include_types, config.exclude_types),
         (EventField::Key, "keys", config.include_keys, config.exclude_keys),
     ] {
+        for (verb, items) in [("include", included.as_ref()), ("exclude", Some(&excluded))] {
+            let patterns = items.into_iter().flatten().map(String::as_str);
+            if let Some(text) = find_foreign_syntax(patterns, field == EventField::Key) {
+                refuse(&format!("{verb}_{name}"), &text);
+            }
+        }
         if let Some(included) = included {
             if let Some(text) = find_mistake(name, &included, &excluded) {
                 refuse(&format!("include_{name}"), &text);
@@ -68,6 +74,10 @@ pub(super) fn read_rules(
         rules.filter = rules.filter.exclude(field, excluded);
     }
     let mut read_headers = |key: &str, items: &[String]| {
+        let values = items.iter().map(|item| item.split_once(['=', ':']).unwrap_or_default().1);
+        if let Some(text) = find_foreign_syntax(values.map(str::trim), false) {
+            refuse(key, &text);
+        }
         let headers = EventField::parse_headers(items);
         headers.inspect_err(|error| refuse(key, &error.chain())).unwrap_or_default()
     };
@@ -83,6 +93,27 @@ pub(super) fn read_rules(
     }
     rules.rate = rate.map(|rate| rate.burst(config.burst.unwrap_or(rate.burst)));
     rules
+}
+
+/// Finds a pattern that was written for a broker, a shell or a regular expression.
+fn find_foreign_syntax<'a>(
+    patterns: impl Iterator<Item = &'a str>,
+    are_keys: bool,
+) -> Option<String> {
+    (1..).zip(patterns).find_map(|(number, pattern)| {
+        let remedy = if pattern.starts_with('!') {
+            "'!' does not negate; use an exclude_ setting"
+        } else if pattern.starts_with(['^', '=']) {
+            "a pattern matches the whole text; remove the leading '^' or '='"
+        } else if matches!(pattern.rsplit(['.', '/']).next(), Some(">" | "#")) {
+            "the only wildcard is '*'; use it instead of '>' or '#'"
+        } else if pattern.contains([',', '|']) && !are_keys {
+            "a pattern has no alternatives; write one item for each"
+        } else {
+            return None;
+        };
+        Some(format!("item {number}: {remedy}. To match that character itself, write '*' for it"))
+    })
 }
 
 fn find_mistake(name: &str, included: &[String], excluded: &[String]) -> Option<String> {
