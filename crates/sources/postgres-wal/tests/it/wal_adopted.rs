@@ -477,7 +477,8 @@ async fn a_crash_after_the_first_checkpoint_skips_no_deleted_row(version: Versio
     sink.confirm(&first.position, 0).await;
     drop(sink);
 
-    run(&session, &insert_and_delete("deleted")).await;
+    run(&session, &insert("deleted")).await;
+    run(&session, "DELETE FROM app.outboxevent WHERE payload = 'deleted'").await;
     run(&session, &insert("kept")).await;
     let mut sink = start_consumer(&cluster).await;
     assert_eq!(sink.take(2).await[..2], ["before the slot", "deleted"]);
