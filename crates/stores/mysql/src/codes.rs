@@ -13,12 +13,12 @@ postrider_core::codes! {
             "the relay writes positions and checkpoints, so it cannot use a replica"
             or "point url at the primary";
         Advice Problem MYSQL_RIGHTS "mysql.rights" "the account lacks a privilege"
-            => "as an administrator, CALL postrider_grant for this account; see \
-                docs/stores/mysql.md";
+            => "check the database's name, then CALL postrider_grant for this account as an \
+                administrator; init needs the privileges in docs/stores/mysql.md";
         Advice Problem MYSQL_PROCEDURES "mysql.procedures"
             "appends fail without the procedures, or without the account that created them"
-            or "run postrider init as the owner, then CALL postrider_grant again; dump with \
-                --routines";
+            or "run postrider init as an account that keeps EXECUTE, then CALL postrider_grant \
+                again; dump with --routines";
         Advice Problem MYSQL_BINLOG_FORMAT "mysql.binlog-format"
             "the server cannot log the relay's writes as statements"
             or "set binlog_format to ROW";
