@@ -1,7 +1,8 @@
 //! Reads the feed. A reader that finds nothing there has the mover look into the outbox.
 //!
 //! Invariant: one statement checks a position, finds the head and chooses the page. So neither
-//! retention nor a change of the server can come between them.
+//! retention nor a change of the server can come between them. A reader at the head gets the same
+//! from the mover's transaction (`tail.rs`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,11 +19,10 @@ use tokio::time::Instant;
 
 use crate::mover::{Backlog, run_detached};
 use crate::row::{BATCH_BYTES, EVENT, NOW, Row, values};
-use crate::state::{START, STATE, State, missing_state_error, to_number};
+use crate::state::{START, STATE, State, WHOLE, missing_state_error, to_number};
 use crate::store::MySqlStore;
+use crate::tail::Tail;
 
-/// The name of all partitions as one.
-const WHOLE: &str = "*";
 /// An event above this size is read by one reader at a time.
 const LARGE_BYTES: usize = 1 << 20;
 const HAS_POSITION: &str = "EXISTS (SELECT 1 FROM postrider_feed WHERE position = ?)";
@@ -148,11 +148,27 @@ impl MySqlStore {
     }
 
     async fn read_after(self, id: PartitionId, after: Ulid, limit: BatchLimit) -> Result<FeedPage> {
+        // An empty page says that nothing was committed before the read, which takes a whole round.
+        let read_tail = |head, is_done: bool| {
+            let page = self.tail().as_ref()?.find_page(&id, [after, head], limit);
+            page.filter(|page| is_done || !page.entries.is_empty())
+        };
+        // Events have just come, so more are likely.
+        let known = self.tail().as_ref().filter(|tail| tail.is_read(&id, after)).map(Tail::head);
+        if let Some(head) = known {
+            let all = Backlog { newest: i64::MAX, seen_at: Instant::now() };
+            if let Some(page) = read_tail(head, self.move_some(all).await?) {
+                return Ok(page);
+            }
+        }
         let mut outline = self.outline(&id, after, limit).await?;
         let mut backlog = outline.backlog;
         while let Some(waiting) = backlog.filter(|_| outline.events.is_empty()) {
             if self.move_some(waiting).await? {
                 backlog = None;
+            }
+            if let Some(page) = read_tail(outline.state.head, backlog.is_none()) {
+                return Ok(page);
             }
             outline = self.outline(&id, after, limit).await?;
         }

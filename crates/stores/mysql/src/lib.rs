@@ -32,6 +32,7 @@ mod retention;
 mod row;
 mod state;
 mod store;
+mod tail;
 
 pub use append::Outbox;
 pub use config::MySqlConfig;

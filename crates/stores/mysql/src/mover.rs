@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use postrider_core::store::{Cells, check_raise, count_fitting};
-use postrider_core::{Error, Result};
+use postrider_core::{Error, Event, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
@@ -16,6 +16,7 @@ use crate::connections::Session;
 use crate::row::{BATCH_BYTES, EVENT, NOW, join_list, values};
 use crate::state::{KEY_HASH, State, build_next, format_generations};
 use crate::store::{MySqlStore, Round};
+use crate::tail::{TAIL_BYTES, Tail};
 
 /// Half a page of the relay for each of eight partitions.
 const ROUND_EVENTS: usize = 4_096;
@@ -65,7 +66,8 @@ impl MySqlStore {
         }
         let began = Instant::now();
         let session = self.connect("number the new events").await?;
-        let left_from = run_round(session, &format_scan()).await?;
+        let moved = run_round(self, session, &format_scan()).await;
+        let left_from = moved.inspect_err(|_| *self.tail() = None)?;
         self.ring();
         Ok(is_done(*last.insert(Round { began, ended: Instant::now(), left_from })))
     }
@@ -106,11 +108,16 @@ fn format_scan() -> String {
 }
 
 /// Returns the first number that it had to leave.
-async fn run_round(mut session: Session<'_>, scan: &str) -> Result<Option<i64>> {
+async fn run_round(
+    store: &MySqlStore,
+    mut session: Session<'_>,
+    scan: &str,
+) -> Result<Option<i64>> {
     let state = State::lock(&mut session).await?;
     let rows = session.query(scan, values![ROUND_EVENTS + 1]).await?;
     let sizes = rows.iter().take(ROUND_EVENTS).map(|row| row.read_size(2));
-    let count = count_fitting(&sizes.collect::<Result<Vec<_>>>()?, BATCH_BYTES, |size| *size);
+    let sizes = sizes.collect::<Result<Vec<_>>>()?;
+    let count = count_fitting(&sizes, BATCH_BYTES, |size| *size);
     let tag = Uuid::new_v4().as_fields().0;
     let mut head = state.head;
     let mut chosen = Vec::with_capacity(count);
@@ -133,7 +140,15 @@ async fn run_round(mut session: Session<'_>, scan: &str) -> Result<Option<i64>> 
             }
         }
     }
+    let bytes: usize = sizes.iter().map(|size| size + Event::OVERHEAD_BYTES).sum();
+    // After any other head, a read must first check whether the one that was seen is lost.
+    let has_tail = bytes <= TAIL_BYTES && store.losses().head == Some(state.head);
+    let tail = if has_tail { Some(Tail::read(&mut session, state).await?) } else { None };
     session.commit().await?;
+    if has_tail {
+        store.losses().record_head(head, None);
+    }
+    *store.tail() = tail;
     rows.get(count).map(|row| row.read_signed(0)).transpose()
 }
 
@@ -164,7 +179,7 @@ mod tests {
             writer.run(&format!("BEGIN; {second}; COMMIT; DO RELEASE_LOCK(DATABASE())")).await
         };
         let session = store.connect("move").await.unwrap();
-        tokio::try_join!(run_round(session, &scan), write).unwrap();
+        tokio::try_join!(run_round(&store, session, &scan), write).unwrap();
         store.move_all().await.unwrap();
         let sql = "SELECT payload + 0 FROM postrider_feed WHERE `key` = 'a' ORDER BY position";
         database.sql(sql).unwrap().split_whitespace().collect()

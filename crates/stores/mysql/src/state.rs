@@ -14,6 +14,8 @@ use crate::connections::Session;
 use crate::row::{Row, shape_error};
 
 pub(crate) const START: Ulid = Ulid::from_bytes([0; 16]);
+/// The name of all partitions as one.
+pub(crate) const WHOLE: &str = "*";
 /// What [`State::from_row`] reads of `postrider_state`. It locks nothing.
 pub(crate) const STATE: &str = "(SELECT MAX(position) FROM postrider_feed), horizon, generations";
 /// `key_hash` of the column `key`.
@@ -64,8 +66,10 @@ impl State {
     /// second statement, whose snapshot has all that the mover before has committed.
     pub(crate) async fn lock(session: &mut Session<'_>) -> Result<Self> {
         session.begin().await?;
-        session.run("SELECT 1 FROM postrider_state FOR UPDATE").await?;
-        Self::read(session).await
+        let sql = format!(
+            "SELECT 1 FROM postrider_state FOR UPDATE; SELECT {STATE} FROM postrider_state"
+        );
+        Self::from_row(session.run(&sql).await?.get(1).ok_or_else(missing_state_error)?)
     }
 
     pub(crate) fn from_row(row: &Row) -> Result<Self> {

@@ -13,6 +13,7 @@ use crate::config::MySqlConfig;
 use crate::connections::{Pool, Session};
 use crate::losses::LossWatch;
 use crate::migrate;
+use crate::tail::Tail;
 
 /// The outbox of one database. Cloning shares its connections.
 #[derive(Clone)]
@@ -30,6 +31,7 @@ pub(crate) struct Inner {
     repairs: Vec<String>,
     losses: Mutex<LossWatch>,
     pub(crate) last_round: tokio::sync::Mutex<Option<Round>>,
+    tail: Mutex<Option<Tail>>,
     /// Keeps the partitions from each fetching a large event at the same moment.
     pub(crate) large_read: tokio::sync::Mutex<()>,
     pub(crate) bell: Notify,
@@ -71,6 +73,7 @@ impl MySqlStore {
                 repairs,
                 losses: Mutex::default(),
                 last_round: tokio::sync::Mutex::default(),
+                tail: Mutex::default(),
                 large_read: tokio::sync::Mutex::default(),
                 bell: Notify::new(),
             };
@@ -124,6 +127,10 @@ impl MySqlStore {
         let mut session = self.connect(action).await?;
         session.begin().await?;
         Ok(session)
+    }
+
+    pub(crate) fn tail(&self) -> MutexGuard<'_, Option<Tail>> {
+        self.inner.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn losses(&self) -> MutexGuard<'_, LossWatch> {

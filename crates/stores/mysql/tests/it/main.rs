@@ -26,3 +26,4 @@ mod conformance;
 mod locks;
 mod slow;
 mod support;
+mod tail;
