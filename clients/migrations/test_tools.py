@@ -6,6 +6,7 @@ import tempfile
 import uuid
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from projects import Project, build_alembic, build_django, build_drizzle, build_flyway
@@ -29,16 +30,26 @@ def query(sql: str, *flags: str | Path) -> str:
     return run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql, *flags).strip()
 
 
-def describe_schema() -> str:
-    """Changes if a tool has replaced anything in a function."""
-    return query(
-        """SELECT md5(string_agg(text, '' ORDER BY text)) FROM (
-            SELECT pronamespace, concat(pg_get_functiondef(oid), proacl) FROM pg_proc
-            UNION ALL SELECT relnamespace, relname::text FROM pg_class
-            UNION ALL SELECT relnamespace, concat(relname, pg_get_expr(adbin, adrelid))
-                FROM pg_attrdef JOIN pg_class ON pg_class.oid = adrelid
-        ) AS o (home, text) WHERE home = to_regnamespace('postrider')"""
-    )
+class Schema(NamedTuple):
+    # Changes if a tool has replaced anything in a function.
+    objects: str
+    defaults_and_triggers: str
+
+
+def describe_schema() -> Schema:
+    def digest(rows: str) -> str:
+        return query(
+            f"""SELECT md5(string_agg(text, '' ORDER BY text)) FROM ({rows}) AS o (home, text)
+            WHERE home = to_regnamespace('postrider')"""
+        )
+
+    objects = """SELECT pronamespace, concat(pg_get_functiondef(oid), proacl) FROM pg_proc
+        UNION ALL SELECT relnamespace, relname::text FROM pg_class"""
+    others = """SELECT relnamespace, concat(relname, pg_get_expr(adbin, adrelid))
+            FROM pg_attrdef JOIN pg_class ON pg_class.oid = adrelid
+        UNION ALL SELECT relnamespace, concat(relname, tgname)
+            FROM pg_trigger JOIN pg_class ON pg_class.oid = tgrelid WHERE NOT tgisinternal"""
+    return Schema(digest(objects), digest(others))
 
 
 def enter_copy(template: str) -> str:
@@ -73,7 +84,7 @@ def print_script(version: int) -> str:
     return run(*command) + run(*command, configure("logged")) + run(*command, configure("changes"))
 
 
-def check_tool(build: Callable[[str, str, str], Project], version: int, expected: str) -> None:
+def check_tool(build: Callable[[str, str, str], Project], version: int, expected: Schema) -> None:
     project = build(BEFORE, print_script(version), AFTER)
     for name, text in project.files.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
@@ -87,7 +98,7 @@ def check_tool(build: Callable[[str, str, str], Project], version: int, expected
 
     query("CREATE TABLE ready AS SELECT 42 AS n")
     run(*project.command.split())
-    assert describe_schema() == expected, "the schema differs from that of postrider init"
+    assert describe_schema().objects == expected.objects, "the tool changed the script"
     query("SELECT postrider.tick()")
     n = query("SELECT max(partitions) FROM postrider.generation WHERE outbox = 'outbox'")
     feed = f"postrider.read_feed('outbox', postrider.partition_of('42', {n}), NULL, 1000, {n})"
@@ -95,6 +106,11 @@ def check_tool(build: Callable[[str, str, str], Project], version: int, expected
         "the event is not in the feed"
     )
     run(POSTRIDER, "consumers", "list", configure())
+    if version:
+        # An upgrade leaves the step that locks an outbox to a relay or init.
+        for outbox in ("outbox", "logged", "changes"):
+            run(POSTRIDER, "init", configure(outbox))
+    assert describe_schema() == expected, "the schema differs from that of postrider init"
 
 
 def main() -> None:
