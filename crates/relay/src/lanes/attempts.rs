@@ -1,0 +1,45 @@
+//! What a lane remembers of the failures of its head.
+
+use std::time::Duration;
+
+use postrider_core::Code;
+
+/// How sure it is that an event fails by itself, and not because the sink is down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Blame {
+    #[default]
+    Unknown,
+    /// The sink confirmed others at about the time of its first failure.
+    Likely,
+    /// The sink confirmed others well after its first failure, and it failed again.
+    Certain,
+}
+
+/// Failures of a lane's head.
+#[derive(Debug, Default)]
+pub(crate) struct LaneAttempts {
+    /// All failures except early retries such as probes. They lengthen the backoff.
+    pub(crate) all: u32,
+    /// Failures while the sink accepted other events. They use up the event's attempts.
+    pub(crate) counted: u32,
+    /// The sink's successes when the head last failed.
+    pub(crate) successes_seen: u64,
+    /// The sink's successes when it first failed, if that says something about the sink
+    /// (`circuit.rs`).
+    pub(crate) began: Option<u64>,
+    /// Whether the sink said for how long to wait.
+    pub(crate) asked: bool,
+    /// The sink's successes when the head was first sent, and those of its own key in that call.
+    pub(crate) successes_at_send: u64,
+    pub(crate) blame: Blame,
+    pub(crate) first_failed_at: Duration,
+    /// When the head last failed.
+    pub(crate) failed_at: Duration,
+    /// When its backoff ends.
+    pub(crate) retry_at: Duration,
+    /// The last error, as the reason of a dead letter.
+    pub(crate) reason: String,
+    pub(crate) code: Option<&'static Code>,
+    /// Whether a log line has said that it keeps failing.
+    pub(crate) is_reported: bool,
+}

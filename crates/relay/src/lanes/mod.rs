@@ -1,0 +1,307 @@
+//! Lanes: one queue per key, at most one chain of each in flight.
+//!
+//! What lives here: the queues, and which lanes are ready. What does not: which call carries what
+//! (`take.rs`), waits (`waiting.rs`), sending, retry decisions, the window.
+//! Invariant: a lane's items leave from its head, in order. A lane in flight is never ready.
+
+mod attempts;
+mod item;
+mod take;
+mod waiting;
+
+use std::collections::{HashSet, VecDeque};
+
+use hashbrown::HashTable;
+use postrider_core::{AttemptLog, DeadLetterId, Entry, FailedAttempt, Key};
+use slab::Slab;
+
+use crate::store_ops::measure_log;
+pub(crate) use attempts::{Blame, LaneAttempts};
+pub(crate) use item::{Item, NewItem, Origin};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LaneState {
+    /// In the ready queue.
+    Ready,
+    InFlight,
+    /// Between attempts.
+    Waiting,
+}
+
+/// Which ready lanes a call carries. Retries are sent separately, so that a retry that hangs does
+/// not delay new events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum CallKind {
+    /// Heads that were not tried yet.
+    First,
+    /// Heads that failed before.
+    #[default]
+    Again,
+}
+
+impl CallKind {
+    pub(crate) fn other(self) -> Self {
+        match self {
+            Self::First => Self::Again,
+            Self::Again => Self::First,
+        }
+    }
+}
+
+/// A lane's number, valid while the lane has items.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct LaneId(usize);
+
+#[derive(Debug)]
+struct Lane {
+    /// The hash of its key; the items hold the key itself.
+    hash: u64,
+    head: usize,
+    tail: usize,
+    state: LaneState,
+    tries: LaneAttempts,
+    /// The failures of its head, for a dead letter.
+    log: AttemptLog,
+}
+
+/// Items of one call, by lane, in the order of the call.
+#[derive(Debug, Default)]
+pub(crate) struct Chains {
+    /// (lane, number of items taken from its head).
+    pub(crate) taken: Vec<(LaneId, usize)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Lanes {
+    items: Slab<Item>,
+    lanes: Slab<Lane>,
+    hasher: ahash::RandomState,
+    by_key: HashTable<usize>,
+    ready: VecDeque<usize>,
+    /// As `ready`, of `CallKind::Again`.
+    again: VecDeque<usize>,
+    bytes: usize,
+    dead_letters: usize,
+    unsendable: usize,
+    log_bytes: usize,
+    is_oldest_first: bool,
+}
+
+impl Lanes {
+    /// Returns lanes that go by the age of their heads instead of in turn. Under a rate limit,
+    /// quiet keys would otherwise run minutes ahead of the checkpoint.
+    pub(crate) fn oldest_first() -> Self {
+        Self { is_oldest_first: true, ..Self::default() }
+    }
+
+    /// Puts an entry at the end of its key's lane.
+    ///
+    /// # Panics
+    /// If the entry has no key.
+    pub(crate) fn push(&mut self, new: NewItem) {
+        let NewItem { entry, origin, earlier_attempts, sendable, withheld } = new;
+        let key = entry.key().expect("what enters a lane has a key");
+        let hash = self.hasher.hash_one(key);
+        let found = self.find(hash, key);
+        self.bytes += entry.cost_bytes();
+        self.dead_letters += usize::from(matches!(origin, Origin::DeadLetter(_)));
+        let item = Item { entry, origin, earlier_attempts, sendable, withheld, next: None };
+        self.unsendable += usize::from(!item.can_be_sent());
+        let item = self.items.insert(item);
+        if let Some(lane) = found {
+            let tail = std::mem::replace(&mut self.lanes[lane].tail, item);
+            self.items[tail].next = Some(item);
+            return;
+        }
+        let state = LaneState::Ready;
+        let tries = LaneAttempts::default();
+        let log = AttemptLog::default();
+        let lane = self.lanes.insert(Lane { hash, head: item, tail: item, state, tries, log });
+        let lanes = &self.lanes;
+        self.by_key.insert_unique(hash, lane, |&lane| lanes[lane].hash);
+        self.enqueue(lane);
+    }
+
+    fn enqueue(&mut self, lane: usize) {
+        let kind = self.call_kind(lane);
+        // Retries stay in turn, or old events that always fail could use up the rate.
+        if self.is_oldest_first && kind == CallKind::First {
+            let seq = |lane| self.head(LaneId(lane)).seq();
+            let at = self.ready.partition_point(|&other| seq(other) <= seq(lane));
+            self.ready.insert(at, lane);
+        } else {
+            self.queue_mut(kind).push_back(lane);
+        }
+    }
+
+    /// Returns whether the lane's next call is a retry. Attempts that a released dead letter had
+    /// earlier count too.
+    fn call_kind(&self, lane: usize) -> CallKind {
+        let lane = &self.lanes[lane];
+        let tried = lane.tries.all > 0 || self.items[lane.head].earlier_attempts > 0;
+        if tried { CallKind::Again } else { CallKind::First }
+    }
+
+    fn queue_mut(&mut self, kind: CallKind) -> &mut VecDeque<usize> {
+        match kind {
+            CallKind::First => &mut self.ready,
+            CallKind::Again => &mut self.again,
+        }
+    }
+
+    fn find(&self, hash: u64, key: &Key) -> Option<usize> {
+        let same = |&lane: &usize| self.key(LaneId(lane)) == key;
+        self.by_key.find(hash, same).copied()
+    }
+
+    pub(crate) fn has_key(&self, key: &Key) -> bool {
+        self.find(self.hasher.hash_one(key), key).is_some()
+    }
+
+    /// Returns whether the key has items from the feed. Its later events then queue behind them.
+    pub(crate) fn has_feed_items(&self, key: &Key) -> bool {
+        let Some(lane) = self.find(self.hasher.hash_one(key), key) else { return false };
+        let mut at = Some(self.lanes[lane].head);
+        while let Some(item) = at {
+            if matches!(self.items[item].origin, Origin::Feed(_)) {
+                return true;
+            }
+            at = self.items[item].next;
+        }
+        false
+    }
+
+    /// Keeps a failure of a lane's head, unless all logs together have `max_bytes` already.
+    pub(crate) fn log_attempt(&mut self, lane: LaneId, attempt: FailedAttempt, max_bytes: usize) {
+        if self.log_bytes < max_bytes {
+            let mut log = self.take_log(lane);
+            log.push(attempt);
+            self.log_bytes += measure_log(&log);
+            self.lanes[lane.0].log = log;
+        }
+    }
+
+    pub(crate) fn take_log(&mut self, lane: LaneId) -> AttemptLog {
+        let log = std::mem::take(&mut self.lanes[lane.0].log);
+        self.log_bytes -= measure_log(&log);
+        log
+    }
+
+    /// Marks exactly the entries that `is_withheld` selects, and ends the wait of such a head.
+    pub(crate) fn withhold(&mut self, is_withheld: impl Fn(&Entry) -> bool) {
+        self.items.iter_mut().for_each(|(_, item)| item.withheld = is_withheld(&item.entry));
+        self.unsendable = self.items.iter().filter(|(_, item)| !item.can_be_sent()).count();
+        for lane in self.list_waiting(|item| item.withheld) {
+            self.make_ready(lane);
+        }
+    }
+
+    /// Removes the head of a lane that is not ready: it was confirmed or becomes a dead letter.
+    /// Returns it, and whether the lane has more items. If not, the lane's number can be reused.
+    pub(crate) fn pop(&mut self, lane: LaneId) -> (Item, bool) {
+        if self.log_bytes > 0 {
+            self.take_log(lane);
+        }
+        let state = &mut self.lanes[lane.0];
+        let item = self.items.remove(state.head);
+        state.tries = LaneAttempts::default();
+        self.bytes -= item.entry.cost_bytes();
+        self.dead_letters -= usize::from(matches!(item.origin, Origin::DeadLetter(_)));
+        self.unsendable -= usize::from(!item.can_be_sent());
+        match item.next {
+            Some(next) => state.head = next,
+            None => {
+                let hash = self.lanes.remove(lane.0).hash;
+                if let Ok(found) = self.by_key.find_entry(hash, |&found| found == lane.0) {
+                    found.remove();
+                }
+            }
+        }
+        let left = item.next.is_some();
+        (item, left)
+    }
+
+    /// Removes a whole lane that is not ready, head first.
+    pub(crate) fn pop_all(&mut self, lane: LaneId) -> Vec<Item> {
+        let mut items = Vec::new();
+        loop {
+            let (item, left) = self.pop(lane);
+            items.push(item);
+            if !left {
+                return items;
+            }
+        }
+    }
+
+    pub(crate) fn head(&self, lane: LaneId) -> &Item {
+        &self.items[self.lanes[lane.0].head]
+    }
+
+    pub(crate) fn key(&self, lane: LaneId) -> &Key {
+        self.head(lane).entry.key().expect("what enters a lane has a key")
+    }
+
+    pub(crate) fn attempts_mut(&mut self, lane: LaneId) -> &mut LaneAttempts {
+        &mut self.lanes[lane.0].tries
+    }
+
+    pub(crate) fn attempts(&self, lane: LaneId) -> &LaneAttempts {
+        &self.lanes[lane.0].tries
+    }
+
+    /// Makes the lane ready, if it still has items.
+    pub(crate) fn make_ready(&mut self, lane: LaneId) {
+        if let Some(state) = self.lanes.get_mut(lane.0)
+            && state.state != LaneState::Ready
+        {
+            state.state = LaneState::Ready;
+            self.enqueue(lane.0);
+        }
+    }
+
+    /// Whether any ready lane's head satisfies `wanted`.
+    pub(crate) fn has_ready_where(&self, wanted: impl Fn(&Item) -> bool) -> bool {
+        self.ready.iter().chain(&self.again).any(|&lane| wanted(&self.items[self.lanes[lane].head]))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the ids of the released dead letters among the items, and their size in bytes.
+    pub(crate) fn list_dead_letters(&self) -> (HashSet<DeadLetterId>, usize) {
+        let mut ids = HashSet::new();
+        let mut bytes = 0;
+        if self.dead_letters == 0 {
+            return (ids, bytes);
+        }
+        for (_, item) in &self.items {
+            if let Origin::DeadLetter(id) = item.origin {
+                ids.insert(id);
+                bytes += item.entry.cost_bytes();
+            }
+        }
+        (ids, bytes)
+    }
+
+    /// How many released dead letters are among the items.
+    pub(crate) fn dead_letters(&self) -> usize {
+        self.dead_letters
+    }
+
+    pub(crate) fn has_ready(&self, kind: CallKind) -> bool {
+        match kind {
+            CallKind::First => !self.ready.is_empty(),
+            CallKind::Again => !self.again.is_empty(),
+        }
+    }
+
+    /// Counts the ready lanes whose head was not tried yet.
+    pub(crate) fn count_untried(&self) -> usize {
+        self.ready.len()
+    }
+}

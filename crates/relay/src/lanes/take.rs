@@ -1,0 +1,257 @@
+//! Chooses the ready lanes that go next, and how many items of each.
+//!
+//! Invariant: a lane that was taken is in flight. Retries and first attempts never share a call.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+
+use postrider_core::{Capabilities, Chain, Entry};
+
+use super::{CallKind, Chains, Item, LaneAttempts, LaneId, LaneState, Lanes};
+
+impl Lanes {
+    /// Takes ready lanes of one kind into one call, up to the sink's limits. A lane whose head
+    /// `fits` rejects stays ready.
+    pub(crate) fn take(
+        &mut self,
+        kind: CallKind,
+        limits: &Capabilities,
+        records: &mut Vec<postrider_core::Record>,
+        fits: impl Fn(&Item) -> bool,
+    ) -> Chains {
+        let mut chains = Chains::default();
+        let mut bytes = 0;
+        let mut passed = 0;
+        for lanes_left in (1..=self.queue_mut(kind).len()).rev() {
+            if records.len() >= limits.max_batch_records || bytes >= limits.max_batch_bytes {
+                break;
+            }
+            let lane = self.queue_mut(kind).pop_front().expect("counted");
+            let room = limits.max_batch_records - records.len();
+            let most = match limits.chain {
+                Chain::One => 1,
+                Chain::InTurn => (room / lanes_left).max(1),
+                Chain::Many => room,
+            };
+            let mut taken = 0;
+            let mut at = Some(self.lanes[lane].head);
+            while let Some(index) = at.filter(|_| taken < most) {
+                let item = &self.items[index];
+                let Entry::Record(record) = &item.entry else { break };
+                if !item.can_be_sent() {
+                    break;
+                }
+                let cost = item.entry.cost_bytes();
+                let full = !records.is_empty() && bytes + cost > limits.max_batch_bytes;
+                if full || !fits(item) {
+                    break;
+                }
+                bytes += cost;
+                records.push(record.clone());
+                taken += 1;
+                at = item.next;
+            }
+            if taken == 0 {
+                self.queue_mut(kind).push_back(lane);
+                passed += 1;
+                continue;
+            }
+            self.lanes[lane].state = LaneState::InFlight;
+            chains.taken.push((LaneId(lane), taken));
+        }
+        if self.is_oldest_first {
+            self.queue_mut(kind).rotate_right(passed);
+        }
+        chains
+    }
+
+    /// Lists the items that one call could carry, oldest first, whatever their size.
+    pub(crate) fn list_sendable(
+        &self,
+        kind: CallKind,
+        limits: &Capabilities,
+        fits: impl Fn(&Item) -> bool,
+    ) -> impl Iterator<Item = &Item> {
+        let Capabilities { max_batch_records: most, chain, .. } = *limits;
+        let rank = move |at: usize| {
+            let item = &self.items[at];
+            (item.can_be_sent() && fits(item)).then(|| Reverse((item.seq(), at)))
+        };
+        let queue = if kind == CallKind::First { &self.ready } else { &self.again };
+        let heads = queue.iter().filter_map(|&lane| rank(self.lanes[lane].head));
+        let mut next: BinaryHeap<_> = heads.take(most).collect();
+        let merged = std::iter::from_fn(move || {
+            let Reverse((_, at)) = next.pop()?;
+            next.extend(self.items[at].next.filter(|_| chain != Chain::One).and_then(&rank));
+            Some(&self.items[at])
+        });
+        merged.take(most)
+    }
+
+    /// Takes a ready lane whose head can't be sent at all. The lane then counts as in flight.
+    pub(crate) fn take_unsendable(&mut self) -> Option<LaneId> {
+        if self.unsendable == 0 {
+            return None;
+        }
+        let unsendable = |&lane: &usize| !self.items[self.lanes[lane].head].can_be_sent();
+        let found = |queue: &VecDeque<usize>| queue.iter().position(unsendable);
+        let (kind, at) = found(&self.ready)
+            .map(|at| (CallKind::First, at))
+            .or_else(|| found(&self.again).map(|at| (CallKind::Again, at)))?;
+        let lane = self.queue_mut(kind).remove(at).expect("just found");
+        self.lanes[lane].state = LaneState::InFlight;
+        Some(LaneId(lane))
+    }
+
+    /// Takes the `wanted` lanes out of the queue of retries; they count as in flight from now on.
+    /// Leaves those whose head a control withholds.
+    pub(crate) fn take_retries(
+        &mut self,
+        wanted: impl Fn(&Item, &LaneAttempts) -> bool,
+    ) -> Vec<LaneId> {
+        let items = &self.items;
+        let lanes = &mut self.lanes;
+        let mut taken = Vec::new();
+        self.again.retain(|&id| {
+            let lane = &mut lanes[id];
+            let is_taken = items[lane.head].can_be_sent() && wanted(&items[lane.head], &lane.tries);
+            if is_taken {
+                lane.state = LaneState::InFlight;
+                taken.push(LaneId(id));
+            }
+            !is_taken
+        });
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lanes::{NewItem, Origin};
+    use crate::window::Seq;
+    use postrider_core::{
+        Event, EventId, EventType, Key, NewEvent, Position, Record, Timestamp, Topic,
+    };
+
+    const MANY: Capabilities = Capabilities {
+        max_event_bytes: None,
+        max_batch_records: 4,
+        max_batch_bytes: 1 << 20,
+        max_in_flight: 1,
+        chain: Chain::Many,
+        dedup_window: None,
+    };
+
+    fn event(key: &Key) -> Event {
+        let topic = Topic::new("t").expect("valid");
+        let kind = EventType::new("E").expect("valid");
+        let new = NewEvent::builder(key.clone(), topic, kind).build().expect("valid");
+        new.identified(|| EventId::from_uuid(uuid::Uuid::nil()))
+    }
+
+    fn push(lanes: &mut Lanes, key: &str, seq: Seq) {
+        let key = Key::new(key).expect("valid");
+        let entry = Entry::Record(Record {
+            position: Position::START,
+            appended_at: Timestamp::default(),
+            event: event(&key),
+        });
+        let origin = Origin::Feed(seq);
+        lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable: true, withheld: false });
+    }
+
+    #[test]
+    fn a_key_in_flight_is_not_taken_again_and_leaves_in_order() {
+        let mut lanes = Lanes::default();
+        for (key, seq) in [("a", 0), ("b", 1), ("a", 2)] {
+            push(&mut lanes, key, seq);
+        }
+        let mut records = Vec::new();
+        let one = Capabilities { chain: Chain::One, ..MANY };
+        let chains = lanes.take(CallKind::First, &one, &mut records, |_| true);
+        assert_eq!(chains.taken.iter().map(|(_, n)| *n).collect::<Vec<_>>(), [1, 1]);
+        assert!(lanes.take(CallKind::First, &one, &mut Vec::new(), |_| true).taken.is_empty());
+        let (a, _) = chains.taken[0];
+        assert_eq!(lanes.pop(a).0.origin, Origin::Feed(0));
+        assert!(
+            lanes.take(CallKind::First, &one, &mut Vec::new(), |_| true).taken.is_empty(),
+            "still in flight"
+        );
+        lanes.make_ready(a);
+        assert_eq!(lanes.take(CallKind::First, &one, &mut Vec::new(), |_| true).taken, [(a, 1)]);
+        assert_eq!(lanes.pop(a).0.origin, Origin::Feed(2));
+        let (b, _) = chains.taken[1];
+        assert_eq!(lanes.pop(b).0.origin, Origin::Feed(1));
+        assert_eq!((lanes.len(), lanes.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn a_call_carries_whole_chains_up_to_its_limit() {
+        let mut lanes = Lanes::default();
+        for seq in 0..6 {
+            push(&mut lanes, "a", seq);
+        }
+        push(&mut lanes, "b", 6);
+        let mut records = Vec::new();
+        let chains = lanes.take(CallKind::First, &MANY, &mut records, |_| true);
+        assert_eq!(chains.taken.iter().map(|(_, n)| *n).collect::<Vec<_>>(), [4]);
+        let rest = lanes.pop_all(chains.taken[0].0);
+        assert_eq!(rest.len(), 6);
+        assert_eq!(
+            lanes.take(CallKind::First, &MANY, &mut Vec::new(), |_| true).taken.len(),
+            1,
+            "b is ready"
+        );
+    }
+
+    /// A call lasts as long as its longest chain where the sink waits between a key's events.
+    #[test]
+    fn keys_share_a_call_whose_events_go_in_turn() {
+        let mut lanes = Lanes::default();
+        for (key, seq) in (0..6).flat_map(|seq| ["a", "b", "c"].map(|key| (key, seq))) {
+            push(&mut lanes, key, seq);
+        }
+        let in_turn = Capabilities { chain: Chain::InTurn, max_batch_records: 7, ..MANY };
+        let counts = |chains: &Chains| chains.taken.iter().map(|(_, n)| *n).collect::<Vec<_>>();
+        let chains = lanes.take(CallKind::First, &in_turn, &mut Vec::new(), |_| true);
+        assert_eq!(counts(&chains), [2, 2, 3]);
+        lanes.make_ready(chains.taken[0].0);
+        let alone = lanes.take(CallKind::First, &in_turn, &mut Vec::new(), |_| true);
+        assert_eq!(counts(&alone), [6], "nobody else waits");
+        for (lane, _) in &chains.taken {
+            lanes.make_ready(*lane);
+        }
+        let few = Capabilities { max_batch_records: 2, ..in_turn };
+        assert_eq!(counts(&lanes.take(CallKind::First, &few, &mut Vec::new(), |_| true)), [1, 1]);
+    }
+
+    #[test]
+    fn what_failed_is_sent_apart_from_what_did_not() {
+        let mut lanes = Lanes::default();
+        push(&mut lanes, "a", 0);
+        push(&mut lanes, "b", 1);
+        let one = Capabilities { max_batch_records: 1, ..MANY };
+        let (a, _) = lanes.take(CallKind::First, &one, &mut Vec::new(), |_| true).taken[0];
+        lanes.attempts_mut(a).all = 1;
+        lanes.make_wait(a);
+        assert_eq!(lanes.count_waiting(), 1);
+        lanes.make_ready(a);
+        let taken = |lanes: &mut Lanes, kind| {
+            lanes
+                .take(kind, &MANY, &mut Vec::new(), |_| true)
+                .taken
+                .into_iter()
+                .map(|(lane, _)| lane)
+                .collect::<Vec<_>>()
+        };
+        assert_ne!(taken(&mut lanes, CallKind::First), [a], "b alone");
+        assert!(!lanes.has_ready(CallKind::First) && lanes.has_ready(CallKind::Again));
+        assert_eq!(taken(&mut lanes, CallKind::Again), [a]);
+        // After a confirmation, the lane's next event counts as not tried yet.
+        push(&mut lanes, "a", 2);
+        lanes.pop(a);
+        lanes.make_ready(a);
+        assert_eq!(taken(&mut lanes, CallKind::First), [a]);
+    }
+}

@@ -1,0 +1,78 @@
+//! Lanes between two attempts: starting, listing and ending their waits.
+//!
+//! Invariant: a waiting lane is in no queue of ready lanes.
+
+use std::time::Duration;
+
+use super::{CallKind, Item, Lane, LaneAttempts, LaneId, LaneState, Lanes};
+
+impl Lanes {
+    /// Makes the lane wait for another attempt.
+    pub(crate) fn make_wait(&mut self, lane: LaneId) {
+        self.lanes[lane.0].state = LaneState::Waiting;
+    }
+
+    /// Returns the waiting lanes whose head satisfies `wanted`.
+    pub(crate) fn list_waiting(&self, wanted: impl Fn(&Item) -> bool) -> Vec<LaneId> {
+        let waits =
+            |lane: &Lane| lane.state == LaneState::Waiting && wanted(&self.items[lane.head]);
+        self.lanes.iter().filter(|(_, lane)| waits(lane)).map(|(id, _)| LaneId(id)).collect()
+    }
+
+    /// Ends the backoff of every waiting lane whose attempts satisfy `wanted`.
+    pub(crate) fn make_waiting_ready(&mut self, wanted: impl Fn(&LaneAttempts) -> bool) {
+        let waits = |lane: &Lane| lane.state == LaneState::Waiting && wanted(&lane.tries);
+        let found = self.lanes.iter().filter(|(_, lane)| waits(lane));
+        for lane in found.map(|(id, _)| LaneId(id)).collect::<Vec<_>>() {
+            self.make_ready(lane);
+        }
+    }
+
+    /// Lists the waiting lanes with the time of their last failure, unless the sink set their wait.
+    fn list_backoffs(&self) -> impl Iterator<Item = (Duration, LaneId)> {
+        self.lanes
+            .iter()
+            .filter(|(_, lane)| lane.state == LaneState::Waiting && !lane.tries.asked)
+            .map(|(id, lane)| (lane.tries.failed_at, LaneId(id)))
+    }
+
+    /// Returns whether a probe could carry a lane that has failed before.
+    pub(crate) fn can_retry_early(&self) -> bool {
+        self.has_ready(CallKind::Again) || self.list_backoffs().next().is_some()
+    }
+
+    /// Ends the backoff of the `count` lanes whose last failure is the oldest.
+    pub(crate) fn make_longest_waiting_ready(&mut self, count: usize) {
+        let mut lanes: Vec<_> = self.list_backoffs().collect();
+        lanes.sort_unstable();
+        for (_, lane) in lanes.into_iter().take(count) {
+            self.make_ready(lane);
+        }
+    }
+
+    /// Makes the ready lanes whose head satisfies `wanted` wait instead.
+    pub(crate) fn make_ready_wait(&mut self, wanted: impl Fn(&Item) -> bool) {
+        let items = &self.items;
+        let lanes = &mut self.lanes;
+        for queue in [&mut self.ready, &mut self.again] {
+            queue.retain(|&lane| {
+                let lane = &mut lanes[lane];
+                let waits = wanted(&items[lane.head]);
+                if waits {
+                    lane.state = LaneState::Waiting;
+                }
+                !waits
+            });
+        }
+    }
+
+    /// Returns whether the lane exists and waits for another attempt.
+    pub(crate) fn is_waiting(&self, lane: LaneId) -> bool {
+        self.lanes.get(lane.0).is_some_and(|lane| lane.state == LaneState::Waiting)
+    }
+
+    /// Counts the lanes that wait for another attempt.
+    pub(crate) fn count_waiting(&self) -> usize {
+        self.lanes.iter().filter(|(_, lane)| lane.state == LaneState::Waiting).count()
+    }
+}
