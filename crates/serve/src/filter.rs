@@ -8,6 +8,7 @@ use postrider_core::{EventField, EventFilter, Pattern};
 use crate::config::ReaderConfig;
 use crate::problem::{ApiResult, OUT_OF_SCOPE, Problem};
 use crate::query::Query;
+use crate::syntax::find_foreign_syntax;
 
 /// The most values of all filters of one request. Each is compared with each event.
 const MAX_VALUES: usize = 100;
@@ -90,6 +91,10 @@ impl Scope {
     }
 }
 
+fn check_syntax(pattern: &str, is_key: bool) -> ApiResult<()> {
+    find_foreign_syntax(pattern, is_key).map(Problem::bad_parameter).map_or(Ok(()), Err)
+}
+
 /// Adds the parameters that a sink has as settings.
 fn add_patterns(
     mut filter: EventFilter,
@@ -100,11 +105,19 @@ fn add_patterns(
         (EventField::Type, "include-type", "exclude-type"),
         (EventField::Key, "include-key", "exclude-key"),
     ] {
-        filter = narrow(filter, field.clone(), &list(include), |text| text.into());
-        filter = filter.exclude(field, list(exclude));
+        let [included, excluded] = [include, exclude].map(&mut *list);
+        for pattern in included.iter().chain(&excluded) {
+            check_syntax(pattern, field == EventField::Key)?;
+        }
+        filter = narrow(filter, field.clone(), &included, |text| text.into());
+        filter = filter.exclude(field, excluded);
     }
     let mut read = |name| {
-        EventField::parse_headers(&list(name)).map_err(|_| Problem::bad_parameter(BAD_HEADER))
+        let items = list(name);
+        for (_, pattern) in items.iter().filter_map(|item| item.split_once(['=', ':'])) {
+            check_syntax(pattern.trim(), false)?;
+        }
+        EventField::parse_headers(&items).map_err(|_| Problem::bad_parameter(BAD_HEADER))
     };
     for (header, patterns) in read("include-header")? {
         filter = filter.include(header, patterns);

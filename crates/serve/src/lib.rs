@@ -22,7 +22,10 @@ mod routes;
 mod server;
 mod slice;
 mod state;
+mod syntax;
 mod watch;
 
 pub use config::{ReaderConfig, ServeConfig};
 pub use server::FeedServer;
+#[doc(hidden)]
+pub use syntax::find_foreign_syntax;

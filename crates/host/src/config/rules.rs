@@ -101,17 +101,7 @@ fn find_foreign_syntax<'a>(
     are_keys: bool,
 ) -> Option<String> {
     (1..).zip(patterns).find_map(|(number, pattern)| {
-        let remedy = if pattern.starts_with('!') {
-            "'!' does not negate; use an exclude_ setting"
-        } else if pattern.starts_with(['^', '=']) {
-            "a pattern matches the whole text; remove the leading '^' or '='"
-        } else if matches!(pattern.rsplit(['.', '/']).next(), Some(">" | "#")) {
-            "the only wildcard is '*'; use it instead of '>' or '#'"
-        } else if pattern.contains([',', '|']) && !are_keys {
-            "a pattern has no alternatives; write one item for each"
-        } else {
-            return None;
-        };
+        let remedy = postrider_serve::find_foreign_syntax(pattern, are_keys)?;
         Some(format!("item {number}: {remedy}. To match that character itself, write '*' for it"))
     })
 }

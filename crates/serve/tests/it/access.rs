@@ -116,6 +116,10 @@ async fn filters_narrow_what_a_token_sees() {
         let reply = server.client(Some("all")).get(&format!("/cloudevents?{filter}")).await;
         assert_eq!(reply.lines().len(), count, "{filter}");
     }
+    for foreign in ["include-topic=orders.%3E", "exclude-type=a,b", "include-header=region=!eu"] {
+        let reply = server.client(Some("all")).get(&format!("/cloudevents?{foreign}")).await;
+        assert_eq!(reply.problem(), "400 bad_parameter", "{foreign}");
+    }
 }
 
 #[tokio::test]
