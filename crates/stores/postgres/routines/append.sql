@@ -59,11 +59,29 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    sorted    pg_catalog.text[] := ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k
-        WHERE k IS NOT NULL GROUP BY 1 ORDER BY hashtext(k COLLATE "C"), 1);
+    sorted    pg_catalog.text[];
     may_spill boolean := {schema}.has_many_keys({lock_class});
     key       pg_catalog.text;
 BEGIN
+    -- The usual case: all keys are free, so one look at the flag after the last one serves them all.
+    -- It stops at the first key that is not, so the loop below waits with only earlier keys locked.
+    IF cardinality(keys) <= 1000 AND NOT may_spill
+        AND coalesce(current_setting({schema}.name_lock_setting('locks', {lock_class}), true), '')
+            = ''
+        AND {schema}.is_spill_flag_down({lock_class})
+    THEN
+        PERFORM FROM (SELECT hashtext(unnest(keys) COLLATE "C") ORDER BY 1 OFFSET 0) AS k (hash)
+            WHERE NOT pg_try_advisory_xact_lock({lock_class}, k.hash) LIMIT 1;
+        IF NOT FOUND AND {schema}.is_spill_flag_down({lock_class}) THEN
+            -- Counts the samples.
+            PERFORM {schema}.lock_key({lock_class}, s.key, false)
+            FROM (SELECT DISTINCT k.key FROM (SELECT unnest(keys) COLLATE "C") AS k (key)
+                WHERE hashtext(k.key) & 63 = 0) AS s;
+            RETURN;
+        END IF;
+    END IF;
+    sorted := ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k
+        WHERE k IS NOT NULL GROUP BY 1 ORDER BY hashtext(k COLLATE "C"), 1);
     IF cardinality(sorted) > 1000 THEN
         PERFORM {schema}.{outbox_lock_all}();
         RETURN;
@@ -191,9 +209,22 @@ BEGIN
     END IF;
     PERFORM pg_current_xact_id();
     PERFORM {schema}.{outbox_lock_keys}(keys);
-    given := ARRAY(SELECT e.id IS NOT NULL AND (e.given IS NOT false OR NOT {schema}.is_uuid7(e.id))
-        FROM unnest(ids, given, keys) AS e (id, given, key));
-    ids := ARRAY(SELECT coalesce(e.id, {schema}.uuid7()) FROM unnest(ids, keys) AS e (id, key));
+    -- The first two cases are short cuts: no ids, and only ids that a library has generated.
+    IF num_nonnulls(VARIADIC coalesce(ids, '{}')) = 0 THEN
+        given := NULL;
+        ids := {schema}.uuid7_array(greatest(cardinality(ids), cardinality(keys)));
+    ELSIF given = array_fill(false, ARRAY[cardinality(ids)]) AND array_dims(ids) = array_dims(given)
+        AND cardinality(ids) = cardinality(keys) AND NOT EXISTS (
+            SELECT FROM (SELECT unnest(ids)) AS e (id)
+            WHERE get_byte(uuid_send(e.id), 6) >> 4 IS DISTINCT FROM 7)
+    THEN
+        given := NULL;
+    ELSE
+        given := ARRAY(
+            SELECT e.id IS NOT NULL AND (e.given IS NOT false OR NOT {schema}.is_uuid7(e.id))
+            FROM unnest(ids, given, keys) AS e (id, given, key));
+        ids := ARRAY(SELECT coalesce(e.id, {schema}.uuid7()) FROM unnest(ids, keys) AS e (id, key));
+    END IF;
     IF true = ANY (given) THEN
         -- An event stays where its id is fresh, or is new and comes here first.
         WITH claimed AS (
@@ -215,13 +246,35 @@ BEGIN
     IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
         PERFORM {schema}.resume_sequences({outbox_text});
     END IF;
-    -- A scan of unnest, with nothing beside it, yields the arrays' own order.
-    INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
-    SELECT e.id, e.key, e.topic, e.type, coalesce(e.content_type, {content_type_text}),
-        e.headers::json, {payload_in}
-    FROM unnest(ids, keys, topics, types, content_types, headers, payloads, keep)
-        AS e (id, key, topic, type, content_type, headers, payload, keep)
-    WHERE e.keep IS NOT false;
+    -- A value that has its column's type is not checked again. So whatever an event shares with the
+    -- first one is checked once.
+    DECLARE
+        n           integer := array_position(coalesce(keep, ARRAY[true]), true);
+        one_topic   {schema}.event_topic := coalesce(topics[n], '-');
+        one_type    {schema}.event_type := coalesce(types[n], '-');
+        one_content {schema}.event_content_type := coalesce(content_types[n], {content_type_text});
+        one_headers {schema}.event_headers := headers[n]::json;
+        one_text    pg_catalog.text := headers[n];
+    BEGIN
+        -- In a select list, unnest yields the arrays' own order and copies nothing.
+        INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
+        SELECT e.id, e.key,
+            CASE e.topic COLLATE "C" WHEN one_topic THEN one_topic
+                ELSE e.topic::{schema}.event_topic COLLATE "C" END,
+            CASE e.type COLLATE "C" WHEN one_type THEN one_type
+                ELSE e.type::{schema}.event_type COLLATE "C" END,
+            CASE coalesce(e.content_type, {content_type_text}) COLLATE "C"
+                WHEN one_content THEN one_content
+                ELSE coalesce(e.content_type, {content_type_text})
+                    ::{schema}.event_content_type COLLATE "C" END,
+            CASE e.headers COLLATE "C" WHEN one_text THEN one_headers
+                ELSE e.headers::json::{schema}.event_headers END,
+            {payload_in}
+        FROM (SELECT unnest(ids), unnest(keys), unnest(topics), unnest(types),
+                unnest(content_types), unnest(headers), unnest(payloads), unnest(keep))
+            AS e (id, key, topic, type, content_type, headers, payload, keep)
+        WHERE e.keep IS NOT false;
+    END;
     RETURN ids;
 END
 $body$;

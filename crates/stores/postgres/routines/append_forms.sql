@@ -97,20 +97,26 @@ BEGIN
                 USING ERRCODE = 'invalid_parameter_value';
         END IF;
         -- A scan of a function, with nothing beside it, yields the array's own order.
-        SELECT count(*) AS events, array_agg(e.id) AS ids,
-            array_agg(coalesce(e.key, '')::{schema}.event_key::text) AS keys,
-            array_agg(coalesce(e.topic, '')::{schema}.event_topic::text) AS topics,
-            array_agg(coalesce(e.type, '')::{schema}.event_type::text) AS types,
-            array_agg(coalesce(e.content_type, {content_type_text})
-                ::{schema}.event_content_type::text) AS content_types,
-            array_agg(e.headers::{schema}.event_headers::text) AS headers,
-            array_agg(e.payload) AS payloads, count(e.not_before) AS later,
-            array_agg({schema}.parse_not_before(e.not_before)) AS times,
-            count(({payload_in})::{schema}.event_{payload}) AS checked
+        -- The casts are checks. Whatever an event shares with the first one is checked once.
+        SELECT b.*, (b.topics[:1] || array_remove(b.topics, b.topics[1]))::{schema}.event_topic[],
+            (b.types[:1] || array_remove(b.types, b.types[1]))::{schema}.event_type[],
+            (b.content_types[:1] || array_remove(b.content_types, b.content_types[1]))
+                ::{schema}.event_content_type[],
+            (b.headers[:1] || array_remove(b.headers, b.headers[1]))::{schema}.event_headers[]
         INTO batch
-        FROM (SELECT r.*, decode(r.base64, 'base64') AS payload
-            FROM json_to_recordset(events::json) AS r (id uuid, key text, topic text, type text,
-                content_type text, headers json, base64 text, not_before text) OFFSET 0) AS e;
+        FROM (SELECT count(*) AS events, array_agg(e.id) AS ids,
+                array_agg(coalesce(e.key, '')::{schema}.event_key::text) AS keys,
+                array_agg(coalesce(e.topic, '')) AS topics,
+                array_agg(coalesce(e.type, '')) AS types,
+                array_agg(coalesce(e.content_type, {content_type_text})) AS content_types,
+                array_agg(e.headers::text) AS headers,
+                array_agg(e.payload) AS payloads, count(e.not_before) AS later,
+                array_agg({schema}.parse_not_before(e.not_before)) AS times,
+                count(({payload_in})::{schema}.event_{payload}) AS checked
+            FROM (SELECT r.*, decode(r.base64, 'base64') AS payload
+                FROM json_to_recordset(events::json) AS r (id uuid, key text, topic text, type text,
+                    content_type text, headers json, base64 text, not_before text) OFFSET 0) AS e
+            ) AS b;
     EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
         -- A domain's check is named by what a refusal should say.
         GET STACKED DIAGNOSTICS rule = CONSTRAINT_NAME;

@@ -22,6 +22,26 @@ BEGIN
 END
 $do$;
 
+-- Returns new UUIDs of version 7, in ascending order. Random bytes for each would cost a third of
+-- its insert. So they have a counter with a random start (RFC 9562, 6.2), then 32 bits of a hash
+-- with a random seed.
+CREATE OR REPLACE FUNCTION {schema}.uuid7_array(count integer) RETURNS uuid[]
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan AS $body$
+DECLARE
+    first pg_catalog.text := encode(uuid_send({schema}.uuid7()), 'hex');
+    high  pg_catalog.text := left(first, 16);
+    -- The counter's top bit starts at zero, so it cannot run into the variant.
+    low   bigint := ('x' || right(first, 16))::bit(64)::bigint & ~(1::bigint << 61);
+    seed  bigint := uuid_hash_extended(gen_random_uuid(), 0);
+BEGIN
+    RETURN ARRAY(
+        SELECT (high
+            || to_hex(low + (e.n << 32) + (hashint8extended(e.n, seed) & 4294967295)))::uuid
+        FROM (SELECT generate_series(1, count::bigint)) AS e (n));
+END
+$body$;
+
 -- Whether a UUID has version 7. One operator, because each transaction of a writer prepares it.
 CREATE OR REPLACE FUNCTION {schema}.is_uuid7(id uuid) RETURNS boolean
 LANGUAGE sql IMMUTABLE PARALLEL SAFE

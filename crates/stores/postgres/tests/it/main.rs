@@ -13,6 +13,7 @@ mod any_table;
 mod append;
 mod applications;
 mod audit;
+mod batches;
 mod by_sql;
 mod conformance;
 mod connections;
