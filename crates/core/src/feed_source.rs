@@ -242,8 +242,15 @@ impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
             if self.advance(entries.len(), &position) {
                 return Ok(ReadOutcome::Batch(Batch { entries, position }));
             }
-            let wait = if self.feed.watches() { UNWATCHED_AT_MOST } else { self.wait };
-            wait_for_news(&*self.feed, &self.after, &*self.clock, wait).await;
+            let wait = if !self.feed.watches() {
+                self.wait
+            } else if position == self.after {
+                UNWATCHED_AT_MOST
+            } else {
+                QUIET_POSITION_EVERY
+            };
+            // `after` may lag behind, and a wait for news after it would end at once.
+            wait_for_news(&*self.feed, &position, &*self.clock, wait).await;
             self.wait = (self.wait * 2).min(self.poll.idle);
         }
     }
@@ -274,7 +281,7 @@ mod tests {
     use super::*;
 
     /// A feed whose pages take a while.
-    struct SlowFeed(AtomicUsize);
+    struct SlowFeed(AtomicUsize, Duration);
 
     #[async_trait]
     impl Feed for SlowFeed {
@@ -293,7 +300,7 @@ mod tests {
             limit: BatchLimit,
         ) -> Result<FeedPage> {
             self.0.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(self.1).await;
             let position = Position::from_bytes(&limit.records.to_be_bytes())?;
             Ok(FeedPage { entries: Vec::new(), position, ended: None })
         }
@@ -304,6 +311,17 @@ mod tests {
 
         async fn position_at(&self, _: &PartitionId, _: Timestamp) -> Result<Position> {
             Ok(Position::START)
+        }
+
+        fn watches(&self) -> bool {
+            true
+        }
+
+        /// Its head is at 2.
+        async fn changed_after(&self, after: &Position) {
+            if after.as_bytes() == 2usize.to_be_bytes() {
+                std::future::pending().await
+            }
         }
     }
 
@@ -324,16 +342,31 @@ mod tests {
         }
     }
 
-    /// A relay cancels `next` to report a checkpoint, and then calls it again.
-    #[tokio::test(start_paused = true)]
-    async fn a_page_on_its_way_is_not_asked_for_again() {
-        let feed = Arc::new(SlowFeed(AtomicUsize::new(0)));
+    async fn open(read_time: Duration) -> (Arc<SlowFeed>, Box<dyn Reader>) {
+        let feed = Arc::new(SlowFeed(AtomicUsize::new(0), read_time));
         let clock = Arc::new(TokioClock(tokio::time::Instant::now()));
         let source = FeedSource::new(Arc::clone(&feed), clock, PollInterval::default());
         let consumer = ConsumerName::new("c").expect("a valid name");
         let partition = PartitionId::numbered(0, 1);
         let from = StartFrom::After(Position::START);
-        let mut reader = source.open(&consumer, &partition, from).await.expect("opened");
+        (feed, source.open(&consumer, &partition, from).await.expect("opened"))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quiet_partition_reports_its_position_without_polling_meanwhile() {
+        let (feed, mut reader) = open(Duration::from_millis(1)).await;
+        for records in [1, 2] {
+            let next = reader.next(BatchLimit { records, bytes: 1 });
+            let next = tokio::time::timeout(2 * QUIET_POSITION_EVERY, next).await;
+            next.expect("in time").expect("a position");
+        }
+        assert_eq!(feed.0.load(Ordering::Relaxed), 3);
+    }
+
+    /// A relay cancels `next` to report a checkpoint, and then calls it again.
+    #[tokio::test(start_paused = true)]
+    async fn a_page_on_its_way_is_not_asked_for_again() {
+        let (feed, mut reader) = open(Duration::from_secs(1)).await;
         let few = BatchLimit { records: 7, bytes: 7 };
         for _ in 0..3 {
             let left = tokio::time::timeout(Duration::from_millis(300), reader.next(few)).await;

@@ -18,7 +18,7 @@ use tokio_postgres::types::Type;
 use crate::names::Names;
 use crate::stall::{StallCause, StallMonitor};
 
-/// The watch's first and longest pause; each look without news doubles it.
+/// The watch's first and longest pause; each look without news adds half to it.
 const LOOK_BUSY: Duration = Duration::from_millis(5);
 const LOOK_IDLE: Duration = Duration::from_secs(1);
 /// Another session makes the tick at this moment: it commits within about this time.
@@ -29,6 +29,20 @@ const MAX_LOOKS: u32 = 5_000;
 const SLOW_LOOK: Duration = Duration::from_secs(5);
 
 const TICK: &str = "SELECT newest, outcome, wait_ms FROM {schema}.{outbox_tick}($1)";
+
+/// Tokio's timers ring up to this much too late, which would lengthen each interval.
+const TIMER_SLACK: Duration = Duration::from_millis(2);
+
+async fn sleep_exactly_until(due: Instant) {
+    if due > Instant::now() + TIMER_SLACK {
+        tokio::time::sleep_until(due - TIMER_SLACK).await;
+    }
+    let rest = due.saturating_duration_since(Instant::now());
+    if !rest.is_zero() {
+        // It fails only when the runtime ends, and the server checks the interval too.
+        let _ = tokio::task::spawn_blocking(move || std::thread::sleep(rest)).await;
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct FeedHead {
@@ -126,7 +140,7 @@ impl FeedHead {
         // Before that the server would only answer that it is too early.
         let made = *self.made.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(due) = made.and_then(|made| made.checked_add(self.interval)) {
-            tokio::time::sleep_until(due).await;
+            sleep_exactly_until(due).await;
         }
         for _ in 0..MAX_LOOKS {
             let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
@@ -185,7 +199,7 @@ impl FeedHead {
             if found.as_ref().is_ok_and(|found| *found > stamp) {
                 break;
             }
-            *pause = (*pause * 2).min(LOOK_IDLE);
+            *pause = (*pause * 3 / 2).min(LOOK_IDLE);
             if found.is_err() || self.stall.check().is_err() {
                 return;
             }
