@@ -22,7 +22,9 @@ pub(crate) fn check_text(what: &'static str, text: &str, max_bytes: usize) -> Re
             text.len()
         )));
     }
-    if let Some(at) = text.chars().position(char::is_control) {
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_plain = text.bytes().fold(true, |all, byte| all & (0x20..0x7f).contains(&byte));
+    if !is_plain && let Some(at) = text.chars().position(char::is_control) {
         return Err(Error::permanent(format!(
             "{what} has a control character at position {}; remove it",
             at + 1
