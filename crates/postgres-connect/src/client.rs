@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use postrider_transport::{AnswerLimit, Filter, FrameScanner, Stream};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::task::JoinSet;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
@@ -18,6 +18,9 @@ use tokio_postgres::{Client, Config, Error};
 
 use crate::channel::Channel;
 use crate::rules::ResponseRules;
+
+/// The driver asks for 8 KiB at a time, which is a system call for every 30 rows of a backlog.
+const READ_BYTES: usize = 64 << 10;
 
 /// Moves the bytes of one client. Dropping it closes the connection.
 pub struct ClientTask {
@@ -33,7 +36,8 @@ pub struct ClientTask {
 pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, ClientTask), Error> {
     let limit = AnswerLimit::default();
     let scanner = FrameScanner::new(ResponseRules::new(limit.clone()));
-    let (stream, filter) = Filter::new(channel.stream, scanner);
+    let (stream, filter) =
+        Filter::new(BufReader::with_capacity(READ_BYTES, channel.stream), scanner);
     let established = ConnectedStream { stream, certificate_hash: channel.certificate_hash };
     // In this mode the driver sends no request for TLS, and takes the connector's stream as it is.
     let mut config = config.clone();
@@ -58,7 +62,7 @@ pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, Client
 
 /// An open connection that poses as a TLS connector, to give the driver its channel binding.
 struct ConnectedStream {
-    stream: Filter<Stream>,
+    stream: Filter<BufReader<Stream>>,
     certificate_hash: Option<Vec<u8>>,
 }
 
