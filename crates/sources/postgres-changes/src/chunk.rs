@@ -11,6 +11,7 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use memchr::{memchr, memchr_iter};
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_replication::Value;
@@ -24,6 +25,8 @@ use crate::table::{Table, Visibility};
 pub(crate) const CHUNK_BYTES: usize = 4 << 20;
 /// Most rows of a chunk. A kill repeats one chunk.
 pub(crate) const CHUNK_ROWS: usize = 16_384;
+/// The rows from which the size of their chunk is estimated.
+const SAMPLE_ROWS: usize = 64;
 pub(crate) const PLACE: &str = "read a snapshot";
 /// Types with a lower `oid` are PostgreSQL's own.
 const FIRST_USER_OID: u32 = 16_384;
@@ -243,6 +246,11 @@ impl CopyResult {
                 }
             }
             self.lines += 1;
+            if self.lines == SAMPLE_ROWS {
+                // Growing by doubling would copy every row once more.
+                let expected = (self.rows.size_bytes() / SAMPLE_ROWS).saturating_mul(limit);
+                self.rows.bytes.reserve(expected.min(CHUNK_BYTES) / 8 * 9);
+            }
             let bytes = self.rows.size_bytes() + self.texts.bytes;
             self.is_cut = bytes >= 2 * CHUNK_BYTES || self.lines > limit;
             self.last_line = Some(line);
@@ -291,9 +299,12 @@ fn split_line<'a>(line: &'a [u8], buffer: &'a mut Vec<u8>) -> Vec<Value<'a>> {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let mut values = Vec::with_capacity(16);
     buffer.clear();
-    buffer.resize(if line.contains(&b'\\') { line.len() } else { 0 }, 0);
+    buffer.resize(if memchr(b'\\', line).is_some() { line.len() } else { 0 }, 0);
     let mut room = &mut buffer[..];
-    for field in line.split(|byte| *byte == b'\t') {
+    let mut start = 0;
+    for end in memchr_iter(b'\t', line).chain([line.len()]) {
+        let field = &line[start..end];
+        start = end + 1;
         values.push(if field == b"\\N" {
             Value::Null
         } else if room.is_empty() || !field.contains(&b'\\') {

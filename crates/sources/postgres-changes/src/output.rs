@@ -9,17 +9,41 @@ use std::sync::Arc;
 use postrider_core::{Batch, ConsumerName, Entry, Error, Result};
 use postrider_postgres_session::log::WalPosition;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use crate::keys::KeyList;
 use crate::shared::{Progress, SharedState, StateUpdate, lock};
 
 /// A page is sent at this cost, in bytes; the relay reads as much at once.
-const PAGE_BYTES: usize = 1 << 20;
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
 
 pub(crate) struct Page {
     pub(crate) batch: Batch,
     /// Nothing follows until it is checkpointed.
     pub(crate) is_barrier: bool,
+}
+
+/// The way to the relay, and how far it has been used.
+pub(crate) struct PageSender {
+    sender: mpsc::Sender<Result<Page>>,
+    sent: Option<WalPosition>,
+}
+
+impl PageSender {
+    /// Moves the entries into a page that ends at `place`. It waits while the relay has no room.
+    pub(crate) async fn send(
+        &mut self,
+        entries: &mut Vec<Entry>,
+        place: WalPosition,
+        is_barrier: bool,
+    ) -> Result<()> {
+        let entries = std::mem::replace(entries, Vec::with_capacity(entries.len()));
+        let page = Page { batch: Batch { entries, position: place.encode()? }, is_barrier };
+        let sent = self.sender.send(Ok(page)).await;
+        sent.map_err(|_| Error::transient("the reader was closed"))?;
+        self.sent = Some(place);
+        Ok(())
+    }
 }
 
 pub(crate) struct Output {
@@ -29,6 +53,8 @@ pub(crate) struct Output {
     sender: mpsc::Sender<Result<Page>>,
     /// The position after the last page that was sent, or the checkpoint.
     pub(crate) sent: Option<WalPosition>,
+    /// Sends the rows of a chunk. No other page is sent, and `sent` is old, until it is joined.
+    task: JoinSet<(PageSender, Result<()>)>,
     /// The next session replaces the slot.
     pub(crate) is_slot_unreadable: bool,
 }
@@ -41,7 +67,21 @@ impl Output {
         sender: mpsc::Sender<Result<Page>>,
     ) -> Self {
         let sent = *progress.durable.borrow();
-        Self { shared, consumer, progress, sender, sent, is_slot_unreadable: false }
+        let task = JoinSet::new();
+        Self { shared, consumer, progress, sender, sent, task, is_slot_unreadable: false }
+    }
+
+    fn to_sender(&self) -> PageSender {
+        PageSender { sender: self.sender.clone(), sent: self.sent }
+    }
+
+    /// Waits until the task has sent its pages. An error must end the session. Cancel-safe.
+    pub(crate) async fn join_task(&mut self) -> Result<()> {
+        let Some(ended) = self.task.join_next().await else { return Ok(()) };
+        let (pages, result) =
+            ended.map_err(|error| Error::corrupt("send a snapshot's rows").with_source(error))?;
+        self.sent = pages.sent;
+        result
     }
 
     /// Tells the relay of trouble, unless it has not yet taken what came before.
@@ -106,6 +146,17 @@ impl<'a> PageBuilder<'a> {
         self.advance_to(place);
     }
 
+    /// Lets a task send all up to `end`. The page must be empty, and the last task joined.
+    pub(crate) fn hand_to_task<F>(&mut self, end: WalPosition, send: impl FnOnce(PageSender) -> F)
+    where
+        F: Future<Output = (PageSender, Result<()>)> + Send + 'static,
+    {
+        debug_assert!(self.entries.is_empty() && self.output.task.is_empty());
+        self.advance_to(end);
+        self.has_moved = false;
+        self.output.task.spawn(send(self.output.to_sender()));
+    }
+
     /// Returns whether the page should be sent before more is added. It leaves room for an entry
     /// of the usual size, so that the relay can take the page in one piece.
     pub(crate) fn is_full(&self) -> bool {
@@ -121,6 +172,7 @@ impl<'a> PageBuilder<'a> {
 
     /// Waits until everything so far is checkpointed.
     pub(crate) async fn wait_at_barrier(&mut self) -> Result<()> {
+        self.output.join_task().await?;
         let durable = *self.output.progress.durable.borrow();
         if self.has_moved || durable != self.output.sent {
             self.keys.write(&self.output.shared.store, &self.output.consumer, None).await?;
@@ -131,11 +183,8 @@ impl<'a> PageBuilder<'a> {
     }
 
     async fn send(&mut self, is_barrier: bool) -> Result<()> {
-        let capacity = self.entries.len();
-        let entries = std::mem::replace(&mut self.entries, Vec::with_capacity(capacity));
-        let page = Page { batch: Batch { entries, position: self.place.encode()? }, is_barrier };
-        let sent = self.output.sender.send(Ok(page)).await;
-        sent.map_err(|_| Error::transient("the reader was closed"))?;
+        self.output.join_task().await?;
+        self.output.to_sender().send(&mut self.entries, self.place, is_barrier).await?;
         (self.output.sent, self.bytes, self.has_moved) = (Some(self.place), 0, false);
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! began after it was encoded has found its entry allowed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
@@ -15,9 +16,13 @@ use postrider_core::{
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::output::Page;
 use crate::shared::{Progress, SharedState};
+
+/// For so long, one look at the stored entries serves all parts of its page.
+const CHECK_LASTS: Duration = Duration::from_millis(10);
 
 pub(crate) struct ChangesReader {
     shared: Arc<SharedState>,
@@ -27,6 +32,8 @@ pub(crate) struct ChangesReader {
     rest: Option<Page>,
     /// Outlives a cancelled call, because a relay cancels one at each checkpoint.
     check: Option<BoxFuture<'static, Result<()>>>,
+    /// When `rest` was last found allowed.
+    checked_at: Option<Instant>,
     /// Whoever changes the entries waits until this is dropped.
     recall: Option<watch::Receiver<bool>>,
     is_at_barrier: bool,
@@ -46,6 +53,7 @@ impl ChangesReader {
             pages,
             rest: None,
             check: None,
+            checked_at: None,
             recall: None,
             is_at_barrier: false,
             _task: task,
@@ -61,13 +69,15 @@ impl ChangesReader {
         };
         let guard = &self.progress.guard;
         if self.rest.is_none() {
+            self.checked_at = None;
             tokio::select! {
                 biased;
                 () = guard.wait_for_recall() => {}
                 page = self.pages.recv() => self.rest = Some(page.unwrap_or_else(ended)?),
             }
         }
-        if self.rest.as_ref().is_some_and(|page| !page.batch.entries.is_empty()) {
+        let is_checked = self.checked_at.is_some_and(|at| at.elapsed() < CHECK_LASTS);
+        if !is_checked && self.rest.as_ref().is_some_and(|page| !page.batch.entries.is_empty()) {
             let shared = Arc::clone(&self.shared);
             let check = async move { shared.sync_rules().await.map(drop) };
             let checked = self.check.get_or_insert_with(|| Box::pin(check)).await;
@@ -77,6 +87,7 @@ impl ChangesReader {
                 Err(error) if !error.is_retryable() => _ = guard.recall.send_replace(true),
                 other => other?,
             }
+            self.checked_at = Some(Instant::now());
         }
         self.rest.take().filter(|_| !guard.is_recalled()).ok_or_else(|| {
             Error::fenced("a table's entry has changed; reading restarts at the checkpoint")

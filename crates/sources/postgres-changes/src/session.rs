@@ -48,6 +48,7 @@ pub(crate) async fn run(mut output: Output) {
     loop {
         let began = Instant::now();
         let Err(error) = read_session(&mut output).await;
+        let error = output.join_task().await.err().unwrap_or(error);
         output.shared.reconnects.fetch_add(1, Ordering::Relaxed);
         if began.elapsed() > LASTED {
             backoff.reset();

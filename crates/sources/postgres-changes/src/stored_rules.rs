@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::{Error, Result};
-use postrider_postgres_session::{Connections, ReadCell, quote_literal};
+use postrider_postgres_session::{Connections, Frequency, ReadCell, quote_literal};
 use postrider_store_postgres::tables::Names;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -167,7 +167,15 @@ pub(crate) fn format_store(
 /// Reads the entries, unless they still have the revision `known`.
 pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) -> Result<Loaded> {
     let sql = names.fill(LOAD);
-    let rows = connections.query("read the stored entries", &sql, &[(&known, Type::TEXT)]).await?;
+    let rows = connections
+        .query_with(
+            "read the stored entries",
+            None,
+            &sql,
+            &[(&known, Type::TEXT)],
+            Frequency::Often,
+        )
+        .await?;
     let Some(row) = rows.first() else {
         return Ok(if known.is_empty() { Loaded::Unchanged } else { Loaded::Changed(None) });
     };

@@ -16,6 +16,7 @@ mod parents;
 mod reading;
 mod scan;
 mod schedule;
+mod sending;
 mod snapshots;
 mod tables;
 mod weak_keys;

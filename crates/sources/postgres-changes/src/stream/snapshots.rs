@@ -211,7 +211,7 @@ impl Stream<'_> {
 
     /// Returns the next free position just below `reached`. The mark of each later chunk lies
     /// beyond it, so no position is used twice, not even after a restart.
-    fn find_next_place(&self) -> WalPosition {
+    pub(super) fn find_next_place(&self) -> WalPosition {
         let lsn = self.reached.0.saturating_sub(1);
         let last = self.pages.place;
         self.to_place(lsn, if last.lsn.0 == lsn { last.ordinal.saturating_add(1) } else { 1 })
@@ -232,6 +232,12 @@ impl Stream<'_> {
             self.begin_job(table, at_us).await?;
         }
         let origin = EventOrigin::new(None, at_us, self.reached);
+        let pace = self.snapshots.schedule_mut(table.id);
+        (pace.failures, pace.backoff) = (0, BACKOFF);
+        let has_job = self.states.get(&table.id).is_some_and(|state| !state.jobs.is_empty());
+        if has_job && chunk.can_leave_alone() {
+            return self.start_sending(chunk, origin).await;
+        }
         for (key, row) in chunk.rows.iter() {
             let mut place = self.find_next_place();
             let mut change =
@@ -258,8 +264,6 @@ impl Stream<'_> {
                 self.pages.flush().await?;
             }
         }
-        let pace = self.snapshots.schedule_mut(table.id);
-        (pace.failures, pace.backoff) = (0, BACKOFF);
         let place = self.find_next_place();
         self.finish_chunk(&chunk, EventStamp { origin: &origin, place, order: None }).await?;
         self.pages.advance_to(place);
@@ -303,7 +307,11 @@ impl Stream<'_> {
     }
 
     /// Stores the chunk's effect with the position `stamp`.
-    async fn finish_chunk(&mut self, chunk: &Chunk, stamp: EventStamp<'_>) -> Result<()> {
+    pub(super) async fn finish_chunk(
+        &mut self,
+        chunk: &Chunk,
+        stamp: EventStamp<'_>,
+    ) -> Result<()> {
         let table = &*chunk.table;
         let state = self.states.entry(table.id).or_default();
         state.error = None;

@@ -132,6 +132,21 @@ async fn a_snapshot_resumes_after_a_kill_and_shows_its_progress() {
 }
 
 #[tokio::test]
+async fn a_chunk_that_is_still_being_sent_survives_a_broken_session_and_is_not_overtaken() {
+    let fixture = Fixture::new(&fill(5_000, 1)).await;
+    fixture.sql.run("ANALYZE items").await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    // The second chunk has more pages than fit between the stream and its reader.
+    let mut entries = consumer.take_entries(200).await;
+    let sql = "UPDATE items SET n = 1 WHERE id % 1000 = 350;
+        SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots";
+    fixture.sql.run(sql).await;
+    entries.extend(consumer.take_entries(4_805).await);
+    assert!(entries.is_sorted_by(|a, b| a.position().as_bytes() < b.position().as_bytes()));
+    assert_eq!(consumer.replica, fixture.read_rows("items").await);
+}
+
+#[tokio::test]
 async fn chunks_follow_the_order_of_a_composite_key_with_an_extensions_type() {
     let fixture = Fixture::new(
         "CREATE EXTENSION citext;

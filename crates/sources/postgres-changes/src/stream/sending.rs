@@ -1,0 +1,72 @@
+//! Sends a chunk's rows from a task of its own, so that the stream can read the next chunk.
+//!
+//! Invariant: the rows have the positions that the stream has reserved for them, and only the last
+//! page passes the position that stores the chunk's effect.
+
+use postrider_core::{Feed, Result};
+use postrider_postgres_session::log::WalPosition;
+
+use super::Stream;
+use super::schedule::{Chunk, ChunkEffect};
+use crate::envelope::{Encoder, EventOrigin, EventStamp, RowChange};
+use crate::output::{PAGE_BYTES, PageSender};
+use crate::state::SnapshotStep;
+use crate::table::Op;
+
+/// Each page costs one look at the stored entries, so these hold four reads of the relay.
+const LARGE_PAGE_BYTES: usize = 4 * PAGE_BYTES - PAGE_BYTES / 32;
+
+impl Chunk {
+    /// Whether more rows follow, and these need nothing from the stream.
+    pub(super) fn can_leave_alone(&self) -> bool {
+        matches!(self.effect, ChunkEffect::Job(SnapshotStep::Rows(_)))
+            && !self.table.rule.find_deletes
+    }
+}
+
+impl Stream<'_> {
+    /// Reserves the rows' positions, stores the chunk's effect after them, and starts the task.
+    pub(super) async fn start_sending(&mut self, chunk: Chunk, origin: EventOrigin) -> Result<()> {
+        let encoder = Encoder::new(&self.shared.config, &Feed::identity(&self.shared.store.0))?;
+        self.pages.flush().await?;
+        self.pages.output.join_task().await?;
+        let first = self.find_next_place();
+        for _ in chunk.rows.iter() {
+            self.pages.advance_to(self.find_next_place());
+        }
+        let end = self.find_next_place();
+        self.finish_chunk(&chunk, EventStamp { origin: &origin, place: end, order: None }).await?;
+        self.pages.hand_to_task(end, |mut pages| async move {
+            let result = send_rows(&chunk, &origin, (first, end), encoder, &mut pages).await;
+            (pages, result)
+        });
+        Ok(())
+    }
+}
+
+async fn send_rows(
+    chunk: &Chunk,
+    origin: &EventOrigin,
+    (mut place, end): (WalPosition, WalPosition),
+    mut encoder: Encoder,
+    pages: &mut PageSender,
+) -> Result<()> {
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    for (key, row) in chunk.rows.iter() {
+        let key = chunk.table.has_key().then_some(key);
+        let change = RowChange { key, after: Some(row), ..RowChange::default() };
+        let stamp = EventStamp { origin, place, order: None };
+        let entry = encoder.encode_row(&chunk.table, Op::Read, change, stamp)?;
+        bytes += entry.cost_bytes();
+        entries.push(entry);
+        if bytes >= LARGE_PAGE_BYTES {
+            pages.send(&mut entries, place, false).await?;
+            bytes = 0;
+            // The next chunk's reader may be waiting on this thread.
+            tokio::task::yield_now().await;
+        }
+        place.ordinal = place.ordinal.saturating_add(1);
+    }
+    pages.send(&mut entries, end, false).await
+}
