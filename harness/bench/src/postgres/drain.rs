@@ -22,7 +22,7 @@ const OTHERS_SHARE: u64 = 5;
 
 /// What the relay is compared with.
 #[derive(Debug, Clone, Copy)]
-enum DrainMethod {
+pub(super) enum DrainMethod {
     /// `COPY (SELECT … ORDER BY seq) TO STDOUT`.
     Copy,
     /// Delete a page, insert it into a feed table, read it; by psql.
@@ -34,7 +34,7 @@ enum DrainMethod {
 }
 
 /// Each with its figure and its goal.
-const WAYS: [(DrainMethod, &str, f64); 4] = [
+pub(super) const WAYS: [(DrainMethod, &str, f64); 4] = [
     (DrainMethod::Copy, "drain against COPY", 0.9),
     (DrainMethod::Moving, "drain against moving to a feed table", 3.0),
     (DrainMethod::Claiming, "drain against SKIP LOCKED", 3.0),
@@ -59,17 +59,18 @@ pub(crate) async fn measure(
         )
         .await?;
     let fixture = Fixture { database, store, session, events };
-    let mut pairs = vec![Vec::new(); WAYS.len()];
+    let ways = Vec::from_iter(WAYS.into_iter().filter(|way| report.is_selected(way.1)));
+    let mut pairs = vec![Vec::new(); ways.len()];
     // The first round warms up.
     for number in usize::from(setting.smoke)..=setting.runs {
-        let rates = fixture.run_round(number).await?;
+        let rates = fixture.run_round(number, &ways).await?;
         if number > 0 {
             for (pairs, other) in pairs.iter_mut().zip(rates.others) {
                 pairs.push((rates.relay, other));
             }
         }
     }
-    for ((_, figure, goal), pairs) in WAYS.iter().zip(&pairs) {
+    for ((_, figure, goal), pairs) in ways.iter().zip(&pairs) {
         report.add_ratio(figure, pairs, "events/s", Goal::AtLeast(*goal));
     }
     Ok(())
@@ -91,14 +92,14 @@ struct Rates {
 
 impl Fixture {
     /// Runs each method once. The relay runs first and last in turn, so that drift favours none.
-    async fn run_round(&self, number: usize) -> Result<Rates> {
+    async fn run_round(&self, number: usize, ways: &[(DrainMethod, &str, f64)]) -> Result<Rates> {
         let mut others = Vec::new();
         let relay_first = number.is_multiple_of(2);
         let mut relay = 0.0;
         if relay_first {
             relay = self.measure_relay(number).await?;
         }
-        for (method, _, _) in WAYS {
+        for &(method, _, _) in ways {
             others.push(self.measure_method(method).await?);
         }
         if !relay_first {

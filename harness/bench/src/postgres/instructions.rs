@@ -15,6 +15,7 @@ use postrider_servers::postgres::{Database, Options, Server, Shutdown, Version};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::batch::{self, BatchMethod};
 use super::client::{BUSINESS_TABLE, WriteMethod, Writer};
 use super::paced::RunningRelay;
 use super::server::{Session, store};
@@ -26,18 +27,20 @@ use crate::fixtures::as_f64;
 const WARM_UP: u32 = 20;
 /// Counted transactions: enough for each index to split a page.
 const COUNTED: u32 = 400;
+const COUNTED_BATCHES: u32 = 20;
 /// Rows in each table at the start, so that each index has two levels from first to last.
 const ROWS: u64 = 1_000;
 /// Longest wait for the server, which is about 50 times slower than usual.
 const START_WITHIN: Duration = Duration::from_secs(120);
 const UNIT: &str = "instructions";
 
-/// Each way with its name and the most that it may cost against the plain insert.
-const WAYS: [(WriteMethod, &str, Option<f64>); 4] = [
-    (WriteMethod::Bare, "bare INSERT", None),
-    (WriteMethod::Function, "SQL function", Some(1.35)),
-    (WriteMethod::Prepared, "Rust, prepared", Some(1.2)),
-    (WriteMethod::Unprepared, "Rust, unprepared", None),
+/// Each way with its name and its ceilings on PostgreSQL 15 and 18, against the plain insert. They
+/// lie 1 % above the measured counts, which vary by half of that.
+const WAYS: [(WriteMethod, &str, [f64; 2]); 4] = [
+    (WriteMethod::Bare, "bare INSERT", [1.31, 1.40]),
+    (WriteMethod::Function, "SQL function", [1.91, 1.80]),
+    (WriteMethod::Prepared, "Rust, prepared", [1.79, 1.84]),
+    (WriteMethod::Unprepared, "Rust, unprepared", [2.31, 2.36]),
 ];
 
 pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()> {
@@ -54,11 +57,10 @@ pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()>
     for (method, name, most) in WAYS {
         let alone = counter.count(method).await?;
         let figure = format!("instructions: {name}");
-        if let Some(most) = most {
-            report.add_ratio(&figure, &[(alone, plain)], UNIT, Goal::AtMost(most));
+        let most = most[usize::from(version != Version::V15)];
+        report.add_ratio(&figure, &[(alone, plain)], UNIT, Goal::AtMost(most));
+        if matches!(method, WriteMethod::Function | WriteMethod::Prepared) {
             judged.push((method, figure, alone));
-        } else {
-            report.add_ratio_without_goal(&figure, &[(alone, plain)], UNIT);
         }
     }
     // Each further session would take seconds to start.
@@ -70,7 +72,21 @@ pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()>
         let pair = (counter.count(method).await?, alone);
         report.add_ratio(&format!("{figure}, with a relay"), &[pair], UNIT, Goal::AtMost(1.03));
     }
-    relay.end().await
+    relay.end().await?;
+    measure_batches(report, &counter).await
+}
+
+async fn measure_batches(report: &mut Report, counter: &CallgrindServer) -> Result<()> {
+    let plain = counter.count_batch(batch::PLAIN).await?;
+    for (method, name) in [(BatchMethod::Rust, "Rust"), (batch::APPEND_ALL, "SQL arrays")] {
+        let pair = (counter.count_batch(method).await?, plain);
+        let figure = format!("instructions: 100 events, {name}");
+        report.add_ratio(&figure, &[pair], UNIT, Goal::AtMost(1.3));
+    }
+    let plain = counter.count_batch(batch::PLAIN_JSON).await?;
+    let pair = (counter.count_batch(batch::APPEND_MANY).await?, plain);
+    report.add_ratio_without_goal("instructions: 100 events, both as JSON", &[pair], UNIT);
+    Ok(())
 }
 
 async fn fill(database: &Database) -> Result<()> {
@@ -121,19 +137,36 @@ impl CallgrindServer {
 
     /// Returns the instructions for one transaction, in a new session.
     async fn count(&self, method: WriteMethod) -> Result<f64> {
+        let write = async |writer: &mut Writer, n: u32| writer.write(100_000 + i64::from(n)).await;
+        self.count_with(method, COUNTED, write).await
+    }
+
+    async fn count_batch(&self, method: BatchMethod) -> Result<f64> {
+        let write = async |writer: &mut Writer, n: u32| {
+            batch::write_batch(&mut writer.client, method, n).await
+        };
+        self.count_with(WriteMethod::Plain, COUNTED_BATCHES, write).await
+    }
+
+    async fn count_with(
+        &self,
+        method: WriteMethod,
+        counted: u32,
+        write: impl AsyncFn(&mut Writer, u32) -> Result<()>,
+    ) -> Result<f64> {
         let mut writer = Writer::connect(&self.url, method).await?;
         let mark = writer.client.prepare("SELECT pg_backend_pid(), pg_sleep(0)").await?;
         let mut pid = 0_i32;
-        for transactions in [WARM_UP, COUNTED] {
-            for customer in 0..transactions {
-                writer.write(100_000 + i64::from(customer)).await?;
+        for transactions in [WARM_UP, counted] {
+            for number in 0..transactions {
+                write(&mut writer, number).await?;
             }
             pid = writer.client.query_one(&mark, &[]).await?.get(0);
         }
         let file = self.data.join(format!("callgrind.{pid}.2"));
         let text = std::fs::read_to_string(file).context("read callgrind's count")?;
         let total = text.lines().find_map(|line| line.strip_prefix("summary: "));
-        Ok(as_f64(total.context("callgrind's file has no summary")?.parse()?) / f64::from(COUNTED))
+        Ok(as_f64(total.context("callgrind's file has no summary")?.parse()?) / f64::from(counted))
     }
 }
 

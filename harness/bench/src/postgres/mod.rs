@@ -3,6 +3,7 @@
 //! What lives here: what can be set. What does not: measuring, one idea a file.
 //! Invariant: each figure has a fresh database on one server, which this process starts and ends.
 
+mod batch;
 mod client;
 mod drain;
 mod held;

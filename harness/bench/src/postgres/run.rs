@@ -18,7 +18,7 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize, smoke: bool) ->
     };
     let measured = BenchServer::launch(args.postgres.into(), WalLevel::Replica)?;
     build_runtime()?.block_on(async {
-        if report.begin_if_selected("drain") {
+        if drain::WAYS.iter().any(|(_, figure, _)| report.begin_if_selected(figure)) {
             drain::measure(report, &measured, &setting).await?;
         }
         if report.begin_if_selected("latency, ticks") {

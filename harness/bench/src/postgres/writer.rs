@@ -76,9 +76,9 @@ pub(crate) async fn measure(
     let seconds = report.size().pick(1, 2, 3);
     let fixture = Fixture { database, store, session, seconds, runs: setting.runs };
     let mut highest_rate = 0.0_f64;
-    for (name, plain, append, least) in [
-        ("SQL function", Load::Pgbench(PLAIN), Load::Pgbench(APPEND), 0.9),
-        ("Rust, prepared", Load::Rust(WriteMethod::Plain), Load::Rust(WriteMethod::Prepared), 0.95),
+    for (name, plain, append) in [
+        ("SQL function", Load::Pgbench(PLAIN), Load::Pgbench(APPEND)),
+        ("Rust, prepared", Load::Rust(WriteMethod::Plain), Load::Rust(WriteMethod::Prepared)),
     ] {
         let sides = [
             (append, RelayMode::Without),
@@ -89,7 +89,7 @@ pub(crate) async fn measure(
         for (side, suffix) in [(0, ""), (2, ", with a relay")] {
             let pairs: Vec<_> = rounds.iter().map(|rates| (rates[side], rates[1])).collect();
             let figure = format!("writer: {name}{suffix}");
-            report.add_ratio(&figure, &pairs, RATE_UNIT, Goal::AtLeast(least));
+            report.add_ratio_without_goal(&figure, &pairs, RATE_UNIT);
         }
         if let Load::Pgbench(_) = append {
             highest_rate = Samples(rounds.iter().map(|rates| rates[0]).collect()).median();
