@@ -33,6 +33,9 @@ pub struct NatsConfig {
     pub subject: String,
     /// The stream that must store the events; by default any stream that matches their subjects.
     pub stream: Option<String>,
+    /// Sends several events of a key together, if `stream` is set and can keep their order.
+    #[setting(default = "true")]
+    pub pipelining: bool,
     /// The JetStream domain of the streams; by default that of the connected server.
     pub domain: Option<String>,
     /// The user. Needs `password`.

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::announced::AnnouncedServers;
 use crate::config::is_stream_name;
+use crate::encode::EncodedEvent;
 use crate::error::{RequestError, add_complaint};
 use crate::handshake::connect;
 use crate::jetstream::{ApiError, StreamInfo};
@@ -43,6 +44,9 @@ pub(crate) struct Link {
     timeout: Duration,
     questions: Semaphore,
     opened: Instant,
+    /// Whether a duplicate at sequence 0 may be one that was never stored. NATS 2.10 answers so for
+    /// an id that it only proposed to the replicas; 2.9 for an event that no consumer wanted.
+    notes_ids_early: bool,
     /// Whether a question for a stream had an answer so far: a login may not be permitted to ask.
     tells: AtomicBool,
 }
@@ -59,6 +63,8 @@ struct PublishAck {
     error: Option<ApiError>,
     stream: Option<IgnoredAny>,
     seq: Option<u64>,
+    /// The messages of an atomic batch.
+    count: Option<usize>,
     #[serde(default)]
     duplicate: bool,
 }
@@ -76,10 +82,11 @@ fn parse_answer(payload: &[u8]) -> Result<PublishAck, RequestError> {
     }
 }
 
-/// Waits for an event's acknowledgement, and returns whether the stream had the event already.
-pub(crate) async fn receive_ack(pending: &mut PendingRequest<'_>) -> Result<bool, RequestError> {
-    match parse_answer(&pending.receive().await?)? {
-        PublishAck { stream: Some(_), seq: Some(_), duplicate, .. } => Ok(duplicate),
+/// Waits until a whole atomic batch is stored, which the answer to its last message says.
+pub(crate) async fn receive_commit(batch: &mut [PendingRequest<'_>]) -> Result<(), RequestError> {
+    let last = batch.last_mut().expect("a batch has messages");
+    match parse_answer(&last.receive().await?)? {
+        PublishAck { seq: Some(1..), count, .. } if count == Some(batch.len()) => Ok(()),
         _ => Err(RequestError::Malformed),
     }
 }
@@ -95,6 +102,7 @@ impl Link {
         Ok(Self {
             domain: login.config.domain.clone(),
             servers_domain: connection.info.domain.clone().filter(|name| is_stream_name(name)),
+            notes_ids_early: !connection.info.version.starts_with("2.9."),
             session: Session::start(connection, Arc::clone(announced), timeout),
             timeout,
             questions: Semaphore::new(MAX_QUESTIONS),
@@ -116,6 +124,34 @@ impl Link {
         }
         let max_answer_bytes = MAX_ACK_BYTES;
         self.session.send(Request { subject, headers, payload, max_answer_bytes }).await
+    }
+
+    /// Queues events that are within the server's limit, with no other message between them.
+    pub(crate) async fn publish_together(
+        &self,
+        events: &[EncodedEvent],
+    ) -> Result<Vec<PendingRequest<'_>>, RequestError> {
+        let requests = Vec::from_iter(events.iter().map(|event| Request {
+            subject: &event.subject,
+            headers: &event.headers,
+            payload: event.payload.clone(),
+            max_answer_bytes: MAX_ACK_BYTES,
+        }));
+        self.session.send_together(requests).await
+    }
+
+    /// Waits for an event's acknowledgement, and returns whether the stream had the event already.
+    pub(crate) async fn receive_ack(
+        &self,
+        pending: &mut PendingRequest<'_>,
+    ) -> Result<bool, RequestError> {
+        match parse_answer(&pending.receive().await?)? {
+            PublishAck { seq: Some(0), duplicate: true, .. } if self.notes_ids_early => {
+                Err(RequestError::NotStored)
+            }
+            PublishAck { stream: Some(_), seq: Some(_), duplicate, .. } => Ok(duplicate),
+            _ => Err(RequestError::Malformed),
+        }
     }
 
     /// Calls JetStream's API.

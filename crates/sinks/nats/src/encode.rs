@@ -5,8 +5,10 @@
 //! Invariant: every text from an event is percent-encoded, so that it arrives as it was appended,
 //! can neither end a header nor start another, and adds no wildcard or level to a subject.
 
+use bytes::Bytes;
 use postrider_core::{Error, Record, Result};
 use postrider_encoding::{Message, encode_header_value, write_http_headers};
+use uuid::Uuid;
 
 /// Room for the headers of a usual event, in bytes.
 const USUAL_HEADER_BYTES: usize = 256;
@@ -14,6 +16,41 @@ const USUAL_HEADER_BYTES: usize = 256;
 const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The header that names the stream that must store the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
+/// Starts the headers. Those for the server come next: NATS 2.9 overlooks a header whose name
+/// occurs in an earlier value.
+const VERSION_LINE: &str = "NATS/1.0\r\n";
+
+/// A message that waits for the others of its run.
+pub(crate) struct EncodedEvent {
+    pub(crate) subject: String,
+    pub(crate) headers: String,
+    pub(crate) payload: Bytes,
+}
+
+/// Returns the message's id, which is its first header until a guard is added.
+pub(crate) fn read_message_id(headers: &str) -> &str {
+    let first = headers.lines().nth(1).and_then(|line| line.strip_prefix(MESSAGE_ID));
+    first.and_then(|rest| rest.strip_prefix(": ")).expect("the id is the first header")
+}
+
+/// Makes the stream refuse each later message unless the one before is the last that it stored.
+pub(crate) fn add_previous_ids(events: &mut [EncodedEvent]) {
+    for at in (1..events.len()).rev() {
+        let previous = read_message_id(&events[at - 1].headers);
+        let line = ["Nats-Expected-Last-Msg-Id: ", previous, "\r\n"].concat();
+        events[at].headers.insert_str(VERSION_LINE.len(), &line);
+    }
+}
+
+/// Makes the messages one atomic batch, which the last one commits.
+pub(crate) fn add_batch_headers(events: &mut [EncodedEvent], batch: Uuid) {
+    let count = events.len();
+    for (number, event) in (1..=count).zip(events) {
+        let commit = if number == count { "Nats-Batch-Commit: 1\r\n" } else { "" };
+        let lines = format!("Nats-Batch-Id: {batch}\r\nNats-Batch-Sequence: {number}\r\n{commit}");
+        event.headers.insert_str(VERSION_LINE.len(), &lines);
+    }
+}
 
 /// Refuses the subjects on which clients, accounts and gateways receive replies. An event there
 /// could pass for an acknowledgement. The server's own subjects start with `$`, which is escaped.
@@ -38,7 +75,7 @@ pub(crate) fn write_headers(
 ) -> Result<()> {
     text.clear();
     text.reserve(USUAL_HEADER_BYTES);
-    text.push_str("NATS/1.0\r\n");
+    text.push_str(VERSION_LINE);
     let mut insert = |name: &str, value: &str| {
         let is_name = name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
         if !is_name || value.bytes().any(|byte| matches!(byte, b'\r' | b'\n')) {
@@ -50,7 +87,7 @@ pub(crate) fn write_headers(
         text.extend([name, ": ", value, "\r\n"]);
         Ok(())
     };
-    let mut id = uuid::Uuid::encode_buffer();
+    let mut id = Uuid::encode_buffer();
     insert(MESSAGE_ID, record.event.id().as_uuid().hyphenated().encode_lower(&mut id))?;
     if let Some(stream) = stream {
         insert(EXPECTED_STREAM, stream)?;

@@ -59,6 +59,8 @@ pub(crate) enum RequestError {
     Denied(String),
     #[error("{0}")]
     Refused(ApiError),
+    #[error("the stream knows the event's id, but has not stored the event")]
+    NotStored,
     #[error("the answer is malformed or too large")]
     Malformed,
     #[error("there was no answer in time")]

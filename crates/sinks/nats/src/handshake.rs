@@ -48,6 +48,7 @@ pub(crate) struct Connection {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ServerInfo {
+    pub(crate) version: String,
     tls_required: bool,
     /// The text that a login with an NKEY signs.
     nonce: String,

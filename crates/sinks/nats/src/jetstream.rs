@@ -8,6 +8,7 @@ use std::fmt;
 
 use postrider_core::Evidence;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 /// Why JetStream refused a request.
 #[derive(Debug, Deserialize)]
@@ -47,6 +48,9 @@ pub(crate) struct StreamInfo {
 pub(crate) struct Cluster {
     /// Missing for a server that is in no cluster.
     pub(crate) name: Option<String>,
+    /// The stream's servers beside its leader.
+    #[serde(default)]
+    pub(crate) replicas: Vec<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -77,4 +81,14 @@ pub(crate) struct StreamConfig {
     pub(crate) duplicate_window_ns: u64,
     pub(crate) no_ack: bool,
     pub(crate) num_replicas: u32,
+    pub(crate) allow_atomic: bool,
+    pub(crate) metadata: StreamMetadata,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StreamMetadata {
+    /// That of the stream's leader; empty before NATS 2.11.
+    #[serde(rename = "_nats.level")]
+    pub(crate) api_level: String,
 }

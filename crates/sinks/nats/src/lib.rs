@@ -7,12 +7,14 @@
 
 mod announced;
 mod build;
+mod chains;
 pub mod codes;
 mod compat;
 mod config;
 mod connect;
 mod encode;
 mod error;
+mod guard;
 mod handshake;
 mod inspect;
 mod jetstream;

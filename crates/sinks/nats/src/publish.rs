@@ -10,9 +10,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use postrider_core::{Capabilities, Chain, Error, Notice, Outcome, Publish, Result, Sink};
-use postrider_transport::outcomes::{fail_call, send_in_turn, sort_outcomes, split_singles};
+use postrider_transport::outcomes::{fail_call, sort_outcomes, split_singles};
 use tokio::time::{Instant, timeout};
 
+use crate::chains::Call;
 use crate::error::no_jetstream_error;
 use crate::permits::Permits;
 use crate::sink::Nats;
@@ -51,8 +52,8 @@ impl Sink for Nats {
         let until = Instant::now() + batch.sending_time();
         let (singles, chains) = split_singles(records);
         let permits = &Permits::new(&self.under_way);
-        let send = |index: usize, first| self.send(&link, permits, &records[index], until, first);
-        let chains = chains.into_iter().map(|indexes| send_in_turn(indexes, until, send));
+        let call = &Call { sink: self, link: &link, permits, records, keys: chains.len(), until };
+        let chains = chains.into_iter().map(|indexes| call.send_chain(indexes));
         let (mut settled, chains) = tokio::join!(
             self.publish_singles(&link, permits, records, singles, until),
             join_all(chains)

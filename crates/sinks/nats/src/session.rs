@@ -212,27 +212,40 @@ impl Session {
         &self,
         request: Request<'_>,
     ) -> Result<PendingRequest<'_>, RequestError> {
+        self.enqueue(1, |state| self.shared.push(state, request)).await
+    }
+
+    /// Queues up to [`QUEUED_REQUESTS`] requests, with no other between them.
+    pub(crate) async fn send_together(
+        &self,
+        requests: Vec<Request<'_>>,
+    ) -> Result<Vec<PendingRequest<'_>>, RequestError> {
+        let count = u32::try_from(requests.len()).expect("a run is shorter than the queue");
+        let push_all = |state: &mut State| -> Vec<_> {
+            requests.into_iter().map(|request| self.shared.push(state, request)).collect()
+        };
+        self.enqueue(count, push_all).await
+    }
+
+    /// Waits for room for `count` requests, which `push` then adds.
+    async fn enqueue<T>(
+        &self,
+        count: u32,
+        push: impl FnOnce(&mut State) -> T,
+    ) -> Result<T, RequestError> {
         let shared = &*self.shared;
-        shared.room.acquire().await.map_err(|_| RequestError::Lost)?.forget();
-        let (sender, receiver) = oneshot::channel();
+        shared.room.acquire_many(count).await.map_err(|_| RequestError::Lost)?.forget();
         let mut state = shared.lock();
         if shared.room.is_closed() {
             return Err(RequestError::Lost);
         }
-        let id = state.next_id;
         let is_first = state.unsent.count == 0;
-        state.next_id += 1;
-        let api_subject = request.subject.starts_with(API_START).then(|| request.subject.into());
-        let waiter = Waiter { max_bytes: request.max_answer_bytes, api_subject, sender };
-        state.waiting.insert(id, waiter);
-        let head_bytes = request.subject.len() + shared.inbox.len() + request.headers.len();
-        state.allowance.record_sent(head_bytes);
-        state.unsent.push(request, &shared.inbox, id);
+        let pending = push(&mut state);
         drop(state);
         if is_first {
             shared.send_requests.notify_one();
         }
-        Ok(PendingRequest { id, receiver, shared })
+        Ok(pending)
     }
 
     /// Returns the latest limit for a message with its headers, in bytes.
@@ -253,6 +266,19 @@ impl Session {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&self, state: &mut State, request: Request<'_>) -> PendingRequest<'_> {
+        let (sender, receiver) = oneshot::channel();
+        let id = state.next_id;
+        state.next_id += 1;
+        let api_subject = request.subject.starts_with(API_START).then(|| request.subject.into());
+        let waiter = Waiter { max_bytes: request.max_answer_bytes, api_subject, sender };
+        state.waiting.insert(id, waiter);
+        let head_bytes = request.subject.len() + self.inbox.len() + request.headers.len();
+        state.allowance.record_sent(head_bytes);
+        state.unsent.push(request, &self.inbox, id);
+        PendingRequest { id, receiver, shared: self }
     }
 
     async fn write_requests(&self, writer: &mut WriteHalf<Stream>) -> io::Result<Infallible> {

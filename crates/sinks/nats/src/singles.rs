@@ -1,7 +1,7 @@
 //! A fast path for events that are the only event of their key in a call.
 //!
 //! What lives here: sending them one after the other, and waiting for their answers in turn, at a
-//! fraction of what a task for each costs. What does not: keys with several (`publish.rs`).
+//! fraction of what a task for each costs. What does not: keys with several (`chains.rs`).
 //! Invariant: nobody waits behind such an event but the call itself; and no call waits for places
 //! while it holds some whose answers it could hear.
 
@@ -15,7 +15,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::connect::{Link, receive_ack};
+use crate::connect::Link;
 use crate::permits::Permits;
 use crate::session::PendingRequest;
 use crate::sink::{AckResult, Nats, no_permit_error, to_outcome};
@@ -54,7 +54,7 @@ impl Nats {
                 let Some(first) = sent.front_mut() else {
                     break timeout_at(until, permits.acquire()).await.ok().flatten();
                 };
-                let answer = timeout_at(first.in_time, receive_ack(&mut first.answer));
+                let answer = timeout_at(first.in_time, link.receive_ack(&mut first.answer));
                 tokio::select! {
                     biased;
                     () = sleep_until(until) => break None,
@@ -78,7 +78,7 @@ impl Nats {
             }
         }
         for mut one in sent {
-            let answer = finish_by(one.in_time, receive_ack(&mut one.answer)).await;
+            let answer = finish_by(one.in_time, link.receive_ack(&mut one.answer)).await;
             settled.push(self.settle_single(link, one, answer).await);
         }
         settled
@@ -119,7 +119,10 @@ impl Nats {
 }
 
 /// As `timeout_at`, but makes no timer for work that is done at once.
-async fn finish_by<T>(deadline: Instant, work: impl Future<Output = T>) -> Result<T, Elapsed> {
+pub(crate) async fn finish_by<T>(
+    deadline: Instant,
+    work: impl Future<Output = T>,
+) -> Result<T, Elapsed> {
     let mut work = pin!(work);
     match work.as_mut().now_or_never() {
         Some(done) => Ok(done),

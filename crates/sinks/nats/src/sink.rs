@@ -2,8 +2,8 @@
 //!
 //! What lives here: `Nats`, its connection from call to call, and the life of one event. What does
 //! not: the mapping of answers to kinds (`error.rs`).
-//! Invariant: of one key at most one event is under way at a time, so that no later one is stored
-//! before an earlier one that failed. Different keys don't wait for each other.
+//! Invariant: no event is stored before an earlier one of its key that failed.
+//! Different keys don't wait for each other.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,12 +19,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::announced::AnnouncedServers;
 use crate::config::NatsConfig;
-use crate::connect::{Link, OutgoingMessage, receive_ack};
+use crate::connect::{Link, OutgoingMessage};
 use crate::encode::{check_subject, write_headers};
 use crate::error::{
     RequestError, add_complaint, answer_error, is_beyond_the_stream, no_stream_error,
     server_limit_error, stream_limit_error,
 };
+use crate::guard::Pipelining;
 use crate::inspect;
 use crate::login::Login;
 use crate::permits::{Permits, SHARED_PERMITS};
@@ -36,8 +37,8 @@ const MAX_SUBJECT_BYTES: usize = 3_500;
 /// Publishes each event to a JetStream subject and waits for the stream's acknowledgement.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call (`Chain::InTurn`) and sends them one after the
-/// other, each after the acknowledgement of the one before.
+/// It takes any number of a key's events in a call (`Chain::InTurn`). It sends them together if
+/// the configured stream can keep their order after a refusal, and otherwise one at a time.
 /// # Cancellation
 /// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the event: it is
 /// sent again under the same `Nats-Msg-Id`, which the stream drops within its duplicate window.
@@ -46,6 +47,7 @@ pub struct Nats {
     announced: Arc<AnnouncedServers>,
     subject: Template,
     stream: Option<String>,
+    pub(crate) pipelining: Option<Pipelining>,
     encoder: Encoder,
     unroutable: Unroutable,
     pub(crate) timeout: Duration,
@@ -70,6 +72,7 @@ impl Nats {
             announced: Arc::new(AnnouncedServers::new(config)),
             subject,
             stream: config.stream.clone(),
+            pipelining: Pipelining::new(config),
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             unroutable: config.unroutable,
             timeout,
@@ -86,6 +89,9 @@ impl Nats {
     }
 
     async fn open_link(&self) -> Result<Link> {
+        if let Some(pipelining) = &self.pipelining {
+            pipelining.forget_guard();
+        }
         Link::open(&self.login.get(), &self.announced).await
     }
 
@@ -143,7 +149,7 @@ impl Nats {
     async fn publish_one(&self, link: &Link, record: &Record) -> Result<bool> {
         let mut headers = String::new();
         let (subject, publish) = self.build_message(link, record, &mut headers)?;
-        let ack = async { receive_ack(&mut link.publish(&subject, publish).await?).await };
+        let ack = async { link.receive_ack(&mut link.publish(&subject, publish).await?).await };
         self.interpret_ack(link, timeout(self.timeout, ack).await, &subject).await
     }
 
@@ -202,6 +208,12 @@ impl Nats {
             RequestError::Refused(answer) => {
                 link.liveness().record_answer();
                 answer_error(answer, self.unroutable)
+            }
+            RequestError::NotStored => {
+                link.liveness().record_answer();
+                let text = "the event waits until its earlier attempt is stored, or the stream's \
+                            duplicate_window has passed";
+                Error::throttled(text).with_source(error)
             }
             RequestError::Malformed => {
                 link.liveness().retire();

@@ -97,3 +97,13 @@ async fn a_limit_in_a_later_info_applies_to_the_next_event() {
     let error = fail(&sink, &sized("a", 2, 2_000)).await.chain();
     assert!(error.contains("max_payload") && error.contains("1000"), "{error}");
 }
+
+/// A replicated stream of NATS 2.10 answers so after it has refused the event.
+#[tokio::test]
+async fn a_duplicate_without_a_sequence_is_not_confirmed() {
+    let answer = |to: &[u8]| reply(to, r#"{"stream":"a","seq":0,"duplicate": true}"#);
+    let peer = Peer::start_with_script(await_event().answer(answer)).unwrap();
+    let sink = sink(&config(format!("nats://127.0.0.1:{}", peer.port())).timeout(TIMEOUT));
+    let error = fail(&sink, &one("a", 1)).await;
+    assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None });
+}

@@ -52,15 +52,15 @@ async fn a_server_that_expects_tls_first_is_reached_and_verified() {
     assert!(Nats::new(&plain.tls_first(true)).expect_err("no TLS").chain().contains("tls://"));
 }
 
-mod slow {
+pub(crate) mod slow {
     use super::*;
 
-    fn find_ports<const N: usize>() -> [u16; N] {
+    pub(crate) fn find_ports<const N: usize>() -> [u16; N] {
         let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("bound"));
         listeners.map(|one| one.local_addr().expect("bound").port())
     }
 
-    async fn wait_until(what: &str, is_done: impl AsyncFn() -> bool) {
+    pub(crate) async fn wait_until(what: &str, is_done: impl AsyncFn() -> bool) {
         let wait = async {
             while !is_done().await {
                 tokio::time::sleep(Duration::from_millis(50)).await;

@@ -5,6 +5,7 @@
 //! Invariant: every test has a server of its own, and reads what arrived from its stream.
 
 mod bounds;
+mod chains;
 mod deployments;
 mod failures;
 mod guide;

@@ -1,0 +1,177 @@
+//! Sends a key's events in runs: together, under a guard that the stream checks.
+//!
+//! What lives here: runs, and what follows a broken one. What does not: the choice of the guard
+//! (`guard.rs`).
+//! Invariant: a run starts only when all earlier events of its key are confirmed, and the stream
+//! stores no event of a run without those before it. A refusal fails an event only if it had no
+//! guard's headers, which count towards the size limits.
+
+use std::collections::HashSet;
+
+use postrider_core::{Outcome, Record};
+use postrider_transport::outcomes::{Settled, send_in_turn};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use crate::connect::{Link, receive_commit};
+use crate::encode::{EncodedEvent, add_batch_headers, add_previous_ids, read_message_id};
+use crate::error::RequestError;
+use crate::guard::{Guard, MIN_RUN_EVENTS, Pipelining};
+use crate::permits::Permits;
+use crate::session::PendingRequest;
+use crate::singles::finish_by;
+use crate::sink::{Nats, to_outcome};
+
+/// A shorter chain saves too few round trips to pay for the headers.
+const MIN_CHAIN_EVENTS: usize = 4;
+/// With more keys in a call, one event of each keeps the connection busy.
+const MAX_KEYS: usize = 64;
+/// More than the headers of either guard take beside a message's id, in bytes.
+const GUARD_BYTES: usize = 128;
+
+/// What the keys of one call share.
+pub(crate) struct Call<'a> {
+    pub(crate) sink: &'a Nats,
+    pub(crate) link: &'a Link,
+    pub(crate) permits: &'a Permits<'a>,
+    pub(crate) records: &'a [Record],
+    /// How many keys have several events.
+    pub(crate) keys: usize,
+    /// When the sending time ends.
+    pub(crate) until: Instant,
+}
+
+fn is_delivered(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Confirmed | Outcome::Duplicate)
+}
+
+impl Call<'_> {
+    /// Sends one key's events, until one is not delivered or the sending time is over.
+    pub(crate) async fn send_chain(&self, indexes: Vec<usize>) -> Vec<Settled> {
+        if indexes.len() >= MIN_CHAIN_EVENTS
+            && self.keys <= MAX_KEYS
+            && let Some(pipelining) = &self.sink.pipelining
+        {
+            // Boxed, so that the many short chains of a call stay small.
+            return Box::pin(self.send_in_runs(pipelining, indexes)).await;
+        }
+        send_in_turn(indexes, self.until, |index, first| self.send_alone(index, first)).await
+    }
+
+    async fn send_alone(&self, index: usize, first: bool) -> Outcome {
+        self.sink.send(self.link, self.permits, &self.records[index], self.until, first).await
+    }
+
+    async fn send_in_runs(&self, pipelining: &Pipelining, indexes: Vec<usize>) -> Vec<Settled> {
+        let mut guard = pipelining.find_guard(self.link).await;
+        let mut outcomes = Vec::with_capacity(indexes.len());
+        while outcomes.len() < indexes.len()
+            && outcomes.last().is_none_or(|last| is_delivered(last) && Instant::now() < self.until)
+        {
+            let rest = &indexes[outcomes.len()..];
+            let next = &rest[..rest.len().min(pipelining.run_events())];
+            let Some(run) = guard.and_then(|guard| self.build_run(guard, next)) else {
+                let outcome = self.send_alone(rest[0], outcomes.is_empty()).await;
+                outcomes.push(outcome);
+                continue;
+            };
+            let answers = self.send_run(&run).await;
+            let delivered = answers.iter().filter(|outcome| is_delivered(outcome)).count();
+            pipelining.record_run(run.events.len(), delivered);
+            // A refused batch does not name the event at fault, so the rest goes one at a time.
+            guard = guard.filter(|_| !answers.is_empty());
+            outcomes.extend(answers);
+        }
+        outcomes.resize_with(indexes.len(), || Outcome::HeldBack);
+        indexes.into_iter().zip(outcomes).collect()
+    }
+
+    /// Encodes events up to the first that gets no permit, or that has to go alone.
+    fn build_run(&self, guard: Guard, indexes: &[usize]) -> Option<Run<'_>> {
+        let mut events = Vec::with_capacity(indexes.len());
+        let mut permits = Vec::with_capacity(indexes.len());
+        let mut ids = HashSet::with_capacity_and_hasher(indexes.len(), ahash::RandomState::new());
+        for record in indexes.iter().map(|&index| &self.records[index]) {
+            let Some(permit) = self.permits.try_acquire() else { break };
+            let mut headers = String::new();
+            let built = self.sink.build_message(self.link, record, &mut headers);
+            let Ok((subject, payload)) = built.map(|(to, message)| (to, message.payload)) else {
+                break;
+            };
+            let guard_bytes = GUARD_BYTES + read_message_id(&headers).len();
+            let fits = headers.len() + payload.len() + guard_bytes <= self.link.max_payload();
+            // A repeated id would let the event behind it pass for the successor of its first use.
+            if !fits || !ids.insert(record.event.id()) {
+                break;
+            }
+            events.push(EncodedEvent { subject, headers, payload });
+            permits.push(permit);
+        }
+        if events.len() < MIN_RUN_EVENTS {
+            return None;
+        }
+        match guard {
+            Guard::PreviousId => add_previous_ids(&mut events),
+            Guard::AtomicBatch => add_batch_headers(&mut events, Uuid::new_v4()),
+        }
+        Some(Run { guard, events, _permits: permits })
+    }
+
+    /// Returns the outcomes of the run's first events. The others are to be sent again.
+    async fn send_run(&self, run: &Run<'_>) -> Vec<Outcome> {
+        let answer = timeout_at(self.answer_by(), self.link.publish_together(&run.events)).await;
+        let error = match (answer.unwrap_or(Err(RequestError::TimedOut)), run.guard) {
+            (Ok(pending), Guard::PreviousId) => return self.receive_each(run, pending).await,
+            (Ok(mut pending), Guard::AtomicBatch) => {
+                match timeout_at(self.answer_by(), receive_commit(&mut pending)).await {
+                    Ok(Ok(())) => {
+                        self.link.liveness().record_answer();
+                        return run.events.iter().map(|_| Outcome::Confirmed).collect();
+                    }
+                    Ok(Err(RequestError::Lost)) => RequestError::Lost,
+                    // Silence too may be the fault of one event: its subject may be forbidden.
+                    Ok(Err(_)) | Err(_) => return Vec::new(),
+                }
+            }
+            (Err(error), _) => error,
+        };
+        let subject = &run.events[0].subject;
+        vec![Outcome::Failed(self.sink.explain_failure(self.link, error, subject).await)]
+    }
+
+    async fn receive_each(&self, run: &Run<'_>, pending: Vec<PendingRequest<'_>>) -> Vec<Outcome> {
+        let mut outcomes = Vec::with_capacity(pending.len());
+        for (event, mut pending) in run.events.iter().zip(pending) {
+            let deadline = self.answer_by();
+            let answer = finish_by(deadline, self.link.receive_ack(&mut pending)).await;
+            let goes_again = match &answer {
+                Ok(answer) => matches!(answer, Err(RequestError::Refused(_))),
+                // The stream is slow, and the call has run out of time.
+                Err(_) => deadline == self.until + self.sink.timeout,
+            };
+            if goes_again && !outcomes.is_empty() {
+                break;
+            }
+            let judged = self.sink.interpret_ack(self.link, answer, &event.subject).await;
+            let has_failed = judged.is_err();
+            outcomes.push(to_outcome(judged));
+            if has_failed {
+                break;
+            }
+        }
+        outcomes
+    }
+
+    /// Each answer gets the whole timeout, because a stream may sync each message in turn.
+    fn answer_by(&self) -> Instant {
+        Instant::now().min(self.until) + self.sink.timeout
+    }
+}
+
+/// Consecutive events of one key that are in flight together.
+struct Run<'a> {
+    guard: Guard,
+    events: Vec<EncodedEvent>,
+    _permits: Vec<SemaphorePermit<'a>>,
+}

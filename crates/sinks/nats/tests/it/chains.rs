@@ -1,0 +1,240 @@
+//! Several events of one key in flight together, on single servers and in clusters.
+//!
+//! Invariant: the stream holds a prefix of each key's events, once and in order.
+
+use std::time::Duration;
+
+use async_nats::jetstream::{Context, stream};
+use postrider_core::{ErrorKind, Outcome, Record};
+use postrider_servers::nats::{Nats as Server, Version};
+use postrider_sink_nats::{Nats, NatsConfig};
+use serde_json::{Value, json};
+
+use crate::failures::sized;
+use crate::{
+    STREAM, catch_all_stream, config, confirm, connect_admin, one, publish, read_stored, sink,
+    start_server_with,
+};
+
+const PREVIOUS_ID: &str = "Nats-Expected-Last-Msg-Id";
+const BATCH_ID: &str = "Nats-Batch-Id";
+
+fn configure(server: &Server) -> NatsConfig {
+    config(server.url()).stream(STREAM).timeout(Duration::from_secs(20))
+}
+
+async fn start(version: Version, settings: &str) -> (Server, Context) {
+    let server = start_server_with(version, settings).await;
+    let context = connect_admin(&server.url()).await;
+    context.create_stream(catch_all_stream()).await.expect("a stream");
+    (server, context)
+}
+
+fn build_chain(key: &str, events: u64) -> Vec<Record> {
+    (0..events).map(|n| one(key, n)).collect()
+}
+
+/// Returns a letter for each outcome: confirmed, duplicate, permanent, retried or held back.
+async fn send(sink: &Nats, records: &[Record]) -> String {
+    let to_letter = |outcome: &Outcome| match outcome {
+        Outcome::Confirmed => 'c',
+        Outcome::Duplicate => 'd',
+        Outcome::Failed(error) if error.kind() == ErrorKind::Permanent => 'P',
+        Outcome::Failed(_) => 'R',
+        Outcome::HeldBack => '-',
+    };
+    publish(sink, records).await.iter().map(to_letter).collect()
+}
+
+async fn assert_stored(context: &Context, chain: &[Record]) {
+    let stored = read_stored(context).await;
+    let own = stored.iter().filter(|message| message.key == chain[0].event.key().as_str());
+    let expected = Vec::from_iter(chain.iter().map(|record| record.event.id()));
+    assert_eq!(Vec::from_iter(own.map(|message| message.id)), expected);
+}
+
+async fn count_with_header(context: &Context, name: &str) -> usize {
+    let stream = context.get_stream(STREAM).await.expect("the stream");
+    let mut count = 0;
+    for sequence in 1..=stream.cached_info().state.last_sequence {
+        let message = stream.get_raw_message(sequence).await.expect("a message");
+        count += usize::from(message.headers.get(name).is_some());
+    }
+    count
+}
+
+/// Returns a stream's settings as JSON, because the client's type lacks `allow_atomic`.
+fn replicate(num_replicas: usize, is_atomic: bool) -> Value {
+    let mut settings = json!(stream::Config { num_replicas, ..catch_all_stream() });
+    settings["allow_atomic"] = is_atomic.into();
+    settings
+}
+
+/// Creates or updates the stream, and returns whether that worked.
+async fn apply(context: &Context, verb: &str, settings: &Value) -> bool {
+    let answer = context.request(format!("STREAM.{verb}.{STREAM}"), settings).await;
+    answer.is_ok_and(|answer: Value| answer["error"].is_null())
+}
+
+/// The large event is refused, and the small ones behind it would fit.
+async fn check_refusals(server: &Server, context: &Context, usual: &Value) {
+    // The first key would hide the guard from NATS 2.9 if it stood before it.
+    for (key, limit, bytes, expected) in [
+        (PREVIOUS_ID, "max_msg_size", 30_000, "cccP----"),
+        ("full", "max_bytes", 80_000, "cccR----"),
+    ] {
+        let sink = sink(&configure(server));
+        let mut chain = build_chain(key, 8);
+        chain[3] = sized(key, 3, 50_000);
+        let mut limited = usual.clone();
+        limited[limit] = json!(bytes);
+        assert!(apply(context, "UPDATE", &limited).await);
+        assert_eq!(send(&sink, &chain).await, expected);
+        assert_stored(context, &chain[..3]).await;
+        assert!(apply(context, "UPDATE", usual).await);
+        assert_eq!(send(&sink, &chain).await, "dddccccc");
+        assert_stored(context, &chain).await;
+    }
+}
+
+/// Another writer comes between a key's events, some of which the stream has already.
+async fn check_other_writers(server: &Server, context: &Context) {
+    let [own, other] = [(); 2].map(|()| sink(&configure(server)));
+    let chain = build_chain("own", 60);
+    assert_eq!(send(&own, &chain[..5]).await, "ccccc");
+    confirm(&other, &one("between", 0)).await;
+    assert_eq!(send(&own, &chain[..10]).await, "dddddccccc");
+    let others = build_chain("other", 50);
+    let answers = tokio::join!(send(&own, &chain[10..]), send(&other, &others));
+    assert_eq!(answers, ("c".repeat(50), "c".repeat(50)));
+    assert_stored(context, &chain).await;
+    assert_stored(context, &others).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_keeps_its_order_through_refusals_duplicates_and_other_writers() {
+    for version in Version::ALL {
+        let (server, context) = start(version, "").await;
+        check_refusals(&server, &context, &replicate(1, false)).await;
+        assert!(count_with_header(&context, PREVIOUS_ID).await >= 4);
+        check_other_writers(&server, &context).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_go_together_only_to_a_named_stream_that_can_be_inspected() {
+    let users = "no_auth_user: admin\nauthorization { users: [{ user: admin, password: a }, \
+                 { user: blind, password: b, permissions: { publish: 'events.>' } }] }";
+    for version in Version::ALL {
+        let (server, context) = start(version, users).await;
+        let blind = config(server.url().replace("//", "//blind:b@")).stream(STREAM);
+        for (config, guarded) in [
+            (config(server.url()), 0),
+            (configure(&server).pipelining(false), 0),
+            (blind, 0),
+            (configure(&server), 8),
+        ] {
+            let two_keys = Vec::from_iter((0..5).flat_map(|n| [one("a", n), one("b", n)]));
+            assert_eq!(send(&sink(&config), &two_keys).await, "c".repeat(10));
+            assert_eq!(count_with_header(&context, PREVIOUS_ID).await, guarded);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guard_makes_no_event_too_large() {
+    for (settings, max_message_size) in [("max_payload: 2000", -1), ("", 2_000)] {
+        let (server, context) = start(Version::Old, settings).await;
+        let limited = stream::Config { max_message_size, ..catch_all_stream() };
+        context.update_stream(limited).await.expect("limited");
+        let growing = || Vec::from_iter((160..200).map(|tens| sized("a", 1, tens * 10)));
+        let alone = send(&sink(&configure(&server).pipelining(false)), &growing()).await;
+        assert!(alone.contains("cP-"), "{alone}");
+        assert_eq!(send(&sink(&configure(&server)), &growing()).await, alone);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_id_lets_nothing_pass_a_refused_event() {
+    let (server, context) = start(Version::New, "").await;
+    let limited = stream::Config { max_message_size: 1_000, ..catch_all_stream() };
+    context.update_stream(limited).await.expect("limited");
+    let first = one("a", 0);
+    let chain = [first.clone(), sized("a", 1, 2_000), first, one("a", 2)];
+    assert_eq!(send(&sink(&configure(&server)), &chain).await, "cP--");
+    assert_stored(&context, &chain[..1]).await;
+}
+
+mod slow {
+    use super::*;
+    use crate::deployments::slow::{find_ports, wait_until};
+
+    async fn start_cluster(version: Version, stream: &Value) -> ([Server; 3], Context) {
+        let ports = find_ports::<3>();
+        let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
+        let servers = [0, 1, 2].map(|node| {
+            let listen = format!("listen: '127.0.0.1:{}'", ports[node]);
+            let cluster = format!("cluster {{ name: test, {listen}, routes: {routes:?} }}");
+            Server::start(version, &format!("server_name: n{node}\n{cluster}")).expect("a server")
+        });
+        let context = connect_admin(&servers[0].url()).await;
+        let mut hasty = context.clone();
+        hasty.set_timeout(Duration::from_secs(1));
+        wait_until("a stream", async || apply(&hasty, "CREATE", stream).await).await;
+        (servers, context)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cluster_keeps_the_order_and_takes_a_refused_event_later() {
+        for (version, stream, guard) in [
+            (Version::New, replicate(3, true), Some(BATCH_ID)),
+            (Version::New, replicate(3, false), None),
+            (Version::New, replicate(1, false), Some(PREVIOUS_ID)),
+            (Version::Old, replicate(3, false), None),
+        ] {
+            let (servers, context) = start_cluster(version, &stream).await;
+            check_refusals(&servers[0], &context, &stream).await;
+            check_other_writers(&servers[0], &context).await;
+            for header in [BATCH_ID, PREVIOUS_ID] {
+                let is_used = count_with_header(&context, header).await > 0;
+                assert_eq!(is_used, guard == Some(header), "{version:?} {header} {guard:?}");
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn batches_keep_the_order_when_their_leader_is_killed() {
+        let (mut servers, context) = start_cluster(Version::New, &replicate(3, true)).await;
+        let stream = context.get_stream(STREAM).await.expect("the stream");
+        let leader = stream.cached_info().cluster.clone().and_then(|cluster| cluster.leader);
+        let leader: usize = leader.expect("a leader")[1..].parse().expect("a node's number");
+        let survivor = &servers[(leader + 1) % 3];
+        let context = connect_admin(&survivor.url()).await;
+        let sink = sink(&configure(survivor).timeout(Duration::from_secs(2)));
+        let chain = build_chain("a", 300);
+        assert_eq!(send(&sink, &chain[..100]).await, "c".repeat(100));
+        let kill = async { servers[leader].kill().expect("killed") };
+        tokio::join!(biased; send(&sink, &chain[100..200]), kill);
+        let is_stored = async || send(&sink, &chain[100..]).await.ends_with(['c', 'd']);
+        wait_until("all events are stored", is_stored).await;
+        wait_until("the API answers", async || context.get_stream(STREAM).await.is_ok()).await;
+        assert_stored(&context, &chain).await;
+        assert!(count_with_header(&context, BATCH_ID).await >= 100);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn mirrors_and_sources_copy_a_chain_from_its_middle() {
+        let (server, context) = start(Version::New, "").await;
+        assert_eq!(send(&sink(&configure(&server)), &build_chain("a", 8)).await, "c".repeat(8));
+        let origin =
+            stream::Source { name: STREAM.into(), start_sequence: Some(4), ..Default::default() };
+        for copy in [
+            stream::Config { name: "M".into(), mirror: Some(origin.clone()), ..Default::default() },
+            stream::Config { name: "S".into(), sources: Some(vec![origin]), ..Default::default() },
+        ] {
+            let copy = context.create_stream(copy).await.expect("a stream");
+            let has_all = async || copy.get_info().await.is_ok_and(|info| info.state.messages == 5);
+            wait_until("the copy is complete", has_all).await;
+        }
+    }
+}
