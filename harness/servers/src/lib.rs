@@ -14,6 +14,7 @@ pub mod aws;
 pub mod certificate;
 pub mod cosmos;
 pub mod cosmos_sdk;
+pub mod delay_line;
 mod error;
 mod folder;
 pub mod hostile;

@@ -4,11 +4,12 @@
 //! (`kafka.rs`, `nats.rs`, `rabbitmq.rs`, `redis.rs`, `webhook.rs`).
 //! Invariant: both sides of a pair send the same events in the same form through the same client
 //! library to the same server, each to an empty stream or queue, and what is timed ends with the
-//! last confirmation. The baseline's messages are made before its time begins.
+//! last confirmation. The baseline's messages are made before its time begins, except Kafka's.
 
 mod broker;
 mod kafka;
 mod nats;
+mod one_key;
 mod rabbitmq;
 mod redis;
 mod sqs;
@@ -122,7 +123,7 @@ pub(crate) fn run(report: &mut Report, runs: usize, smoke: bool) -> Result<()> {
             report.add_absolute(&format!("{name}, round trips per 1,000 events"), &trips, "", None);
         }
     }
-    Ok(())
+    one_key::run(report, runs, smoke)
 }
 
 /// Returns pairs of the relay's cost and the bare client's.
