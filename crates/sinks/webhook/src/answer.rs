@@ -6,10 +6,12 @@ use std::io::Read;
 use std::time::Duration;
 
 use flate2::bufread::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
+use http::Response;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
 use postrider_core::Evidence;
-use reqwest::Response;
-use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use crate::credentials::Credentials;
 
@@ -23,17 +25,24 @@ const SUCCESS_WAIT: Duration = Duration::from_millis(250);
 const FAILURE_WAIT: Duration = Duration::from_secs(1);
 
 /// Drops the body of a success.
-pub(crate) async fn discard_body(mut response: Response) {
-    if response.content_length() != Some(0) {
-        let _ = timeout(SUCCESS_WAIT, read_body(&mut response, |_| {})).await;
+pub(crate) async fn discard_body(mut body: Incoming, deadline: Instant) {
+    if body.size_hint().exact() != Some(0) {
+        let deadline = deadline.min(Instant::now() + SUCCESS_WAIT);
+        let _ = timeout_at(deadline, read_body(&mut body, |_| {})).await;
     }
 }
 
 /// Returns the status, and as much of the body as came in time.
-pub(crate) async fn read_evidence(mut response: Response, credentials: &Credentials) -> Evidence {
+pub(crate) async fn read_evidence(
+    mut response: Response<Incoming>,
+    credentials: &Credentials,
+    deadline: Instant,
+) -> Evidence {
     let mut body = Vec::<u8>::new();
     let keep = |chunk: &[u8]| body.extend(chunk.iter().take(MAX_KEPT_BYTES - body.len()));
-    let has_ended = timeout(FAILURE_WAIT, read_body(&mut response, keep)).await.unwrap_or(false);
+    let deadline = deadline.min(Instant::now() + FAILURE_WAIT);
+    let has_ended =
+        timeout_at(deadline, read_body(response.body_mut(), keep)).await.unwrap_or(false);
     let read_header = |name: HeaderName| {
         let value = response.headers().get(name).and_then(|value| value.to_str().ok());
         value.unwrap_or_default().to_ascii_lowercase()
@@ -47,11 +56,12 @@ pub(crate) async fn read_evidence(mut response: Response, credentials: &Credenti
 }
 
 /// Returns whether the body ended within the bound.
-async fn read_body(response: &mut Response, mut take: impl FnMut(&[u8])) -> bool {
+async fn read_body(body: &mut Incoming, mut take: impl FnMut(&[u8])) -> bool {
     let mut read = 0;
     while read <= MAX_READ_BYTES {
-        match response.chunk().await {
-            Ok(Some(chunk)) => {
+        match body.frame().await.transpose() {
+            Ok(Some(frame)) => {
+                let chunk = frame.into_data().unwrap_or_default();
                 read += chunk.len();
                 take(&chunk);
             }

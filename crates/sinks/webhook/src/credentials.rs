@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 use postrider_core::limits::MAX_ANSWER_BYTES;
-use reqwest::Url;
+use url::Url;
 
 use crate::config::WebhookConfig;
 

@@ -1,15 +1,26 @@
 //! The headers of a request.
 //!
 //! What lives here: fixed headers of the configuration and those made from an event. What does
-//! not: signatures (`signature.rs`) and the body (`postrider-encoding`).
+//! not: computing signatures (`signature.rs`) and the body (`postrider-encoding`).
 //! Invariant: every text from an event is percent-encoded, so that it arrives as it was appended
 //! and can neither end a header nor start another.
 
 use std::collections::BTreeMap;
+use std::fmt::Write;
 
+use bytes::BytesMut;
+use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, InvalidHeaderValue};
 use postrider_core::{Error, Record, Result, Secret, TRACEPARENT, TRACESTATE};
 use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message, write_http_headers};
-use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
+
+/// Four describe the event, three sign it, and HTTP adds the length and the host.
+const OWN_HEADERS: usize = 9;
+/// Room for the values of a usual request.
+const USUAL_VALUE_BYTES: usize = 384;
+/// The longer kind, ed25519, with its version and a space.
+const SIGNATURE_BYTES: usize = 93;
 
 /// Headers that the sink or HTTP itself sets.
 const RESERVED: [&str; 9] = [
@@ -49,13 +60,52 @@ pub(crate) fn build_fixed_headers(headers: &BTreeMap<String, Secret>) -> Result<
     Ok(map)
 }
 
-/// Adds the headers that describe the event.
-pub(crate) fn add_event_headers(
-    record: &Record,
-    message: &Message,
-    map: &mut HeaderMap,
-) -> Result<()> {
-    write_http_headers(&record.event, message, &mut |name, value| {
+/// The headers of one request. Their values share a buffer, which saves an allocation for each.
+pub(crate) struct RequestHeaders {
+    pub(crate) map: HeaderMap,
+    values: BytesMut,
+}
+
+impl RequestHeaders {
+    /// Returns the fixed headers and those that describe the event.
+    pub(crate) fn new(fixed: &HeaderMap, record: &Record, message: &Message) -> Result<Self> {
+        let mut headers = Self {
+            map: HeaderMap::with_capacity(fixed.len() + OWN_HEADERS + message.attributes.len()),
+            values: BytesMut::with_capacity(USUAL_VALUE_BYTES),
+        };
+        for (name, value) in fixed {
+            headers.map.insert(name, value.clone());
+        }
+        write!(headers.values, "{}", message.body.len()).expect("memory takes every write");
+        headers.insert_written(CONTENT_LENGTH).expect("digits are ASCII");
+        write_http_headers(&record.event, message, &mut |name, value| headers.insert(name, value))?;
+        Ok(headers)
+    }
+
+    /// Adds the headers of Standard Webhooks, and returns the signatures.
+    pub(crate) fn sign(
+        &mut self,
+        keys: &[SigningKey],
+        record: &Record,
+        seconds: u64,
+        body: &[u8],
+    ) -> Result<String> {
+        let id = record.event.id().to_string();
+        let timestamp = seconds.to_string();
+        let mut signatures = String::with_capacity(keys.len() * SIGNATURE_BYTES);
+        for key in keys {
+            key.append_signature(&mut signatures, &id, &timestamp, body);
+            signatures.push(' ');
+        }
+        if signatures.pop().is_some() {
+            self.insert(SIGNATURE_HEADER, &signatures)?;
+        }
+        self.insert(WEBHOOK_ID_HEADER, &id)?;
+        self.insert(TIMESTAMP_HEADER, &timestamp)?;
+        Ok(signatures)
+    }
+
+    fn insert(&mut self, name: &str, value: &str) -> Result<()> {
         let refusal = || {
             Error::permanent(format!(
                 "header {name:?} cannot be sent over HTTP: its name or value has an illegal \
@@ -64,15 +114,22 @@ pub(crate) fn add_event_headers(
         };
         // Parsing would allocate each of these names for each event.
         let name = match name {
-            "postrider-topic" => HeaderName::from_static("postrider-topic"),
-            "postrider-key" => HeaderName::from_static("postrider-key"),
-            "postrider-type" => HeaderName::from_static("postrider-type"),
+            "postrider-topic" => const { HeaderName::from_static("postrider-topic") },
+            "postrider-key" => const { HeaderName::from_static("postrider-key") },
+            "postrider-type" => const { HeaderName::from_static("postrider-type") },
+            SIGNATURE_HEADER => const { HeaderName::from_static(SIGNATURE_HEADER) },
+            TIMESTAMP_HEADER => const { HeaderName::from_static(TIMESTAMP_HEADER) },
+            WEBHOOK_ID_HEADER => const { HeaderName::from_static(WEBHOOK_ID_HEADER) },
             _ => HeaderName::try_from(name).map_err(|cause| refusal().with_source(cause))?,
         };
-        let value = HeaderValue::try_from(value).map_err(|cause| refusal().with_source(cause))?;
-        map.insert(name, value);
+        self.values.extend_from_slice(value.as_bytes());
+        self.insert_written(name).map_err(|cause| refusal().with_source(cause))
+    }
+
+    fn insert_written(&mut self, name: HeaderName) -> Result<(), InvalidHeaderValue> {
+        self.map.insert(name, HeaderValue::from_maybe_shared(self.values.split().freeze())?);
         Ok(())
-    })
+    }
 }
 
 #[cfg(test)]

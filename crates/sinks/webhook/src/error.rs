@@ -10,16 +10,27 @@ use std::error::Error as StdError;
 use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 
+use http::StatusCode;
+use http::header::{HeaderMap, RETRY_AFTER};
 use postrider_core::{Error, ErrorKind, Timestamp};
 use postrider_transport::{describe_network_error, find_code, list_causes};
-use reqwest::StatusCode;
-use reqwest::header::{HeaderMap, RETRY_AFTER};
 
 use crate::codes;
 use crate::resolve::ResolveError;
 
 /// How long a receiver that answered 410 is left alone: the longest wait that the relay accepts.
 const GONE_WAIT: Duration = Duration::from_secs(3_600);
+
+/// Why a request got no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("open a connection")]
+    Connect(#[source] Box<dyn StdError + Send + Sync>),
+    #[error("send the request")]
+    Send(#[source] hyper::Error),
+    #[error("the request timed out")]
+    Timeout,
+}
 
 /// Returns the error for an answer that is not 2xx.
 pub(crate) fn status_error(
@@ -87,9 +98,12 @@ fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
 }
 
 /// Returns the error for a request that got no answer.
-pub(crate) fn transport_error(error: reqwest::Error) -> Error {
-    let error = error.without_url();
-    let builder = error.is_builder();
+pub(crate) fn transport_error(error: Failure) -> Error {
+    let is_connect = matches!(error, Failure::Connect(_));
+    let is_timeout = matches!(error, Failure::Timeout)
+        || list_causes(&error)
+            .filter_map(|layer| layer.downcast_ref::<io::Error>())
+            .any(|cause| cause.kind() == io::ErrorKind::TimedOut);
     let meaning = match (find::<ResolveError>(&error), find::<io::Error>(&error)) {
         (Some(ResolveError::Lookup(_) | ResolveError::Empty), _) => {
             "the host name cannot be \
@@ -98,26 +112,21 @@ pub(crate) fn transport_error(error: reqwest::Error) -> Error {
         (Some(ResolveError::Refused(_)), _) => {
             "the host has only private addresses; set allow_private = true to allow them"
         }
-        _ if error.is_timeout() && error.is_connect() => "connecting took too long",
-        _ if error.is_timeout() => "there was no answer in time",
+        _ if is_timeout && is_connect => "connecting took too long",
+        _ if is_timeout => "there was no answer in time",
         (None, Some(cause)) => match describe_network_error(cause) {
             Some(text) => text,
-            None if error.is_connect() => "the TLS handshake failed",
+            None if is_connect => "the TLS handshake failed",
             None => "the connection failed",
         },
-        (None, None) if builder => {
-            "cannot build the HTTP request; check the settings `url` and \
-             `headers`"
-        }
         (None, None) => "the connection was closed before an answer came",
     };
-    // An event whose fate is unknown was not acknowledged: it will be sent again.
-    let kind = if builder { ErrorKind::Permanent } else { ErrorKind::Transient };
     let code = match find(&error) {
         Some(ResolveError::Lookup(_) | ResolveError::Empty) => Some(codes::NET_NAME),
-        _ => find_code(&error).or(error.is_timeout().then_some(codes::NET_CONNECT)),
+        _ => find_code(&error).or(is_timeout.then_some(codes::NET_CONNECT)),
     };
-    Error::new(kind, format!("webhook got no answer: {meaning}")).with_code(code).with_source(error)
+    // An event whose fate is unknown was not acknowledged: it will be sent again.
+    Error::transient(format!("webhook got no answer: {meaning}")).with_code(code).with_source(error)
 }
 
 /// Returns the error for a check at start: a refused address is the configuration's to correct.

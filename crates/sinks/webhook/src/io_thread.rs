@@ -1,11 +1,9 @@
 //! The threads that run the connections of all webhooks of the process.
 //!
-//! What lives here: sharing them, and moving connections onto one. What does not: requests.
+//! What lives here: sharing them, and starting tasks on one. What does not: requests.
 //! Invariant: no answer is decoded on the caller's runtime. The HTTP library skips `100 Continue`
 //! without a limit and seldom yields, so a flood of them would delay other sinks and the leases.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use postrider_core::{Error, Result};
@@ -50,14 +48,9 @@ impl IoThread {
         Ok(thread)
     }
 
-    /// Awaits a future in the caller's task. The sockets and tasks that it makes go to the thread.
-    pub(crate) async fn enter<T>(&self, future: impl Future<Output = T>) -> T {
-        let mut future = pin!(future);
-        poll_fn(|context| {
-            let _entered = self.runtime.enter();
-            future.as_mut().poll(context)
-        })
-        .await
+    /// Starts a task that ends with the thread at the latest.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(task);
     }
 }
 

@@ -8,15 +8,18 @@
 mod address;
 mod answer;
 mod build;
+mod client;
 pub mod codes;
 mod concurrency;
 mod config;
+mod connect;
 mod credentials;
 mod encode;
 mod error;
 mod io_thread;
 #[cfg(feature = "kind")]
 pub mod kind;
+mod pool;
 mod publish;
 mod resolve;
 mod signature;

@@ -1,6 +1,6 @@
 //! The sink itself.
 //!
-//! What lives here: `Webhook`, its client and the life of one request. What does not: the mapping
+//! What lives here: `Webhook` and the life of one request. What does not: the mapping
 //! of answers to kinds (`error.rs`).
 //! Invariant: `Confirmed` is said after a 2xx status and nothing else.
 
@@ -17,34 +17,27 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Secret, Sink,
 };
 use postrider_encoding::Encoder;
-use postrider_transport::tls::{self, Verify};
 use postrider_transport::{Reload, Reloading};
 use postrider_transport::{connect_to_any, network_error};
-use reqwest::Client;
-use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
-use reqwest::redirect::Policy;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer::{discard_body, read_evidence};
+use crate::client::Client;
 use crate::codes;
 use crate::concurrency::permits_for_host;
 use crate::config::WebhookConfig;
 use crate::credentials::Credentials;
-use crate::encode::{add_event_headers, build_fixed_headers};
-use crate::error::{resolve_error, status_error, transport_error};
+use crate::encode::RequestHeaders;
+use crate::error::{Failure, resolve_error, status_error, transport_error};
 use crate::io_thread::IoThread;
 use crate::resolve::GuardedResolver;
-use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
-use crate::target::{Target, parse_proxy};
-
-/// Room for the headers of a usual request, with those that the client adds.
-const USUAL_HEADERS: usize = 12;
-const USER_AGENT: &str = concat!("postrider/", env!("CARGO_PKG_VERSION"));
+use crate::signature::SigningKey;
+use crate::target::Target;
 
 /// Sends each event as one signed POST request.
 ///
-/// Connections run on up to four threads that all webhooks of the process share, so a receiver can
+/// Connections run on up to 32 threads that all webhooks of the process share, so a receiver can
 /// delay only the webhooks on its thread.
 ///
 /// # Ordering
@@ -60,6 +53,7 @@ pub struct Webhook {
     io_thread: Arc<IoThread>,
     permits: Arc<Semaphore>,
     concurrency: usize,
+    timeout: Duration,
     connect_timeout: Duration,
     clock: Arc<dyn Clock>,
     closed: AtomicBool,
@@ -69,7 +63,6 @@ pub struct Webhook {
 struct Endpoint {
     target: Target,
     keys: Vec<SigningKey>,
-    fixed_headers: HeaderMap,
     credentials: Credentials,
     client: Client,
     resolver: GuardedResolver,
@@ -91,9 +84,8 @@ impl Reload for Endpoint {
         let resolver = GuardedResolver { allow_private };
         Ok(Self {
             keys: parse_signing_keys(config)?,
-            fixed_headers: build_fixed_headers(&config.headers)?,
             credentials: Credentials::new(config),
-            client: build_client(config, &target, resolver)?,
+            client: Client::new(config, &target.base, resolver)?,
             resolver,
             target,
         })
@@ -123,6 +115,7 @@ impl Webhook {
             io_thread: IoThread::acquire()?,
             permits: permits_for_host(&host_and_port, config.concurrency),
             concurrency: config.concurrency,
+            timeout: config.timeout,
             connect_timeout: config.connect_timeout,
             endpoint,
             clock,
@@ -136,88 +129,35 @@ impl Webhook {
             return Err(Error::transient("the webhook sink is closed"));
         }
         let endpoint = self.endpoint.get_recent();
-        let url = endpoint.target.render_url(&record.event)?;
+        let client = &endpoint.client;
+        let uri = endpoint.target.render_uri(&record.event)?;
         let message = self.encoder.encode(record);
-        let request = endpoint.client.post(url).body(message.body.clone()).build();
-        let mut request = request.map_err(transport_error)?;
-        let headers = request.headers_mut();
-        headers.reserve(USUAL_HEADERS);
-        for (name, value) in &endpoint.fixed_headers {
-            headers.insert(name, value.clone());
-        }
-        add_event_headers(record, &message, headers)?;
+        let mut headers = RequestHeaders::new(&client.headers, record, &message)?;
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         // Signed after the wait for a permit: receivers refuse old times.
-        let signatures = self.sign(&endpoint.keys, record, &message.body, headers);
-        let response = self.io_thread.enter(endpoint.client.execute(request)).await;
-        let response = response.map_err(transport_error)?;
+        let seconds = self.clock.now().as_millis() / 1_000;
+        let signatures = headers.sign(&endpoint.keys, record, seconds, &message.body)?;
+        let deadline = Instant::now() + self.timeout;
+        let answer =
+            timeout_at(deadline, client.post(&self.io_thread, &uri, headers.map, message.body));
+        let (response, connection) =
+            answer.await.unwrap_or(Err(Failure::Timeout)).map_err(transport_error)?;
         let status = response.status();
         // Whatever becomes of the body, the status has decided.
-        if status.is_success() {
-            discard_body(response).await;
-            return Ok(());
-        }
-        let error =
-            status_error(status, response.headers(), self.clock.now(), self.standard_backoff);
-        // With the signature, a reader of the evidence could repeat the request.
-        let mut credentials = endpoint.credentials.clone();
-        credentials.add_header(&signatures);
-        Err(error.with_evidence(read_evidence(response, &credentials).await))
-    }
-
-    /// Adds the headers of Standard Webhooks, and returns the signatures.
-    fn sign(
-        &self,
-        keys: &[SigningKey],
-        record: &Record,
-        body: &[u8],
-        headers: &mut HeaderMap,
-    ) -> String {
-        let id = record.event.id().to_string();
-        let timestamp = self.clock.now().as_millis() / 1_000;
-        let mut insert = |name, text: &str| {
-            let value = HeaderValue::from_str(text).expect("ids, digits and base 64 are ASCII");
-            headers.insert(HeaderName::from_static(name), value);
+        let result = if status.is_success() {
+            discard_body(response.into_body(), deadline).await;
+            Ok(())
+        } else {
+            let error =
+                status_error(status, response.headers(), self.clock.now(), self.standard_backoff);
+            // With the signature, a reader of the evidence could repeat the request.
+            let mut credentials = endpoint.credentials.clone();
+            credentials.add_header(&signatures);
+            Err(error.with_evidence(read_evidence(response, &credentials, deadline).await))
         };
-        let signatures: Vec<_> = keys.iter().map(|key| key.sign(&id, timestamp, body)).collect();
-        let signatures = signatures.join(" ");
-        if !keys.is_empty() {
-            insert(SIGNATURE_HEADER, &signatures);
-        }
-        insert(WEBHOOK_ID_HEADER, &id);
-        insert(TIMESTAMP_HEADER, &timestamp.to_string());
-        signatures
+        client.pool.release(connection).await;
+        result
     }
-}
-
-fn build_client(
-    config: &WebhookConfig,
-    target: &Target,
-    resolver: GuardedResolver,
-) -> Result<Client> {
-    let mut builder = Client::builder()
-        .user_agent(USER_AGENT)
-        .redirect(Policy::none())
-        // The environment's proxies would see every event, and connect to private addresses.
-        .no_proxy()
-        .dns_resolver(Arc::new(resolver))
-        .timeout(config.timeout)
-        .connect_timeout(config.connect_timeout)
-        .pool_max_idle_per_host(config.concurrency);
-    if let Some(proxy) = &config.proxy {
-        builder = builder.proxy(parse_proxy(proxy.expose(), config.tls.allow_plain)?);
-    } else if target.is_plain_http() {
-        // No authority is needed, and machines without any can still send to loopback.
-        builder = builder.tls_certs_only([]);
-    }
-    if tls::has_files(&config.tls) {
-        let mut tls = tls::load(&config.tls, Verify::Full)?;
-        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        builder = builder.tls_backend_preconfigured(tls);
-    }
-    builder.build().map_err(|cause| {
-        Error::permanent("set up the HTTP client").with_source(cause.without_url())
-    })
 }
 
 impl fmt::Debug for Webhook {

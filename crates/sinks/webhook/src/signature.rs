@@ -73,14 +73,28 @@ impl SigningKey {
 
     /// Returns one signature with its version: `v1,…` or `v1a,…`.
     pub fn sign(&self, id: &str, timestamp: u64, body: &[u8]) -> String {
+        let mut signature = String::new();
+        self.append_signature(&mut signature, id, &timestamp.to_string(), body);
+        signature
+    }
+
+    pub(crate) fn append_signature(
+        &self,
+        out: &mut String,
+        id: &str,
+        timestamp: &str,
+        body: &[u8],
+    ) {
         match &self.0 {
             KeyKind::Hmac(key) => {
-                let mac = key.compute_mac(id, &timestamp.to_string(), body).finalize().into_bytes();
-                format!("v1,{}", STANDARD.encode(mac))
+                let mac = key.compute_mac(id, timestamp, body).finalize().into_bytes();
+                out.push_str("v1,");
+                STANDARD.encode_string(mac, out);
             }
             KeyKind::Ed25519(key) => {
-                let content = signed_content(id, &timestamp.to_string(), body);
-                format!("v1a,{}", STANDARD.encode(key.sign(&content).to_bytes()))
+                let content = signed_content(id, timestamp, body);
+                out.push_str("v1a,");
+                STANDARD.encode_string(key.sign(&content).to_bytes(), out);
             }
         }
     }

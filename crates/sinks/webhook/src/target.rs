@@ -4,13 +4,19 @@
 //! resolving the host (`resolve.rs`).
 //! Invariant: an event can choose path and query within its template, never scheme, host or port.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::uri::InvalidUri;
+use http::{HeaderValue, Uri};
+use percent_encoding::percent_decode_str;
 use postrider_core::{Error, Event, Result};
 use postrider_encoding::{Escape, Template};
 use postrider_transport::check_plain_text;
-use reqwest::{Proxy, Url};
+use url::{Position, Url};
 
 use crate::address::is_public;
 use crate::codes;
@@ -21,7 +27,9 @@ use crate::config::WebhookConfig;
 pub(crate) struct Target {
     template: Template,
     /// The URL itself, or the part of the template before its first placeholder.
-    base: Url,
+    pub(crate) base: Url,
+    /// The same for all events, if there is no placeholder.
+    constant: Option<Uri>,
 }
 
 impl Target {
@@ -40,7 +48,8 @@ impl Target {
             Error::permanent("url is not a valid URL; use a URL such as https://example.com/hook")
                 .with_source(cause)
         })?;
-        let target = Self { template, base };
+        let constant = template.constant().and_then(|_| to_uri(&base).ok());
+        let target = Self { template, base, constant };
         check_scheme("url", &target.base, config.tls.allow_plain)?;
         // A proxy does the connecting, and has rules of its own.
         if !config.allow_private && config.proxy.is_none() {
@@ -59,8 +68,18 @@ impl Target {
         }
     }
 
-    /// Returns the URL for one event.
-    pub(crate) fn render_url(&self, event: &Event) -> Result<Url> {
+    /// Returns the URL for one event, without its login.
+    pub(crate) fn render_uri(&self, event: &Event) -> Result<Cow<'_, Uri>> {
+        if let Some(uri) = &self.constant {
+            return Ok(Cow::Borrowed(uri));
+        }
+        to_uri(&self.render_url(event)?).map(Cow::Owned).map_err(|cause| {
+            Error::permanent("cannot build the HTTP request; check the setting `url`")
+                .with_source(cause)
+        })
+    }
+
+    fn render_url(&self, event: &Event) -> Result<Url> {
         if self.template.constant().is_some() {
             return Ok(self.base.clone());
         }
@@ -95,11 +114,6 @@ impl Target {
         self.base.port_or_known_default().unwrap_or_default()
     }
 
-    /// Returns whether no request will need TLS.
-    pub(crate) fn is_plain_http(&self) -> bool {
-        self.base.scheme() == "http"
-    }
-
     /// Returns the address that the URL names itself, if it does.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.host().parse().ok()
@@ -114,14 +128,30 @@ impl fmt::Debug for Target {
 }
 
 /// Checks the address of a proxy. Without a scheme it means `http://`.
-pub(crate) fn parse_proxy(text: &str, allow_plain: bool) -> Result<Proxy> {
+pub(crate) fn parse_proxy(text: &str, allow_plain: bool) -> Result<Url> {
     let refuse =
         || Error::permanent("proxy is not a valid URL; use a URL such as https://proxy:3128");
     let scheme = if text.contains("://") { "" } else { "http://" };
     let url = Url::parse(&format!("{scheme}{text}")).map_err(|_| refuse())?;
-    // The client ignores a proxy with an unknown scheme, and connects without the address check.
     check_scheme("proxy", &url, allow_plain)?;
-    Proxy::all(url).map_err(|_| refuse())
+    Ok(url)
+}
+
+/// Leaves out the login and the fragment.
+pub(crate) fn to_uri(url: &Url) -> Result<Uri, InvalidUri> {
+    [url.scheme(), "://", &url[Position::BeforeHost..Position::AfterQuery]].concat().try_into()
+}
+
+/// Returns the URL's login for HTTP's Basic scheme, if it has one.
+pub(crate) fn encode_login(url: &Url) -> Option<HeaderValue> {
+    if url.username().is_empty() && url.password().is_none() {
+        return None;
+    }
+    let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+    let login = STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>());
+    let mut value = HeaderValue::try_from(format!("Basic {login}")).expect("base 64 is ASCII");
+    value.set_sensitive(true);
+    Some(value)
 }
 
 fn check_scheme(key: &str, url: &Url, allow_plain: bool) -> Result<()> {

@@ -5,6 +5,7 @@
 //! one file, which are tested beside it.
 //! Invariant: every server listens on a port of its own that the system chose.
 
+mod connections;
 mod delivery;
 mod evidence;
 mod failures;
