@@ -20,6 +20,14 @@ use postrider_kinds::KINDS;
 use postrider_settings::Problems;
 use rustix::fs::Mode;
 use rustix::process::umask;
+// It replaces `malloc` itself. A `#[global_allocator]` would miss librdkafka's allocations.
+#[cfg(all(
+    feature = "jemalloc",
+    target_arch = "x86_64",
+    target_os = "linux",
+    target_env = "gnu"
+))]
+use tikv_jemalloc_sys as _;
 
 use crate::output::Output;
 

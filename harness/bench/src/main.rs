@@ -28,6 +28,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use figure::{Options, Report};
+// The packaged binary's allocator, for the relay and for the bare clients alike.
+#[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
+use tikv_jemalloc_sys as _;
 
 /// Measures Postrider on this machine.
 ///
@@ -79,7 +82,7 @@ enum Bench {
     /// against the same client library that sends the same messages in a tight loop; round trips.
     Sinks,
     /// PostgreSQL's write-ahead log into NATS JetStream and Kafka, against Debezium and mq-bridge:
-    /// draining, latency, lost and repeated events. Also its feed into a webhook.
+    /// draining, latency, lost events, instructions and allocations. Also its feed into a webhook.
     EndToEnd(end_to_end::Args),
     /// The feed over HTTP, from PostgreSQL: draining against COPY, latency, what waiting readers
     /// cost, and a flood of connections.
