@@ -80,7 +80,7 @@ impl Results {
     }
 }
 
-/// Runs the benchmarks. Fails if one did; with `--check` also for a missed goal or a regression.
+/// Runs the benchmarks. Fails if one did; with `--check` also for a missed goal or a worse median.
 pub(crate) fn run(options: &Options, args: &Args) -> Result<ExitCode> {
     let last = read_last_release(options, args)?;
     let file = Path::new(RESULTS).join(concat!(env!("CARGO_PKG_VERSION"), ".json"));
@@ -104,9 +104,14 @@ pub(crate) fn run(options: &Options, args: &Args) -> Result<ExitCode> {
             let title = format!("{name}: {}", figure.figure);
             missed.extend((!figure.met).then(|| title.clone()));
             if let Some((factor, is_regression)) = change {
-                let verdict = if is_regression { ": REGRESSION" } else { "" };
+                let is_worse = factor < REGRESSION_BELOW;
+                let verdict = match (is_regression, is_worse) {
+                    (true, _) => ": REGRESSION",
+                    (false, true) => ": UNDECIDED",
+                    (false, false) => "",
+                };
                 figure.change = Some(format!("{factor:.2} x the last release{verdict}"));
-                regressions.extend(is_regression.then(|| format!("{title} ({factor:.2} x)")));
+                regressions.extend(is_worse.then(|| format!("{title} ({factor:.2} x){verdict}")));
             }
             figure.print(options.json);
             figure.change = None;
@@ -118,8 +123,7 @@ pub(crate) fn run(options: &Options, args: &Args) -> Result<ExitCode> {
             results.write(&file)?;
         }
     }
-    for (heading, lines) in [("missed", &missed), ("regression", &regressions), ("failed", &failed)]
-    {
+    for (heading, lines) in [("missed", &missed), ("worse", &regressions), ("failed", &failed)] {
         lines.iter().for_each(|line| eprintln!("{heading}: {line}"));
     }
     let is_judged_bad = options.is_judged() && !(missed.is_empty() && regressions.is_empty());

@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::ratio::Ratio;
+use super::ratio::{Ratio, Verdict};
 use crate::checkout::check_out;
 use crate::release;
 use crate::workspace::{Workspace, read_output};
@@ -29,13 +29,13 @@ pub(super) struct Args {
     /// How many pairs to run.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(3..))]
     runs: u32,
-    /// The ratio that the upper end of each 95 % interval must reach.
+    /// The ratio that the median of the pairs must reach.
     #[arg(long, default_value_t = 0.95)]
     bound: f64,
     /// Print a JSON line for each figure.
     #[arg(long)]
     json: bool,
-    /// Exit with 1 when a figure misses the bound.
+    /// Exit with 1 when a figure misses the bound or is undecided.
     #[arg(long)]
     check: bool,
 }
@@ -78,15 +78,16 @@ pub(super) fn run(args: &Args, flags: &[&str]) -> Result<ExitCode> {
             eprintln!("{name}: not compared, because one side did not report it in every run");
             continue;
         };
-        let is_met = ratio.high >= args.bound;
-        are_all_met &= is_met;
-        print(args, name, figure, ratio, is_met);
+        let verdict = ratio.judge(args.bound);
+        are_all_met &= verdict == Verdict::Met;
+        print(args, name, figure, ratio, verdict);
     }
     Ok(if are_all_met || !args.check { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn measure(program: &Path, flags: &[&str]) -> Result<String> {
-    read_output(Command::new(program).args(flags).args(["--json", "--runs", "1"]))
+    let mut command = Command::new(program);
+    read_output(command.env_remove("MALLOC_CONF").args(flags).args(["--json", "--runs", "1"]))
 }
 
 fn record(figures: &mut BTreeMap<String, Figure>, side: usize, printed: &str) -> Result<()> {
@@ -105,20 +106,25 @@ fn record(figures: &mut BTreeMap<String, Figure>, side: usize, printed: &str) ->
     Ok(())
 }
 
-fn print(args: &Args, name: &str, figure: &Figure, ratio: Ratio, is_met: bool) {
-    let average = |values: &Vec<f64>| values.iter().sum::<f64>() / values.len() as f64;
-    let [new, old] = figure.sides.each_ref().map(average);
+fn print(args: &Args, name: &str, figure: &Figure, ratio: Ratio, verdict: Verdict) {
+    let [new, old] = figure.sides.clone().map(|mut values| {
+        values.sort_by(f64::total_cmp);
+        values
+            .get(values.len() / 2)
+            .map_or(f64::NAN, |upper| upper.midpoint(values[(values.len() - 1) / 2]))
+    });
     let Ratio { value, low, high } = ratio;
     let unit = &figure.unit;
     if args.json {
         let line = json!({
             "figure": name, "unit": unit, "value": new, "against": args.against, "baseline": old,
             "ratio": value, "interval": [low, high], "pairs": args.runs, "bound": args.bound,
-            "met": is_met,
+            "met": verdict == Verdict::Met, "verdict": verdict.name(),
         });
         return println!("{line}");
     }
-    let verdict = if is_met { "met" } else { "MISSED" };
+    let verdict =
+        if verdict == Verdict::Met { "met".into() } else { verdict.name().to_uppercase() };
     println!(
         "{name:<52} {new:>10.1} against {old:>10.1} {unit:<8} {value:.3} x \
          ({low:.3} … {high:.3})  bound {}: {verdict}",

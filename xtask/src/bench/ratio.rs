@@ -1,14 +1,28 @@
-//! The ratio of paired measurements, with its 95 % confidence interval.
+//! The median ratio of paired measurements, its 95 % confidence interval, and the verdict.
 //!
 //! What lives here: the statistics. What does not: measuring and printing.
 //! Invariant: swapping the two sides gives the reciprocal, so neither side is favoured.
 
-/// The 97.5th percentile of Student's t for 1 to 20 degrees of freedom (NIST/SEMATECH e-Handbook,
-/// 1.3.6.7.2). More pairs use the last value, which makes the interval at most 7 % too wide.
-const STUDENT_T: [f64; 20] = [
-    12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160,
-    2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086,
-];
+/// An interval that holds the bound decides nothing if its ends are further apart than this factor.
+const MAX_WIDTH: f64 = 1.1;
+
+/// Whether a ratio reaches its bound.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Met,
+    Missed,
+    Undecided,
+}
+
+impl Verdict {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Met => "met",
+            Self::Missed => "missed",
+            Self::Undecided => "undecided",
+        }
+    }
+}
 
 /// A ratio and the two ends of its interval.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -19,25 +33,49 @@ pub(super) struct Ratio {
 }
 
 impl Ratio {
-    /// Estimates the geometric mean of `first / second`, with a t interval over the logarithms.
+    /// Estimates the median of `first / second`, with the sign test's interval. Fewer than six
+    /// pairs cannot give 95 %, and get their whole range.
     ///
-    /// Zero has no logarithm. Counts that include it, such as lost events, are compared by their
+    /// Zero gives no ratio. Counts that include it, such as lost events, are compared by their
     /// sums and get no allowance for noise. The same holds for a single pair.
     pub(super) fn estimate(pairs: &[(f64, f64)]) -> Self {
-        let logarithms: Vec<_> = pairs.iter().map(|pair| (pair.0 / pair.1).ln()).collect();
-        if pairs.len() < 2 || logarithms.iter().any(|value| !value.is_finite()) {
+        let mut ratios: Vec<_> = pairs.iter().map(|pair| pair.0 / pair.1).collect();
+        if pairs.len() < 2 || ratios.iter().any(|ratio| !ratio.ln().is_finite()) {
             let first: f64 = pairs.iter().map(|pair| pair.0).sum();
             let second: f64 = pairs.iter().map(|pair| pair.1).sum();
             let value = if first == second { 1.0 } else { first / second };
             return Self { value, low: value, high: value };
         }
-        let count = pairs.len() as f64;
-        let mean = logarithms.iter().sum::<f64>() / count;
-        let squares: f64 = logarithms.iter().map(|value| (value - mean).powi(2)).sum();
-        let t = STUDENT_T[(pairs.len() - 2).min(STUDENT_T.len() - 1)];
-        let margin = t * (squares / (count - 1.0) / count).sqrt();
-        Self { value: mean.exp(), low: (mean - margin).exp(), high: (mean + margin).exp() }
+        ratios.sort_by(f64::total_cmp);
+        let last = ratios.len() - 1;
+        let outside = count_outside(ratios.len());
+        let value = (ratios[last / 2] * ratios[last.div_ceil(2)]).sqrt();
+        Self { value, low: ratios[outside], high: ratios[last - outside] }
     }
+
+    /// Judges the median. Noise can only take a verdict away.
+    pub(super) fn judge(self, bound: f64) -> Verdict {
+        if self.low < bound && bound <= self.high && self.high > self.low * MAX_WIDTH {
+            Verdict::Undecided
+        } else if self.value >= bound {
+            Verdict::Met
+        } else {
+            Verdict::Missed
+        }
+    }
+}
+
+/// Returns how many values lie beyond each end of the interval: the most for which so few heads in
+/// `count` tosses of a coin have a chance within 2.5 %.
+fn count_outside(count: usize) -> usize {
+    let mut logarithm = count as f64 * 0.5_f64.ln();
+    let mut chance = logarithm.exp();
+    let is_unlikely = |heads: &usize| {
+        logarithm += ((count + 1 - heads) as f64 / *heads as f64).ln();
+        chance += logarithm.exp();
+        chance <= 0.025
+    };
+    (1..count).take_while(is_unlikely).count()
 }
 
 #[cfg(test)]
@@ -45,11 +83,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_interval_agrees_with_a_calculation_by_hand() {
-        // The logarithms to base 2 are 0, 1 and 2: mean 1, margin 4.303 / sqrt(3) = 2.4843.
-        let ratio = Ratio::estimate(&[(5.0, 5.0), (6.0, 3.0), (4.0, 1.0)]);
-        for (found, expected) in [(ratio.value, 1.0), (ratio.low, -1.4843), (ratio.high, 3.4843)] {
-            assert!((found.log2() - expected).abs() < 1e-4, "{ratio:?}");
+    fn the_interval_follows_the_binomial_distribution() {
+        assert_eq!([3, 8, 9, 12, 20, 100].map(count_outside), [0, 0, 1, 2, 5, 39]);
+        let pairs = [90.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0, 1.0].map(|value| (value, 1.0));
+        assert_eq!(Ratio::estimate(&pairs), Ratio { value: 5.0, low: 2.0, high: 8.0 });
+    }
+
+    #[test]
+    fn a_wider_interval_never_passes_more_easily() {
+        for (ratios, verdict) in [
+            ([0.94, 0.97, 1.0], Verdict::Met),
+            ([1.0, 1.5, 3.0], Verdict::Met),
+            ([0.92, 0.93, 0.97], Verdict::Missed),
+            ([0.2, 0.5, 0.9], Verdict::Missed),
+            ([0.6, 0.8, 1.2], Verdict::Undecided),
+            ([0.8, 1.0, 1.2], Verdict::Undecided),
+        ] {
+            let ratio = Ratio::estimate(&ratios.map(|ratio| (ratio, 1.0)));
+            assert_eq!(ratio.judge(0.95), verdict, "{ratios:?}");
         }
     }
 

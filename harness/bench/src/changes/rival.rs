@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::child::{TABLE, build_command};
 use super::table::{PER_TRANSACTION, Table};
-use crate::end_to_end::comparison::{Candidate, Comparison, RelayProcess};
+use crate::end_to_end::comparison::{Candidate, Comparison, Programs, RelayProcess};
 use crate::end_to_end::destinations::{Destination, JetStream, KafkaDestination};
 use crate::end_to_end::drain::{DrainResult, summarize};
 use crate::end_to_end::peer::Peer;
@@ -52,6 +52,7 @@ pub(super) async fn measure(
             runs,
             has_cold_run: report.size() != Size::Smoke,
             profiler: None,
+            programs: Programs::default(),
         };
         let drain = async |side, name: &str| drain(&table, comparison.place, side, name).await;
         let all = comparison.take_turns("changes", drain).await?;

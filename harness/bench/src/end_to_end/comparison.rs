@@ -5,13 +5,16 @@
 //! Invariant: every side is watched in the same way, and it runs until it is ended.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use super::binary::format_config;
 use super::destinations::Destination;
 use super::peer::Peer;
 use crate::fixtures::{as_f64, parse_peak_kib};
@@ -34,6 +37,8 @@ pub(crate) enum Candidate {
     Log,
     /// Postrider, from the feed.
     Feed,
+    /// Another binary of Postrider, from the source of the first side.
+    Baseline,
     Peer(Peer),
 }
 
@@ -41,9 +46,19 @@ impl Candidate {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Log | Self::Feed => "Postrider",
+            Self::Baseline => "the baseline",
             Self::Peer(peer) => peer.name(),
         }
     }
+}
+
+/// The programs that run Postrider.
+#[derive(Default, Clone, Copy)]
+pub(crate) struct Programs<'a> {
+    /// This program, which runs the library if no binary is given.
+    pub(super) bench: Option<&'a Path>,
+    pub(super) binary: Option<&'a Path>,
+    pub(super) baseline: Option<&'a Path>,
 }
 
 /// The sides, and where they compete.
@@ -56,6 +71,7 @@ pub(crate) struct Comparison<'a> {
     /// Whether a first run warms the broker and the log, and does not count.
     pub(crate) has_cold_run: bool,
     pub(crate) profiler: Option<&'a str>,
+    pub(crate) programs: Programs<'a>,
 }
 
 impl Comparison<'_> {
@@ -89,22 +105,33 @@ impl Comparison<'_> {
         self.place.make(name).await?;
         let database = backlog.database.url();
         let place = self.place.url(name);
-        let mut command;
         if let Candidate::Peer(peer) = side {
-            command =
-                peer.build_command(&database, &backlog.create_baseline_slot().await?, &place)?;
-        } else {
-            let words = self.profiler.iter().flat_map(|line| line.split_whitespace());
-            let mut words = words.map(PathBuf::from).chain([std::env::current_exe()?]);
-            command = Command::new(words.next().context("find the program")?);
-            command.args(words).args(["relay-process", &database, &place]);
-            command.args(self.place.ca_file().map(|file| format!("--ca-file={}", file.display())));
+            let slot = backlog.create_baseline_slot().await?;
+            return RelayProcess::spawn(side, peer.build_command(&database, &slot, &place)?);
         }
-        if side == Candidate::Log {
+        let slot = (self.sides[0] == Candidate::Log).then_some(backlog.ours.as_str());
+        if slot.is_some() {
             backlog.begin_again().await?;
-            command.args(["--slot", &backlog.ours]);
         }
-        RelayProcess::spawn(side, command)
+        let Programs { bench, binary, baseline } = self.programs;
+        let binary = if side == Candidate::Baseline { baseline } else { binary };
+        let words = self.profiler.iter().flat_map(|line| line.split_whitespace());
+        let mut words = words.map(Path::new).chain(binary.or(bench));
+        let mut command = Command::new(words.next().context("find the program")?);
+        command.args(words);
+        if binary.is_none() {
+            command.args(["relay-process", &database, &place]);
+            command.args(self.place.ca_file().map(|file| format!("--ca-file={}", file.display())));
+            command.args(slot.map(|slot| format!("--slot={slot}")));
+            return RelayProcess::spawn(side, command);
+        }
+        command.args(["run", "--config", "-"]);
+        // Without this the binary starts itself again to set it, and so escapes Valgrind.
+        command.env("COSMOS_DISABLE_IMDS", "1");
+        let mut running = RelayProcess::spawn(side, command)?;
+        let mut input = running.process.stdin.take().context("open the relay's input")?;
+        input.write_all(format_config(&database, slot, self.place, name)?.as_bytes())?;
+        Ok(running)
     }
 }
 
@@ -132,7 +159,9 @@ impl RelayProcess {
         }
         let log = File::create(folder.path().join(LOG))?;
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
-        let process = command.spawn().context("start the process")?;
+        let process = command
+            .spawn()
+            .with_context(|| format!("start {}", command.get_program().display()))?;
         Ok(Self { side, process, folder })
     }
 
@@ -171,12 +200,16 @@ impl RelayProcess {
 
     /// Stops Postrider in order, so that its lease is free. A rival is killed.
     pub(crate) fn end(mut self) -> Result<()> {
-        if !matches!(self.side, Candidate::Peer(_)) {
-            // Waiting closes its standard input.
-            let status = tokio::task::block_in_place(|| self.process.wait())?;
-            eprint!("{}", self.read_log());
-            ensure!(status.success(), "the relay ended with {status}");
+        if matches!(self.side, Candidate::Peer(_)) {
+            return Ok(());
         }
+        // The library's relay ends with its input. A binary has read its configuration from there.
+        if self.process.stdin.take().is_none() {
+            kill_process(Pid::from_child(&self.process), Signal::TERM)?;
+        }
+        let status = tokio::task::block_in_place(|| self.process.wait())?;
+        eprint!("{}", self.read_log());
+        ensure!(status.success(), "the relay ended with {status}");
         Ok(())
     }
 

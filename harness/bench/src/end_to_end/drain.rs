@@ -4,6 +4,7 @@
 //! (`comparison.rs`) and the goals (`run.rs`).
 //! Invariant: time and processor time count from the first message to the last, so no start counts.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 
 use anyhow::{Context, Result};
@@ -17,7 +18,7 @@ use crate::wal::backlog::Backlog;
 pub(crate) struct DrainResult {
     /// Events a second.
     pub(crate) rate: f64,
-    /// The same for the second half, when Java has compiled more of its code.
+    /// The same for the second half, when Java is warm. Debezium is judged by this one.
     pub(crate) late_rate: f64,
     /// Microseconds of processor time for each event, in the side's own process.
     pub(crate) cpu: f64,
@@ -33,9 +34,26 @@ pub(super) async fn measure(
     events: u64,
 ) -> Result<Vec<Vec<DrainResult>>> {
     let backlog = super::make_backlog(comparison.measured, events).await?;
-    comparison
-        .take_turns("drain", async |side, name| drain(comparison, side, &backlog, name).await)
-        .await
+    let turns = Cell::new(0);
+    let first_round = comparison.sides.len() + usize::from(comparison.has_cold_run);
+    let run = async |side, name: &str| {
+        // Reading back is slow, and a rival's first run proves its set-up.
+        let is_first = turns.replace(turns.get() + 1) < first_round;
+        let mut drained = drain(comparison, side, &backlog, name).await?;
+        if is_first || side == comparison.sides[0] {
+            let messages = comparison.place.count_messages(name).await?;
+            let ids = comparison.place.read_ids(name, messages).await?;
+            let distinct = ids.iter().collect::<HashSet<_>>().len() as u64;
+            drained.lost = events.saturating_sub(distinct);
+            drained.repeated = messages - distinct;
+        }
+        comparison.place.remove(name).await?;
+        let DrainResult { rate, late_rate, cpu, peak_mib, .. } = drained;
+        let side = side.name();
+        eprintln!("  {side}: {rate:.0}/s, warm {late_rate:.0}/s, {cpu:.1} us, {peak_mib:.0} MiB");
+        Ok(drained)
+    };
+    comparison.take_turns("drain", run).await
 }
 
 async fn drain(
@@ -50,17 +68,7 @@ async fn drain(
     let looks = running.watch(place, name, events).await?;
     let peak_mib = running.read_peak_mib()?;
     running.end()?;
-    let messages = place.count_messages(name).await?;
-    let distinct =
-        place.read_ids(name, messages).await?.iter().collect::<HashSet<_>>().len() as u64;
-    place.remove(name).await?;
-    let drained =
-        summarize(&looks, events, peak_mib).context("the backlog is empty; raise --events")?;
-    Ok(DrainResult {
-        lost: events.saturating_sub(distinct),
-        repeated: messages - distinct,
-        ..drained
-    })
+    summarize(&looks, events, peak_mib).context("the backlog is empty; raise --events")
 }
 
 /// Returns the result of a run that has lost and repeated nothing.

@@ -5,14 +5,18 @@
 //! Invariant: all sides read the same rows from the same log, by copies of one slot. They write
 //! into empty streams of one server and wait for every confirmation.
 
+mod binary;
 pub(crate) mod child;
 pub(crate) mod comparison;
+mod counts;
 pub(crate) mod destinations;
 pub(crate) mod drain;
 mod latency;
 pub(crate) mod peer;
 mod run;
 mod table;
+
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use postrider_store_postgres::{PayloadType, PostgresConfig, PostgresStore};
@@ -36,13 +40,20 @@ pub(crate) struct Args {
     /// Version of the server.
     #[arg(long, default_value = "15")]
     postgres: Postgres,
-    /// How many events a backlog has. A webhook gets a quarter of them.
-    #[arg(long, default_value_t = 200_000)]
-    events: u64,
+    /// How many events a backlog has. A webhook gets a quarter of them [default: 1000000 from the
+    /// log, 200000 from the feed or with --quick, 20000 for counts]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    events: Option<u64>,
+    /// Measure this `postrider` binary instead of the library.
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Compare it with this other `postrider` binary.
+    #[arg(long, value_name = "FILE", requires = "binary")]
+    baseline: Option<PathBuf>,
     /// The rivals to measure. The first run installs them into the cache folder.
     #[arg(long, value_delimiter = ',')]
     peer: Vec<Peer>,
-    /// Run the relay's process under this command, such as "heaptrack -o relay". The figures then
+    /// Run the relay's process under this command, such as "perf record -g". The figures then
     /// are not valid.
     #[arg(long, value_name = "COMMAND")]
     profiler: Option<String>,

@@ -10,8 +10,8 @@ use crate::figure::Samples;
 use crate::postgres::paced::Latencies;
 
 pub(super) const HEAD: &str = "\
-| route | relay | events/s | in the second half | processor us/event | peak MiB | lost | repeated \
-| p50 ms | p99 ms | guarantees as configured |
+| route | relay | events/s with warm-up | warm (second half) | processor us/event | peak MiB \
+| lost | repeated | p50 ms | p99 ms | guarantees as configured |
 |---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|";
 
 /// Returns the row of one side. What was not measured stays empty.
@@ -51,7 +51,7 @@ pub(super) fn format_row(
 /// docs/benchmarks.md says where these come from.
 fn list_guarantees(side: Candidate) -> &'static str {
     match side {
-        Candidate::Log | Candidate::Feed => {
+        Candidate::Log | Candidate::Feed | Candidate::Baseline => {
             "at least once; order per key; event id; leases; dead letters"
         }
         Candidate::Peer(Peer::Debezium) => {

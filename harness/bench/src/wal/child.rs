@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::fixtures::{build_relay_from, build_runtime, clock, read_peak_kib};
 
 /// The consumer whose checkpoint is put back for each run.
-pub(super) const CONSUMER: &str = "bench";
+pub(crate) const CONSUMER: &str = "bench";
 
 /// Looking oneself takes time from what is looked at; a drain takes seconds.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
