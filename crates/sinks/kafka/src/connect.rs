@@ -13,19 +13,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use postrider_core::Result;
+use postrider_core::{Error, Result};
 use rdkafka::ClientConfig;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{DeliveryResult, OwnedHeaders};
+use rdkafka::message::{DeliveryResult, Message, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, PurgeConfig, ThreadedProducer};
-use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use crate::bearer::{Bearer, TokenKeeper};
 use crate::error::create_error;
-use crate::login::{Credentials, Login};
+use crate::inbox::{SendResult, Ticket};
+use crate::login::{BatchMode, Credentials, Login, limit_batch_bytes};
 use crate::overrides::RETRY_BACKOFF_MS;
 
 /// How long a retired producer's requests may wait for their answers. The client retries none of
@@ -39,43 +39,13 @@ const _: () = assert!(
 const TOKEN_START_CHARS: usize = 10;
 /// Most topics that a link remembers to exist.
 const MAX_KNOWN_TOPICS: usize = 4_096;
-
-/// The result of sending one record: `Ok` if the broker confirmed it.
-pub(crate) type SendResult = std::result::Result<(), RDKafkaErrorCode>;
-
-/// A record's index in its batch, and its result.
-pub(crate) type IndexedResult = (usize, SendResult);
-
-/// Sends a record's result, with its index, to the batch. If the producer drops the record instead,
-/// dropping this reports the failure.
-pub(crate) struct BatchReply {
-    place: usize,
-    sender: Option<UnboundedSender<IndexedResult>>,
-}
-
-impl BatchReply {
-    pub(crate) fn new(place: usize, sender: UnboundedSender<IndexedResult>) -> Self {
-        Self { place, sender: Some(sender) }
-    }
-
-    fn reply(&mut self, answer: SendResult) {
-        if let Some(sender) = self.sender.take() {
-            // Nobody may wait any more.
-            let _ = sender.send((self.place, answer));
-        }
-    }
-}
-
-impl Drop for BatchReply {
-    fn drop(&mut self) {
-        self.reply(Err(RDKafkaErrorCode::PurgeInflight));
-    }
-}
+/// The offset of a record that no answer has named (`RD_KAFKA_OFFSET_INVALID`).
+const NO_OFFSET: i64 = -1001;
 
 /// Where a record's result is sent.
 pub(crate) enum ReplySender {
     Alone(oneshot::Sender<SendResult>),
-    OfMany(BatchReply),
+    OfMany(Ticket),
 }
 
 impl ReplySender {
@@ -83,14 +53,14 @@ impl ReplySender {
         match self {
             // Nobody may wait any more.
             Self::Alone(waiter) => drop(waiter.send(answer)),
-            Self::OfMany(mut ticket) => ticket.reply(answer),
+            Self::OfMany(mut ticket) => ticket.result = Some(answer),
         }
     }
 
     /// Drops the sender without sending a result.
     fn forget(&mut self) {
         if let Self::OfMany(ticket) = self {
-            ticket.sender = None;
+            ticket.result = None;
         }
     }
 }
@@ -112,6 +82,8 @@ pub(crate) struct OutgoingRecord<'a> {
 #[derive(Default)]
 pub(crate) struct ClientListener {
     health: Mutex<ClientHealth>,
+    /// Whether `health` may hold something. It saves each confirmation the lock.
+    has_complained: AtomicBool,
     bearer: Option<Bearer>,
 }
 
@@ -155,7 +127,11 @@ impl ClientListener {
 
     /// Records that the brokers have answered.
     pub(crate) fn is_well(&self) {
-        *self.lock_health() = ClientHealth::default();
+        if self.has_complained.load(Ordering::Acquire) {
+            let mut health = self.lock_health();
+            self.has_complained.store(false, Ordering::Release);
+            *health = ClientHealth::default();
+        }
     }
 }
 
@@ -181,6 +157,7 @@ impl ClientContext for ClientListener {
             bearer.reject();
         }
         let mut health = self.lock_health();
+        self.has_complained.store(true, Ordering::Release);
         if code == Some(RDKafkaErrorCode::AllBrokersDown) {
             health.all_down = true;
             // What was said before tells why.
@@ -197,6 +174,9 @@ impl ProducerContext for ClientListener {
 
     fn delivery(&self, result: &DeliveryResult<'_>, waiter: Self::DeliveryOpaque) {
         let answer = match result {
+            // The client confirms a failed request if the next one succeeds. That is wrong if the
+            // broker had no state for this producer, and so accepted any sequence number.
+            Ok(record) if record.offset() == NO_OFFSET => Err(RDKafkaErrorCode::Inconsistent),
             Ok(_) => {
                 self.is_well();
                 Ok(())
@@ -212,9 +192,12 @@ pub(crate) struct Link {
     /// Only its end takes it.
     producer: Option<Arc<ThreadedProducer<ClientListener>>>,
     is_retired: AtomicBool,
+    /// Held while a run is enqueued, so that no purge takes only its first events.
+    enqueuing: Mutex<()>,
+    has_met_brokers: AtomicBool,
     topics: Mutex<HashSet<String>>,
     /// What it logs in with. `None` if its owner replaces it after every failure anyway.
-    pub(crate) credentials: Option<Arc<Credentials>>,
+    credentials: Option<Arc<Credentials>>,
 }
 
 impl Link {
@@ -228,9 +211,32 @@ impl Link {
         Ok(Self {
             producer,
             is_retired: AtomicBool::new(false),
+            enqueuing: Mutex::default(),
+            has_met_brokers: AtomicBool::new(false),
             topics: Mutex::default(),
             credentials: None,
         })
+    }
+
+    /// Opens a producer without transactions, off the runtime's threads.
+    pub(crate) async fn start(
+        login: &Arc<Login>,
+        mode: BatchMode,
+        batch_bytes: Option<usize>,
+    ) -> Result<Self> {
+        let login = Arc::clone(login);
+        let opened = tokio::task::spawn_blocking(move || {
+            login.read_files()?;
+            let credentials = login.load_credentials();
+            let mut config = login.producer_config(mode);
+            if let Some(bytes) = batch_bytes {
+                limit_batch_bytes(&mut config, bytes);
+            }
+            let mut link = Self::open(&config, &login)?;
+            link.credentials = Some(credentials);
+            Ok(link)
+        });
+        opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
     }
 
     /// Returns whether it reports connection errors and newer credentials exist. A producer
@@ -273,10 +279,15 @@ impl Link {
     /// dropped with an unknown outcome. So other users of the producer still get nearly all
     /// confirmations.
     pub(crate) fn retire(&self) {
-        if self.is_retired.swap(true, Ordering::AcqRel) {
+        if self.mark_retired() {
             return;
         }
-        self.producer().purge(PurgeConfig::default().queue().non_blocking());
+        self.purge_queue();
+        // After a refusal, a gapless producer sends nothing again. Waiting for the answers to other
+        // keys' events is safe then, and saves their duplicates.
+        if self.fatal_code() == Some(RDKafkaErrorCode::GaplessGuarantee) {
+            return;
+        }
         let all = || PurgeConfig::default().queue().inflight().non_blocking();
         let Some(producer) = self.producer.clone() else { return };
         let later = thread::Builder::new().name("kafka end".to_owned()).spawn(move || {
@@ -288,9 +299,26 @@ impl Link {
         }
     }
 
+    /// Returns whether it was retired before.
+    fn mark_retired(&self) -> bool {
+        let _no_run = self.delay_retirement();
+        self.is_retired.swap(true, Ordering::AcqRel)
+    }
+
+    /// Keeps it from being retired while the guard lives. Returns `None` if it is too late.
+    pub(crate) fn delay_retirement(&self) -> Option<MutexGuard<'_, ()>> {
+        let guard = self.enqueuing.lock().unwrap_or_else(PoisonError::into_inner);
+        (!self.is_retired.load(Ordering::Acquire)).then_some(guard)
+    }
+
+    /// Fails the records that wait to be sent.
+    pub(crate) fn purge_queue(&self) {
+        self.producer().purge(PurgeConfig::default().queue().non_blocking());
+    }
+
     /// Like [`Self::retire`], but returns only when nothing more is sent. Blocks briefly.
     pub(crate) fn end(&self) {
-        self.is_retired.store(true, Ordering::Release);
+        self.mark_retired();
         self.producer().purge(PurgeConfig::default().queue().inflight());
     }
 
@@ -306,11 +334,11 @@ impl Link {
         self.enqueue(outgoing, ReplySender::Alone(waiter)).map(|()| answer)
     }
 
-    /// Like [`Self::send`], for a record of a batch whose results arrive on one channel.
+    /// Like [`Self::send`], for a record of a batch whose results arrive in one inbox.
     ///
     /// # Errors
     /// The client's own refusal; then no answer comes.
-    pub(crate) fn send_for(&self, outgoing: OutgoingRecord<'_>, ticket: BatchReply) -> SendResult {
+    pub(crate) fn send_for(&self, outgoing: OutgoingRecord<'_>, ticket: Ticket) -> SendResult {
         self.enqueue(outgoing, ReplySender::OfMany(ticket))
     }
 
@@ -332,9 +360,10 @@ impl Link {
         self.producer().client().context().read_health()
     }
 
-    /// Notes that a broker answered.
-    pub(crate) fn mark_reachable(&self) {
+    /// Notes that a broker answered. Returns whether it is the first time.
+    pub(crate) fn mark_reachable(&self) -> bool {
         self.producer().client().context().lock_health().all_down = false;
+        !self.has_met_brokers.swap(true, Ordering::AcqRel)
     }
 
     /// Returns whether the topic existed at the last check.
@@ -374,7 +403,8 @@ impl Drop for Link {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::sync::mpsc;
+    use crate::inbox::Inbox;
+    use crate::wait::wait_for;
 
     #[test]
     fn a_record_that_the_client_refuses_is_not_answered_and_one_that_it_drops_is() {
@@ -382,7 +412,7 @@ mod tests {
         config.set("bootstrap.servers", "127.0.0.1:1").set("queue.buffering.max.messages", "1");
         let login = Login::new(&crate::config::KafkaConfig::new("127.0.0.1:1")).expect("valid");
         let link = Link::open(&config, &login).expect("it connects later");
-        let (sender, mut results) = mpsc::unbounded_channel();
+        let inbox = Arc::new(Inbox::default());
         let outgoing = || OutgoingRecord {
             topic: "orders",
             partition: None,
@@ -391,12 +421,12 @@ mod tests {
             headers: OwnedHeaders::new(),
             time_ms: None,
         };
-        link.send_for(outgoing(), BatchReply::new(0, sender.clone())).expect("there is a place");
-        let refused = link.send_for(outgoing(), BatchReply::new(1, sender));
+        link.send_for(outgoing(), inbox.issue_ticket(0)).expect("there is a place");
+        let refused = link.send_for(outgoing(), inbox.issue_ticket(1));
         assert_eq!(refused, Err(RDKafkaErrorCode::QueueFull));
-        assert!(results.try_recv().is_err(), "who was refused may try again");
+        assert!(inbox.take_results().is_empty(), "who was refused may try again");
         drop(link);
-        assert!(matches!(results.blocking_recv(), Some((0, Err(_)))));
-        assert_eq!(results.blocking_recv(), None);
+        wait_for(Duration::from_secs(60), inbox.wait()).expect("a result");
+        assert!(matches!(inbox.take_results()[..], [(0, Err(_))]));
     }
 }

@@ -5,6 +5,8 @@
 //! Invariant: texts stand as they were appended, unescaped; nothing of an event can stand for one
 //! of the sink's own headers; a topic is one that a broker could have.
 
+use std::sync::Arc;
+
 use postrider_core::{Error, Record, Result};
 use postrider_encoding::{
     Escape, Message, Template, custom_headers, escape_header_name, format_rfc3339, trace_headers,
@@ -20,25 +22,28 @@ const MAX_TOPIC_BYTES: usize = 249;
 /// Returns the headers of an event's record.
 pub(crate) fn build_headers(record: &Record, message: &Message) -> OwnedHeaders {
     let event = &record.event;
-    let capacity = 8 + message.attributes.len() + event.headers().iter().len();
-    let mut headers = OwnedHeaders::new_with_capacity(capacity);
-    let mut add = |key: &str, value: &str| {
-        let taken = std::mem::take(&mut headers);
-        headers = taken.insert(Header { key, value: Some(value) });
+    let add = |headers: OwnedHeaders, (key, value): (&str, &str)| {
+        headers.insert(Header { key, value: Some(value) })
     };
-    add("postrider-id", &event.id().to_string());
-    add("postrider-topic", event.topic().as_str());
-    add("postrider-type", event.event_type().as_str());
-    add("postrider-time", &format_rfc3339(record.appended_at));
-    add(CONTENT_TYPE, &message.content_type);
+    let mut id = [0; 36];
+    let time = format_rfc3339(record.appended_at);
+    let own = [
+        ("postrider-id", &*event.id().as_uuid().hyphenated().encode_lower(&mut id)),
+        ("postrider-topic", event.topic().as_str()),
+        ("postrider-type", event.event_type().as_str()),
+        ("postrider-time", &time),
+        (CONTENT_TYPE, &message.content_type),
+    ];
+    let capacity = own.len() + message.attributes.len() + event.headers().iter().len();
+    let mut headers = own.into_iter().fold(OwnedHeaders::new_with_capacity(capacity), add);
     for (attribute, value) in &message.attributes {
-        add(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value);
+        headers = add(headers, (&[CLOUD_EVENTS_PREFIX, attribute].concat(), value));
     }
     for (name, value) in trace_headers(event) {
-        add(name, &value);
+        headers = add(headers, (name, &value));
     }
     for (name, value) in custom_headers(event) {
-        add(&escape_header_name(name, &["ce_*", CONTENT_TYPE]), value);
+        headers = add(headers, (&escape_header_name(name, &["ce_*", CONTENT_TYPE]), value));
     }
     headers
 }
@@ -48,18 +53,42 @@ pub(crate) fn is_tombstone(message: &Message) -> bool {
     message.body.is_empty() && message.content_type == "application/x-tombstone"
 }
 
-/// Returns the topic of an event's record.
-///
-/// # Errors
-/// `Permanent` if no broker could have a topic of that name, or if it is the topic of `notes`.
-pub(crate) fn render_topic(template: &Template, record: &Record, notes: &str) -> Result<String> {
-    let topic = template.render(&record.event, Escape::None)?;
-    match find_topic_problem(&topic, notes) {
-        Some(why) => Err(Error::permanent(format!(
-            "the event's topic {topic:?} {why}; change the sink's `topic` setting"
-        ))),
-        None => Ok(topic),
-    }
+/// The topic of an event's record. The error is `Permanent`: no broker could have a topic of that
+/// name, or it is the topic of the notes.
+pub(crate) type RenderedTopic = Result<Arc<str>>;
+
+/// Returns the topic of each record. Neighbours with the same topic share its text and its check.
+pub(crate) fn render_topics(
+    template: &Template,
+    records: &[Record],
+    notes: &str,
+) -> Vec<RenderedTopic> {
+    let mut last: Option<Arc<str>> = None;
+    let render = |record: &Record| {
+        let topic = match template.constant() {
+            Some(topic) => topic,
+            None => &template.render(&record.event, Escape::None)?,
+        };
+        if let Some(last) = last.as_ref().filter(|last| &***last == topic) {
+            return Ok(Arc::clone(last));
+        }
+        match find_topic_problem(topic, notes) {
+            Some(why) => Err(Error::permanent(format!(
+                "the event's topic {topic:?} {why}; change the sink's `topic` setting"
+            ))),
+            None => Ok(Arc::clone(last.insert(topic.into()))),
+        }
+    };
+    records.iter().map(render).collect()
+}
+
+/// Lists each valid topic once.
+pub(crate) fn list_topics(topics: &[RenderedTopic]) -> Vec<&Arc<str>> {
+    let mut names = Vec::from_iter(topics.iter().flatten());
+    names.dedup_by(|one, other| Arc::ptr_eq(one, other));
+    names.sort_unstable();
+    names.dedup();
+    names
 }
 
 /// Returns why events cannot be sent to a topic, if they cannot.

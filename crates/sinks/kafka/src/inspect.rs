@@ -22,6 +22,8 @@ use crate::login::Login;
 
 /// How often to poll for a topic that is being created.
 const POLL: Duration = Duration::from_millis(50);
+/// How long the client waits before it asks for a producer id again.
+const ID_RETRY: Duration = Duration::from_millis(500);
 const LIMIT: &str = "max.message.bytes";
 const POLICY: &str = "cleanup.policy";
 const MIN_IN_SYNC: &str = "min.insync.replicas";
@@ -67,8 +69,13 @@ fn fetch_topic_status_blocking(
         let left = until.saturating_duration_since(Instant::now()).max(POLL);
         let answer = link.producer().client().fetch_metadata(topic, left);
         let metadata = answer.map_err(|error| metadata_error(&error, link.health()))?;
-        link.mark_reachable();
+        let is_first = link.mark_reachable();
         metadata.brokers().iter().try_for_each(|broker| login.check_broker(broker.host()))?;
+        // The client drops its first connection now, and with it the request for a producer id. It
+        // asks again after the next metadata, or else only after `ID_RETRY`.
+        if is_first {
+            let _ = link.producer().client().fetch_metadata(topic, left.min(ID_RETRY));
+        }
         let Some(topic) = topic else { return Ok(TopicStatus::There) };
         let found = metadata.topics().iter().find(|one| one.name() == topic);
         let code = match found {

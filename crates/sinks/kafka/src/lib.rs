@@ -2,10 +2,10 @@
 //!
 //! What lives here: the settings (`config.rs`, `overrides.rs`, `login.rs`), the producer
 //! (`connect.rs`), the record (`encode.rs`), topic checks (`inspect.rs`), sending (`sink.rs`,
-//! `call.rs`), transactions (`transact.rs`, `committed.rs`), and what an answer means (`error.rs`).
-//! What does not: creating topics.
+//! `call.rs`, `run.rs`), transactions (`transact.rs`, `committed.rs`), and what an answer means
+//! (`error.rs`). What does not: creating topics.
 //! Invariant: an event counts as confirmed only once every in-sync replica has it, and of one key
-//! at most one event, or one transaction, is under way.
+//! at most one event, one run or one transaction is under way.
 
 mod bearer;
 mod build;
@@ -16,15 +16,19 @@ mod config;
 mod connect;
 mod encode;
 mod error;
+mod inbox;
 mod inspect;
 #[cfg(feature = "kind")]
 pub mod kind;
+mod load;
 mod login;
 mod missing;
 mod overrides;
 mod publish;
 mod results;
+mod run;
 mod sink;
+mod standby;
 mod steps;
 mod transact;
 mod wait;

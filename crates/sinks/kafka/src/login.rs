@@ -19,7 +19,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
 use crate::bearer::TokenKeeper;
-use crate::config::{KafkaConfig, Sasl};
+use crate::config::{KafkaConfig, RecordTime, Sasl};
 use crate::overrides::{self, RETRY_BACKOFF_MS};
 
 /// The client's own limit of a record, in bytes: above the largest payload as base64 with the
@@ -30,10 +30,19 @@ const MAX_RECORD_BYTES: usize = 32 << 20;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// The size of the client's queue in KiB: twice what a relay has in flight by default.
 const QUEUE_KIB: usize = 64 << 10;
-/// How long the client waits for more events to send with one, in milliseconds. What comes while
-/// requests are under way goes together anyway: waiting gained nothing at full rate, and made a
-/// single key ten times slower.
-const LINGER_MS: &str = "0";
+/// Both names of the time for which the client waits for more events to send with one.
+const LINGER: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
+/// The client's default of `batch.size`.
+const BATCH_BYTES: usize = 1_000_000;
+/// What the order of a run rests on. Each setting has all its names, so that no override is left.
+const GAPLESS: [(&[&str], &str); 4] = [
+    (&["enable.gapless.guarantee"], "true"),
+    // The client goes on behind a record that ran out of time or retries, even if it is gapless.
+    (&["message.timeout.ms", "topic.message.timeout.ms", "topic.delivery.timeout.ms"], "0"),
+    (&["retries", "message.send.max.retries"], "2147483647"),
+    // A request behind one that must be sent again would make the client renumber its records.
+    (&["max.in.flight", "max.in.flight.requests.per.connection"], "1"),
+];
 /// The transaction timeout is two confirmation timeouts (events and commit) plus this margin, in
 /// milliseconds: twice the time in which a call sends.
 const TRANSACTION_BEYOND_MS: u64 = 20_000;
@@ -239,7 +248,7 @@ impl Login {
             ("partitioner", "murmur2_random"),
             ("message.timeout.ms", timeout.as_str()),
             ("request.timeout.ms", timeout.as_str()),
-            ("linger.ms", LINGER_MS),
+            ("linger.ms", &batches.linger_ms().to_string()),
             ("retry.backoff.ms", &RETRY_BACKOFF_MS.to_string()),
             ("message.max.bytes", &MAX_RECORD_BYTES.to_string()),
             ("queue.buffering.max.kbytes", &QUEUE_KIB.to_string()),
@@ -251,17 +260,63 @@ impl Login {
         if batches == BatchMode::Alone {
             client.set("batch.num.messages", "1");
         }
+        if batches == BatchMode::Gapless {
+            for (names, value) in GAPLESS {
+                for name in names {
+                    client.set(*name, value);
+                }
+            }
+        }
         client
+    }
+
+    /// Returns whether the settings allow a producer of this kind.
+    pub(crate) fn can_use(&self, mode: BatchMode) -> bool {
+        let config = &self.config;
+        match mode {
+            BatchMode::Full | BatchMode::Alone => true,
+            BatchMode::Lingering => !LINGER.iter().any(|it| config.librdkafka.contains_key(*it)),
+            // Brokers forget a producer by its records' time. How Event Hubs checks sequence
+            // numbers is unknown.
+            BatchMode::Gapless => {
+                config.pipelining
+                    && config.record_time == RecordTime::Sent
+                    && !config.brokers.to_ascii_lowercase().contains(".servicebus.")
+            }
+        }
     }
 }
 
-/// How many events a producer sends in one request.
+/// Which events a producer sends in one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchMode {
     /// As many as there are.
     Full,
     /// One.
     Alone,
+    /// Those that come within a short wait; for a backlog of many keys.
+    Lingering,
+    /// Runs of one key (`run.rs`). It stops at the first refusal.
+    Gapless,
+}
+
+impl BatchMode {
+    fn linger_ms(self) -> usize {
+        match self {
+            Self::Full | Self::Alone => 0,
+            // About the time that it takes to enqueue a run.
+            Self::Gapless => 1,
+            // The client's thread spins while a batch is due and the one before has no answer yet.
+            // So this is longer than a busy broker takes to answer.
+            Self::Lingering => 10,
+        }
+    }
+}
+
+/// Lowers `batch.size` to `bytes`.
+pub(crate) fn limit_batch_bytes(client: &mut ClientConfig, bytes: usize) {
+    let before = client.get("batch.size").and_then(|it| it.trim().parse().ok());
+    client.set("batch.size", bytes.clamp(1, before.unwrap_or(BATCH_BYTES).max(1)).to_string());
 }
 
 /// Names the file, or passes its text if OpenSSL could not read it as it was saved.
@@ -299,6 +354,29 @@ pub(crate) fn parse_host(broker: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn runs_are_sent_only_where_their_order_is_proved() {
+        let has_runs = |config| Login::new(&config).expect("valid").can_use(BatchMode::Gapless);
+        let local = || KafkaConfig::new("127.0.0.1:1");
+        assert!(has_runs(local()));
+        assert!(!has_runs(local().pipelining(false)));
+        assert!(!has_runs(local().record_time(RecordTime::Appended)));
+        assert!(!has_runs(KafkaConfig::new("shop.ServiceBus.invalid:9093")));
+    }
+
+    #[test]
+    fn no_override_lets_the_gapless_producer_drop_a_record() {
+        let mut config = KafkaConfig::new("127.0.0.1:1");
+        for name in ["retries", "max.in.flight", "topic.delivery.timeout.ms"] {
+            config.librdkafka.insert(name.into(), Secret::new("3"));
+        }
+        let client = Login::new(&config).expect("valid").producer_config(BatchMode::Gapless);
+        let native = client.create_native_config().expect("valid");
+        for (names, value) in GAPLESS {
+            assert_eq!(native.get(names[0]).expect("known").trim_end_matches('\0'), value);
+        }
+    }
 
     fn login(config: &KafkaConfig) -> Login {
         Login::new(config).expect("valid")

@@ -12,14 +12,16 @@ use tokio::time::Instant;
 
 use crate::call;
 use crate::connect::Link;
-use crate::encode::render_topic;
+use crate::encode::{RenderedTopic, render_topics};
 use crate::error::start_error;
 use crate::inspect;
 use crate::login::BatchMode;
 use crate::sink::{Call, Kafka};
 
-/// Events in one call of the relay: enough to hide a round trip at full rate.
-const BATCH_RECORDS: usize = 512;
+/// Events in one call of the relay: enough to hide a round trip and the linger at full rate.
+const BATCH_RECORDS: usize = 1_024;
+/// Events in one transaction, all of which a refusal aborts.
+const TRANSACTION_RECORDS: usize = 512;
 /// Bytes in one call of the relay: a few requests of the client's size.
 const BATCH_BYTES: usize = 4 << 20;
 /// Calls of the relay at a time from one partition.
@@ -31,7 +33,11 @@ impl Sink for Kafka {
         Capabilities {
             // Each topic has its own.
             max_event_bytes: None,
-            max_batch_records: BATCH_RECORDS,
+            max_batch_records: if self.transactions.is_some() {
+                TRANSACTION_RECORDS
+            } else {
+                BATCH_RECORDS
+            },
             max_batch_bytes: BATCH_BYTES,
             // Of one partition one transaction is under way.
             max_in_flight: if self.transactions.is_some() { 1 } else { IN_FLIGHT },
@@ -50,10 +56,7 @@ impl Sink for Kafka {
             Ok(link) => link,
             Err(error) => return fail_call(records, &error),
         };
-        let topics: Vec<_> = records
-            .iter()
-            .map(|record| render_topic(&self.topic, record, &self.notes_topic))
-            .collect();
+        let topics = render_topics(&self.topic, records, &self.notes_topic);
         let topic_errors = match self.check_all_topics(&link, &topics).await {
             Ok(topic_errors) => topic_errors,
             Err(error) => return fail_call(records, &error),
@@ -106,7 +109,10 @@ impl Sink for Kafka {
         if let Some(tokens) = &self.login.tokens {
             tokens.close();
         }
-        for link in join_all([self.full.close(), self.alone.close()]).await.into_iter().flatten() {
+        let usual = join_all([self.full.close(), self.alone.close()]).await;
+        for link in
+            usual.into_iter().chain([self.lingering.close(), self.gapless.close()]).flatten()
+        {
             let ended = tokio::task::spawn_blocking(move || link.end()).await;
             ended.map_err(|error| Error::transient("close Kafka").with_source(error))?;
         }
@@ -115,7 +121,7 @@ impl Sink for Kafka {
 }
 
 /// Makes the next call check the topics of failed events, and the transactions topic, again.
-fn forget_failed(link: &Link, notes: &str, topics: &[Result<String>], outcomes: &[Outcome]) {
+fn forget_failed(link: &Link, notes: &str, topics: &[RenderedTopic], outcomes: &[Outcome]) {
     for (topic, outcome) in topics.iter().zip(outcomes) {
         if let (Ok(topic), Outcome::Failed(_)) = (topic, outcome) {
             link.forget(topic);

@@ -3,11 +3,11 @@
 //! What lives here: `Kafka`, its producers from call to call, and what a refusal means for an
 //! event. What does not: a call's events on their way (`call.rs`), and the mapping of answers to
 //! kinds (`error.rs`).
-//! Invariant: of one key at most one event is under way, so that none overtakes one that fails,
-//! whatever the client tries again by itself. Different keys don't wait for each other. With
-//! transactions (`transact.rs`) that is so for each partition's transactions instead.
+//! Invariant: of one key at most one event or one run (`run.rs`) is under way, so that none
+//! overtakes one that fails. Different keys don't wait for each other. With transactions
+//! (`transact.rs`) that is so for each partition's transactions instead.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +21,18 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::{KafkaConfig, RecordTime};
-use crate::connect::{Link, OutgoingRecord, SendResult};
-use crate::encode::{build_headers, find_topic_problem, is_tombstone};
+use crate::connect::{Link, OutgoingRecord};
+use crate::encode::{RenderedTopic, build_headers, find_topic_problem, is_tombstone, list_topics};
 use crate::error::{
     add_evidence, client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing,
     is_size, throttle_error, too_large_error, unroutable_error,
 };
+use crate::inbox::SendResult;
 use crate::inspect::{self, TopicStatus};
+use crate::load::Load;
 use crate::login::{BatchMode, Login};
 use crate::missing::MissingTopics;
+use crate::standby::Standby;
 use crate::transact::{PreparedEvent, Transactions};
 
 /// Topics looked for at a time.
@@ -43,8 +46,8 @@ pub(crate) const GRACE: Duration = Duration::from_secs(5);
 ///
 /// # Ordering
 /// It takes any number of a key's events in a call (`Chain::InTurn`) and sends them one after the
-/// other, each after the confirmation of the one before; with transactions all together
-/// (`Chain::Many`).
+/// other, or many together where the broker's sequence numbers keep their order; with transactions
+/// all together (`Chain::Many`).
 /// # Cancellation
 /// A dropped `publish`, like a time-out, leaves it unknown whether the topic has the event: it is
 /// sent again under the same `postrider-id`. What the client had not sent by then is dropped.
@@ -61,6 +64,11 @@ pub struct Kafka {
     pub(crate) full: SharedConnection<Link>,
     /// For events that were refused together with others.
     pub(crate) alone: SharedConnection<Link>,
+    /// For a backlog of many keys.
+    pub(crate) lingering: Standby,
+    /// For a backlog of one key.
+    pub(crate) gapless: Standby,
+    pub(crate) load: Load,
     /// Held while a limit is asked for.
     asking: Mutex<()>,
     pub(crate) transactions: Option<Arc<Transactions>>,
@@ -88,6 +96,9 @@ impl Kafka {
         });
         Ok(Self {
             transactions: transactions.map(Arc::new),
+            lingering: Standby::new(&login, BatchMode::Lingering),
+            gapless: Standby::new(&login, BatchMode::Gapless),
+            load: Load::default(),
             login,
             topic,
             notes_topic,
@@ -107,21 +118,8 @@ impl Kafka {
         if let Some(tokens) = &self.login.tokens {
             tokens.ensure_token(self.login.connect_timeout()).await?;
         }
-        let place = match batches {
-            BatchMode::Full => &self.full,
-            BatchMode::Alone => &self.alone,
-        };
-        let open = || async {
-            let login = Arc::clone(&self.login);
-            let opened = tokio::task::spawn_blocking(move || {
-                login.read_files()?;
-                let credentials = login.load_credentials();
-                let mut link = Link::open(&login.producer_config(batches), &login)?;
-                link.credentials = Some(credentials);
-                Ok::<_, Error>(link)
-            });
-            opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
-        };
+        let place = if batches == BatchMode::Alone { &self.alone } else { &self.full };
+        let open = || Link::start(&self.login, batches, None);
         let link = place.get(open).await?;
         if !link.needs_new_credentials(&self.login) {
             return Ok(link);
@@ -137,16 +135,14 @@ impl Kafka {
     async fn check_topics(
         &self,
         link: &Arc<Link>,
-        topics: &[Result<String>],
+        topics: &[RenderedTopic],
     ) -> Result<TopicErrors> {
-        let names: HashSet<&String> = topics.iter().flatten().collect();
-        let names: Vec<&String> =
-            names.into_iter().filter(|name| !link.is_known_topic(name)).collect();
+        let mut names = list_topics(topics);
+        names.retain(|name| !link.is_known_topic(name));
         let mut topic_errors = HashMap::new();
         for names in names.chunks(LOOKS) {
-            let looks = names
-                .iter()
-                .map(|name| inspect::fetch_topic_status(link, &self.login, Some(name.as_str())));
+            let looks =
+                names.iter().map(|name| inspect::fetch_topic_status(link, &self.login, Some(name)));
             for (name, found) in names.iter().zip(join_all(looks).await) {
                 if let Some(error) = self.topic_error(link, name, &found?) {
                     topic_errors.insert((*name).clone(), error);
@@ -160,11 +156,11 @@ impl Kafka {
     pub(crate) async fn check_all_topics(
         &self,
         link: &Arc<Link>,
-        topics: &[Result<String>],
+        topics: &[RenderedTopic],
     ) -> Result<TopicErrors> {
         if let Some(transactions) = &self.transactions {
-            let own = [Ok(transactions.topic.clone())];
-            if let Some(error) = self.check_topics(link, &own).await?.remove(&transactions.topic) {
+            let own = [Ok(transactions.topic.as_str().into())];
+            if let Some(error) = self.check_topics(link, &own).await?.remove(&*transactions.topic) {
                 return Err(throttle_error(&error));
             }
         }
@@ -208,6 +204,10 @@ impl Kafka {
             return Err(Error::transient("internal error: the event is not in this batch"));
         };
         let topic = topic.as_deref().map_err(Error::clone)?;
+        if is_missing(code) || code == Code::MessageTimedOut {
+            // The next call looks with the usual producer, whichever has failed.
+            call.link.forget(topic);
+        }
         if !is_batch_wide(code) {
             return Err(self.explain_failure(&link, topic, code));
         }
@@ -282,7 +282,7 @@ impl Kafka {
     pub(crate) fn prepare_event(
         &self,
         record: &Record,
-        topic: &Result<String>,
+        topic: &RenderedTopic,
         call: &TopicErrors,
     ) -> PreparedEvent {
         let message = self.encoder.encode(record);
@@ -322,7 +322,7 @@ pub(crate) struct Call<'a> {
     pub(crate) link: Arc<Link>,
     pub(crate) records: &'a [Record],
     /// The topic of each.
-    pub(crate) topics: Vec<Result<String>>,
+    pub(crate) topics: Vec<RenderedTopic>,
     /// The errors of topics that do not accept events.
     pub(crate) topic_errors: TopicErrors,
     /// For as long as the call may send.
@@ -352,7 +352,7 @@ impl Drop for InFlightGuard {
 }
 
 /// What is wrong with some topics.
-pub(crate) type TopicErrors = HashMap<String, Error>;
+pub(crate) type TopicErrors = HashMap<Arc<str>, Error>;
 
 /// Estimates the size of an event's record in bytes.
 fn estimate_bytes(record: &Record, message: &Message) -> usize {

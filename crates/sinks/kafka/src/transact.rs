@@ -56,7 +56,7 @@ const IDLE: Duration = Duration::from_secs(300);
 pub(crate) struct PreparedEvent {
     pub(crate) id: EventId,
     pub(crate) key: String,
-    pub(crate) topic: Result<String>,
+    pub(crate) topic: Result<Arc<str>>,
     /// `None` is a tombstone.
     pub(crate) body: Option<Bytes>,
     pub(crate) headers: OwnedHeaders,

@@ -1,5 +1,5 @@
 //! Apache Kafka, one node or three: a topic of one partition. In every other schedule events come
-//! in transactions, and only what is committed counts.
+//! in transactions, and only what is committed counts. Busy keys are always pipelined instead.
 //!
 //! What lives here: the topic, and reading it. What does not: outages (`broker/`), the server, and
 //! the way to it that tells relays the proxy's port (`harness/servers/src/kafka/`).
@@ -52,8 +52,9 @@ const ANY_BYTES: &str = "1000000";
 /// Events in one producer of a relay's sink (`queue.buffering.max.messages`, in a hurry): few, so
 /// that little is unconfirmed. In transactions nothing is.
 const QUEUED: u64 = 16;
-/// Of a relay's sink: the usual one, and the one for events that were refused together.
-const PRODUCERS: u64 = 2;
+/// Of a relay's sink: the usual one, the gapless one, and the one for events that were refused
+/// together. A schedule has too few keys for the lingering one.
+const PRODUCERS: u64 = 3;
 /// What the proxy waits before each piece while the broker is slow.
 const SLOW: Duration = Duration::from_millis(20);
 /// How long the reader waits for a record before it looks at the clock.
@@ -76,7 +77,7 @@ impl Topic {
         let server = Kafka::launch(&options).context("start Kafka")?;
         let proxy = KafkaProxy::start(&server.addresses()).context("start a way to it")?;
         let relays = schedule.relays as u64;
-        let in_transactions = schedule.index % 2 == 1;
+        let in_transactions = schedule.index % 2 == 1 && !schedule.busy_keys;
         for name in [TOPIC, NOTES] {
             server.admin().create_topic(name, 1, &[])?;
         }

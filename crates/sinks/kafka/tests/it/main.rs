@@ -6,6 +6,7 @@
 //! `restarts.rs` start brokers; all others share one.
 
 mod access;
+mod backlogs;
 mod bounds;
 mod changes;
 mod failures;

@@ -44,6 +44,8 @@ pub(crate) struct FaultPlan {
     pub(crate) requests: usize,
     /// Answers every request with events so, as the broker's own code.
     pub(crate) refusal: Option<i16>,
+    /// The same, once.
+    pub(crate) next_refusal: Option<i16>,
     /// Tells clients that the broker is at [`ELSEWHERE`].
     pub(crate) elsewhere: bool,
     /// Loses every answer to the end of a transaction.
@@ -197,7 +199,7 @@ async fn forward_requests(
                 let mut plan = plan.lock().expect("not poisoned");
                 plan.requests += 1;
                 let cut = std::mem::take(&mut plan.cut_next);
-                (plan.take_fault(&request), plan.refusal, cut)
+                (plan.take_fault(&request), plan.next_refusal.take().or(plan.refusal), cut)
             };
             if cut {
                 let _ = words.send(ProxyCommand::Lose(parsed.correlation()));

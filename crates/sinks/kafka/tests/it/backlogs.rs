@@ -1,0 +1,211 @@
+//! Backlogs: runs of one key, and many keys at once.
+//!
+//! Invariant: whatever ends a run, the topic holds a prefix of the key's events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_conformance::samples::{key, record, sized_event};
+use postrider_conformance::sink::ReceiverFault;
+use postrider_core::{
+    ContentType, ErrorKind, EventId, EventType, NewEvent, Outcome, Record, Secret, Topic,
+};
+use postrider_servers::kafka::Tenant;
+use postrider_servers::kafka::protocol::NOT_ENOUGH_REPLICAS;
+use postrider_sink_kafka::Kafka;
+use rdkafka::message::Message;
+use tokio::time::{Instant, sleep};
+
+use crate::proxy::FaultProxy;
+use crate::{
+    PATIENCE, SHORT, THROTTLED, TOPIC, are_all_confirmed, assert_in_order, broker, config, confirm,
+    deliver, empty_broker, expect_first_failed, ids, make_topic, one, publish, read_records,
+    read_stored_ids, records_over_keys, sink,
+};
+
+const LENGTH: u64 = 40;
+/// Of two partitions, these keys have one each.
+const KEY: &str = "a";
+const OTHER_KEY: &str = "d";
+/// The client prepares a request before the answer to the one before only if that is so small.
+const PAIRS: (&str, &str) = ("batch.num.messages", "2");
+
+struct Route {
+    broker: Tenant,
+    proxy: FaultProxy,
+    sink: Arc<Kafka>,
+}
+
+impl Route {
+    /// Returns a sink that sends runs to a topic which refuses batches above 5,000 bytes.
+    async fn start(overrides: &[(&str, &str)], timeout: Duration) -> Self {
+        let broker = empty_broker().await;
+        make_topic(&broker, TOPIC, 2, &[("max.message.bytes", "5000")]);
+        let proxy = FaultProxy::start(&broker).await;
+        let mut settings = config(&proxy.broker).timeout(timeout);
+        for (name, value) in overrides {
+            settings.librdkafka.insert((*name).into(), Secret::new(*value));
+        }
+        let route = Self { broker, proxy, sink: sink(&settings) };
+        route.wait_for_runs().await;
+        route
+    }
+
+    /// Sends chains until one takes clearly fewer requests than it has events. The partition of
+    /// [`KEY`] learns nothing of the producer from that.
+    async fn wait_for_runs(&self) {
+        let until = Instant::now() + PATIENCE;
+        loop {
+            self.proxy.plan().requests = 0;
+            deliver(&self.sink, &build_chain(OTHER_KEY)).await;
+            if self.proxy.plan().requests < 30 {
+                return;
+            }
+            assert!(Instant::now() < until, "each event still takes a request");
+            sleep(Duration::from_millis(300)).await;
+        }
+    }
+
+    /// Returns the arrivals of these events, with repetitions.
+    async fn read_arrivals(&self, events: &[Record]) -> Vec<EventId> {
+        let wanted = ids(events);
+        let mut stored = read_stored_ids(&self.broker).await;
+        stored.retain(|id| wanted.contains(id));
+        stored
+    }
+}
+
+fn build_chain(key: &str) -> Vec<Record> {
+    (0..LENGTH).map(|n| one(key, n)).collect()
+}
+
+fn build_chain_with_large_event(place: usize) -> Vec<Record> {
+    let mut events = build_chain(KEY);
+    events[place] = record(sized_event(KEY, 0, 30_000), 0);
+    events
+}
+
+fn assert_refused_at(outcomes: &[Outcome], place: usize) {
+    assert!(are_all_confirmed(&outcomes[..place]), "{outcomes:?}");
+    assert_eq!(expect_first_failed(&outcomes[place..]).kind(), ErrorKind::Permanent);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_key_takes_few_requests_even_if_its_topic_allows_only_small_ones() {
+    let route = Route::start(&[], PATIENCE).await;
+    let events = records_over_keys(500, 1);
+    route.proxy.plan().requests = 0;
+    assert!(are_all_confirmed(&publish(&route.sink, &events).await));
+    assert!(route.proxy.plan().requests < 100);
+    assert_eq!(route.read_arrivals(&events).await, ids(&events));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_in_a_run_stops_only_its_key_and_repeats_nothing() {
+    let route = Route::start(&[PAIRS], PATIENCE).await;
+    // Place 1 is the first record that the partition gets from the gapless producer.
+    for place in [1, 2, 21] {
+        route.wait_for_runs().await;
+        let events = build_chain_with_large_event(place);
+        let others = build_chain(OTHER_KEY);
+        let (refused, passed) =
+            tokio::join!(publish(&route.sink, &events), publish(&route.sink, &others));
+        assert_refused_at(&refused, place);
+        assert!(are_all_confirmed(&passed), "{passed:?}");
+        assert_eq!(route.read_arrivals(&events).await, ids(&events[..place]));
+        assert_eq!(route.read_arrivals(&others).await, ids(&others));
+    }
+    let stored = read_records(&route.broker, TOPIC).await;
+    assert!(stored.iter().any(|one| one.partition() != stored[0].partition()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_follows_an_event_that_the_client_does_not_take() {
+    let limits = [("message.max.bytes", "4000"), ("queue.buffering.max.messages", "7")];
+    let route = Route::start(&limits, PATIENCE).await;
+    let events = build_chain_with_large_event(20);
+    assert_refused_at(&publish(&route.sink, &events).await, 20);
+    assert_eq!(route.read_arrivals(&events).await, ids(&events[..20]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_goes_on_to_another_topic_only_after_its_run_is_confirmed() {
+    let route = Route::start(&[PAIRS], PATIENCE).await;
+    make_topic(&route.broker, "bills", 1, &[]);
+    let build_bill = |n| {
+        let topic = Topic::new("bills").unwrap();
+        let bill = NewEvent::builder(key(KEY), topic, EventType::new("Billed").unwrap());
+        record(bill.payload(ContentType::new("text/plain").unwrap(), "1").build().unwrap(), n)
+    };
+    let bills = Vec::from_iter((0..LENGTH).map(build_bill));
+    let events = [build_chain(KEY), bills.clone(), build_chain_with_large_event(39), bills];
+    assert_refused_at(&publish(&route.sink, &events.concat()).await, 119);
+    assert_eq!(read_records(&route.broker, "bills").await.len(), 40);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_overtakes_an_event_that_times_out_in_a_run() {
+    let route = Route::start(&[PAIRS, ("retries", "1")], SHORT).await;
+    let events = build_chain(KEY);
+    route.proxy.plan().poisoned.insert(events[20].event.id(), ReceiverFault::Unreachable);
+    let outcomes = publish(&route.sink, &events).await;
+    let confirmed = outcomes.iter().take_while(|one| matches!(one, Outcome::Confirmed)).count();
+    let kind = expect_first_failed(&outcomes[confirmed..]).kind();
+    assert!([THROTTLED, ErrorKind::Transient].contains(&kind), "{outcomes:?}");
+    route.wait_for_runs().await;
+    assert_eq!(route.read_arrivals(&events[20..]).await, []);
+    route.proxy.plan().poisoned.clear();
+    deliver(&route.sink, &events[confirmed..]).await;
+    assert_in_order(&route.read_arrivals(&events).await, &events);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rest_of_a_dropped_run_is_never_sent() {
+    let route = Route::start(&[PAIRS], PATIENCE).await;
+    let events = build_chain(KEY);
+    route.proxy.plan().unheld = 4;
+    route.proxy.plan().waiting = false;
+    route.proxy.hold(true);
+    tokio::select! {
+        outcomes = publish(&route.sink, &events) => panic!("{outcomes:?}"),
+        () = route.proxy.wait_until_holding() => {}
+    }
+    route.proxy.hold(false);
+    route.wait_for_runs().await;
+    let arrived = route.read_arrivals(&events).await;
+    assert!(ids(&events[..12]).starts_with(&arrived), "{} arrived", arrived.len());
+}
+
+/// The broker has no state for a new producer, so it stores the second request without the first.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_requests_success_confirms_nothing_of_a_failed_one() {
+    let broker = broker().await;
+    let events = records_over_keys(4, 4);
+    confirm(&sink(&config(&broker)), &events[0]).await;
+    let proxy = FaultProxy::start(&broker).await;
+    let mut settings = config(&proxy.broker);
+    settings.librdkafka.insert("batch.num.messages".into(), Secret::new("1"));
+    let sink = sink(&settings);
+    proxy.plan().next_refusal = Some(NOT_ENOUGH_REPLICAS);
+    proxy.hold(true);
+    tokio::join!(deliver(&sink, &events[1..]), async {
+        proxy.wait_until_holding().await;
+        sleep(Duration::from_millis(100)).await;
+        proxy.hold(false);
+    });
+    assert_in_order(&read_stored_ids(&broker).await, &events);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_keep_their_order_when_a_backlog_changes_their_producer() {
+    let broker = broker().await;
+    let sink = sink(&config(&broker));
+    let calls = [2_100, 10, 2_100, 10, 2_100].map(|keys| records_over_keys(2 * keys, keys));
+    for events in &calls {
+        assert!(are_all_confirmed(&publish(&sink, events).await));
+    }
+    let events = calls.concat();
+    let stored = read_stored_ids(&broker).await;
+    assert_eq!(stored.len(), events.len());
+    assert_in_order(&stored, &events);
+}
