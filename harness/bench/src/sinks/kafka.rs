@@ -2,16 +2,18 @@
 //!
 //! What lives here: the topic, and `rdkafka` by itself. What does not: the pairs (`mod.rs`).
 //! Invariant: the baseline is an idempotent producer as the sink's is, its records have the headers
-//! that the sink gives them, and each one's confirmation by all replicas is counted.
+//! that the sink gives them, and each one's confirmation by all replicas is counted. Like the
+//! sink, it builds its headers inside its time, and connects and ends outside it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
-use postrider_core::{Event, Sink};
+use postrider_core::{Event, Sink, Timestamp};
+use postrider_encoding::format_rfc3339;
 use postrider_servers::kafka::{Kafka, KafkaProxy, Options};
 use postrider_sink_kafka::KafkaConfig;
 use rdkafka::ClientConfig;
@@ -25,7 +27,8 @@ use super::broker::{Broker, Cost, StorageMode, measure_cost};
 
 const PARTITIONS: i32 = 4;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How soon a full queue is tried again.
+const APPENDED_AT: Timestamp = Timestamp::from_millis(1_795_816_800_000);
+/// How soon a full queue is tried again, and how often the confirmations are counted at the end.
 const QUEUE_POLL: Duration = Duration::from_millis(1);
 
 struct KafkaBroker {
@@ -92,14 +95,17 @@ impl Broker for KafkaBroker {
         let mut config = self.client_config();
         config.set("enable.idempotence", "true").set("partitioner", "murmur2_random");
         let producer: ThreadedProducer<Counter> = config.create_with_context(Counter::default())?;
-        // Connected before the time begins.
-        producer.client().fetch_metadata(Some(name), PATIENCE)?;
-        let headers: Vec<OwnedHeaders> = events.iter().map(build_headers).collect();
-        let events = events.to_vec();
+        // Connected before the time begins. Only the second answer gets it a producer id at once.
+        for _ in 0..2 {
+            producer.client().fetch_metadata(Some(name), PATIENCE)?;
+        }
+        let shared = Arc::new((producer, events.to_vec()));
+        let own = Arc::clone(&shared);
         let name = name.to_owned();
         let work = move || {
-            for (event, headers) in events.iter().zip(headers) {
-                let record = BaseRecord::to(&name).headers(headers);
+            let (producer, events) = &*own;
+            for event in events {
+                let record = BaseRecord::to(&name).headers(build_headers(event));
                 let mut record =
                     record.key(event.key().as_str().as_bytes()).payload(event.payload().as_ref());
                 while let Err((error, back)) = producer.send(record) {
@@ -109,9 +115,13 @@ impl Broker for KafkaBroker {
                     record = back;
                 }
             }
-            producer.flush(PATIENCE)?;
-            let confirmed = producer.context().confirmed.load(Ordering::Relaxed);
-            ensure!(confirmed == events.len() as u64, "{confirmed} records were confirmed");
+            // `flush` would notice the last confirmation up to 100 ms late.
+            let give_up = Instant::now() + PATIENCE;
+            let confirmed = || producer.context().confirmed.load(Ordering::Relaxed);
+            while confirmed() < events.len() as u64 {
+                ensure!(Instant::now() < give_up, "{} records were confirmed", confirmed());
+                std::thread::sleep(QUEUE_POLL);
+            }
             Ok(())
         };
         measure_cost(async { tokio::task::spawn_blocking(work).await.context("send")? }).await
@@ -142,7 +152,7 @@ fn build_headers(event: &Event) -> OwnedHeaders {
         ("postrider-id", id.as_str()),
         ("postrider-topic", event.topic().as_str()),
         ("postrider-type", event.event_type().as_str()),
-        ("postrider-time", "2026-11-27T22:00:00.000Z"),
+        ("postrider-time", &format_rfc3339(APPENDED_AT)),
         ("content-type", event.content_type().as_str()),
     ] {
         headers = headers.insert(Header { key, value: Some(value) });
