@@ -299,7 +299,8 @@ $body$;
 -- costs one look-up afterwards, and those still open cost nothing, however much they have written.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_ended}(p {schema}.{outbox_tick}, later pg_snapshot)
 RETURNS xid8[]
-LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+LANGUAGE plpgsql STABLE SET plan_cache_mode = force_generic_plan
+SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RETURN (SELECT array_agg(e.x) FROM (
         SELECT x FROM pg_snapshot_xip(p.snap) AS x
@@ -317,18 +318,28 @@ $body$;
 -- it looks for, and would find it by reading all of them.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_due}(p {schema}.{outbox_tick}) RETURNS boolean
 LANGUAGE plpgsql VOLATILE SET jit = off SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    ended pg_catalog.xid8[];
 BEGIN
-    -- Where events come all the time this is all that is asked; the rest opens every segment.
+    -- Where events come all the time this is all that is asked.
     IF coalesce(pg_sequence_last_value({outbox_seq_text}::regclass), 0) > p.seq_hi THEN
         RETURN true;
     END IF;
-    RETURN (SELECT max(number) FROM {schema}.generation WHERE outbox = {outbox_text}) > p.generation
+    IF (SELECT max(number) FROM {schema}.generation WHERE outbox = {outbox_text}) > p.generation
         OR {schema}.read_system_id() <> p.system
-        OR EXISTS (SELECT FROM unnest({schema}.{outbox_ended}(p, pg_current_snapshot())) AS e (x)
-            JOIN LATERAL (SELECT FROM {schema}.{outbox} o
-                WHERE (o.xid, o.seq) > (e.x, p.floor)
-                    AND (o.xid, o.seq) <= (e.x, 9223372036854775807)
-                ORDER BY o.xid, o.seq LIMIT 1) AS o ON true);
+    THEN
+        RETURN true;
+    END IF;
+    ended := {schema}.{outbox_ended}(p, pg_current_snapshot());
+    -- The query below opens every segment, even if it has nothing to look up.
+    IF ended IS NULL THEN
+        RETURN false;
+    END IF;
+    -- The sub-select hides the array's length, for which the server would plan each call anew.
+    RETURN EXISTS (SELECT FROM unnest((SELECT ended)) AS e (x)
+        JOIN LATERAL (SELECT FROM {schema}.{outbox} o
+            WHERE (o.xid, o.seq) > (e.x, p.floor) AND (o.xid, o.seq) <= (e.x, 9223372036854775807)
+            ORDER BY o.xid, o.seq LIMIT 1) AS o ON true);
 END
 $body$;
 

@@ -18,7 +18,8 @@ use tokio_postgres::types::Type;
 use crate::names::Names;
 use crate::stall::{StallCause, StallMonitor};
 
-/// The watch's first and longest pause; each look without news adds half to it.
+/// The watch's shortest and longest pause. It starts at the ticks' interval, and each look without
+/// news adds half.
 const LOOK_BUSY: Duration = Duration::from_millis(5);
 const LOOK_IDLE: Duration = Duration::from_secs(1);
 /// Another session makes the tick at this moment: it commits within about this time.
@@ -187,6 +188,7 @@ impl FeedHead {
             _ = newest.wait_for(|(_, newest)| *newest > stamp) => return,
             pause = self.watching.lock() => pause,
         };
+        *pause = self.interval.clamp(*pause, LOOK_IDLE);
         loop {
             tokio::select! {
                 biased;
