@@ -52,6 +52,8 @@ const ANY_BYTES: &str = "1000000";
 /// Events in one producer of a relay's sink (`queue.buffering.max.messages`, in a hurry): few, so
 /// that little is unconfirmed. In transactions nothing is.
 const QUEUED: u64 = 16;
+/// The same with busy keys, where one key's run must leave room for those of the others.
+const QUEUED_IF_BUSY: u64 = 256;
 /// Of a relay's sink: the usual one, the gapless one, and the one for events that were refused
 /// together. A schedule has too few keys for the lingering one.
 const PRODUCERS: u64 = 3;
@@ -68,6 +70,7 @@ struct Topic {
     reader: Option<BaseConsumer>,
     relays: u64,
     in_transactions: bool,
+    has_busy_keys: bool,
 }
 
 impl Topic {
@@ -81,7 +84,8 @@ impl Topic {
         for name in [TOPIC, NOTES] {
             server.admin().create_topic(name, 1, &[])?;
         }
-        let topic = Self { server, proxy, reader: None, relays, in_transactions };
+        let has_busy_keys = schedule.busy_keys;
+        let topic = Self { server, proxy, reader: None, relays, in_transactions, has_busy_keys };
         topic.make_first_node_leader()?;
         Ok(topic)
     }
@@ -133,7 +137,8 @@ impl Server for Topic {
     }
 
     fn profile(&self) -> BrokerProfile {
-        let under_way = QUEUED * PRODUCERS * self.relays;
+        let queued = if self.has_busy_keys { QUEUED_IF_BUSY } else { QUEUED };
+        let under_way = queued * PRODUCERS * self.relays;
         let drops_repetitions = self.in_transactions;
         BrokerProfile { drops_repetitions, under_way, slow: SLOW }
     }
@@ -157,6 +162,10 @@ impl Server for Topic {
         if self.in_transactions {
             return "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
                     librdkafka = { \"batch.size\" = \"65536\" }\n";
+        }
+        if self.has_busy_keys {
+            return "timeout = \"3s\"\nconnect_timeout = \"3s\"\nlibrdkafka = \
+                    { \"queue.buffering.max.messages\" = \"256\", \"batch.size\" = \"65536\" }\n";
         }
         "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
          librdkafka = { \"queue.buffering.max.messages\" = \"16\", \"batch.size\" = \"65536\" }\n"
