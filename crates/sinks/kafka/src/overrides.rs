@@ -133,12 +133,14 @@ pub(crate) fn check(overrides: &BTreeMap<String, Secret>, timeout_ms: u64) -> Re
 }
 
 fn check_one(name: &str, value: &str, timeout_ms: u64) -> Result<()> {
-    if let Some(rule) = RULES.iter().find(|rule| rule.names.contains(&name))
+    // The library also takes a topic's settings with this prefix.
+    let plain = name.strip_prefix("topic.").unwrap_or(name);
+    if let Some(rule) = RULES.iter().find(|rule| rule.names.contains(&plain))
         && !(rule.is_safe)(value)
     {
         return Err(override_error(name, &format!("has an unsafe value: {}", rule.why)));
     }
-    if let Some((_, own)) = OWN.iter().find(|(foreign, _)| *foreign == name) {
+    if let Some((_, own)) = OWN.iter().find(|(foreign, _)| *foreign == plain) {
         return Err(override_error(
             name,
             &format!("cannot be overridden; set {own} on the sink instead"),
@@ -197,6 +199,8 @@ mod tests {
             ("queuing.strategy", "lifo", "overtake"),
             ("delivery.report.only.error", "true", "receive confirmations"),
             ("partitioner", "random", "different partitions"),
+            ("topic.partitioner", "random", "different partitions"),
+            ("topic.message.timeout.ms", "500", "timeout"),
             ("enable.ssl.certificate.verification", "false", "ca_file"),
             ("ssl.endpoint.identification.algorithm", "none", "ca_file"),
             ("bootstrap.servers", "a:9092", "brokers"),
