@@ -44,6 +44,11 @@ pub trait Destination {
         Vec::new()
     }
 
+    /// Counts the chains that it has seen so far, in a schedule with busy keys.
+    fn count_chains(&self, _committed: &[CommittedEvent]) -> ChainCounts {
+        ChainCounts::default()
+    }
+
     /// Leaves an unfinished line, where there are lines.
     fn tear_line(&self) -> Result<()> {
         Ok(())
@@ -68,6 +73,17 @@ pub trait Destination {
     fn as_reader(&self) -> Option<&dyn Reader> {
         None
     }
+}
+
+/// Counts of chains: several events of one key that were in flight together.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct ChainCounts {
+    /// The events of all chains.
+    pub events: usize,
+    /// The events of the longest.
+    pub longest: usize,
+    /// The chains that had a refused event between two others.
+    pub refused_midway: usize,
 }
 
 /// A destination whose progress no checkpoint shows.

@@ -15,6 +15,7 @@ use postrider_faults::run_plan::{self, RunPlan};
 use postrider_faults::schedule::create_rng;
 use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, sqs, webhook};
 use postrider_faults::sources::{self, MYSQL, POSTGRES_FEED, POSTGRES_WAL, SQLITE, SourceKind};
+use postrider_faults::writer::sqlite::WriterTask;
 use postrider_faults::{field, namespace, outage, rolling, writer};
 use postrider_servers::kafka::is_stand_in;
 
@@ -49,6 +50,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults --source sqlite --sink http-feed --schedules 60         the feed over HTTP
   cargo xtask faults --source mariadb --sink webhook --schedules 60          also mysql
   cargo xtask faults --source postgres-wal --routing --schedules 10          filters, rate, delays
+  cargo xtask faults --sink nats --busy-keys --schedules 60                  also kafka
   cargo xtask faults field --source postgres-wal --cause password --schedules 10
   cargo xtask faults field --source postgres-changes --copies --schedules 40 dumps, clones, moves
   cargo xtask faults takeover
@@ -108,6 +110,10 @@ struct ScheduleArgs {
     /// Run Kafka as three nodes with min.insync.replicas=2; only with --sink kafka
     #[arg(long, conflicts_with = "smoke")]
     cluster: bool,
+    /// Write to a few keys, refuse events in mid-chain, and kill the broker. Fails unless
+    /// a key's events were in flight together; only from sqlite to nats or kafka
+    #[arg(long, conflicts_with_all = ["smoke", "routing", "control"])]
+    busy_keys: bool,
     /// How many schedules to run at once
     #[arg(long, default_value_t = 2)]
     jobs: usize,
@@ -190,6 +196,8 @@ enum Command {
     Writer {
         database: PathBuf,
         #[arg(long)]
+        busy_keys: bool,
+        #[arg(long)]
         length_ms: u64,
         #[arg(long)]
         largest: usize,
@@ -257,10 +265,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
             namespace::enter()?;
             field::run(&plan, &find_binary(plan.postrider.clone())?)
         }
-        Some(Command::Writer { database, length_ms, largest, name, seed, index }) => {
+        Some(Command::Writer { database, busy_keys, length_ms, largest, name, seed, index }) => {
             let length = Duration::from_millis(length_ms);
-            let task =
-                writer::sqlite::WriterTask { database: &database, name: &name, length, largest };
+            let task = WriterTask { database: &database, name: &name, length, largest, busy_keys };
             writer::sqlite::run(task, create_rng(seed, index, &name))?;
             Ok(ExitCode::SUCCESS)
         }
@@ -358,6 +365,9 @@ fn check_flags(args: &ScheduleArgs) -> Result<()> {
     ensure!(counted, "--events is for --source postgres-wal, not {}", args.source);
     ensure!(!args.control || profile.can_be_controlled, "--control is not for {}", args.source);
     ensure!(!args.cluster || args.sink == Some(kafka::KIND), "--cluster is for --sink kafka");
+    let has_chains = args.sink.is_some_and(|sink| [sinks::nats::KIND, kafka::KIND].contains(&sink));
+    let can_be_busy = has_chains && args.source == SQLITE;
+    ensure!(!args.busy_keys || can_be_busy, "--busy-keys is for sqlite, with --sink nats or kafka");
     if profile.has_replica {
         let is_own = args.sink.is_none_or(|sink| profile.sinks.contains(&sink));
         ensure!(is_own, "from {}, use --sink {}", args.source, profile.sinks[0]);
@@ -391,6 +401,7 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
         judges_times: !args.smoke,
         large,
         kafka_nodes,
+        busy_keys: args.busy_keys,
         jobs,
         json,
     };

@@ -162,6 +162,9 @@ fn run_faults(
     mut operator: Option<Operator>,
 ) -> Result<()> {
     runner.open(schedule.relays, schedule.writers)?;
+    if schedule.busy_keys {
+        runner.run_faults_amid_chains(TICK)?;
+    }
     while runner.has_pending_faults() || runner.has_running_writers()? {
         runner.tick()?;
         if schedule.sink.is_feed() && !runner.has_pending_faults() {

@@ -44,6 +44,8 @@ pub struct RunPlan {
     pub large: bool,
     /// How many nodes Kafka has, if it is the sink.
     pub kafka_nodes: usize,
+    /// Whether a few keys have all events.
+    pub busy_keys: bool,
     /// How many at once.
     pub jobs: usize,
     /// Whether the closing line is printed.
@@ -55,6 +57,9 @@ impl RunPlan {
         let Self { seed, source, sink, events, .. } = *self;
         let mut schedule = source.derive(seed, index, sink.profile, events);
         schedule.kafka_nodes = self.kafka_nodes;
+        if self.busy_keys {
+            schedule.make_keys_busy();
+        }
         // A relay needs up to a second to see a control. A small disk has no room for more events.
         if self.control && schedule.small_disk.is_none() {
             schedule.writing *= 2;
@@ -182,6 +187,7 @@ fn report(schedule: &Schedule, outcome: &anyhow::Result<ScheduleOutcome>, run_pl
     let events = if run_plan.routing { events + " --routing" } else { events };
     let events = if run_plan.large { events + " --large" } else { events };
     let events = if schedule.kafka_nodes > 1 { events + " --cluster" } else { events };
+    let events = if schedule.busy_keys { events + " --busy-keys" } else { events };
     let replay = format!(
         "cargo xtask faults --source {source} --sink {sink}{events} --seed {seed} --only {index}"
     );
@@ -232,7 +238,7 @@ fn close(sum: &Summary, run_plan: &RunPlan, begun: Instant) {
         eprintln!("in all schedules: {:?}", sum.counts);
     }
     let mut line = sum.verdict.to_json_line(&sum.run);
-    if run_plan.source.profile().has_replica || run_plan.routing {
+    if run_plan.source.profile().has_replica || run_plan.routing || run_plan.busy_keys {
         line.pop();
         line += &format!(",\"counts\":{}}}", serde_json::json!(sum.counts));
     }

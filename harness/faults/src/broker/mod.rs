@@ -13,10 +13,11 @@
 //! ```
 
 pub(crate) mod server;
+mod tap;
 mod unconfirmed;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -26,10 +27,12 @@ use anyhow::{Context, Result};
 use postrider_servers::proxy::{Direction, Proxy};
 
 use crate::deliveries::{Deliveries, Delivery, DeliveryPosition, Mark};
-use crate::destination::Destination;
+use crate::destination::{ChainCounts, Destination};
+use crate::fixture::CommittedEvent;
 use crate::relays::Target;
 use crate::schedule::{Outage, Schedule};
 use server::{AcceptMode, BrokerProfile, Server, StartServer};
+use tap::Tap;
 use unconfirmed::UnconfirmedTracker;
 
 /// Nobody listens there.
@@ -65,12 +68,15 @@ pub struct Broker {
 struct Shared {
     server: Mutex<Box<dyn Server>>,
     proxy: Proxy,
+    /// Between the proxy and the server, in a schedule with busy keys.
+    tap: Option<Mutex<Tap>>,
     usually: Mutex<AcceptMode>,
     drops_repetitions: bool,
     tracker: Mutex<UnconfirmedTracker>,
     /// The most events that it was seen to hold: nothing takes any away before the end, and a
     /// server that has just started may not have counted all of them.
     most: AtomicU64,
+    kills: AtomicUsize,
     failed: Mutex<Option<anyhow::Error>>,
 }
 
@@ -113,16 +119,20 @@ impl Broker {
         usually: AcceptMode,
         schedule: &Schedule,
     ) -> Result<Self> {
-        let proxy = Proxy::start(server.address()).context("start a proxy")?;
+        let tap = schedule.busy_keys.then(|| Tap::start(server.address())).transpose()?;
+        let upstream = tap.as_ref().map_or(server.address(), Tap::address);
+        let proxy = Proxy::start(upstream).context("start a proxy")?;
         let settings = server.format_settings(proxy.port()) + server.fast_settings();
         let profile = server.profile();
         let shared = Arc::new(Shared {
             server: Mutex::new(server),
             proxy,
+            tap: tap.map(Mutex::new),
             usually: Mutex::new(usually),
             drops_repetitions: profile.drops_repetitions,
             tracker: Mutex::new(UnconfirmedTracker::new(profile.under_way)),
             most: AtomicU64::new(0),
+            kills: AtomicUsize::new(0),
             failed: Mutex::default(),
         });
         let (jobs, todo) = channel();
@@ -203,7 +213,8 @@ impl Destination for Broker {
         match outage {
             None => return self.post(Job::Mend),
             Some(Outage::ServerError) => {
-                return self.post(if self.take_turn(0) { Job::Kill } else { Job::Stop });
+                let kills = self.take_turn(0) || self.shared.tap.is_some();
+                return self.post(if kills { Job::Kill } else { Job::Stop });
             }
             Some(Outage::Throttled) if self.take_turn(1) => return self.post(Job::TakeNothing),
             Some(Outage::Throttled) => {
@@ -227,6 +238,22 @@ impl Destination for Broker {
     fn heal(&self) -> Result<()> {
         self.post(Job::Heal)?;
         self.wait_for_jobs()
+    }
+
+    fn count_chains(&self, committed: &[CommittedEvent]) -> ChainCounts {
+        let messages = Vec::from_iter(committed.iter().map(|event| &event.message));
+        self.shared.tap.as_ref().map(|tap| lock(tap).update_counts(&messages)).unwrap_or_default()
+    }
+
+    fn count_own_faults(&self) -> Vec<(&'static str, usize)> {
+        let Some(tap) = &self.shared.tap else { return Vec::new() };
+        let chains = lock(tap).counts;
+        vec![
+            ("broker_kills", self.shared.kills.load(Ordering::Relaxed)),
+            ("pipelined_events", chains.events),
+            ("peak_chain", chains.longest),
+            ("refused_in_mid_chain", chains.refused_midway),
+        ]
     }
 
     /// Notes which events the faults since the last look left unconfirmed.
@@ -269,7 +296,10 @@ impl Shared {
         while let Ok(job) = todo.recv() {
             let done = match job {
                 Job::Stop => self.end(|server| server.stop()).context("stop the broker"),
-                Job::Kill => self.end(|server| server.kill()).context("kill the broker"),
+                Job::Kill => {
+                    self.kills.fetch_add(1, Ordering::Relaxed);
+                    self.end(|server| server.kill()).context("kill the broker")
+                }
                 Job::TakeNothing => self.take_nothing(),
                 Job::Mend => self.recover(),
                 Job::Heal => self.heal(),
@@ -318,7 +348,9 @@ impl Shared {
                 let count = self.wait_for_stable_count(server.as_mut())?;
                 lock(&self.tracker).settle(count);
             }
-            server.address()
+            // After the healing, its latency would only slow down the backlog.
+            let tap = self.tap.as_ref().filter(|_| usually == AcceptMode::Small);
+            tap.map_or(server.address(), |tap| lock(tap).address())
         };
         self.proxy.delay(Duration::ZERO);
         self.proxy.switch_upstream(address);

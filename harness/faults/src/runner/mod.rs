@@ -6,6 +6,7 @@
 //! Invariant: a relay that ends is started again, as any supervisor would; only a death that was
 //! asked for, or the code for "not ready", is taken as normal.
 
+mod busy_keys;
 mod feed;
 mod finish;
 mod mysql;
@@ -174,6 +175,7 @@ impl<'a> Runner<'a> {
         if self.schedule.postgres.is_some_and(|plan| !plan.replaced) {
             command.arg("--retries");
         }
+        command.args(self.schedule.busy_keys.then_some("--busy-keys"));
         command.arg("--largest").arg(self.schedule.largest_payload().to_string());
         command.arg("--length-ms").arg(self.schedule.writing.as_millis().to_string());
         if let Some(events) = self.schedule.events {

@@ -138,6 +138,8 @@ pub struct Schedule {
     pub events: Option<u64>,
     /// How many nodes Kafka has, if it is the sink.
     pub kafka_nodes: usize,
+    /// Whether a few keys have all events, which the sink must send in chains.
+    pub busy_keys: bool,
     /// What goes wrong, in order.
     pub steps: Vec<Step>,
 }
@@ -195,6 +197,7 @@ impl Schedule {
             filtered_sinks: 0,
             events: None,
             kafka_nodes: 1,
+            busy_keys: false,
             steps: Vec::new(),
         };
         schedule.add_theme(&mut rng, theme);
@@ -204,6 +207,25 @@ impl Schedule {
         }
         schedule.steps.sort_by_key(|step| step.at);
         schedule
+    }
+
+    /// Gives all events to a few keys, lets the broker refuse the large ones, and kills it.
+    pub(crate) fn make_keys_busy(&mut self) {
+        let mut rng = create_rng(self.seed, self.index, "busy keys");
+        self.busy_keys = true;
+        self.moods.refused_one_in = 1;
+        // A small disk has no room for so many events.
+        self.small_disk = None;
+        self.steps.retain(|step| {
+            !matches!(step.fault, Fault::FillDisk { .. } | Fault::KillWriter { .. })
+        });
+        let length = pick_millis(&mut rng, 100, 400);
+        self.add(&mut rng, Fault::Outage { kind: Outage::ServerError, length });
+        self.add(&mut rng, Fault::Requeue);
+        self.steps.sort_by_key(|step| step.at);
+        // More writers would starve the leases. The runner ends this one after the last fault.
+        self.writers = 1;
+        self.writing = Duration::from_secs(3_600);
     }
 
     fn add(&mut self, rng: &mut StdRng, fault: Fault) {

@@ -64,6 +64,7 @@ pub(crate) fn derive(seed: u64, index: u64, sink: SinkProfile) -> Schedule {
         filtered_sinks: 0,
         events: None,
         kafka_nodes: 1,
+        busy_keys: false,
         steps: Vec::new(),
     };
     for fault in pick_theme_faults(&schedule, &mut rng, theme) {

@@ -78,6 +78,7 @@ pub(crate) fn derive(seed: u64, index: u64, sink: SinkProfile, events: Option<u6
         filtered_sinks: 0,
         events,
         kafka_nodes: 1,
+        busy_keys: false,
         steps: Vec::new(),
     };
     add_theme_steps(&mut schedule, &mut rng, theme);

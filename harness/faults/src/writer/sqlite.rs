@@ -19,6 +19,11 @@ use super::{LARGEST, TOPIC, choose_types, generate_payload, pick_key};
 use crate::fixture::WRITER_HEADER;
 use crate::fixture::sqlite::connect;
 
+/// No broker refuses a payload of this many bytes.
+const ACCEPTED_BYTES: usize = 4_000;
+/// Brokers refuse this many, which still share a request to Kafka with their neighbours.
+const REFUSED_BYTES: usize = 45_000;
+
 /// A writer's task.
 #[derive(Debug, Clone, Copy)]
 pub struct WriterTask<'a> {
@@ -30,6 +35,8 @@ pub struct WriterTask<'a> {
     pub length: Duration,
     /// The largest payload, in bytes.
     pub largest: usize,
+    /// Whether each transaction writes a chain for one key.
+    pub busy_keys: bool,
 }
 
 /// Writes until the time is over. Refusals of the database (locked, full) undo a transaction and
@@ -44,8 +51,10 @@ pub fn run(task: WriterTask<'_>, mut rng: StdRng) -> Result<()> {
     while begun.elapsed() < task.length {
         number += 1;
         // A full disk or a lock that lasts: the application would tell its user, and go on.
-        let _ = run_transaction(&mut connection, task, &mut rng);
+        let _ = run_transaction(&mut connection, task, number, &mut rng);
         let pause = if number.is_multiple_of(40) { 60 } else { rng.random_range(1..12) };
+        // Chains have ten times the events.
+        let pause = if task.busy_keys { pause * 10 } else { pause };
         std::thread::sleep(Duration::from_millis(pause));
     }
     Ok(())
@@ -55,6 +64,7 @@ pub fn run(task: WriterTask<'_>, mut rng: StdRng) -> Result<()> {
 fn run_transaction(
     connection: &mut Connection,
     task: WriterTask<'_>,
+    number: u64,
     rng: &mut StdRng,
 ) -> Result<()> {
     // The append takes the write lock by itself; other applications begin with a read.
@@ -64,9 +74,13 @@ fn run_transaction(
         TransactionBehavior::Deferred
     };
     let tx = connection.transaction_with_behavior(behavior)?;
-    let events = if rng.random_bool(0.02) { 40 } else { rng.random_range(1..=4) };
-    for _ in 0..events {
-        append_event(&tx, &pick_key(rng), task.name, task.largest, rng)?;
+    if task.busy_keys {
+        append_chain(&tx, task, number, rng)?;
+    } else {
+        let events = if rng.random_bool(0.02) { 40 } else { rng.random_range(1..=4) };
+        for _ in 0..events {
+            append_event(&tx, &pick_key(rng), task.name, task.largest, 0, rng)?;
+        }
     }
     if rng.random_bool(0.2) {
         let longest = if rng.random_bool(0.05) { 150 } else { 15 };
@@ -78,18 +92,41 @@ fn run_transaction(
     tx.commit().context("commit")
 }
 
+/// Three keys flow through all faults. A chain with a refused event gets a key of its own, because
+/// that key then waits until the broker is healed.
+fn append_chain(
+    tx: &Transaction<'_>,
+    task: WriterTask<'_>,
+    transaction: u64,
+    rng: &mut StdRng,
+) -> Result<()> {
+    let events = rng.random_range(4..=60);
+    let refused = rng.random_bool(0.1).then(|| rng.random_range(1..events - 1));
+    let key = match refused {
+        Some(_) => format!("refused {transaction}"),
+        None => format!("busy {}", rng.random_range(0..3)),
+    };
+    for at in 0..events {
+        let padding = if refused == Some(at) { REFUSED_BYTES } else { 0 };
+        append_event(tx, &key, task.name, ACCEPTED_BYTES, padding, rng)?;
+    }
+    Ok(())
+}
+
 /// One event and its row of truth.
 fn append_event(
     tx: &Transaction<'_>,
     key: &str,
     writer: &str,
     largest: usize,
+    padding: usize,
     rng: &mut StdRng,
 ) -> Result<EventId> {
     let id = Uuid::now_v7();
     let json = rng.random_bool(0.3);
     let (event_type, content_type) = choose_types(json);
-    let payload = generate_payload(id, json, largest, rng);
+    let mut payload = generate_payload(id, json, largest, rng);
+    payload.resize(payload.len() + padding, b' ');
     if rng.random_bool(0.15) {
         let headers = format!("{{\"{WRITER_HEADER}\":\"{writer}\"}}");
         tx.prepare_cached(
@@ -132,7 +169,7 @@ fn append_event(
 /// The database's.
 pub fn commit_event(connection: &mut Connection, key: &str, rng: &mut StdRng) -> Result<EventId> {
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let id = append_event(&tx, key, "load", LARGEST, rng)?;
+    let id = append_event(&tx, key, "load", LARGEST, 0, rng)?;
     tx.commit().context("commit")?;
     Ok(id)
 }

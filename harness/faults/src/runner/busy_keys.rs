@@ -1,0 +1,58 @@
+//! Times the faults of a schedule with busy keys by what passes on the wire.
+//!
+//! Invariant: each fault begins just after a chain was seen, however slow the machine is.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::Runner;
+use crate::destination::ChainCounts;
+
+/// Includes the start of a killed broker on a busy machine.
+const CHAIN_WITHIN: Duration = Duration::from_secs(120);
+/// A count reads all committed events, so there are this many ticks between two.
+const TICKS_PER_COUNT: usize = 20;
+
+impl Runner<'_> {
+    /// Makes the faults one after the other, and then ends the writers.
+    pub(crate) fn run_faults_amid_chains(&mut self, tick: Duration) -> Result<()> {
+        let faults = std::mem::take(&mut self.due);
+        let played = faults.into_iter().try_for_each(|(_, action)| {
+            self.wait_for_chain(tick)?;
+            self.run_action(action)?;
+            while self.has_pending_faults() {
+                self.tick()?;
+                std::thread::sleep(tick);
+            }
+            Ok(())
+        });
+        let played = played.and_then(|()| self.wait_for_chain(tick));
+        self.writers.iter_mut().try_for_each(|writer| writer.kill()).context("end a writer")?;
+        played
+    }
+
+    /// Waits for a new chain, and for the schedule's first refusal in the middle of one.
+    fn wait_for_chain(&mut self, tick: Duration) -> Result<()> {
+        let begun = Instant::now();
+        let before = self.count_chains()?.events;
+        loop {
+            for _ in 0..TICKS_PER_COUNT {
+                self.tick()?;
+                std::thread::sleep(tick);
+            }
+            let now = self.count_chains()?;
+            if now.events > before && now.refused_midway > 0 {
+                return Ok(());
+            }
+            ensure!(
+                begun.elapsed() < CHAIN_WITHIN,
+                "within {CHAIN_WITHIN:?}, no key was pipelined or none was refused in mid-chain"
+            );
+        }
+    }
+
+    fn count_chains(&self) -> Result<ChainCounts> {
+        Ok(self.destinations[0].count_chains(&self.fixture.data().read_committed()?))
+    }
+}
