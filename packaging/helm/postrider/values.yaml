@@ -6,7 +6,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The relays share the partitions. When one stops, the others take over.
+# The relays share the partitions, or a fleet's members. When one stops, the others take over.
 replicas: 2
 
 # postrider.toml without [admin], which the chart adds. It goes into a ConfigMap: name secrets by
@@ -26,6 +26,14 @@ config: |
 
 # A Secret that you create. Each of its keys is a file in /run/secrets/postrider. "" mounts none.
 secretName: postrider
+
+# The members of a fleet whose config has folder = "/run/postrider/members" under [fleet]. Running
+# relays pick up changes.
+fleet:
+  # Each member's name, and the text of its file, which may be "". They go into a ConfigMap.
+  members: {}
+  # A Secret that you create, with a key NAME.toml for each further member.
+  secretName: ""
 
 # Creates or upgrades the schema at each start. The database role then needs the right to do that.
 init: false

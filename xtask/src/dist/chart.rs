@@ -1,14 +1,16 @@
 //! The Helm chart, and the plain manifests that are rendered from it.
 //!
-//! What lives here: packing, rendering and validating them. What does not: the templates
-//! (`packaging/helm`), and a cluster: none is started.
+//! What lives here: packing, rendering, validating and installing them. What does not: the
+//! templates (`packaging/helm`), and starting Kubernetes (`api_server.rs`).
 //! Invariant: a manifest without a schema fails the check, except for the one ServiceMonitor.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
 
+use super::api_server::ApiServer;
 use super::stage::{Stage, VERSION, read, write};
 use crate::process;
 use crate::workspace::read_output;
@@ -17,18 +19,24 @@ const CHART: &str = "packaging/helm/postrider";
 /// The oldest Kubernetes that the chart allows, and the newest that the validator knows.
 const KUBERNETES: [&str; 2] = ["1.27", "1.37"];
 const SECRETS: &str = "/run/secrets/postrider";
+const MEMBERS: &str = "/run/postrider/members";
 
 /// The kinds that every rendering has.
 const ALWAYS: [&str; 4] = ["ConfigMap", "Deployment", "Service", "ServiceAccount"];
 /// A file of values in the chart, and the further kinds that it must render.
-const VALUES: [(&str, &[&str]); 3] = [
+const VALUES: [(&str, &[&str]); 4] = [
     ("values.yaml", &["NetworkPolicy", "PodDisruptionBudget"]),
     ("ci/monitored-values.yaml", &["NetworkPolicy", "PodDisruptionBudget", "ServiceMonitor"]),
     ("ci/single-values.yaml", &[]),
+    ("ci/fleet-values.yaml", &["ConfigMap", "NetworkPolicy", "PodDisruptionBudget"]),
 ];
 
 /// Values that would give a relay that cannot start or be scraped, and a word of the refusal.
-const REFUSED: [(&str, &str); 4] = [
+const REFUSED: [(&str, &str); 8] = [
+    ("config=[fleet]", "[fleet.control]"),
+    ("fleet.members.acme=", "set folder"),
+    ("config=/run/postrider/members,fleet.members.a b=", "letters, digits"),
+    ("config=/run/postrider/members,fleet.members.acme.region=eu", "is not text"),
     ("config=[admin]", "[admin] section"),
     ("metrics.tokenKey=token,secretName=", "set secretName"),
     ("metrics.serviceMonitor.enabled=true", "metrics.tokenKey"),
@@ -36,8 +44,10 @@ const REFUSED: [(&str, &str); 4] = [
 ];
 
 /// What the configurations find in the Secret.
-const SECRET_FILES: [(&str, &str); 4] = [
+const SECRET_FILES: [(&str, &str); 6] = [
     ("database-url", "postgres://relay@database.example.com/shop?sslmode=verify-full"),
+    ("control-url", "postgres://relay@database.example.com/control?sslmode=verify-full"),
+    ("database-password", "example"),
     ("viewer-token", "0123456789abcdef0123456789abcdef"),
     ("webhook-key", "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="),
     ("webhook-url", "https://example.com/events"),
@@ -59,7 +69,7 @@ pub(super) fn make_manifests(stage: &Stage) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Lints, renders and validates the chart with each file of values.
+/// Lints, renders, validates and installs the chart with each file of values.
 pub(super) fn try_chart(stage: &Stage, chart: &Path) -> Result<()> {
     let folder = stage.make_folder("rendered")?;
     let mut files = Vec::new();
@@ -73,7 +83,6 @@ pub(super) fn try_chart(stage: &Stage, chart: &Path) -> Result<()> {
         found.sort_unstable();
         expected.sort_unstable();
         ensure!(found == expected, "{name} renders {found:?} instead of {expected:?}");
-        check_configuration(stage, &text).with_context(|| format!("check the config of {name}"))?;
         let file = folder.join(name);
         write(&file, text)?;
         files.push(file);
@@ -84,12 +93,70 @@ pub(super) fn try_chart(stage: &Stage, chart: &Path) -> Result<()> {
         let is_named = refusal.is_some_and(|error| error.to_string().contains(word));
         ensure!(is_named, "the chart does not refuse {values} with the words {word:?}");
     }
-    KUBERNETES.iter().try_for_each(|version| validate(stage, version, &files))
+    KUBERNETES.iter().try_for_each(|version| validate(stage, version, &files))?;
+    install(stage, chart)
+}
+
+/// Upgrades one release through all files of values, and then changes the fleet's members.
+fn install(stage: &Stage, chart: &Path) -> Result<()> {
+    let server = ApiServer::start(stage)?;
+    server.kubectl("label namespace default pod-security.kubernetes.io/enforce=restricted")?;
+    let upgrade = |flags: &[&str]| {
+        let mut helm = server.command("helm");
+        helm.args(["upgrade", "--install", "postrider"]).arg(chart).args(flags);
+        // Its kind comes with the Prometheus Operator.
+        process::require("helm upgrade", helm.arg("--set=metrics.serviceMonitor.enabled=false"))?;
+        check_release(stage, &server).with_context(|| format!("check the release with {flags:?}"))
+    };
+    // The values of a chart from before fleets.
+    let mut pod = upgrade(&["--set=fleet=null"])?;
+    for (name, _) in VALUES {
+        pod = upgrade(&[&format!("--values={CHART}/{name}")])?;
+    }
+    let fleet = format!("--values={CHART}/ci/fleet-values.yaml");
+    let change = "--set=fleet.members.acme=null,fleet.members.initech=labels.region='eu'";
+    ensure!(upgrade(&[&fleet, change])? == pod, "a change of members restarts the pods");
+    let members = server.get("configmap/postrider-members")?;
+    let names = Vec::from_iter(list_files(&members).map(|(name, _)| name));
+    ensure!(names == ["globex.toml", "initech.toml"], "the members are {names:?}");
+    // This proves that the binary has read the members.
+    let refusal = upgrade(&["--reuse-values", "--set=fleet.members.initech=["]).err();
+    let is_named = refusal.is_some_and(|error| format!("{error:#}").contains("initech.toml"));
+    ensure!(is_named, "config check does not name a member's broken file");
+    Ok(())
+}
+
+/// Lets the server admit the release's pod, and the binary check its files. Returns the pod.
+fn check_release(stage: &Stage, server: &ApiServer) -> Result<Value> {
+    let mut pod = server.get("deployment/postrider")?["spec"]["template"].take();
+    pod["apiVersion"] = json!("v1");
+    pod["kind"] = json!("Pod");
+    pod["metadata"]["name"] = json!("relay");
+    server.admit(&pod)?;
+    let config = server.get("configmap/postrider")?;
+    let text = config["data"]["postrider.toml"].as_str().context("find postrider.toml")?;
+    let mounts = pod["spec"]["containers"][0]["volumeMounts"].to_string();
+    for path in [SECRETS, MEMBERS] {
+        ensure!(mounts.contains(path) || !text.contains(path), "nothing is mounted at {path}");
+    }
+    let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+    let name = volumes.find_map(|one| one["projected"]["sources"][0]["configMap"]["name"].as_str());
+    let members = name.map(|name| server.get(&format!("configmap/{name}"))).transpose()?;
+    check_configuration(stage, text, &members.unwrap_or_default())?;
+    Ok(pod)
+}
+
+fn list_files(config_map: &Value) -> impl Iterator<Item = (&str, &str)> {
+    let files = config_map["data"].as_object().into_iter().flatten();
+    files.map(|(name, text)| (name.as_str(), text.as_str().unwrap_or_default()))
 }
 
 /// Validates the plain manifests.
 pub(super) fn try_manifests(stage: &Stage, manifests: &Path) -> Result<()> {
-    check_configuration(stage, &read(manifests)?)?;
+    let text = read(manifests)?;
+    let (_, rest) = text.split_once("  postrider.toml: |\n").context("find postrider.toml")?;
+    let lines = rest.lines().take_while(|line| line.is_empty() || line.starts_with("    "));
+    check_configuration(stage, &Vec::from_iter(lines).join("\n"), &Value::Null)?;
     validate(stage, KUBERNETES[1], &[manifests.to_owned()])
 }
 
@@ -109,18 +176,20 @@ fn validate(stage: &Stage, version: &str, files: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Lets the binary check the ConfigMap's file, with the Secret's files in a temporary folder.
-fn check_configuration(stage: &Stage, manifests: &str) -> Result<()> {
-    let (_, rest) = manifests.split_once("  postrider.toml: |\n").context("find postrider.toml")?;
-    let lines = rest.lines().take_while(|line| line.is_empty() || line.starts_with("    "));
-    let text = lines.collect::<Vec<_>>().join("\n");
-    let is_mounted = manifests.contains(&format!("mountPath: {SECRETS}\n"));
-    ensure!(is_mounted || !text.contains(SECRETS), "nothing is mounted at {SECRETS}");
+/// Lets the binary check a configuration, with the secrets and the members in a temporary folder.
+fn check_configuration(stage: &Stage, text: &str, members: &Value) -> Result<()> {
     let folder = tempfile::tempdir().context("make a temporary folder")?;
     for (name, content) in SECRET_FILES {
         write(&folder.path().join(name), content)?;
     }
-    write(&folder.path().join("postrider.toml"), text.replace(SECRETS, "."))?;
+    for (name, content) in list_files(members) {
+        // The kubelet mounts each key as a link into a hidden folder.
+        let target = Path::new("..data").join(name);
+        write(&folder.path().join("members").join(&target), content)?;
+        std::os::unix::fs::symlink(target, folder.path().join("members").join(name))?;
+    }
+    let text = text.replace(SECRETS, ".").replace(MEMBERS, "members");
+    write(&folder.path().join("postrider.toml"), text)?;
     let mut check = stage.command(stage.binary());
     check.args(["config", "check"]).current_dir(folder.path());
     process::require("postrider config check", check.env("DATABASE_URL", SECRET_FILES[0].1))

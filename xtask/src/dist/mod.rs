@@ -4,6 +4,7 @@
 //! not: how each is made (`packages.rs`, `image.rs`, `chart.rs`, `sbom.rs`) or tried (`trials.rs`).
 //! Invariant: a trial uses the file that users get, never the folder that it was made of.
 
+mod api_server;
 mod chart;
 mod image;
 mod libraries;
@@ -109,6 +110,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         ensure!(*tag == format!("v{version}"), "the tag is {tag}, but the version is {version}");
     }
     packagers::install()?;
+    if is_tried {
+        packagers::install_kubernetes();
+    }
     let no_sandbox = || is_tried.then(packagers::explain_no_sandbox).flatten();
     if let Some(reason) = packagers::explain_missing().or_else(no_sandbox) {
         bail!(reason);

@@ -32,6 +32,13 @@ const DEBIAN: [(&str, &str); 9] = [
 const CONDA: [(&str, &str); 2] =
     [("actionlint", "actionlint=1.7.12"), ("helm", "kubernetes-helm=4.2.0")];
 
+/// The same for the API server that the chart is applied to. Making the packages needs none.
+const KUBERNETES: [(&str, &str); 3] = [
+    ("etcd", "etcd=3.4.16"),
+    ("kube-apiserver", "kubernetes-server=1.34.3"),
+    ("kubectl", "kubernetes-client=1.34.3"),
+];
+
 const PYTHON: &str = include_str!("packagers.txt");
 
 fn folder(name: &str) -> PathBuf {
@@ -41,7 +48,7 @@ fn folder(name: &str) -> PathBuf {
 /// Returns the search path that has all of these programs.
 pub(crate) fn search_path() -> Result<OsString> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let own = [folder("python/bin"), folder("conda/bin")];
+    let own = [folder("python/bin"), folder("conda/bin"), folder("kubernetes/bin")];
     std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)))
         .context("extend the search path")
 }
@@ -64,6 +71,21 @@ pub(crate) fn install() -> Result<()> {
     Ok(())
 }
 
+/// Installs Kubernetes' API server, if it is missing and can be had here.
+pub(crate) fn install_kubernetes() {
+    if !has_kubernetes() {
+        install_conda_packages(&folder("kubernetes"), &KUBERNETES.map(|(_, package)| package));
+    }
+}
+
+fn has_kubernetes() -> bool {
+    KUBERNETES.iter().all(|(name, _)| is_installed("kubernetes/bin", name))
+}
+
+fn is_installed(place: &str, program: &str) -> bool {
+    find_on_path(program).is_some() || folder(place).join(program).is_file()
+}
+
 /// Says which programs are missing, if any are.
 pub(crate) fn explain_missing() -> Option<String> {
     let mut missing = list_missing_from_debian();
@@ -77,6 +99,10 @@ pub(crate) fn explain_missing() -> Option<String> {
 
 /// Says why the packages can't be tried here, if they can't.
 pub(crate) fn explain_no_sandbox() -> Option<String> {
+    if !has_kubernetes() {
+        let remedy = "with micromamba, run `cargo xtask services install`";
+        return Some(format!("the chart needs etcd, kube-apiserver and kubectl; {remedy}"));
+    }
     let mount = "mount -t tmpfs probe /run && cd /run && mkdir upper scratch root \
         && mknod null c 1 3 \
         && mount -t overlay -o lowerdir=/,upperdir=upper,workdir=scratch probe root";
@@ -91,9 +117,7 @@ fn list_missing_from_debian() -> Vec<&'static str> {
 }
 
 fn list_missing_from_conda() -> Vec<&'static str> {
-    let is_missing =
-        |name: &&str| find_on_path(name).is_none() && !folder("conda/bin").join(name).is_file();
-    CONDA.iter().map(|(name, _)| *name).filter(is_missing).collect()
+    CONDA.iter().map(|(name, _)| *name).filter(|name| !is_installed("conda/bin", name)).collect()
 }
 
 fn has_python_packages() -> bool {

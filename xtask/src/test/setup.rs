@@ -56,7 +56,10 @@ pub(super) fn install<'a>(
             Need::Deny => tools::install_cargo_command(workspace, "deny", "0.19.0")?,
             Need::Book => book::install(),
             Need::Bicep => azure::install(),
-            Need::Packagers => packagers::install()?,
+            Need::Packagers => {
+                packagers::install()?;
+                packagers::install_kubernetes();
+            }
             Need::LastRelease => fetch_crates(&last_release::prepare(workspace)?)?,
             Need::SemverChecks => semver::install(workspace)?,
         }

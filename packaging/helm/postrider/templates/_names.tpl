@@ -18,3 +18,8 @@ name: {{ include "postrider.name" . }}
 labels:
   {{- include "postrider.labels" . | nindent 2 }}
 {{- end }}
+
+{{- /* The folder of a fleet's members, if the configuration reads it. */}}
+{{- define "postrider.membersFolder" -}}
+{{- if regexMatch "(?m)^[^#\\n]*/run/postrider/members" .Values.config }}/run/postrider/members{{ end }}
+{{- end }}

@@ -75,6 +75,11 @@ spec:
               mountPath: /run/secrets/postrider
               readOnly: true
             {{- end }}
+            {{- with include "postrider.membersFolder" . }}
+            - name: members
+              mountPath: {{ . }}
+              readOnly: true
+            {{- end }}
       volumes:
         - name: config
           configMap:
@@ -84,6 +89,18 @@ spec:
           secret:
             secretName: {{ . | quote }}
             defaultMode: 288 # 0440
+        {{- end }}
+        {{- if include "postrider.membersFolder" . }}
+        - name: members
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - configMap:
+                  name: {{ include "postrider.name" . }}-members
+              {{- with (.Values.fleet | default dict).secretName }}
+              - secret:
+                  name: {{ . | quote }}
+              {{- end }}
         {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
