@@ -10,12 +10,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use deadpool::Runtime;
-use deadpool::managed::{Object, Pool, PoolError, TimeoutType};
+use deadpool::managed::{Object, Pool, PoolError, TimeoutType, Timeouts};
 use futures_util::TryFutureExt;
 use futures_util::future::{BoxFuture, join, join3};
 use postrider_core::{Error, HeldLease, Result};
 use postrider_postgres_connect::{Hosts, codes};
 use postrider_transport::AnswerSize;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel, Row, Transaction};
@@ -36,6 +37,8 @@ const OBSERVE_EVERY: Duration = Duration::from_secs(5);
 /// A pool of connections to one database.
 pub struct Connections {
     pool: Pool<Connector>,
+    /// Keeps the pool's own queue short for urgent calls, which need no permit.
+    queue: Semaphore,
     copies: Arc<DatabaseCopies>,
     timeout: Duration,
     observed: Mutex<Instant>,
@@ -48,6 +51,8 @@ pub enum Frequency {
     Seldom,
     /// Many times a second: the session keeps it prepared.
     Often,
+    /// Seldom, and ahead of the calls that wait for a connection: a lease depends on it.
+    Urgent,
 }
 
 /// Why a call on a connection failed.
@@ -70,7 +75,8 @@ impl Connections {
             .build()
             .map_err(|error| Error::permanent("connections").with_source(error))?;
         let timeout = options.statement_timeout;
-        Ok(Self { pool, copies, timeout, observed: Mutex::new(Instant::now()) })
+        let queue = Semaphore::new(options.connections);
+        Ok(Self { pool, queue, copies, timeout, observed: Mutex::new(Instant::now()) })
     }
 
     /// Returns the tracker of which copy of the database answers.
@@ -96,17 +102,32 @@ impl Connections {
         .with_code(codes::WAL_FUNCTIONS))
     }
 
+    async fn wait_for_connection(
+        &self,
+        repeat: Frequency,
+    ) -> Result<Object<Connector>, PoolError<Error>> {
+        if repeat == Frequency::Urgent {
+            return self.pool.get().await;
+        }
+        let began = Instant::now();
+        let permit = timeout(self.timeout, self.queue.acquire()).await;
+        let _permit = permit.map_err(|_| PoolError::Timeout(TimeoutType::Wait))?;
+        let wait = Some(self.timeout.saturating_sub(began.elapsed()));
+        self.pool.timeout_get(&Timeouts { wait, ..self.pool.timeouts() }).await
+    }
+
     /// Takes a connection to the current copy of the database, and marks it as unfinished until
     /// [`Self::finish_call`]. A call that is dropped leaves the mark.
     fn take<'a>(
         &'a self,
         place: &'static str,
         lease: Option<&'a HeldLease>,
+        repeat: Frequency,
     ) -> BoxFuture<'a, Result<Object<Connector>>> {
         Box::pin(async move {
             let mut connection = loop {
-                let mut connection =
-                    self.pool.get().await.map_err(|error| self.pool_error(place, error))?;
+                let waited = self.wait_for_connection(repeat).await;
+                let mut connection = waited.map_err(|error| self.pool_error(place, error))?;
                 let servers = self.pool.manager();
                 // Not in the pool's own check: a caller that goes away there costs the connection.
                 let whole = !connection.unfinished || servers.try_reset(&mut connection).await;
@@ -257,7 +278,7 @@ impl Connections {
         Box::pin(async move {
             let mut moved = false;
             loop {
-                let mut connection = self.take(place, lease).await?;
+                let mut connection = self.take(place, lease, repeat).await?;
                 let within = self.timeout + GRACE;
                 let answer = timeout(
                     within,
@@ -302,7 +323,7 @@ impl Connections {
             let statement = async {
                 match repeat {
                     Frequency::Often => connection.query_prepared(sql, params).await,
-                    Frequency::Seldom => query_rows(client, sql, params).await,
+                    Frequency::Seldom | Frequency::Urgent => query_rows(client, sql, params).await,
                 }
             };
             let (pinned, rows) = join(pin, statement).await;
@@ -386,7 +407,7 @@ impl Connections {
         Box::pin(async move {
             let mut moved = false;
             loop {
-                let mut connection = self.take(place, None).await?;
+                let mut connection = self.take(place, None, Frequency::Seldom).await?;
                 let bounds = connection.pooled.then(|| self.begin_sql("", path, &connection));
                 let before = if connection.pooled { Some(path) } else { connection.path.take() };
                 let kept = (!connection.pooled).then(|| Arc::clone(&connection.kept));

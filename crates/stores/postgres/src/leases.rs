@@ -158,6 +158,19 @@ fn ttl_ms(ttl: Duration) -> f64 {
     ttl.as_secs_f64() * 1_000.0
 }
 
+impl PostgresStore {
+    /// Behind the statements of all partitions, a lease could expire on a slow server.
+    async fn query_urgently(
+        &self,
+        place: &'static str,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>> {
+        let sql = self.inner.names.fill(sql);
+        self.inner.connections.query_with(place, None, &sql, params, Frequency::Urgent).await
+    }
+}
+
 #[async_trait]
 impl Leases for PostgresStore {
     async fn join(
@@ -171,7 +184,7 @@ impl Leases for PostgresStore {
             (&relay.as_str(), Type::TEXT),
             (&ttl_ms(ttl), Type::FLOAT8),
         ];
-        let rows = self.query("join the group", JOIN, &params).await?;
+        let rows = self.query_urgently("join the group", JOIN, &params).await?;
         rows.iter().map(|row| RelayId::new(row.cell::<&str>(0)?)).collect()
     }
 
@@ -202,7 +215,7 @@ impl Leases for PostgresStore {
         for _ in 0..ACQUIRE_TRIES {
             let copies = self.inner.connections.copies();
             let since = copies.number();
-            let rows = self.query(place, ACQUIRE, &params).await?;
+            let rows = self.query_urgently(place, ACQUIRE, &params).await?;
             let Some(row) = rows.first() else {
                 // Another relay made the row after this statement's snapshot.
                 continue;
@@ -245,7 +258,7 @@ impl Leases for PostgresStore {
             (&ttl_ms(ttl), Type::FLOAT8),
             (&group.as_str(), Type::TEXT),
         ];
-        let rows = self.query("renew the leases", RENEW, &params).await?;
+        let rows = self.query_urgently("renew the leases", RENEW, &params).await?;
         let row = only_row(&rows)?;
         let renewed: Vec<i64> = row.cell(0)?;
         // One that another copy of the database granted is not to be relied on.
