@@ -30,6 +30,7 @@ mod pace;
 mod parked_alarm;
 mod pause;
 mod pipeline;
+mod placement;
 mod reading;
 mod relay;
 mod replay;
@@ -49,6 +50,7 @@ mod worker;
 
 pub use clock::SystemClock;
 pub use options::{Keeper, RelayOptions, Retain, SinkOptions};
+pub use placement::{Placement, Slots, find_slot};
 pub use relay::{Relay, RelayBuilder};
 pub use replay::{Replay, ReplayDetails, ReplayProgress, ReplayReport};
 pub use retaining::RETENTION_LEASE;

@@ -39,17 +39,31 @@ pub struct Outcome {
     pub broken: Option<String>,
 }
 
+impl Outcome {
+    pub(crate) fn judge(verdict: Verdict, duplicates_allowed: u64) -> Self {
+        let kept = verdict.missing == 0
+            && verdict.inversions == 0
+            && verdict.phantom == 0
+            && verdict.altered == 0
+            && verdict.duplicates <= duplicates_allowed;
+        Self { verdict, duplicates_allowed, broken: (!kept).then(|| format!("{verdict:?}")) }
+    }
+}
+
+pub(crate) fn build_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime without input and output can always be made")
+}
+
 /// Runs the scenario of this seed to its end.
 ///
 /// # Panics
 /// If the runtime cannot be created.
 pub fn run_scenario(seed: u64) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .expect("a runtime without input and output can always be made");
-    runtime.block_on(async {
+    build_runtime().block_on(async {
         let mut scenario = Scenario::new(seed);
         match scenario.run().await {
             Ok(verdict) => scenario.outcome(verdict),
@@ -358,12 +372,7 @@ impl Scenario {
     fn outcome(&self, verdict: Verdict) -> Outcome {
         // Faults repeat what was published above the last checkpoint, so at most everything.
         let duplicates_allowed = if self.calm { 0 } else { verdict.duplicates };
-        let kept = verdict.missing == 0
-            && verdict.inversions == 0
-            && verdict.phantom == 0
-            && verdict.altered == 0
-            && verdict.duplicates <= duplicates_allowed;
-        Outcome { verdict, duplicates_allowed, broken: (!kept).then(|| format!("{verdict:?}")) }
+        Outcome::judge(verdict, duplicates_allowed)
     }
 }
 

@@ -150,10 +150,10 @@ impl Simulation {
 }
 
 /// One broker behind the sinks of several relays: a relay that ends closes only its own.
-struct SharedSink {
-    broker: Faulty<MemorySink>,
-    clock: Arc<dyn Clock>,
-    attempts: Attempts,
+pub(crate) struct SharedSink {
+    pub(crate) broker: Faulty<MemorySink>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) attempts: Attempts,
 }
 
 #[async_trait]

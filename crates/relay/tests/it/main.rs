@@ -16,6 +16,7 @@ mod idle;
 mod large;
 mod letters;
 mod outages;
+mod placement;
 mod readiness;
 mod replaying;
 mod restores;
