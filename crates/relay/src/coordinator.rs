@@ -350,10 +350,13 @@ impl Coordinator {
         let asked_at = self.clock.elapsed();
         let answer = self.store.leases.acquire(group, &partition, relay, *lease_ttl).await?;
         let Acquired::Held(lease) = answer else { return Ok(()) };
-        tracing::info!(
-            event = "lease_acquired",
-            %partition, epoch = lease.epoch().get(), "lease acquired"
-        );
+        let is_quiet = options.is_quiet;
+        if !is_quiet {
+            tracing::info!(
+                event = "lease_acquired",
+                %partition, epoch = lease.epoch().get(), "lease acquired"
+            );
+        }
         self.lease_set.warn_if_slow(asked_at, self.clock.elapsed(), options.lease_ttl);
         let trust = Arc::new(Trust::new(asked_at + options.trust_window()));
         let held = ActiveLease { lease: Arc::new(lease), trust, news: Arc::clone(&self.news) };
@@ -381,10 +384,12 @@ impl Coordinator {
                     "cannot release the lease; it will expire by itself"
                 );
             }
-            tracing::info!(
-                event = "worker_ended",
-                %partition, epoch = held.lease.epoch().get(), ?exit, "worker ended"
-            );
+            if !is_quiet {
+                tracing::info!(
+                    event = "worker_ended",
+                    %partition, epoch = held.lease.epoch().get(), ?exit, "worker ended"
+                );
+            }
             (partition, exit)
         };
         self.workers.spawn(worker.in_current_span());

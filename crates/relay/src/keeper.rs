@@ -96,6 +96,10 @@ impl LeaseSet {
         }
     }
 
+    fn has(&self, held: &ActiveLease) -> bool {
+        self.list().iter().any(|own| Arc::ptr_eq(&own.lease, &held.lease))
+    }
+
     fn list(&self) -> Vec<ActiveLease> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -181,6 +185,8 @@ async fn renew(context: &RenewalContext) -> Result<bool> {
     for (held, answer) in held.iter().zip(answers) {
         match answer {
             Renewal::Renewed => held.trust.extend(asked_at + context.trust_window),
+            // This relay released it while the heartbeat was under way.
+            Renewal::Lost if !context.lease_set.has(held) => held.trust.mark_lost(),
             Renewal::Lost => {
                 tracing::warn!(
                     event = "lease_lost",

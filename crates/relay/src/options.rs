@@ -66,6 +66,9 @@ pub struct RelayOptions {
     pub route: Option<String>,
     /// The thread and the memory budget that it shares with other relays (default: none).
     pub shared: Option<Shared>,
+    /// Leaves out the log lines about leases being acquired and released, for a relay
+    /// that starts and stops often (default: false).
+    pub is_quiet: bool,
 }
 
 impl RelayOptions {
@@ -83,6 +86,7 @@ impl RelayOptions {
             seed: None,
             route: None,
             shared: None,
+            is_quiet: false,
         }
     }
 
