@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. docs/runbook.md has a section for each.
-# Use one job for each outbox, with "postrider" in its name.
+# Use one job for each configuration file, with "postrider" in its name.
 groups:
   - name: postrider
     rules:
@@ -13,7 +13,8 @@ groups:
       - alert: PostriderNobodyDelivers
         # The last part is for a job whose targets have all disappeared, as deleted pods do.
         expr: >-
-          sum by (job) (postrider_partitions_held) == 0
+          sum by (job, route) (postrider_partitions_held) == 0
+          or sum by (job) (postrider_fleet_slots_held) == 0
           or max by (job) (up{job=~".*postrider.*"}) == 0
           or max by (job) (last_over_time(up{job=~".*postrider.*"}[1d])) unless max by (job) (up)
         for: 2m
@@ -64,7 +65,7 @@ groups:
           summary: Relay {{ $labels.instance }} has halted sink {{ $labels.sink }}.
           runbook: docs/runbook.md#postridersinkhalted
       - alert: PostriderRowsUnaccounted
-        expr: max by (job) (postrider_rows_unaccounted) > 0
+        expr: max by (job, route) (postrider_rows_unaccounted) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -72,23 +73,23 @@ groups:
           runbook: docs/runbook.md#postriderrowsunaccounted
       - alert: PostriderLagHigh
         expr: >-
-          max by (job, sink) (postrider_lag_seconds) > 300
-          unless max by (job, sink) (postrider_pauses) > 0
-          unless max by (job, sink) (postrider_rate_limited) > 0
+          max by (job, route, sink) (postrider_lag_seconds) > 300
+          unless max by (job, route, sink) (postrider_pauses) > 0
+          unless max by (job, route, sink) (postrider_rate_limited) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The oldest pending event of sink {{ $labels.sink }} is over five minutes old.
           runbook: docs/runbook.md#postriderlaghigh
       - alert: PostriderEventsOverdue
-        expr: max by (job) (postrider_later_overdue_seconds) > 300
+        expr: max by (job, route) (postrider_later_overdue_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: An event of {{ $labels.job }} was due over five minutes ago, and still waits.
           runbook: docs/runbook.md#postridereventsoverdue
       - alert: PostriderDeadLetters
-        expr: max by (job, sink, partition) (postrider_dead_letters) > 0
+        expr: max by (job, route, sink, partition) (postrider_dead_letters) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -102,7 +103,7 @@ groups:
           summary: Over 1 % of the events for sink {{ $labels.sink }} become dead letters.
           runbook: docs/runbook.md#postridermanyparked
       - alert: PostriderSlotUnusable
-        expr: max by (job) (postrider_wal_slot_state) > 0
+        expr: max by (job, route) (postrider_wal_slot_state) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -110,21 +111,22 @@ groups:
           runbook: docs/runbook.md#postriderslotunusable
       - alert: PostriderSlotNearlyLost
         expr: >-
-          max by (job) (postrider_wal_retained_bytes) > 3 * min by (job) (postrider_wal_safe_bytes)
+          max by (job, route) (postrider_wal_retained_bytes)
+          > 3 * min by (job, route) (postrider_wal_safe_bytes)
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: The replication slot of {{ $labels.job }} has used three quarters of its budget.
           runbook: docs/runbook.md#postriderslotnearlylost
       - alert: PostriderWritesBlocked
-        expr: max by (job) (postrider_tables_blocked) > 0
+        expr: max by (job, route) (postrider_tables_blocked) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: PostgreSQL refuses updates of a table that {{ $labels.job }} captures.
           runbook: docs/runbook.md#postriderwritesblocked
       - alert: PostriderTablesNotCaptured
-        expr: max by (job) (postrider_tables_not_captured{reason="unpublished"}) > 0
+        expr: max by (job, route) (postrider_tables_not_captured{reason="unpublished"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -138,7 +140,7 @@ groups:
           summary: Mirror {{ $labels.mirror }} is behind the checkpoint of sink {{ $labels.sink }}.
           runbook: docs/runbook.md#postridermirrorbehind
       - alert: PostriderEventsExpireSoon
-        expr: min by (job) (postrider_seconds_until_unsent_event_expires) < 86400
+        expr: min by (job, route) (postrider_seconds_until_unsent_event_expires) < 86400
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -159,7 +161,7 @@ groups:
           summary: The relays of {{ $labels.job }} run different versions.
           runbook: docs/runbook.md#postriderversionsdiffer
       - alert: PostriderPaused
-        expr: max by (job, sink) (postrider_pauses) > 0
+        expr: max by (job, route, sink) (postrider_pauses) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -172,3 +174,28 @@ groups:
         annotations:
           summary: Relay {{ $labels.instance }} was drained an hour ago, and still runs.
           runbook: docs/runbook.md#postriderdrained
+      - alert: PostriderMemberFailing
+        # The second part is for the members beyond metric_members, which have no series.
+        expr: >-
+          max by (job, member) (postrider_member_failing) > 0
+          or sum by (job) (postrider_fleet_members{state="failing"})
+          > sum by (job) (postrider_member_failing)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: In {{ $labels.job }}, {{ or $labels.member "at least one more member" }} fails.
+          runbook: docs/runbook.md#postridermemberfailing
+      - alert: PostriderMembersWaiting
+        expr: postrider_fleet_waiting_seconds > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A member has waited over five minutes for its turn at {{ $labels.instance }}.
+          runbook: docs/runbook.md#postridermemberswaiting
+      - alert: PostriderFleetProblem
+        expr: postrider_fleet_problems > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Relay {{ $labels.instance }} has a problem that concerns many members.
+          runbook: docs/runbook.md#postriderfleetproblem

@@ -11,6 +11,7 @@ use crate::checklist::Checklist;
 use crate::endpoint::{TlsEndpoint, describe_host, list_urls};
 use crate::kind::{Adapter, Declare};
 use crate::probe::{Experiment, Observation, ScratchSettings};
+use crate::shared_parts::SharedParts;
 
 /// [`SinkSettings`] as a trait object.
 pub trait BuildSink: Adapter {
@@ -43,6 +44,24 @@ pub trait SinkAdapter: BuildSink {
     /// adds [`Section::route`] to them here.
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         self.build_as_written(section, context)
+    }
+
+    /// Returns the keys in which sinks of several routes may differ and still share a client.
+    /// `None` if each needs its own, as when a producer numbers the events of a partition.
+    fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
+        None
+    }
+
+    /// Like [`build`](Self::build), with the parts of the sinks that differ only in
+    /// [those keys](Self::list_unshared_keys). The last of them is closed, and the others are
+    /// dropped. Their calls may have the same partitions, keys and event ids at the same time.
+    fn build_shared(
+        &self,
+        section: &Section,
+        context: SinkContext,
+        _: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        self.build(section, context)
     }
 
     /// Returns the switch that lets the start check create a destination. The doctor turns it off.

@@ -3,6 +3,7 @@
 //! Invariant: only asynchronous methods connect.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,13 +12,17 @@ use postrider_settings::Section;
 
 use crate::checklist::{Checklist, Finding};
 use crate::endpoint::TlsEndpoint;
+use crate::fleet::{Location, WorkFinder};
 use crate::kind::Adapter;
+use crate::member_rows::MemberRows;
 use crate::migration::Migration;
 use crate::opened::{OpenSource, Opening};
 use crate::probe::{ProbeRequest, ScratchSettings, Writer};
 use crate::tables::TablePlan;
 
 const NO_PROBE: &str = "the probe does not support this kind of source";
+const NO_QUERY: &str = "this kind of database cannot list members; use a control database of kind \
+    \"postgres-feed\", \"mysql\" or \"sqlite\", or a folder";
 
 /// What `doctor` asks a source to examine.
 #[derive(Clone, Copy)]
@@ -83,6 +88,37 @@ pub trait SourceAdapter: Adapter {
 
     /// Connects, and checks or migrates the tables.
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource>;
+
+    /// Returns where the outbox is; `None` if this kind cannot tell, or the settings are wrong.
+    fn locate(&self, _: &Section) -> Option<Location> {
+        None
+    }
+
+    /// Returns the keys whose default is lower for a fleet's member, with their values.
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        &[]
+    }
+
+    /// Returns the most connections that a relay with so many sinks keeps open.
+    fn count_connections(&self, section: &Section, _sinks: usize) -> usize {
+        section.find("connections").unwrap_or(1)
+    }
+
+    /// Returns how to check a sleeping member for work; `None` if it must stay awake.
+    fn prepare_sleep(&self, _: &Section) -> Result<Option<Arc<dyn WorkFinder>>> {
+        Ok(None)
+    }
+
+    /// Checks that a database of this kind can answer [`query_members`](Self::query_members).
+    fn check_member_query(&self) -> Result<(), &'static str> {
+        Err(NO_QUERY)
+    }
+
+    /// Runs one read-only statement on a short connection, within a time limit. The database needs
+    /// no outbox.
+    async fn query_members(&self, _: &Section, _sql: &str) -> Result<MemberRows> {
+        Err(Error::unsupported(NO_QUERY))
+    }
 
     /// Runs the checks of `doctor` that only this kind has. Returns whether it can be opened.
     async fn examine(&self, _: Examination<'_>, _: &mut Checklist) -> bool {

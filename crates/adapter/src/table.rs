@@ -3,6 +3,7 @@
 use postrider_core::{Code, codes};
 
 use crate::application_codes::APPLICATIONS;
+use crate::fleet_codes::FLEET;
 use crate::sink::SinkAdapter;
 use crate::source::SourceAdapter;
 
@@ -30,7 +31,7 @@ impl Kinds {
     pub fn list_codes(&self) -> Vec<&'static Code> {
         let sources = self.sources.iter().filter_map(|kind| Some(kind.adapter?.declared().codes));
         let sinks = self.sinks.iter().filter_map(|kind| Some(kind.adapter?.declared().codes));
-        let mut all = [codes::CONFIG, codes::PROCESS, codes::ANY, APPLICATIONS].concat();
+        let mut all = [codes::CONFIG, codes::PROCESS, codes::ANY, APPLICATIONS, FLEET].concat();
         all.extend(sources.chain(sinks).flat_map(|groups| groups.concat()));
         all.sort_by_key(|code| code.id);
         all.dedup();

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use postrider_host::RouteHandle;
+use postrider_console::Handle;
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// Reports until it is dropped. Returns at once if systemd did not ask for messages.
-pub(crate) async fn report(route: RouteHandle, stop: CancellationToken) {
+pub(crate) async fn report(handle: Handle, stop: CancellationToken) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
@@ -25,7 +25,7 @@ pub(crate) async fn report(route: RouteHandle, stop: CancellationToken) {
         let is_stopping = stop.is_cancelled();
 
         // Every user can read this text, so it has no reasons.
-        let (state, text) = match (is_stopping, route.is_ready()) {
+        let (state, text) = match (is_stopping, handle.is_ready()) {
             (true, _) => (NotifyState::Stopping, "draining"),
             (false, true) => (NotifyState::Ready, "ready"),
             (false, false) => (NotifyState::Ready, "not ready; see the log or postrider status"),

@@ -15,6 +15,7 @@ use axum::{Extension, Router};
 use postrider_adapter::text::{escape, escape_json};
 use postrider_core::Error;
 use postrider_host::config::{AdminConfig, Config, Listen, USUAL};
+use postrider_host::fleet::{FleetHandle, MemberState};
 use postrider_host::{Reason, RouteHandle, tls};
 use postrider_http::{Handshake, ServerOptions, UnknownHost};
 use postrider_serve::FeedServer;
@@ -93,6 +94,8 @@ struct Admin {
 pub enum Readiness {
     /// A route.
     Relay(RouteHandle),
+    /// Several routes, or a fleet. No member makes it unready.
+    Fleet(FleetHandle),
     /// The feed's server, in a process without a relay.
     Feed(FeedServer),
 }
@@ -125,26 +128,59 @@ pub fn build_router(
         .with_state(Arc::new(Admin { config, metrics, readiness }))
 }
 
+fn ask_for_token(text: &'static str) -> Response {
+    (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
+}
+
 async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
     let config = admin.config.borrow().clone();
     if !config.admin.keys.public_metrics && find_role(&config.admin, &headers) < Role::Viewer {
         let text = "send the value of [admin] viewer_token as a bearer token, or set \
              public_metrics = true";
-        let challenge = [(header::WWW_AUTHENTICATE, "Bearer")];
-        return (StatusCode::UNAUTHORIZED, challenge, text).into_response();
+        return ask_for_token(text);
     }
-    postrider_telemetry::metrics::answer_scrape(&admin.metrics, config.route(), &headers)
+    let route = config.route().filter(|_| !matches!(admin.readiness, Readiness::Fleet(_)));
+    postrider_telemetry::metrics::answer_scrape(&admin.metrics, route, &headers)
+}
+
+/// Returns `None` if there is no such member. One that sleeps or runs elsewhere has no reasons.
+fn list_member_reasons(fleet: &FleetHandle, name: &str) -> Option<Vec<Reason>> {
+    let member = fleet.find_member(name)?;
+    if member.state != MemberState::Failing {
+        return Some(Vec::new());
+    }
+    let live = fleet.find_route(name).map(|route| route.list_reasons());
+    let live = live.filter(|all| all.iter().any(|one| one.is_unready));
+    Some(live.unwrap_or_else(|| Vec::from_iter(member.problem.map(Reason::from))))
 }
 
 /// Answers 200 if events can flow, and 503 otherwise. A viewer also gets the reasons, one per line,
-/// each with its code. With `?format=json` the answer is JSON.
+/// each with its code. With `?format=json` the answer is JSON. `?member=` asks about one member.
 async fn answer_readiness(
     State(admin): State<Arc<Admin>>,
     unknown_host: Option<Extension<UnknownHost>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
+    let config = admin.config.borrow().clone();
+    // Local users need no token, and a web page whose name points at loopback looks like one.
+    let may_be_other_site = unknown_host.is_some() && !config.admin.has_tokens();
+    let is_viewer = !may_be_other_site && find_role(&config.admin, &headers) >= Role::Viewer;
+    let find = |key: &str| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(key));
     let mut reasons = match &admin.readiness {
+        Readiness::Fleet(fleet) => match find("member=").or(find("route=")) {
+            None => fleet.list_reasons(),
+            // The answer would show which tenants exist.
+            Some(_) if !is_viewer => {
+                return ask_for_token("send the value of [admin] viewer_token as a bearer token");
+            }
+            Some(name) => match list_member_reasons(fleet, name) {
+                Some(reasons) => reasons,
+                None => {
+                    return (StatusCode::NOT_FOUND, "no such route or member\n").into_response();
+                }
+            },
+        },
         Readiness::Relay(route) => route.list_reasons(),
         Readiness::Feed(server) => {
             let checked = tokio::time::timeout(CHECK_TIMEOUT, server.check()).await;
@@ -154,14 +190,11 @@ async fn answer_readiness(
     };
     reasons.retain(|reason| reason.is_unready);
     let is_ready = reasons.is_empty();
-    let config = admin.config.borrow().clone();
-    // Local users need no token, and a web page whose name points at loopback looks like one.
-    let may_be_other_site = unknown_host.is_some() && !config.admin.has_tokens();
-    if may_be_other_site || find_role(&config.admin, &headers) < Role::Viewer {
+    if !is_viewer {
         reasons.clear();
     }
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    if uri.query() == Some("format=json") {
+    if find("format=") == Some("json") {
         let reasons = reasons.iter().map(|Reason { code, effect, sink, text, .. }| {
             let sink = sink.as_ref().map(ToString::to_string);
             json!({ "code": code.id, "effect": effect.id, "sink": sink, "text": text })

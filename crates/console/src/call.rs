@@ -11,9 +11,12 @@ use axum::http::StatusCode;
 use postrider_core::RelayStore;
 use postrider_host::config::{Config, SinkConfig};
 use postrider_host::control::Operator;
-use postrider_host::{RunningRelay, StartResult};
+use postrider_host::fleet::{MemberSnapshot, Visit};
+use postrider_host::{Reason, RunningRelay, StartResult};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::access::Role;
+use crate::handle::Handle;
 use crate::params::Params;
 use crate::state::Console;
 
@@ -27,12 +30,21 @@ pub(crate) fn refuse<T>(status: StatusCode, text: impl Into<String>) -> Result<T
     Err(Refusal(status, text.into()).into())
 }
 
+/// The member that a request is about. Its connections stay reserved while this lives.
+pub(crate) struct OpenMember {
+    pub(crate) snapshot: MemberSnapshot,
+    pub(crate) visit: Visit,
+    pub(crate) _permit: OwnedSemaphorePermit,
+}
+
 /// One request.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) console: Arc<Console>,
     pub(crate) config: Arc<Config>,
     pub(crate) started: StartResult,
+    pub(crate) handle: Handle,
+    pub(crate) member: Option<Arc<OpenMember>>,
     pub(crate) role: Role,
     pub(crate) params: Params,
     pub(crate) is_api: bool,
@@ -41,6 +53,41 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// Starts a request without a role and without a member.
+    pub(crate) fn new(handle: Handle, console: Arc<Console>, is_api: bool) -> Self {
+        let config = handle.config().borrow().clone();
+        let started = match &handle {
+            Handle::Route(route) => route.started.borrow().clone(),
+            Handle::Fleet(_) => Err("no route or member is selected".to_owned().into()),
+        };
+        let role = Role::Anonymous;
+        let (member, params, counts) = Default::default();
+        Self { console, config, started, handle, member, role, params, is_api, counts }
+    }
+
+    /// Returns whether it is about several routes or a fleet as a whole.
+    pub(crate) fn is_for_fleet(&self) -> bool {
+        self.handle.fleet().is_some() && self.member.is_none()
+    }
+
+    /// Returns its member, if no relay runs for it here. `started` is then good only for queries.
+    pub(crate) fn find_inactive(&self) -> Option<&MemberSnapshot> {
+        self.member.as_ref().filter(|one| !one.visit.is_running).map(|one| &one.snapshot)
+    }
+
+    /// Returns what keeps events from flowing.
+    pub(crate) fn list_reasons(&self) -> Vec<Reason> {
+        match (&self.member, &self.handle) {
+            (Some(one), _) => {
+                let live = one.visit.is_running.then(|| one.visit.route.list_reasons());
+                let known = || Vec::from_iter(one.snapshot.problem.clone().map(Reason::from));
+                live.filter(|all| !all.is_empty()).unwrap_or_else(known)
+            }
+            (None, Handle::Route(route)) => route.list_reasons(),
+            (None, Handle::Fleet(fleet)) => fleet.list_reasons(),
+        }
+    }
+
     pub(crate) fn is_operator(&self) -> bool {
         self.role == Role::Operator
     }

@@ -96,7 +96,8 @@ pub(crate) fn render_badge(state: &str) -> Markup {
         "flowing" | "confirmed" | "passed" | "ready" | "done" | "working" | "active" => "good",
         "parked" | "halted" | "outage" | "stalled" | "problem" | "failed" | "not ready" => "bad",
         "paused" | "waiting" | "requeued" | "warning" | "drained" | "free" => "warn",
-        "missing" | "lost" | "foreign" => "bad",
+        "missing" | "lost" | "foreign" | "failing" => "bad",
+        "awake" => "good",
         _ => "plain",
     };
     html! { span class={ "badge " (style) } { (state) } }

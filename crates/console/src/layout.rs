@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::access::Role;
 use crate::call::Call;
 use crate::html::{count, render_text};
-use crate::route::{API, Page};
+use crate::route::{API, MEMBERS, Page};
 use crate::state::Outcome;
 
 /// Each file's path, media type and content.
@@ -43,13 +43,18 @@ impl Frame<'_> {
     pub(crate) fn render(&self, call: &Call, content: Markup) -> Markup {
         let version = VERSION.as_str();
         let is_known = call.role >= Role::Viewer;
+        let member = call.member.as_ref().map(|one| &one.snapshot);
         html! {
             (DOCTYPE)
             html lang="en" {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (self.title) " · Postrider" }
+                    title {
+                        (self.title)
+                        @if let Some(member) = member { " · " (member.name) }
+                        " · Postrider"
+                    }
                     link rel="icon" href={ "/icon.svg?" (version) };
                     link rel="stylesheet" href={ "/console.css?" (version) };
                     script defer src={ "/console.js?" (version) } {}
@@ -68,7 +73,13 @@ impl Frame<'_> {
                             (demo.greet_visitor(find_count(call, "/dead-letters").is_some()))
                         }
                         .title {
-                            div { h1 { (self.title) } p { (self.doc) } }
+                            div {
+                                h1 {
+                                    @if let Some(one) = member { (render_text(&one.name)) ": " }
+                                    (self.title)
+                                }
+                                p { (self.doc) }
+                            }
                             button #hold hidden type="button" { "Stop updates" }
                         }
                         p #offline.banner.bad role="alert" hidden {}
@@ -82,6 +93,11 @@ impl Frame<'_> {
     fn render_menu(&self, call: &Call) -> Markup {
         html! {
             nav aria-label="Console" {
+                @if call.handle.fleet().is_some() {
+                    a href=(MEMBERS) aria-current=[(self.current == MEMBERS).then_some("page")] {
+                        "All members"
+                    }
+                }
                 @for (group, pages) in self.menu {
                     span.group aria-hidden="true" { (group) }
                     @for page in *pages {

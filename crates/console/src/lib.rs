@@ -12,6 +12,7 @@ mod changes;
 mod chart;
 mod demo;
 mod grouping;
+mod handle;
 mod html;
 mod layout;
 mod mount;
@@ -23,13 +24,13 @@ mod schema;
 mod search;
 mod series;
 mod serve;
+mod site;
 mod state;
 
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use axum::{Extension, Router};
-use postrider_host::RouteHandle;
 use postrider_telemetry::metrics::Metrics;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -37,37 +38,40 @@ use tokio_util::sync::CancellationToken;
 use self::admin::{Listener, Readiness};
 #[doc(hidden)]
 pub use self::demo::Demo;
-use self::state::Console;
+pub use self::handle::Handle;
+use self::site::Site;
 
-/// Serves the console, probes and metrics of a route on its admin listener, until `stop`.
+/// Serves the console, probes and metrics of a route or fleet on its admin listener, until `stop`.
 pub fn spawn(
     tasks: &mut JoinSet<()>,
     listener: Listener,
-    route: RouteHandle,
+    handle: impl Into<Handle>,
     metrics: Metrics,
     stop: CancellationToken,
 ) {
-    let admin = route.config.borrow().admin.clone();
+    let handle: Handle = handle.into();
+    let admin = handle.config().borrow().admin.clone();
     if admin.has_tokens() || !admin.is_exposed() {
         tracing::info!(event = "console_listening", "console at {}/", listener.url);
     }
-    let router = build_router(tasks, route, metrics, None);
+    let router = build_router(tasks, handle, metrics, None);
     tasks.spawn(listener.serve(router, stop));
 }
 
-/// Returns a route's console, with its `/readyz` and its `/metrics`, for an application's
+/// Returns the console of a route or fleet, with `/readyz` and `/metrics`, for an application's
 /// own server. It may be nested under any path. Call it within a Tokio runtime.
 ///
 /// The tokens and `hosts` of `[admin]` apply. TLS is the application's task.
 ///
 /// # Errors
 /// When `[admin]` has no token, because the console can't tell who reaches that server.
-pub fn router(route: RouteHandle, metrics: Metrics) -> Result<Router> {
-    let config = route.config.clone();
+pub fn router(handle: impl Into<Handle>, metrics: Metrics) -> Result<Router> {
+    let handle: Handle = handle.into();
+    let config = handle.config().clone();
     let admin = config.borrow().admin.clone();
     ensure!(admin.has_tokens(), "{}: {}", config.borrow().file.display(), mount::NO_TOKEN);
     let mut tasks = JoinSet::new();
-    let router = build_router(&mut tasks, route, metrics, None)
+    let router = build_router(&mut tasks, handle, metrics, None)
         .layer(axum::middleware::from_fn_with_state(config, mount::answer))
         // The tasks end with the router.
         .layer(Extension(Arc::new(tasks)));
@@ -78,14 +82,20 @@ pub fn router(route: RouteHandle, metrics: Metrics) -> Result<Router> {
 #[doc(hidden)]
 pub fn build_router(
     tasks: &mut JoinSet<()>,
-    route: RouteHandle,
+    handle: impl Into<Handle>,
     metrics: Metrics,
     demo: Option<Arc<Demo>>,
 ) -> Router {
-    let console = Arc::new(Console::new(route.clone(), demo));
-    tasks.spawn(Arc::clone(&console).follow_progress(metrics.clone()));
+    let handle: Handle = handle.into();
+    let site = Arc::new(Site::new(handle.clone(), demo));
+    tasks.spawn(Arc::clone(&site).follow_progress(metrics.clone()));
     // A fallback would not learn where it is nested.
     let all = axum::routing::any(serve::answer);
-    let pages = Router::new().route("/", all.clone()).route("/{*path}", all).with_state(console);
-    admin::build_router(route.config.clone(), metrics, Readiness::Relay(route)).merge(pages)
+    let pages = Router::new().route("/", all.clone()).route("/{*path}", all).with_state(site);
+    let config = handle.config().clone();
+    let readiness = match handle {
+        Handle::Route(route) => Readiness::Relay(route),
+        Handle::Fleet(fleet) => Readiness::Fleet(fleet),
+    };
+    admin::build_router(config, metrics, readiness).merge(pages)
 }

@@ -1,4 +1,4 @@
-//! The console within another application, under a path of that application's choice.
+//! A console under a path: that of another application's choice, or that of a member.
 //!
 //! Invariant: pages escape every quote in a text, so only their own links are changed here.
 
@@ -32,6 +32,11 @@ pub(crate) async fn answer(
     let Some(base) = nested.as_ref().map(|path| path.as_str().trim_end_matches('/')) else {
         return response;
     };
+    add_base(response, base, &[]).await
+}
+
+/// Puts `base` before the paths in an answer, except for links that begin with one of `shared`.
+pub(crate) async fn add_base(response: Response, base: &str, shared: &[&str]) -> Response {
     let (mut head, body) = response.into_parts();
     let mut change = |name: HeaderName, change: &dyn Fn(&str) -> String| {
         let new = change(head.headers.get(&name)?.to_str().ok()?).parse().ok()?;
@@ -48,9 +53,13 @@ pub(crate) async fn answer(
     let page = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let page = LINKS.iter().fold(String::from_utf8_lossy(&page).into_owned(), |page, name| {
         let start = format!(" {name}=\"{base}");
-        page.replace(&format!(" {name}=\"/"), &format!("{start}/"))
+        let page = page
+            .replace(&format!(" {name}=\"/"), &format!("{start}/"))
             .replace(&format!("{start}/?"), &format!("{start}?"))
-            .replace(&format!("{start}/\""), &format!("{start}\""))
+            .replace(&format!("{start}/\""), &format!("{start}\""));
+        shared.iter().fold(page, |page, path| {
+            page.replace(&format!("{start}{path}"), &format!(" {name}=\"{path}"))
+        })
     });
     Response::from_parts(head, page.into())
 }

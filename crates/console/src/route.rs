@@ -15,6 +15,9 @@ use crate::state::Outcome;
 /// The prefix of the API's paths.
 pub(crate) const API: &str = "/api/v1";
 
+/// The list of members. The console of each is below it.
+pub(crate) const MEMBERS: &str = "/members";
+
 /// The data of a page.
 pub(crate) trait View: ToJson + Send {
     /// Renders the part below the page's title.

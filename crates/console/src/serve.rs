@@ -27,15 +27,19 @@ use crate::call::{Call, Refusal, refuse};
 use crate::changes::{CHANGES, render_form};
 use crate::demo;
 use crate::layout::{ASSETS, Frame, render_error, render_login, render_outcome};
+use crate::mount::add_base;
 use crate::openapi::describe_api;
-use crate::pages::{MENU, count_for_menu, find_menu_entry, list_pages};
+use crate::pages::{MENU, count_for_menu, find_menu_entry, find_page, list_pages, members};
 use crate::params::{Input, Param, Params, build_link};
-use crate::route::{API, Change, Page, ToJson};
-use crate::state::{Console, KEPT, Outcome};
+use crate::route::{API, Change, MEMBERS, Page, ToJson};
+use crate::site::Site;
+use crate::state::{KEPT, Outcome};
 
 /// The listener's usual policy, but forms may go to this server.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
      connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+/// The links of a member's pages that lead out of its console.
+const SHARED: [&str; 4] = ["/console.", "/icon.", "/logout", MEMBERS];
 const COOKIE: &str = "postrider_session";
 /// The longest wait for an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,34 +48,30 @@ const DONE: Param = Param::new("done", "", Input::Text, "");
 const LOGIN: [Param; 2] = [Param { name: "token", ..DONE }, Param { name: "next", ..DONE }];
 
 /// Answers every request that is not a probe or a scrape.
-pub(crate) async fn answer(
-    State(console): State<Arc<Console>>,
-    head: Parts,
-    body: Bytes,
-) -> Response {
+pub(crate) async fn answer(State(site): State<Arc<Site>>, head: Parts, body: Bytes) -> Response {
     let path = head.uri.path();
     if let Some((_, kind, content)) = ASSETS.iter().find(|(own, ..)| *own == path) {
         let kept = (header::CACHE_CONTROL, "max-age=31536000, immutable");
         return ([(header::CONTENT_TYPE, *kind), kept], *content).into_response();
     }
-    let config = console.route.config.borrow().clone();
-    let started = console.route.started.borrow().clone();
-    let role = Role::Anonymous;
-    let params = Params::default();
-    let is_api = path.starts_with("/api/");
-    let mut call = Call { console, config, started, role, params, is_api, counts: Vec::new() };
-    let routed = timeout(ANSWER_TIMEOUT, route(&mut call, &head, &body)).await;
+    let is_api = site.split_path(path).1.starts_with("/api/");
+    let mut call = Call::new(site.handle.clone(), Arc::clone(&site.console), is_api);
+    let routed = timeout(ANSWER_TIMEOUT, route(&site, &mut call, &head, &body)).await;
     let answered = routed.unwrap_or_else(|_| {
         let text = "the database did not answer within 30 s; your action may still take effect";
         refuse(StatusCode::GATEWAY_TIMEOUT, text)
     });
-    let mut response = answered.unwrap_or_else(|error| answer_error(&call, &head, &error));
+    let mut response = answered.unwrap_or_else(|error| answer_error(&site, &call, &head, &error));
+    if let Some(member) = &call.member {
+        let base = format!("{MEMBERS}/{}", member.snapshot.name);
+        response = add_base(response, &base, &SHARED).await;
+    }
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     response
 }
 
-async fn route(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
+async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
     check_transport(call, head)?;
     check_site(call, head)?;
     let path = head.uri.path();
@@ -98,15 +98,32 @@ async fn route(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
         demo.set_switches(&Params::from_form(body, &demo::SWITCHES)?);
         return Ok(Redirect::to("/").into_response());
     }
+    let (member, path) = site.split_path(path);
+    if let Some(name) = member {
+        site.enter_member(call, name).await?;
+    }
+    dispatch(call, path, head, body).await
+}
+
+/// Finds the page or the change at a path of one console.
+async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Result<Response> {
+    let is_post = head.method == Method::POST;
     let path = match path.strip_prefix(API) {
+        Some("/openapi.json") if call.is_for_fleet() => {
+            return Ok(answer_json(&describe_api([&members::PAGE].into_iter(), &[])));
+        }
         Some("/openapi.json") => return Ok(answer_json(&describe_api(list_pages(), CHANGES))),
         Some(path) if call.is_api => path,
         _ if path == "/" => "/overview",
         _ => path,
     };
     let query = head.uri.query().unwrap_or_default().as_bytes();
-    let page = list_pages().find(|page| page.path == path);
-    match (page, CHANGES.iter().find(|change| change.path == path)) {
+    match (find_page(call, path), CHANGES.iter().find(|change| change.path == path)) {
+        (None, _) if call.is_for_fleet() => {
+            let text = "there is nothing at this address; for one route or member, put \
+                 /members/NAME before it";
+            refuse(StatusCode::NOT_FOUND, text)
+        }
         (Some(page), _) if !is_post => show_page(call, page, query).await,
         (_, Some(_)) if !call.is_operator() => {
             refuse(StatusCode::FORBIDDEN, "only an operator may do this; use operator_token")
@@ -237,7 +254,11 @@ async fn make_change(call: &mut Call, change: &'static Change, body: &[u8]) -> R
     let own = call.clone();
     // A closed tab must not stop a change halfway, before its entry in the history.
     call.console.spawn(Box::pin(async move {
-        let _ = sender.send((change.run)(&own).await);
+        let outcome = (change.run)(&own).await;
+        if let (Ok(_), Some(fleet), Some(member)) = (&outcome, own.handle.fleet(), &own.member) {
+            fleet.wake(&member.snapshot.name);
+        }
+        let _ = sender.send(outcome);
     }));
     let outcome = match result.await.context("make the change")? {
         Ok(outcome) if call.is_api => return Ok(answer_json(&outcome)),
@@ -264,7 +285,7 @@ fn find_status(error: &anyhow::Error) -> StatusCode {
     }
 }
 
-fn answer_error(call: &Call, head: &Parts, error: &anyhow::Error) -> Response {
+fn answer_error(site: &Site, call: &Call, head: &Parts, error: &anyhow::Error) -> Response {
     let status = find_status(error);
     let detail = format!("{error:#}");
     if call.is_api {
@@ -276,7 +297,7 @@ fn answer_error(call: &Call, head: &Parts, error: &anyhow::Error) -> Response {
         let next = head.uri.path_and_query().filter(|_| head.uri.path() != "/login");
         return ask_for_token(call, next.map_or("/", |next| next.as_str()), None);
     }
-    let page = list_pages().find(|page| page.path == head.uri.path());
+    let page = find_page(call, site.split_path(head.uri.path()).1);
     let (path, title) = page.map_or(("", "The request failed"), |page| (page.path, page.title));
     let content = html! {
         (render_error(&detail))
@@ -289,7 +310,8 @@ fn answer_error(call: &Call, head: &Parts, error: &anyhow::Error) -> Response {
 }
 
 fn answer_html(call: &Call, current: &str, title: &str, doc: &str, content: Markup) -> Response {
-    let frame = Frame { menu: MENU, current, title, doc };
+    let menu = if call.is_for_fleet() { &[] } else { MENU };
+    let frame = Frame { menu, current, title, doc };
     Html(frame.render(call, content).into_string()).into_response()
 }
 

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use postrider_core::{DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo, Result};
 use postrider_host::progress::sum_by_consumer;
 use postrider_host::{ProgressSnapshot, RouteHandle, RunningRelay};
-use postrider_telemetry::metrics::Metrics;
+use postrider_telemetry::metrics::{self, Metrics};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -26,6 +26,8 @@ use crate::series::{Sample, Series, find_latency};
 const DATABASE_PERMITS: usize = 2;
 /// Requests that may be open at once. The listener needs its other connections for probes.
 const REQUEST_PERMITS: usize = 32;
+/// The part of them that one member may take, in case its database hangs.
+const MEMBER_PERMITS: usize = 8;
 /// A page that refreshes itself makes two queries this often: one a minute.
 const GROUP_MAX_AGE: Duration = Duration::from_secs(120);
 /// The overview must show even when the database hangs.
@@ -118,26 +120,30 @@ pub(crate) struct MemoryState {
 
 /// The console of one route.
 pub(crate) struct Console {
-    pub(crate) route: RouteHandle,
     pub(crate) demo: Option<Arc<Demo>>,
     pub(crate) database: Semaphore,
     pub(crate) requests: Arc<Semaphore>,
     memory: Mutex<MemoryState>,
     group: tokio::sync::Mutex<GroupSnapshot>,
-    wants_progress: Notify,
+    /// `None` for a member: a task that read for it would keep its connections open.
+    wants_progress: Option<Notify>,
 }
 
 impl Console {
-    pub(crate) fn new(route: RouteHandle, demo: Option<Arc<Demo>>) -> Self {
+    pub(crate) fn new(demo: Option<Arc<Demo>>) -> Self {
         Self {
-            route,
             demo,
             database: Semaphore::new(DATABASE_PERMITS),
             requests: Arc::new(Semaphore::new(REQUEST_PERMITS)),
             memory: Mutex::default(),
             group: tokio::sync::Mutex::default(),
-            wants_progress: Notify::new(),
+            wants_progress: Some(Notify::new()),
         }
+    }
+
+    pub(crate) fn for_member() -> Self {
+        let requests = Arc::new(Semaphore::new(MEMBER_PERMITS));
+        Self { requests, wants_progress: None, ..Self::new(None) }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, MemoryState> {
@@ -152,8 +158,8 @@ impl Console {
     }
 
     /// Fills the rings from each read of progress, and reads it when a page asks for that.
-    pub(crate) async fn follow_progress(self: Arc<Self>, metrics: Metrics) {
-        let mut started = self.route.started.clone();
+    pub(crate) async fn follow_progress(&self, route: &RouteHandle, metrics: &Metrics) {
+        let mut started = route.started.clone();
         // The value stays readable even if its sender is gone.
         drop(started.wait_for(Result::is_ok).await);
         let Ok(running) = started.borrow().clone() else { return };
@@ -161,8 +167,8 @@ impl Console {
         let mut next_reading = Instant::now();
         progress.mark_changed();
         let read_on_demand = async {
-            loop {
-                self.wants_progress.notified().await;
+            while let Some(wanted) = &self.wants_progress {
+                wanted.notified().await;
                 // Pages find an error in `progress`.
                 let _ = running.read_progress().await;
                 tokio::time::sleep(PROGRESS_PAUSE).await;
@@ -173,16 +179,20 @@ impl Console {
                 let latest = progress.borrow().clone();
                 if latest.at.is_some() && latest.error.is_none() && Instant::now() >= next_reading {
                     next_reading = Instant::now() + READING_EVERY;
-                    self.record_readings(&latest, &metrics);
+                    self.record_readings(route, &latest, &metrics.list_series());
                 }
             }
         };
         tokio::join!(read_on_demand, record);
     }
 
-    fn record_readings(&self, progress: &ProgressSnapshot, metrics: &Metrics) {
-        let config = self.route.config.borrow().clone();
-        let series = metrics.list_series();
+    pub(crate) fn record_readings(
+        &self,
+        route: &RouteHandle,
+        progress: &ProgressSnapshot,
+        series: &[metrics::Series],
+    ) {
+        let config = route.config.borrow().clone();
         let at = progress.at.unwrap_or_default();
         let mut totals = sum_by_consumer(&progress.rows);
         let mut readings = BTreeMap::new();
@@ -191,7 +201,7 @@ impl Console {
             let total = totals.remove(&sink.options.name).unwrap_or_default();
             let published = postrider_host::to_f64(total.published);
             let lag_seconds = total.lag(at).as_secs_f64();
-            let latency = find_latency(&series, config.route(), name);
+            let latency = find_latency(series, config.route(), name);
             readings.insert(name.to_owned(), Sample { at, published, lag_seconds, latency });
         }
         self.lock().series.record(readings);
@@ -200,8 +210,12 @@ impl Console {
     /// Asks for new progress, and returns it if it comes soon, or else the previous one.
     pub(crate) async fn refresh_progress(&self, running: &RunningRelay) -> ProgressSnapshot {
         let mut progress = running.progress.subscribe();
-        self.wants_progress.notify_one();
-        let _ = timeout(PROGRESS_WAIT, progress.changed()).await;
+        if let Some(wanted) = &self.wants_progress {
+            wanted.notify_one();
+            let _ = timeout(PROGRESS_WAIT, progress.changed()).await;
+        } else {
+            let _ = timeout(GROUP_TIMEOUT, running.read_progress()).await;
+        }
         progress.borrow().clone()
     }
 

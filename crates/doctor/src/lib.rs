@@ -16,9 +16,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
-use postrider_adapter::{Checklist, Outcome};
-use postrider_core::{ConsumerName, Notice, Step, codes};
-use postrider_host::config::Config;
+use postrider_adapter::{Checklist, Outcome, run_bounded};
+use postrider_core::{ConsumerName, Notice, SchemaOnOpen, Step, codes};
+use postrider_host::config::{Config, Deployment};
 use postrider_settings::{Problem, Problems};
 
 /// What to examine.
@@ -35,14 +35,56 @@ pub async fn examine(
     problems: Option<&Problems>,
     scope: &Scope<'_>,
 ) -> Vec<Checklist> {
+    let Some(config) = config else { return vec![examine_problems(problems)] };
+    let mut checklists = examine_member(config, problems, scope).await;
+    checklists.insert(1, process::examine_process(std::slice::from_ref(config), None));
+    checklists
+}
+
+/// Examines what several routes or a fleet share: the file, the process and the control database.
+pub async fn examine_shared(
+    deployment: &Deployment,
+    problems: Option<&Problems>,
+    scope: &Scope<'_>,
+) -> Vec<Checklist> {
+    let fleet = if let Deployment::Fleet(fleet) = deployment { Some(fleet) } else { None };
+    let mut checklists = Vec::from_iter(problems.map(|all| examine_problems(Some(all))));
+    // A member's configuration does not repeat the advice about the template.
+    if fleet.is_some() {
+        let mut of_template = Checklist::new("configuration", &[]);
+        let advice = [deployment.list_weak_settings(), deployment.list_former_keys()].concat();
+        of_template.record_notices(codes::CONFIG_WEAK, &advice);
+        checklists.push(of_template);
+    }
+    checklists.push(process::examine_process(deployment.configs(), fleet.map(|it| &it.settings)));
+    let control = fleet.and_then(|fleet| fleet.control.as_ref());
+    if let Some(control) = control.filter(|_| scope.sink.is_none()) {
+        let mut checklist = Checklist::new("control database", &[]);
+        match run_bounded(control.source.open(SchemaOnOpen::Require)).await {
+            Ok(_) => checklist.record(codes::SOURCE_OPEN, None),
+            Err(error) => checklist.record_error(codes::SOURCE_OPEN, &error),
+        }
+        checklists.push(checklist);
+    }
+    checklists
+}
+
+fn examine_problems(problems: Option<&Problems>) -> Checklist {
     let mut of_config = Checklist::new("configuration", &[codes::CONFIG]);
     let listed = problems.into_iter().flat_map(|all| all.list().iter().map(move |one| (all, one)));
     let notices = listed.map(|(all, one)| all.find_code(one).notice(describe(all.file(), one)));
-    let mut notices: Vec<_> = notices.collect();
-    let Some(config) = config else {
-        of_config.record_notices(codes::CONFIG_VALID, &notices);
-        return vec![of_config];
-    };
+    of_config.record_notices(codes::CONFIG_VALID, &notices.collect::<Vec<_>>());
+    of_config
+}
+
+/// Examines one of several routes or members: as [`examine`], but without the process.
+pub async fn examine_member(
+    config: &Config,
+    problems: Option<&Problems>,
+    scope: &Scope<'_>,
+) -> Vec<Checklist> {
+    let mut of_config = examine_problems(problems);
+    let mut notices = Vec::new();
     let mut sinks = Vec::new();
     let chosen =
         config.sinks.iter().filter(|one| scope.sink.is_none_or(|name| *name == one.options.name));
@@ -74,7 +116,7 @@ pub async fn examine(
     for (checklist, one) in sinks.iter_mut().zip(chosen) {
         refusals::record_refusals(checklist, &one.options.name, &refusals);
     }
-    let mut checklists = vec![of_config, process::examine_process(config)];
+    let mut checklists = vec![of_config];
     checklists.extend(source.into_iter().chain(sinks));
     checklists
 }

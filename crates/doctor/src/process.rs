@@ -9,7 +9,7 @@ use std::path::Path;
 use postrider_adapter::text::format_size;
 use postrider_adapter::{Checklist, Finding};
 use postrider_core::codes;
-use postrider_host::config::Config;
+use postrider_host::config::{Config, FleetConfig};
 use rustix::process::{Resource, getrlimit};
 
 /// The admin listener's 128 connections, and an estimate for the runtime and the source.
@@ -19,12 +19,15 @@ const FILES_PER_SINK: u64 = 16;
 /// An estimate of the memory beside the budgets.
 const BASE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Examines this process in place of the relay's.
-pub(crate) fn examine_process(config: &Config) -> Checklist {
+/// Examines this process in place of the relay's. For a fleet, `routes` is its template.
+pub(crate) fn examine_process(routes: &[Config], fleet: Option<&FleetConfig>) -> Checklist {
     let mut checklist = Checklist::new("process", &[codes::PROCESS]);
-    let sections = config.sinks.iter().map(|sink| &sink.chosen.section);
+    let sinks = || routes.iter().flat_map(|config| &config.sinks);
+    let sections = sinks().map(|sink| &sink.chosen.section);
     let of_sinks: u64 = sections.map(|one| one.find("concurrency").unwrap_or(FILES_PER_SINK)).sum();
-    let needed = BASE_FILES + of_sinks;
+    // An awake member has about as many files and connections for its sinks as for its source.
+    let of_members = fleet.map_or(0, |fleet| 2 * fleet.max_connections as u64);
+    let needed = BASE_FILES + of_sinks + of_members;
     let too_few = getrlimit(Resource::Nofile).current.filter(|limit| *limit < needed);
     let finding = too_few.map(|limit| {
         Finding::new(
@@ -48,7 +51,8 @@ pub(crate) fn examine_process(config: &Config) -> Checklist {
     });
     checklist.record(codes::PROCESS_FILE_SIZE, finding);
 
-    let budgets = config.sinks.iter().map(|sink| sink.options.budget_bytes as u64).sum();
+    let budgets = sinks().map(|sink| sink.options.budget_bytes as u64).sum();
+    let budgets = fleet.map_or(budgets, |fleet| fleet.budget as u64);
     match std::fs::read_to_string("/proc/self/cgroup") {
         Ok(groups) => {
             let limit = read_memory_limit(Path::new("/sys/fs/cgroup"), &groups);

@@ -116,7 +116,8 @@ async fn examine_readiness(
         Listen::At(at) => at,
         Listen::Off => return,
     };
-    let answer = tokio::time::timeout(READY_TIMEOUT, request_readiness(address)).await;
+    let answer =
+        tokio::time::timeout(READY_TIMEOUT, request_readiness(address, config.route())).await;
     let answer = answer.ok().and_then(|answer| answer.ok()).unwrap_or_default();
     let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     let Some(reasons) = parse_reasons(body) else {
@@ -159,10 +160,13 @@ fn parse_reasons(body: &str) -> Option<Vec<Json>> {
     Some(reasons)
 }
 
-async fn request_readiness(address: SocketAddr) -> std::io::Result<String> {
+async fn request_readiness(address: SocketAddr, route: Option<&str>) -> std::io::Result<String> {
     let mut socket = tokio::net::TcpStream::connect(address).await?;
-    let request =
-        format!("GET /readyz?format=json HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
+    let member = route.map(|name| format!("&member={name}")).unwrap_or_default();
+    let request = format!(
+        "GET /readyz?format=json{member} HTTP/1.1\r\nhost: {address}\r\n\
+         connection: close\r\n\r\n"
+    );
     socket.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     socket.take(MAX_ANSWER_BYTES).read_to_end(&mut answer).await?;

@@ -1,6 +1,6 @@
 //! Marks that say whose fault an error is. Exit codes and HTTP statuses follow from them.
 
-use postrider_core::{Code, Error, ErrorKind};
+use postrider_core::{Code, Error, ErrorKind, Notice};
 
 /// An invalid request. Nothing was started.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +40,10 @@ fn is_not_ready(error: &Error) -> bool {
         ErrorKind::Throttled { .. } | ErrorKind::Corrupt => true,
         ErrorKind::Permanent | ErrorKind::Fenced | ErrorKind::Unsupported => false,
     }
+}
+
+pub(crate) fn to_notice(error: &anyhow::Error) -> Notice {
+    Notice { code: find_code(error), text: format!("{error:#}") }
 }
 
 /// Returns the code of the error's cause, if it has one.

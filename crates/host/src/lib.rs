@@ -6,8 +6,10 @@
 pub mod config;
 pub mod control;
 pub mod error;
+pub mod fleet;
 mod gauges;
 mod handle;
+mod local_metrics;
 pub mod partitions;
 pub mod progress;
 pub mod reload;
@@ -19,6 +21,7 @@ pub mod stand_in;
 mod start;
 pub mod tls;
 
+pub use fleet::{Fleet, FleetHandle};
 pub use gauges::to_f64;
 pub use handle::{Reason, RouteHandle};
 pub use route::{Route, run_routes};

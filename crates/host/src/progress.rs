@@ -188,9 +188,15 @@ impl Progress {
         let mut warnings: Vec<_> = self.controls.iter().filter_map(describe_control).collect();
         warnings.extend(self.controls.iter().filter_map(|active| self.describe_drain(active)));
         let totals = self.sum_by_consumer();
-        let pending: u64 = totals.values().map(|total| total.pending).sum();
+        // A sleeping member has no relay and an old checkpoint, until its event wakes it.
+        let is_waiting = |name: &ConsumerName, total: &Total| {
+            let is_overdue = total.oldest.is_none() || total.lag(self.now) > STALE_AFTER;
+            let needs_relay = is_overdue && !self.is_paused_where_pending(name);
+            total.pending > 0 && (needs_relay || config.member().is_none())
+        };
+        let has_waiting = totals.iter().any(|(name, total)| is_waiting(name, total));
         let is_only_served = config.sinks.is_empty() && config.serve.is_some();
-        let may_wait = pending > 0 || totals.is_empty() || !config.source.adapter.has_outbox();
+        let may_wait = has_waiting || totals.is_empty() || !config.source.adapter.has_outbox();
         if !self.has_relay() && !is_only_served && may_wait {
             warnings.push(codes::RELAYS_RUNNING.notice(format!(
                 "no relay of group {:?} is running; start postrider run",
@@ -203,7 +209,7 @@ impl Progress {
         let is_explained = |name| failing.contains(name) || self.is_paused_where_pending(name);
         for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
             let still = self.now.since(total.moved);
-            if total.pending > 0 && still > STALE_AFTER {
+            if is_waiting(name, total) && still > STALE_AFTER {
                 let who = describe_consumer(name, config);
                 let name = name.as_str();
                 let dead = if still > DEAD_AFTER {

@@ -11,10 +11,10 @@ use anyhow::{Context, Result, ensure};
 use postrider_adapter::{STORED_KEYS, Tables};
 use postrider_core::{ActiveControl, Control, GroupName, HistoryEntry};
 use postrider_relay::RelaySinks;
-use postrider_settings::{Lookup, Problems};
+use postrider_settings::Problems;
 use tokio::sync::{Notify, watch};
 
-use crate::config::{self, Config, OpenSink, Requirement};
+use crate::config::{Config, OpenSink};
 use crate::control::Operator;
 use crate::running::RunningRelay;
 use crate::start::{Observer, RouteOptions};
@@ -57,7 +57,9 @@ impl Reloader {
     pub(crate) async fn run(mut self, hangup: Arc<Notify>, mut handled: u64) {
         let group = self.config.borrow().group.clone();
         let mut controls = self.running.status.watch_controls();
-        self.record(STARTED, self.describe_setup(), String::new()).await;
+        if !self.options.is_member {
+            self.record(STARTED, self.describe_setup(), String::new()).await;
+        }
         loop {
             let is_new = |all: &Arc<[ActiveControl]>| {
                 find_request(all, &group).is_some_and(|n| n != handled)
@@ -70,12 +72,7 @@ impl Reloader {
             let (verb, detail) = match self.reload(request).await {
                 Ok(done) => done,
                 Err(error) => {
-                    tracing::error!(
-                        event = "config_reload_failed",
-                        error = format!("{error:#}"),
-                        "reload failed; nothing changed, and the previous configuration stays in \
-                         force"
-                    );
+                    log_reload_failure(&error);
                     (RELOAD_FAILED, format!("{error:#}"))
                 }
             };
@@ -151,11 +148,10 @@ impl Reloader {
 
     /// Reads the file and builds its sinks, on a thread that may block.
     async fn read_file(&self, old: &Config) -> Result<(Config, Vec<OpenSink>)> {
-        let file = old.file.clone();
-        let kinds = old.kinds;
+        let old = old.clone();
         let options = self.options.clone();
         let read = tokio::task::spawn_blocking(move || -> Result<_> {
-            let mut new = config::load(kinds, &file, Requirement::SourceAndSinks, Lookup::Resolve)?;
+            let mut new = old.load_again()?;
             let built = options.apply(&mut new)?;
             Ok((new, built))
         });
@@ -226,12 +222,20 @@ impl Reloader {
     }
 }
 
+pub(crate) fn log_reload_failure(error: &anyhow::Error) {
+    tracing::error!(
+        event = "config_reload_failed",
+        error = format!("{error:#}"),
+        "reload failed; nothing changed, and the previous configuration stays in force"
+    );
+}
+
 fn has_stored_key(keys: &[&str]) -> bool {
     keys.iter().any(|key| STORED_KEYS.contains(key))
 }
 
 /// Logs the keys that need a restart, and returns them as a sentence.
-fn report_restart(keys: &[String]) -> Option<String> {
+pub(crate) fn report_restart(keys: &[String]) -> Option<String> {
     let keys = Some(keys.join(", ")).filter(|keys| !keys.is_empty())?;
     tracing::warn!(
         event = "config_restart_needed",
@@ -251,14 +255,7 @@ pub(crate) async fn watch_file(config: watch::Receiver<Arc<Config>>) {
             // A pipe can't be read twice.
             let file = running.file.metadata().ok().filter(std::fs::Metadata::is_file)?;
             let modified = file.modified().ok();
-            let new = (modified != seen).then(|| {
-                config::load(
-                    running.kinds,
-                    &running.file,
-                    Requirement::SourceAndSinks,
-                    Lookup::Resolve,
-                )
-            });
+            let new = (modified != seen).then(|| running.load_again());
             let new = new.and_then(Result::ok).filter(|new| new.source.kind == running.source.kind);
             let keys = new.map(|new| running.list_source_changes(&new.source));
             Some((modified, keys.is_some_and(|keys| has_stored_key(&keys))))

@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join_all};
 use postrider_adapter::{Kinds, OpenSource};
-use postrider_core::Notice;
 use postrider_relay::{Relay, Shared};
 use postrider_settings::Lookup;
 use tokio::sync::watch;
@@ -19,9 +19,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::config::{self, Config, OpenSink, Requirement};
-use crate::error::{Usage, find_code};
+use crate::error::{Usage, find_code, to_notice};
 use crate::gauges::watch_progress;
 use crate::handle::RouteHandle;
+use crate::local_metrics::capture;
 use crate::reload::{Reloader, find_request, watch_file};
 use crate::running::{RunningRelay, StartResult};
 use crate::serve;
@@ -32,6 +33,8 @@ use crate::start::{
 
 /// A route's name becomes part of producers' names, which brokers limit.
 const MAX_NAME_BYTES: usize = 64;
+/// A member that wakes has few connections, and its events need them first.
+const COUNT_AFTER_WAKE: Duration = Duration::from_secs(1);
 
 /// One source with its sinks.
 pub struct Route {
@@ -112,8 +115,10 @@ impl Route {
     pub async fn prepare(&mut self) -> Result<()> {
         if self.prepared.is_none() {
             let config = self.config.borrow().clone();
-            config.log_former_keys();
-            config.list_weak_settings().iter().for_each(log_notice);
+            if !self.options.is_member {
+                config.log_former_keys();
+                config.list_weak_settings().iter().for_each(log_notice);
+            }
             let listener = OptionFuture::from(config.serve.as_ref().map(serve::bind)).await;
             let opening = (!self.options.wait).then(|| open_source(&config, &self.options));
             self.prepared =
@@ -134,7 +139,7 @@ impl Route {
         let result = self.deliver(stop.child_token()).boxed().await;
         let ended = match &result {
             Ok(()) => "the route has stopped".to_owned().into(),
-            Err(error) => Notice { code: find_code(error), text: format!("{error:#}") },
+            Err(error) => to_notice(error),
         };
         started.send_modify(|started| *started = Err(ended));
         ready.set(0.0);
@@ -146,11 +151,12 @@ impl Route {
         let Self { options, config: current, started, reload, sinks, observer, prepared } = self;
         let config = current.borrow().clone();
         let (feed_listener, opened) = prepared.unwrap_or_default();
+        let report = |notice| started.send_modify(|started| *started = Err(notice));
         let opened = match opened {
             Some(opened) => opened,
             None => tokio::select! {
                 () = stop.cancelled() => return Ok(()),
-                opened = wait_for_source(&config, &options, &started) => opened,
+                opened = wait_for_source(&config, &options, &report) => opened,
             },
         };
         let relay = build_relay(&config, &opened, &sinks, &options)?;
@@ -168,15 +174,25 @@ impl Route {
         // If this read fails, an old request causes one needless reload.
         let (_, controls) = running.opened.store.history.latest().await.unwrap_or_default();
         let handled = find_request(&controls, &config.group).unwrap_or(0);
-        log_start(&config, &running.opened, relay.id()).await;
-        tasks.spawn(watch_progress(running.clone(), stop.clone()).in_current_span());
-        if running.opened.tables.is_some() {
+        let RouteOptions { is_member, metrics, .. } = options.clone();
+        let mut counting = watch_progress(running.clone(), stop.clone()).boxed();
+        if is_member {
+            counting = tokio::time::sleep(COUNT_AFTER_WAKE).then(|()| counting).boxed();
+        } else {
+            log_start(&config, &running.opened, relay.id()).await;
+        }
+        tasks.spawn(capture(metrics.clone(), counting).in_current_span());
+        if running.opened.tables.is_some() && !is_member {
             tasks.spawn(watch_file(current.subscribe()).in_current_span());
         }
         let handle = relay.sinks();
         let reloader = Reloader { running, config: current, options, handle, sinks, observer };
-        tasks.spawn(reloader.run(reload, handled).in_current_span());
-        let result = run_relay(relay, stop.clone()).await;
+        tasks.spawn(capture(metrics, reloader.run(reload, handled).boxed()).in_current_span());
+        let result = if is_member {
+            relay.run(stop.clone()).await.context("deliver events")
+        } else {
+            run_relay(relay, stop.clone()).await
+        };
         stop.cancel();
         feed.join_all().await;
         tasks.shutdown().await;

@@ -10,15 +10,14 @@ use postrider_core::{
     Backoff, Clock, Error, Notice, RelayId, RetentionPolicy, Retry, SchemaOnOpen, Sink,
 };
 use postrider_relay::{Relay, RelayOptions, Retain, Shared, SystemClock};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
 use crate::config::{Config, OpenSink};
 use crate::control::read_host_name;
 use crate::error::{NotReady, Usage, find_code};
+use crate::local_metrics::LocalMetrics;
 use crate::progress::describe_unknown_consumers;
-use crate::running::StartResult;
 
 /// A sink's check may take this long before it is reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,19 +38,27 @@ pub struct RouteOptions {
     /// Replaces `listen` of `[admin]`.
     pub admin: Option<SocketAddr>,
     pub(crate) shared: Option<Shared>,
+    /// A fleet's member starts at each wake, so its start is neither logged nor recorded.
+    pub(crate) is_member: bool,
+    pub(crate) metrics: Option<Arc<LocalMetrics>>,
 }
 
 impl RouteOptions {
     /// Applies them to a file that was just read, and builds its sinks.
     pub(crate) fn apply(&self, config: &mut Config) -> Result<Vec<OpenSink>> {
+        self.apply_admin(config)?;
+        config.set_route(self.name.as_deref());
+        Ok(config.build_sinks()?)
+    }
+
+    pub(crate) fn apply_admin(&self, config: &mut Config) -> Result<()> {
         if let Some(address) = self.admin {
             config
                 .admin
                 .set_address(address)
                 .map_err(|error| Usage(format!("--admin: {error}")))?;
         }
-        config.set_route(self.name.as_deref());
-        Ok(config.build_sinks()?)
+        Ok(())
     }
 }
 
@@ -130,11 +137,11 @@ pub(crate) async fn open_source(config: &Config, options: &RouteOptions) -> Resu
     Ok(opened)
 }
 
-/// Repeats [`open_source`] until it succeeds, and gives each error to `/readyz`.
+/// Repeats [`open_source`] until it succeeds, and reports each error.
 pub(crate) async fn wait_for_source(
     config: &Config,
     options: &RouteOptions,
-    started: &watch::Sender<StartResult>,
+    report: &(dyn Fn(Notice) + Sync),
 ) -> OpenSource {
     let mut retry = Retry::new("opening the source", OPEN_BACKOFF);
     loop {
@@ -142,7 +149,7 @@ pub(crate) async fn wait_for_source(
             Ok(opened) => return opened,
             Err(error) => Error::transient(format!("{error:#}")).with_code(find_code(&error)),
         };
-        started.send_modify(|started| *started = Err(error.to_notice()));
+        report(error.to_notice());
         let wait = retry.record_failure(&error, SystemClock.elapsed());
         tokio::time::sleep(wait).await;
     }
@@ -160,6 +167,7 @@ pub fn build_relay(
 ) -> Result<Relay> {
     let mut options = RelayOptions::new(config.group.clone(), generate_relay_id()?);
     options.wait_at_start = route.wait;
+    options.is_quiet = route.is_member;
     options.route.clone_from(&route.name);
     options.shared.clone_from(&route.shared);
     options.lease_ttl = config.relay.lease_ttl;
@@ -177,7 +185,7 @@ pub fn build_relay(
 }
 
 /// Returns a unique, readable id from the host name, the process id and a random part.
-fn generate_relay_id() -> Result<RelayId> {
+pub(crate) fn generate_relay_id() -> Result<RelayId> {
     let host = read_host_name();
     let random = uuid::Uuid::new_v4().simple().to_string();
     let id = format!("{host}-{}-{}", std::process::id(), &random[..8]);

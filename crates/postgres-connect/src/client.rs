@@ -26,7 +26,14 @@ const READ_BYTES: usize = 64 << 10;
 pub struct ClientTask {
     /// Limits the server's answers to this client.
     pub limit: AnswerLimit,
-    _task: JoinSet<()>,
+    task: JoinSet<()>,
+}
+
+impl ClientTask {
+    /// Waits until the driver has ended the session, as it does once its client is dropped.
+    pub async fn finish(mut self) {
+        self.task.join_next().await;
+    }
 }
 
 /// Logs in over `channel` for SQL statements. A server that exceeds a limit is disconnected.
@@ -57,7 +64,7 @@ pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, Client
             );
         }
     });
-    Ok((client, ClientTask { limit, _task: task }))
+    Ok((client, ClientTask { limit, task }))
 }
 
 /// An open connection that poses as a TLS connector, to give the driver its channel binding.

@@ -162,7 +162,7 @@ impl Connector {
     }
 
     /// Logs in with as many of the settings as the other side takes.
-    async fn start_session(
+    pub(crate) async fn start_session(
         &self,
         host: &Host,
         login: Config,

@@ -3,6 +3,9 @@
 #[doc(inline)]
 pub use postrider_adapter as kind;
 #[doc(inline)]
-pub use postrider_host::{Reason, Route, RouteHandle, RouteOptions, config, control, run_routes};
+pub use postrider_host::{
+    Fleet, FleetHandle, Reason, Route, RouteHandle, RouteOptions, config, control, fleet,
+    run_routes,
+};
 #[doc(inline)]
 pub use postrider_kinds::KINDS;

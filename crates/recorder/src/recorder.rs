@@ -16,10 +16,15 @@ use crate::distribution::Distribution;
 
 /// The names and values of a series' labels.
 type Labels = Vec<(String, String)>;
+type Cells = BTreeMap<(String, Labels), Cell>;
+type Collector = Arc<dyn Fn() + Send + Sync>;
 
 /// All series of a process. Clones share them.
 #[derive(Clone, Default)]
-pub struct Metrics(Arc<Mutex<BTreeMap<(String, Labels), Cell>>>);
+pub struct Metrics {
+    cells: Arc<Mutex<Cells>>,
+    collectors: Arc<Mutex<Vec<Collector>>>,
+}
 
 #[derive(Clone)]
 enum Cell {
@@ -52,10 +57,23 @@ pub enum Value {
 }
 
 impl Metrics {
+    /// Calls `collect` for each list of series. What it records appears in that list only.
+    pub fn add_collector(&self, collect: impl Fn() + Send + Sync + 'static) {
+        self.collectors.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(collect));
+    }
+
+    fn copy_cells(&self) -> Cells {
+        self.cells.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Returns every series, ordered by name.
     #[expect(clippy::cast_precision_loss, reason = "a counter above 2^53 may be off by one")]
     pub fn list_series(&self) -> Vec<Series> {
-        let cells = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let collected = Self::default();
+        let collectors = self.collectors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        metrics::with_local_recorder(&collected, || collectors.iter().for_each(|one| one()));
+        let mut cells = self.copy_cells();
+        cells.extend(collected.copy_cells());
         let read = |((name, labels), cell)| {
             let value = match cell {
                 Cell::Counter(count) => Value::Counter(count.load(Ordering::Relaxed) as f64),
@@ -72,7 +90,7 @@ impl Metrics {
     fn find_or_add(&self, key: &Key, create: &dyn Fn() -> Cell) -> Cell {
         let labels = key.labels().map(|label| (label.key().to_owned(), label.value().to_owned()));
         let key = (key.name().to_owned(), labels.collect());
-        let mut cells = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
         cells.entry(key).or_insert_with(create).clone()
     }
 }

@@ -33,7 +33,7 @@ pub use problem::{ENVIRONMENT, Place, Problem, Problems, nearest, suggest};
 #[cfg(feature = "toml")]
 pub use reader::{Reader, describe_type, from_toml, upgrade_value};
 #[cfg(feature = "toml")]
-pub use references::{Lookup, has_reference};
+pub use references::{Lookup, has_reference, resolve as resolve_reference};
 pub use section::Section;
 pub use setting::Setting;
 pub use settings::{Settings, SinkContext, SinkSettings};

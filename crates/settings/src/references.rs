@@ -29,7 +29,7 @@ pub fn has_reference(text: &str) -> bool {
 ///
 /// # Errors
 /// What is missing and what to do, for a person.
-pub(crate) fn resolve(
+pub fn resolve(
     key: &str,
     text: &str,
     folder: &Path,

@@ -6,9 +6,9 @@
 
 use std::path::PathBuf;
 
-use postrider_core::Error;
+use postrider_core::{Error, Secret};
 
-use crate::{Key, Place, Problem, Setting, Value};
+use crate::{Key, Place, Problem, Setting, Shape, Value};
 
 /// One table of the file after reading. The default is a table without values.
 #[derive(Clone, Default)]
@@ -22,6 +22,7 @@ pub struct Section {
     /// The keys whose value was refused or not looked up. They read as their defaults.
     pub unresolved: Vec<&'static str>,
     pub(crate) route: Option<String>,
+    pub(crate) is_member: bool,
     pub(crate) keys: Vec<&'static Key>,
     pub(crate) values: Vec<(&'static str, Value, Place)>,
 }
@@ -67,6 +68,39 @@ impl Section {
     /// Sets the [route](Self::route).
     pub fn set_route(&mut self, name: Option<&str>) {
         self.route = name.map(str::to_owned);
+    }
+
+    /// Returns the [route](Self::route) if it is a member of a fleet. A sink keeps the event ids of
+    /// members apart, and their names out of metrics.
+    pub fn member(&self) -> Option<&str> {
+        self.route().filter(|_| self.is_member)
+    }
+
+    /// Sets the [member](Self::member).
+    pub fn set_member(&mut self, name: &str) {
+        self.set_route(Some(name));
+        self.is_member = true;
+    }
+
+    /// Sets a key that takes a single value. The text is not searched for references.
+    ///
+    /// # Errors
+    /// Why the text does not fit the key, for a person.
+    pub fn set(&mut self, key: &Key, text: Secret, place: Place) -> Result<(), String> {
+        let parsed = key.parse(text.expose())?;
+        let value = if key.shape == Shape::Secret { Value::Secret(text) } else { parsed };
+        self.unresolved.retain(|name| *name != key.name);
+        self.values.retain(|(name, ..)| *name != key.name);
+        self.values.push((key.name, value, place));
+        Ok(())
+    }
+
+    /// Returns the values that the file gives, to change their texts.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = (&'static Key, &mut Value)> {
+        let keys = &self.keys;
+        self.values.iter_mut().filter_map(move |(name, value, _)| {
+            Some((*keys.iter().find(|key| key.name == *name)?, value))
+        })
     }
 
     /// Returns the table as if the file had left out this key.

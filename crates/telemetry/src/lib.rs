@@ -4,3 +4,5 @@ pub mod logging;
 pub mod metrics;
 #[cfg(feature = "otlp")]
 mod otlp;
+mod owner;
+mod repeats;

@@ -19,6 +19,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 use crate::metrics::Metrics;
+use crate::owner::{OwnerLayer, WithOwner};
 
 #[cfg(feature = "otlp")]
 use crate::otlp::Exporters;
@@ -137,12 +138,14 @@ pub fn start(log: &LogConfig, trace: Option<&TraceConfig>) -> Result<Tracing> {
     let lines = tracing_subscriber::fmt::layer();
     let lines: Box<dyn Layer<Registry> + Send + Sync> = if log.format == LogFormat::Json {
         let lines = lines.with_writer(|| EscapedJson);
-        lines.json().flatten_event(true).with_current_span(false).with_span_list(false).boxed()
+        let lines = lines.json().flatten_event(true).with_current_span(false).with_span_list(false);
+        lines.map_event_format(WithOwner).boxed()
     } else {
         let color = is_color_enabled() && std::io::stderr().is_terminal();
         let lines = lines.with_writer(io::stderr).fmt_fields(EscapedFields);
         lines.with_ansi(color).with_target(false).boxed()
     };
+    let lines = lines.and_then(OwnerLayer).and_then(crate::repeats::RepeatLimit).boxed();
     let registry = tracing_subscriber::registry();
     #[cfg(feature = "otlp")]
     {

@@ -5,6 +5,7 @@
 //! code 2 before anything was opened.
 
 pub(crate) mod control;
+mod fleet;
 pub(crate) mod probe;
 #[cfg(all(test, feature = "demo"))]
 mod reference;
@@ -27,6 +28,7 @@ use postrider_settings::units::parse_duration;
 
 use self::control::ControlCommand;
 
+pub(crate) use self::fleet::VisitArgs;
 pub(crate) use self::script::{Database, ScriptArgs};
 pub(crate) use self::serve::ServeArgs;
 
@@ -70,7 +72,7 @@ pub(crate) struct Cli {
 }
 
 /// The flags that every command accepts.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct GlobalArgs {
     /// The configuration file; - for standard input, env: for variables
     #[arg(
@@ -92,6 +94,12 @@ pub(crate) struct GlobalArgs {
         value_parser = clap::builder::NonEmptyStringValueParser::new()
     )]
     pub(crate) source: Option<String>,
+    /// Work on this route of the configuration only
+    #[arg(long, global = true, help_heading = EVERYWHERE, value_name = "NAME")]
+    pub(crate) route: Option<String>,
+    /// Work on this member of the fleet only
+    #[arg(long, global = true, help_heading = EVERYWHERE, value_name = "NAME")]
+    pub(crate) member: Option<String>,
     /// Print JSON instead of text
     #[arg(long, global = true, help_heading = EVERYWHERE)]
     pub(crate) json: bool,
@@ -202,6 +210,11 @@ pub(crate) struct InitArgs {
     pub(crate) tables: bool,
     #[command(flatten)]
     pub(crate) removal: remove::RemoveArgs,
+    /// Exit with code 0 even if some routes or members fail, as long as one is ready
+    #[arg(long, help_heading = fleet::HEADING)]
+    pub(crate) allow_failures: bool,
+    #[command(flatten)]
+    pub(crate) visit: VisitArgs,
 }
 
 /// `run`.
@@ -229,6 +242,11 @@ pub(crate) struct StatusArgs {
     pub(crate) check: bool,
     #[command(flatten)]
     pub(crate) remote: remote::RemoteArgs,
+    /// List every route or member, not only the ten worst
+    #[arg(long, help_heading = fleet::HEADING)]
+    pub(crate) all: bool,
+    #[command(flatten)]
+    pub(crate) visit: VisitArgs,
 }
 
 /// `doctor`.
@@ -250,6 +268,11 @@ pub(crate) struct DoctorArgs {
     /// Do not ask for confirmation
     #[arg(long, short, requires = "fix")]
     pub(crate) yes: bool,
+    /// List every route or member, not only the ten worst
+    #[arg(long, help_heading = fleet::HEADING)]
+    pub(crate) all: bool,
+    #[command(flatten)]
+    pub(crate) visit: VisitArgs,
 }
 
 /// `tail`.

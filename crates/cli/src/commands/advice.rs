@@ -1,8 +1,9 @@
-//! Warnings and advice, as several commands show them.
+//! Warnings, advice and findings, as several commands show them.
 
 use anyhow::Result;
+use postrider_adapter::Finding;
 use postrider_adapter::text::escape;
-use postrider_core::Notice;
+use postrider_core::{Code, Level, Notice};
 use serde_json::{Value as Json, json};
 
 use crate::output::{Output, TextStyle};
@@ -19,6 +20,35 @@ pub(super) fn print_advice(warnings: &[Notice], weaker: &[Notice], output: Outpu
         output.print_line(format!("{} {}{code}", output.paint(style, word), escape(notice)))?;
     }
     Ok(())
+}
+
+/// Prints a finding of the doctor.
+pub(super) fn print_finding(
+    level: Level,
+    check: &Code,
+    subject: &str,
+    finding: &Finding,
+    output: Output,
+) -> Result<()> {
+    let style = match level {
+        Level::Problem => TextStyle::Bad,
+        Level::Warning => TextStyle::Warn,
+        Level::Note => TextStyle::Faint,
+    };
+    let word = output.paint(style, level.name());
+    let id = output.paint(TextStyle::Strong, check.id);
+    output.print_line(format!("\n{word} {id} ({})", escape(subject)))?;
+    output.print_line(format!("  found:  {}", escape(&finding.found)))?;
+    output.print_line(format!("  why:    {}", check.why))?;
+    Ok(output.print_line(format!("  remedy: {}", escape(&finding.remedy)))?)
+}
+
+/// Returns a finding of the doctor as JSON.
+pub(super) fn format_finding(level: Level, check: &Code, subject: &str, finding: &Finding) -> Json {
+    json!({
+        "id": check.id, "subject": subject, "result": level.name(),
+        "found": finding.found, "why": check.why, "remedy": finding.remedy,
+    })
 }
 
 /// Adds the texts to an answer as `warnings` and `advice`, and with their codes as `findings`.

@@ -2,18 +2,20 @@
 //!
 //! What lives here: printing a file's problems, and the schema. What does not: the checks
 //! themselves (`postrider_host::config`, and each sink's own).
-//! Invariant: no server is contacted, and only the configuration file is opened.
+//! Invariant: no server is contacted, except to find the row of a `--member`.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use postrider_host::config::{self as configuration, Config, Requirement, schema, upgrade};
+use postrider_host::config::{self as configuration, Deployment, Requirement, schema, upgrade};
 use postrider_kinds::KINDS;
 use postrider_settings::{Lookup, Problem, Problems};
 use serde_json::json;
 
 use super::advice::{add_advice, print_advice};
+use super::fleet::check::check_members;
+use super::prepare::{find_selection, load_file};
 use crate::args::{ConfigCommand, GlobalArgs};
 use crate::exit::USAGE;
 use crate::output::{Output, TextStyle};
@@ -31,42 +33,45 @@ pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -
         ConfigCommand::Check { file, skip_references } => {
             let file = file.as_deref().unwrap_or(&global.config);
             let lookup = if skip_references { Lookup::Leave } else { Lookup::Resolve };
-            match check(file, lookup) {
-                Ok(config) => print_usable(&config, output)?,
-                Err(problems) if output.json => {
-                    output.print_json_line(&as_json(&problems))?;
+            match check(file, find_selection(global)?, lookup) {
+                Ok((deployment, content)) => print_usable(&deployment, &content, output)?,
+                Err(error) if output.json => {
+                    output.print_json_line(&as_json(&error.downcast()?))?;
                     return Ok(ExitCode::from(USAGE));
                 }
-                Err(problems) => return Err(problems.into()),
+                Err(error) => return Err(error),
             }
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn check(file: &Path, lookup: Lookup) -> Result<Config, Problems> {
-    let config = configuration::load(KINDS, file, Requirement::SourceAndSinks, lookup)?;
+/// Returns a usable file, and what it runs in a few words.
+fn check(file: &Path, name: Option<&str>, lookup: Lookup) -> Result<(Deployment, String)> {
+    let deployment = load_file(file, name, Requirement::SourceAndSinks, lookup)?;
     if lookup == Lookup::Resolve {
-        config.build_sinks()?;
+        deployment.check_sinks()?;
     }
-    Ok(config)
+    let content = match &deployment {
+        Deployment::Single(config) => {
+            let sinks = Vec::from_iter(config.sinks.iter().map(|sink| sink.options.name.as_str()));
+            format!("source {}, sinks {}", config.source.kind, sinks.join(", "))
+        }
+        several => check_members(several, lookup)?,
+    };
+    Ok((deployment, content))
 }
 
-fn print_usable(config: &Config, output: Output) -> Result<()> {
-    let warnings = &config.former_keys;
-    let advice = [config.list_weak_settings(), config.list_differences()].concat();
+fn print_usable(deployment: &Deployment, content: &str, output: Output) -> Result<()> {
+    let warnings = &deployment.list_former_keys();
+    let advice = [deployment.list_weak_settings(), deployment.list_differences()].concat();
     if output.json {
-        let answer = json!({ "ok": true, "problems": [], "settings": config.describe_settings() });
+        let settings = deployment.describe_settings();
+        let answer = json!({ "ok": true, "problems": [], "settings": settings });
         let answer = add_advice(answer, warnings, &advice);
         return Ok(output.print_json_line(&answer)?);
     }
-    let sinks: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
-    let summary = format!(
-        "{}: usable; source {}, sinks {}",
-        config.file.display(),
-        config.source.kind,
-        sinks.join(", ")
-    );
+    let summary = format!("{}: usable; {content}", deployment.process().file.display());
     output.print_styled(TextStyle::Good, summary)?;
     print_advice(warnings, &advice, output)
 }

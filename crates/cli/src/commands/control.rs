@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use postrider_adapter::text::{escape, format_duration, format_time};
 use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId};
+use postrider_host::config::Requirement;
 use postrider_host::control::{Operator, Scope, describe_control};
 use postrider_host::error::SourceContext;
 use postrider_host::open;
@@ -20,7 +21,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::dead_letters::confirm;
-use super::prepare::{block_on, load_source_config};
+use super::prepare::{block_on, find_control, load_selected, require_single};
 use crate::args::GlobalArgs;
 use crate::args::control::{ControlCommand, PartitionsCommand};
 use crate::output::{Cell, Output, TextStyle};
@@ -39,7 +40,16 @@ pub(super) fn run(
     command: ControlCommand,
     output: Output,
 ) -> Result<ExitCode> {
-    let config = load_source_config(global)?;
+    let deployment = load_selected(global, Requirement::Source)?;
+    // The relays of a fleet meet in its control database.
+    let is_about_relays = matches!(
+        command,
+        ControlCommand::Drain { .. }
+            | ControlCommand::Resume { relay: Some(_), .. }
+            | ControlCommand::History { .. }
+    );
+    let control = find_control(&deployment)?.filter(|_| is_about_relays);
+    let config = control.map_or_else(|| require_single(deployment), Ok)?;
     block_on(async {
         let opened = open(&config).await?;
         let by =
@@ -186,6 +196,13 @@ async fn reload(operator: &Operator<'_>, timeout: Duration, output: Output) -> R
     let store = &operator.opened.store;
     let group = &operator.config.group;
     let mut relays = store.leases.relays(group).await.context("list the relays")?;
+    if relays.is_empty() && operator.config.member().is_some() {
+        operator.request_reload().await?;
+        let detail = "the member is not awake, so its relay answers only in the log";
+        let answer = json!({ "relay": null, "result": "requested", "detail": detail });
+        output.print_result(&answer, &format!("requested: {detail}"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if relays.is_empty() {
         bail!("no relay of group {:?} is running; start postrider run", group.as_str());
     }

@@ -9,20 +9,22 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use postrider_adapter::text::escape;
-use postrider_adapter::{Checklist, Finding, Outcome};
+use postrider_adapter::{Checklist, Outcome};
 use postrider_core::{ConsumerName, Level};
 use postrider_doctor::fix::list_fixes;
 use postrider_doctor::{Scope, examine};
-use postrider_host::config::{self as configuration, Config, Requirement};
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::Operator;
 use postrider_host::error::Usage;
 use postrider_host::open;
-use postrider_kinds::{FILE_KIND, KINDS};
-use postrider_settings::{Lookup, Problems};
+use postrider_settings::Problems;
 use serde_json::{Value as Json, json};
+use tokio::task::spawn_blocking;
 
+use super::advice::{format_finding, print_finding};
 use super::dead_letters::confirm;
-use super::prepare::block_on;
+use super::fleet;
+use super::prepare::{block_on, load_selected, require_single};
 use crate::args::{DoctorArgs, GlobalArgs};
 use crate::output::{Output, TextStyle};
 
@@ -34,11 +36,17 @@ const MAX_LISTED: usize = 12;
 /// # Errors
 /// When `--sink` names no sink, or the output can't be written.
 pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Result<ExitCode> {
-    let (config, problems) = load_config(global);
-    if let Some((name, config)) = args.sink.as_ref().zip(config.as_ref()) {
-        require_sink(config, name)?;
+    let (deployment, problems) = load_config(global)?;
+    if let Some((name, deployment)) = args.sink.as_ref().zip(deployment.as_ref()) {
+        require_sink(deployment, name)?;
     }
     let scope = Scope { sink: args.sink.as_ref(), max_transaction_age: args.transaction_age };
+    let config = match deployment {
+        Some(several @ (Deployment::Routes(_) | Deployment::Fleet(_))) if !args.fix => {
+            return block_on(fleet::doctor::run(&several, problems.as_ref(), &scope, args, output));
+        }
+        deployment => deployment.map(require_single).transpose()?,
+    };
     let (checklists, fixed) = block_on(async {
         let checklists = examine(config.as_ref(), problems.as_ref(), &scope).await;
         let Some(config) = config.as_ref().filter(|_| args.fix) else {
@@ -48,7 +56,10 @@ pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Res
         if fixed.is_empty() {
             return Ok((checklists, fixed));
         }
-        let (config, problems) = load_config(global);
+        // Finding a member starts a runtime, which this thread has already.
+        let global = global.clone();
+        let (deployment, problems) = spawn_blocking(move || load_config(&global)).await??;
+        let config = deployment.map(require_single).transpose()?;
         Ok((examine(config.as_ref(), problems.as_ref(), &scope).await, fixed))
     })?;
     let is_ok = count(&checklists, |one| matches!(one, Outcome::Findings(Level::Problem, _))) == 0;
@@ -114,19 +125,21 @@ async fn apply_fixes(
 }
 
 /// Loads as much as is usable: a sink's missing secret does not prevent the checks of the source.
-fn load_config(global: &GlobalArgs) -> (Option<Config>, Option<Problems>) {
-    let load = |requirement| match &global.source {
-        Some(path) => configuration::from_source_path(KINDS, FILE_KIND, path),
-        None => configuration::load(KINDS, &global.config, requirement, Lookup::Resolve),
-    };
-    match load(Requirement::SourceAndSinks) {
-        Ok(config) => (Some(config), None),
-        Err(problems) => (load(Requirement::Source).ok(), Some(problems)),
+fn load_config(global: &GlobalArgs) -> Result<(Option<Deployment>, Option<Problems>)> {
+    let first =
+        if global.source.is_some() { Requirement::Source } else { Requirement::SourceAndSinks };
+    match load_selected(global, first) {
+        Ok(deployment) => Ok((Some(deployment), None)),
+        Err(error) => {
+            let problems = error.downcast()?;
+            Ok((load_selected(global, Requirement::Source).ok(), Some(problems)))
+        }
     }
 }
 
-fn require_sink(config: &Config, name: &ConsumerName) -> Result<(), Usage> {
-    let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
+fn require_sink(deployment: &Deployment, name: &ConsumerName) -> Result<(), Usage> {
+    let sinks = deployment.configs().iter().flat_map(|config| &config.sinks);
+    let names: Vec<_> = sinks.map(|sink| sink.options.name.as_str()).collect();
     let name = name.as_str();
     if names.contains(&name) {
         return Ok(());
@@ -154,23 +167,13 @@ fn summarise(checklists: &[Checklist]) -> String {
 }
 
 fn print_findings(checklist: &Checklist, level: Level, output: Output) -> Result<()> {
-    let style = match level {
-        Level::Problem => TextStyle::Bad,
-        Level::Warning => TextStyle::Warn,
-        Level::Note => TextStyle::Faint,
-    };
     for (check, outcome) in checklist.list_outcomes() {
         let findings = match outcome {
             Outcome::Findings(of, findings) if of == level => findings,
             Outcome::Findings(..) | Outcome::Passed | Outcome::Skipped(_) => continue,
         };
-        for Finding { found, remedy } in &findings {
-            let word = output.paint(style, level.name());
-            let id = output.paint(TextStyle::Strong, check.id);
-            output.print_line(format!("\n{word} {id} ({})", escape(&checklist.subject)))?;
-            output.print_line(format!("  found:  {}", escape(found)))?;
-            output.print_line(format!("  why:    {}", check.why))?;
-            output.print_line(format!("  remedy: {}", escape(remedy)))?;
+        for finding in &findings {
+            print_finding(level, check, &checklist.subject, finding, output)?;
         }
     }
     Ok(())
@@ -207,7 +210,6 @@ fn format_json(checklist: &Checklist) -> Vec<Json> {
     for (check, outcome) in checklist.list_outcomes() {
         let id = check.id;
         let subject = &checklist.subject;
-        let why = check.why;
         match outcome {
             Outcome::Passed => {
                 objects.push(json!({ "id": id, "subject": subject, "result": "passed" }));
@@ -215,12 +217,10 @@ fn format_json(checklist: &Checklist) -> Vec<Json> {
             Outcome::Skipped(reason) => objects.push(json!({
                 "id": id, "subject": subject, "result": "not-made", "reason": reason,
             })),
-            Outcome::Findings(level, findings) => objects.extend(findings.iter().map(|one| {
-                json!({
-                    "id": id, "subject": subject, "result": level.name(),
-                    "found": one.found, "why": why, "remedy": one.remedy,
-                })
-            })),
+            Outcome::Findings(level, findings) => {
+                objects
+                    .extend(findings.iter().map(|one| format_finding(level, check, subject, one)));
+            }
         }
     }
     objects

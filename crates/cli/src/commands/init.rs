@@ -8,15 +8,15 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use postrider_adapter::text::escape;
-use postrider_core::{Notice, SchemaOnOpen};
-use postrider_host::config::Config;
+use postrider_core::Notice;
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::SourceContext;
-use postrider_host::open_with;
 use postrider_host::partitions::list_open;
 use serde_json::json;
 
 use super::advice::{add_advice, print_advice};
-use super::prepare::{block_on, load_full_config, load_source_config};
+use super::fleet;
+use super::prepare::{block_on, load_full_config, load_selected, migrate};
 use super::script::format_script;
 use crate::args::{GlobalArgs, InitArgs};
 use crate::output::{Output, TextStyle};
@@ -29,15 +29,14 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
     if args.sql {
         return print_sql(&format_script(global, &args.script)?, output);
     }
-    let config = load_source_config(global)?;
+    let config = match load_selected(global, Requirement::Source)? {
+        Deployment::Single(config) => config,
+        several => return fleet::init::run(&several, global, args, output),
+    };
     let section = &config.source.section;
     let refused = list_refused_sinks(global, &config);
     block_on(async {
-        let opened = open_with(&config, SchemaOnOpen::Migrate).await?;
-        // Not in `run --init`: a restart alone must not accept missed changes.
-        if let Some(log) = &opened.log {
-            log.repair_copy().await.source_context("repair the copy")?;
-        }
+        let opened = migrate(&config).await?;
         let partitions = list_open(&opened).await;
         let partitions = partitions.source_context("list partitions")?.len();
         let mut advice = opened.collect_advice().await;

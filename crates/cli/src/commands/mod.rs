@@ -14,6 +14,7 @@ mod dead_letters;
 mod demo;
 mod doctor;
 mod explain;
+mod fleet;
 mod init;
 mod log_status;
 mod prepare;
@@ -53,7 +54,9 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Init(args) => init::run(&global, &args, output),
         Command::Run(args) => run::run(&global, &args),
         Command::Serve(args) => serve::run(&global, &args),
-        Command::Status(args) if args.remote.url.is_some() => status_url::run(&args, output),
+        Command::Status(args) if args.remote.url.is_some() => {
+            status_url::run(&global, &args, output)
+        }
         Command::Status(args) => status::run(&global, &args, output),
         Command::Doctor(args) => doctor::run(&global, &args, output),
         Command::Probe(args) => probe::run(&global, &args, output),

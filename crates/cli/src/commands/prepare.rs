@@ -5,44 +5,146 @@
 //! Invariant: a source that can't be opened is reported as "not ready".
 
 use std::future::Future;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use postrider_host::config::{self as configuration, Config, Requirement};
-use postrider_host::error::Usage;
+use anyhow::{Context, Result, bail};
+use postrider_adapter::OpenSource;
+use postrider_core::SchemaOnOpen;
+use postrider_host::config::{self as configuration, Config, Deployment, Requirement};
+use postrider_host::error::{SourceContext, Usage};
+use postrider_host::open_with;
 use postrider_kinds::{FILE_KIND, KINDS};
+use postrider_relay::Placement;
 use postrider_settings::Lookup;
 use postrider_telemetry::logging::{self, Tracing};
 
 use crate::args::GlobalArgs;
 use crate::exit::mark_if_lasting;
 
-/// Loads the configuration for a command that needs only the source: the file, or `--source`.
+/// Returns the value of `--route` or `--member`. Each of them works for both.
 ///
 /// # Errors
-/// All problems of the file.
-pub(super) fn load_source_config(global: &GlobalArgs) -> Result<Config> {
-    match &global.source {
-        Some(path) => Ok(configuration::from_source_path(KINDS, FILE_KIND, path)?),
-        None => {
-            Ok(configuration::load(KINDS, &global.config, Requirement::Source, Lookup::Resolve)?)
-        }
+/// When both are given. Clap misses that if the command stands between them.
+pub(super) fn find_selection(global: &GlobalArgs) -> Result<Option<&str>, Usage> {
+    if global.route.is_some() && global.member.is_some() {
+        return Err(Usage("give either --route or --member, not both".to_owned()));
     }
+    Ok(global.route.as_deref().or(global.member.as_deref()))
 }
 
-/// Loads the configuration file for a command that needs sinks.
+/// Loads the file or `--source`. A route or member that the flags select comes as a single one.
 ///
 /// # Errors
-/// All problems of the file, or the use of `--source`.
-pub(super) fn load_full_config(global: &GlobalArgs) -> Result<Config> {
-    if global.source.is_some() {
+/// All problems of the file, an unknown name, or `--source` where sinks are needed.
+pub(super) fn load_selected(global: &GlobalArgs, requirement: Requirement) -> Result<Deployment> {
+    let name = find_selection(global)?;
+    let Some(path) = &global.source else {
+        return load_file(&global.config, name, requirement, Lookup::Resolve);
+    };
+    if requirement != Requirement::Source {
         let text =
             "this command needs sinks, which --source cannot define; use a configuration file";
         return Err(Usage(text.to_owned()).into());
     }
-    Ok(configuration::load(KINDS, &global.config, Requirement::SourceAndSinks, Lookup::Resolve)?)
+    let config = configuration::from_source_path(KINDS, FILE_KIND, path)?;
+    select(Deployment::Single(Box::new(config)), name)
+}
+
+/// Loads a file, or with `name` one route or member of it.
+///
+/// # Errors
+/// All problems of the file, or an unknown name.
+pub(super) fn load_file(
+    file: &Path,
+    name: Option<&str>,
+    requirement: Requirement,
+    lookup: Lookup,
+) -> Result<Deployment> {
+    match (configuration::load_deployment(KINDS, file, requirement, lookup), name) {
+        // One route needs none of the others' secrets. A pipe can't be read twice.
+        (Err(problems), Some(name)) if file.is_file() || !file.exists() => {
+            let route = configuration::load_route(KINDS, file, name, requirement, lookup);
+            Ok(Deployment::Single(Box::new(route.map_err(|_| problems)?)))
+        }
+        (loaded, _) => select(loaded?, name),
+    }
+}
+
+fn select(deployment: Deployment, name: Option<&str>) -> Result<Deployment> {
+    let Some(name) = name else { return Ok(deployment) };
+    let file = deployment.process().file.display();
+    let config = match &deployment {
+        Deployment::Single(_) => bail!(Usage(format!(
+            "{file} has no [[route]] and no [fleet]; leave out --route and --member"
+        ))),
+        Deployment::Routes(routes) => {
+            let found = routes.iter().find(|route| route.route() == Some(name)).cloned();
+            let known = list_routes(routes);
+            found.ok_or_else(|| Usage(format!("{file} has no route {name:?}; it has {known}")))?
+        }
+        Deployment::Fleet(fleet) => run_future(fleet.find_member(name))?,
+    };
+    Ok(Deployment::Single(Box::new(config)))
+}
+
+fn list_routes(routes: &[Config]) -> String {
+    Vec::from_iter(routes.iter().filter_map(Config::route)).join(", ")
+}
+
+/// Returns the configuration for a command that works on one database.
+///
+/// # Errors
+/// When there are several, and none was selected.
+pub(super) fn require_single(deployment: Deployment) -> Result<Config> {
+    let remedy = match deployment {
+        Deployment::Single(config) => return Ok(*config),
+        Deployment::Routes(routes) => format!("add --route with one of {}", list_routes(&routes)),
+        Deployment::Fleet(_) => "add --member NAME; postrider status --all lists them".to_owned(),
+    };
+    bail!(Usage(format!("this command works on one database at a time; {remedy}")))
+}
+
+/// Returns a fleet's control database, with the group in which relays lease the slots.
+///
+/// # Errors
+/// When that group's name is too long.
+pub(super) fn find_control(deployment: &Deployment) -> Result<Option<Config>> {
+    let Deployment::Fleet(fleet) = deployment else { return Ok(None) };
+    let Some(mut control) = fleet.control.clone() else { return Ok(None) };
+    control.group = Placement::name_group(&control.group, fleet.settings.slots)?;
+    Ok(Some(control))
+}
+
+/// Loads the configuration for a command that needs only one source: the file, or `--source`.
+///
+/// # Errors
+/// As [`load_selected`] and [`require_single`].
+pub(super) fn load_source_config(global: &GlobalArgs) -> Result<Config> {
+    require_single(load_selected(global, Requirement::Source)?)
+}
+
+/// Loads the configuration file for a command that needs one source and its sinks.
+///
+/// # Errors
+/// As [`load_selected`] and [`require_single`].
+pub(super) fn load_full_config(global: &GlobalArgs) -> Result<Config> {
+    require_single(load_selected(global, Requirement::SourceAndSinks)?)
+}
+
+/// Opens the source for `init`, which creates, upgrades and repairs it.
+///
+/// # Errors
+/// When the database can't be opened or changed.
+pub(super) async fn migrate(config: &Config) -> Result<OpenSource> {
+    let opened = open_with(config, SchemaOnOpen::Migrate).await?;
+    // Not in `run --init`: a restart alone must not accept missed changes.
+    if let Some(log) = &opened.log {
+        log.repair_copy().await.source_context("repair the copy")?;
+    }
+    Ok(opened)
 }
 
 /// Runs a command that lasts until a signal, with the configured logs and traces.
@@ -71,6 +173,12 @@ pub(super) fn run_until_stopped(
 /// The future's own.
 pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let tracing = logging::start(&logging::quiet_config(), None)?;
+    let result = run_future(future);
+    tracing.finish();
+    result
+}
+
+fn run_future<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -78,6 +186,5 @@ pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
     let result = runtime.block_on(future);
     // A blocking call that hangs (a locked file) must not keep the process.
     runtime.shutdown_timeout(Duration::from_secs(1));
-    tracing.finish();
     result
 }

@@ -1,17 +1,19 @@
-//! `run`: one route, with this process's signals, admin listener and messages to systemd.
+//! `run`: routes or a fleet, with this process's signals, admin listener and messages to systemd.
 
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use postrider_console::admin;
-use postrider_host::{Route, RouteOptions};
+use postrider_console::{Handle, admin};
+use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::{Fleet, Route, RouteOptions};
 use postrider_telemetry::logging::Tracing;
+use postrider_telemetry::metrics::{Metrics, export_members};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::prepare::{load_full_config, run_until_stopped};
+use super::prepare::{load_selected, run_until_stopped};
 use crate::args::{GlobalArgs, RunArgs};
 use crate::{failpoints, signals, systemd};
 
@@ -25,36 +27,86 @@ pub(super) fn run(global: &GlobalArgs, args: &RunArgs) -> Result<ExitCode> {
     options.init = args.init;
     options.wait = args.wait;
     options.admin = args.admin;
-    let route = Route::new(load_full_config(global)?, options)?;
+    match load_selected(global, Requirement::SourceAndSinks)? {
+        Deployment::Single(config) => run_route(*config, options),
+        several => run_fleet(several, options),
+    }
+}
+
+fn run_route(config: Config, mut options: RouteOptions) -> Result<ExitCode> {
+    options.name = config.route().map(str::to_owned);
+    let route = Route::new(config, options)?;
     failpoints::arm_failpoint()?;
     let config = route.handle().config.borrow().clone();
     run_until_stopped(&config, async |tracing| {
-        deliver(route.with_observer(Arc::clone(tracing) as _), tracing).await
+        let mut route = route.with_observer(Arc::clone(tracing) as _);
+        let process = Process::start(route.handle().into())?;
+        route.prepare().await?;
+        process.serve(tracing, |_, stop| route.run(stop)).await
     })
 }
 
-async fn deliver(mut route: Route, tracing: &Tracing) -> Result<()> {
-    let mut tasks = JoinSet::new();
-    let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
-    let handle = route.handle();
-    let config = handle.config.borrow().clone();
-    tasks.spawn(async move {
-        while hangup.recv().await.is_some() {
-            handle.request_reload();
-        }
-    });
-    let stop = signals::stop_token(&mut tasks)?;
-    route.prepare().await?;
-    let metrics = postrider_telemetry::metrics::install()?;
-    tracing.export_metrics(&metrics);
-    // The listener answers until the drain is over, so that a probe sees the truth to the end.
-    let over = CancellationToken::new();
-    if let Some(listener) = admin::bind(&config.admin).await? {
-        postrider_console::spawn(&mut tasks, listener, route.handle(), metrics, over.clone());
+fn run_fleet(deployment: Deployment, options: RouteOptions) -> Result<ExitCode> {
+    let with_series = match &deployment {
+        Deployment::Fleet(fleet) => fleet.settings.metric_members,
+        _ => usize::MAX,
+    };
+    let fleet = Fleet::new(deployment, options)?;
+    failpoints::arm_failpoint()?;
+    let config = fleet.handle().config.borrow().clone();
+    run_until_stopped(&config, async |tracing| {
+        let fleet = fleet.with_observer(Arc::clone(tracing) as _);
+        let process = Process::start(fleet.handle().into())?;
+        let deliver = |metrics: &Metrics, stop| {
+            export_members(metrics, fleet.handle(), with_series);
+            fleet.run(stop)
+        };
+        process.serve(tracing, deliver).await
+    })
+}
+
+/// The tasks around the delivery.
+struct Process {
+    handle: Handle,
+    tasks: JoinSet<()>,
+    stop: CancellationToken,
+}
+
+impl Process {
+    /// Listens for signals.
+    fn start(handle: Handle) -> Result<Self> {
+        let mut tasks = JoinSet::new();
+        let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
+        let reloaded = handle.clone();
+        tasks.spawn(async move {
+            while hangup.recv().await.is_some() {
+                reloaded.request_reload();
+            }
+        });
+        let stop = signals::stop_token(&mut tasks)?;
+        Ok(Self { handle, tasks, stop })
     }
-    tasks.spawn(systemd::report(route.handle(), stop.clone()));
-    let result = route.run(stop).await;
-    over.cancel();
-    tasks.shutdown().await;
-    result
+
+    /// Serves the admin listener and systemd while `deliver` runs.
+    async fn serve<F: Future<Output = Result<()>>>(
+        self,
+        tracing: &Tracing,
+        deliver: impl FnOnce(&Metrics, CancellationToken) -> F,
+    ) -> Result<()> {
+        let Self { handle, mut tasks, stop } = self;
+        let config = handle.config().borrow().clone();
+        let metrics = postrider_telemetry::metrics::install()?;
+        tracing.export_metrics(&metrics);
+        let delivery = deliver(&metrics, stop.clone());
+        // The listener answers until the drain is over, so that a probe sees the truth to the end.
+        let over = CancellationToken::new();
+        if let Some(listener) = admin::bind(&config.admin).await? {
+            postrider_console::spawn(&mut tasks, listener, handle.clone(), metrics, over.clone());
+        }
+        tasks.spawn(systemd::report(handle, stop));
+        let result = delivery.await;
+        over.cancel();
+        tasks.shutdown().await;
+        result
+    }
 }

@@ -8,7 +8,7 @@ use postrider_host::config::{Config, Requirement, from_text};
 use postrider_host::error::Usage;
 use postrider_kinds::KINDS;
 
-use super::prepare::{block_on, load_source_config};
+use super::prepare::{block_on, find_selection, load_source_config};
 use super::table_plan::make_plan;
 use crate::args::{Database, GlobalArgs, ScriptArgs};
 
@@ -30,7 +30,9 @@ pub(super) fn format_script(global: &GlobalArgs, args: &ScriptArgs) -> Result<St
 }
 
 fn choose_config(global: &GlobalArgs, database: Option<Database>) -> Result<Config> {
-    let is_named = global.source.is_some() || global.config != Path::new("postrider.toml");
+    let is_named = global.source.is_some()
+        || find_selection(global)?.is_some()
+        || global.config != Path::new("postrider.toml");
     // Nothing connects to these addresses.
     let (kind, url) = match database {
         Some(_) if is_named => {

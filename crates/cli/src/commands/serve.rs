@@ -8,18 +8,16 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use postrider_console::admin::{self, Readiness};
-use postrider_host::config::{self as configuration, Config, Requirement};
+use postrider_host::config::{Config, Requirement};
 use postrider_host::error::Usage;
 use postrider_host::{open, serve};
-use postrider_kinds::KINDS;
-use postrider_settings::Lookup;
 use postrider_telemetry::logging::Tracing;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::prepare::run_until_stopped;
+use super::prepare::{load_selected, require_single, run_until_stopped};
 use crate::args::{GlobalArgs, ServeArgs};
 use crate::signals;
 
@@ -33,8 +31,7 @@ pub(super) fn run(global: &GlobalArgs, args: &ServeArgs) -> Result<ExitCode> {
              configuration file";
         return Err(Usage(text.to_owned()).into());
     }
-    let mut config =
-        configuration::load(KINDS, &global.config, Requirement::Serve, Lookup::Resolve)?;
+    let mut config = require_single(load_selected(global, Requirement::Serve)?)?;
     if let Some(address) = args.admin {
         config.admin.set_address(address).map_err(|error| Usage(format!("--admin: {error}")))?;
     }
@@ -63,7 +60,8 @@ async fn serve_feed(config: &Arc<Config>, tracing: &Tracing) -> Result<()> {
     let listener = serve::bind(serving).await?;
     let opened = open(config).await?;
     let metrics = postrider_telemetry::metrics::install()?;
-    metrics::gauge!("postrider_ready").set(0.0);
+    let labels = Vec::from_iter(config.route().map(|name| ("route", name.to_owned())));
+    metrics::gauge!("postrider_ready", &labels).set(0.0);
     tracing.export_metrics(&metrics);
     let server = serve::open(serving, &opened).await?;
     if let Some(admin) = admin::bind(&config.admin).await? {

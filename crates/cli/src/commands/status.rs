@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_adapter::text::{escape, format_duration, format_time};
-use postrider_adapter::{LogMirror, LogStatus, OpenSource};
+use postrider_adapter::{Advice, LogMirror, LogStatus, OpenSource};
 use postrider_core::{
     BatchLimit, ConsumerName, ConsumerProgress, Feed, GroupName, Notice, PartitionId, Position,
     codes,
 };
-use postrider_host::config::Config;
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::list_open;
@@ -24,8 +24,9 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
 use super::advice::{add_advice, print_advice};
-use super::log_status;
-use super::prepare::{block_on, load_source_config};
+use super::fleet::status::MemberStatus;
+use super::prepare::{block_on, load_selected};
+use super::{fleet, log_status};
 use crate::args::{GlobalArgs, StatusArgs};
 use crate::output::{Cell, Output, TextStyle};
 
@@ -43,24 +44,18 @@ const SLOT_POLL: Duration = Duration::from_secs(1);
 /// # Errors
 /// When the database fails.
 pub(super) fn run(global: &GlobalArgs, args: &StatusArgs, output: Output) -> Result<ExitCode> {
-    let config = load_source_config(global)?;
-    let group = match &args.group {
-        Some(name) => GroupName::new(name.as_str()).map_err(|error| Usage(error.to_string()))?,
-        None => config.group.clone(),
+    let deployment = load_selected(global, Requirement::Source)?;
+    let group = args.group.as_deref().map(GroupName::new).transpose();
+    let group = group.map_err(|error| Usage(error.to_string()))?;
+    let Deployment::Single(config) = &deployment else {
+        return fleet::status::run(&deployment, args, output, async |config: &Config| {
+            let (_, snapshot, advice) = read_status(config, group.as_ref(), args).await?;
+            Ok(MemberStatus::new(config, &snapshot.progress, advice.attention))
+        });
     };
     block_on(async {
-        let opened = open(&config).await?;
-        if args.check {
-            wait_for_readers(&opened).await?;
-        }
-        let snapshot = StatusSnapshot::take(&opened, group).await?;
-        let mut warnings = snapshot.progress.list_warnings(&config, &[]);
-        warnings.extend(snapshot.explain_idle_slot(&opened).await);
-        warnings.extend(snapshot.describe_unread_slots(&config));
-        warnings.extend(snapshot.describe_unread(&opened, &config).await);
-        let mut advice = opened.collect_advice().await;
-        advice.weaker.extend(config.list_weak_settings());
-        warnings.extend(advice.attention);
+        let (opened, snapshot, advice) = read_status(config, group.as_ref(), args).await?;
+        let warnings = advice.attention;
         if output.json {
             output.print_json(&add_advice(snapshot.to_json(&opened), &warnings, &advice.weaker))?;
         } else {
@@ -70,6 +65,27 @@ pub(super) fn run(global: &GlobalArgs, args: &StatusArgs, output: Output) -> Res
         let attention = args.check && !warnings.is_empty();
         Ok(if attention { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
+}
+
+/// Opens one database, and reads its state with all warnings.
+async fn read_status(
+    config: &Config,
+    group: Option<&GroupName>,
+    args: &StatusArgs,
+) -> Result<(OpenSource, StatusSnapshot, Advice)> {
+    let opened = open(config).await?;
+    if args.check {
+        wait_for_readers(&opened).await?;
+    }
+    let snapshot = StatusSnapshot::take(&opened, group.unwrap_or(&config.group).clone()).await?;
+    let mut warnings = snapshot.progress.list_warnings(config, &[]);
+    warnings.extend(snapshot.explain_idle_slot(&opened).await);
+    warnings.extend(snapshot.describe_unread_slots(config));
+    warnings.extend(snapshot.describe_unread(&opened, config).await);
+    let mut advice = opened.collect_advice().await;
+    advice.weaker.extend(config.list_weak_settings());
+    advice.attention = [warnings, advice.attention].concat();
+    Ok((opened, snapshot, advice))
 }
 
 struct StatusSnapshot {

@@ -14,26 +14,46 @@ use postrider_kinds::KINDS;
 use postrider_transport::tls::{self, Verify};
 use postrider_transport::{TlsConfig, is_loopback};
 use serde_json::Value as Json;
+use url::form_urlencoded::byte_serialize;
 
 use super::advice::print_advice;
-use super::prepare::block_on;
-use crate::args::StatusArgs;
+use super::fleet;
+use super::prepare::{block_on, find_selection};
 use crate::args::remote::RemoteArgs;
+use crate::args::{GlobalArgs, StatusArgs};
 use crate::output::{Cell, Output, TextStyle};
 
 /// The relay gives up after 30 s, and then says why.
 const TIMEOUT: Duration = Duration::from_secs(40);
 /// Far more than an overview needs.
 const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
+/// The same for each member of a list, and the most members that are asked for.
+const MAX_MEMBER_BYTES: usize = 1024;
+const MAX_MEMBERS: u64 = 100_000;
 
 /// Prints the relay's overview.
 ///
 /// # Errors
 /// When the relay can't be reached, or refuses the request.
-pub(super) fn run(args: &StatusArgs, output: Output) -> Result<ExitCode> {
-    let overview = block_on(fetch_overview(&args.remote))?;
+pub(super) fn run(global: &GlobalArgs, args: &StatusArgs, output: Output) -> Result<ExitCode> {
+    let base = find_selection(global)?.map_or(String::new(), |name| {
+        format!("/members/{}", String::from_iter(byte_serialize(name.as_bytes())))
+    });
+    let overview = block_on(async {
+        let overview = fetch(&args.remote, &format!("{base}/api/v1/overview"), 0).await?;
+        // As from the databases, JSON has all members.
+        match overview["matching"].as_u64().filter(|_| args.all || output.json) {
+            Some(total) => {
+                let path = format!("/api/v1/members?limit={MAX_MEMBERS}");
+                fetch(&args.remote, &path, total.min(MAX_MEMBERS).try_into()?).await
+            }
+            None => Ok(overview),
+        }
+    })?;
     if output.json {
         output.print_json(&overview)?;
+    } else if overview["members"].is_array() {
+        fleet::status::print(&overview, args.all, output)?;
     } else {
         print(&overview, output)?;
     }
@@ -41,8 +61,8 @@ pub(super) fn run(args: &StatusArgs, output: Output) -> Result<ExitCode> {
     Ok(if args.check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-async fn fetch_overview(args: &RemoteArgs) -> Result<Json> {
-    let url = args.url.as_ref().and_then(|url| url.join("/api/v1/overview").ok());
+async fn fetch(args: &RemoteArgs, path: &str, members: usize) -> Result<Json> {
+    let url = args.url.as_ref().and_then(|url| url.join(path).ok());
     let url = url.filter(|url| matches!(url.scheme(), "http" | "https") && url.username() == "");
     let url =
         url.ok_or(Usage("--url: use the form http://HOST:PORT or https://HOST:PORT".to_owned()))?;
@@ -65,10 +85,11 @@ async fn fetch_overview(args: &RemoteArgs) -> Result<Json> {
         request = request.bearer_auth(token.trim());
     }
     let mut answer = request.send().await.with_context(|| NotReady(format!("request {url}")))?;
+    let max_bytes = MAX_ANSWER_BYTES + members * MAX_MEMBER_BYTES;
     let mut body = Vec::new();
     while let Some(chunk) = answer.chunk().await.context("read the relay's answer")? {
         body.extend_from_slice(&chunk);
-        ensure!(body.len() <= MAX_ANSWER_BYTES, "request {url}: the response is too large");
+        ensure!(body.len() <= max_bytes, "request {url}: the response is too large");
     }
     let status = answer.status();
     let document = serde_json::from_slice(&body).unwrap_or(Json::Null);
@@ -76,7 +97,12 @@ async fn fetch_overview(args: &RemoteArgs) -> Result<Json> {
         bail!("request {url}: {status}; set POSTRIDER_TOKEN to the relay's viewer_token");
     }
     if !status.is_success() || !document["needsAttention"].is_boolean() {
-        let detail = document["detail"].as_str().unwrap_or("this is not a relay's admin listener");
+        let usual = if path.starts_with("/members/") {
+            "this is not the admin listener of several routes or a fleet"
+        } else {
+            "this is not a relay's admin listener"
+        };
+        let detail = document["detail"].as_str().unwrap_or(usual);
         bail!("request {url}: {status}: {detail}");
     }
     Ok(document)

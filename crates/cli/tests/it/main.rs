@@ -48,6 +48,8 @@ mod mysql;
 mod names;
 #[cfg(feature = "nats")]
 mod nats;
+#[cfg(feature = "default")]
+mod operate;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "postgres")]
@@ -80,6 +82,8 @@ mod run;
 mod serve;
 #[cfg(feature = "servicebus")]
 mod servicebus;
+#[cfg(all(feature = "nats", feature = "redis", feature = "webhook"))]
+mod shared_clients;
 mod sqlite_copies;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;

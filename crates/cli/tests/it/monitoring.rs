@@ -17,7 +17,7 @@ const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard
 const RUNBOOK: &str = include_str!("../../../../docs/runbook.md");
 
 /// An alert, a series, its value in health, and a value that raises the alert. `_` is no value.
-const CASES: [(&str, &str, &str, &str); 23] = [
+const CASES: [(&str, &str, &str, &str); 26] = [
     ("RelayDown", "up{job='postrider', instance='b'}", "1", "0"),
     ("NobodyDelivers", "up{job='other-postrider'}", "1", "_"),
     ("NotReady", "postrider_ready", "1", "0"),
@@ -41,6 +41,9 @@ const CASES: [(&str, &str, &str, &str); 23] = [
     ("VersionsDiffer", "postrider_build_info{job='postrider', version='2'}", "_", "1"),
     ("Paused", "postrider_pauses", "0", "1"),
     ("Drained", "postrider_drained", "0", "1"),
+    ("MemberFailing", "postrider_member_failing{member='acme'}", "0", "1"),
+    ("MembersWaiting", "postrider_fleet_waiting_seconds", "300", "301"),
+    ("FleetProblem", "postrider_fleet_problems", "0", "1"),
 ];
 
 fn describe_case((alert, series, healthy, faulty): (&str, &str, &str, &str)) -> Value {
@@ -87,8 +90,12 @@ fn each_rule_fires_alone_on_its_cause_and_has_a_section_in_the_runbook() {
 
 #[test]
 fn each_rule_has_a_test_with_a_real_fault() {
-    let tests =
-        [include_str!("alerts.rs"), include_str!("cosmos.rs"), include_str!("monitoring.rs")];
+    let tests = [
+        include_str!("alerts.rs"),
+        include_str!("cosmos.rs"),
+        include_str!("monitoring.rs"),
+        include_str!("operate/slow.rs"),
+    ];
     for (name, ..) in CASES {
         let is_awaited = tests.concat().contains(&format!("_alert(\"Postrider{name}\""));
         assert!(is_awaited || include_str!("health.rs").contains(&format!("\"{name}\"")), "{name}");

@@ -88,8 +88,14 @@ pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Resu
     if !may_be_old {
         call.console.refresh_progress(running).await;
     }
+    // A member gives up its leases whenever it falls asleep.
+    let may_be_old = may_be_old && call.find_inactive().is_none();
     let known = call.console.read_group(running, &group, may_be_old).await;
     let progress = running.progress.borrow().clone();
+    let controls = match call.find_inactive() {
+        Some(_) => call.build_operator()?.list_controls().await?,
+        None => running.status.watch_controls().borrow().to_vec(),
+    };
     Ok(Progress {
         group,
         now: progress.at.unwrap_or_default(),
@@ -97,7 +103,7 @@ pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Resu
         filtered: progress.filtered.clone(),
         later: progress.later,
         consumers: progress.rows.to_vec(),
-        controls: running.status.watch_controls().borrow().to_vec(),
+        controls,
         // Listing them would cost a query. Each relay reports its own drain.
         relays: Vec::new(),
         any_parked: known.parked > 0 && progress.rows.iter().any(|row| row.parked > 0),
@@ -119,7 +125,7 @@ pub(super) fn list_findings(
         }
     };
     let snapshot = running.status.snapshot();
-    let reasons = call.console.route.list_reasons();
+    let reasons = call.list_reasons();
     let mut seen = BTreeSet::new();
     // A database that is away fails leases, reads and checkpoints, with one cause.
     let causes = reasons.iter().filter(|one| seen.insert((&one.sink, one.code.id)));

@@ -192,7 +192,8 @@ async fn read_relays(call: &Call) -> ViewResult {
     let controls = history.first().map_or(&[][..], |newest| &newest.controls);
     // A store that can't list its relays still shows those that hold a lease.
     let mut ids = store.leases.relays(&call.config.group).await.unwrap_or_default();
-    ids.extend(leases.iter().map(|lease| lease.holder.clone()).chain([running.id.clone()]));
+    ids.extend(leases.iter().map(|lease| lease.holder.clone()));
+    ids.extend(call.find_inactive().is_none().then(|| running.id.clone()));
     let mut relays = Vec::new();
     for id in BTreeSet::from_iter(ids) {
         let partitions = leases.iter().filter(|lease| lease.holder == id).count() as u64;

@@ -12,6 +12,7 @@ mod group;
 mod history;
 mod letter;
 mod letter_list;
+pub(super) mod members;
 mod overview;
 pub(super) mod replay;
 mod settings;
@@ -30,6 +31,14 @@ pub(super) const MENU: &[(&str, &[&Page])] = &[
 /// Returns all pages, also those that only a link leads to.
 pub(super) fn list_pages() -> impl Iterator<Item = &'static Page> {
     MENU.iter().flat_map(|(_, pages)| pages.iter().copied()).chain([&letter::PAGE, &sink::PAGE])
+}
+
+/// Returns the page at a path. The overview of a fleet is its list of members.
+pub(super) fn find_page(call: &Call, path: &str) -> Option<&'static Page> {
+    if call.is_for_fleet() {
+        return [members::PAGE.path, overview::PAGE.path].contains(&path).then_some(&members::PAGE);
+    }
+    list_pages().find(|page| page.path == path)
 }
 
 /// Returns the path of the menu's entry that a page belongs to.

@@ -10,6 +10,7 @@ use maud::{Markup, html};
 use postrider_adapter::Advice;
 use postrider_adapter::text::{format_size, format_time};
 use postrider_core::Clock;
+use postrider_host::fleet::MemberState;
 use postrider_host::progress::Progress;
 use postrider_relay::{SinkState, SystemClock};
 
@@ -29,6 +30,8 @@ use crate::series::{Point, Span};
 const REFRESH_SECONDS: u32 = 5;
 /// A visitor of the demo waits to see what a switch does.
 const DEMO_REFRESH_SECONDS: u32 = 2;
+/// Each refresh for a member that does not run here connects to its database.
+const INACTIVE_REFRESH_SECONDS: u32 = 30;
 /// Progress is read every 10 s. Three missing reads mean that the database does not answer.
 const STALE_AFTER: Duration = Duration::from_secs(35);
 /// The overview must show even when the database hangs.
@@ -115,7 +118,8 @@ views! {
         kind: &'static str,
         /// Where it delivers, without secrets.
         destination: String,
-        /// At this relay: flowing, paused, stalled, outage, halted or starting.
+        /// At this relay: flowing, paused, stalled, outage, halted or starting. For a member that
+        /// does not run here: paused, or the member's state.
         state: &'static str,
         /// Whether events wait for its rate limit at this relay. That is no failure.
         is_rate_limited: bool,
@@ -179,12 +183,16 @@ async fn read(call: &Call) -> ViewResult {
     let snapshot = running.map(|running| running.status.snapshot());
     let read_at = running.and_then(|running| running.progress.borrow().at);
     let is_stale = read_at.is_some_and(|at| SystemClock.now().since(at) > STALE_AFTER);
-    let ready = snapshot.as_ref().is_some_and(|snapshot| snapshot.ready);
+    let inactive = call.find_inactive().map(|member| member.state);
+    let ready = snapshot.as_ref().is_some_and(|snapshot| {
+        inactive.map_or(snapshot.ready, |state| state != MemberState::Failing)
+    });
     let problems = findings.iter().filter(|one| one.level == "problem").count() as u64;
     let summary = match (ready, problems, pauses.len() as u64) {
+        (false, ..) if call.member.is_some() => "This member is not ready.".to_owned(),
         (false, ..) => "This relay is not ready.".to_owned(),
         _ if is_stale => "The database cannot be read; the figures are out of date.".to_owned(),
-        (_, 0, 0) => "All sinks are delivering events.".to_owned(),
+        (_, 0, 0) => describe_health(inactive).to_owned(),
         (_, 0, pauses) => format!("{} in force.", format_count(pauses, "pause")),
         (_, problems, _) => format!("{} to look at.", format_count(problems, "problem")),
     };
@@ -200,7 +208,7 @@ async fn read(call: &Call) -> ViewResult {
         ready,
         source: source.adapter.describe(&source.section),
         group: call.config.group.to_string(),
-        relay: running.map(|running| running.id.to_string()),
+        relay: running.filter(|_| inactive.is_none()).map(|running| running.id.to_string()),
         relays_at_work: holders.len() as u64,
         partitions_held: own,
         read_at: read_at.map(format_time),
@@ -212,6 +220,15 @@ async fn read(call: &Call) -> ViewResult {
         findings,
         pauses,
     }))
+}
+
+fn describe_health(inactive: Option<MemberState>) -> &'static str {
+    match inactive {
+        None => "All sinks are delivering events.",
+        Some(MemberState::Asleep) => "This member sleeps until it has work.",
+        Some(MemberState::Elsewhere) => "Another relay has this member.",
+        Some(_) => "This member waits for its turn.",
+    }
 }
 
 fn list_mirrors(call: &Call) -> Vec<Mirror> {
@@ -257,10 +274,11 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
         let is_whole =
             |one: &Pause| one.sink == name && one.partition.is_none() && one.key.is_none();
         let own = live.iter().find(|one| one.name.as_str() == name);
-        let state = match own {
-            None => "starting",
-            Some(_) if pauses.iter().any(is_whole) => "paused",
-            Some(one) => match one.state {
+        let state = match (own, call.find_inactive()) {
+            (None, None) => "starting",
+            _ if pauses.iter().any(is_whole) => "paused",
+            (_, Some(member)) => member.state.as_str(),
+            (Some(one), None) => match one.state {
                 SinkState::Halted { .. } => "halted",
                 SinkState::Outage { .. } => "outage",
                 _ if one.is_rate_limited && !one.is_source_stalled => "flowing",
@@ -400,6 +418,9 @@ impl Sink {
 pub(super) fn plan_refresh(call: &Call, path: &str) -> (String, u32) {
     match call.console.demo {
         Some(_) => (call.params.to_link(path), DEMO_REFRESH_SECONDS),
+        None if call.find_inactive().is_some() => {
+            (call.params.to_link(path), INACTIVE_REFRESH_SECONDS)
+        }
         None => (call.params.with("cached", Some("true")).to_link(path), REFRESH_SECONDS),
     }
 }
@@ -410,6 +431,9 @@ pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
     let lines: Vec<_> = lines.map(|sink| (sink.name.as_str(), &sink.points[..])).collect();
     let has_lag = sinks.iter().all(|sink| sink.lag_seconds.is_some());
     let charts = CHARTS.iter().filter(|chart| has_lag || chart.title != "Lag");
+    // The members of a fleet share one histogram.
+    let has_latency = call.handle.fleet().is_none_or(|fleet| !fleet.is_fleet());
+    let charts = charts.filter(|chart| has_latency || chart.title != "Latency");
     let tabs = [("Last hour", None, Span::Hour), ("Last day", Some("day"), Span::Day)];
     html! {
         .heading {
@@ -443,7 +467,10 @@ impl View for Overview {
         let mut facts = vec![
             ("Source", render_text(&self.source)),
             ("Group", render_code(&self.group)),
-            ("This relay", relay),
+            (
+                "This relay",
+                call.find_inactive().map_or(relay, |one| render_badge(one.state.as_str())),
+            ),
             ("Last updated", read_at),
         ];
         facts.extend(self.next_due_at.as_deref().map(|at| ("Next event due", render_time(at))));

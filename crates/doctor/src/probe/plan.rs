@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use postrider_adapter::{ProbeRequest, ScratchSettings, run_bounded};
 use postrider_core::Error;
 use postrider_host::config::{self, Config, Requirement, SinkConfig};
@@ -35,6 +35,8 @@ pub struct ProbeOptions {
 pub struct Plan {
     /// The name of its schema, slot, group, streams and folders.
     pub name: String,
+    /// The flag that selects its route or member, with a space before it.
+    selection: String,
     pub(super) args: ProbeOptions,
     /// The user's configuration with the probe's outbox and destinations.
     pub(super) config: Config,
@@ -105,11 +107,7 @@ impl Plan {
     /// When the flags do not fit it.
     pub fn new(real: &Config, args: &ProbeOptions, name: String) -> Result<Self> {
         real.require_outbox("probe")?;
-        let text = config::read_text(&real.file, Requirement::SourceAndSinks)?;
-        // The parser's error would quote a line of the file.
-        let mut file: Table = text.parse().ok().context(
-            "the configuration file changed while the probe was starting; run the probe again",
-        )?;
+        let mut file = real.read_as_single()?;
         let mut take = |key| file.remove(key).and_then(|value| value.as_table().cloned());
         let mut source = take("source").unwrap_or_default();
         let mut relay = take("relay").unwrap_or_default();
@@ -158,16 +156,29 @@ impl Plan {
         let config = parse(&table, real)?;
         let real_sinks = real.sinks.clone();
         let args = args.clone();
-        Ok(Self { name, args, config, table, source: target, sinks, left_out, real_sinks })
+        let flag = if real.member().is_some() { "member" } else { "route" };
+        let selection = real.route().map(|own| format!(" --{flag} {own}")).unwrap_or_default();
+        Ok(Self {
+            name,
+            selection,
+            args,
+            config,
+            table,
+            source: target,
+            sinks,
+            left_out,
+            real_sinks,
+        })
     }
 
     /// Returns the command that removes what this probe has left.
     pub fn format_removal(&self) -> String {
+        let Self { name, selection, .. } = self;
         match &self.config.file {
             file if file == Path::new("postrider.toml") => {
-                format!("postrider probe --remove {}", self.name)
+                format!("postrider probe{selection} --remove {name}")
             }
-            file => format!("postrider probe --config {file:?} --remove {}", self.name),
+            file => format!("postrider probe --config {file:?}{selection} --remove {name}"),
         }
     }
 

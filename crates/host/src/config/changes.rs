@@ -4,17 +4,16 @@
 //! relays are compared. What does not: applying a change (`reload.rs`).
 //! Invariant: neither a fingerprint nor a description of a change depends on a secret's text.
 
-use std::path::Path;
-
 use postrider_adapter::{STORED_KEYS, SourceAdapter};
 use postrider_settings::{Section, Value};
 use sha2::{Digest, Sha256};
 
+use super::clients::add_files;
 use super::model::{AdapterSection, Config, SinkConfig};
 use super::serve::ServeSettings;
 
 /// Returns the names of the keys that differ, if the two sections have the same keys.
-fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
+pub(super) fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
     let pairs = old.list_values().zip(new.list_values());
     let changed = pairs.filter(|((_, old), (_, new))| match (old, new) {
         // Adapters read a rotated file by themselves.
@@ -29,17 +28,6 @@ fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
 impl SinkConfig {
     /// Returns whether both have the same kind and the same values, secrets included.
     pub fn is_same(&self, other: &Self) -> bool {
-        // A sink watches the files of its secrets, so another file is a change, too.
-        let add_files = |value: Value| {
-            let secrets = match &value {
-                Value::Secret(secret) => vec![secret],
-                Value::List(secrets) => secrets.iter().collect(),
-                Value::Table(pairs) => pairs.iter().map(|(_, secret)| secret).collect(),
-                _ => Vec::new(),
-            };
-            let files: Vec<_> = secrets.iter().map(|one| one.file().map(Path::to_owned)).collect();
-            (value, files)
-        };
         let list = |sink: &Self| -> Vec<_> {
             sink.chosen.section.list_values().map(|(_, value)| add_files(value)).collect()
         };

@@ -18,6 +18,7 @@ const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 fn list_tables() -> Vec<(&'static str, Vec<&'static Key>)> {
     let mut tables = vec![
         ("sink", DeliveryConfig::keys()),
+        ("fleet", super::fleet_settings::FleetConfig::keys()),
         ("serve", super::serve::list_keys()),
         ("serve.reader", postrider_serve::ReaderConfig::keys()),
     ];

@@ -24,6 +24,7 @@ impl Config {
         };
         section.place_of(key.name).is_some_and(|place| self.references.contains(&place.line))
             || key.name.ends_with("command")
+            || key.name == "query"
             || text.contains(['@', '='])
             || text.contains("://")
     }
@@ -87,7 +88,7 @@ impl Config {
         table
     }
 
-    fn describe_section(&self, section: &Section, nested: &[Section]) -> Json {
+    pub(super) fn describe_section(&self, section: &Section, nested: &[Section]) -> Json {
         let describe = |key: &Key, value: Value| match (&value, key.shape) {
             (_, Shape::Tables(_)) => {
                 let prefix = format!("{}.{}[", section.name, key.name);

@@ -14,9 +14,10 @@ use toml::{Table, Value};
 
 const PREFIX: &str = "POSTRIDER_";
 const SECRETS: [&str; 4] = ["_PASSWORD", "_SECRET", "_TOKEN", "_KEY"];
-const SECTIONS: [&str; 7] = ["SOURCE", "SINK", "RELAY", "ADMIN", "LOG", "TRACE", "SERVE"];
+const SECTIONS: [&str; 9] =
+    ["SOURCE", "SINK", "RELAY", "ADMIN", "LOG", "TRACE", "SERVE", "ROUTE", "FLEET"];
 /// The lists of tables. Their first entry needs no number.
-const LISTS: [&[&str]; 3] = [&["sink"], &["source", "table"], &["serve", "reader"]];
+const LISTS: [&[&str]; 4] = [&["route"], &["sink"], &["source", "table"], &["serve", "reader"]];
 
 /// Returns the variables that hold settings.
 pub(super) fn list_variables() -> BTreeMap<String, OsString> {
@@ -63,8 +64,10 @@ fn refuse(name: &str, text: &str) -> Problem {
 
 /// Returns the text of a file with the same settings. It may hold secrets.
 pub(super) fn format_toml(variables: &BTreeMap<String, OsString>) -> Result<String, Problems> {
+    let has_routes = variables.keys().any(|name| name[PREFIX.len()..].starts_with("ROUTE__"));
     // With this table, a problem names the variable that is missing.
-    let mut root = Value::Table(Table::from_iter([("source".to_owned(), Table::new().into())]));
+    let source = (!has_routes).then(|| ("source".to_owned(), Table::new().into()));
+    let mut root = Value::Table(Table::from_iter(source));
     let mut entries: Vec<_> = variables.keys().map(|name| (split_name(name), name)).collect();
     entries.sort();
     let mut problems = Vec::new();
@@ -97,7 +100,12 @@ fn split_name(name: &str) -> Vec<Step> {
             path.push(Step::Index(index));
             continue;
         }
-        if LISTS.contains(&&words[..at]) {
+        let within_route = match &words[..at] {
+            ["route", number, rest @ ..] if number.parse::<usize>().is_ok() => rest,
+            ["route", rest @ ..] if !rest.is_empty() => rest,
+            all => all,
+        };
+        if LISTS.contains(&within_route) {
             path.push(Step::Index(0));
         }
         // A shell allows neither `-` nor `.` in a name.
@@ -171,6 +179,19 @@ mod tests {
         let file = r#"source = { password = "a\"\n[log]", table = [{ hide = ["a,b", "c"] }] }
             sink = [{ headers.x-api-key = "007" }, { librdkafka."linger.ms" = "[5]" },
                     { servers = ["{topic}"] }]"#;
+        assert_eq!(found.expect("valid"), file.parse().expect("TOML"));
+    }
+
+    #[test]
+    fn routes_are_numbered_like_sinks() {
+        let found = read(&[
+            ("ROUTE__NAME", "a"),
+            ("ROUTE__SINK__URL", "b"),
+            ("ROUTE__1__SOURCE__TABLE__NAME", "c"),
+            ("ROUTE__1__SINK__0__URL", "d"),
+        ]);
+        let file = "route = [{ name = 'a', sink = [{ url = 'b' }] },
+                             { source.table = [{ name = 'c' }], sink = [{ url = 'd' }] }]";
         assert_eq!(found.expect("valid"), file.parse().expect("TOML"));
     }
 

@@ -5,6 +5,7 @@
 //! Invariant: only `build` makes a `Config`, and it reports every rule that is broken.
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +15,14 @@ use postrider_adapter::{Kinds, OpenSource, Opening, SinkAdapter, SourceAdapter};
 use postrider_core::{ConsumerName, Error, GroupName, Notice, SchemaOnOpen, Sink};
 use postrider_relay::{SinkOptions, SinkRules, SystemClock};
 use postrider_settings::units::{format_duration, to_millis};
-use postrider_settings::{Lookup, Problem, Problems, Reader, Section, Settings, SinkContext};
+use postrider_settings::{
+    Lookup, Problem, Problems, Reader, Section, Settings, SinkContext, Value,
+};
 use postrider_transport::check_plain_text;
 
 use super::admin::AdminConfig;
+use super::clients::build_shared;
+use super::member::Member;
 use super::rules::read_rules;
 use super::sections::{
     DeliveryConfig, ListenConfig, LogConfig, RelayConfig, TraceConfig, check_level,
@@ -57,6 +62,17 @@ pub struct Config {
     pub former_keys: Vec<Notice>,
     /// The settings that are allowed but weak, without those that only the source recognises.
     pub weak: Vec<Notice>,
+    pub(super) origin: Origin,
+    /// Whether its sinks use the broker clients of other routes.
+    pub(super) shares_clients: bool,
+}
+
+/// Which part of its file a configuration is.
+#[derive(Clone)]
+pub(super) enum Origin {
+    File,
+    Route,
+    Member(Member),
 }
 
 /// A section, and the adapter that its `kind` selects.
@@ -69,11 +85,18 @@ pub struct AdapterSection<A: ?Sized + 'static> {
     pub section: Section,
     /// The section's lists of tables, such as `[[source.table]]`, with their places.
     pub nested: Vec<Section>,
+    /// The keys whose values depend on the member.
+    pub(super) varying: Vec<&'static str>,
 }
 
 impl<A: ?Sized> Clone for AdapterSection<A> {
     fn clone(&self) -> Self {
-        Self { section: self.section.clone(), nested: self.nested.clone(), ..*self }
+        Self {
+            section: self.section.clone(),
+            nested: self.nested.clone(),
+            varying: self.varying.clone(),
+            ..*self
+        }
     }
 }
 
@@ -83,6 +106,22 @@ impl AdapterSection<dyn SourceAdapter> {
         let Self { adapter, section, .. } = self;
         let shown = adapter.describe(section);
         adapter.open(Opening { section, schema, clock: Arc::new(SystemClock), shown }).await
+    }
+
+    /// Returns a number that is equal for sources on one outbox, unless a value is unknown.
+    pub(super) fn identify(&self) -> Option<u64> {
+        let Self { adapter, section, .. } = self;
+        let mut hasher = DefaultHasher::new();
+        let location = adapter.locate(section);
+        (adapter.has_outbox(), &location).hash(&mut hasher);
+        for (_, value) in section.list_values().filter(|_| location.is_none()) {
+            match value {
+                Value::Text(text) => text.hash(&mut hasher),
+                Value::Secret(secret) => secret.expose().hash(&mut hasher),
+                _ => {}
+            }
+        }
+        section.unresolved.is_empty().then(|| hasher.finish())
     }
 }
 
@@ -124,12 +163,21 @@ impl SinkConfig {
 pub type OpenSink = (SinkOptions, Arc<dyn Sink>);
 
 impl Config {
-    /// Returns the route's name, which it has only in a process that runs several.
+    /// Returns the name of the route or member. A file's single route has none by itself.
     pub fn route(&self) -> Option<&str> {
-        self.source.section.route()
+        self.member().map(Member::name).or(self.source.section.route())
     }
 
+    /// Returns the member of a fleet that this is the configuration of.
+    pub fn member(&self) -> Option<&Member> {
+        if let Origin::Member(member) = &self.origin { Some(member) } else { None }
+    }
+
+    /// Names a single route. The others keep their names, which their producers have, too.
     pub(crate) fn set_route(&mut self, name: Option<&str>) {
+        if !matches!(self.origin, Origin::File) {
+            return;
+        }
         self.source.section.set_route(name);
         self.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_route(name));
         self.serve.iter_mut().for_each(|serve| serve.feed.route = name.map(str::to_owned));
@@ -139,7 +187,8 @@ impl Config {
     pub fn list_weak_settings(&self) -> Vec<Notice> {
         let AdapterSection { adapter, section, .. } = &self.source;
         let of_source = adapter.list_weak_settings(section).into_iter();
-        of_source.map(|notice| notice.prefixed("source.")).chain(self.weak.clone()).collect()
+        let prefix = format!("{}.", section.name);
+        of_source.map(|notice| notice.prefixed(&prefix)).chain(self.weak.clone()).collect()
     }
 
     /// Logs a warning for each key that the file gives under its former name.
@@ -157,9 +206,17 @@ impl Config {
         let mut problems = Reader::new("", &self.file, Lookup::Leave);
         let mut sinks = Vec::new();
         for config in &self.sinks {
-            let SinkConfig { options, chosen: AdapterSection { adapter, section, .. }, .. } =
-                config;
-            match adapter.build(section, config.make_context()) {
+            let SinkConfig {
+                options, chosen: AdapterSection { kind, adapter, section, .. }, ..
+            } = config;
+            // A file has one writer, whatever `share_clients` says.
+            let is_file = self.member().is_some() && section.place_of("path").is_some();
+            let built = if self.shares_clients || is_file {
+                build_shared(kind, *adapter, section, config.make_context())
+            } else {
+                adapter.build(section, config.make_context())
+            };
+            match built {
                 Ok(sink) => sinks.push((options.clone(), sink)),
                 Err(error) => problems.report_coded(config.locate(&error), error.code()),
             }
@@ -211,7 +268,11 @@ impl Config {
         let ServeSettings { feed, sections, .. } = self.serve.as_ref()?;
         let keeps_cursors = feed.readers.iter().any(|reader| reader.keep_cursor);
         let text = self.source.adapter.check_serve(&self.source.section, keeps_cursors).err()?;
-        Some(Problem { place: sections[0].place, key: "serve".to_owned(), text: text.to_owned() })
+        Some(Problem {
+            place: sections[0].place,
+            key: sections[0].name.clone(),
+            text: text.to_owned(),
+        })
     }
 
     /// Returns whether a sink or a reader of the feed has this consumer name.
@@ -303,6 +364,8 @@ pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>)
         references: BTreeSet::new(),
         former_keys: Vec::new(),
         weak: parts.weak,
+        origin: Origin::File,
+        shares_clients: false,
     })
 }
 

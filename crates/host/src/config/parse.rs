@@ -10,14 +10,19 @@ use postrider_adapter::{Adapter, Kind, Kinds, SinkAdapter, SourceAdapter};
 use postrider_core::{Notice, codes};
 use postrider_serve::ReaderConfig;
 use postrider_settings::{
-    ENVIRONMENT, Key, Lookup, Place, Problems, Reader, Section, Settings, Shape, describe_type,
+    Key, Lookup, Place, Problem, Problems, Reader, Section, Settings, Shape, describe_type,
     find_choice, has_reference, nearest, suggest,
 };
 use toml::de::{DeTable, DeValue};
 
+use super::filling::{Filler, set_own_value};
+use super::member::{Member, SOURCE_KEYS};
 use super::model::{self, AdapterSection, Config, ParsedSections};
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
 use super::{serve, weak};
+
+pub(super) const NO_FEED: &str =
+    "a fleet serves no feed over HTTP; use a file of its own for that database";
 
 /// What a command needs of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,54 +46,143 @@ pub(super) fn parse(
     requirement: Requirement,
     lookup: Lookup,
 ) -> Result<Config, Problems> {
-    let mut reader = Reader::new(text, file, lookup);
-    let rest = reader.parse()?;
-    let mut document = Document { kinds, reader, rest, weak: Vec::new(), references: Vec::new() };
-    let source = document.read_source();
-    let for_relay = if requirement == Requirement::Source { Lookup::Leave } else { lookup };
-    let fixed = list_fixed_sections().map(|(name, _, keys)| {
-        document.reader.lookup = if name == "admin" { for_relay } else { lookup };
-        document.read_fixed(name, keys)
-    });
-    document.reader.lookup = for_relay;
-    let serve = document.read_serve();
-    document.reader.lookup =
-        if requirement == Requirement::Serve { Lookup::Leave } else { for_relay };
-    let sinks = document.read_sinks();
-    document.report_unknown_sections();
-    let Document { mut reader, weak, references, .. } = document;
-    let config = model::build(
-        ParsedSections { kinds, source, sinks, fixed, serve, weak },
-        file,
-        &mut reader,
-    );
-    reader.check()?;
-    // An adapter would take a refused value for a missing one, so its rules come last.
-    let mut config = config.expect("a part is only missing after a problem was reported");
-    config.references = references.into_iter().collect();
-    let former_keys = reader.describe_former_keys().into_iter();
-    config.former_keys = former_keys.map(|text| codes::CONFIG_FORMER_KEY.notice(text)).collect();
-    config.check_source(&mut reader);
-    if requirement != Requirement::Source {
-        reader.problems.extend(config.check_serve());
-        reader.problems.extend(config.check_consumer_names());
-    }
-    if requirement == Requirement::Serve && config.serve.is_none() {
-        let text =
-            "is missing; add [[serve.reader]] with `name` and `token`, or [serve] with open = true";
-        reader.report(Place::START, "serve", text);
-    }
-    if requirement == Requirement::SourceAndSinks {
-        if config.sinks.is_empty() && config.serve.is_none() {
-            let is_file = file != Path::new(ENVIRONMENT);
-            let remedy =
-                if is_file { "add [[sink]] with `kind`" } else { "set POSTRIDER_SINK__KIND" };
-            let text = format!("is missing; {remedy}, so that events have somewhere to go");
-            reader.report(Place::START, "sink", &text);
+    let input = Input { kinds, text, file, requirement, lookup };
+    input.parse_route(input.start_reader().parse()?, Role::Single)
+}
+
+/// A file, and how it is to be read.
+#[derive(Clone, Copy)]
+pub(super) struct Input<'a> {
+    pub(super) kinds: Kinds,
+    pub(super) text: &'a str,
+    pub(super) file: &'a Path,
+    pub(super) requirement: Requirement,
+    pub(super) lookup: Lookup,
+}
+
+/// What a source and its sinks are read as.
+#[derive(Clone, Copy)]
+pub(super) enum Role<'a> {
+    Single,
+    /// The `[[route]]` that starts at `place`.
+    Route {
+        index: usize,
+        place: Place,
+    },
+    Control,
+    /// A fleet's template with its placeholders.
+    Template,
+    Member(&'a Member),
+}
+
+impl Role<'_> {
+    /// Returns a section's name in messages, and its name between the brackets of the file.
+    fn name_section(self, section: &str) -> [String; 2] {
+        match self {
+            Self::Route { index, .. } => {
+                [format!("route[{index}].{section}"), format!("route.{section}")]
+            }
+            Self::Control => ["fleet.control"; 2].map(str::to_owned),
+            Self::Single | Self::Template | Self::Member(_) => [section; 2].map(str::to_owned),
         }
-        reader.problems.extend(config.check_sinks());
     }
-    reader.check().map(|()| config)
+
+    /// Returns where a missing section is reported.
+    fn place(self) -> Place {
+        if let Self::Route { place, .. } = self { place } else { Place::START }
+    }
+}
+
+impl<'a> Input<'a> {
+    pub(super) fn start_reader(self) -> Reader<'a> {
+        Reader::new(self.text, self.file, self.lookup)
+    }
+
+    pub(super) fn refuse(self, place: Place, key: &str, text: &str) -> Problems {
+        let problem = Problem { place: Some(place), key: key.to_owned(), text: text.to_owned() };
+        Problems::new(self.file, vec![problem])
+    }
+
+    /// Reads and checks the sections of one route.
+    pub(super) fn parse_route(self, rest: DeTable<'a>, role: Role<'a>) -> Result<Config, Problems> {
+        let Self { kinds, file, requirement, lookup, .. } = self;
+        let reader = self.start_reader();
+        let (weak, references) = Default::default();
+        let mut document = Document { kinds, role, reader, rest, weak, references };
+        let source = document.read_source();
+        let for_relay = if requirement == Requirement::Source { Lookup::Leave } else { lookup };
+        let fixed = list_fixed_sections().map(|(name, _, keys)| {
+            document.reader.lookup = if name == "admin" { for_relay } else { lookup };
+            document.read_fixed(name, keys)
+        });
+        document.reader.lookup = for_relay;
+        let serve = document.read_serve();
+        document.reader.lookup =
+            if requirement == Requirement::Serve { Lookup::Leave } else { for_relay };
+        let sinks = document.read_sinks();
+        document.report_unknown_sections();
+        let Document { mut reader, weak, references, .. } = document;
+        let sections = ParsedSections { kinds, source, sinks, fixed, serve, weak };
+        let config = model::build(sections, file, &mut reader);
+        reader.check()?;
+        // An adapter would take a refused value for a missing one, so its rules come last.
+        let mut config = config.expect("a part is only missing after a problem was reported");
+        config.references = references.into_iter().collect();
+        let former_keys = reader.describe_former_keys().into_iter();
+        config.former_keys =
+            former_keys.map(|text| codes::CONFIG_FORMER_KEY.notice(text)).collect();
+        if !matches!(role, Role::Template) {
+            config.check_source(&mut reader);
+        }
+        self.check_requirement(&config, role, &mut reader);
+        reader.check().map(|()| config)
+    }
+
+    fn check_requirement(self, config: &Config, role: Role<'_>, reader: &mut Reader<'_>) {
+        if self.requirement != Requirement::Source {
+            reader.problems.extend(config.check_serve());
+            reader.problems.extend(config.check_consumer_names());
+        }
+        if self.requirement == Requirement::Serve && config.serve.is_none() {
+            let [name, header] = role.name_section("serve");
+            let text = match role {
+                Role::Template => NO_FEED,
+                _ => &format!(
+                    "is missing; add [[{header}.reader]] with `name` and `token`, or [{header}] \
+                     with open = true"
+                ),
+            };
+            reader.report(role.place(), &name, text);
+        }
+        if self.requirement == Requirement::SourceAndSinks {
+            if config.sinks.is_empty() && config.serve.is_none() {
+                let [key, header] = role.name_section("sink");
+                let problem = Problem { place: Some(role.place()), key, text: String::new() };
+                let remedy = match problem.find_variable(self.file) {
+                    Some(variable) => format!("set {variable}__KIND"),
+                    None => format!("add [[{header}]] with `kind`"),
+                };
+                let text = format!("is missing; {remedy}, so that events have somewhere to go");
+                reader.problems.push(Problem { text, ..problem });
+            }
+            reader.problems.extend(config.check_sinks());
+        }
+    }
+}
+
+/// Returns the value, or adds its problems to `reader`. Those of a shared section count once.
+pub(super) fn collect_problems<T>(
+    result: Result<T, Problems>,
+    reader: &mut Reader<'_>,
+) -> Option<T> {
+    if let Err(problems) = &result {
+        for problem in problems.list() {
+            if !reader.problems.contains(problem) {
+                reader.report_coded(problem.clone(), Some(problems.find_code(problem)));
+            }
+        }
+    }
+    result.ok()
 }
 
 /// Names the kind that an unknown word probably means. In a family, the first kind is the default.
@@ -145,6 +239,7 @@ pub(super) fn find_kind<A: ?Sized>(
 
 struct Document<'a> {
     kinds: Kinds,
+    role: Role<'a>,
     reader: Reader<'a>,
     /// The sections that were not read yet.
     rest: DeTable<'a>,
@@ -211,32 +306,45 @@ impl<'a> Document<'a> {
     }
 
     fn read_source(&mut self) -> Option<AdapterSection<dyn SourceAdapter>> {
+        let [name, header] = self.role.name_section("source");
         let Some((place, value)) = self.take("source") else {
-            self.reader.report(
-                Place::START,
-                "source",
-                "is missing; add [source] with `kind` and `url`",
-            );
+            let text = format!("is missing; add [{header}] with `kind` and `url`");
+            self.reader.report(self.role.place(), &name, &text);
             return None;
         };
-        let table = self.expect_table("source", place, value, "[source] once")?;
-        self.read_kind("source", place, table, self.kinds.sources, Vec::new())
+        let table = self.expect_table(&name, place, value, &format!("[{header}] once"))?;
+        let mut source = self.read_kind(&name, place, table, self.kinds.sources, Vec::new())?;
+        if matches!(self.role, Role::Single | Role::Route { .. }) {
+            return Some(source);
+        }
+        let AdapterSection { adapter, section, .. } = &mut source;
+        for key in adapter.keys() {
+            let default = adapter.list_member_defaults().iter().find(|it| it.0 == key.name);
+            if let Some((_, number)) = default.filter(|_| section.place_of(key.name).is_none()) {
+                let done = section.set(key, number.to_string().into(), place);
+                done.expect("a kind's default fits its key");
+            }
+            if let Role::Member(member) = self.role {
+                let done = set_own_value(section, key, member, self.reader.lookup);
+                self.reader.problems.extend(done.err());
+            }
+        }
+        Some(source)
     }
 
     fn read_sinks(&mut self) -> Vec<AdapterSection<dyn SinkAdapter>> {
         let Some((place, value)) = self.take("sink") else { return Vec::new() };
+        let [name, header] = self.role.name_section("sink");
+        let header = format!("[[{header}]]");
         let DeValue::Array(list) = value else {
-            self.reader.report(
-                place,
-                "sink",
-                "must be a list of tables; write [[sink]] with double brackets",
-            );
+            let text = format!("must be a list of tables; write {header} with double brackets");
+            self.reader.report(place, &name, &text);
             return Vec::new();
         };
         let sinks = list.into_iter().enumerate().filter_map(|(index, item)| {
-            let name = format!("sink[{index}]");
+            let name = format!("{name}[{index}]");
             let place = self.reader.place_of(&item);
-            let table = self.expect_table(&name, place, item.into_inner(), "[[sink]]")?;
+            let table = self.expect_table(&name, place, item.into_inner(), &header)?;
             self.read_kind(&name, place, table, self.kinds.sinks, DeliveryConfig::keys())
         });
         sinks.collect()
@@ -245,25 +353,24 @@ impl<'a> Document<'a> {
     /// Returns `[serve]` and then its readers, or nothing.
     fn read_serve(&mut self) -> Vec<Section> {
         let Some((place, value)) = self.take("serve") else { return Vec::new() };
-        let Some(mut table) = self.expect_table("serve", place, value, "[serve]") else {
+        let [name, header] = self.role.name_section("serve");
+        let Some(mut table) = self.expect_table(&name, place, value, &format!("[{header}]")) else {
             return Vec::new();
         };
         let readers = table.remove(serve::READER);
-        let mut sections = vec![self.read_section("serve", place, &table, serve::list_keys())];
+        let mut sections = vec![self.read_section(&name, place, &table, serve::list_keys())];
         let Some(readers) = readers else { return sections };
         let place = self.reader.place_of(&readers);
+        let header = format!("[[{header}.reader]]");
         let DeValue::Array(list) = readers.into_inner() else {
-            self.reader.report(
-                place,
-                "serve.reader",
-                "must be a list of tables; write [[serve.reader]]",
-            );
+            let text = format!("must be a list of tables; write {header}");
+            self.reader.report(place, &format!("{name}.reader"), &text);
             return sections;
         };
         for (index, item) in list.into_iter().enumerate() {
-            let name = format!("serve.reader[{index}]");
+            let name = format!("{name}.reader[{index}]");
             let place = self.reader.place_of(&item);
-            let table = self.expect_table(&name, place, item.into_inner(), "[[serve.reader]]");
+            let table = self.expect_table(&name, place, item.into_inner(), &header);
             let keys = ReaderConfig::keys();
             sections.extend(table.map(|table| self.read_section(&name, place, &table, keys)));
         }
@@ -283,8 +390,60 @@ impl<'a> Document<'a> {
         table.remove(KIND);
         keys.extend(adapter.keys());
         let nested = self.read_nested(name, &table, &keys);
-        let section = self.read_section(name, place, &table, keys);
-        Some(AdapterSection { kind, adapter, section, nested })
+        let (section, varying) = match self.role {
+            Role::Template => self.read_template(name, place, table, keys, None),
+            Role::Member(member) => self.read_template(name, place, table, keys, Some(member)),
+            _ => (self.read_section(name, place, &table, keys), Vec::new()),
+        };
+        Some(AdapterSection { kind, adapter, section, nested, varying })
+    }
+
+    /// Reads a section of a fleet's template. Also returns the keys that depend on the member.
+    fn read_template(
+        &mut self,
+        name: &str,
+        place: Place,
+        mut table: DeTable<'_>,
+        keys: Vec<&'static Key>,
+        member: Option<&Member>,
+    ) -> (Section, Vec<&'static str>) {
+        let mut filler = Filler::new(member);
+        // The keys whose values are not in the template, or not known without a member.
+        let mut open = Vec::new();
+        for key in &keys {
+            let full = format!("{name}.{}", key.name);
+            let written = key.was.filter(|was| table.contains_key(*was)).unwrap_or(key.name);
+            let is_open = match table.get_mut(written) {
+                _ if member.is_some_and(|member| member.find(&full).is_some()) => true,
+                None => {
+                    let may_come = name == "source" && SOURCE_KEYS.contains(&key.name);
+                    may_come && key.required && member.is_none()
+                }
+                Some(value) => match filler.fill_references(key, value.get_mut()) {
+                    Ok(()) => member.is_none() && filler.varying.contains(&key.name),
+                    Err(cause) => {
+                        let place = Some(self.reader.place_of(value));
+                        let locate = |text: &str| Problem { place, key: full, text: text.into() };
+                        self.reader.problems.push(cause.into_problem(locate));
+                        true
+                    }
+                },
+            };
+            if is_open {
+                table.remove(written);
+                open.push(key.name);
+            }
+        }
+        let earlier = self.reader.problems.len();
+        let mut section = self.read_section(name, place, &table, keys);
+        let mut found = self.reader.problems.split_off(earlier);
+        found.retain(|problem| open.iter().all(|key| problem.key != format!("{name}.{key}")));
+        if member.is_some() {
+            found.extend(filler.fill_section(&mut section));
+        }
+        self.reader.problems.extend(found);
+        section.unresolved.extend(&open);
+        (section, [open, filler.varying].concat())
     }
 
     /// Reads a section's lists of tables for their places. The section reports their problems.
@@ -311,12 +470,13 @@ impl<'a> Document<'a> {
         for key in self.rest.keys() {
             let hint = match nearest(
                 key.get_ref(),
-                ["source", "sink", "serve"].into_iter().chain(fixed),
+                ["source", "sink", "serve", "route", "fleet"].into_iter().chain(fixed),
             ) {
-                Some("sink") => "did you mean [[sink]]?".to_owned(),
+                Some(list @ ("sink" | "route")) => format!("did you mean [[{list}]]?"),
+                None if key.get_ref() == "control" => "did you mean [fleet.control]?".to_owned(),
                 Some(section) => format!("did you mean [{section}]?"),
                 None => format!(
-                    "the valid sections are [source], [[sink]], [serve], [{}]",
+                    "the valid sections are [source], [[sink]], [serve], [{}], [[route]], [fleet]",
                     fixed.join("], [")
                 ),
             };

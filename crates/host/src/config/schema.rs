@@ -9,7 +9,9 @@ use postrider_serve::{ReaderConfig, ServeConfig};
 use postrider_settings::{Key, Settings, Shape};
 use serde_json::{Map, Value as Json, json};
 
-use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
+use super::fleet_settings::FleetConfig;
+use super::member::SOURCE_KEYS;
+use super::sections::{CONTROL, DeliveryConfig, KIND, ROUTE_SECTIONS, list_fixed_sections};
 use super::serve;
 
 /// Builds the whole schema.
@@ -26,15 +28,76 @@ pub fn build_schema(kinds: Kinds) -> Json {
     for (name, doc, keys) in list_fixed_sections() {
         properties[name] = describe_table(doc, &keys, Vec::new());
     }
+    let complete = move_required_keys(&mut properties["source"]);
+    properties["route"] = describe_routes();
+    properties["fleet"] = describe_fleet(kinds);
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "postrider.toml",
         "description": "Configuration of the postrider binary.",
         "type": "object",
         "properties": properties,
-        "required": ["source"],
         "additionalProperties": false,
+        "if": { "required": ["route"] },
+        "then": {
+            "properties": { "source": false, "sink": false, "serve": false, "fleet": false },
+        },
+        "else": {
+            "required": ["source"],
+            "if": { "required": ["fleet"] },
+            "then": { "properties": { "serve": false } },
+            "else": { "properties": { "source": { "$ref": COMPLETE } } },
+        },
+        "$defs": { "complete": complete },
     })
+}
+
+/// A source that has the keys which a fleet's template may leave to its members.
+const COMPLETE: &str = "#/$defs/complete";
+
+/// Makes those keys optional, and returns a schema that demands them.
+fn move_required_keys(source: &mut Json) -> Json {
+    let kinds = source["oneOf"].as_array_mut().into_iter().flatten().map(|kind| {
+        let all = kind["required"].take();
+        let names = all.as_array().into_iter().flatten().filter_map(Json::as_str);
+        kind["required"] = names.filter(|name| !SOURCE_KEYS.contains(name)).collect();
+        let is_kind = json!({ "properties": { KIND: { "const": kind["title"] } } });
+        json!({ "if": is_kind, "then": { "required": all } })
+    });
+    json!({ "allOf": kinds.collect::<Vec<_>>() })
+}
+
+fn describe_routes() -> Json {
+    let doc = "One of several sources, with its sinks.";
+    let mut route = describe_table(doc, &[], vec!["name", "source"]);
+    let properties = &mut route["properties"];
+    properties["name"] = json!({
+        "type": "string",
+        "pattern": "^[A-Za-z0-9_-]{1,64}$",
+        "description": "The route's name in commands, logs, metrics and the names of producers.",
+    });
+    for name in ROUTE_SECTIONS {
+        properties[name] = json!({ "$ref": format!("#/properties/{name}") });
+    }
+    properties["source"]["allOf"] = json!([{ "$ref": COMPLETE }]);
+    json!({ "type": "array", "description": doc, "minItems": 1, "items": route })
+}
+
+fn describe_fleet(kinds: Kinds) -> Json {
+    let mut fleet = describe_table(FleetConfig::DOC, &FleetConfig::keys(), Vec::new());
+    let either = json!([{ "required": ["folder"] }, { "required": ["query"] }]);
+    fleet["allOf"] = json!([{ "oneOf": either }]);
+    fleet["dependentRequired"] = json!({ "query": [CONTROL] });
+    let mut sources = describe_kinds(kinds.sources, &[])["oneOf"].take();
+    let kinds = sources.as_array_mut().into_iter().flatten();
+    for required in kinds.filter_map(|kind| kind["required"].as_array_mut()) {
+        required.retain(|name| name != KIND);
+    }
+    fleet["properties"][CONTROL] = json!({
+        "description": "The database for `query`, and for sharing the members between relays.",
+        "anyOf": sources,
+    });
+    fleet
 }
 
 fn describe_kinds<A: Adapter + ?Sized>(kinds: &[Kind<A>], shared: &[&Key]) -> Json {

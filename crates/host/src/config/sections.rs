@@ -16,6 +16,12 @@ use super::rules::RulesConfig;
 
 /// The key that selects the kind of a source or sink.
 pub(super) const KIND: &str = "kind";
+/// The key of `[fleet]` that holds the control database.
+pub(super) const CONTROL: &str = "control";
+/// The sections that each `[[route]]` may have.
+pub(super) const ROUTE_SECTIONS: [&str; 4] = ["source", "sink", "relay", "serve"];
+/// The sections that stand once in every file.
+pub(super) const PROCESS_SECTIONS: [&str; 3] = ["admin", "log", "trace"];
 
 /// Returns the name, the description and the keys of each section that has no `kind`.
 pub(super) fn list_fixed_sections() -> [(&'static str, &'static str, Vec<&'static Key>); 4] {

@@ -15,6 +15,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::differences;
 use super::parse::find_kind;
+use super::sections::CONTROL;
+use super::template::add_kind;
 
 /// The parts of an address that used to be enough to turn TLS off, in lower case.
 const TLS_OFF: [&str; 5] =
@@ -39,12 +41,15 @@ pub fn plan(kinds: Kinds, text: &str, file: &Path) -> Result<Plan, Problems> {
     let mut reader = Reader::new(text, file, Lookup::Leave);
     let document = reader.parse()?;
     let mut upgrade = Upgrade { reader, edits: Vec::new(), plan: Plan::default() };
-    if let Some(source) = document.get("source") {
-        upgrade.visit("source", source, kinds.sources);
+    upgrade.visit_route("", &document, kinds);
+    let routes = document.get("route").and_then(|routes| routes.get_ref().as_array());
+    for (index, route) in routes.into_iter().flatten().enumerate() {
+        if let Some(route) = route.get_ref().as_table() {
+            upgrade.visit_route(&format!("route[{index}]."), route, kinds);
+        }
     }
-    let sinks = document.get("sink").and_then(|sinks| sinks.get_ref().as_array());
-    for (index, sink) in sinks.into_iter().flatten().enumerate() {
-        upgrade.visit(&format!("sink[{index}]"), sink, kinds.sinks);
+    if let Some(control) = document.get("fleet").and_then(|fleet| fleet.get_ref().get(CONTROL)) {
+        upgrade.visit("fleet.control", &add_kind(control.clone(), &document, kinds), kinds.sources);
     }
     if let Some(trace) = document.get("trace").and_then(|trace| trace.get_ref().as_table()) {
         upgrade.add_notes("trace", differences::OF_TRACE, trace);
@@ -66,6 +71,16 @@ struct Upgrade<'a> {
 }
 
 impl Upgrade<'_> {
+    fn visit_route(&mut self, prefix: &str, route: &DeTable<'_>, kinds: Kinds) {
+        if let Some(source) = route.get("source") {
+            self.visit(&format!("{prefix}source"), source, kinds.sources);
+        }
+        let sinks = route.get("sink").and_then(|sinks| sinks.get_ref().as_array());
+        for (index, sink) in sinks.into_iter().flatten().enumerate() {
+            self.visit(&format!("{prefix}sink[{index}]"), sink, kinds.sinks);
+        }
+    }
+
     fn visit<A: Adapter + ?Sized>(
         &mut self,
         name: &str,

@@ -82,7 +82,7 @@ fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<Noti
         Some(("env", _)) => None,
         Some(("file", path)) => describe_if_public(&section.folder.join(path)),
         _ if ADDRESSES.contains(&key) && !has_password(text) => None,
-        _ if !ADDRESSES.contains(&key) && has_reference(text) => None,
+        _ if !ADDRESSES.contains(&key) && (has_reference(text) || text.contains("{label")) => None,
         _ => Some(codes::CONFIG_SECRET.notice(
             "the configuration file holds this secret in plain text; write \"env:NAME\" or \
              \"file:PATH\" instead",
@@ -94,7 +94,7 @@ fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<Noti
 /// Finds a secret with spaces around it. They can't be removed, because they may belong to it.
 fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
     // The listeners trim their tokens.
-    let is_trimmed = section.name == "admin" || section.name.starts_with("serve");
+    let is_trimmed = section.name == "admin" || section.name.contains("serve");
     let secrets = match section.list_values().find(|(one, _)| one.name == key.name)?.1 {
         Value::Secret(secret) if !is_trimmed => vec![secret],
         Value::List(secrets) => secrets,
@@ -110,17 +110,20 @@ fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
     })
 }
 
-fn is_secret_name(name: &str) -> bool {
+pub(super) fn is_secret_name(name: &str) -> bool {
     let name = name.trim_end().to_ascii_lowercase();
     // PostgreSQL's `sslkey` is a path.
     !name.ends_with("sslkey") && SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
 }
 
 /// Returns whether a URL or a connection string appears to hold a password.
-fn has_password(address: &str) -> bool {
+pub(super) fn has_password(address: &str) -> bool {
     let authority = address.split_once("://").and_then(|(_, rest)| rest.split('/').next());
     let login = authority.and_then(|authority| authority.rsplit_once('@'));
-    let is_variable = |text: &str| text.trim_start_matches(['=', '\'', '"', '{']).starts_with("${");
+    let is_variable = |text: &str| {
+        let text = text.trim_start_matches(['=', '\'', '"']);
+        text.trim_start_matches('{').starts_with("${") || text.starts_with("{label")
+    };
     // In a URL's query, a value in braces is a placeholder of a template.
     let is_placeholder = |at: usize| address[at..].starts_with("={") && address[..at].contains('?');
     let is_secret_at = |at: usize| {

@@ -42,6 +42,8 @@ pub(crate) struct EntryEncoder {
     pub first_attributes: Vec<String>,
     pub is_fifo: bool,
     pub is_fair: bool,
+    /// Ends each deduplication id, because two members of a fleet may have the same event id.
+    pub id_suffix: String,
 }
 
 impl EntryEncoder {
@@ -78,7 +80,7 @@ impl EntryEncoder {
             body,
             attributes: pack_attributes(all),
             group: (self.is_fifo || self.is_fair).then(|| encode_group(event.key().as_str())),
-            deduplication_id: self.is_fifo.then_some(id),
+            deduplication_id: self.is_fifo.then(|| id + &self.id_suffix),
         }
     }
 }

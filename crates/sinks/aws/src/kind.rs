@@ -1,29 +1,34 @@
 //! What a route, the doctor and the probe need to know about these sinks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::Observation::{self, AsAssumed, Inconclusive, Otherwise};
 use postrider_adapter::{
-    Assumptions, Checklist, CodeGroups, Declare, Experiment, ScratchSettings, SinkAdapter,
-    skip_varying_destination,
+    Assumptions, Checklist, CodeGroups, Declare, Experiment, ScratchSettings, SharedParts,
+    SinkAdapter, skip_varying_destination,
 };
 use postrider_core::{Error, Outcome, PartitionId, Publish, Record, Result, Sink};
-use postrider_settings::{Section, Settings, SinkSettings};
+use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 
 use crate::codes;
 use crate::config::{SnsConfig, SqsConfig};
+use crate::publish::AwsSink;
 use crate::target::{self, Service, Target};
 
 /// `kind = "sqs"`.
-pub const SQS: AwsKind<SqsConfig> = AwsKind { service: &target::SQS, parse: Target::parse_queue };
+pub const SQS: AwsKind<SqsConfig> =
+    AwsKind { service: &target::SQS, parse: Target::parse_queue, create: AwsSink::for_queue };
 /// `kind = "sns"`.
-pub const SNS: AwsKind<SnsConfig> = AwsKind { service: &target::SNS, parse: Target::parse_topic };
+pub const SNS: AwsKind<SnsConfig> =
+    AwsKind { service: &target::SNS, parse: Target::parse_topic, create: AwsSink::for_topic };
 
 /// The kind that has these settings.
 pub struct AwsKind<C> {
     service: &'static Service,
     parse: fn(&C) -> Result<Target>,
+    create: fn(&C) -> Result<AwsSink>,
 }
 
 impl<C: Settings> AwsKind<C> {
@@ -47,6 +52,27 @@ impl<C: Settings> Declare for AwsKind<C> {
 
 #[async_trait]
 impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
+    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        self.build_shared(section, context, &mut SharedParts::default())
+    }
+
+    fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
+        Some(&["queue_url", "topic_arn", "source"])
+    }
+
+    fn build_shared(
+        &self,
+        section: &Section,
+        _: SinkContext,
+        parts: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        let mut sink = (self.create)(&C::read(section))?;
+        sink.encoder.id_suffix.extend(section.member().map(|member| format!("/{member}")));
+        let Target { region, endpoint, .. } = &sink.target;
+        parts.share(&format!("{region} {endpoint:?}"), &mut sink.login);
+        Ok(Arc::new(sink))
+    }
+
     fn list_hosts(&self, section: &Section) -> Vec<String> {
         Vec::from_iter(self.find_target(section).map(|target| match target.endpoint {
             Some(url) => url.authority().to_owned(),

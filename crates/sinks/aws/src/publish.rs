@@ -44,9 +44,9 @@ const DEDUP_WINDOW: Duration = Duration::from_secs(300);
 /// # Cancellation
 /// After a dropped `publish`, the events are sent again with the same deduplication ids.
 pub struct AwsSink {
-    target: Target,
-    login: Reloading<Login>,
-    encoder: EntryEncoder,
+    pub(crate) target: Target,
+    pub(crate) login: Arc<Reloading<Login>>,
+    pub(crate) encoder: EntryEncoder,
     max_message_bytes: usize,
     unroutable: Unroutable,
     connect_timeout: Duration,
@@ -88,8 +88,9 @@ impl AwsSink {
                 first_attributes: config.first_attributes.clone(),
                 is_fifo: target.is_fifo(),
                 is_fair: config.fair_queue,
+                id_suffix: String::new(),
             },
-            login: Reloading::new((config.clone(), target.clone()), &config.tls)?,
+            login: Arc::new(Reloading::new((config.clone(), target.clone()), &config.tls)?),
             target,
             max_message_bytes,
             unroutable: config.unroutable,

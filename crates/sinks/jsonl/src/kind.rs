@@ -1,15 +1,18 @@
 //! What a route, the doctor and the probe need to know about this sink.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, Declare, FileContent, Finding, ScratchSettings, SinkAdapter, examine_file,
+    Checklist, Declare, FileContent, Finding, ScratchSettings, SharedParts, SinkAdapter,
+    examine_file,
 };
-use postrider_core::{Error, Result, codes};
-use postrider_settings::{Section, Settings};
+use postrider_core::{Error, Result, Sink, codes};
+use postrider_settings::{Section, Settings, SinkContext};
 
 use crate::config::JsonlConfig;
+use crate::publish::JsonLines;
 
 /// `kind = "jsonl"`.
 pub struct JsonlKind;
@@ -20,6 +23,22 @@ impl Declare for JsonlKind {
 
 #[async_trait]
 impl SinkAdapter for JsonlKind {
+    /// A file has one writer.
+    fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
+        Some(&[])
+    }
+
+    fn build_shared(
+        &self,
+        section: &Section,
+        context: SinkContext,
+        parts: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        let mut sink = Arc::new(JsonLines::new(&JsonlConfig::read(section), context.clock)?);
+        parts.share("sink", &mut sink);
+        Ok(sink)
+    }
+
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
         let config = JsonlConfig::read(section);
         if !config.is_standard_output() {

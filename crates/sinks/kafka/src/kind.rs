@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Outcome, ScratchSettings, SinkAdapter, skip_varying_destination,
+    Checklist, CodeGroups, Declare, Outcome, ScratchSettings, SharedParts, SinkAdapter,
+    skip_varying_destination,
 };
 use postrider_core::{Result, Sink, Step};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
@@ -13,6 +14,7 @@ use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 use crate::codes;
 use crate::config::KafkaConfig;
 use crate::login::parse_host;
+use crate::sink::Kafka;
 
 /// `kind = "kafka"`.
 pub struct KafkaKind;
@@ -27,6 +29,24 @@ impl Declare for KafkaKind {
 impl SinkAdapter for KafkaKind {
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         add_route(KafkaConfig::read(section), section.route()).build(context)
+    }
+
+    /// A transactional producer belongs to one partition of one outbox.
+    fn list_unshared_keys(&self, section: &Section) -> Option<&'static [&'static str]> {
+        KafkaConfig::read(section).transactions.is_none().then_some(&["topic", "source"])
+    }
+
+    /// The producer for refused events is not shared, so that they delay no other member.
+    fn build_shared(
+        &self,
+        section: &Section,
+        _: SinkContext,
+        parts: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        let config = KafkaConfig::read(section);
+        let mut sink = Kafka::with_login(&config, |login| parts.share("login", login))?;
+        parts.share("producer", &mut sink.full);
+        Ok(Arc::new(sink))
     }
 
     fn creating_key(&self) -> Option<&'static str> {
@@ -75,7 +95,6 @@ fn add_route(mut config: KafkaConfig, route: Option<&str>) -> KafkaConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::Kafka;
 
     #[test]
     fn only_a_named_route_changes_the_name_of_transactions() {

@@ -61,7 +61,7 @@ pub struct Kafka {
     unroutable: Unroutable,
     missing: MissingTopics,
     pub(crate) timeout: Duration,
-    pub(crate) full: SharedConnection<Link>,
+    pub(crate) full: Arc<SharedConnection<Link>>,
     /// For events that were refused together with others.
     pub(crate) alone: SharedConnection<Link>,
     /// For a backlog of many keys.
@@ -81,13 +81,22 @@ impl Kafka {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible or unsafe
     /// settings, naming the key.
     pub fn new(config: &KafkaConfig) -> Result<Self> {
+        Self::with_login(config, |_| ())
+    }
+
+    /// Like [`Self::new`], but `replace` may put another sink's login in place of its own.
+    pub(crate) fn with_login(
+        config: &KafkaConfig,
+        replace: impl FnOnce(&mut Arc<Login>),
+    ) -> Result<Self> {
         let refused = |error: String| Error::permanent(format!("topic: {error}"));
         let topic = Template::parse(&config.topic).map_err(|error| refused(error.to_string()))?;
         let notes_topic = config.transactions_topic.clone();
         if let Some(why) = topic.constant().and_then(|it| find_topic_problem(it, &notes_topic)) {
             return Err(refused(why));
         }
-        let login = Arc::new(Login::new(config)?);
+        let mut login = Arc::new(Login::new(config)?);
+        replace(&mut login);
         let timeout = config.timeout;
         let transactions = config.transactions.as_deref().map(|name| {
             let own = (name, config.transactions_topic.as_str());
@@ -107,7 +116,7 @@ impl Kafka {
             unroutable: config.unroutable,
             missing: MissingTopics::default(),
             timeout,
-            full: SharedConnection::new("Kafka", Link::is_up),
+            full: Arc::new(SharedConnection::new("Kafka", Link::is_up)),
             alone: SharedConnection::new("Kafka", Link::is_up),
             asking: Mutex::new(()),
         })

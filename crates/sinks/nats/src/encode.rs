@@ -63,6 +63,16 @@ pub(crate) fn check_subject(subject: &str) -> Result<()> {
     Ok(())
 }
 
+/// Makes the id `ID/MEMBER`. A stream takes an id once, and two members may have the same one.
+/// `postrider-id` gets the plain id.
+pub(crate) fn add_member_to_id(headers: &mut String, member: &str) {
+    let start = headers.find(MESSAGE_ID).expect("every message has an id");
+    let start = start + MESSAGE_ID.len() + ": ".len();
+    let end = start + uuid::fmt::Hyphenated::LENGTH;
+    let rest = format!("/{member}\r\npostrider-id: {}", &headers[start..end]);
+    headers.insert_str(end, &rest);
+}
+
 /// Replaces `text` with the headers of an event's message.
 ///
 /// # Errors

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Outcome, ScratchSettings, SinkAdapter, TlsEndpoint,
-    TlsPreamble, skip_varying_destination,
+    Checklist, CodeGroups, Declare, Outcome, ScratchSettings, SharedParts, SinkAdapter,
+    TlsEndpoint, TlsPreamble, skip_varying_destination,
 };
-use postrider_core::{Error, Result, Step};
-use postrider_settings::{Section, Settings};
+use postrider_core::{Error, Result, Sink, Step};
+use postrider_settings::{Section, Settings, SinkContext};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
@@ -30,6 +30,27 @@ impl Declare for NatsKind {
 
 #[async_trait]
 impl SinkAdapter for NatsKind {
+    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        self.build_shared(section, context, &mut SharedParts::default())
+    }
+
+    fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
+        Some(&["subject", "stream", "source"])
+    }
+
+    fn build_shared(
+        &self,
+        section: &Section,
+        context: SinkContext,
+        parts: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        let mut sink = Nats::new(&NatsConfig::read(section).retry(context.retry))?;
+        sink.member = section.member().map(str::to_owned);
+        parts.share("link", &mut sink.link);
+        parts.share("announced", &mut sink.announced);
+        Ok(Arc::new(sink))
+    }
+
     fn describe_dropping(&self, _: &Section) -> Option<String> {
         Some("NATS drops events that the stream got within its duplicate window".to_owned())
     }

@@ -44,14 +44,16 @@ const MAX_SUBJECT_BYTES: usize = 3_500;
 /// sent again under the same `Nats-Msg-Id`, which the stream drops within its duplicate window.
 pub struct Nats {
     login: Reloading<Login>,
-    announced: Arc<AnnouncedServers>,
+    pub(crate) announced: Arc<AnnouncedServers>,
     subject: Template,
     stream: Option<String>,
     pub(crate) pipelining: Option<Pipelining>,
     encoder: Encoder,
     unroutable: Unroutable,
     pub(crate) timeout: Duration,
-    pub(crate) link: SharedConnection<Link>,
+    pub(crate) link: Arc<SharedConnection<Link>>,
+    /// The fleet's member whose events these are.
+    pub(crate) member: Option<String>,
     pub(crate) under_way: Semaphore,
     /// The stream's duplicate window in milliseconds, once it is known; 0 before.
     pub(crate) duplicate_window_ms: AtomicU64,
@@ -76,7 +78,8 @@ impl Nats {
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             unroutable: config.unroutable,
             timeout,
-            link: SharedConnection::new("NATS", Link::is_up),
+            link: Arc::new(SharedConnection::new("NATS", Link::is_up)),
+            member: None,
             under_way: Semaphore::new(SHARED_PERMITS),
             duplicate_window_ms: AtomicU64::new(0),
             retries_take: inspect::max_retry_duration(&config.retry, timeout),
@@ -137,6 +140,9 @@ impl Nats {
         }
         let message = self.encoder.encode(record);
         write_headers(headers, record, &message, self.stream.as_deref())?;
+        if let Some(member) = &self.member {
+            crate::encode::add_member_to_id(headers, member);
+        }
         if !link.is_up() {
             let error =
                 Error::transient("the connection to NATS was lost before the event was sent");

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Difference, Finding, ScratchSettings, SinkAdapter, TlsEndpoint,
-    TlsPreamble, skip_varying_destination,
+    Checklist, CodeGroups, Declare, Difference, Finding, ScratchSettings, SharedParts, SinkAdapter,
+    TlsEndpoint, TlsPreamble, skip_varying_destination,
 };
 use postrider_core::{Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 
 use crate::codes;
 use crate::config::{QueueType, RabbitMqConfig};
+use crate::publish::RabbitMq;
 use crate::stream::RabbitMqStreamConfig;
 
 const IN_FLIGHT: Difference = Difference {
@@ -34,6 +35,22 @@ impl Declare for ExchangeKind {
 
 #[async_trait]
 impl SinkAdapter for ExchangeKind {
+    /// Only with the same destination: a silent queue takes up all room on its connection.
+    fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
+        Some(&[])
+    }
+
+    fn build_shared(
+        &self,
+        section: &Section,
+        _: SinkContext,
+        parts: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        let mut sink = Arc::new(RabbitMq::new(&RabbitMqConfig::read(section))?);
+        parts.share("sink", &mut sink);
+        Ok(sink)
+    }
+
     fn creating_key(&self) -> Option<&'static str> {
         Some("declare")
     }

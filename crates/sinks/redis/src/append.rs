@@ -79,7 +79,7 @@ impl AppendScript {
     pub(crate) fn call(&self, keyspace: Keyspace) -> ScriptCall<'_> {
         let mut invocation = self.script.prepare_invoke();
         invocation.arg(self.seen_for_ms).arg(u8::from(self.creates));
-        ScriptCall { invocation, keyspace, remembers: self.seen_for_ms > 0, bytes: 0 }
+        ScriptCall { invocation, keyspace, remembers: self.seen_for_ms > 0, bytes: 0, member: None }
     }
 }
 
@@ -89,6 +89,8 @@ pub(crate) struct ScriptCall<'a> {
     keyspace: Keyspace,
     remembers: bool,
     bytes: usize,
+    /// Ends each seen key, because two members of a fleet may have the same event id.
+    pub(crate) member: Option<&'a str>,
 }
 
 impl ScriptCall<'_> {
@@ -96,7 +98,9 @@ impl ScriptCall<'_> {
     pub(crate) fn add(&mut self, stream: &str, id: EventId, fields: &[Bytes], first: bool) {
         self.invocation.key(stream);
         if self.remembers {
-            self.invocation.key(format_seen_key(self.keyspace, stream, id));
+            let mut seen = format_seen_key(self.keyspace, stream, id);
+            seen.extend(self.member.into_iter().flat_map(|member| ["/", member]));
+            self.invocation.key(seen);
         }
         let mark = if first { FIRST } else { "" };
         self.invocation.arg(format!("{mark}{}", fields.len()));

@@ -1,19 +1,21 @@
 //! What a route, the doctor and the probe need to know about this sink.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, ScratchSettings, SinkAdapter, TlsEndpoint, TlsPreamble,
-    skip_varying_destination, text,
+    Checklist, CodeGroups, Declare, ScratchSettings, SharedParts, SinkAdapter, TlsEndpoint,
+    TlsPreamble, skip_varying_destination, text,
 };
-use postrider_core::Result;
-use postrider_settings::{Section, Settings};
+use postrider_core::{Result, Sink};
+use postrider_settings::{Section, Settings, SinkContext};
 
 use crate::codes;
 use crate::config::RedisConfig;
 use crate::error::redis_error;
 use crate::nodes::Nodes;
+use crate::publish::Redis;
 
 /// `kind = "redis"`.
 pub struct RedisKind;
@@ -26,6 +28,26 @@ impl Declare for RedisKind {
 
 #[async_trait]
 impl SinkAdapter for RedisKind {
+    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        self.build_shared(section, context, &mut SharedParts::default())
+    }
+
+    fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
+        Some(&["stream", "source"])
+    }
+
+    fn build_shared(
+        &self,
+        section: &Section,
+        _: SinkContext,
+        parts: &mut SharedParts,
+    ) -> Result<Arc<dyn Sink>> {
+        let mut sink = Redis::new(&RedisConfig::read(section))?;
+        sink.member = section.member().map(str::to_owned);
+        parts.share("nodes", &mut sink.nodes);
+        Ok(Arc::new(sink))
+    }
+
     fn describe_dropping(&self, section: &Section) -> Option<String> {
         let window = Some(RedisConfig::read(section).seen_for).filter(|time| !time.is_zero())?;
         let window = text::format_duration(window);

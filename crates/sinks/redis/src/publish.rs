@@ -52,7 +52,9 @@ const IN_FLIGHT: usize = 4;
 /// are sent again, and the server drops those that it has within the duplicate window.
 pub struct Redis {
     config: RedisConfig,
-    nodes: Nodes,
+    pub(crate) nodes: Arc<Nodes>,
+    /// The fleet's member whose events these are.
+    pub(crate) member: Option<String>,
     stream: Template,
     encoder: Encoder,
     under_way: Semaphore,
@@ -72,7 +74,8 @@ impl Redis {
         check_stream(stream.literal_prefix())?;
         Ok(Self {
             config: config.clone(),
-            nodes: Nodes::new(config)?,
+            nodes: Arc::new(Nodes::new(config)?),
+            member: None,
             stream,
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             under_way: Semaphore::new(UNDER_WAY),
@@ -224,6 +227,7 @@ impl Redis {
         chains: &[impl AsRef<[&'a Record]>],
     ) -> (ScriptCall<'_>, Vec<String>, Option<Error>) {
         let mut call = self.nodes.append.call(self.nodes.keyspace());
+        call.member = self.member.as_deref();
         let mut streams = Vec::new();
         let chains = chains.iter().map(AsRef::as_ref);
         for (at, record) in chains.flat_map(|chain| chain.iter().enumerate()) {

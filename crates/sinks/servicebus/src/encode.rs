@@ -20,6 +20,8 @@ use crate::timing::TimingHeaders;
 pub const TOPIC_PROPERTY: &str = "postrider-topic";
 /// Application property with the event's key, where the session id is its hash.
 pub const KEY_PROPERTY: &str = "postrider-key";
+/// Application property with the event's id, where the message id is its hash.
+const ID_PROPERTY: &str = "postrider-id";
 /// Annotation with the partition key.
 const PARTITION_KEY: &str = "x-opt-partition-key";
 /// Annotation with the time before which receivers do not get the message.
@@ -39,6 +41,8 @@ pub(crate) struct MessageEncoder {
     pub(crate) separator: char,
     pub(crate) long_keys: LongKeys,
     pub(crate) timing: TimingHeaders,
+    /// The fleet's member whose events these are.
+    pub(crate) member: Option<String>,
 }
 
 impl MessageEncoder {
@@ -56,7 +60,7 @@ impl MessageEncoder {
                 "the event's content type has non-ASCII characters, which AMQP does not allow",
             ));
         }
-        let mut properties = identity_properties(record, &session);
+        let mut properties = identity_properties(self.message_id(record), &session);
         properties.subject = Some(event.event_type().as_str().to_owned());
         properties.content_type = Some(Symbol::from(encoded.content_type));
         let mut application = ApplicationProperties::default();
@@ -76,6 +80,9 @@ impl MessageEncoder {
         application.insert(TOPIC_PROPERTY.to_owned(), text(event.topic().as_str()));
         if session != event.key().as_str() {
             application.insert(KEY_PROPERTY.to_owned(), text(event.key().as_str()));
+        }
+        if self.member.is_some() {
+            application.insert(ID_PROPERTY.to_owned(), text(event.id().to_string()));
         }
         let mut annotations = build_annotations(&session);
         if let Some(ms) = self.timing.read_scheduled_ms(event.headers())? {
@@ -104,11 +111,21 @@ impl MessageEncoder {
             header: None,
             delivery_annotations: None,
             message_annotations: Some(build_annotations(&session)),
-            properties: Some(identity_properties(first, &session)),
+            properties: Some(identity_properties(self.message_id(first), &session)),
             application_properties: None,
             body,
             footer: None,
         })
+    }
+
+    /// The service drops a repeated id in silence, and two members may have the same one. A
+    /// member's message id is still a UUID, which is what receivers' inboxes take.
+    fn message_id(&self, record: &Record) -> String {
+        let id = record.event.id();
+        let Some(member) = &self.member else { return id.to_string() };
+        let digest = Sha256::digest(format!("{id}/{member}"));
+        let bytes = std::array::from_fn(|index| digest[index]);
+        uuid::Builder::from_custom_bytes(bytes).into_uuid().to_string()
     }
 
     fn session_id(&self, record: &Record) -> Result<String> {
@@ -129,9 +146,9 @@ impl MessageEncoder {
     }
 }
 
-fn identity_properties(record: &Record, session: &str) -> Properties {
+fn identity_properties(id: String, session: &str) -> Properties {
     Properties {
-        message_id: Some(MessageId::String(record.event.id().to_string())),
+        message_id: Some(MessageId::String(id)),
         group_id: Some(session.to_owned()),
         ..Properties::default()
     }
@@ -157,7 +174,13 @@ pub(crate) mod tests {
 
     pub(crate) fn encoder(encoding: Encoding, long_keys: LongKeys) -> MessageEncoder {
         let encoder = Encoder::new(encoding, EventSource::default());
-        MessageEncoder { encoder, separator: ':', long_keys, timing: TimingHeaders::default() }
+        MessageEncoder {
+            encoder,
+            separator: ':',
+            long_keys,
+            timing: TimingHeaders::default(),
+            member: None,
+        }
     }
 
     pub(crate) fn record(number: u128, key: &str, payload: Vec<u8>) -> Record {
@@ -187,6 +210,20 @@ pub(crate) mod tests {
             SimpleValue::String(text) => Some(text.clone()),
             other => panic!("{name} is {other:?}"),
         }
+    }
+
+    #[test]
+    fn each_member_has_its_own_message_id_for_one_event() {
+        let record = record(1, "k", Vec::new());
+        let ids = ["a", "a", "b"].map(|member| {
+            let plain = encoder(Encoding::Plain, LongKeys::Refuse);
+            let encoder = MessageEncoder { member: Some(member.to_owned()), ..plain };
+            let message = encoder.encode_message(&record).expect("valid");
+            let application = message.application_properties.expect("there");
+            assert_eq!(application.get(ID_PROPERTY), Some(&text(record.event.id().to_string())));
+            message.properties.expect("there").message_id
+        });
+        assert!(ids[0] == ids[1] && ids[1] != ids[2], "{ids:?}");
     }
 
     #[test]

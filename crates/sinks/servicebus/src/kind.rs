@@ -33,7 +33,11 @@ impl Declare for ServiceBusKind {
 impl SinkAdapter for ServiceBusKind {
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         let mut sink = ServiceBus::new(&ServiceBusConfig::read(section), context.clock)?;
-        sink.unconfirmed.route = section.route().map(str::to_owned);
+        sink.unconfirmed.is_member = section.member().is_some();
+        match section.member() {
+            Some(member) => sink.encoder.member = Some(member.to_owned()),
+            None => sink.unconfirmed.route = section.route().map(str::to_owned),
+        }
         Ok(Arc::new(sink))
     }
 

@@ -57,7 +57,7 @@ const WORKER_WAIT: Duration = Duration::from_secs(6);
 /// given up and cut with it, so that nothing of it leaves this host any more.
 pub struct ServiceBus {
     dialer: Arc<Dialer>,
-    encoder: MessageEncoder,
+    pub(crate) encoder: MessageEncoder,
     permits: Semaphore,
     in_flight: usize,
     timeout: Duration,
@@ -131,6 +131,7 @@ impl ServiceBus {
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             separator: if config.cloudevents_underscore { '_' } else { ':' },
             long_keys: config.long_keys,
+            member: None,
             timing: TimingHeaders {
                 scheduled_time: config.scheduled_time_header.clone(),
                 time_to_live: config.time_to_live_header.clone(),

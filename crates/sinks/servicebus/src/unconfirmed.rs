@@ -39,6 +39,8 @@ pub(crate) struct UnconfirmedEvents {
     entity: String,
     /// A label of the metrics, in a process with several routes.
     pub(crate) route: Option<String>,
+    /// The members of a fleet add up in one series, whatever their entities.
+    pub(crate) is_member: bool,
     window: Duration,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
@@ -98,11 +100,26 @@ pub(crate) struct InFlightGuard<'a> {
     known: bool,
 }
 
+impl Drop for UnconfirmedEvents {
+    fn drop(&mut self) {
+        if self.is_member {
+            self.export(&mut self.lock(), 0);
+        }
+    }
+}
+
 impl UnconfirmedEvents {
     /// Creates the tracker for an entity with this window, or with the service's default window.
     pub(crate) fn new(entity: &str, window: Option<Duration>, clock: Arc<dyn Clock>) -> Self {
         let window = window.unwrap_or(SERVICE_DEFAULT);
-        Self { entity: entity.to_owned(), route: None, window, clock, state: Mutex::default() }
+        Self {
+            entity: entity.to_owned(),
+            route: None,
+            is_member: false,
+            window,
+            clock,
+            state: Mutex::default(),
+        }
     }
 
     /// Starts tracking events. Call it before they are sent.
@@ -112,7 +129,20 @@ impl UnconfirmedEvents {
 
     fn list_labels(&self) -> Vec<(&'static str, String)> {
         let route = self.route.clone().map(|route| ("route", route));
-        [("entity", self.entity.clone())].into_iter().chain(route).collect()
+        let entity = if self.is_member { "*" } else { &self.entity };
+        [("entity", entity.to_owned())].into_iter().chain(route).collect()
+    }
+
+    fn export(&self, state: &mut State, count: usize) {
+        let before = std::mem::replace(&mut state.exported, count);
+        if count != before {
+            let gauge = gauge!("postrider_servicebus_unknown_events", &self.list_labels());
+            if self.is_member {
+                gauge.increment(count as f64 - before as f64);
+            } else {
+                gauge.set(count as f64);
+            }
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -160,11 +190,8 @@ impl UnconfirmedEvents {
     pub(crate) fn report(&self) {
         let now = self.clock.elapsed();
         let mut state = self.lock();
-        if state.listed.len() != state.exported {
-            state.exported = state.listed.len();
-            let listed = u32::try_from(state.exported).unwrap_or(u32::MAX);
-            gauge!("postrider_servicebus_unknown_events", &self.list_labels()).set(listed);
-        }
+        let count = state.listed.len();
+        self.export(&mut state, count);
         if state.listed.is_empty() {
             state.look_at = None;
         }

@@ -1,5 +1,6 @@
 //! What a route, the doctor and the probe need to know about this sink.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -7,12 +8,14 @@ use postrider_adapter::{
     Checklist, CodeGroups, Declare, Difference, Outcome, ScratchSettings, SinkAdapter, TlsEndpoint,
     TlsPreamble,
 };
-use postrider_core::{Result, Step};
-use postrider_settings::{Section, Settings};
+use postrider_core::{Result, Sink, Step};
+use postrider_settings::{Section, Settings, SinkContext};
+use tokio::sync::Semaphore;
 
 use crate::address::is_public;
 use crate::codes;
 use crate::config::WebhookConfig;
+use crate::publish::Webhook;
 
 /// `kind = "webhook"`.
 pub struct WebhookKind;
@@ -25,6 +28,16 @@ impl Declare for WebhookKind {
 
 #[async_trait]
 impl SinkAdapter for WebhookKind {
+    fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
+        let config = WebhookConfig::read(section);
+        let mut sink = Webhook::new(&config, context.clock)?;
+        // With the host's limit, one member whose requests hang would take all permits.
+        if section.member().is_some() {
+            sink.permits = Arc::new(Semaphore::new(config.concurrency));
+        }
+        Ok(Arc::new(sink))
+    }
+
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {
         let has_proxy = WebhookConfig::read(section).proxy.is_some();
         if has_proxy {

@@ -51,7 +51,7 @@ pub struct Webhook {
     proxied: bool,
     standard_backoff: bool,
     io_thread: Arc<IoThread>,
-    permits: Arc<Semaphore>,
+    pub(crate) permits: Arc<Semaphore>,
     concurrency: usize,
     timeout: Duration,
     connect_timeout: Duration,

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use postrider_adapter::text::format_duration;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Estimate, Examination, Log, LogConsumer, LogStatus, Migration,
-    OpenSource, Opening, PlannedTable, ProbeRequest, Remover, ScratchSettings, SinkSlot, Snapshot,
-    SnapshotScope, SourceAdapter, TABLE_KEY, TableHealth, TablePlan, Tables, TlsEndpoint,
+    Checklist, CodeGroups, Declare, Estimate, Examination, Location, Log, LogConsumer, LogStatus,
+    Migration, OpenSource, Opening, PlannedTable, ProbeRequest, Remover, ScratchSettings, SinkSlot,
+    Snapshot, SnapshotScope, SourceAdapter, TABLE_KEY, TableHealth, TablePlan, Tables, TlsEndpoint,
     rank_state, run_bounded,
 };
 use postrider_core::{Code, Error, GroupName, Notice, Result, SchemaOnOpen, StartFrom, Step};
@@ -18,7 +18,8 @@ use postrider_postgres_session::{Param, ReadCell, only_row};
 use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_wal::kind::describe_slot;
 use postrider_store_postgres::kind::{
-    FeedKind, add_upgrade_notes, describe_outbox, examine_database, format_tool_script, wrap_store,
+    FeedKind, add_upgrade_notes, describe_outbox, examine_database, format_tool_script,
+    locate_outbox, wrap_store,
 };
 use postrider_store_postgres::tables::Database;
 use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
@@ -158,6 +159,19 @@ impl SourceAdapter for ChangesKind {
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         let config = ChangesSource::read(section);
         Ok(Box::new(prepare_removal(&config.database, &config.changes)?))
+    }
+
+    fn locate(&self, section: &Section) -> Option<Location> {
+        locate_outbox(&ChangesSource::read(section).database)
+    }
+
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        FeedKind.list_member_defaults()
+    }
+
+    fn count_connections(&self, section: &Section, sinks: usize) -> usize {
+        // Each sink has a stream, its control connection, and two for a snapshot.
+        ChangesSource::read(section).database.connections + 4 * sinks
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {

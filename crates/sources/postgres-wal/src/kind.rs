@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Examination, FileContent, Finding, Log, LogConsumer, LogMirror,
-    LogStatus, Migration, MirrorConsumer, MirrorState, OpenSource, Opening, ProbeRequest, Remover,
-    ScratchSettings, SourceAdapter, TlsEndpoint, Writer, describe_if_public, examine_file,
-    run_bounded,
+    Checklist, CodeGroups, Declare, Examination, FileContent, Finding, Location, Log, LogConsumer,
+    LogMirror, LogStatus, Migration, MirrorConsumer, MirrorState, OpenSource, Opening,
+    ProbeRequest, Remover, ScratchSettings, SourceAdapter, TlsEndpoint, Writer, describe_if_public,
+    examine_file, run_bounded,
 };
 use postrider_core::{
     ConsumerName, Error, GroupName, Notice, RelayStore, Result, SchemaOnOpen, StartFrom, Step,
@@ -159,6 +159,19 @@ impl SourceAdapter for WalKind {
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         let config = WalSource::read(section);
         Ok(Box::new(prepare_removal(&config.database, &config.log)?))
+    }
+
+    fn locate(&self, section: &Section) -> Option<Location> {
+        FeedKind.locate(section)
+    }
+
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        FeedKind.list_member_defaults()
+    }
+
+    fn count_connections(&self, section: &Section, sinks: usize) -> usize {
+        // Beside the pool: the stream, its control connection, and a catch-up for each sink.
+        PostgresConfig::read(section).connections + 2 + sinks
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {

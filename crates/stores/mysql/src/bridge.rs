@@ -88,6 +88,14 @@ impl Connection {
         Ok(Self { driver, limit, filter, bridge })
     }
 
+    /// Ends the session in order, so that the server logs no aborted connection.
+    #[cfg(feature = "kind")]
+    pub(crate) async fn close(mut self) {
+        if self.driver.disconnect().await.is_ok() {
+            self.bridge.join_next().await;
+        }
+    }
+
     /// Returns whether the bridge has ended, as it does with the runtime that opened it.
     pub(crate) fn is_closed(&mut self) -> bool {
         self.bridge.try_join_next();

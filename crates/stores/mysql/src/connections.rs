@@ -89,7 +89,7 @@ impl Login {
     }
 }
 
-fn timeout_error(action: &str, key: &str) -> Error {
+pub(crate) fn timeout_error(action: &str, key: &str) -> Error {
     Error::transient(format!("{action}: no answer within {key}")).with_code(codes::NET_CONNECT)
 }
 
@@ -181,6 +181,13 @@ impl Session<'_> {
     /// Closes the connection after this session, unless a transaction's end follows.
     pub(crate) fn retire(&mut self) {
         self.is_reusable = false;
+    }
+
+    #[cfg(feature = "kind")]
+    pub(crate) async fn close(mut self) {
+        if let Some(connection) = self.connection.take() {
+            let _ = timeout(TRUSTED_FOR, connection.close()).await;
+        }
     }
 
     /// Overrides every default of the server that our statements depend on. Under READ COMMITTED

@@ -5,8 +5,8 @@
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Migration, OpenSource, Opening, Outcome, Remover,
-    SourceAdapter, wrap_raise,
+    Checklist, CodeGroups, Declare, Location, MemberRows, Migration, OpenSource, Opening, Outcome,
+    Remover, SourceAdapter, wrap_raise,
 };
 use postrider_core::{Error, GroupName, Notice, Result, Step};
 use postrider_settings::{Section, Settings};
@@ -14,8 +14,9 @@ use postrider_transport::tls::Verify;
 
 use crate::codes;
 use crate::config::MySqlConfig;
+use crate::member_query::query_members;
 use crate::migrate::{SCHEMA_VERSION, format_client_script, schema_sql};
-use crate::store::MySqlStore;
+use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 
 /// An outbox in MySQL or MariaDB.
 pub struct MySqlKind;
@@ -67,6 +68,28 @@ impl SourceAdapter for MySqlKind {
             "MySQL cannot drop tables and procedures in one transaction; stop the writers and \
              relays, then drop those whose names begin with postrider_",
         ))
+    }
+
+    fn locate(&self, section: &Section) -> Option<Location> {
+        let address = MySqlConfig::read(section).parse_address().ok()?;
+        let server = address.socket.unwrap_or_else(|| format!("{}:{}", address.host, address.port));
+        Some(Location { server, database: address.database, outbox: String::new() })
+    }
+
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        &[("connections", 2)]
+    }
+
+    fn count_connections(&self, section: &Section, _sinks: usize) -> usize {
+        MySqlConfig::read(section).connections + LEASE_CONNECTIONS
+    }
+
+    fn check_member_query(&self) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    async fn query_members(&self, section: &Section, sql: &str) -> Result<MemberRows> {
+        query_members(&MySqlConfig::read(section), sql).await
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {

@@ -25,6 +25,8 @@ pub mod kind;
 mod later;
 mod leases;
 mod losses;
+#[cfg(feature = "kind")]
+mod member_query;
 mod migrate;
 mod mover;
 mod progress;

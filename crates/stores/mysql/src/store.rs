@@ -15,6 +15,8 @@ use crate::losses::LossWatch;
 use crate::migrate;
 use crate::tail::Tail;
 
+pub(crate) const LEASE_CONNECTIONS: usize = 2;
+
 /// The outbox of one database. Cloning shares its connections.
 #[derive(Clone)]
 pub struct MySqlStore {
@@ -67,7 +69,7 @@ impl MySqlStore {
                 migrate::open(&mut pool.take("open the outbox").await?, &config).await?;
             let inner = Inner {
                 pool,
-                lease_pool: Pool::new(&login, &config, 2),
+                lease_pool: Pool::new(&login, &config, LEASE_CONNECTIONS),
                 application_pool: Pool::new(&login, &config, config.connections),
                 identity,
                 repairs,

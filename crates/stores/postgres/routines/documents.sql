@@ -12,3 +12,11 @@ LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS 
         RETURNING 1)
     SELECT count(*) FROM gone
 $body$;
+
+-- Whether remove_expired_documents would find one. As there, the application's policies apply.
+CREATE OR REPLACE FUNCTION {schema}.has_expired_documents() RETURNS boolean
+LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET row_security = on AS $body$
+    SELECT EXISTS (SELECT FROM {schema}.document AS d WHERE d.ttl > 0
+        AND d.ttl <= extract(epoch FROM clock_timestamp()) - extract(epoch FROM d.written_at))
+$body$;

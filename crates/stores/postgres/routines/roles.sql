@@ -58,7 +58,8 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'find_untrusted_object', 'check_table_trust', 'find_adopted', 'list_hooks',
             'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'find_mapped_columns',
-            'check_event_ids', 'remove_expired_documents', 'finish_upgrade']
+            'check_event_ids', 'remove_expired_documents', 'finish_upgrade', 'find_work',
+            'needs_tick', 'can_prune', 'has_expired_documents']
         ELSE '{}' END,
     CASE part
         WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',

@@ -72,6 +72,7 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/setup.sql"),
     include_str!("../routines/repair.sql"),
     include_str!("../routines/inbox.sql"),
+    include_str!("../routines/sleep.sql"),
     include_str!("../routines/reset.sql"),
 ];
 

@@ -39,6 +39,24 @@ pub(crate) fn connect(options: &SqliteConfig) -> Result<Connection> {
     Ok(connection)
 }
 
+#[cfg(feature = "kind")]
+pub(crate) fn open_existing(path: &std::path::Path) -> rusqlite::Result<Connection> {
+    use rusqlite::OpenFlags;
+    // A read-only connection would leave the files `-wal` and `-shm` behind.
+    let flags = OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE);
+    Connection::open_with_flags(path, flags)
+}
+
+/// Opens an existing file for queries only, and leaves its journal mode as it is.
+#[cfg(feature = "kind")]
+pub(crate) fn connect_to_read(options: &SqliteConfig) -> Result<Connection> {
+    let place = "open the database";
+    let connection = open_existing(&options.path).map_err(map_error(place))?;
+    connection.busy_timeout(options.busy_timeout).map_err(map_error(place))?;
+    connection.pragma_update(None, "query_only", true).map_err(map_error(place))?;
+    Ok(connection)
+}
+
 /// Takes an empty database from mode 0644 to 0640. Its `-wal` and `-shm` files inherit that.
 ///
 /// Creating the file ourselves is not safe: closing it would drop SQLite's locks in this process.

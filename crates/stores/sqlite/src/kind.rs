@@ -3,18 +3,22 @@
 //! Invariant: only `init` creates a missing database.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
     AbortReason, Advice, Checklist, CodeGroups, Declare, Examination, FileContent, Finding,
-    Migration, OpenSource, Opening, ProbeRequest, Remover, ScratchSettings, SourceAdapter, Writer,
-    describe_if_public, examine_file, run_bounded, wrap_raise, wrap_writer,
+    Location, MemberRows, Migration, OpenSource, Opening, ProbeRequest, Remover, ScratchSettings,
+    SourceAdapter, WorkFinder, Writer, describe_if_public, examine_file, run_bounded, wrap_raise,
+    wrap_writer,
 };
 use postrider_core::{Error, Notice, PollInterval, Result, SchemaOnOpen};
 use postrider_settings::{Section, Settings};
-use rusqlite::{Connection, OpenFlags};
 
+use crate::connections::{open_existing, run_blocking};
+use crate::member_query::query_members;
+use crate::sleep::FileWorkFinder;
 use crate::tool_script::format_tool_script;
 use crate::{
     SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, codes, removal_sql, schema_sql,
@@ -89,6 +93,37 @@ impl SourceAdapter for SqliteKind {
 
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         Ok(Box::new(read_config(section)?.on_open(SchemaOnOpen::Require)))
+    }
+
+    fn locate(&self, section: &Section) -> Option<Location> {
+        let path = read_config(section).ok()?.path;
+        // The log lies beside the file that a link leads to.
+        let path = path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?;
+        let database = path.to_string_lossy().into_owned();
+        Some(Location { server: "files".to_owned(), database, outbox: String::new() })
+    }
+
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        &[("readers", 1)]
+    }
+
+    fn count_connections(&self, section: &Section, _sinks: usize) -> usize {
+        // One more writes, and one polls for commits.
+        SqliteConfig::read(section).readers + 2
+    }
+
+    fn prepare_sleep(&self, section: &Section) -> Result<Option<Arc<dyn WorkFinder>>> {
+        Ok(Some(Arc::new(FileWorkFinder(read_config(section)?))))
+    }
+
+    fn check_member_query(&self) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    async fn query_members(&self, section: &Section, sql: &str) -> Result<MemberRows> {
+        let config = read_config(section)?;
+        let sql = sql.to_owned();
+        run_blocking(move || query_members(&config, &sql)).await
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {
@@ -195,10 +230,4 @@ async fn examine_journal(checklist: &mut Checklist, path: PathBuf) -> bool {
 
 fn read_journal_mode(path: &Path) -> rusqlite::Result<String> {
     open_existing(path)?.pragma_query_value(None, "journal_mode", |row| row.get(0))
-}
-
-fn open_existing(path: &Path) -> rusqlite::Result<Connection> {
-    // A read-only connection would leave the files `-wal` and `-shm` behind.
-    let flags = OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE);
-    Connection::open_with_flags(path, flags)
 }

@@ -23,6 +23,8 @@ mod inbox;
 pub mod kind;
 mod later;
 mod leases;
+#[cfg(feature = "kind")]
+mod member_query;
 mod migrate;
 mod outbox;
 mod partitions;
@@ -35,6 +37,8 @@ mod retention;
 mod row;
 mod row_position;
 mod seed;
+#[cfg(feature = "kind")]
+mod sleep;
 mod statements;
 #[cfg(feature = "kind")]
 mod tool_script;

@@ -67,7 +67,7 @@ fn forget(tx: &Transaction<'_>, partition: &Partition, last: RowPosition) -> Res
     Ok(())
 }
 
-fn prune(tx: &Transaction<'_>, policy: &RetentionPolicy, now_ms: i64) -> Result<Pruned> {
+pub(crate) fn prune(tx: &Transaction<'_>, policy: &RetentionPolicy, now_ms: i64) -> Result<Pruned> {
     let mut pruned = Pruned::default();
     let newest = read_head(tx)?.unwrap_or_default();
     // Older than `keep`, and never the newest.

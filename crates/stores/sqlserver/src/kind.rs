@@ -5,9 +5,9 @@
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
-    AbortReason, Advice, Assumptions, Checklist, CodeGroups, Declare, Difference, Migration,
-    OpenSource, Opening, Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter, Writer,
-    wrap_raise, wrap_writer,
+    AbortReason, Advice, Assumptions, Checklist, CodeGroups, Declare, Difference, Location,
+    Migration, OpenSource, Opening, Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter,
+    Writer, wrap_raise, wrap_writer,
 };
 use postrider_core::{Error, GroupName, Notice, Result, SchemaOnOpen, Step, codes};
 use postrider_settings::{Section, Settings};
@@ -98,6 +98,21 @@ impl SourceAdapter for SqlServerKind {
             "Postrider can't remove its schema from SQL Server; stop the relays and drop the \
              schema yourself (see Remove Postrider in docs/upgrade.md)",
         ))
+    }
+
+    fn locate(&self, section: &Section) -> Option<Location> {
+        let config = SqlServerConfig::read(section);
+        let address = config.parse_address().ok()?;
+        Some(Location {
+            server: address.name(),
+            database: address.database?,
+            outbox: config.schema,
+        })
+    }
+
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        // With one, a large read would hold up the renewal of leases.
+        &[("connections", 2)]
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {

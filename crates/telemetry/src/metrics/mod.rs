@@ -9,6 +9,7 @@
 //! - `postrider_build_info{version}`: always 1
 
 pub(crate) mod help;
+mod members;
 mod protobuf;
 
 mod text;
@@ -17,6 +18,7 @@ use anyhow::{Result, anyhow};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 
+pub use members::export_members;
 pub use postrider_recorder::Metrics;
 
 pub use postrider_recorder::{Series, Value};
@@ -35,10 +37,11 @@ pub fn install() -> Result<Metrics> {
 }
 
 /// Answers in protobuf if that is the client's first choice, else in text. Only protobuf can carry
-/// native histograms. The series of routes other than `route` are left out.
+/// native histograms. With `route`, the series of other routes are left out.
 pub fn answer_scrape(metrics: &Metrics, route: Option<&str>, headers: &HeaderMap) -> Response {
     let mut series = metrics.list_series();
-    let is_foreign = |(key, name): &(String, String)| key == "route" && route != Some(name);
+    let is_foreign =
+        |(key, name): &(String, String)| key == "route" && route.is_some_and(|own| own != name);
     series.retain(|one| !one.labels.iter().any(is_foreign));
     let accept = headers.get(header::ACCEPT).map(|accept| accept.as_bytes()).unwrap_or_default();
     if accept.starts_with(b"application/vnd.google.protobuf") {

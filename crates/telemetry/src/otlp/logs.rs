@@ -21,8 +21,10 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
+use tracing_subscriber::registry::LookupSpan;
 
 use super::post::{ExportThread, build_attribute, build_scope, convert_resource, read_unix_nanos};
+use crate::owner::{Owner, find_owner};
 
 const SEND_EVERY: Duration = Duration::from_secs(1);
 /// The length of the queue, and so the most lines that are sent in a second.
@@ -53,8 +55,8 @@ pub(super) fn start(url: &str, resource: &Resource) -> Result<(ExportThread, Log
     Ok((ExportThread::start("logs", url, SEND_EVERY, Box::new(collect))?, LogLayer(sender)))
 }
 
-impl<S: Subscriber> Layer<S> for LogLayer {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         if !event.metadata().target().starts_with("postrider") {
             return;
         }
@@ -75,6 +77,9 @@ impl<S: Subscriber> Layer<S> for LogLayer {
             ..LogRecord::default()
         });
         event.record(&mut line);
+        if let Some(Owner { key, name }) = find_owner(event, context.event_scope(event)) {
+            line.0.attributes.push(build_attribute(key, Value::StringValue(name)));
+        }
         let _ = self.0.try_send(line.0);
     }
 }

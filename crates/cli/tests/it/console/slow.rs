@@ -2,9 +2,11 @@
 
 use serde_json::json;
 
+use super::browser::Browser;
 use super::fixture::{ANSWER, Fixture, HOSTILE_ANSWER, seed_dead_letters};
 use super::tasks::sign_in;
 use crate::harness::eventually;
+use crate::operate::fixture::{OPERATOR, Tenants};
 
 #[test]
 fn the_receivers_words_are_two_clicks_away_and_can_be_copied() {
@@ -89,4 +91,31 @@ fn a_visitor_of_the_demo_sees_parking_and_requeueing() {
     browser.click("Requeue dead letters");
     let list = || send_http(address, "GET /api/v1/dead-letters", "").1;
     eventually("all are delivered", || list().contains("\"total\":0").then_some(()));
+}
+
+#[test]
+fn an_operator_finds_the_worst_member_of_a_fleet_and_pauses_a_sleeping_one() {
+    let fleet = Tenants::new(11, "");
+    fleet.add_damaged("globex");
+    let relay = fleet.start();
+    fleet.append("t07", "Refund");
+    relay.wait_for_sample("postrider_member_dead_letters{member=\"t07\"} 1\n");
+    relay.wait_for_state("asleep", 11);
+    let browser = Browser::start(format!("http://{}", relay.address));
+    browser.open("/members/t03");
+    browser.fill("Token", OPERATOR);
+    browser.click("Sign in");
+    browser.wait_for_text("This member sleeps");
+    browser.check("member");
+    browser.click("Pause");
+    browser.click("Pause delivery");
+    browser.wait_for_text("t03: Overview");
+    browser.click("All members");
+    browser.wait_for_text("3 of 12 members to look at.");
+    browser.check("members");
+    browser.emulate(390, "dark");
+    browser.check("members-narrow");
+    browser.click("globex");
+    browser.click("Sign out");
+    browser.wait_for_text("This console needs a token.");
 }

@@ -22,6 +22,7 @@ const FOR_EXAMPLES: &str = "--skip-references";
 fn configurations_are_accepted() {
     let home = Home::new();
     certificate::make(&home.path(""), &home.path("ca.pem")).expect("certificates");
+    std::fs::create_dir(home.path("members")).expect("a folder");
     if let Some(folder) = find_freeze_folder() {
         let folder = folder.join("configurations");
         freeze_keys(&home, &folder);
@@ -62,6 +63,9 @@ fn format_table(table: &str, keys: &toml::Table) -> String {
 fn complete(part: &str) -> String {
     let minimal = |table| format_table(table, &toml::Table::new());
     let mut text = part.to_owned();
+    if text.contains("[[route]]") {
+        return text;
+    }
     if !text.contains("[source]") {
         let has_tables = text.contains("[[source.table]]");
         let source = if has_tables { "source(postgres-changes)" } else { "source(sqlite)" };

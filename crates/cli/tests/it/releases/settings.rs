@@ -44,6 +44,7 @@ pub(super) fn format_header(table: &str) -> String {
             Some((outer, inner)) => {
                 format!("[[{}.{inner}]]\n", outer.split('(').next().unwrap_or(outer))
             }
+            None if table == "route" => "[[route]]\n".to_owned(),
             None => format!("[{table}]\n"),
         },
     }

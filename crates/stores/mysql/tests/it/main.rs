@@ -23,6 +23,8 @@ macro_rules! on_all_servers {
 
 mod applications;
 mod conformance;
+#[cfg(feature = "kind")]
+mod fleet;
 mod locks;
 mod slow;
 mod support;

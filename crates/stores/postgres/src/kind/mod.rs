@@ -2,7 +2,11 @@
 //!
 //! Invariant: the URL is never shown, because it may hold a password.
 
+mod activity;
 mod checks;
+mod hints;
+mod member_query;
+mod sleep;
 mod tool_script;
 
 use std::sync::Arc;
@@ -11,9 +15,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
-    AbortReason, Advice, Checklist, CodeGroups, Declare, Examination, Finding, Migration,
-    OpenSource, Opening, ProbeRequest, Remover, RowCounter, ScratchSettings, SourceAdapter,
-    TlsEndpoint, Writer, describe_if_public, wrap_raise, wrap_writer,
+    AbortReason, Advice, Checklist, CodeGroups, Declare, Examination, Finding, Location,
+    MemberRows, Migration, OpenSource, Opening, ProbeRequest, Remover, RowCounter, ScratchSettings,
+    SourceAdapter, TlsEndpoint, WorkFinder, Writer, describe_if_public, wrap_raise, wrap_writer,
 };
 use postrider_core::{Error, GroupName, Notice, PollInterval, Position, Result};
 use postrider_postgres_session::{
@@ -23,6 +27,7 @@ use postrider_settings::{Section, Settings};
 
 pub use self::checks::examine_database;
 use self::checks::{examine_group, list_endpoints};
+pub use self::sleep::locate_outbox;
 pub use self::tool_script::format_tool_script;
 use crate::tables::{Database, Removal};
 use crate::{PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, codes, schema_sql};
@@ -60,6 +65,27 @@ impl SourceAdapter for FeedKind {
 
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         Ok(Box::new(Removal::new(&PostgresConfig::read(section), "", "")))
+    }
+
+    fn locate(&self, section: &Section) -> Option<Location> {
+        locate_outbox(&PostgresConfig::read(section))
+    }
+
+    fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
+        // With one, a large read would hold up the renewal of leases.
+        &[("connections", 2)]
+    }
+
+    fn prepare_sleep(&self, section: &Section) -> Result<Option<Arc<dyn WorkFinder>>> {
+        Ok(Some(Arc::new(sleep::FeedWorkFinder::new(&PostgresConfig::read(section))?)))
+    }
+
+    fn check_member_query(&self) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    async fn query_members(&self, section: &Section, sql: &str) -> Result<MemberRows> {
+        member_query::query_members(&PostgresConfig::read(section), sql).await
     }
 
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {

@@ -23,6 +23,8 @@ mod documents;
 mod errors;
 mod event_ids;
 mod failover;
+#[cfg(feature = "kind")]
+mod fleet;
 mod function_pages;
 mod hostile;
 mod hostile_names;

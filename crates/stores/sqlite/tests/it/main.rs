@@ -8,6 +8,8 @@ mod documents;
 mod emptied;
 mod errors;
 mod feed;
+#[cfg(feature = "kind")]
+mod fleet;
 mod inbox;
 mod later;
 mod load;

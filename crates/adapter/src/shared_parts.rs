@@ -1,0 +1,22 @@
+//! What the sinks of several routes or members use together, such as a connection.
+
+use std::any::Any;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+/// The parts that sinks with the same settings share. A part lives as long as a sink has it.
+#[derive(Default)]
+pub struct SharedParts(HashMap<String, Weak<dyn Any + Send + Sync>>);
+
+impl SharedParts {
+    /// Replaces `part` with the one of this name that another sink has, or offers it to later ones.
+    pub fn share<T: Any + Send + Sync>(&mut self, name: &str, part: &mut Arc<T>) {
+        if let Some(Ok(shared)) = self.0.get(name).and_then(Weak::upgrade).map(Arc::downcast) {
+            *part = shared;
+            return;
+        }
+        self.0.retain(|_, other| other.strong_count() > 0);
+        let offered: Weak<T> = Arc::downgrade(part);
+        self.0.insert(name.to_owned(), offered);
+    }
+}

@@ -1,0 +1,43 @@
+//! `config check` for several routes or a fleet.
+//!
+//! Invariant: no server is contacted, so the rows of a query are not checked.
+
+use anyhow::Result;
+use postrider_host::config::{Deployment, summarize_problems};
+use postrider_settings::{Lookup, Problem, Problems};
+
+use super::members::Members;
+use crate::commands::prepare::block_on;
+
+/// Checks the members of a folder, and describes what the file runs.
+///
+/// # Errors
+/// The problems of the folder and of all its members.
+pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<String> {
+    let Deployment::Fleet(fleet) = deployment else {
+        let names: Vec<_> = deployment.configs().iter().filter_map(|one| one.route()).collect();
+        return Ok(format!("routes {}", names.join(", ")));
+    };
+    if fleet.settings.folder.is_none() || lookup == Lookup::Leave {
+        return Ok("a fleet; to check its members, run postrider doctor".to_owned());
+    }
+    let file = &deployment.process().file;
+    let members = block_on(Members::list(deployment)).map_err(|error| {
+        Problems::new(file, vec![fleet.section.refuse("folder", &format!("{error:#}"))])
+    })?;
+    let mut problems = Vec::new();
+    // While one member's sinks live, the others share their clients and need not build them.
+    let mut first = None;
+    for (name, entry) in &members.entries {
+        let config = entry.configure();
+        match config.and_then(|one| one.build_sinks().map_err(|all| summarize_problems(&all))) {
+            Ok(sinks) => first = first.or(Some(sinks)),
+            Err(why) => {
+                let key = format!("member {name:?}");
+                problems.push(Problem { place: None, key, text: why.text });
+            }
+        }
+    }
+    Problems::check(file, problems)?;
+    Ok(format!("a fleet of {}", members.describe_count()))
+}

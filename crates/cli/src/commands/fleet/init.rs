@@ -1,0 +1,131 @@
+//! `init` for the control database and every route or member.
+//!
+//! Invariant: each database records its own version, so a second run resumes and needs no state.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::OptionFuture;
+use postrider_adapter::Advice;
+use postrider_adapter::text::escape;
+use postrider_core::Notice;
+use postrider_host::config::{Config, Deployment};
+use serde_json::{Value as Json, json};
+
+use super::members::{Members, run_within};
+use crate::args::{GlobalArgs, InitArgs};
+use crate::commands::advice::{add_advice, print_advice};
+use crate::commands::prepare::{block_on, find_control, migrate};
+use crate::output::{Output, TextStyle};
+
+/// An upgrade may have to wait for a lock, or build an index.
+const TIMEOUT: Duration = Duration::from_secs(600);
+const CONTROL: &str = "control database";
+
+#[derive(Default)]
+struct Prepared {
+    changes: Vec<String>,
+    advice: Advice,
+}
+
+type InitResult = Result<Prepared, Notice>;
+
+/// Creates or upgrades every schema.
+///
+/// # Errors
+/// When the members can't be listed.
+pub(crate) fn run(
+    deployment: &Deployment,
+    global: &GlobalArgs,
+    args: &InitArgs,
+    output: Output,
+) -> Result<ExitCode> {
+    // Lines instead of a bar, because a deployment's log is not a terminal.
+    let show_progress = |subject: &str, result: &InitResult| {
+        let state = result.as_ref().err().map_or("ready".into(), |why| format!("failed: {why}"));
+        if !global.quiet {
+            let _ = writeln!(std::io::stderr(), "{}: {}", escape(subject), escape(&state));
+        }
+    };
+    block_on(async {
+        let control = find_control(deployment)?;
+        let timeout = args.visit.timeout.unwrap_or(TIMEOUT);
+        let control = control.as_ref().map(|config| run_within(timeout, prepare(config)));
+        let control = OptionFuture::from(control).await;
+        control.iter().for_each(|result| show_progress(CONTROL, result));
+        let members = Members::list(deployment).await?;
+        let total = members.entries.len();
+        let mut results = BTreeMap::new();
+        let report = |name: &str, result| {
+            show_progress(&format!("[{}/{total}] {name}", results.len() + 1), &result);
+            results.insert(name.to_owned(), result);
+        };
+        members.visit(&args.visit, TIMEOUT, prepare, report).await;
+
+        let ready = results.values().filter(|result| result.is_ok()).count();
+        let warnings = deployment.list_former_keys();
+        let weaker = [deployment.list_weak_settings(), deployment.list_differences()].concat();
+        let is_control_ready = control.as_ref().is_none_or(Result::is_ok);
+        if output.json {
+            let answer = json!({
+                "control": control.map(|result| to_json(CONTROL, result)),
+                "total": total,
+                "ready": ready,
+                "failed": total - ready,
+                "members": Vec::from_iter(results.into_iter().map(|(name, it)| to_json(&name, it))),
+            });
+            output.print_json_line(&add_advice(answer, &warnings, &weaker))?;
+        } else {
+            control.iter().try_for_each(|result| print_result(CONTROL, result, output))?;
+            results.iter().try_for_each(|(name, result)| print_result(name, result, output))?;
+            let summary = format!("ready: {ready} of {}", members.describe_count());
+            if ready == total && is_control_ready {
+                output.print_styled(TextStyle::Good, summary)?;
+            } else {
+                let remedy = "correct the failures, and run postrider init again";
+                output.print_styled(TextStyle::Bad, format!("{summary}; {remedy}"))?;
+            }
+            print_advice(&warnings, &weaker, output)?;
+        }
+        let is_enough = ready == total || (args.allow_failures && ready > 0);
+        Ok(if is_enough && is_control_ready { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    })
+}
+
+async fn prepare(config: &Config) -> Result<Prepared> {
+    let opened = migrate(config).await?;
+    let advice = opened.collect_advice().await;
+    Ok(Prepared { changes: opened.changes, advice })
+}
+
+fn to_json(name: &str, result: InitResult) -> Json {
+    let error = result.as_ref().err().cloned();
+    let Prepared { changes, advice } = result.unwrap_or_default();
+    let answer = json!({
+        "name": name,
+        "ready": error.is_none(),
+        "changes": changes,
+        "code": error.as_ref().and_then(Notice::code_id),
+        "error": error.map(|error| error.text),
+    });
+    add_advice(answer, &advice.attention, &advice.weaker)
+}
+
+fn print_result(name: &str, result: &InitResult, output: Output) -> Result<()> {
+    let print = |style, word: &str, notice: &Notice| {
+        let code = notice.code_id().map(|id| format!(" [{id}]")).unwrap_or_default();
+        let word = output.paint(style, word);
+        output.print_line(format!("{}: {word} {}{code}", escape(name), escape(notice)))
+    };
+    let Prepared { changes, advice } = match result {
+        Ok(prepared) => prepared,
+        Err(why) => return Ok(print(TextStyle::Bad, "failed:", why)?),
+    };
+    for change in changes {
+        output.print_line(escape(&format!("{name}: {change}")))?;
+    }
+    Ok(advice.attention.iter().try_for_each(|one| print(TextStyle::Warn, "attention:", one))?)
+}

@@ -1,0 +1,148 @@
+//! Lists the routes or members, and visits them in parallel.
+//!
+//! Invariant: a visit waits for its server's limits before the common one, so a server that hangs
+//! takes no more than its own share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use postrider_adapter::text::format_duration;
+use postrider_core::Notice;
+use postrider_host::config::{
+    Config, Deployment, FleetConfig, FleetTemplate, Member, MemberList, summarize_problems,
+};
+use postrider_host::error::{NotReady, find_code};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::args::VisitArgs;
+
+/// How many members a table shows without `--all`.
+pub(super) const WORST: usize = 10;
+
+/// A route or a member. A member's configuration is large, so it is made when it is needed.
+pub(super) enum Entry<'a> {
+    Route(&'a Config),
+    Member(&'a FleetTemplate, Arc<Member>),
+    Refused(Notice),
+}
+
+impl Entry<'_> {
+    pub(super) fn configure(&self) -> Result<Config, Notice> {
+        match self {
+            Self::Route(config) => Ok((*config).clone()),
+            Self::Member(fleet, member) => {
+                fleet.configure(member).map_err(|problems| summarize_problems(&problems))
+            }
+            Self::Refused(why) => Err(why.clone()),
+        }
+    }
+}
+
+/// All routes or members, by name.
+pub(super) struct Members<'a> {
+    pub(super) entries: BTreeMap<String, Entry<'a>>,
+    /// `route` or `member`.
+    pub(super) noun: &'static str,
+    settings: FleetConfig,
+}
+
+impl<'a> Members<'a> {
+    /// Reads the list, or fails as "not ready".
+    pub(super) async fn list(deployment: &'a Deployment) -> Result<Self> {
+        let Deployment::Fleet(fleet) = deployment else {
+            let name = |config: &Config| config.route().unwrap_or_default().to_owned();
+            let routes = deployment.configs().iter().map(|one| (name(one), Entry::Route(one)));
+            let settings = FleetConfig::default();
+            return Ok(Self { entries: routes.collect(), noun: "route", settings });
+        };
+        let mut list = MemberList::default();
+        list.refresh(fleet).await.context(NotReady("list the members".to_owned()))?;
+        let usable = list.members.into_iter().map(|(name, one)| (name, Entry::Member(fleet, one)));
+        let refused = list.refused.into_iter().map(|(name, why)| (name, Entry::Refused(why)));
+        let entries = usable.chain(refused).collect();
+        Ok(Self { entries, noun: "member", settings: fleet.settings.clone() })
+    }
+
+    /// Returns their number with its noun: `1 route`, `40 members`.
+    pub(super) fn describe_count(&self) -> String {
+        let count = self.entries.len();
+        format!("{count} {}{}", self.noun, if count == 1 { "" } else { "s" })
+    }
+
+    /// Does `work` for each, and gives each result to `report` as soon as it is there.
+    pub(super) async fn visit<T>(
+        &self,
+        args: &VisitArgs,
+        default_timeout: Duration,
+        work: impl AsyncFn(&Config) -> Result<T>,
+        mut report: impl FnMut(&str, Result<T, Notice>),
+    ) {
+        let timeout = args.timeout.unwrap_or(default_timeout);
+        let total = &Limit::new(self.settings.max_connections);
+        let of_server = [args.parallel.into(), self.settings.max_server_connections];
+        let work = &work;
+        let mut servers = BTreeMap::new();
+        let mut visits = FuturesUnordered::new();
+        for (name, entry) in &self.entries {
+            let needs = entry.configure().map(|config| {
+                let source = &config.source;
+                let server = source.adapter.locate(&source.section).map(|place| place.server);
+                let limits = servers.entry(server);
+                let limits = limits.or_insert_with(|| Arc::new(of_server.map(Limit::new)));
+                // Advice and examinations use a connection of their own.
+                (Arc::clone(limits), source.adapter.count_connections(&source.section, 0) + 1)
+            });
+            let visit = async move {
+                let (limits, connections) = needs?;
+                let _turn = limits[0].take(1).await;
+                let _at_server = limits[1].take(connections).await;
+                let _in_all = total.take(connections).await;
+                let config = Box::new(entry.configure()?);
+                run_within(timeout, Box::pin(work(&config))).await
+            };
+            visits.push(async move { (name, visit.await) });
+        }
+        while let Some((name, result)) = visits.next().await {
+            report(name, result);
+        }
+    }
+}
+
+struct Limit {
+    free: Semaphore,
+    size: usize,
+}
+
+impl Limit {
+    fn new(size: usize) -> Self {
+        Self { free: Semaphore::new(size), size }
+    }
+
+    /// A visit that needs more than there is runs alone.
+    async fn take(&self, count: usize) -> SemaphorePermit<'_> {
+        let count = u32::try_from(count.min(self.size)).unwrap_or(u32::MAX);
+        self.free.acquire_many(count).await.expect("nobody closes the semaphore")
+    }
+}
+
+/// Turns an error or a time-out into one line.
+pub(super) async fn run_within<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T, Notice> {
+    match tokio::time::timeout(timeout, work).await {
+        Ok(result) => result.map_err(|error| to_notice(&error)),
+        Err(_) => Err(Notice::from(format!(
+            "not finished within {}; check its server and its locks, or raise --timeout",
+            format_duration(timeout)
+        ))),
+    }
+}
+
+pub(super) fn to_notice(error: &anyhow::Error) -> Notice {
+    Notice { code: find_code(error), text: format!("{error:#}") }
+}

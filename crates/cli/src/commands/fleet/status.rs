@@ -1,0 +1,215 @@
+//! `status` for several routes or a fleet: the sums, and the worst members first.
+//!
+//! Invariant: its JSON has the names of `/api/v1/members`, so one function prints both.
+
+use std::cmp::Reverse;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::OptionFuture;
+use postrider_adapter::text::{escape, format_duration};
+use postrider_core::{Notice, codes};
+use postrider_host::config::{Config, Deployment};
+use postrider_host::error::SourceContext;
+use postrider_host::open;
+use postrider_host::progress::{Progress, Total};
+use postrider_kinds::KINDS;
+use serde_json::{Value as Json, json};
+
+use super::members::{Members, WORST, run_within};
+use crate::args::StatusArgs;
+use crate::commands::advice::{add_advice, print_advice};
+use crate::commands::prepare::{block_on, find_control};
+use crate::output::{Cell, Output, TextStyle};
+
+/// Longer than the stores' own time-outs, whose errors say more.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Its database can't be read; a relay holds a lease there; none does.
+const FAILING: &str = "failing";
+const AWAKE: &str = "awake";
+const IDLE: &str = "idle";
+
+/// The figures of one member, over all its consumers. `None` is unknown.
+#[derive(Default)]
+pub(crate) struct MemberStatus {
+    state: &'static str,
+    published: Option<u64>,
+    dead_letters: Option<u64>,
+    pending: Option<u64>,
+    lag: Option<Duration>,
+    warnings: Vec<Notice>,
+}
+
+impl MemberStatus {
+    pub(crate) fn new(config: &Config, progress: &Progress, warnings: Vec<Notice>) -> Self {
+        let totals = progress.sum_by_consumer();
+        let sum = |figure: fn(&Total) -> u64| Some(totals.values().map(figure).sum::<u64>());
+        let is_counted = config.source.adapter.has_outbox() && !totals.is_empty();
+        Self {
+            state: if progress.has_relay() { AWAKE } else { IDLE },
+            published: sum(|total| total.published),
+            dead_letters: sum(|total| total.parked),
+            pending: sum(|total| total.pending).filter(|_| is_counted),
+            lag: totals.values().map(|total| total.lag(progress.now)).max().filter(|_| is_counted),
+            warnings,
+        }
+    }
+
+    fn rank(&self) -> impl Ord + use<> {
+        let has_warnings = !self.warnings.is_empty();
+        let figures = (self.lag, self.pending, self.dead_letters);
+        Reverse((self.state == FAILING, has_warnings, figures, self.state == AWAKE))
+    }
+
+    fn to_json(&self, name: &str) -> Json {
+        let first = self.warnings.first();
+        let answer = json!({
+            "name": name,
+            "state": self.state,
+            "published": self.published,
+            "deadLetters": self.dead_letters,
+            "pending": self.pending,
+            "lagSeconds": self.lag.map(|lag| lag.as_secs_f64()),
+            "problem": first.map(|notice| &notice.text),
+            "code": first.and_then(Notice::code_id),
+        });
+        add_advice(answer, &self.warnings, &[])
+    }
+}
+
+/// Reads every database with `read`, and prints the result.
+///
+/// # Errors
+/// When the members can't be listed.
+pub(crate) fn run(
+    deployment: &Deployment,
+    args: &StatusArgs,
+    output: Output,
+    read: impl AsyncFn(&Config) -> Result<MemberStatus>,
+) -> Result<ExitCode> {
+    let control = find_control(deployment)?;
+    let document = block_on(async {
+        let members = Members::list(deployment).await?;
+        let bar = output.start_progress("databases read");
+        let mut all = Vec::new();
+        let report = |name: &str, result: Result<MemberStatus, Notice>| {
+            let fail =
+                |why| MemberStatus { state: FAILING, warnings: vec![why], ..Default::default() };
+            all.push((name.to_owned(), result.unwrap_or_else(fail)));
+            bar.inc(1);
+        };
+        members.visit(&args.visit, TIMEOUT, read, report).await;
+        all.sort_by_cached_key(|(name, one)| (one.rank(), name.clone()));
+        let timeout = args.visit.timeout.unwrap_or(TIMEOUT);
+        let relays = control.as_ref().map(|config| run_within(timeout, read_relays(config)));
+        let relays = OptionFuture::from(relays).await;
+        bar.finish_and_clear();
+        let warning = match &relays {
+            Some(Err(why)) => Some(why.clone().prefixed("control database: ")),
+            Some(Ok(relays)) if relays.iter().all(|relay| relay["slots"] == 0) => {
+                let text = "no relay holds a slot; start postrider run, or resume a drained relay";
+                Some(codes::RELAYS_RUNNING.notice(text))
+            }
+            _ => None,
+        };
+        let mut document = sum_up(&members, &all, warning.is_some());
+        document["relays"] = json!(relays.and_then(Result::ok));
+        Ok(add_advice(document, warning.as_slice(), &[]))
+    })?;
+    if output.json {
+        output.print_json(&document)?;
+    } else {
+        print(&document, args.all, output)?;
+    }
+    let is_well = document["needsAttention"] == false;
+    Ok(if args.check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Returns each live relay with the number of its slots.
+async fn read_relays(control: &Config) -> Result<Vec<Json>> {
+    let store = open(control).await?.store;
+    let relays = store.leases.relays(&control.group).await.source_context("list relays")?;
+    let leases = store.leases.leases(&control.group).await.source_context("read leases")?;
+    let described = relays.iter().map(|relay| {
+        let held = leases.iter().filter(|one| one.holder == *relay && !one.remaining.is_zero());
+        json!({ "relay": relay, "slots": held.count() })
+    });
+    Ok(described.collect())
+}
+
+fn sum_up(members: &Members<'_>, all: &[(String, MemberStatus)], has_warning: bool) -> Json {
+    let each = || all.iter().map(|(_, one)| one);
+    let sum = |figure: fn(&MemberStatus) -> Option<u64>| each().filter_map(figure).sum::<u64>();
+    let troubled = each().filter(|one| !one.warnings.is_empty()).count();
+    let summary = match troubled {
+        0 if has_warning => "1 problem to look at.".to_owned(),
+        0 => format!("No {} needs attention.", members.noun),
+        _ => format!("{troubled} of {} to look at.", members.describe_count()),
+    };
+    let states = [FAILING, AWAKE, IDLE].map(|state| {
+        json!({ "state": state, "members": each().filter(|one| one.state == state).count() })
+    });
+    json!({
+        "summary": summary,
+        "needsAttention": troubled > 0 || has_warning,
+        "total": all.len(),
+        "states": states,
+        "published": sum(|one| one.published),
+        "deadLetters": sum(|one| one.dead_letters),
+        "pending": sum(|one| one.pending),
+        "lagSeconds": each().filter_map(|one| one.lag).max().unwrap_or_default().as_secs_f64(),
+        "members": Vec::from_iter(all.iter().map(|(name, one)| one.to_json(name))),
+    })
+}
+
+/// Prints the document of [`run`], or that of a relay.
+pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<()> {
+    let text = |value: &Json| value.as_str().unwrap_or("-").to_owned();
+    let list = |name: &str| document[name].as_array().into_iter().flatten();
+    let style = if document["needsAttention"] == false { TextStyle::Good } else { TextStyle::Warn };
+    output.print_styled(style, escape(&text(&document["summary"])))?;
+    let total = document["total"].as_u64().unwrap_or_default();
+    let mut states = vec![format!("{total} in all")];
+    let present = list("states").filter(|one| one["members"] != 0);
+    states.extend(present.map(|one| format!("{} {}", one["members"], text(&one["state"]))));
+    output.print_line(format!("{}\n", escape(&states.join(", "))))?;
+    let format_row = |one: &Json| {
+        let number = |name: &str| Cell::number_or_dash(one[name].as_u64());
+        let lag = one["lagSeconds"].as_f64().and_then(|lag| Duration::try_from_secs_f64(lag).ok());
+        let paused = if one["pauses"].as_u64() > Some(0) { ", paused" } else { "" };
+        vec![
+            Cell::plain(one["name"].as_str().unwrap_or("(all)")),
+            Cell::plain(text(&one["state"]) + paused),
+            number("published"),
+            number("deadLetters"),
+            number("pending"),
+            Cell::plain(lag.map_or("-".to_owned(), format_duration)),
+        ]
+    };
+    let shown: Vec<_> = list("members").take(if shows_all { usize::MAX } else { WORST }).collect();
+    let rows = [document].into_iter().chain(shown.iter().copied()).map(format_row);
+    let heading = ["NAME", "STATE", "PUBLISHED", "DEAD LETTERS", "PENDING", "LAG"];
+    output.print_table(&heading, &rows.collect::<Vec<_>>())?;
+    if let hidden @ 1.. = total.saturating_sub(shown.len() as u64) {
+        let hint = format!("and {hidden} more; --all lists them, and --member NAME shows one");
+        output.print_styled(TextStyle::Faint, hint)?;
+    }
+    let relays = Vec::from_iter(list("relays").map(|one| {
+        vec![Cell::plain(text(&one["relay"])), Cell::number_or_dash(one["slots"].as_u64())]
+    }));
+    if !relays.is_empty() {
+        output.print_line("")?;
+        output.print_table(&["RELAY", "SLOTS"], &relays)?;
+    }
+    let to_notice = |one: &Json, field: &str| {
+        let code = one["code"].as_str().and_then(|id| KINDS.find_code(id));
+        Some(Notice { code, text: one[field].as_str()?.to_owned() })
+    };
+    let mut warnings: Vec<_> = list("findings").filter_map(|one| to_notice(one, "text")).collect();
+    for one in shown {
+        let name = text(&one["name"]) + ": ";
+        warnings.extend(to_notice(one, "problem").map(|notice| notice.prefixed(&name)));
+    }
+    print_advice(&warnings, &[], output)
+}

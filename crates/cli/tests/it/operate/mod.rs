@@ -1,0 +1,6 @@
+//! Operating several routes and fleets as one thing, on the real binary.
+
+mod commands;
+pub(crate) mod fixture;
+mod listener;
+mod slow;

@@ -1,0 +1,111 @@
+//! The broker clients that the routes and members of a process share.
+//!
+//! Invariant: sinks share only if all their settings are equal, except those that the kind leaves
+//! to each. Only the last of them is closed, so one member's end never ends another's connection.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use async_trait::async_trait;
+use postrider_adapter::{SharedParts, SinkAdapter};
+use postrider_core::{Capabilities, Code, Notice, Outcome, Publish, Result, Sink};
+use postrider_settings::{Section, SinkContext, Value};
+
+/// Outlives a reload, so that an old and a new sink never open one file twice.
+static CLIENTS: Mutex<Vec<Weak<Client>>> = Mutex::new(Vec::new());
+
+/// Each sink that is not closed holds one reference.
+struct Client {
+    kind: &'static str,
+    settings: Vec<Value>,
+    parts: Mutex<SharedParts>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Builds a sink without connecting, on the client of another one if the kind allows that.
+pub(super) fn build_shared(
+    kind: &'static str,
+    adapter: &dyn SinkAdapter,
+    section: &Section,
+    context: SinkContext,
+) -> Result<Arc<dyn Sink>> {
+    let Some(own) = adapter.list_unshared_keys(section) else {
+        return adapter.build(section, context);
+    };
+    let mut keys = adapter.keys();
+    keys.retain(|key| !own.contains(&key.name));
+    let values = section.list_values().filter(|(key, _)| keys.iter().any(|it| it.name == key.name));
+    let client = find_client(kind, values.flat_map(|(_, value)| add_files(value)).collect());
+    let sink = adapter.build_shared(section, context, &mut lock(&client.parts))?;
+    Ok(Arc::new(SharedSink { sink, client: Mutex::new(Some(client)) }))
+}
+
+/// Returns the value, and the files of its secrets. A sink watches those, so they count too.
+pub(super) fn add_files(value: Value) -> Vec<Value> {
+    let secrets = match &value {
+        Value::Secret(secret) => vec![secret],
+        Value::List(secrets) => secrets.iter().collect(),
+        Value::Table(pairs) => pairs.iter().map(|(_, secret)| secret).collect(),
+        _ => Vec::new(),
+    };
+    let files =
+        secrets.iter().map(|it| it.file().map_or(Value::Absent, |it| Value::Path(it.into())));
+    let mut all: Vec<_> = files.collect();
+    all.push(value);
+    all
+}
+
+fn find_client(kind: &'static str, settings: Vec<Value>) -> Arc<Client> {
+    let mut clients = lock(&CLIENTS);
+    clients.retain(|client| client.strong_count() > 0);
+    let mut open = clients.iter().filter_map(Weak::upgrade);
+    if let Some(client) = open.find(|client| client.kind == kind && client.settings == settings) {
+        return client;
+    }
+    let client = Arc::new(Client { kind, settings, parts: Mutex::default() });
+    clients.push(Arc::downgrade(&client));
+    client
+}
+
+struct SharedSink {
+    sink: Arc<dyn Sink>,
+    client: Mutex<Option<Arc<Client>>>,
+}
+
+impl SharedSink {
+    /// Returns whether this was the client's last sink.
+    fn leave(&self) -> bool {
+        // A search holds a reference for a moment, which must not count.
+        let _no_search = lock(&CLIENTS);
+        lock(&self.client).take().and_then(Arc::into_inner).is_some()
+    }
+}
+
+#[async_trait]
+impl Sink for SharedSink {
+    fn capabilities(&self) -> Capabilities {
+        self.sink.capabilities()
+    }
+
+    fn size_code(&self) -> Option<&'static Code> {
+        self.sink.size_code()
+    }
+
+    async fn publish(&self, batch: Publish<'_>) -> Vec<Outcome> {
+        self.sink.publish(batch).await
+    }
+
+    async fn check(&self) -> Result<()> {
+        self.sink.check().await
+    }
+
+    async fn examine(&self) -> Result<Vec<Notice>> {
+        self.sink.examine().await
+    }
+
+    async fn close(&self) -> Result<()> {
+        if self.leave() { self.sink.close().await } else { Ok(()) }
+    }
+}

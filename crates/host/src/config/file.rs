@@ -1,0 +1,78 @@
+//! Gets the text of a configuration: from a file, from standard input or from variables.
+
+use std::io::Read;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use postrider_settings::{ENVIRONMENT, Problem, Problems, decode_text};
+
+use super::environment;
+use super::parse::Requirement;
+
+/// Longest configuration: more than anybody writes, and little to hold.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+
+/// The name that stands in place of a file for standard input.
+pub(super) const STANDARD_INPUT: &str = "-";
+
+/// Reads the file's text.
+///
+/// # Errors
+/// When the file is missing, unreadable, too large or not Unicode.
+pub fn read_text(file: &Path, requirement: Requirement) -> Result<String, Problems> {
+    if file == Path::new(ENVIRONMENT) {
+        return environment::format_toml(&environment::list_variables());
+    }
+    let bytes = read(file).map_err(|error| explain_unreadable(file, requirement, &error))?;
+    // TOML takes the line ends of Windows, and `config upgrade` keeps them.
+    let mend = |text: String| if text.contains('\n') { text } else { text.replace('\r', "\n") };
+    decode_text(&bytes).map(mend).map_err(|place| {
+        let problem = Problem {
+            place: Some(place),
+            key: String::new(),
+            text: "invalid UTF-8 at this position; save the file as UTF-8".to_owned(),
+        };
+        Problems::new(file, vec![problem])
+    })
+}
+
+fn read(file: &Path) -> std::io::Result<Vec<u8>> {
+    /// Kept for a reload, because it can be read only once.
+    static INPUT: OnceLock<Vec<u8>> = OnceLock::new();
+    if file != Path::new(STANDARD_INPUT) {
+        return read_bounded(std::fs::File::open(file)?);
+    }
+    let bytes = INPUT.get().cloned().map_or_else(|| read_bounded(std::io::stdin()), Ok)?;
+    Ok(INPUT.get_or_init(|| bytes).clone())
+}
+
+/// Reads the whole file, or refuses one that is too large, such as a database.
+fn read_bounded(file: impl Read) -> std::io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)?;
+    if text.len() as u64 > MAX_FILE_BYTES {
+        let text = format!(
+            "the file is larger than the limit of {MAX_FILE_BYTES} bytes; choose another file \
+             with --config"
+        );
+        return Err(std::io::Error::new(std::io::ErrorKind::FileTooLarge, text));
+    }
+    Ok(text)
+}
+
+fn explain_unreadable(file: &Path, requirement: Requirement, error: &std::io::Error) -> Problems {
+    let text = match (error.kind(), requirement) {
+        (std::io::ErrorKind::NotFound, Requirement::Source) => {
+            "there is no such file; create it (see postrider config --help), choose another file \
+             with --config, or give a SQLite database with --source"
+                .to_owned()
+        }
+        (std::io::ErrorKind::NotFound, Requirement::SourceAndSinks | Requirement::Serve) => {
+            "there is no such file; create it (see postrider config --help), or choose another \
+             file with --config"
+                .to_owned()
+        }
+        _ => format!("can't be read: {error}"),
+    };
+    Problems::new(file, vec![Problem { place: None, key: String::new(), text }])
+}

@@ -1,0 +1,243 @@
+//! One member of a fleet: a name, values for the source, and labels.
+//!
+//! Invariant: a member chooses where its outbox is, and never a command, a certificate or a
+//! protection. A row's texts are never looked up.
+
+use std::fmt;
+use std::path::Path;
+
+use postrider_adapter::fleet_codes::FLEET_MEMBER;
+use postrider_core::{Notice, Secret};
+use postrider_settings::{
+    Lookup, Place, Problem, Problems, Reader, describe_type, has_reference, suggest,
+};
+use toml::de::{DeTable, DeValue};
+
+use super::weak::is_secret_name;
+
+/// The keys of `[source]` that a member may set, as far as the kind has them.
+pub(super) const SOURCE_KEYS: [&str; 10] = [
+    "url",
+    "password",
+    "schema",
+    "outbox",
+    "slot",
+    "partitions",
+    "database",
+    "container",
+    "lease_container",
+    "key",
+];
+/// Stands in place of a file in the problems of a row.
+pub(super) const QUERY: &str = "fleet.query";
+/// A name becomes part of producers' names, which brokers limit.
+const MAX_NAME_BYTES: usize = 64;
+/// For all values of a member: several long URLs, and 80 MiB at most for 10,000 members.
+const MAX_BYTES: usize = 8 << 10;
+
+/// A database of a fleet, as its file or row describes it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Member {
+    name: Box<str>,
+    /// `None` for a row.
+    pub(super) file: Option<Box<Path>>,
+    values: Vec<MemberValue>,
+}
+
+/// A value for the source, or a label.
+#[derive(Clone, Eq)]
+pub(super) struct MemberValue {
+    /// Such as `source.url` or `labels.region`.
+    pub(super) key: Box<str>,
+    pub(super) text: Secret,
+    pub(super) place: Option<Place>,
+}
+
+impl PartialEq for MemberValue {
+    /// Without the place, so that a new comment restarts nothing.
+    fn eq(&self, other: &Self) -> bool {
+        self.key == other.key && self.text == other.text
+    }
+}
+
+impl MemberValue {
+    pub(super) fn refuse(&self, text: &str) -> Problem {
+        Problem { place: self.place, key: self.key.to_string(), text: text.to_owned() }
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Member({:?})", self.name)
+    }
+}
+
+impl Member {
+    /// Creates a member that has only a name.
+    pub fn new(name: &str) -> Self {
+        Self { name: name.into(), file: None, values: Vec::new() }
+    }
+
+    /// Returns its name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns its labels for display. A value that may be a secret reads `<hidden>`.
+    pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.values.iter().filter_map(|value| {
+            let name = value.key.strip_prefix("labels.")?;
+            let text = value.text.expose();
+            let is_hidden =
+                is_secret_name(name) || text.contains(['@', '=']) || text.contains("://");
+            Some((name, if is_hidden { "<hidden>" } else { text }))
+        })
+    }
+
+    /// Returns the value with a key such as `source.url`. SQL changes the case of a column's name.
+    pub(super) fn find(&self, key: &str) -> Option<&MemberValue> {
+        self.values.iter().find(|value| value.key.eq_ignore_ascii_case(key))
+    }
+
+    pub(super) fn has_values(&self) -> bool {
+        !self.values.is_empty()
+    }
+
+    /// Returns its file, or what stands for it in messages.
+    pub(super) fn origin(&self) -> &Path {
+        self.file.as_deref().unwrap_or(Path::new(QUERY))
+    }
+
+    /// Reads a member's file. `keys` are those of [`SOURCE_KEYS`] that the kind has.
+    pub(super) fn parse_file(
+        name: &str,
+        file: &Path,
+        text: &str,
+        keys: &[&str],
+    ) -> Result<Self, Problems> {
+        let mut reader = Reader::new(text, file, Lookup::Leave);
+        let mut member = Self { file: Some(file.into()), ..Self::new(name) };
+        for (section, value) in &reader.parse()? {
+            let written: &str = section.get_ref();
+            let text = match (written, value.get_ref()) {
+                ("source" | "labels", DeValue::Table(table)) => {
+                    member.read_table(written, table, keys, &mut reader);
+                    continue;
+                }
+                ("name", _) => "a member has the name of its file; remove this line".to_owned(),
+                _ if keys.contains(&written) => "is in no section; put [source] above it".into(),
+                _ => format!(
+                    "a member's file has only the sections [source] and [labels]{}",
+                    suggest(written, ["source", "labels"].into_iter().filter(|it| *it != written))
+                ),
+            };
+            reader.report(reader.place_of(section), written, &text);
+        }
+        member.finish(reader.problems)
+    }
+
+    fn read_table(
+        &mut self,
+        name: &str,
+        table: &DeTable<'_>,
+        keys: &[&str],
+        file: &mut Reader<'_>,
+    ) {
+        for (key, value) in table {
+            let written: &str = key.get_ref();
+            let text = match value.get_ref() {
+                _ if name == "source" && !keys.contains(&written) => Err(format!(
+                    "a member can set only {}, and the rest comes from the template{}",
+                    keys.join(", "),
+                    suggest(written, keys.iter().copied())
+                )),
+                DeValue::String(text) if name == "labels" && has_reference(text) => {
+                    Err("a label is plain text; for a secret, write \"file:FOLDER/{member}\" in \
+                         the template"
+                        .to_owned())
+                }
+                DeValue::String(text) => Ok(text.to_string()),
+                DeValue::Integer(number) => Ok(number.to_string()),
+                DeValue::Boolean(is_on) => Ok(is_on.to_string()),
+                other => Err(format!("found {}; write a string in quotes", describe_type(other))),
+            };
+            let key = format!("{name}.{written}");
+            let place = file.place_of(value);
+            if let Err(text) = text.and_then(|text| self.add(&key, &text, Some(place))) {
+                file.report(place, &key, &text);
+            }
+        }
+    }
+
+    /// Reads the columns of a row other than `name`. Those that are not in `keys` are labels.
+    pub(super) fn parse_row(
+        name: &str,
+        cells: &[(&str, &str)],
+        keys: &[&str],
+    ) -> Result<Self, Problems> {
+        let mut member = Self::new(name);
+        let mut problems = Vec::new();
+        for (column, text) in cells {
+            let section = if keys.contains(column) { "source" } else { "labels" };
+            let key = format!("{section}.{column}");
+            let problem = member.add(&key, text, None).err();
+            problems.extend(problem.map(|text| Problem { place: None, key, text }));
+        }
+        member.finish(problems)
+    }
+
+    fn add(&mut self, key: &str, text: &str, place: Option<Place>) -> Result<(), String> {
+        // CHAR(n) pads with spaces. Only in a password can they have a meaning.
+        let text = if key == "source.password" { text } else { text.trim() };
+        if let Some(label) = key.strip_prefix("labels.") {
+            check_name("label", label)?;
+            if text.contains(char::is_control) {
+                return Err("has a line break or another control character; remove it".to_owned());
+            }
+        }
+        if self.find(key).is_some() {
+            return Err("is given twice; remove one of them".to_owned());
+        }
+        self.values.push(MemberValue { key: key.into(), text: text.into(), place });
+        Ok(())
+    }
+
+    fn finish(mut self, mut problems: Vec<Problem>) -> Result<Self, Problems> {
+        let sizes = self.values.iter().map(|value| value.key.len() + value.text.expose().len());
+        let too_large = (sizes.sum::<usize>() > MAX_BYTES)
+            .then(|| format!("the values have more than {MAX_BYTES} bytes; remove unused labels"));
+        let texts = check_name("member", &self.name).err().into_iter().chain(too_large);
+        problems.extend(texts.map(|text| Problem { place: None, key: String::new(), text }));
+        self.values.sort_by(|one, other| one.key.cmp(&other.key));
+        self.values.shrink_to_fit();
+        Problems::check(self.origin(), problems).map(|()| self)
+    }
+}
+
+/// Checks the name of a route, member or label. The error leaves it out: a query whose columns are
+/// mixed up may give a secret as the name.
+pub(super) fn check_name(noun: &str, name: &str) -> Result<(), String> {
+    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    if is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) {
+        return Ok(());
+    }
+    Err(format!(
+        "the {noun}'s name is invalid; use 1 to {MAX_NAME_BYTES} of a-z, A-Z, 0-9, - and _"
+    ))
+}
+
+/// Returns the problems of one member as one line.
+pub fn summarize_problems(problems: &Problems) -> Notice {
+    /// A file that is no TOML at all has a problem in each line.
+    const MAX_SHOWN: usize = 3;
+    let file = problems.file();
+    let describe = |problem @ Problem { place, key, text }: &Problem| {
+        let place = place.map(|place| format!(":{}:{}", place.line, place.column));
+        let key = if key.is_empty() { String::new() } else { format!(": {key}") };
+        let at = format!("{}{}{key}", file.display(), place.unwrap_or_default());
+        let line = format!("{}: {text}", problem.find_variable(file).unwrap_or(at));
+        line.replace(char::is_control, "?")
+    };
+    let lines: Vec<_> = problems.list().iter().take(MAX_SHOWN).map(describe).collect();
+    FLEET_MEMBER.notice(lines.join(". "))
+}

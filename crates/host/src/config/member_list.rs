@@ -1,0 +1,227 @@
+//! The members of a fleet, from one reading of the list to the next.
+//!
+//! Invariant: a member leaves only when a whole list lacks it, when it moves to another member's
+//! outbox, or when a new template refuses it. An entry that turns bad leaves its member as it was.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use postrider_adapter::MemberRows;
+use postrider_adapter::fleet_codes::{FLEET_LIST, FLEET_SAME_DATABASE};
+use postrider_core::{Error, Notice, Result};
+use postrider_settings::{Problems, suggest};
+use tokio::sync::Mutex;
+
+use super::entries::{Entries, read_folder, read_rows};
+use super::member::{Member, summarize_problems};
+use super::model::Config;
+use super::template::FleetTemplate;
+use crate::error::{NotReady, Usage};
+
+/// A changed file counts once it has stayed the same for so long. Editors save in several steps.
+const SETTLING_TIME: Duration = Duration::from_millis(200);
+/// Ends the wait for a network file system that hangs.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The members of a fleet. The default is a list that was not read yet.
+#[derive(Clone, Default)]
+pub struct MemberList {
+    /// Those that can run. An unchanged one keeps its `Arc`.
+    pub members: BTreeMap<String, Arc<Member>>,
+    /// What is wrong with the other entries. A name in both runs with its last good values.
+    pub refused: BTreeMap<String, Notice>,
+    /// A hash of where each member's outbox is.
+    outboxes: BTreeMap<String, u64>,
+    /// The template that `members` were checked against.
+    template: Weak<FleetTemplate>,
+    /// Keeps a folder that hangs from taking a new thread at each attempt.
+    reading: Arc<Mutex<()>>,
+}
+
+impl MemberList {
+    /// Reads the folder or runs the query. Returns whether anything has changed.
+    ///
+    /// # Errors
+    /// When the list can't be read as a whole. Nothing changes then, nor when the call is dropped.
+    pub async fn refresh(&mut self, fleet: &Arc<FleetTemplate>) -> Result<bool> {
+        let new = self.read(fleet, |old, fleet, entries| old.apply(fleet, entries)).await?;
+        let has_changed = new.members != self.members || new.refused != self.refused;
+        *self = new;
+        Ok(has_changed)
+    }
+
+    /// Checks a reloaded template against the members, before it replaces the running one.
+    ///
+    /// # Errors
+    /// When it would stop most of them, as a misspelt label does.
+    pub async fn check_template(&self, fleet: &Arc<FleetTemplate>) -> anyhow::Result<()> {
+        let mut new = self.clone();
+        if new.refresh(fleet).await.is_err() {
+            let fleet = Arc::clone(fleet);
+            let known = self.members.iter().map(|(name, it)| (name.clone(), Ok(Member::clone(it))));
+            let known: Entries = known.collect();
+            new = tokio::task::spawn_blocking(move || new.apply(&fleet, known)).await?;
+        }
+        let lost = self.members.keys().filter(|name| !new.members.contains_key(*name));
+        let causes = Vec::from_iter(lost.filter_map(|name| new.refused.get(name)));
+        let all = self.members.len();
+        match causes.first().filter(|_| causes.len() * 2 > all) {
+            Some(cause) => bail!("the file would stop {} of {all} members: {cause}", causes.len()),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the entries, and passes them to `then` on a thread that may block.
+    async fn read<T: Send + 'static>(
+        &self,
+        fleet: &Arc<FleetTemplate>,
+        then: impl FnOnce(&Self, &Arc<FleetTemplate>, Entries) -> T + Send + 'static,
+    ) -> Result<T> {
+        const WHAT: &str = "read the list of members";
+        let read = async {
+            let rows = match (&fleet.settings.query, &fleet.control) {
+                (Some(sql), Some(Config { source, .. })) => {
+                    Some(source.adapter.query_members(&source.section, sql).await?)
+                }
+                _ => None,
+            };
+            let guard = Arc::clone(&self.reading).lock_owned().await;
+            let old = self.clone();
+            let fleet = Arc::clone(fleet);
+            let task = tokio::task::spawn_blocking(move || {
+                let _guard = guard;
+                old.read_entries(&fleet, rows).map(|entries| then(&old, &fleet, entries))
+            });
+            task.await.map_err(|cause| Error::transient(WHAT).with_source(cause))?
+        };
+        let result = tokio::time::timeout(READ_TIMEOUT, read).await;
+        let result = result.unwrap_or_else(|late| Err(Error::transient(WHAT).with_source(late)));
+        result.map_err(|error| {
+            let code = error.code().unwrap_or(FLEET_LIST);
+            error.with_code(code)
+        })
+    }
+
+    fn read_entries(&self, fleet: &FleetTemplate, rows: Option<MemberRows>) -> Result<Entries> {
+        let keys = fleet.list_member_keys();
+        let folder = match (rows, &fleet.settings.folder) {
+            (Some(rows), _) => return read_rows(&rows, &keys),
+            (None, Some(folder)) => folder,
+            (None, None) => return Err(Error::permanent("the list's reference was not looked up")),
+        };
+        let had_values = |name: &str| self.members.get(name).is_some_and(|old| old.has_values());
+        let first = read_folder(folder, &keys, &had_values)?;
+        let good = first.values().flatten();
+        // A command reads only once, and should not wait.
+        if self.template.ptr_eq(&Weak::new()) || good.eq(self.members.values().map(Arc::as_ref)) {
+            return Ok(first);
+        }
+        std::thread::sleep(SETTLING_TIME);
+        Ok(self.keep_settled(&first, read_folder(folder, &keys, &had_values)?))
+    }
+
+    /// Leaves each member as it was, if two readings disagree about it.
+    fn keep_settled(&self, first: &Entries, mut second: Entries) -> Entries {
+        for name in BTreeSet::from_iter(first.keys().chain(second.keys()).cloned()) {
+            let [one, other] =
+                [first, &second].map(|all| all.get(&name).map(|it| it.as_ref().ok()));
+            if one != other {
+                second.remove(&name);
+                second.extend(self.members.get(&name).map(|old| (name, Ok(Member::clone(old)))));
+            }
+        }
+        second
+    }
+
+    fn apply(&self, fleet: &Arc<FleetTemplate>, entries: Entries) -> Self {
+        let reading = Arc::clone(&self.reading);
+        let mut new = Self { template: Arc::downgrade(fleet), reading, ..Self::default() };
+        let is_same_template = self.template.ptr_eq(&new.template);
+        for (name, entry) in entries {
+            let old = self.members.get(&name);
+            let known = self.outboxes.get(&name).copied();
+            let check = |member: Arc<Member>| -> Result<_, Problems> {
+                match old.filter(|old| **old == member) {
+                    Some(old) if is_same_template => Ok((Arc::clone(old), known)),
+                    same => {
+                        let outbox = fleet.configure(&member)?.source.identify();
+                        Ok((same.cloned().unwrap_or(member), outbox))
+                    }
+                }
+            };
+            let accepted = match entry.map(Arc::new).and_then(check) {
+                Ok(accepted) => Some(accepted),
+                Err(problems) => {
+                    new.refused.insert(name.clone(), summarize_problems(&problems));
+                    old.and_then(|old| check(Arc::clone(old)).ok())
+                }
+            };
+            if let Some((member, outbox)) = accepted {
+                new.outboxes.extend(outbox.map(|outbox| (name.clone(), outbox)));
+                new.members.insert(name, member);
+            }
+        }
+        new.refuse_duplicates(&self.outboxes);
+        new
+    }
+
+    /// Of members on one outbox, keeps only one that was there `before`. A guess could send one
+    /// tenant's events to another.
+    fn refuse_duplicates(&mut self, before: &BTreeMap<String, u64>) {
+        let mut groups: HashMap<u64, Vec<String>> = HashMap::new();
+        for (name, outbox) in &self.outboxes {
+            groups.entry(*outbox).or_default().push(name.clone());
+        }
+        for (outbox, names) in &groups {
+            for name in names.iter().filter(|name| before.get(*name) != Some(outbox)) {
+                let Some(other) = names.iter().find(|other| *other != name) else { continue };
+                let text = format!(
+                    "{name} has the same outbox as the member {other}; give each its own \
+                     database, or remove one of them"
+                );
+                self.members.remove(name);
+                self.outboxes.remove(name);
+                self.refused.insert(name.clone(), FLEET_SAME_DATABASE.notice(text));
+            }
+        }
+    }
+}
+
+impl FleetTemplate {
+    /// Reads the list, and returns the configuration of one member.
+    ///
+    /// # Errors
+    /// When the list is unreadable or lacks the name, and the problems of that member.
+    pub async fn find_member(self: &Arc<Self>, name: &str) -> anyhow::Result<Config> {
+        let entries = MemberList::default().read(self, |_, _, entries| entries).await;
+        let mut entries = entries.context(NotReady("list the fleet's members".to_owned()))?;
+        let Some(entry) = entries.remove(name) else {
+            let hint = suggest(name, entries.keys().map(String::as_str));
+            return Err(Usage(format!("the fleet has no member {name:?}{hint}")).into());
+        };
+        Ok(self.configure(&entry?)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_changes_between_two_readings_leaves_its_member_as_it_was() {
+        let list = |all: &[(&str, &str)]| -> Entries {
+            let parse = |name, zone| Member::parse_row(name, &[("zone", zone)], &[]);
+            all.iter().map(|&(name, zone)| (name.to_owned(), parse(name, zone))).collect()
+        };
+        let old = list(&[("cut", "1"), ("renamed", "1"), ("gone", "1"), ("changed", "1")]);
+        let members = old.into_iter().map(|(name, one)| (name, Arc::new(one.expect("valid"))));
+        let old = MemberList { members: members.collect(), ..MemberList::default() };
+        let first = list(&[("cut", "2"), ("changed", "2"), ("new", "2")]);
+        let second = list(&[("cut", "23"), ("changed", "2"), ("new", "23"), ("renamed", "2")]);
+        let expected = list(&[("cut", "1"), ("renamed", "1"), ("changed", "2")]);
+        let settled = old.keep_settled(&first, second);
+        assert!(settled.values().flatten().eq(expected.values().flatten()), "{settled:?}");
+    }
+}

@@ -1,0 +1,265 @@
+//! A file with `[fleet]`: the template, and the configuration that it gives a member.
+//!
+//! Invariant: a member passes every rule that a single route does, because the same parser reads
+//! the same text for it. So nothing but the text is kept for a member that sleeps.
+
+use std::sync::Arc;
+
+use postrider_adapter::{Kinds, SourceAdapter, describe_if_public};
+use postrider_core::codes;
+use postrider_settings::{Lookup, Problem, Problems, Reader, Section, Settings, has_reference};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::changes::list_changed_keys;
+use super::filling::Filler;
+use super::fleet_settings::FleetConfig;
+use super::member::{Member, SOURCE_KEYS};
+use super::model::{AdapterSection, Config, Origin};
+use super::parse::{Input, NO_FEED, Requirement, Role, collect_problems};
+use super::sections::{CONTROL, KIND, PROCESS_SECTIONS};
+use super::weak::has_password;
+
+/// A fleet's file.
+#[derive(Clone)]
+pub struct FleetTemplate {
+    /// `[fleet]`.
+    pub settings: FleetConfig,
+    /// The section that `settings` was read from.
+    pub section: Section,
+    /// The file with its placeholders. Its source and sinks can't be opened.
+    pub template: Config,
+    /// `[fleet.control]`, as a source without sinks.
+    pub control: Option<Config>,
+    text: Arc<str>,
+    requirement: Requirement,
+    lookup: Lookup,
+}
+
+impl FleetTemplate {
+    /// Reads `fleet`, and the `rest` of its file.
+    pub(super) fn parse<'a>(
+        input: Input<'a>,
+        fleet: Spanned<DeValue<'a>>,
+        mut rest: DeTable<'a>,
+    ) -> Result<Self, Problems> {
+        let mut reader = input.start_reader();
+        let place = reader.place_of(&fleet);
+        let DeValue::Table(mut table) = fleet.into_inner() else {
+            return Err(input.refuse(place, "fleet", "must be one table; write [fleet] once"));
+        };
+        if let Some((key, _)) = rest.remove_entry("serve") {
+            reader.report(reader.place_of(&key), "serve", NO_FEED);
+        }
+        let control = table.remove(CONTROL);
+        let section = reader.read_section("fleet", place, &table, FleetConfig::keys());
+        let conflict = match ["folder", "query"].map(|key| table.contains_key(key)) {
+            [false, false] => {
+                Some(("folder", "is missing; list the members by `folder` or `query`"))
+            }
+            [true, true] => Some(("query", "`folder` also lists the members; remove one of them")),
+            [false, true] if control.is_none() => {
+                Some(("query", "needs a database; add [fleet.control] with its `url`"))
+            }
+            _ => None,
+        };
+        reader.problems.extend(conflict.map(|(key, text)| section.refuse(key, text)));
+        let control = control.and_then(|control| parse_control(input, control, &rest, &mut reader));
+        if let Some(control) = control.as_ref().filter(|_| table.contains_key("query")) {
+            let refusal = control.source.adapter.check_member_query().err();
+            reader.problems.extend(refusal.map(|text| section.refuse("query", text)));
+        }
+        let template = collect_problems(input.parse_route(rest, Role::Template), &mut reader);
+        template.iter().for_each(|template| check_sample(template.clone(), &mut reader));
+        reader.check()?;
+        Ok(Self {
+            settings: FleetConfig::read(&section),
+            section,
+            template: template.expect("it is only missing after a problem was reported"),
+            control,
+            text: input.text.into(),
+            requirement: input.requirement,
+            lookup: input.lookup,
+        })
+    }
+
+    /// Returns the configuration of one member. It reads `file:` values again, and contacts no
+    /// server.
+    ///
+    /// # Errors
+    /// The problems of the member's own entry if it has any, and else those of the template.
+    pub fn configure(&self, member: &Member) -> Result<Config, Problems> {
+        let mut config = self.parse_member(member, self.requirement, &[])?;
+        let Config { admin, log, trace, fixed, references, .. } = &self.template;
+        config.admin = admin.clone();
+        config.log = log.clone();
+        config.trace = trace.clone();
+        config.fixed = fixed.clone();
+        config.references.extend(references);
+        // What the template has is reported once, and not for each member.
+        config.former_keys.clear();
+        config.weak.retain(|notice| {
+            !self.template.weak.contains(notice) && notice.code != Some(codes::CONFIG_SECRET)
+        });
+        config.origin = Origin::Member(member.clone());
+        config.shares_clients = self.settings.share_clients;
+        config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(member.name()));
+        let has_secret = ["url", "password", "key"].iter().any(|key| {
+            let text = member.find(&format!("source.{key}")).map(|own| own.text.expose());
+            let text = text.filter(|text| !has_reference(text));
+            text.is_some_and(|text| *key != "url" || has_password(text))
+        });
+        let file = member.file.as_deref().filter(|_| has_secret);
+        config.weak.extend(file.and_then(describe_if_public));
+        Ok(config)
+    }
+
+    /// Returns the source of one member.
+    ///
+    /// # Errors
+    /// As [`configure`](Self::configure).
+    pub fn configure_source(
+        &self,
+        member: &Member,
+    ) -> Result<AdapterSection<dyn SourceAdapter>, Problems> {
+        Ok(self.parse_member(member, Requirement::Source, &["sink", "relay"])?.source)
+    }
+
+    fn parse_member(
+        &self,
+        member: &Member,
+        requirement: Requirement,
+        left_out: &[&str],
+    ) -> Result<Config, Problems> {
+        let Config { kinds, file, .. } = &self.template;
+        let input =
+            Input { kinds: *kinds, text: &self.text, file, requirement, lookup: self.lookup };
+        let mut table = input.start_reader().parse()?;
+        for name in PROCESS_SECTIONS.iter().chain(left_out).chain(&["fleet"]) {
+            table.remove(*name);
+        }
+        let config = input.parse_route(table, Role::Member(member));
+        config.map_err(|problems| self.attribute_problems(problems, member))
+    }
+
+    /// Moves the problems of the member's own values, and of those that it lacks, to its entry.
+    fn attribute_problems(&self, problems: Problems, member: &Member) -> Problems {
+        let source = &self.template.source.section;
+        let mut own = Reader::new("", member.origin(), Lookup::Leave);
+        for problem in problems.list() {
+            let value = member.find(&problem.key);
+            let is_missing = problem.place == source.place
+                && source.unresolved.iter().any(|key| problem.key == format!("source.{key}"));
+            if value.is_some() || is_missing || problem.key.starts_with("labels.") {
+                let place = value.and_then(|value| value.place);
+                let code = problems.find_code(problem);
+                own.report_coded(Problem { place, ..problem.clone() }, Some(code));
+            }
+        }
+        own.check().err().unwrap_or(problems)
+    }
+
+    /// Returns the keys of the source that a member may set.
+    pub(super) fn list_member_keys(&self) -> Vec<&'static str> {
+        let names = self.template.source.adapter.keys().into_iter().map(|key| key.name);
+        names.filter(|name| SOURCE_KEYS.contains(name)).collect()
+    }
+
+    /// Builds those sinks that a sample member can stand in for.
+    pub(super) fn check_sinks(&self) -> Result<(), Problems> {
+        let mut sample = self.template.clone();
+        sample.sinks.retain_mut(|sink| fill_sample(&mut sink.chosen.section, &mut Vec::new()));
+        sample.build_sinks().map(drop)
+    }
+
+    /// Returns whether both have the same text, and the same values behind its references.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let mut sinks = self.template.sinks.iter().zip(&other.template.sinks);
+        self.text == other.text
+            && sinks.all(|(one, other)| one.is_same(other))
+            && self.template.list_source_changes(&other.template.source).is_empty()
+            && list_changed_keys(&self.template.fixed[0], &other.template.fixed[0]).is_empty()
+            && self.list_changed_keys(other).is_empty()
+    }
+
+    /// Returns the keys of `[fleet]` that differ, such as `fleet.slots` and `fleet.control`.
+    pub fn list_changed_keys(&self, new: &Self) -> Vec<String> {
+        let is_same_control = match (&self.control, &new.control) {
+            (Some(old), Some(Config { source, .. })) => {
+                old.source.kind == source.kind && old.list_source_changes(source).is_empty()
+            }
+            (old, new) => old.is_none() && new.is_none(),
+        };
+        let keys = list_changed_keys(&self.section, &new.section).into_iter();
+        keys.chain((!is_same_control).then_some(CONTROL))
+            .map(|key| format!("fleet.{key}"))
+            .collect()
+    }
+}
+
+/// Returns the first kind of a family, which needs no log.
+fn find_plain_kind(kinds: Kinds, kind: &str) -> Option<&'static str> {
+    let family = kind.trim().split(['-', '_']).next()?.to_ascii_lowercase();
+    let mut names = kinds.sources.iter().map(|kind| kind.name);
+    names.find(|name| name.split('-').next() == Some(&family))
+}
+
+/// Gives `[fleet.control]` the members' kind of database, unless it has a kind.
+pub(super) fn add_kind<'a>(
+    mut control: Spanned<DeValue<'a>>,
+    file: &DeTable<'a>,
+    kinds: Kinds,
+) -> Spanned<DeValue<'a>> {
+    let span = control.span();
+    let of_members = file.get("source").and_then(|source| source.get_ref().get(KIND));
+    if let Some(kind) = of_members.and_then(|kind| find_plain_kind(kinds, kind.get_ref().as_str()?))
+        && let DeValue::Table(table) = control.get_mut()
+        && !table.contains_key(KIND)
+    {
+        let value = Spanned::new(span.clone(), DeValue::String(kind.into()));
+        table.insert(Spanned::new(span, KIND.into()), value);
+    }
+    control
+}
+
+fn parse_control<'a>(
+    input: Input<'a>,
+    control: Spanned<DeValue<'a>>,
+    file: &DeTable<'a>,
+    reader: &mut Reader<'_>,
+) -> Option<Config> {
+    let mut table = DeTable::default();
+    let name = Spanned::new(control.span(), "source".into());
+    table.insert(name, add_kind(control, file, input.kinds));
+    table.extend(file.get_key_value("relay").map(|(name, relay)| (name.clone(), relay.clone())));
+    let input = Input { requirement: Requirement::Source, ..input };
+    let config = collect_problems(input.parse_route(table, Role::Control), reader)?;
+    let AdapterSection { kind, section, .. } = &config.source;
+    if let Some(first) = find_plain_kind(input.kinds, kind).filter(|first| first != kind) {
+        let text = format!("the control database's log is not read; set kind = {first:?}");
+        reader.problems.push(section.refuse(KIND, &text));
+    }
+    Some(config)
+}
+
+/// Reports the placeholders that no member could fill in.
+fn check_sample(mut sample: Config, reader: &mut Reader<'_>) {
+    // The source's own rules wait for a member, which may bring its own address or password.
+    fill_sample(&mut sample.source.section, &mut reader.problems);
+    for sink in &mut sample.sinks {
+        fill_sample(&mut sink.chosen.section, &mut reader.problems);
+    }
+}
+
+/// Returns whether the section is now as a member would have it.
+fn fill_sample(section: &mut Section, problems: &mut Vec<Problem>) -> bool {
+    let mut filler = Filler::new(None);
+    let failed = filler.fill_section(section);
+    let is_whole = failed.is_empty() && section.unresolved.is_empty();
+    problems.extend(failed);
+    if filler.varying.contains(&"name") {
+        problems
+            .push(section.refuse("name", "is the same for all members; remove the placeholder"));
+    }
+    is_whole && !filler.needs_member
+}

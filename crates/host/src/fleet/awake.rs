@@ -1,0 +1,130 @@
+//! One run of a member's relay, from waking to its end.
+//!
+//! Invariant: a run ends in bounded time after its stop, so one that hangs frees its connections.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use postrider_core::{ActiveControl, Notice, codes};
+use postrider_relay::{Fault, RelayStatus, SinkSnapshot};
+use tokio_util::sync::CancellationToken;
+
+use super::board::{MemberSnapshot, Row};
+use super::schedule::Activity;
+use crate::error::to_notice;
+use crate::handle::RouteHandle;
+use crate::local_metrics::{LocalMetrics, capture};
+use crate::progress::sum_by_consumer;
+use crate::route::Route;
+use crate::running::ProgressSnapshot;
+
+/// The time after `drain_timeout` for releasing leases and closing sinks.
+const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+/// The relay itself overcomes a shorter fault, such as one lost connection.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// A database that gives no error may only be slow, and a new start would add to its load.
+const SILENT_FOR: Duration = Duration::from_secs(30);
+
+pub(super) struct Awake {
+    pub(super) route: RouteHandle,
+    pub(super) stop: CancellationToken,
+    pub(super) metrics: Arc<LocalMetrics>,
+    /// Outlives the relay, for its last counts.
+    status: Option<RelayStatus>,
+    published: u64,
+}
+
+/// What a started relay shows.
+pub(super) struct Observation {
+    pub(super) activity: Activity,
+    /// Whether the relay as a whole cannot use its database.
+    pub(super) is_cut_off: bool,
+    /// `None` while they may be unread.
+    pub(super) controls: Option<Arc<[ActiveControl]>>,
+}
+
+impl Awake {
+    /// Returns it with the future that delivers until `stop`.
+    pub(super) fn start(
+        route: Route,
+        metrics: Arc<LocalMetrics>,
+    ) -> (Self, BoxFuture<'static, Result<(), Notice>>) {
+        let stop = CancellationToken::new();
+        let handle = route.handle();
+        let run = capture(Some(Arc::clone(&metrics)), deliver(route, stop.clone()).boxed());
+        (Self { route: handle, stop, metrics, status: None, published: 0 }, run)
+    }
+
+    /// Copies the relay's figures and its fault to `row`. Returns `None` while the relay starts.
+    pub(super) fn observe(&mut self, row: &mut Row) -> Option<Observation> {
+        let started = self.route.started.borrow();
+        let progress = match &*started {
+            Ok(running) => {
+                self.status = Some(running.status.clone());
+                Some(running.progress.borrow().clone())
+            }
+            Err(notice) => {
+                // A route waits for its source, and gives the error of each attempt.
+                if started.has_changed() && !self.stop.is_cancelled() {
+                    row.failure = Some(notice.clone());
+                }
+                None
+            }
+        };
+        drop(started);
+        let status = self.status.as_ref()?;
+        let snapshot = status.snapshot();
+        let sum = |count: fn(&SinkSnapshot) -> u64| snapshot.sinks.iter().map(count).sum::<u64>();
+        let published = sum(|sink| sink.published);
+        let before = std::mem::replace(&mut self.published, published);
+        row.shown.published += published.saturating_sub(before);
+        let progress = progress?;
+        show_progress(&mut row.shown, &progress, &snapshot.sinks);
+        let faults = status.list_faults();
+        let lasting = faults.iter().find(|fault| fault.lasted >= REPORT_AFTER);
+        if let Some(Fault { code, cause, text, .. }) = lasting {
+            row.failure = Some(cause.unwrap_or(code).notice(text.clone()));
+        }
+        let has_joined = faults.iter().all(|fault| fault.sink.is_some());
+        if has_joined {
+            row.shown.pauses = sum(|sink| sink.pauses);
+        }
+        let is_counted = progress.at.is_some() || progress.error.is_some();
+        let activity = Activity {
+            finished: published + sum(|sink| sink.parked + sink.filtered),
+            is_joining: !has_joined,
+            is_busy: sum(|sink| sink.outstanding) > 0 || !is_counted || !faults.is_empty(),
+            has_fault: lasting.is_some() || (row.failure.is_some() && !faults.is_empty()),
+            is_visited: Arc::strong_count(&row.visits) > 1,
+        };
+        let is_cut_off = lasting.is_some_and(|fault| {
+            fault.sink.is_none() && (fault.cause.is_some() || fault.lasted >= SILENT_FOR)
+        });
+        let controls = has_joined.then(|| status.watch_controls().borrow().clone());
+        Some(Observation { activity, is_cut_off, controls })
+    }
+}
+
+fn show_progress(shown: &mut MemberSnapshot, progress: &ProgressSnapshot, sinks: &[SinkSnapshot]) {
+    let Some(at) = progress.at else { return };
+    let totals = sum_by_consumer(&progress.rows);
+    let own = || sinks.iter().filter_map(|sink| Some((sink, totals.get(&sink.name)?)));
+    shown.pending = own().map(|(sink, total)| total.pending.max(sink.outstanding)).sum();
+    shown.dead_letters = own().map(|(_, total)| total.parked).sum();
+    let lags = own().map(|(sink, total)| total.lag(at).max(sink.since_progress));
+    shown.lag = lags.max().unwrap_or_default();
+}
+
+async fn deliver(mut route: Route, stop: CancellationToken) -> Result<(), Notice> {
+    let limit = route.handle().config.borrow().relay.drain_timeout + CLOSE_WITHIN;
+    let Some(prepared) = stop.run_until_cancelled(route.prepare()).await else { return Ok(()) };
+    prepared.map_err(|error| to_notice(&error))?;
+    tokio::select! {
+        result = route.run(stop.clone()) => result.map_err(|error| to_notice(&error)),
+        // Like a crash: the leases expire, and the next run begins at the checkpoints.
+        () = stop.cancelled().then(|()| tokio::time::sleep(limit)) => Err(codes::NET_CONNECT
+            .notice("the relay did not stop in time; its database or a sink does not answer")),
+    }
+}

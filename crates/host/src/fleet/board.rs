@@ -1,0 +1,230 @@
+//! What is known of each member, in memory.
+//!
+//! Invariant: a problem is logged when it begins and when it ends, however often it recurs between.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::{Clock, Notice, Timestamp};
+use postrider_relay::SystemClock;
+
+use super::spec::Spec;
+use crate::handle::RouteHandle;
+
+/// What a member is doing, worst first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MemberState {
+    /// Its entry is invalid, or its database or a sink fails.
+    Failing,
+    /// It waits to be checked for work, or for its turn.
+    #[default]
+    Waiting,
+    /// Its relay runs.
+    Awake,
+    /// It has nothing to do, and holds no lease.
+    Asleep,
+    /// This relay does not hold its slot.
+    Elsewhere,
+}
+
+impl MemberState {
+    /// All states, worst first.
+    pub const ALL: [Self; 5] =
+        [Self::Failing, Self::Waiting, Self::Awake, Self::Asleep, Self::Elsewhere];
+
+    /// Returns its name in metrics and JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Failing => "failing",
+            Self::Waiting => "waiting",
+            Self::Awake => "awake",
+            Self::Asleep => "asleep",
+            Self::Elsewhere => "elsewhere",
+        }
+    }
+}
+
+/// One member or route at one moment. Counts from its database are those that its relay last read.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct MemberSnapshot {
+    /// Its name.
+    pub name: String,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// What it is doing.
+    pub state: MemberState,
+    /// When that state began.
+    pub since: Timestamp,
+    /// Its slot, if the fleet has a control database.
+    pub slot: Option<u32>,
+    /// Why it fails.
+    pub problem: Option<Notice>,
+    /// The age of its oldest pending event.
+    pub lag: Duration,
+    /// Events beyond its sinks' checkpoints.
+    pub pending: u64,
+    /// Dead letters that are kept.
+    pub dead_letters: u64,
+    /// Pauses in force.
+    pub pauses: u64,
+    /// Events that this process has delivered.
+    pub published: u64,
+    /// How often this process has started its relay.
+    pub wakes: u64,
+    /// The connections that it may have open.
+    pub connections: usize,
+}
+
+/// The sums over all members at one moment.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct FleetSummary {
+    /// All members.
+    pub members: usize,
+    /// See [`MemberState::Failing`].
+    pub failing: usize,
+    /// See [`MemberState::Waiting`].
+    pub waiting: usize,
+    /// See [`MemberState::Awake`].
+    pub awake: usize,
+    /// See [`MemberState::Asleep`].
+    pub asleep: usize,
+    /// See [`MemberState::Elsewhere`].
+    pub elsewhere: usize,
+    /// The highest lag.
+    pub lag: Duration,
+    /// Events beyond the checkpoints.
+    pub pending: u64,
+    /// Dead letters that are kept.
+    pub dead_letters: u64,
+    /// Events that this process has delivered.
+    pub published: u64,
+    /// The connections that may be open, with those that watch servers.
+    pub connections: usize,
+    /// The slots of this relay, if the fleet has a control database.
+    pub slots_held: Option<usize>,
+}
+
+#[derive(Default)]
+pub(super) struct Row {
+    pub(super) shown: MemberSnapshot,
+    pub(super) spec: Option<Spec>,
+    /// What is wrong with its entry.
+    pub(super) refusal: Option<Notice>,
+    /// What went wrong when it ran.
+    pub(super) failure: Option<Notice>,
+    /// Set while its relay runs and is not stopping.
+    pub(super) route: Option<RouteHandle>,
+    /// Each visit to its running relay holds a clone.
+    pub(super) visits: Arc<()>,
+}
+
+impl Row {
+    /// Shows `state`, unless the member has a problem.
+    pub(super) fn show(&mut self, state: MemberState) {
+        let problem = self.failure.as_ref().or(self.refusal.as_ref());
+        let member = self.shown.name.as_str();
+        match (&self.shown.problem, problem) {
+            (None, Some(problem)) => tracing::warn!(
+                event = "member_failed",
+                member,
+                error = problem.text,
+                code = problem.code_id(),
+                "the member fails and is retried; the others go on"
+            ),
+            (Some(_), None) if state != MemberState::Elsewhere => {
+                tracing::info!(event = "member_recovered", member, "the member works again");
+            }
+            _ => {}
+        }
+        let state = problem.map_or(state, |_| MemberState::Failing);
+        self.shown.problem = problem.cloned();
+        if state != self.shown.state || self.shown.since == Timestamp::default() {
+            self.shown.state = state;
+            self.shown.since = SystemClock.now();
+        }
+    }
+
+    /// Forgets what is another relay's to report now.
+    pub(super) fn show_elsewhere(&mut self) {
+        self.failure = None;
+        self.clear_backlog();
+        self.shown.dead_letters = 0;
+        self.shown.pauses = 0;
+        self.show(MemberState::Elsewhere);
+    }
+
+    pub(super) fn clear_backlog(&mut self) {
+        self.shown.pending = 0;
+        self.shown.lag = Duration::ZERO;
+    }
+
+    pub(super) fn take_snapshot(&self) -> MemberSnapshot {
+        let labels = self.spec.iter().filter_map(Spec::member).flat_map(|member| member.labels());
+        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        MemberSnapshot { labels, ..self.shown.clone() }
+    }
+}
+
+/// What a problem of the whole fleet concerns.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Concern {
+    List,
+    OpeningControl,
+    Placement,
+    TooManyServers,
+    Server(Arc<str>),
+}
+
+#[derive(Default)]
+pub(super) struct Board {
+    pub(super) is_fleet: bool,
+    pub(super) rows: BTreeMap<String, Row>,
+    pub(super) problems: BTreeMap<Concern, Notice>,
+    /// Why the process is not ready.
+    pub(super) unready: Option<&'static str>,
+    pub(super) slots_held: Option<usize>,
+    pub(super) is_drained: bool,
+    pub(super) connections: usize,
+    pub(super) wakes: u64,
+    pub(super) looks: u64,
+}
+
+impl Board {
+    pub(super) fn set_problem(&mut self, concern: Concern, problem: Option<Notice>) {
+        // These are logged where they are retried.
+        let is_logged = !matches!(concern, Concern::OpeningControl | Concern::Placement);
+        if let Some(problem) = problem {
+            if self.problems.insert(concern, problem.clone()).is_none() && is_logged {
+                tracing::warn!(event = "fleet_problem", code = problem.code_id(), "{problem}");
+            }
+        } else if let Some(old) = self.problems.remove(&concern).filter(|_| is_logged) {
+            tracing::info!(event = "fleet_recovered", was = old.text, "a problem has ended");
+        }
+    }
+
+    pub(super) fn summarize(&self) -> FleetSummary {
+        let mut sum = FleetSummary {
+            members: self.rows.len(),
+            connections: self.connections,
+            slots_held: self.slots_held,
+            ..FleetSummary::default()
+        };
+        for Row { shown, .. } in self.rows.values() {
+            match shown.state {
+                MemberState::Failing => sum.failing += 1,
+                MemberState::Waiting => sum.waiting += 1,
+                MemberState::Awake => sum.awake += 1,
+                MemberState::Asleep => sum.asleep += 1,
+                MemberState::Elsewhere => sum.elsewhere += 1,
+            }
+            sum.lag = sum.lag.max(shown.lag);
+            sum.pending += shown.pending;
+            sum.dead_letters += shown.dead_letters;
+            sum.published += shown.published;
+        }
+        sum
+    }
+}

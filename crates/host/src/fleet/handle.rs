@@ -1,0 +1,148 @@
+//! What others can see of several routes or a fleet while they run.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::{Notice, codes};
+use tokio::sync::watch;
+
+use super::board::{FleetSummary, MemberSnapshot, MemberState, Row};
+use super::context::{Context, Message};
+use super::spec::Spec;
+use crate::config::Config;
+use crate::error::to_notice;
+use crate::handle::{Reason, RouteHandle};
+use crate::running::RunningRelay;
+use crate::start::{RouteOptions, build_relay, open};
+
+/// Longer than the default turn, and than the default time for connecting.
+const VISIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Watches a [`Fleet`](super::Fleet). It can be cloned, and only [`visit`](Self::visit) connects.
+#[derive(Clone)]
+pub struct FleetHandle {
+    /// Has the `[admin]`, `[log]` and `[trace]` in force. Do not open its source or sinks.
+    pub config: watch::Receiver<Arc<Config>>,
+    pub(super) context: Arc<Context>,
+}
+
+/// Access to one member's database. Drop it soon: it keeps connections from other members.
+pub struct Visit {
+    /// The member as a route.
+    pub route: RouteHandle,
+    /// Whether its relay runs in this process. If not, the relay's status says nothing.
+    pub is_running: bool,
+    _held: Box<dyn Send + Sync>,
+}
+
+impl FleetHandle {
+    /// Returns whether the file has `[fleet]`, not routes.
+    pub fn is_fleet(&self) -> bool {
+        self.context.board().is_fleet
+    }
+
+    /// Returns whether it runs and knows its members. No member's failure changes that.
+    pub fn is_ready(&self) -> bool {
+        self.context.board().unready.is_none()
+    }
+
+    /// Returns the problems that concern no single member.
+    pub fn list_reasons(&self) -> Vec<Reason> {
+        let board = self.context.board();
+        let unready = board.unready.map(|text| codes::RELAY_READY.notice(text));
+        let is_unready = unready.is_some();
+        let notices = board.problems.values().cloned().chain(unready);
+        notices.map(|notice| Reason { is_unready, ..notice.into() }).collect()
+    }
+
+    /// Makes it read the file and the list of members again, as SIGHUP does for the binary.
+    pub fn request_reload(&self) {
+        self.context.reload.notify_one();
+    }
+
+    /// Returns the sums over all members.
+    pub fn summarize(&self) -> FleetSummary {
+        self.context.board().summarize()
+    }
+
+    /// Returns all members: those that fail, then by lag, dead letters, pauses and state.
+    pub fn list_members(&self) -> Vec<MemberSnapshot> {
+        let mut members =
+            Vec::from_iter(self.context.board().rows.values().map(Row::take_snapshot));
+        members.sort_by_key(|one| {
+            let is_failing = one.state == MemberState::Failing;
+            (Reverse((is_failing, one.lag.as_secs(), one.dead_letters, one.pauses)), one.state)
+        });
+        members
+    }
+
+    /// Returns the member with this name.
+    pub fn find_member(&self, name: &str) -> Option<MemberSnapshot> {
+        self.context.board().rows.get(name).map(Row::take_snapshot)
+    }
+
+    /// Returns the member as a route while its relay runs here. It does not keep the member awake.
+    pub fn find_route(&self, name: &str) -> Option<RouteHandle> {
+        self.context.board().rows.get(name)?.route.clone()
+    }
+
+    /// Checks a member for work now, if it sleeps or backs off in this process.
+    pub fn wake(&self, name: &str) {
+        self.context.send(Message::Wake(name.to_owned()));
+    }
+
+    /// Returns the member's running relay, or opens its source within the limits on connections.
+    /// If that fails, the route's `started` says why.
+    ///
+    /// # Errors
+    /// When there is no such member, or its settings are invalid.
+    pub async fn visit(&self, name: &str) -> Result<Visit, Notice> {
+        let spec = {
+            let board = self.context.board();
+            let unknown = || Notice::from(format!("there is no member or route named {name:?}"));
+            let row = board.rows.get(name).ok_or_else(unknown)?;
+            if let Some(route) = row.route.clone() {
+                let is_running = route.started.borrow().is_ok();
+                if is_running || !board.is_fleet {
+                    let held = Box::new(Arc::clone(&row.visits));
+                    return Ok(Visit { route, is_running, _held: held });
+                }
+            }
+            row.spec.clone().ok_or_else(|| row.refusal.clone().unwrap_or_else(unknown))?
+        };
+        self.open_idle(&spec).await
+    }
+
+    async fn open_idle(&self, spec: &Spec) -> Result<Visit, Notice> {
+        let mut config = spec.configure()?;
+        config.admin = self.config.borrow().admin.clone();
+        let (server, need) = spec.measure_need(&config.source, &self.context.limits)?;
+        let mut room = None;
+        let opening = async {
+            room = self.context.reserve(server, need).await;
+            anyhow::ensure!(room.is_some(), "the relay has stopped");
+            let opened = open(&config).await?;
+            let relay =
+                build_relay(&config, &opened, &config.build_sinks()?, &RouteOptions::default())?;
+            let idle = RunningRelay::new(&relay, Arc::new(opened), None);
+            // Its progress keeps the error.
+            let _ = idle.read_progress().await;
+            Ok(idle)
+        };
+        let opened = tokio::time::timeout(VISIT_TIMEOUT, opening).await;
+        let started = watch::Sender::new(match opened {
+            Ok(opened) => opened.map_err(|error| to_notice(&error)),
+            Err(_) if room.is_some() => {
+                Err(codes::NET_CONNECT.notice("the member's database did not answer in time"))
+            }
+            Err(_) => Err(codes::SOURCE_OPEN
+                .notice("all connections are in use; try again, or raise the limits in [fleet]")),
+        });
+        let config = watch::Sender::new(Arc::new(config));
+        let reload = Arc::default();
+        let route =
+            RouteHandle { config: config.subscribe(), started: started.subscribe(), reload };
+        Ok(Visit { route, is_running: false, _held: Box::new((config, started, room)) })
+    }
+}

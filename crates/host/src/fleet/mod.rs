@@ -1,0 +1,200 @@
+//! Runs a file with several routes, or a fleet. A route is a member that never sleeps.
+//!
+//! The schedule decides, and the supervisor acts. See `docs/design/fleets.md`.
+//! Invariant: nothing here moves a checkpoint, so a wrong decision costs time and never an event.
+
+mod awake;
+mod board;
+mod context;
+mod handle;
+mod member;
+mod metrics;
+mod roster;
+mod schedule;
+mod servers;
+mod spec;
+mod supervisor;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use postrider_adapter::Kinds;
+use postrider_core::Notice;
+use postrider_relay::{Placement, RelayOptions, Shared, SystemClock};
+use postrider_settings::Lookup;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+
+use crate::config::{Config, Deployment, Requirement, load_deployment};
+use crate::error::Usage;
+use crate::start::{Observer, RouteOptions, generate_relay_id, wait_for_source};
+use board::{Board, Concern};
+pub use board::{FleetSummary, MemberSnapshot, MemberState};
+use context::{Context, Message};
+pub use handle::{FleetHandle, Visit};
+use roster::Follower;
+use schedule::Limits;
+use supervisor::Supervisor;
+
+/// Routes neither sleep nor take turns.
+const ROUTE_LIMITS: Limits = Limits {
+    connections: 1 << 30,
+    server_connections: 1 << 30,
+    sleep_after: None,
+    poll_every: Duration::ZERO,
+    upkeep_every: Duration::ZERO,
+    turn: Duration::ZERO,
+    max_backoff: Duration::from_secs(30),
+};
+
+/// The routes or the members of one file.
+pub struct Fleet {
+    follower: Follower,
+    inbox: mpsc::UnboundedReceiver<Message>,
+}
+
+impl Fleet {
+    /// Reads a file with `[[route]]` or `[fleet]`.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new), and all problems of the file.
+    pub fn load(kinds: Kinds, file: impl AsRef<Path>) -> Result<Self> {
+        let file =
+            load_deployment(kinds, file.as_ref(), Requirement::SourceAndSinks, Lookup::Resolve)?;
+        Self::new(file, RouteOptions::default())
+    }
+
+    /// Builds it without connecting. Of `options`, only `init` and `admin` apply.
+    ///
+    /// # Errors
+    /// When the file is a single route, or a sink's settings are invalid.
+    pub fn new(file: Deployment, mut options: RouteOptions) -> Result<Self> {
+        let (limits, budget) = match &file {
+            Deployment::Single(_) => {
+                let text = "the file has neither [[route]] nor [fleet]; run it as a Route";
+                return Err(Usage(text.to_owned()).into());
+            }
+            Deployment::Routes(_) => (ROUTE_LIMITS, usize::MAX),
+            Deployment::Fleet(fleet) => {
+                let settings = &fleet.settings;
+                let limits = Limits {
+                    connections: settings.max_connections,
+                    server_connections: settings.max_server_connections,
+                    sleep_after: settings.sleep_after,
+                    poll_every: settings.poll_every,
+                    upkeep_every: settings.poll_every.max(fleet.template.relay.prune_every),
+                    turn: settings.turn,
+                    max_backoff: settings.max_backoff,
+                };
+                (limits, settings.budget)
+            }
+        };
+        file.check_sinks()?;
+        options.shared = Some(Shared::new(budget));
+        let mut process = file.process().clone();
+        options.apply_admin(&mut process)?;
+        let board = Mutex::new(Board {
+            is_fleet: matches!(file, Deployment::Fleet(_)),
+            unready: Some("the list of members has not been read yet"),
+            ..Board::default()
+        });
+        let (messages, inbox) = mpsc::unbounded_channel();
+        let context = Arc::new(Context { limits, board, reload: Notify::new(), messages });
+        let process = watch::Sender::new(Arc::new(process));
+        let follower = Follower { context, first: file, process, options, observer: Arc::new(()) };
+        Ok(Self { follower, inbox })
+    }
+
+    /// Lets it create or upgrade the tables of each database, as `postrider run --init` does.
+    #[must_use]
+    pub fn with_init(mut self) -> Self {
+        self.follower.options.init = true;
+        self
+    }
+
+    /// Lets `observer` trace the sinks and follow the file's log level.
+    #[must_use]
+    pub fn with_observer(mut self, observer: Arc<dyn Observer>) -> Self {
+        self.follower.observer = observer;
+        self
+    }
+
+    /// Returns a handle for the console and for health checks.
+    pub fn handle(&self) -> FleetHandle {
+        let context = Arc::clone(&self.follower.context);
+        FleetHandle { config: self.follower.process.subscribe(), context }
+    }
+
+    /// Delivers until `stop`, and then finishes what is under way. It waits for databases that are
+    /// away, and no member's failure ends it.
+    ///
+    /// # Errors
+    /// At once, if the group's name is too long for the control database.
+    pub async fn run(self, stop: CancellationToken) -> Result<()> {
+        let mut placing = JoinSet::new();
+        if let Deployment::Fleet(fleet) = &self.follower.first
+            && let Some(control) = &fleet.control
+        {
+            let place = self.place(control.clone(), fleet.settings.slots, stop.clone())?;
+            placing.spawn(place.instrument(tracing::error_span!("control")));
+        }
+        let (supervisor, _following) = self.start();
+        supervisor.run(&stop).boxed().await;
+        placing.join_all().await;
+        Ok(())
+    }
+
+    /// Returns the supervisor, and the task that follows the list for it.
+    fn start(self) -> (Supervisor, JoinSet<()>) {
+        let Follower { context, options, observer, first, .. } = &self.follower;
+        let every = match first {
+            Deployment::Fleet(fleet) => fleet.settings.watch_every,
+            _ => Duration::MAX,
+        };
+        let observer = Arc::clone(observer);
+        let supervisor =
+            Supervisor::new(Arc::clone(context), self.inbox, options.clone(), observer, every);
+        let mut following = JoinSet::new();
+        following.spawn(self.follower.run());
+        (supervisor, following)
+    }
+
+    /// Returns the future that holds this relay's slots, and reports each change of them.
+    fn place(
+        &self,
+        control: Config,
+        count: u32,
+        stop: CancellationToken,
+    ) -> Result<BoxFuture<'static, ()>> {
+        let mut relay = RelayOptions::new(control.group.clone(), generate_relay_id()?);
+        relay.lease_ttl = control.relay.lease_ttl;
+        let placement = Placement::new(&relay, count, Arc::new(SystemClock))?;
+        let mut slots = placement.subscribe();
+        let context = Arc::clone(&self.follower.context);
+        let options = self.follower.options.clone();
+        // It must come before the first list, or this relay would take every member.
+        context.send(Message::Placed(slots.borrow_and_update().clone()));
+        Ok(Box::pin(async move {
+            let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
+            let report =
+                |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
+            let open = wait_for_source(&control, &options, &report).map(|opened| {
+                show(None);
+                opened.store
+            });
+            tokio::join!(placement.run(open, stop), async {
+                while slots.changed().await.is_ok() {
+                    context.send(Message::Placed(slots.borrow_and_update().clone()));
+                }
+            });
+        }))
+    }
+}

@@ -1,0 +1,78 @@
+//! The limits of a schedule, and the count of connections against them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A database server's address.
+pub(crate) type Server = Arc<str>;
+
+/// The settings of `[fleet]` that decisions depend on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) connections: usize,
+    pub(crate) server_connections: usize,
+    pub(crate) sleep_after: Option<Duration>,
+    pub(crate) poll_every: Duration,
+    /// The shortest time between two wakes for upkeep alone.
+    pub(crate) upkeep_every: Duration,
+    pub(crate) turn: Duration,
+    pub(crate) max_backoff: Duration,
+}
+
+impl Limits {
+    /// Returns how many servers may be watched. Each watch keeps a connection.
+    pub(crate) fn max_watches(&self) -> usize {
+        (self.connections / 4).max(1)
+    }
+
+    /// Returns the most connections that one member can be sure to get, beside the watches.
+    pub(crate) fn max_need(&self) -> usize {
+        let on_server = relays_part(self.server_connections).saturating_sub(1);
+        on_server.min(relays_part(self.connections).saturating_sub(self.max_watches()))
+    }
+}
+
+/// Returns the part of a limit that relays leave free, so that sleepers can always be looked at.
+pub(super) fn looks_part(limit: usize) -> usize {
+    (limit / 8).max(1)
+}
+
+pub(super) fn relays_part(limit: usize) -> usize {
+    limit.saturating_sub(looks_part(limit))
+}
+
+/// A count for each server, and their sum.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Counts {
+    servers: BTreeMap<Server, usize>,
+    pub(super) total: usize,
+}
+
+impl Counts {
+    pub(super) fn on(&self, server: &Server) -> usize {
+        self.servers.get(server).copied().unwrap_or(0)
+    }
+
+    pub(super) fn add(&mut self, server: &Server, count: usize) {
+        *self.servers.entry(Arc::clone(server)).or_default() += count;
+        self.total += count;
+    }
+
+    pub(super) fn subtract(&mut self, server: &Server, count: usize) {
+        *self.servers.entry(Arc::clone(server)).or_default() -= count;
+        self.total -= count;
+    }
+
+    /// Returns whether `need` more stay within that part of both limits.
+    pub(super) fn has_room(
+        &self,
+        server: &Server,
+        need: usize,
+        limits: &Limits,
+        part: fn(usize) -> usize,
+    ) -> bool {
+        self.on(server) + need <= part(limits.server_connections)
+            && self.total + need <= part(limits.connections)
+    }
+}

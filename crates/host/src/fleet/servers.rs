@@ -1,0 +1,146 @@
+//! Reads the activity marks of each server's databases.
+//!
+//! Invariant: marks that cannot be read are reported as missing, so no member relies on an old one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_adapter::fleet_codes::FLEET_WATCH;
+use postrider_adapter::{ActivityMark, ServerWatch, WorkFinder};
+use postrider_core::{Error, Result};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+
+use super::board::Concern;
+use super::context::{Context, Message};
+use super::schedule::{Id, Server};
+
+/// The default time for connecting.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// This many members' logins are tried before the server counts as unreadable.
+const TRIED_LOGINS: usize = 3;
+/// The server may log each refusal.
+const RETRY_EVERY: Duration = Duration::from_secs(2);
+
+/// The members of one server, with the names of their databases.
+type Databases = BTreeMap<Id, (Arc<str>, Arc<dyn WorkFinder>)>;
+
+/// A task for each server that has a member which can sleep.
+pub(super) struct Servers {
+    context: Arc<Context>,
+    every: Duration,
+    permits: Arc<Semaphore>,
+    lists: BTreeMap<Server, watch::Sender<Databases>>,
+    tasks: JoinSet<()>,
+}
+
+impl Servers {
+    pub(super) fn new(context: Arc<Context>, every: Duration) -> Self {
+        let permits = Arc::new(Semaphore::new(context.limits.max_watches()));
+        Self { context, every, permits, lists: BTreeMap::new(), tasks: JoinSet::new() }
+    }
+
+    pub(super) fn add(&mut self, server: &Server, id: Id, name: &str, finder: Arc<dyn WorkFinder>) {
+        let database = (name.into(), finder);
+        if let Some(list) = self.lists.get(server) {
+            return list.send_modify(|list| drop(list.insert(id, database)));
+        }
+        let (list, databases) = watch::channel(Databases::from([(id, database)]));
+        self.lists.insert(Arc::clone(server), list);
+        let context = Arc::clone(&self.context);
+        let watcher = Watcher { context, server: Arc::clone(server), databases, login: 0 };
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn(watcher.run(Arc::clone(&self.permits), self.every));
+        self.check_count();
+    }
+
+    pub(super) fn remove(&mut self, server: &Server, id: Id) {
+        let Some(list) = self.lists.get(server) else { return };
+        list.send_modify(|list| drop(list.remove(&id)));
+        if list.borrow().is_empty() {
+            self.lists.remove(server);
+            self.check_count();
+        }
+    }
+
+    fn check_count(&self) {
+        let most = self.context.limits.max_watches();
+        let problem = (self.lists.len() > most).then(|| {
+            FLEET_WATCH.notice(format!(
+                "only {most} servers are watched, so the members of the others wake later; raise \
+                 [fleet] max_connections to four times the number of servers"
+            ))
+        });
+        self.context.board().set_problem(Concern::TooManyServers, problem);
+    }
+}
+
+struct Watcher {
+    context: Arc<Context>,
+    server: Server,
+    databases: watch::Receiver<Databases>,
+    /// The member whose login was used last.
+    login: Id,
+}
+
+impl Watcher {
+    /// Runs until the server has no member.
+    async fn run(mut self, permits: Arc<Semaphore>, every: Duration) {
+        let mut databases = self.databases.clone();
+        tokio::select! {
+            () = async { while databases.changed().await.is_ok() {} } => {}
+            () = self.send_marks(&permits, every) => {}
+        }
+        self.context.board().set_problem(Concern::Server(Arc::clone(&self.server)), None);
+    }
+
+    async fn send_marks(&mut self, permits: &Semaphore, every: Duration) {
+        let _permit = permits.acquire().await;
+        let Some(_room) = self.context.reserve(Arc::clone(&self.server), 1).await else { return };
+        let mut open = None;
+        let mut failures = 0;
+        loop {
+            let databases = self.databases.borrow().clone();
+            let read = self.read_marks(&mut open, &databases).await;
+            failures = if read.is_ok() { 0 } else { failures + 1 };
+            if (1..TRIED_LOGINS).contains(&failures) {
+                continue;
+            }
+            // A server's only member is reported by its name.
+            let problem = read.as_ref().err().filter(|_| databases.len() > 1).map(|error| {
+                FLEET_WATCH.notice(format!(
+                    "cannot read the statistics of {}, so its members wake later: {}",
+                    self.server,
+                    error.chain()
+                ))
+            });
+            self.context.board().set_problem(Concern::Server(Arc::clone(&self.server)), problem);
+            let marks = read.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
+            self.context.send(Message::Marks(databases.into_keys().zip(marks).collect()));
+            tokio::time::sleep(if failures > 0 { every.max(RETRY_EVERY) } else { every }).await;
+        }
+    }
+
+    /// After a failure, or when its member has left, the watch takes the next member's login.
+    async fn read_marks(
+        &mut self,
+        open: &mut Option<Box<dyn ServerWatch>>,
+        databases: &Databases,
+    ) -> Result<Vec<Option<ActivityMark>>> {
+        let mut watch = match open.take().filter(|_| databases.contains_key(&self.login)) {
+            Some(watch) => watch,
+            None => {
+                let next = databases.range(self.login + 1..).chain(databases).next();
+                let Some((id, (_, finder))) = next else { return Ok(Vec::new()) };
+                self.login = *id;
+                finder.watch_server()
+            }
+        };
+        let names = Vec::from_iter(databases.values().map(|(name, _)| &**name));
+        let read = tokio::time::timeout(READ_TIMEOUT, watch.read_marks(&names)).await;
+        let marks = read.map_err(|_| Error::transient("no answer in time"))??;
+        *open = Some(watch);
+        Ok(marks)
+    }
+}

@@ -1,0 +1,418 @@
+//! Carries out the schedule's decisions, and reports to it what came of them.
+//!
+//! Invariant: it waits for no member. A member has one task at a time, and a changed member starts
+//! only after its former relay has ended, because both would claim the same files and producers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use postrider_core::Notice;
+use postrider_relay::{Slots, find_slot};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+
+use super::board::{Concern, MemberState, Row};
+use super::context::{Context, Look, Message};
+use super::member::LocalMember;
+use super::metrics::{MergedGauges, export_board, retain_lasting};
+use super::schedule::{Action, Entry, Finding, Id, Phase, Role, Schedule};
+use super::servers::Servers;
+use super::spec::{Roster, Spec};
+use crate::start::{Observer, RouteOptions};
+
+/// How often running relays are observed, and timers are checked.
+const TICK: Duration = Duration::from_millis(200);
+/// As often as a single relay does.
+const EXPORT_EVERY: Duration = Duration::from_secs(1);
+/// How often settings are tried again that failed, as with a secret's file that comes late.
+const ADMIT_AGAIN_EVERY: Duration = Duration::from_secs(5);
+/// Admitting a member reads files, so a long list is taken in parts.
+const RECONCILE_FOR: Duration = Duration::from_millis(20);
+
+pub(super) struct Supervisor {
+    context: Arc<Context>,
+    options: RouteOptions,
+    observer: Arc<dyn Observer>,
+    inbox: mpsc::UnboundedReceiver<Message>,
+    schedule: Schedule,
+    servers: Servers,
+    roster: Roster,
+    /// `None` without a control database: all members are this relay's then.
+    slots: Option<Slots>,
+    members: BTreeMap<Id, LocalMember>,
+    ids: BTreeMap<String, Id>,
+    /// Names whose member may not be as the roster and the slots say.
+    unreconciled: BTreeSet<String>,
+    unadmitted: BTreeSet<String>,
+    guests: BTreeMap<Id, oneshot::Sender<()>>,
+    tasks: JoinSet<Message>,
+    gauges: MergedGauges,
+    began: Instant,
+    tick_at: Instant,
+    export_at: Instant,
+    admit_at: Instant,
+}
+
+impl Supervisor {
+    pub(super) fn new(
+        context: Arc<Context>,
+        inbox: mpsc::UnboundedReceiver<Message>,
+        options: RouteOptions,
+        observer: Arc<dyn Observer>,
+        watch_every: Duration,
+    ) -> Self {
+        let began = Instant::now();
+        Self {
+            schedule: Schedule::new(context.limits),
+            servers: Servers::new(Arc::clone(&context), watch_every),
+            context,
+            options,
+            observer,
+            inbox,
+            roster: Roster::default(),
+            slots: None,
+            members: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            unreconciled: BTreeSet::new(),
+            unadmitted: BTreeSet::new(),
+            guests: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            gauges: MergedGauges::default(),
+            began,
+            tick_at: began,
+            export_at: began,
+            admit_at: began,
+        }
+    }
+
+    /// Runs until `stop`, and then drains all members at once.
+    pub(super) async fn run(mut self, stop: &CancellationToken) {
+        while let Some(first) = stop.run_until_cancelled(self.receive()).await {
+            self.handle(first);
+            // A decision passes over all members, so one serves all that has happened meanwhile.
+            for _ in 0..self.inbox.len() + self.tasks.len() {
+                let Some(message) = self.receive().now_or_never() else { break };
+                self.handle(message);
+            }
+            for (id, action) in self.decide() {
+                self.apply(id, action);
+            }
+        }
+        let asked_at = Instant::now();
+        self.context.board().unready = Some("the relay is stopping");
+        self.list_awake().into_iter().for_each(|id| self.stop(id));
+        while self.members.values().any(|member| member.awake.is_some()) {
+            if let message @ (Message::Ended(..) | Message::Tick) = self.receive().await {
+                self.handle(message);
+            }
+        }
+        self.export();
+        let published = self.context.board().summarize().published;
+        let took = asked_at.elapsed();
+        tracing::info!(event = "fleet_stopped", ?took, published, "drained and stopped");
+    }
+
+    /// Cancel-safe.
+    pub(super) async fn receive(&mut self) -> Message {
+        tokio::select! {
+            Some(message) = self.inbox.recv() => message,
+            Some(Ok(message)) = self.tasks.join_next() => message,
+            () = tokio::time::sleep_until(self.tick_at) => Message::Tick,
+        }
+    }
+
+    pub(super) fn handle(&mut self, message: Message) {
+        let now = self.began.elapsed();
+        match message {
+            Message::Tick => self.tick(),
+            Message::Listed(roster) => self.take_roster(roster),
+            Message::Placed(slots) => {
+                let mut board = self.context.board();
+                board.slots_held = Some(slots.held.len());
+                board.is_drained = slots.is_drained;
+                board.set_problem(Concern::Placement, slots.problem.clone());
+                self.unreconciled.extend(self.roster.specs.keys().cloned());
+                self.slots = Some(slots);
+            }
+            Message::Marks(marks) => {
+                for (id, mark) in marks.into_iter().filter(|(id, _)| self.members.contains_key(id))
+                {
+                    self.schedule.entry(id).record_mark(mark, now);
+                }
+            }
+            Message::Looked(id, look) => self.end_look(id, look),
+            Message::Ended(id, result) => self.end_run(id, result),
+            Message::Wake(name) => {
+                if let Some(id) = self.ids.get(&name) {
+                    self.schedule.entry(*id).wake(now);
+                }
+            }
+            Message::Reserve { server, need, granted, done } => {
+                let id = self.schedule.add(server, need, Role::Guest, now);
+                self.guests.insert(id, granted);
+                self.tasks.spawn(done.cancelled_owned().map(move |()| Message::Released(id)));
+            }
+            Message::Released(id) => {
+                self.guests.remove(&id);
+                self.schedule.remove(id);
+            }
+        }
+    }
+
+    pub(super) fn decide(&mut self) -> Vec<(Id, Action)> {
+        let until = Instant::now() + RECONCILE_FOR;
+        while let Some(name) = self.unreconciled.pop_first() {
+            self.reconcile(name);
+            if Instant::now() >= until {
+                self.tick_at = Instant::now() + Duration::from_millis(1);
+                break;
+            }
+        }
+        self.schedule.decide(self.began.elapsed())
+    }
+
+    pub(super) fn apply(&mut self, id: Id, action: Action) {
+        if let Some(granted) = self.guests.remove(&id) {
+            // A guest that has given up is released by its guard.
+            let _ = granted.send(());
+            return;
+        }
+        match action {
+            Action::Look => {
+                self.context.board().looks += 1;
+                self.spawn(id, self.members[&id].look(), Message::Looked);
+            }
+            Action::Start => self.start(id),
+            Action::Stop => self.stop(id),
+        }
+    }
+
+    fn take_roster(&mut self, new: Roster) {
+        let mut board = self.context.board();
+        let members = new.specs.len();
+        let added = new.specs.keys().filter(|name| !self.roster.specs.contains_key(*name)).count();
+        let removed = self.roster.specs.len() + added - members;
+        if board.unready.take().is_some() {
+            tracing::info!(event = "fleet_started", members, "delivering");
+        } else if added + removed > 0 {
+            tracing::info!(event = "fleet_changed", members, added, removed, "members changed");
+        }
+        for name in new.specs.keys().chain(new.refused.keys()) {
+            let row = board.rows.entry(name.clone()).or_default();
+            row.shown.name.clone_from(name);
+            row.spec = new.specs.get(name).cloned();
+            row.refusal = new.refused.get(name).cloned();
+        }
+        self.unreconciled.extend(board.rows.keys().cloned());
+        self.roster = new;
+    }
+
+    /// Takes one step towards what the roster and the slots say of `name`.
+    fn reconcile(&mut self, name: String) {
+        let is_here = self.slots.as_ref().is_none_or(|slots| slots.has_member(&name));
+        let spec = self.roster.specs.get(&name).filter(|_| is_here).cloned();
+        if let Some(&id) = self.ids.get(&name) {
+            let limits = self.context.limits;
+            let member = self.members.get_mut(&id).expect("a name has its member");
+            member.is_leaving =
+                member.is_leaving || !spec.is_some_and(|spec| member.try_update(&spec, &limits));
+            if member.is_leaving && member.awake.is_some() {
+                return self.stop(id);
+            }
+            return self.update(id, |_, _, _| {});
+        }
+        let admitted = spec.map(|spec| self.admit(&name, spec));
+        let mut board = self.context.board();
+        if !self.roster.specs.contains_key(&name) && !self.roster.refused.contains_key(&name) {
+            board.rows.remove(&name);
+        }
+        let Some(row) = board.rows.get_mut(&name) else { return };
+        row.shown.slot = self.slots.as_ref().map(|slots| find_slot(&name, slots.count));
+        let Some(admitted) = admitted else { return row.show_elsewhere() };
+        if let Err(notice) = admitted {
+            row.failure = Some(notice);
+            self.unadmitted.insert(name);
+        }
+        row.show(MemberState::Waiting);
+    }
+
+    fn admit(&mut self, name: &str, spec: Spec) -> Result<(), Notice> {
+        let member = LocalMember::new(name, spec, &self.context.limits)?;
+        let role = if member.sleep.is_some() { Role::Sleeper } else { Role::Resident };
+        let server = Arc::clone(&member.server);
+        let id = self.schedule.add(server, member.need, role, self.began.elapsed());
+        if let Some(sleep) = &member.sleep {
+            self.servers.add(&member.server, id, &sleep.database, Arc::clone(&sleep.finder));
+        }
+        self.ids.insert(name.to_owned(), id);
+        self.members.insert(id, member);
+        Ok(())
+    }
+
+    /// Changes a member and shows the result. Forgets one that is leaving and has no task.
+    fn update(&mut self, id: Id, change: impl FnOnce(&mut LocalMember, &mut Entry, &mut Row)) {
+        let member = self.members.get_mut(&id).expect("a member outlives its tasks");
+        let entry = self.schedule.entry(id);
+        let mut board = self.context.board();
+        let row = board.rows.get_mut(&member.name).expect("a row outlives its member");
+        change(member, entry, row);
+        let running = member.awake.as_ref().filter(|_| entry.phase() == Phase::Running);
+        row.route = running.map(|awake| awake.route.clone());
+        row.shown.connections = entry.count_connections();
+        row.show(match entry.phase() {
+            Phase::Running | Phase::Stopping => MemberState::Awake,
+            _ if entry.is_asleep() && !member.is_leaving => MemberState::Asleep,
+            _ => MemberState::Waiting,
+        });
+        drop(board);
+        if member.is_leaving && matches!(entry.phase(), Phase::Resting | Phase::Queued) {
+            self.schedule.remove(id);
+            self.servers.remove(&member.server, id);
+            self.ids.remove(&member.name);
+            self.unreconciled.extend(self.members.remove(&id).map(|member| member.name));
+        }
+    }
+
+    fn spawn<T: 'static>(
+        &mut self,
+        id: Id,
+        task: BoxFuture<'static, Result<T, Notice>>,
+        report: fn(Id, Result<T, Notice>) -> Message,
+    ) {
+        let panicked = |_| Err("its task panicked; see the relay's log".to_owned().into());
+        let task = AssertUnwindSafe(task).catch_unwind();
+        let task = task.map(move |result| report(id, result.unwrap_or_else(panicked)));
+        self.tasks.spawn(task.instrument(self.members[&id].create_span()));
+    }
+
+    fn end_look(&mut self, id: Id, look: Result<Look, Notice>) {
+        let now = self.began.elapsed();
+        let context = Arc::clone(&self.context);
+        self.update(id, |member, entry, row| match look {
+            Ok(Look::Found(found)) => {
+                member.has_tables = row.failure.is_none();
+                if member.take_reload_request(&found.controls) {
+                    context.reload.notify_one();
+                }
+                if found.pending.is_empty() {
+                    retain_lasting(&mut member.gauges, false);
+                    row.clear_backlog();
+                }
+                entry.end_look(member.judge(&found), &context.limits, now);
+                row.failure.take_if(|_| entry.is_asleep());
+            }
+            Ok(other) => {
+                member.has_tables = false;
+                member.is_leaving |= matches!(other, Look::Outdated);
+                let found = Finding { has_work: true, ..Finding::default() };
+                entry.end_look(found, &context.limits, now);
+            }
+            Err(notice) => {
+                row.failure = Some(notice);
+                entry.back_off(&context.limits, now);
+            }
+        });
+    }
+
+    fn start(&mut self, id: Id) {
+        let member = self.members.get_mut(&id).expect("a member outlives its entry");
+        tracing::debug!(event = "member_woke", member = member.name, "starting its relay");
+        match member.wake(&self.options, Arc::clone(&self.observer)) {
+            Ok(run) => self.spawn(id, run, Message::Ended),
+            Err(notice) => return self.end_run(id, Err(notice)),
+        }
+        self.context.board().wakes += 1;
+        self.update(id, |_, _, row| row.shown.wakes += 1);
+    }
+
+    fn stop(&mut self, id: Id) {
+        let now = self.began.elapsed();
+        self.update(id, |member, entry, row| {
+            if let Some(awake) = &mut member.awake {
+                awake.observe(row);
+                awake.stop.cancel();
+                entry.begin_stop(now);
+            }
+        });
+    }
+
+    fn end_run(&mut self, id: Id, result: Result<(), Notice>) {
+        let now = self.began.elapsed();
+        let limits = self.context.limits;
+        self.update(id, |member, entry, row| {
+            tracing::debug!(event = "member_slept", member = member.name, "its relay has ended");
+            member.flush_metrics();
+            retain_lasting(&mut member.gauges, true);
+            if let Some(mut awake) = member.awake.take() {
+                awake.observe(row);
+            }
+            member.has_tables = result.is_ok();
+            match result {
+                Ok(()) => entry.end_run(&limits, now),
+                Err(notice) => {
+                    row.failure = Some(notice);
+                    entry.back_off(&limits, now);
+                }
+            }
+        });
+    }
+
+    fn list_awake(&self) -> Vec<Id> {
+        let awake = self.members.iter().filter(|(_, member)| member.awake.is_some());
+        awake.map(|(id, _)| *id).collect()
+    }
+
+    fn tick(&mut self) {
+        let now = Instant::now();
+        self.tick_at = now + TICK;
+        self.list_awake().into_iter().for_each(|id| self.observe(id));
+        if now >= self.admit_at {
+            self.admit_at = now + ADMIT_AGAIN_EVERY;
+            self.unreconciled.append(&mut self.unadmitted);
+        }
+        if now >= self.export_at {
+            self.export_at = now + EXPORT_EVERY;
+            self.export();
+        }
+    }
+
+    fn observe(&mut self, id: Id) {
+        let now = self.began.elapsed();
+        let context = Arc::clone(&self.context);
+        self.update(id, |member, entry, row| {
+            let Some(awake) = &mut member.awake else { return };
+            let Some(seen) = awake.observe(row).filter(|_| entry.phase() == Phase::Running) else {
+                return;
+            };
+            if entry.record_activity(seen.activity, now) {
+                row.failure = None;
+            }
+            // Looks wait for a database more cheaply and quietly than a relay does.
+            if seen.is_cut_off && member.sleep.is_some() {
+                awake.stop.cancel();
+                entry.begin_stop(now);
+            }
+            if seen.controls.is_some_and(|controls| member.take_reload_request(&controls)) {
+                context.reload.notify_one();
+            }
+        });
+    }
+
+    fn export(&mut self) {
+        for member in self.members.values_mut() {
+            member.flush_metrics();
+            self.gauges.add(&member.gauges);
+        }
+        let mut board = self.context.board();
+        board.connections = self.schedule.count_connections();
+        self.gauges.export(board.is_fleet);
+        export_board(&board, self.schedule.measure_longest_wait(self.began.elapsed()));
+    }
+}

@@ -1,0 +1,119 @@
+//! Guesses where a commit may be missing from the server's statistics.
+//!
+//! A session reports at most once a second, and then holds its counts back for 10 s or longer. So
+//! such a commit lies within a second after a report of a session that is still connected.
+//! Invariant: a hint only makes a check come earlier. No guarantee rests on it.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// PostgreSQL's shortest time between two reports of a session.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Bounds the checks that applications cause on one server when they only read.
+const MAX_HINTS_PER_INTERVAL: usize = 4;
+
+/// The sessions of one database.
+#[derive(Clone, Copy)]
+pub(super) struct Sessions {
+    pub(super) open: i32,
+    pub(super) begun: i64,
+    /// Grows with each report of a client's session.
+    pub(super) time: f64,
+}
+
+/// The reports that no hint has followed yet.
+#[derive(Clone, Copy)]
+struct Reports {
+    first: Instant,
+    last: Instant,
+    /// The open sessions at the first. With fewer, the one that reported has probably ended.
+    open: i32,
+}
+
+#[derive(Default)]
+struct DatabaseHints {
+    sessions: Option<Sessions>,
+    reports: Option<Reports>,
+    hinted_at: Option<Instant>,
+    count: u64,
+}
+
+impl DatabaseHints {
+    fn observe(&mut self, new: Sessions, now: Instant) {
+        let Some(old) = self.sessions.replace(new) else { return };
+        self.reports.take_if(|reports| new.open < reports.open);
+        // Our own checks are sessions that begin and end.
+        let stays = new.open > old.open || (new.open == old.open && new.begun == old.begun);
+        if stays && new.open > 0 && new.time > old.time {
+            let first = Reports { first: now, last: now, open: new.open };
+            self.reports.get_or_insert(first).last = now;
+        }
+    }
+}
+
+/// The hints for one server's databases.
+#[derive(Default)]
+pub(super) struct Hints(HashMap<String, DatabaseHints>);
+
+impl Hints {
+    /// Returns how many hints a database has had.
+    pub(super) fn count(&self, database: &str) -> u64 {
+        self.0.get(database).map_or(0, |hints| hints.count)
+    }
+
+    pub(super) fn observe(&mut self, seen: &HashMap<&str, Sessions>, now: Instant) {
+        self.0.retain(|name, _| seen.contains_key(name.as_str()));
+        for (name, sessions) in seen {
+            self.0.entry((*name).to_owned()).or_default().observe(*sessions, now);
+        }
+        let is_recent = |at: Instant| now < at + REPORT_INTERVAL;
+        let spent = self.0.values().filter(|one| one.hinted_at.is_some_and(is_recent)).count();
+        let mut due: Vec<_> = self.0.values_mut().collect();
+        due.retain(|one| one.reports.is_some_and(|reports| !is_recent(reports.first)));
+        // A database that was quiet goes before the busy ones.
+        due.sort_by_key(|one| one.hinted_at);
+        for one in due.into_iter().take(MAX_HINTS_PER_INTERVAL.saturating_sub(spent)) {
+            one.count += 1;
+            one.hinted_at = Some(now);
+            let rest = one.reports.filter(|reports| is_recent(reports.last));
+            one.reports = rest.map(|reports| Reports { first: reports.last, ..reports });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns all hints so far after each step of half a second, which all databases take.
+    fn count_hints(names: &[&str], steps: &[(i32, i64, f64)]) -> Vec<u64> {
+        let mut hints = Hints::default();
+        let mut now = Instant::now();
+        let step = |&(open, begun, time): &(i32, i64, f64)| {
+            now += REPORT_INTERVAL / 2;
+            let seen = names.iter().map(|name| (*name, Sessions { open, begun, time }));
+            hints.observe(&seen.collect(), now);
+            names.iter().map(|name| hints.count(name)).sum::<u64>()
+        };
+        steps.iter().map(step).collect()
+    }
+
+    #[test]
+    fn one_hint_follows_a_second_after_the_report_of_a_session_that_stays() {
+        for then in [(1, 1, 2.0), (2, 2, 2.0)] {
+            let steps = [(1, 1, 1.0), then, then, then, then, then, then];
+            assert_eq!(count_hints(&["a"], &steps), [0, 0, 0, 1, 1, 1, 1]);
+            assert_eq!(count_hints(&["a", "b", "c", "d", "e"], &steps), [0, 0, 0, 4, 4, 5, 5]);
+        }
+    }
+
+    #[test]
+    fn a_short_session_causes_no_hint_even_if_it_is_seen() {
+        let after = (1, 2, 3.0);
+        for during in [after, (2, 2, 2.0)] {
+            assert_eq!(count_hints(&["a"], &[(1, 1, 1.0), during, after, after, after]), [0; 5]);
+        }
+    }
+}

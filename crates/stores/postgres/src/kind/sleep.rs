@@ -1,0 +1,114 @@
+//! Where a fleet's member is, and whether it has work. The rules are in `routines/sleep.sql`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use postrider_adapter::{FoundWork, Location, ServerWatch, WorkFinder};
+use postrider_core::store::{to_duration, to_i64};
+use postrider_core::{ConsumerName, PartitionId, Result};
+use postrider_postgres_session::{
+    Answer, IS_PRIMARY, LightConnector, LightQuery, Param, ReadCell, only_row, to_column,
+};
+use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+
+use super::activity::StatisticsWatch;
+use crate::PostgresConfig;
+use crate::error::failed;
+use crate::names::Names;
+
+/// Takes no lock that a writer would meet.
+const FIND_WORK: &str = "consumers, partitions, due_ms, can_prune, parked, history, entry
+    FROM {schema}.find_work({outbox_text}::pg_catalog.text, $1, $2)";
+
+/// Returns where the outbox of these settings is.
+pub fn locate_outbox(config: &PostgresConfig) -> Option<Location> {
+    let places = config.address().ok()?.places;
+    let login = &places.first()?.config;
+    let mut hosts = to_column(&places, |place| match place.config.get_ports() {
+        // One folder can hold the sockets of several servers.
+        [port] if !place.name.contains(':') => format!("{}:{port}", place.name),
+        _ => place.name.clone(),
+    });
+    hosts.sort_unstable();
+    Some(Location {
+        server: hosts.join(","),
+        database: login.get_dbname().or(login.get_user())?.to_owned(),
+        outbox: format!("{:?}.{:?}", config.schema, config.outbox),
+    })
+}
+
+pub(super) struct FeedWorkFinder {
+    connector: Arc<LightConnector>,
+    sql: String,
+    /// Set if a pooler's sessions have another isolation level than READ COMMITTED.
+    needs_begin: AtomicBool,
+}
+
+impl FeedWorkFinder {
+    pub(super) fn new(config: &PostgresConfig) -> Result<Self> {
+        let names = Names::new(&config.schema, &config.outbox, config.payload);
+        Ok(Self {
+            connector: Arc::new(LightConnector::new(config)?),
+            sql: format!("SELECT {IS_PRIMARY}, {}", names.fill(FIND_WORK)),
+            needs_begin: AtomicBool::new(false),
+        })
+    }
+
+    async fn ask(&self, params: &[Param<'_>]) -> Result<Answer> {
+        loop {
+            let needs_begin = self.needs_begin.load(Ordering::Relaxed);
+            let begin = needs_begin.then_some("BEGIN ISOLATION LEVEL READ COMMITTED");
+            let query = LightQuery { begin, sql: &self.sql, params };
+            let (session, answer) = self.connector.open(None, query).await?;
+            session.close().await;
+            let code = answer.as_ref().err().and_then(tokio_postgres::Error::code);
+            if needs_begin || code != Some(&SqlState::INVALID_TRANSACTION_STATE) {
+                return Ok(answer);
+            }
+            self.needs_begin.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+async fn parse_work(row: &Row) -> Result<Option<FoundWork>> {
+    // A standby gives no answer.
+    let Some(sinks) = row.cell::<Option<Vec<&str>>>(1)? else { return Ok(None) };
+    let mut pending = Vec::new();
+    for (sink, partition) in sinks.into_iter().zip(row.cell::<Vec<&str>>(2)?) {
+        pending.push((ConsumerName::new(sink)?, PartitionId::new(partition)?));
+    }
+    let found = FoundWork {
+        pending,
+        next_due_in: row.cell::<Option<i64>>(3)?.map(to_duration),
+        can_prune: row.cell(4)?,
+        parked: row.cell::<i64>(5)?.unsigned_abs(),
+        ..FoundWork::default()
+    };
+    found.with_history(row.cell::<Option<i64>>(6)?.zip(row.cell(7)?)).await.map(Some)
+}
+
+#[async_trait]
+impl WorkFinder for FeedWorkFinder {
+    async fn find_work(
+        &self,
+        sinks: &[ConsumerName],
+        keep: Option<Duration>,
+    ) -> Result<Option<FoundWork>> {
+        let sinks = to_column(sinks, ConsumerName::as_str);
+        let keep_ms = keep.map(|keep| to_i64(keep.as_millis()));
+        let params: [Param<'_>; 2] = [(&sinks, Type::TEXT_ARRAY), (&keep_ms, Type::INT8)];
+        match self.ask(&params).await?.map_err(failed("check for work")) {
+            Ok(rows) => parse_work(only_row(&rows)?).await,
+            Err(error) if error.is_retryable() => Err(error),
+            Err(_) => Ok(None),
+        }
+    }
+
+    fn watch_server(&self) -> Box<dyn ServerWatch> {
+        Box::new(StatisticsWatch::new(Arc::clone(&self.connector)))
+    }
+}
