@@ -26,6 +26,7 @@ mod disk;
 pub mod field;
 pub mod figure;
 pub mod fixture;
+mod fleet;
 mod mysql_cluster;
 pub mod namespace;
 pub mod outage;

@@ -53,6 +53,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults --sink nats --busy-keys --schedules 60                  also kafka
   cargo xtask faults field --source postgres-wal --cause password --schedules 10
   cargo xtask faults field --source postgres-changes --copies --schedules 40 dumps, clones, moves
+  cargo xtask faults --source fleet --schedules 60 --jobs 3                  40 members, 3 relays
   cargo xtask faults takeover
   cargo xtask faults takeover --source cosmos
   cargo xtask faults outage --sink nats --seconds 60 --events 100000";
@@ -485,6 +486,10 @@ fn list_smoke_runs() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
 fn list_short_runs() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
     let mut runs: Vec<(SourceKind, SinkKind, Vec<u64>)> = Vec::new();
     for (source, sink, indices) in list_smoke_runs() {
+        // A fleet takes too long for the short run.
+        if source == sources::FLEET {
+            continue;
+        }
         if runs.iter().all(|run| run.0 != source) || runs.iter().all(|run| run.1 != sink) {
             runs.push((source, sink, indices.into_iter().take(1).collect()));
         }

@@ -6,9 +6,9 @@
 
 mod judge;
 mod rate;
-mod session;
+pub(crate) mod session;
 mod sinks;
-mod transaction;
+pub(crate) mod transaction;
 mod truth;
 mod writers;
 

@@ -17,14 +17,14 @@ use crate::mysql_cluster;
 
 /// Where the database is.
 #[derive(Clone)]
-pub(super) enum Address {
+pub(crate) enum Address {
     Sqlite(PathBuf),
     Postgres(String),
     Mysql(String),
 }
 
 impl Address {
-    pub(super) fn find(fixture: &Fixture) -> Result<Self> {
+    pub(crate) fn find(fixture: &Fixture) -> Result<Self> {
         Ok(match (fixture.sqlite(), fixture.mysql()) {
             (Some(data), _) => Self::Sqlite(data.path().to_owned()),
             (_, Some(data)) => Self::Mysql(data.cluster().direct_url()),
@@ -32,7 +32,7 @@ impl Address {
         })
     }
 
-    pub(super) fn connect(&self) -> Result<Session> {
+    pub(crate) fn connect(&self) -> Result<Session> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let driver = match self {
             Self::Sqlite(path) => Driver::Sqlite(sqlite::connect(path)?),
@@ -54,14 +54,14 @@ enum Driver {
     Mysql(Conn),
 }
 
-pub(super) struct Session {
+pub(crate) struct Session {
     driver: Driver,
     runtime: Runtime,
 }
 
 impl Session {
     /// Runs a statement, and returns the first column of its rows.
-    pub(super) fn query(&mut self, sql: &str) -> Result<Vec<i64>> {
+    pub(crate) fn query(&mut self, sql: &str) -> Result<Vec<i64>> {
         let numbers: Result<_> = self.runtime.block_on(async {
             Ok(match &mut self.driver {
                 Driver::Sqlite(connection) => {
@@ -79,7 +79,7 @@ impl Session {
     }
 
     /// Runs the transaction, and notes in it what the database answered.
-    pub(super) fn run(&mut self, plan: &mut Transaction) -> Result<()> {
+    pub(crate) fn run(&mut self, plan: &mut Transaction) -> Result<()> {
         self.runtime.block_on(self.driver.run(plan))?;
         plan.committed_at = (!plan.rolls_back).then(|| SystemClock.now());
         Ok(())

@@ -16,13 +16,13 @@ const REGIONS: [Option<&str>; 3] = [Some("eu-west"), Some("us-east"), None];
 
 /// An event to append.
 #[derive(Debug, Clone)]
-pub(super) struct Draft {
+pub(crate) struct Draft {
     pub message: ReceivedMessage,
     pub not_before: Option<Timestamp>,
 }
 
 impl Draft {
-    pub(super) fn generate(key: String, rng: &mut StdRng) -> Self {
+    pub(crate) fn generate(key: String, rng: &mut StdRng) -> Self {
         let id = Uuid::now_v7();
         let region = REGIONS[rng.random_range(0..REGIONS.len())];
         let message = ReceivedMessage {
@@ -37,7 +37,7 @@ impl Draft {
         Self { message, not_before: None }
     }
 
-    pub(super) fn to_event(&self) -> Result<NewEvent> {
+    pub(crate) fn to_event(&self) -> Result<NewEvent> {
         let ReceivedMessage { id, key, topic, event_type, content_type, .. } = &self.message;
         let mut headers = Headers::new();
         for (name, value) in &self.message.headers {
@@ -56,7 +56,7 @@ impl Draft {
 
 /// A call of `cancel`.
 #[derive(Debug, Clone)]
-pub(super) struct Cancellation {
+pub(crate) struct Cancellation {
     pub id: EventId,
     /// What it returned, and when.
     pub answer: Option<(bool, Timestamp)>,
@@ -64,7 +64,7 @@ pub(super) struct Cancellation {
 
 /// One transaction. It took place if the table `fault_commit` has its number.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Transaction {
+pub(crate) struct Transaction {
     pub number: i64,
     pub drafts: Vec<Draft>,
     pub cancellation: Option<Cancellation>,

@@ -44,7 +44,7 @@ pub trait Source: Sync {
 
 /// The properties of a kind of source.
 pub struct SourceProfile {
-    /// Its value of `--source`; but for `mariadb`, also its `kind` in a configuration.
+    /// Its value of `--source`; but for `mariadb` and `fleet`, also its `kind` in a configuration.
     pub name: &'static str,
     /// Its line in `--help`.
     pub about: &'static str,

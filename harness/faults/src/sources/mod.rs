@@ -4,6 +4,7 @@
 //! `Database` if it uses the shared runner (`play.rs`).
 
 mod cosmos;
+mod fleet;
 mod kind;
 mod mysql;
 mod postgres_changes;
@@ -14,6 +15,7 @@ mod sqlite;
 use clap::builder::PossibleValue;
 
 pub use cosmos::COSMOS;
+pub use fleet::FLEET;
 pub use kind::{Source, SourceKind, SourceProfile};
 pub use mysql::{MARIADB, MYSQL};
 pub use postgres_changes::POSTGRES_CHANGES;
@@ -23,7 +25,7 @@ pub use sqlite::SQLITE;
 
 /// Every kind, in the order of `--help`.
 pub const ALL: &[SourceKind] =
-    &[SQLITE, POSTGRES_FEED, POSTGRES_WAL, POSTGRES_CHANGES, COSMOS, MYSQL, MARIADB];
+    &[SQLITE, POSTGRES_FEED, POSTGRES_WAL, POSTGRES_CHANGES, COSMOS, MYSQL, MARIADB, FLEET];
 
 impl clap::ValueEnum for SourceKind {
     fn value_variants<'a>() -> &'a [Self] {

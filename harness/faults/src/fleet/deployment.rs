@@ -1,0 +1,246 @@
+//! A fleet's servers, relays and list of members, and what each step does to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use postrider_servers::postgres::{Options, Server};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
+use rustix::process::Signal;
+
+use super::plan::{CONTROL, LEASE_TTL, MEMBERS, NEWCOMERS, Plan, RELAYS, Step};
+use crate::destination::Destination;
+use crate::play::{SETTLE_WITHIN, STOP_WITHIN};
+use crate::proxies::Proxies;
+use crate::relays::{QUICK_RETRIES, Relay, RelaySource, Setup, Target};
+use crate::routing::session::Address;
+
+const USER: &str = "postgres";
+/// The members' template on their servers, and the control database on its own.
+const FIRST_DATABASE: &str = "first";
+const QUICK_COPY: &str = "STRATEGY file_copy";
+/// A commit survives a kill, and only writers and relays change the statistics.
+const SERVER_SETTINGS: &str = "synchronous_commit = on\nautovacuum = off\njit = off";
+/// Few partitions and ticks keep a schedule cheap.
+const SOURCE_SETTINGS: &str = "kind = 'postgres-feed'\npartitions = 2\ntick_interval = '100ms'\n";
+/// The slow poll is so rare that it does not hide a lost wake-up.
+const FLEET_SETTINGS: &str = "slots = 32\nrefresh_every = '1s'\nsleep_after = '2s'\n\
+    poll_every = '1d'\nmax_backoff = '2s'\n";
+const FEW_CONNECTIONS: &str = "max_server_connections = 8\nturn = '2s'\n";
+
+pub(super) struct Deployment<'a> {
+    /// By their number in the plan. They come first, so that they end before the servers.
+    relays: BTreeMap<usize, Relay>,
+    stopping: Vec<Relay>,
+    starts: usize,
+    /// Between each relay and the control database.
+    proxies: Proxies,
+    servers: Vec<Server>,
+    listed: BTreeSet<usize>,
+    setup: Setup,
+    plan: &'a Plan,
+}
+
+impl<'a> Deployment<'a> {
+    pub(super) fn create(
+        plan: &'a Plan,
+        binary: &Path,
+        folder: &Path,
+        receiver: &dyn Destination,
+    ) -> Result<Self> {
+        let servers = (0..=CONTROL).map(|number| launch_server(plan, number));
+        let servers = servers.collect::<Result<Vec<_>>>()?;
+        let proxies = Proxies::start(([127, 0, 0, 1], servers[CONTROL].port()).into(), RELAYS)?;
+        std::fs::create_dir(folder.join("members"))?;
+        let list = if plan.has_query { "query = 'TABLE member'" } else { "folder = 'members'" };
+        let limits = if plan.has_few_connections { FEW_CONNECTIONS } else { "" };
+        let settings = proxies.relays.iter().map(|proxy| {
+            format!(
+                "{SOURCE_SETTINGS}[fleet]\n{list}\n{FLEET_SETTINGS}{limits}\
+                 [fleet.control]\nurl = 'postgres://{USER}@127.0.0.1:{}/{FIRST_DATABASE}'\n",
+                proxy.port()
+            )
+        });
+        let mut targets = receiver.list_targets("sink");
+        if let [(_, Target::Sink(settings))] = &mut targets[..] {
+            // The receiver is never silent here, so only a busy machine would reach a short one.
+            *settings = settings.replace("timeout = \"1500ms\"\n", "");
+        }
+        let setup = Setup {
+            binary: binary.to_owned(),
+            folder: folder.to_owned(),
+            source: RelaySource { settings: settings.collect(), from: "" },
+            targets,
+            lease_ttl: LEASE_TTL,
+            retention: None,
+            clock: None,
+            retries: QUICK_RETRIES,
+        };
+        let listed = (0..MEMBERS - NEWCOMERS).collect();
+        let (relays, stopping, starts) = Default::default();
+        let mut new = Self { relays, stopping, starts, proxies, servers, listed, setup, plan };
+        (0..CONTROL).try_for_each(|server| new.create_members(server))?;
+        Ok(new)
+    }
+
+    /// All but the newcomers inherit checkpoints, so they begin asleep and cost no first start.
+    fn create_members(&mut self, server: usize) -> Result<()> {
+        let mut session =
+            Address::Postgres(self.servers[server].url(USER, "postgres")).connect()?;
+        let mut copy = |members: Range<usize>| {
+            members.filter(|n| n % CONTROL == server).try_for_each(|n| {
+                let sql = format!("CREATE DATABASE m{n} TEMPLATE {FIRST_DATABASE} {QUICK_COPY}");
+                session.query(&sql).map(drop)
+            })
+        };
+        copy(MEMBERS - NEWCOMERS..MEMBERS)?;
+        let url = self.servers[server].url(USER, FIRST_DATABASE);
+        let mut single = self.setup.clone();
+        single.source.settings = vec![format!("{SOURCE_SETTINGS}url = '{url}'\n")];
+        let mut relay = single.start(0, 0, None)?;
+        let mut template = Address::Postgres(url).connect()?;
+        let sql = "SELECT count(position) FROM postrider.checkpoint";
+        self.wait_for("the template's checkpoints", move || Ok(template.query(sql)? == [2]))?;
+        relay.send_signal(Signal::TERM)?;
+        relay.finish(STOP_WITHIN)?;
+        copy(0..MEMBERS - NEWCOMERS)
+    }
+
+    pub(super) fn start(&mut self) -> Result<()> {
+        self.write_list()?;
+        (0..RELAYS).try_for_each(|relay| self.apply(Step::StartRelay(relay)))?;
+        self.wait_for_relays()
+    }
+
+    fn wait_for_relays(&mut self) -> Result<()> {
+        for number in Vec::from_iter(self.relays.values().map(|relay| relay.number)) {
+            let log = self.setup.folder.join(format!("relay-{number}.log"));
+            let has_started = || Ok(std::fs::read_to_string(&log)?.contains("fleet_started"));
+            self.wait_for(&format!("the start of relay {number}"), has_started)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if it takes too long, or if a relay ends by itself.
+    pub(super) fn wait_for(
+        &mut self,
+        what: &str,
+        mut is_done: impl FnMut() -> Result<bool>,
+    ) -> Result<()> {
+        let begun = Instant::now();
+        while !is_done()? {
+            self.check_relays()?;
+            ensure!(begun.elapsed() < SETTLE_WITHIN, "waited {SETTLE_WITHIN:?} for {what}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Ok(())
+    }
+
+    fn check_relays(&mut self) -> Result<()> {
+        for relay in self.relays.values_mut() {
+            if let Some(status) = relay.try_wait()? {
+                bail!("relay {} ended by itself with {status}", relay.number);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply(&mut self, step: Step) -> Result<()> {
+        self.check_relays()?;
+        match step {
+            Step::KillRelay(relay) => self.relays.remove(&relay).context("find a relay")?.kill()?,
+            Step::StopRelay(relay) => {
+                self.relays[&relay].send_signal(Signal::TERM)?;
+                self.stopping.extend(self.relays.remove(&relay));
+            }
+            Step::StartRelay(relay) => {
+                self.starts += 1;
+                self.relays.insert(relay, self.setup.start(self.starts, relay, None)?);
+            }
+            Step::PauseRelay(relay) => self.relays[&relay].send_signal(Signal::STOP)?,
+            Step::ContinueRelay(relay) => self.relays[&relay].send_signal(Signal::CONT)?,
+            Step::KillServer(server) => self.servers[server].kill()?,
+            Step::StartServer(server) => {
+                self.servers[server].start()?;
+                self.write_list()?;
+            }
+            Step::CutOffControl(side, how) => self.proxies.disturb(side, how),
+            Step::ReconnectControl(side, how) => self.proxies.restore(side, how),
+            Step::RemoveMember(member) => {
+                self.listed.remove(&member);
+                self.write_list()?;
+            }
+            Step::AddMember(member) => {
+                self.listed.insert(member);
+                self.write_list()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A control database that is down gets the list at its next start.
+    fn write_list(&self) -> Result<()> {
+        if !self.plan.has_query {
+            return (0..MEMBERS).try_for_each(|member| self.write_file(member));
+        }
+        if self.servers[CONTROL].pid().is_some() {
+            let rows = self.listed.iter().map(|n| format!("('m{n}', '{}')", self.url(*n)));
+            let rows = Vec::from_iter(rows).join(", ");
+            let sql = format!("DELETE FROM member; INSERT INTO member VALUES {rows}");
+            self.servers[CONTROL].psql(FIRST_DATABASE, &sql)?;
+        }
+        Ok(())
+    }
+
+    fn write_file(&self, member: usize) -> Result<()> {
+        let file = self.setup.folder.join(format!("members/m{member}.toml"));
+        let is_listed = self.listed.contains(&member);
+        if is_listed && !file.exists() {
+            let draft = file.with_extension("new");
+            std::fs::write(&draft, format!("[source]\nurl = '{}'\n", self.url(member)))?;
+            std::fs::rename(draft, file)?;
+        } else if !is_listed && file.exists() {
+            std::fs::remove_file(file)?;
+        }
+        Ok(())
+    }
+
+    fn url(&self, member: usize) -> String {
+        self.servers[member % CONTROL].url(USER, &format!("m{member}"))
+    }
+
+    pub(super) fn locate(&self, member: usize) -> Address {
+        Address::Postgres(self.url(member))
+    }
+
+    /// Stops the relays in order.
+    pub(super) fn stop(&mut self) -> Result<()> {
+        self.wait_for_relays()?;
+        (0..RELAYS).try_for_each(|relay| self.apply(Step::StopRelay(relay)))?;
+        self.stopping.iter_mut().try_for_each(|relay| relay.finish(STOP_WITHIN))
+    }
+
+    /// Makes every database readable and still, also after a schedule that broke off.
+    pub(super) fn prepare_verdict(&mut self) -> Result<()> {
+        self.relays.clear();
+        self.stopping.clear();
+        Ok(self.servers.iter().try_for_each(Server::start)?)
+    }
+}
+
+fn launch_server(plan: &Plan, number: usize) -> Result<Server> {
+    let server = Options::new(plan.version).setting(SERVER_SETTINGS).launch()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut session = Address::Postgres(server.url(USER, "postgres")).connect()?;
+    session.query(&format!("CREATE DATABASE {FIRST_DATABASE} {QUICK_COPY}"))?;
+    let config = PostgresConfig::new(server.url(USER, FIRST_DATABASE)).partitions(2);
+    runtime.block_on(async { PostgresStore::open(config).await.map(drop) })?;
+    // This closes the store's connections, which a template must not have.
+    drop(runtime);
+    let list = "CREATE TABLE member (name text, url text)";
+    server
+        .psql(FIRST_DATABASE, if number == CONTROL { list } else { include_str!("member.sql") })?;
+    Ok(server)
+}
