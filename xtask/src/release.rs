@@ -30,6 +30,8 @@ pub(crate) fn build(workspace: &Workspace, programs: &[&str]) -> Result<PathBuf>
     build.args(["build", "--release", "--locked", "--target-dir"]).arg(&target);
     build.args(PACKAGES.iter().flat_map(|package| ["--package", package]));
     build.args(programs.iter().flat_map(|program| ["--bin", program]));
+    // Some benchmarks run the real binary.
+    build.args(programs.contains(&"postrider-bench").then_some("--bin=postrider"));
     build.args(["--features", "postrider-cli/failpoints,postrider-cli/full"]);
     // In the benchmarks it is a server, and must keep up with the sink.
     build.args(["--config", "profile.release.package.postrider-servicebus-emulator.opt-level='s'"]);

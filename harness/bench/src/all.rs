@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::figure::{Figure, Options, Size};
 
-const BENCHMARKS: [&str; 11] = [
+const BENCHMARKS: [&str; 12] = [
     "end-to-end",
     "sinks",
     "servicebus",
@@ -25,6 +25,7 @@ const BENCHMARKS: [&str; 11] = [
     "relay",
     "cosmos",
     "serve",
+    "fleet",
 ];
 const RESULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/results");
 /// The same bound as that of `--against`.

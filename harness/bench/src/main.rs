@@ -12,6 +12,7 @@ mod drain_process;
 mod end_to_end;
 mod figure;
 mod fixtures;
+mod fleet;
 mod machine;
 mod mysql;
 mod postgres;
@@ -87,6 +88,9 @@ enum Bench {
     /// The feed over HTTP, from PostgreSQL: draining against COPY, latency, what waiting readers
     /// cost, and a flood of connections.
     Serve,
+    /// The real binary on 500 PostgreSQL databases. Its figures: "first start", "idle fleet and
+    /// sizing", "idle processes", "wake", "active" and "bad member".
+    Fleet(fleet::Args),
     /// Part of `serve`: the server in a process of its own.
     #[command(hide = true)]
     FeedServer {
@@ -147,6 +151,7 @@ fn main() -> Result<ExitCode> {
             measure("end-to-end", &|report| end_to_end::run(report, &args, runs, smoke))
         }
         Bench::Serve => measure("serve", &|report| serve::run(report, runs, smoke)),
+        Bench::Fleet(args) => measure("fleet", &|report| fleet::run(report, &args, runs)),
         Bench::FeedServer { url } => serve::serve_until_input_ends(&url).map(succeed),
         Bench::StoreDrain(args) => drain_process::drain_and_report(&args).map(succeed),
         Bench::WalDrain(args) => wal::drain_and_report(&args).map(succeed),

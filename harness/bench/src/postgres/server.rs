@@ -75,8 +75,11 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) async fn open(database: &Database) -> Result<Self> {
-        let connected =
-            postrider_store_postgres::tokio_postgres::connect(&database.url(), NoTls).await;
+        Self::connect(&database.url()).await
+    }
+
+    pub(crate) async fn connect(url: &str) -> Result<Self> {
+        let connected = postrider_store_postgres::tokio_postgres::connect(url, NoTls).await;
         let (client, connection) = connected.context("connect")?;
         let mut driver = JoinSet::new();
         driver.spawn(async {
