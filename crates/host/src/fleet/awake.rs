@@ -2,13 +2,15 @@
 //!
 //! Invariant: a run ends in bounded time after its stop, so one that hangs frees its connections.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use postrider_adapter::LogStatus;
 use postrider_core::{ActiveControl, Notice, codes};
-use postrider_relay::{Fault, RelayStatus, SinkSnapshot};
+use postrider_relay::{Fault, RelayStatus, SinkSnapshot, SinkState};
 use tokio_util::sync::CancellationToken;
 
 use super::board::{MemberSnapshot, Row};
@@ -26,6 +28,8 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(5);
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// A database that gives no error may only be slow, and a new start would add to its load.
 const SILENT_FOR: Duration = Duration::from_secs(30);
+/// The checkpoint of an idle sink may stay behind by less log than this.
+const LONG_LOG_BYTES: u64 = 64 << 20;
 
 pub(super) struct Awake {
     pub(super) route: RouteHandle,
@@ -63,7 +67,7 @@ impl Awake {
         let progress = match &*started {
             Ok(running) => {
                 self.status = Some(running.status.clone());
-                Some(running.progress.borrow().clone())
+                Some((running.progress.borrow().clone(), running.log.borrow().clone()))
             }
             Err(notice) => {
                 // A route waits for its source, and gives the error of each attempt.
@@ -80,7 +84,7 @@ impl Awake {
         let published = sum(|sink| sink.published);
         let before = std::mem::replace(&mut self.published, published);
         row.shown.published += published.saturating_sub(before);
-        let progress = progress?;
+        let (progress, log) = progress?;
         show_progress(&mut row.shown, &progress, &snapshot.sinks);
         let faults = status.list_faults();
         let lasting = faults.iter().find(|fault| fault.lasted >= REPORT_AFTER);
@@ -92,8 +96,16 @@ impl Awake {
             row.shown.pauses = sum(|sink| sink.pauses);
         }
         let is_counted = progress.at.is_some() || progress.error.is_some();
+        let finished = published + sum(|sink| sink.parked + sink.filtered);
+        let can_read = has_joined && faults.iter().all(|fault| fault.cause.is_none());
+        let mut flowing = snapshot.sinks.iter().filter(|sink| sink.state == SinkState::Flowing);
+        let obstacle = flowing.find_map(|sink| {
+            let unread = || find_unread_log(sink, &progress, log.as_ref()?).filter(|_| can_read);
+            find_failing_event(sink, &progress).or_else(unread)
+        });
         let activity = Activity {
-            finished: published + sum(|sink| sink.parked + sink.filtered),
+            finished,
+            obstacle,
             is_joining: !has_joined,
             is_busy: sum(|sink| sink.outstanding) > 0 || !is_counted || !faults.is_empty(),
             has_fault: lasting.is_some() || (row.failure.is_some() && !faults.is_empty()),
@@ -105,6 +117,32 @@ impl Awake {
         let controls = has_joined.then(|| status.watch_controls().borrow().clone());
         Some(Observation { activity, is_cut_off, controls })
     }
+}
+
+/// Returns a hash of the checkpoint that is furthest behind, if the sink takes only some events.
+fn find_failing_event(sink: &SinkSnapshot, progress: &ProgressSnapshot) -> Option<u64> {
+    let is_retrying = sink.failures > 0 && sink.published > 0 && sink.outstanding > 0;
+    let rows = progress.rows.iter().filter(|row| is_retrying && row.consumer == sink.name);
+    let row = rows.min_by_key(|row| (row.pending == 0, row.oldest_pending_at))?;
+    Some(hash((row.partition.as_str(), &row.checkpoint.position)))
+}
+
+/// Returns a hash of its place in the log, if the sink is behind and has been given no event yet.
+fn find_unread_log(
+    sink: &SinkSnapshot,
+    progress: &ProgressSnapshot,
+    log: &LogStatus,
+) -> Option<u64> {
+    let own = log.consumers.iter().find(|one| one.name == sink.name.as_str())?;
+    let is_behind = own.lag_bytes >= Some(LONG_LOG_BYTES)
+        || progress.rows.iter().any(|row| row.consumer == sink.name && row.pending > 0);
+    (is_behind && sink.calls + sink.outstanding + sink.pauses == 0).then(|| hash(&own.place))
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 fn show_progress(shown: &mut MemberSnapshot, progress: &ProgressSnapshot, sinks: &[SinkSnapshot]) {

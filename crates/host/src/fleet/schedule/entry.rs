@@ -14,6 +14,11 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// The first look waits this long for the first mark, which would cause a second look.
 const FIRST_MARK_WITHIN: Duration = Duration::from_secs(2);
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
+/// What a turn gains for each run that ended at the same obstacle. Parking takes two minutes.
+const OVERTIME: Duration = Duration::from_secs(180);
+const MAX_OVERTIMES: u32 = 10;
+/// Attempts count only while the sink accepts other events, so without those overtime is wasted.
+const MOVED_WITHIN: Duration = Duration::from_secs(30);
 
 /// What asks for connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +61,8 @@ pub(crate) struct Activity {
     pub(crate) has_fault: bool,
     /// An operator's request uses its connections.
     pub(crate) is_visited: bool,
+    /// Stands for a checkpoint behind work that each run begins anew: retries, or decoding a log.
+    pub(crate) obstacle: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -94,6 +101,8 @@ pub(crate) struct Entry {
     pub(super) failures: u32,
     /// Runs in a row that finished no event, although there was work.
     empty_runs: u32,
+    /// Where its last run ended, and how many in a row did so.
+    obstacle: Option<(u64, u32)>,
     is_asleep: bool,
     run: Option<Run>,
 }
@@ -114,6 +123,7 @@ impl Entry {
             upkeep_at: now,
             failures: 0,
             empty_runs: 0,
+            obstacle: None,
             is_asleep: false,
             run: None,
         }
@@ -234,8 +244,20 @@ impl Entry {
         })
     }
 
+    /// Returns how many runs in a row have ended at this obstacle.
+    fn count_runs_at(&self, obstacle: Option<u64>) -> u32 {
+        self.obstacle.filter(|(at, _)| Some(*at) == obstacle).map_or(0, |(_, runs)| runs)
+    }
+
+    fn has_overtime(&self, run: &Run, limits: &Limits, now: Duration) -> bool {
+        let runs = self.count_runs_at(run.activity.obstacle).min(MAX_OVERTIMES);
+        runs > 0
+            && now < run.began_at + limits.turn + OVERTIME * runs
+            && (run.activity.finished == 0 || now < run.moved_at + MOVED_WITHIN)
+    }
+
     pub(super) fn find_yield(&self, limits: &Limits, now: Duration) -> Option<Yield> {
-        let run = self.find_stoppable(now)?;
+        let run = self.find_stoppable(now).filter(|run| !self.has_overtime(run, limits, now))?;
         if run.activity.has_fault && now >= run.moved_at + SETTLE {
             Some(Yield::Stuck)
         } else if self.role == Role::Sleeper && now >= run.busy_at + SETTLE {
@@ -255,6 +277,8 @@ impl Entry {
         let had_work = self.role == Role::Sleeper || activity.is_busy;
         let is_empty = had_work && activity.finished == 0;
         self.empty_runs = if is_empty { self.empty_runs.saturating_add(1) } else { 0 };
+        let runs = self.count_runs_at(activity.obstacle).saturating_add(1);
+        self.obstacle = activity.obstacle.map(|at| (at, runs));
         self.upkeep_at = now + limits.upkeep_every;
         self.due_at = now;
         self.enter(Phase::Resting, now);

@@ -255,3 +255,26 @@ fn other_writes_and_endless_upkeep_do_not_keep_a_member_awake() {
     scenario.run(100, |model, _| model.append(0));
     assert_eq!((scenario.models[0].starts, scenario.models[1].starts), (0, 2));
 }
+
+#[test]
+fn a_turn_grows_only_while_runs_end_at_the_same_obstacle() {
+    // Other keys pass a failing event, and nothing passes a log that is being decoded.
+    for events_a_second in [1, 0] {
+        let mut schedule = Schedule::new(LIMITS);
+        let mut now = Duration::ZERO;
+        let id = schedule.add("server".into(), 2, Role::Resident, now);
+        let turns = [Some(1), Some(1), Some(1), Some(2), None, None].map(|obstacle| {
+            assert_eq!(schedule.decide(now), [(id, Action::Start)]);
+            let entry = schedule.entry(id);
+            let seconds = (0..1000_u64).find(|&second| {
+                now += Duration::from_secs(1);
+                let finished = second * events_a_second;
+                entry.record_activity(Activity { finished, obstacle, ..Activity::default() }, now);
+                entry.find_yield(&LIMITS, now).is_some()
+            });
+            entry.end_run(&LIMITS, now);
+            seconds.unwrap()
+        });
+        assert_eq!(turns, [2, 182, 362, 2, 2, 2]);
+    }
+}
