@@ -1,7 +1,7 @@
 //! One member of a fleet: a name, values for the source, and labels.
 //!
-//! Invariant: a member chooses where its outbox is, and never a command, a certificate or a
-//! protection. A row's texts are never looked up.
+//! Invariant: a member chooses where its outbox is, and never a command. Only the `url` in its file
+//! can choose a certificate or a protection. A row's texts are never looked up.
 
 use std::fmt;
 use std::path::Path;

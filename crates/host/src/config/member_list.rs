@@ -4,6 +4,7 @@
 //! outbox, or when a new template refuses it. An entry that turns bad leaves its member as it was.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use anyhow::{Context, bail};
 use postrider_adapter::MemberRows;
 use postrider_adapter::fleet_codes::{FLEET_LIST, FLEET_SAME_DATABASE};
 use postrider_core::{Error, Notice, Result};
-use postrider_settings::{Problems, suggest};
+use postrider_settings::{Lookup, Problem, Problems, Reader, suggest};
 use tokio::sync::Mutex;
 
 use super::entries::{Entries, read_folder, read_rows};
@@ -33,7 +34,7 @@ pub struct MemberList {
     /// What is wrong with the other entries. A name in both runs with its last good values.
     pub refused: BTreeMap<String, Notice>,
     /// A hash of where each member's outbox is.
-    outboxes: BTreeMap<String, u64>,
+    pub(crate) outboxes: BTreeMap<String, u64>,
     /// The template that `members` were checked against.
     template: Weak<FleetTemplate>,
     /// Keeps a folder that hangs from taking a new thread at each attempt.
@@ -47,7 +48,9 @@ impl MemberList {
     /// When the list can't be read as a whole. Nothing changes then, nor when the call is dropped.
     pub async fn refresh(&mut self, fleet: &Arc<FleetTemplate>) -> Result<bool> {
         let new = self.read(fleet, |old, fleet, entries| old.apply(fleet, entries)).await?;
-        let has_changed = new.members != self.members || new.refused != self.refused;
+        let has_changed = new.members != self.members
+            || new.refused != self.refused
+            || new.outboxes != self.outboxes;
         *self = new;
         Ok(has_changed)
     }
@@ -163,8 +166,39 @@ impl MemberList {
                 new.members.insert(name, member);
             }
         }
+        if is_same_template {
+            new.update_outboxes(fleet, &self.outboxes);
+        }
         new.refuse_duplicates(&self.outboxes);
         new
+    }
+
+    /// A rewritten secret moves a member whose entry is unchanged. Reading all secrets is slow,
+    /// so that waits until one was seen to move, or another is about to be admitted.
+    fn update_outboxes(&mut self, fleet: &FleetTemplate, before: &BTreeMap<String, u64>) {
+        let list_claimed = |list: &Self| -> BTreeSet<u64> {
+            let new = list.outboxes.iter().filter(|&(name, at)| before.get(name) != Some(at));
+            new.map(|(_, at)| *at).collect()
+        };
+        let mut needs_all = fleet.has_moved_member.swap(false, Ordering::Relaxed);
+        let claimed = list_claimed(self);
+        if !claimed.is_empty() {
+            self.identify_again(fleet, |outbox| claimed.contains(&outbox));
+            let mut admitted = self.clone();
+            admitted.refuse_duplicates(before);
+            needs_all |= !list_claimed(&admitted).is_empty();
+        }
+        if needs_all {
+            self.identify_again(fleet, |_| true);
+        }
+    }
+
+    fn identify_again(&mut self, fleet: &FleetTemplate, is_wanted: impl Fn(u64) -> bool) {
+        for (name, outbox) in &mut self.outboxes {
+            if is_wanted(*outbox) {
+                *outbox = fleet.identify(&self.members[name]).unwrap_or(*outbox);
+            }
+        }
     }
 
     /// Of members on one outbox, keeps only one that was there `before`. A guess could send one
@@ -177,10 +211,7 @@ impl MemberList {
         for (outbox, names) in &groups {
             for name in names.iter().filter(|name| before.get(*name) != Some(outbox)) {
                 let Some(other) = names.iter().find(|other| *other != name) else { continue };
-                let text = format!(
-                    "{name} has the same outbox as the member {other}; give each its own \
-                     database, or remove one of them"
-                );
+                let text = describe_duplicate(name, other);
                 self.members.remove(name);
                 self.outboxes.remove(name);
                 self.refused.insert(name.clone(), FLEET_SAME_DATABASE.notice(text));
@@ -189,11 +220,22 @@ impl MemberList {
     }
 }
 
+fn describe_duplicate(name: &str, other: &str) -> String {
+    format!(
+        "{name} has the same outbox as the member {other}; give each its own database, or remove \
+         one of them"
+    )
+}
+
 impl FleetTemplate {
+    fn identify(&self, member: &Member) -> Option<u64> {
+        self.configure_source(member).ok()?.identify()
+    }
+
     /// Reads the list, and returns the configuration of one member.
     ///
     /// # Errors
-    /// When the list is unreadable or lacks the name, and the problems of that member.
+    /// When the list is unreadable or lacks the name, or the member is invalid or shares an outbox.
     pub async fn find_member(self: &Arc<Self>, name: &str) -> anyhow::Result<Config> {
         let entries = MemberList::default().read(self, |_, _, entries| entries).await;
         let mut entries = entries.context(NotReady("list the fleet's members".to_owned()))?;
@@ -201,7 +243,21 @@ impl FleetTemplate {
             let hint = suggest(name, entries.keys().map(String::as_str));
             return Err(Usage(format!("the fleet has no member {name:?}{hint}")).into());
         };
-        Ok(self.configure(&entry?)?)
+        let member = entry?;
+        let config = self.configure(&member)?;
+        let Some(outbox) = config.source.identify() else { return Ok(config) };
+        let fleet = Arc::clone(self);
+        let search = tokio::task::spawn_blocking(move || {
+            entries.into_values().flatten().find(|other| fleet.identify(other) == Some(outbox))
+        });
+        if let Some(other) = search.await? {
+            let text = describe_duplicate(name, other.name());
+            let problem = Problem { place: None, key: String::new(), text };
+            let mut reader = Reader::new("", member.origin(), Lookup::Leave);
+            reader.report_coded(problem, Some(FLEET_SAME_DATABASE));
+            reader.check()?;
+        }
+        Ok(config)
     }
 }
 

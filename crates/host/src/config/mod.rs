@@ -33,6 +33,7 @@ mod template;
 mod tests;
 mod typed;
 pub mod upgrade;
+mod url_guard;
 mod weak;
 
 use std::path::{Path, PathBuf};

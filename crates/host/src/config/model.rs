@@ -109,12 +109,14 @@ impl AdapterSection<dyn SourceAdapter> {
     }
 
     /// Returns a number that is equal for sources on one outbox, unless a value is unknown.
-    pub(super) fn identify(&self) -> Option<u64> {
+    pub(crate) fn identify(&self) -> Option<u64> {
         let Self { adapter, section, .. } = self;
         let mut hasher = DefaultHasher::new();
-        let location = adapter.locate(section);
+        let location =
+            adapter.locate(section).map(|at| (fold_server(&at.server), at.database, at.outbox));
         (adapter.has_outbox(), &location).hash(&mut hasher);
-        for (_, value) in section.list_values().filter(|_| location.is_none()) {
+        let values = section.list_values().filter(|_| location.is_none());
+        for (_, value) in values.filter(|(key, _)| !["key", "password"].contains(&key.name)) {
             match value {
                 Value::Text(text) => text.hash(&mut hasher),
                 Value::Secret(secret) => secret.expose().hash(&mut hasher),
@@ -123,6 +125,18 @@ impl AdapterSection<dyn SourceAdapter> {
         }
         section.unresolved.is_empty().then(|| hasher.finish())
     }
+}
+
+/// Makes the spellings of one address equal, as far as that needs no name server.
+fn fold_server(server: &str) -> BTreeSet<String> {
+    let fold = |address: &str| {
+        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        match host.trim_matches(['[', ']', '.']) {
+            "127.0.0.1" | "::1" => format!("localhost:{port}"),
+            host => format!("{}:{port}", host.to_ascii_lowercase()),
+        }
+    };
+    server.split(',').map(fold).collect()
 }
 
 /// One `[[sink]]`.

@@ -54,6 +54,8 @@ pub(super) fn parse_routes<'a>(
         let parsed = input.parse_route(table, Role::Route { index, place });
         let Some(mut config) = collect_problems(parsed, &mut reader) else { continue };
         config.set_route(Some(name));
+        // Two databases may hold the same event id, which a broker would drop as a repeat.
+        config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(name));
         config.origin = Origin::Route;
         config.shares_clients = true;
         reader.problems.extend(configs.iter().find_map(|other| find_conflict(&config, other)));

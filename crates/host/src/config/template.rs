@@ -4,6 +4,7 @@
 //! the same text for it. So nothing but the text is kept for a member that sleeps.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use postrider_adapter::{Kinds, SourceAdapter, describe_if_public};
 use postrider_core::codes;
@@ -18,6 +19,7 @@ use super::member::{Member, SOURCE_KEYS};
 use super::model::{AdapterSection, Config, Origin};
 use super::parse::{Input, NO_FEED, Requirement, Role, collect_problems};
 use super::sections::{CONTROL, KIND, PROCESS_SECTIONS};
+use super::url_guard::check_url;
 use super::weak::has_password;
 
 /// A fleet's file.
@@ -31,6 +33,8 @@ pub struct FleetTemplate {
     pub template: Config,
     /// `[fleet.control]`, as a source without sinks.
     pub control: Option<Config>,
+    /// Set when a secret has led a member away from the outbox that the list knows.
+    pub(crate) has_moved_member: Arc<AtomicBool>,
     text: Arc<str>,
     requirement: Requirement,
     lookup: Lookup,
@@ -77,6 +81,7 @@ impl FleetTemplate {
             section,
             template: template.expect("it is only missing after a problem was reported"),
             control,
+            has_moved_member: Arc::default(),
             text: input.text.into(),
             requirement: input.requirement,
             lookup: input.lookup,
@@ -138,7 +143,10 @@ impl FleetTemplate {
         for name in PROCESS_SECTIONS.iter().chain(left_out).chain(&["fleet"]) {
             table.remove(*name);
         }
-        let config = input.parse_route(table, Role::Member(member));
+        let config = input.parse_route(table, Role::Member(member)).and_then(|config| {
+            let problem = check_url(&self.template.source.section, &config.source.section, member);
+            Problems::check(file, Vec::from_iter(problem)).map(|()| config)
+        });
         config.map_err(|problems| self.attribute_problems(problems, member))
     }
 

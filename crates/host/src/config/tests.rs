@@ -6,7 +6,7 @@ use postrider_kinds::KINDS;
 use postrider_settings::{Lookup, Problems, Section};
 use tempfile::TempDir;
 
-use super::{Config, Deployment, FleetTemplate, MemberList, Requirement};
+use super::{Config, Deployment, FleetTemplate, Member, MemberList, Requirement};
 
 const ALL: Requirement = Requirement::SourceAndSinks;
 
@@ -97,6 +97,7 @@ fn each_route_has_its_own_sections_and_the_shared_ones() {
         assert_eq!(route["relay"]["retention"], retention);
         let again = all.configs()[index].load_again().expect("valid");
         assert_eq!(again.sinks[0].chosen.section.route(), Some(name));
+        assert_eq!(again.sinks[0].chosen.section.member(), Some(name));
         let alone = again.read_as_single().expect("unchanged").to_string();
         let alone = super::from_text(KINDS, &alone, "alone", ALL).expect("valid");
         assert_eq!(alone.compute_fingerprint(), again.compute_fingerprint());
@@ -253,6 +254,8 @@ async fn of_two_members_on_one_outbox_only_an_earlier_one_runs() {
     assert_eq!(list_names(&list), ["b"]);
     assert_eq!(list.refused["a"].code_id(), Some("fleet.same-database"));
     assert!(read_list(&fleet).await.members.is_empty());
+    let text = fleet.find_member("a").await.err().expect("refused").to_string();
+    assert!(text.contains("the same outbox as the member b"), "{text}");
 }
 
 #[tokio::test]
@@ -307,4 +310,33 @@ async fn a_query_that_fails_or_lacks_names_removes_no_member() {
         assert!(text.contains(cause) && !text.contains("hunter2"), "{text}");
         assert_eq!(list_names(&list), ["a"]);
     }
+}
+
+fn configure_row(template: &str, cell: (&str, &str)) -> Result<Config, Problems> {
+    let text = FLEET.replace("sqlite", "postgres-feed").replace("{member}.db", template);
+    let member = Member::parse_row("a", &[cell, ("zone", "1")], &["url"]).expect("valid");
+    Home::new().load_fleet(&text).configure(&member)
+}
+
+#[test]
+fn a_row_or_a_label_weakens_a_url_only_as_the_template_does() {
+    let weak = "postgres://u@localhost/a?sslmode=require";
+    for (template, cell, is_refused) in [
+        ("postgres://u@localhost/d", ("url", weak), true),
+        ("{label.x}", ("x", weak), true),
+        ("postgres://u@localhost/d?sslmode={label.x}", ("x", "require"), true),
+        ("postgres://u@localhost/d?sslmode=require", ("url", weak), false),
+    ] {
+        let text = configure_row(template, cell).err().map(|problems| problems.to_string());
+        assert_eq!(text.map(|it| it.contains("a protection")), is_refused.then_some(true));
+    }
+}
+
+#[test]
+fn spellings_of_one_address_are_one_outbox() {
+    let [name, number, other] = ["LocalHost", "127.0.0.1:5432", "localhost:5433"].map(|host| {
+        configure_row("postgres://u@{label.x}/d", ("x", host)).expect("valid").source.identify()
+    });
+    assert_eq!(name, number);
+    assert_ne!(name, other);
 }

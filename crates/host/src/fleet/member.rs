@@ -93,6 +93,7 @@ impl LocalMember {
         let (_, restart) = route.config.borrow().merge(new);
         let can_reload = fits
             && self.spec.member() == spec.member()
+            && self.spec.outbox() == spec.outbox()
             && route.started.borrow().is_ok()
             && restart.iter().all(|key| is_process_key(key));
         if can_reload {
@@ -106,7 +107,7 @@ impl LocalMember {
         let sleep = self.sleep.clone().expect("only a member that can sleep is looked at");
         let spec = self.spec.clone();
         Box::pin(async move {
-            // A secret's file may name another database by now.
+            // A secret's file may hold another login by now.
             if list_values(&spec.configure_source()?) != sleep.values {
                 return Ok(Look::Outdated);
             }

@@ -104,7 +104,9 @@ fn build_roster(file: &Deployment, list: &MemberList) -> Roster {
     let mut roster = Roster { refused: list.refused.clone(), ..Roster::default() };
     if let Deployment::Fleet(fleet) = file {
         for (name, member) in &list.members {
-            roster.specs.insert(name.clone(), Spec::Member(Arc::clone(fleet), Arc::clone(member)));
+            let outbox = list.outboxes.get(name).copied();
+            let spec = Spec::Member(Arc::clone(fleet), Arc::clone(member), outbox);
+            roster.specs.insert(name.clone(), spec);
         }
     } else {
         for config in file.configs() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use postrider_adapter::{SourceAdapter, fleet_codes};
 use postrider_core::Notice;
@@ -14,7 +15,8 @@ pub(super) type SourceSection = AdapterSection<dyn SourceAdapter>;
 #[derive(Clone)]
 pub(super) enum Spec {
     Route(Arc<Config>),
-    Member(Arc<FleetTemplate>, Arc<Member>),
+    /// With the outbox that the list has found to be its own.
+    Member(Arc<FleetTemplate>, Arc<Member>, Option<u64>),
 }
 
 /// All routes or members, by name.
@@ -30,8 +32,9 @@ impl Spec {
     pub(super) fn configure(&self) -> Result<Config, Notice> {
         match self {
             Self::Route(config) => Ok(Config::clone(config)),
-            Self::Member(fleet, member) => {
-                fleet.configure(member).map_err(|problems| summarize_problems(&problems))
+            Self::Member(fleet, member, _) => {
+                let config = fleet.configure(member).map_err(|all| summarize_problems(&all))?;
+                self.check_outbox(fleet, &config.source).map(|()| config)
             }
         }
     }
@@ -39,9 +42,28 @@ impl Spec {
     pub(super) fn configure_source(&self) -> Result<SourceSection, Notice> {
         match self {
             Self::Route(config) => Ok(config.source.clone()),
-            Self::Member(fleet, member) => {
-                fleet.configure_source(member).map_err(|problems| summarize_problems(&problems))
+            Self::Member(fleet, member, _) => {
+                let source =
+                    fleet.configure_source(member).map_err(|all| summarize_problems(&all))?;
+                self.check_outbox(fleet, &source).map(|()| source)
             }
+        }
+    }
+
+    /// A rewritten secret may name the outbox of another member, which only the list can tell.
+    fn check_outbox(&self, fleet: &FleetTemplate, source: &SourceSection) -> Result<(), Notice> {
+        if source.identify() == self.outbox() {
+            return Ok(());
+        }
+        fleet.has_moved_member.store(true, Ordering::Relaxed);
+        let text = "its secret now names another database; it waits until the list is read again";
+        Err(fleet_codes::FLEET_MEMBER.notice(text))
+    }
+
+    pub(super) fn outbox(&self) -> Option<u64> {
+        match self {
+            Self::Route(_) => None,
+            Self::Member(.., outbox) => *outbox,
         }
     }
 
@@ -49,19 +71,21 @@ impl Spec {
     pub(super) fn template(&self) -> &Config {
         match self {
             Self::Route(config) => config,
-            Self::Member(fleet, _) => &fleet.template,
+            Self::Member(fleet, ..) => &fleet.template,
         }
     }
 
     pub(super) fn member(&self) -> Option<&Arc<Member>> {
         match self {
             Self::Route(_) => None,
-            Self::Member(_, member) => Some(member),
+            Self::Member(_, member, _) => Some(member),
         }
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        std::ptr::eq(self.template(), other.template()) && self.member() == other.member()
+        std::ptr::eq(self.template(), other.template())
+            && self.member() == other.member()
+            && self.outbox() == other.outbox()
     }
 
     /// Returns its server, and how many connections its relay takes of the limits.

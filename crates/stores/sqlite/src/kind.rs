@@ -99,6 +99,10 @@ impl SourceAdapter for SqliteKind {
         let path = read_config(section).ok()?.path;
         // The log lies beside the file that a link leads to.
         let path = path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?;
+        // Creating the file must not change its location.
+        let folder = path.parent().and_then(|folder| folder.canonicalize().ok());
+        let real = folder.zip(path.file_name()).map(|(folder, name)| folder.join(name));
+        let path = real.unwrap_or(path);
         let database = path.to_string_lossy().into_owned();
         Some(Location { server: "files".to_owned(), database, outbox: String::new() })
     }

@@ -129,3 +129,26 @@ async fn a_paused_member_moves_to_the_next_relay_and_shows_its_backlog_while_it_
     assert!(leases.iter().all(|lease| lease.remaining.is_zero()));
     assert_eq!(opened.store.checkpoints.progress().await.unwrap()[0].pending, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewritten_secret_moves_a_member_but_not_to_the_outbox_of_another() {
+    let source = SQLITE.replace("{member}.db", "file:{member}.url");
+    let home = Home::new(&format!("{source}{FLEET}"), &["a", "b"]);
+    home.write("a.url", "a.db");
+    home.write("b.url", "b.db");
+    let mut fixture = Fixture::start(home);
+    fixture.wait_for_state("a", Asleep).await;
+    fixture.wait_for_state("b", Asleep).await;
+    fixture.home.write("a.url", "b.db");
+    fixture.home.execute("b", APPEND);
+    fixture.handle.wake("a");
+    let find_code = |all: &Fixture| all.member("a").problem.and_then(|problem| problem.code_id());
+    fixture.run_until(|all| find_code(all) == Some("fleet.same-database")).await;
+    fixture.wait_for_lines("b", 1).await;
+    assert_eq!(fixture.home.count_lines("a"), 0);
+
+    fixture.home.write("a.url", "c.db");
+    fixture.wait_for_relay("a").await;
+    fixture.home.execute("c", APPEND);
+    fixture.wait_for_lines("a", 1).await;
+}
