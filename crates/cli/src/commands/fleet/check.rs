@@ -33,8 +33,9 @@ pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<S
         match config.and_then(|one| one.build_sinks().map_err(|all| summarize_problems(&all))) {
             Ok(sinks) => first = first.or(Some(sinks)),
             Err(why) => {
-                let key = format!("member {name:?}");
-                problems.push(Problem { place: None, key, text: why.text });
+                // A key would be shown as the name of a variable.
+                let text = format!("member {name:?}: {}", why.text);
+                problems.push(Problem { place: None, key: String::new(), text });
             }
         }
     }

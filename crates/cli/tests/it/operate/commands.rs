@@ -15,7 +15,7 @@ fn init_goes_past_bad_members_and_a_second_run_completes_it() {
     let first = fleet.run("init --json --parallel 1").expect(1);
     let first = first.expect_stderr(&["control database: ready", "damaged: failed", "[5/5]"]);
     assert_eq!(list_field(&first.json(), "ready"), [false, true, true, true, false]);
-    fleet.run("config check").expect(2).expect_stderr(&["typo.toml"]);
+    fleet.run("config check").expect(2).expect_stderr(&["member \"typo\": ", "typo.toml"]);
     fleet.append("t01", "Kept");
     assert_eq!(fleet.run("init --allow-failures --quiet").expect(0).err, "");
 
