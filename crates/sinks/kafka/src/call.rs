@@ -101,8 +101,11 @@ impl<'a> SendRound<'a> {
         // all runs share.
         ready.iter().for_each(|place| run_lengths[*place] = 0);
         let keys = ready.len();
-        let has_backlog = sink.load.add_keys(keys, Instant::now());
-        let lingering = if has_backlog { find_lingering_link(sink, call) } else { None };
+        let now = Instant::now();
+        let has_backlog = sink.load.add_keys(keys, now);
+        let has_busy_key = next.iter().flatten().any(|second| next[*second].is_some());
+        let is_fast = !has_busy_key && sink.load.add_to_rate(keys, now);
+        let lingering = if has_backlog || is_fast { find_lingering_link(sink, call) } else { None };
         Self {
             sink,
             call,
