@@ -23,6 +23,8 @@ use crate::delivery::Base;
 
 /// Bytes of events kept for readers; the server is not read from while there are more.
 const BUFFER_BYTES: usize = 8 * 1024 * 1024;
+/// The same for a single consumer, which needs no room to run ahead of another.
+const LONE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// A reader that has nothing to read, because another one holds the buffer, waits this long before
 /// that one is left behind: it reads again what it missed.
 const STARVED_AFTER: Duration = Duration::from_millis(500);
@@ -451,7 +453,8 @@ impl HubState {
     }
 
     fn is_full(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| session.bytes >= BUFFER_BYTES)
+        let limit = if self.readers.len() > 1 { BUFFER_BYTES } else { LONE_BUFFER_BYTES };
+        self.session.as_ref().is_some_and(|session| session.bytes >= limit)
     }
 }
 

@@ -123,6 +123,16 @@ async fn a_chunk_is_kept_until_everybody_has_it() {
     assert!(hub.is_rewound());
 }
 
+#[test]
+fn only_a_second_consumer_gets_the_large_buffer() {
+    let hub = open_hub(100);
+    let _first = enter_stream(&hub, "first", 100);
+    hub.push(chunk(110, LONE_BUFFER_BYTES));
+    assert!(!hub.has_room());
+    let _second = enter_stream(&hub, "second", 100);
+    assert!(hub.has_room());
+}
+
 #[tokio::test(start_paused = true)]
 async fn who_holds_a_full_buffer_against_one_that_waits_is_left_behind() {
     let hub = open_hub(100);
