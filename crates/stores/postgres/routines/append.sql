@@ -63,7 +63,7 @@ DECLARE
     may_spill boolean := {schema}.has_many_keys({lock_class});
     key       pg_catalog.text;
 BEGIN
-    -- The usual case: all keys are free, so one look at the flag after the last one serves them all.
+    -- The usual case: all keys are free, so one look at the flag after the last one is enough.
     -- It stops at the first key that is not, so the loop below waits with only earlier keys locked.
     IF cardinality(keys) <= 1000 AND NOT may_spill
         AND coalesce(current_setting({schema}.name_lock_setting('locks', {lock_class}), true), '')
