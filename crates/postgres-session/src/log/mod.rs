@@ -12,7 +12,7 @@ mod slot_stream;
 mod snapshot;
 
 pub use liveness::{SILENCE, check_backend, describe_oldest_writer, end_reader, watch_backend};
-pub use pacer::ReadPacer;
+pub use pacer::{Flow, ReadPacer};
 pub use position::{PARTITION, WalPosition};
 pub use slot::{SLOT_SUFFIX, SlotState, drop_slot, format_drop_sql, read_slot_state};
 pub use slot_stream::{SlotStream, StreamRequest, advise_on_standby_names};

@@ -17,6 +17,58 @@ use tokio::time::{Instant, sleep_until};
 const WINDOW: Duration = Duration::from_millis(8);
 /// From so many events a millisecond on, that long a rest: some ten of them come meanwhile.
 const RESTS: [(u128, Duration); 2] = [(8, Duration::from_millis(4)), (4, Duration::from_millis(2))];
+/// The rest in a backlog. It lets TCP's window fill, so the server stops sending a packet for each
+/// row, which is about a third of its time.
+const LONG_REST: Duration = Duration::from_millis(40);
+/// The least events a millisecond at which those packets matter.
+const LONG_REST_RATE: u128 = 20;
+/// For so long a backlog's rate is measured. Each failure of long rests doubles the time without.
+const TRIAL: Duration = Duration::from_millis(250);
+const MAX_DOUBLINGS: u32 = 6;
+
+/// How far the server and the reader are behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flow {
+    /// The server sends recent commits, so latency matters.
+    Live,
+    /// The server sends old commits, and more of them may have arrived.
+    ReaderBehind,
+    /// The server sends old commits, and the reader has all that it sent.
+    ServerBehind,
+}
+
+/// Keeps long rests only while they are no slower: behind small buffers they stall the server.
+struct RestTrial {
+    since: Instant,
+    events: u128,
+    /// The rate without long rests, while they are in use.
+    rate_before: Option<u128>,
+    failures: u32,
+}
+
+impl RestTrial {
+    /// Counts a read. Returns whether rests are long.
+    fn count(&mut self, events: usize, now: Instant) -> bool {
+        self.events += events as u128;
+        let passed = now - self.since;
+        let doublings = if self.rate_before.is_some() { 0 } else { self.failures };
+        if passed >= TRIAL * 2_u32.pow(doublings) {
+            let rate = self.events / passed.as_millis();
+            match self.rate_before {
+                None => self.rate_before = (rate >= LONG_REST_RATE).then_some(rate),
+                // The margin is for noise.
+                Some(before) if rate >= before - before / 8 => self.failures = 0,
+                Some(_) => {
+                    self.rate_before = None;
+                    self.failures = MAX_DOUBLINGS.min(self.failures + 1);
+                }
+            }
+            self.since = now;
+            self.events = 0;
+        }
+        self.rate_before.is_some()
+    }
+}
 
 /// Measures the event rate and sets the pause between two reads.
 pub struct ReadPacer {
@@ -24,17 +76,19 @@ pub struct ReadPacer {
     events: u128,
     rest: Option<Duration>,
     until: Option<Instant>,
+    /// Set during a backlog.
+    trial: Option<RestTrial>,
 }
 
 impl ReadPacer {
     /// Creates a pacer that is not pausing.
     pub fn new(now: Instant) -> Self {
-        Self { since: now, events: 0, rest: None, until: None }
+        Self { since: now, events: 0, rest: None, until: None, trial: None }
     }
 
     /// Records that `events` events were read at once. Starts a pause if the rate is high, unless
     /// the read was full.
-    pub fn read(&mut self, events: usize, was_full: bool, now: Instant) {
+    pub fn read(&mut self, events: usize, was_full: bool, flow: Flow, now: Instant) {
         self.events += events as u128;
         let passed = now - self.since;
         if passed >= WINDOW {
@@ -43,7 +97,17 @@ impl ReadPacer {
             self.since = now;
             self.events = 0;
         }
-        self.until = self.rest.filter(|_| !was_full).map(|rest| now + rest);
+        let mut rest = self.rest;
+        if flow == Flow::Live {
+            self.trial = None;
+        } else {
+            let first = RestTrial { since: now, events: 0, rate_before: None, failures: 0 };
+            if self.trial.get_or_insert(first).count(events, now) {
+                rest = Some(LONG_REST);
+            }
+        }
+        let has_more = was_full || flow == Flow::ReaderBehind;
+        self.until = rest.filter(|_| !has_more).map(|rest| now + rest);
     }
 
     /// Returns whether reading is paused.
@@ -75,7 +139,7 @@ mod tests {
     ) -> Duration {
         for _ in 0..times {
             *now += MS;
-            pacer.read(events, false, *now);
+            pacer.read(events, false, Flow::Live, *now);
         }
         pacer.until.map_or(Duration::ZERO, |until| until - *now)
     }
@@ -87,9 +151,9 @@ mod tests {
         assert_eq!(measure_pause(&mut pacer, &mut now, 3, 100), Duration::ZERO, "few");
         assert_eq!(measure_pause(&mut pacer, &mut now, 5, 16), 2 * MS, "some");
         assert_eq!(measure_pause(&mut pacer, &mut now, 50, 16), 4 * MS, "many");
-        pacer.read(50, true, now);
+        pacer.read(50, true, Flow::Live, now);
         assert!(!pacer.is_pausing(), "there is more already");
-        pacer.read(50, false, now);
+        pacer.read(50, false, Flow::Live, now);
         assert!(pacer.is_pausing());
         assert_eq!(measure_pause(&mut pacer, &mut now, 1, 17), Duration::ZERO, "few again");
         assert_eq!(measure_pause(&mut pacer, &mut now, 50, 16), 4 * MS, "many again");
@@ -97,11 +161,36 @@ mod tests {
         assert_eq!(measure_pause(&mut pacer, &mut now, 50, 1), Duration::ZERO, "after a pause");
     }
 
+    /// Reads for a minute from a server that sends 100 events a millisecond into a buffer for
+    /// `room` of them. Returns the share of the time in long rests.
+    fn measure_long_rests(flow: Flow, room: u128) -> f64 {
+        let start = Instant::now();
+        let mut pacer = ReadPacer::new(start);
+        let mut now = start;
+        let mut long = Duration::ZERO;
+        while now - start < 60_000 * MS {
+            let rest = pacer.until.map_or(MS, |until| until - now);
+            long += if rest == LONG_REST { rest } else { Duration::ZERO };
+            now += rest;
+            let events = room.min(100 * rest.as_millis()).try_into().expect("few");
+            pacer.read(events, false, flow, now);
+        }
+        long.div_duration_f64(now - start)
+    }
+
+    #[test]
+    fn rests_are_long_only_in_a_backlog_that_they_do_not_slow() {
+        assert!(measure_long_rests(Flow::ServerBehind, 10_000) > 0.99);
+        assert!(measure_long_rests(Flow::ServerBehind, 500) < 0.05);
+        assert!(measure_long_rests(Flow::ReaderBehind, 10_000) <= 0.0);
+        assert!(measure_long_rests(Flow::Live, 10_000) <= 0.0);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_rest_ends() {
         let began = Instant::now();
         let mut pacer = ReadPacer::new(began - WINDOW);
-        pacer.read(1_000, false, began);
+        pacer.read(1_000, false, Flow::Live, began);
         pacer.wait_for_pause().await;
         assert_eq!((began.elapsed(), pacer.is_pausing()), (4 * MS, false));
         pacer.wait_for_pause().await;

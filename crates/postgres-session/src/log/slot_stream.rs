@@ -22,6 +22,7 @@ use tokio_postgres::types::Type;
 
 use crate::connections::Connections;
 use crate::log::liveness::watch_backend;
+use crate::log::pacer::Flow;
 use crate::quote::quote_literal;
 use crate::server::Connection;
 use crate::statement::{PIN_LOCALLY, Param, ReadCell, only_row, query_pinned};
@@ -34,6 +35,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const PING_EVERY: Duration = Duration::from_millis(100);
 /// No frame is read during a look at the setting, so the next one waits this many times as long.
 const REST_FACTOR: u32 = 5;
+/// A transaction that is sent so many microseconds after its commit is part of a backlog.
+const BACKLOG_US: i64 = 1_000_000;
+/// A read of fewer bytes has emptied the socket.
+const SMALL_READ_BYTES: u64 = 16 << 10;
 
 /// Whether the setting names this session: by `*`, or by its name in any case, quoted or not.
 macro_rules! is_named {
@@ -75,6 +80,12 @@ pub async fn advise_on_standby_names(connections: &Connections) -> Result<Option
     }))
 }
 
+/// Compares two times of the server. A Begin message has the commit's after its tag and its LSN.
+fn is_sent_late(begin: &[u8], sent_at: i64) -> bool {
+    let committed_at = begin.get(9..).and_then(<[u8]>::first_chunk);
+    committed_at.is_some_and(|at| sent_at.saturating_sub(i64::from_be_bytes(*at)) > BACKLOG_US)
+}
+
 /// What a connection needs to stream from a slot.
 pub struct StreamRequest {
     /// The slot's name.
@@ -108,6 +119,9 @@ pub struct SlotStream {
     oldest_seen: [String; 2],
     /// What earlier connections have received.
     earlier_bytes: u64,
+    /// Whether the last transaction was part of a backlog.
+    is_late: bool,
+    is_socket_empty: bool,
 }
 
 impl SlotStream {
@@ -129,6 +143,8 @@ impl SlotStream {
             renewed_at: None,
             oldest_seen: Default::default(),
             earlier_bytes: 0,
+            is_late: false,
+            is_socket_empty: false,
         })
     }
 
@@ -142,6 +158,15 @@ impl SlotStream {
         self.earlier_bytes + self.walsender.received_bytes()
     }
 
+    /// Returns who is behind, by the last transaction and the last read.
+    pub fn flow(&self) -> Flow {
+        match (self.is_late, self.is_socket_empty) {
+            (false, _) => Flow::Live,
+            (true, false) => Flow::ReaderBehind,
+            (true, true) => Flow::ServerBehind,
+        }
+    }
+
     /// As [`Walsender::limit_columns`]. After a renewal the server describes each table again.
     pub fn limit_columns(&mut self, relation: u32, max_bytes: Vec<usize>) {
         self.walsender.limit_columns(relation, max_bytes);
@@ -149,7 +174,9 @@ impl SlotStream {
 
     /// Returns the next frame. Cancel-safe.
     pub async fn next(&mut self) -> Result<Frame> {
+        let before = self.received_bytes();
         let frame = self.walsender.next().await;
+        self.is_socket_empty = (1..SMALL_READ_BYTES).contains(&(self.received_bytes() - before));
         if let Ok(frame) = &frame {
             self.follow(frame);
         }
@@ -174,9 +201,12 @@ impl SlotStream {
     #[inline]
     fn follow(&mut self, frame: &Frame) {
         let reached = match frame {
-            Frame::Data { start, payload, .. } => {
+            Frame::Data { start, sent_at, payload, .. } => {
                 match payload.first() {
-                    Some(b'B') => self.is_in_transaction = true,
+                    Some(b'B') => {
+                        self.is_in_transaction = true;
+                        self.is_late = is_sent_late(payload, *sent_at);
+                    }
                     Some(b'C') => self.is_in_transaction = false,
                     _ => {}
                 }

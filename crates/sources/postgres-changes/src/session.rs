@@ -120,7 +120,8 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
             link.keep_alive(stream.catch_up()).await?;
         }
         let is_behind = link.walsender.received_bytes() - received >= FULL_READ_BYTES;
-        pacer.read(count, is_behind || stream.has_snapshot_work(), Instant::now());
+        let has_more = is_behind || stream.has_snapshot_work();
+        pacer.read(count, has_more, link.walsender.flow(), Instant::now());
     }
 }
 

@@ -13,7 +13,7 @@ use postrider_core::{Backoff, Error, Result};
 use postrider_postgres_connect::error::{code_of, failed};
 use postrider_postgres_replication::{Frame, Lsn, System, Walsender};
 use postrider_postgres_session::log::{
-    ReadPacer, SILENCE, SlotState, SlotStream, StreamRequest, check_backend, read_slot_state,
+    Flow, ReadPacer, SILENCE, SlotState, SlotStream, StreamRequest, check_backend, read_slot_state,
 };
 use postrider_postgres_session::{
     Connection, ReadCell, only_row, query_pinned, quote_identifier, quote_literal,
@@ -429,7 +429,7 @@ impl<'a> Stream<'a> {
         if self.builder.is_empty() || self.is_chunk_held() {
             return Ok(false);
         }
-        self.push().await?;
+        self.push(walsender.flow()).await?;
         self.events = true;
         Ok(true)
     }
@@ -443,7 +443,7 @@ impl<'a> Stream<'a> {
         self.builder.is_awaiting_ids() && self.builder.bytes() < CHUNK_BYTES
     }
 
-    async fn push(&mut self) -> Result<()> {
+    async fn push(&mut self, flow: Flow) -> Result<()> {
         if let Some(ids) = &mut self.builder.ids {
             let report = with_answer_timeout(self.wal, None, ids.report(&self.wal.store));
             if let Some(mark) = Box::pin(report).await? {
@@ -454,7 +454,7 @@ impl<'a> Stream<'a> {
         self.pushed = chunk.end;
         self.pushed_at = Instant::now();
         let was_full = chunk.bytes >= CHUNK_BYTES;
-        self.pacer.read(chunk.events.len(), was_full, self.pushed_at);
+        self.pacer.read(chunk.events.len(), was_full, flow, self.pushed_at);
         self.wal.hub.push(chunk);
         Ok(())
     }
@@ -522,7 +522,7 @@ impl<'a> Stream<'a> {
         let quiet = end.0.0.saturating_sub(self.pushed.0.0);
         let is_due = quiet >= IDLE_BYTES || quiet > 0 && self.pushed_at.elapsed() >= IDLE_AFTER;
         if is_due && !self.is_chunk_held() {
-            self.push().await?;
+            self.push(walsender.flow()).await?;
         }
         let due = if self.events { BASE_EVERY } else { CHECK_EVERY };
         if self.asking.is_none() && self.asked_at.elapsed() >= due {
