@@ -82,7 +82,7 @@ pub struct ChainCounts {
     pub events: usize,
     /// The events of the longest.
     pub longest: usize,
-    /// The chains that had a refused event between two others.
+    /// The chains that ran into a refused event, with others behind it.
     pub refused_midway: usize,
 }
 

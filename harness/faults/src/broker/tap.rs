@@ -60,13 +60,21 @@ fn find_ids(bytes: &[u8]) -> Vec<EventId> {
 fn count_chains(bursts: &[Vec<EventId>], stored: &[&ReceivedMessage]) -> ChainCounts {
     let by_id: HashMap<_, _> = stored.iter().map(|message| (message.id, message)).collect();
     let mut counts = ChainCounts::default();
+    // The keys whose last burst was a chain of accepted events.
+    let mut under_way = HashSet::new();
     for burst in bursts {
         let mut sizes: HashMap<&str, Vec<usize>> = HashMap::new();
         for message in burst.iter().filter_map(|id| by_id.get(id)) {
             sizes.entry(&message.key).or_default().push(message.payload.len());
         }
-        for chain in sizes.values() {
+        for (key, chain) in sizes {
+            // Once Kafka's client knows the limit, it ends a chain's request before a larger event.
+            let is_continued = under_way.remove(key) && chain[0] > REFUSED_BYTES;
+            counts.refused_midway += usize::from(is_continued);
             let [_, middle @ .., _] = chain.as_slice() else { continue };
+            if chain.iter().all(|size| *size <= REFUSED_BYTES) {
+                under_way.insert(key);
+            }
             counts.events += chain.len();
             counts.longest = counts.longest.max(chain.len());
             counts.refused_midway += usize::from(middle.iter().any(|size| *size > REFUSED_BYTES));
@@ -93,5 +101,7 @@ mod tests {
         assert_eq!(count(&[&[0, 0, 3], &[1], &[2]]), ChainCounts::default());
         let expected = ChainCounts { events: 5, longest: 3, refused_midway: 1 };
         assert_eq!(count(&[&[0, 1, 3, 2], &[1, 2]]), expected);
+        let expected = ChainCounts { events: 2, longest: 2, refused_midway: 1 };
+        assert_eq!(count(&[&[0, 2], &[1], &[1]]), expected);
     }
 }
