@@ -44,8 +44,6 @@ pub(crate) fn build(workspace: &Workspace, programs: &[&str]) -> Result<PathBuf>
 pub(crate) fn run(program: &str, args: &Args) -> Result<ExitCode> {
     let workspace = Workspace::locate()?;
     let mut command = workspace.command(build(&workspace, &[program])?.join(program));
-    // It is meant for the compiler; see `.cargo/config.toml`.
-    command.env_remove("MALLOC_CONF");
     let status = command.args(&args.flags).status().with_context(|| format!("start {program}"))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

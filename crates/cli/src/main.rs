@@ -20,16 +20,13 @@ use postrider_kinds::KINDS;
 use postrider_settings::Problems;
 use rustix::fs::Mode;
 use rustix::process::umask;
-// It replaces `malloc` itself. A `#[global_allocator]` would miss librdkafka's allocations.
-#[cfg(all(
-    feature = "jemalloc",
-    target_arch = "x86_64",
-    target_os = "linux",
-    target_env = "gnu"
-))]
-use tikv_jemalloc_sys as _;
 
 use crate::output::Output;
+
+/// Only for Rust. As `malloc` itself, jemalloc deadlocks with preloaded libraries such as faketime.
+#[cfg(all(feature = "jemalloc", target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let mut cli = args::Cli::parse();

@@ -29,9 +29,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use figure::{Options, Report};
-// The packaged binary's allocator, for the relay and for the bare clients alike.
+
+/// The packaged binary's allocator, for the relay and for the bare clients alike.
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
-use tikv_jemalloc_sys as _;
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Measures Postrider on this machine.
 ///

@@ -159,7 +159,7 @@ pub fn build_command(binary: &Path, file: &Path, action: &str) -> Command {
 /// A command whose process is killed when the thread that starts it ends, whatever ends it.
 pub fn create_child_command(program: &Path) -> Command {
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "--"]).arg(program).env_remove("MALLOC_CONF");
+    command.args(["--pdeathsig", "KILL", "--"]).arg(program);
     command
 }
 

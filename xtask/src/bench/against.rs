@@ -87,7 +87,7 @@ pub(super) fn run(args: &Args, flags: &[&str]) -> Result<ExitCode> {
 
 fn measure(program: &Path, flags: &[&str]) -> Result<String> {
     let mut command = Command::new(program);
-    read_output(command.env_remove("MALLOC_CONF").args(flags).args(["--json", "--runs", "1"]))
+    read_output(command.args(flags).args(["--json", "--runs", "1"]))
 }
 
 fn record(figures: &mut BTreeMap<String, Figure>, side: usize, printed: &str) -> Result<()> {

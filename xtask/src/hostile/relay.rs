@@ -37,10 +37,7 @@ impl Relay {
         let settings = format!("{FIXED_SETTINGS}\n[source]\n{settings}");
         fs::write(folder.path().join("postrider.toml"), settings).context("write the settings")?;
         let log = File::create(folder.path().join("log")).context("create the log")?;
-        command
-            .env_remove("POSTRIDER_CONFIG")
-            .env_remove("POSTRIDER_LOG")
-            .env_remove("MALLOC_CONF");
+        command.env_remove("POSTRIDER_CONFIG").env_remove("POSTRIDER_LOG");
         command.current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let process = command.spawn().context("start the relay")?;
         Ok(Self { process, folder, peak_mib: 0, exit: None })

@@ -102,7 +102,6 @@ impl Home {
 
     fn prepare(&self, mut command: Command, args: &[&str]) -> Command {
         command.args(args).current_dir(self.folder.path()).stdin(Stdio::null());
-        command.env_remove("MALLOC_CONF");
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("POSTRIDER_") || name == "SUDO_USER" {
                 command.env_remove(name);

@@ -16,7 +16,8 @@ const SHORT_EVENTS: u64 = 1_000;
 /// The value of `PR_GET_AUXV`, as it stands in x86-64 code.
 const AUXV_REQUEST: &[u8] = b"VXUA";
 const CALLGRIND: &str = "valgrind --tool=callgrind --compress-strings=no --separate-recs=1";
-const ALLOCATING: [&str; 5] = ["malloc", "calloc", "realloc", "posix_memalign", "aligned_alloc"];
+const ALLOCATING: [&str; 7] =
+    ["malloc", "mallocx", "calloc", "realloc", "rallocx", "posix_memalign", "aligned_alloc"];
 
 /// What a process has done in user space, its C libraries included.
 #[derive(Debug, PartialEq)]
@@ -76,8 +77,9 @@ fn parse_profile(text: &str) -> Option<Counts> {
     let parse =
         |line: &str, key: &str| line.strip_prefix(key)?.split(' ').next()?.parse::<f64>().ok();
     let calls = text.lines().zip(text.lines().skip(1)).filter_map(|(callee, calls)| {
-        callee.strip_prefix("cfn=").filter(|name| ALLOCATING.contains(name))?;
-        parse(calls, "calls=")
+        // jemalloc's functions have a prefix.
+        let name = callee.strip_prefix("cfn=")?.trim_start_matches("_rjem_");
+        parse(calls, "calls=").filter(|_| ALLOCATING.contains(&name))
     });
     Some(Counts {
         instructions: text.lines().find_map(|line| parse(line, "summary: "))?,
@@ -107,7 +109,7 @@ mod tests {
     #[test]
     fn the_calls_of_all_allocating_functions_are_added() {
         let text = "summary: 900\nfn=main\ncfn=malloc\ncalls=3 0\n0 60\ncfn=free\ncalls=7 0\n0 70\n\
-                    cfn=realloc\ncalls=2 0\n0 80\n";
+                    cfn=_rjem_realloc\ncalls=2 0\n0 80\n";
         assert_eq!(parse_profile(text), Some(Counts { instructions: 900.0, allocations: 5.0 }));
         assert_eq!(parse_profile("summary: 900\n"), None);
     }
