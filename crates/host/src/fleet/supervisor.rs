@@ -209,6 +209,9 @@ impl Supervisor {
             row.shown.name.clone_from(name);
             row.spec = new.specs.get(name).cloned();
             row.refusal = new.refused.get(name).cloned();
+            if let Some(refusal) = row.refusal.as_mut().filter(|_| row.spec.is_some()) {
+                refusal.text += ". It runs with its previous values until its relay is replaced";
+            }
         }
         self.unreconciled.extend(board.rows.keys().cloned());
         self.roster = new;

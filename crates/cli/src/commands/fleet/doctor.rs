@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use postrider_adapter::fleet_codes::FLEET_LIST;
+use postrider_adapter::fleet_codes::{FLEET_LIST, FLEET_MEMBER};
 use postrider_adapter::text::escape;
 use postrider_adapter::{Checklist, Finding, Outcome};
 use postrider_core::{Code, Level, Notice, codes};
@@ -33,6 +33,14 @@ struct Failure {
     check: &'static Code,
     subject: String,
     findings: Vec<Finding>,
+}
+
+impl Failure {
+    /// Returns what is wrong with an entry of the list, without the place. One code covers all.
+    fn mistake(&self) -> Option<&str> {
+        let finding = self.findings.first().filter(|_| self.check == FLEET_MEMBER)?;
+        Some(finding.found.split_once(": ")?.1)
+    }
 }
 
 /// The results of one member, or without a name those that concern all.
@@ -173,7 +181,7 @@ fn print_failures(reports: &[Report], level: Level, limit: usize, output: Output
     let mut groups: BTreeMap<_, (&Failure, Vec<&str>)> = BTreeMap::new();
     for Report { member, failures, .. } in reports {
         for one in failures.iter().filter(|one| one.level == level) {
-            let group = groups.entry((member.is_some(), &one.subject, one.check.id));
+            let group = groups.entry((member.is_some(), &one.subject, one.check.id, one.mistake()));
             group.or_insert((one, Vec::new())).1.extend(member.as_deref());
         }
     }

@@ -75,6 +75,18 @@ fn status_and_doctor_sum_up_and_put_the_worst_first() {
 }
 
 #[test]
+fn the_doctor_groups_entries_only_if_they_have_the_same_mistake() {
+    let fleet = Tenants::new(1, "");
+    fleet.run("init").expect(0);
+    for (name, text) in [("x", "[source]\nnone = 1"), ("y", "[labels"), ("z", "[labels")] {
+        fleet.home.write(&format!("members/{name}.toml"), text);
+    }
+    let text = fleet.run("doctor").expect(1).out;
+    let parts = ["(x: member)", "(y: member)", "also:   z\n"];
+    assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+}
+
+#[test]
 fn a_command_for_one_database_asks_for_the_member_and_then_works() {
     let fleet = Tenants::new(2, "");
     fleet.run("init").expect(0);
