@@ -407,9 +407,20 @@ impl Pipeline {
         let Some(reading) = &self.reading else { return false };
         let has_room = self.uncheckpointed() < WINDOW_RECORDS
             && self.lanes.bytes() + self.ops.bytes() < self.context.budget.bytes()
-            && (self.permits.is_none() || self.lanes.count_untried() < reading::PAGE.records);
+            && !self.has_enough_keys();
         // A large event is in memory already, and other partitions may wait for its loan.
         self.lookup.is_none() && (has_room || reading.has_loan())
+    }
+
+    /// Returns whether so many keys wait for their first call that more would only take memory.
+    fn has_enough_keys(&self) -> bool {
+        let untried = self.lanes.count_untried();
+        if self.permits.is_some() {
+            return untried >= reading::PAGE.records;
+        }
+        // In an outage, later events may be for a destination that works.
+        let is_healthy = !self.outage.circuit.is_open() && !self.outage.is_sink_down();
+        is_healthy && untried / 2 >= self.limits.max_batch_records.max(reading::PAGE.records)
     }
 
     /// Repays the loan once the records fill less than three quarters of this partition's share.

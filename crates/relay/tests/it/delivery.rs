@@ -136,6 +136,24 @@ async fn a_stalled_sink_stops_the_reading_at_the_byte_budget() {
     assert_eq!(fixture.count_duplicates(), 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn reading_stops_before_the_budget_once_enough_keys_wait_for_a_call() {
+    let mut fixture = Fixture::new(1);
+    let small_calls = Capabilities { max_batch_records: 100, ..fixture.sink.capabilities() };
+    fixture.sink = fixture.sink.with_capabilities(small_calls);
+    fixture.append_dealt(10_000, 10_000);
+    fixture.sink.hold();
+    let mut options = Fixture::sink_options();
+    options.budget_bytes = 32 << 20;
+    let relay = fixture.start_with(Fixture::options("a"), options);
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let in_flight = relay.status.snapshot().sinks[0].in_flight_bytes;
+    assert!((4 << 20..8 << 20).contains(&in_flight), "{in_flight}");
+    fixture.sink.release();
+    fixture.wait_for_delivered(10_000).await;
+    relay.stop().await;
+}
+
 /// Raising the number of partitions reorders no key.
 #[tokio::test(start_paused = true)]
 async fn raising_partitions_keeps_the_order_of_every_key() {
