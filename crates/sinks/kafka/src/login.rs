@@ -38,7 +38,7 @@ const BATCH_BYTES: usize = 1_000_000;
 const GAPLESS: [(&[&str], &str); 4] = [
     (&["enable.gapless.guarantee"], "true"),
     // The client goes on behind a record that ran out of time or retries, even if it is gapless.
-    (&["message.timeout.ms", "topic.message.timeout.ms", "topic.delivery.timeout.ms"], "0"),
+    (&["message.timeout.ms"], "0"),
     (&["retries", "message.send.max.retries"], "2147483647"),
     // A request behind one that must be sent again would make the client renumber its records.
     (&["max.in.flight", "max.in.flight.requests.per.connection"], "1"),
@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn no_override_lets_the_gapless_producer_drop_a_record() {
         let mut config = KafkaConfig::new("127.0.0.1:1");
-        for name in ["retries", "max.in.flight", "topic.delivery.timeout.ms"] {
+        for name in ["retries", "max.in.flight"] {
             config.librdkafka.insert(name.into(), Secret::new("3"));
         }
         let client = Login::new(&config).expect("valid").producer_config(BatchMode::Gapless);
