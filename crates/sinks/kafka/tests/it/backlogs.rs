@@ -93,6 +93,9 @@ fn assert_refused_at(outcomes: &[Outcome], place: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_key_takes_few_requests_even_if_its_topic_allows_only_small_ones() {
     let route = Route::start(&[], PATIENCE).await;
+    // The sink learns the limit from a refusal, which a short chain may never meet.
+    deliver(&route.sink, &records_over_keys(500, 1)).await;
+    route.wait_for_runs().await;
     let events = records_over_keys(500, 1);
     route.proxy.plan().requests = 0;
     assert!(are_all_confirmed(&publish(&route.sink, &events).await));
