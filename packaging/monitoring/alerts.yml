@@ -72,10 +72,12 @@ groups:
           summary: The outbox of {{ $labels.job }} has rows that cannot be read.
           runbook: docs/runbook.md#postriderrowsunaccounted
       - alert: PostriderLagHigh
+        # The last part keeps one member's pause from hiding another member's lag.
         expr: >-
           max by (job, route, sink) (postrider_lag_seconds) > 300
           unless max by (job, route, sink) (postrider_pauses) > 0
           unless max by (job, route, sink) (postrider_rate_limited) > 0
+          or max by (job, sink) (postrider_fleet_unplanned_lag_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:

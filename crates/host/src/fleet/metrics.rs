@@ -9,6 +9,8 @@
 //! - `postrider_fleet_pending_events`: pending events of this relay's members
 //! - `postrider_fleet_dead_letters`: dead letters of this relay's members
 //! - `postrider_fleet_lag_seconds`: the highest lag among this relay's members
+//! - `postrider_fleet_unplanned_lag_seconds{sink}`: the highest lag among the members whose sink is
+//!   neither paused nor waits for `max_rate`
 //! - `postrider_fleet_connections`: connections that count towards the fleet's limit
 //! - `postrider_fleet_waiting_seconds`: the longest that a member has now waited for its turn
 //! - `postrider_fleet_slots_held`: slots that this relay holds; only with a control database
@@ -58,6 +60,22 @@ pub(super) fn retain_lasting(gauges: &mut Gauges, has_backlog: bool) {
         _ => false,
     });
     gauges.shrink_to_fit();
+}
+
+/// Returns a member's lags, with zero where a pause or `max_rate` explains one. In the merged
+/// gauges, an alert cannot tell whose pause it is.
+pub(super) fn list_unplanned_lags(gauges: &Gauges) -> Gauges {
+    let lags = gauges.iter().filter(|(series, _)| series.0 == "postrider_lag_seconds");
+    let convert = |(lag, seconds): &(Arc<Series>, f64)| {
+        let is_planned = gauges.iter().any(|(other, value)| {
+            matches!(other.0.as_str(), "postrider_pauses" | "postrider_rate_limited")
+                && other.1 == lag.1
+                && *value > 0.0
+        });
+        let series = ("postrider_fleet_unplanned_lag_seconds".to_owned(), lag.1.clone());
+        (Arc::new(series), if is_planned { 0.0 } else { *seconds })
+    };
+    lags.map(convert).collect()
 }
 
 /// The merged gauges that the recorder has. It cannot forget one, so each is set until the end.
@@ -120,6 +138,20 @@ mod tests {
 
     use super::*;
     use crate::local_metrics::LocalMetrics;
+
+    #[test]
+    fn a_pause_or_a_rate_explains_only_the_lag_of_its_own_sink() {
+        let member = LocalMetrics::new(&["partition"]);
+        with_local_recorder(&*member, || {
+            for sink in ["limited", "paused", "slow"] {
+                gauge!("postrider_lag_seconds", "sink" => sink, "partition" => "0").set(9.0);
+                gauge!("postrider_pauses", "sink" => sink).set(f64::from(sink == "paused"));
+                gauge!("postrider_rate_limited", "sink" => sink).set(f64::from(sink == "limited"));
+            }
+        });
+        let lags = BTreeMap::from_iter(list_unplanned_lags(&member.flush()));
+        assert_eq!(Vec::from_iter(lags.into_values()), [0.0, 0.0, 9.0]);
+    }
 
     #[test]
     fn the_gauges_of_members_are_merged_and_end_with_them() {

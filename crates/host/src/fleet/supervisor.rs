@@ -21,7 +21,7 @@ use tracing::Instrument;
 use super::board::{Concern, MemberState, Row};
 use super::context::{Context, Look, Message};
 use super::member::LocalMember;
-use super::metrics::{MergedGauges, export_board, retain_lasting};
+use super::metrics::{MergedGauges, export_board, list_unplanned_lags, retain_lasting};
 use super::schedule::{Action, Entry, Finding, Id, Phase, Role, Schedule};
 use super::servers::Servers;
 use super::spec::{Roster, Spec};
@@ -412,6 +412,9 @@ impl Supervisor {
         for member in self.members.values_mut() {
             member.flush_metrics();
             self.gauges.add(&member.gauges);
+            if member.spec.member().is_some() {
+                self.gauges.add(&list_unplanned_lags(&member.gauges));
+            }
         }
         let mut board = self.context.board();
         board.connections = self.schedule.count_connections();

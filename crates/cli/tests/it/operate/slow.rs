@@ -1,5 +1,7 @@
 //! A fleet with a real Prometheus, and on a PostgreSQL server of its own.
 
+use std::net::TcpListener;
+
 use postrider_servers::postgres::{Options, Version};
 
 use super::fixture::{CONTROL, Relay, Tenants};
@@ -23,6 +25,26 @@ fn sleeping_members_raise_no_alert_and_each_fault_raises_its_own() {
     std::fs::rename(fleet.home.path("members"), fleet.home.path("moved")).expect("moved");
     monitor.wait_for_alert("PostriderFleetProblem");
     assert_eq!(relay.call("", "GET /readyz", "").0, 200);
+}
+
+#[test]
+fn a_paused_member_does_not_hide_the_lag_of_another() {
+    let fleet = Tenants::new(2, "");
+    let silent = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let address = silent.local_addr().expect("bound").to_string();
+    let config = fleet.home.read_lines("postrider.toml");
+    let config = config.replace(&fleet.receiver.address.to_string(), &address);
+    fleet.home.write("postrider.toml", config.replace("sleep_after = '2s'", "sleep_after = 'off'"));
+    let relay = fleet.start();
+    let monitor = Monitor::start(relay.address);
+    fleet.run("pause --sink webhook --member t00").expect(0);
+    monitor.wait_for("postrider_pauses == 1");
+    fleet.append("t00", "Placed");
+    monitor.wait_for("min_over_time(postrider_lag_seconds[3s]) > 3");
+    assert!(monitor.query("ALERTS{alertname='PostriderLagHigh'}").is_empty());
+
+    fleet.append("t01", "Placed");
+    monitor.wait_for_alert("PostriderLagHigh");
 }
 
 #[test]
