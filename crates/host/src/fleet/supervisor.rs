@@ -204,6 +204,12 @@ impl Supervisor {
         } else if added + removed > 0 {
             tracing::info!(event = "fleet_changed", members, added, removed, "members changed");
         }
+        for (member, spec) in &new.specs {
+            let Some(old) = self.roster.specs.get(member) else { continue };
+            if old.member() != spec.member() || old.outbox() != spec.outbox() {
+                tracing::info!(event = "member_changed", member, "the member has new values");
+            }
+        }
         for name in new.specs.keys().chain(new.refused.keys()) {
             let row = board.rows.entry(name.clone()).or_default();
             row.shown.name.clone_from(name);
