@@ -367,3 +367,18 @@ impl SlotStream {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_is_late_by_its_commit_time_and_never_by_a_cut_message() {
+        let committed_at: i64 = 800_000_000_000_000;
+        let begin = [&b"B"[..], &[0xff; 8], &committed_at.to_be_bytes(), &[0xff; 4]].concat();
+        assert!(is_sent_late(&begin, committed_at + BACKLOG_US + 1));
+        assert!(!is_sent_late(&begin, committed_at + BACKLOG_US));
+        assert!(!is_sent_late(&begin, i64::MIN), "the clock went back");
+        assert!((0..17).all(|length| !is_sent_late(&begin[..length], i64::MAX)));
+    }
+}
