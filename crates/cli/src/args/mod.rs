@@ -309,7 +309,7 @@ pub(crate) struct TailArgs {
 Examples:
   postrider dead-letters list --state parked     list events that need an operator
   postrider dead-letters show 17 --payload       show one, with its payload
-  postrider dead-letters requeue --key order-17  send a key's events again, in order
+  postrider dead-letters requeue --state parked  send parked events again, in order
   postrider dead-letters skip --id 17 --yes      skip one, which unblocks its key")]
 pub(crate) enum DeadLettersCommand {
     /// List dead letters, oldest first
@@ -329,7 +329,7 @@ pub(crate) enum DeadLettersCommand {
         #[arg(long)]
         payload: bool,
     },
-    /// Send parked and skipped dead letters again, in order and with the same event ids
+    /// Send parked and skipped dead letters again with their ids; skipped ones lose their order
     Requeue(SettleArgs),
     /// Skip parked dead letters: they are kept, and later events of their keys are delivered
     Skip(SettleArgs),

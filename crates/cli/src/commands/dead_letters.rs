@@ -238,6 +238,12 @@ async fn settle(
     filter: &DeadLetterFilter,
     output: Output,
 ) -> Result<ExitCode> {
+    let mut skipped = 0;
+    if verb == SettleAction::Requeue && filter.state.is_none() {
+        let filter = DeadLetterFilter { state: Some(DeadLetterState::Skipped), ..filter.clone() };
+        let letters = &operator.opened.store.dead_letters;
+        skipped = letters.count(&filter).await.source_context("count dead letters")?;
+    }
     let count = operator.settle(verb, filter).await?;
     let (name, which) = match verb {
         SettleAction::Requeue => ("requeued", "is parked or skipped"),
@@ -250,6 +256,12 @@ async fn settle(
         output.print_line(format!("0 {name}: the filter selects no dead letter that {which}"))?;
     } else {
         output.print_line(format!("{count} {name}"))?;
+    }
+    if skipped > 0 {
+        eprintln!(
+            "warning: {skipped} had been skipped, and may arrive after later events of the same \
+             key; --state parked leaves skipped events out"
+        );
     }
     // Numbers that were named and match nothing are a mistake worth a code of its own.
     let named = !filter.ids.is_empty();

@@ -111,6 +111,18 @@ fn a_skipped_event_stays_visible_and_a_dropped_one_is_counted() {
 }
 
 #[test]
+fn a_requeue_warns_if_it_includes_a_skipped_event() {
+    let (home, receiver, _relay) = with_a_parked_key();
+    home.postrider(&["dead-letters", "skip", "--all", "--yes"]).expect(0);
+    eventually("the key goes on", || (receiver.accepted().len() == 3).then_some(()));
+    let parked = home.postrider(&["dead-letters", "requeue", "--key", "a", "--state", "parked"]);
+    assert!(parked.out.starts_with("0 requeued") && !parked.err.contains("skipped"));
+    let all = home.postrider(&["dead-letters", "requeue", "--key", "a"]).expect(0);
+    assert_eq!(all.out, "1 requeued\n");
+    all.expect_stderr(&["1 had been skipped", "--state parked"]);
+}
+
+#[test]
 fn a_replay_does_not_overtake_a_parked_event() {
     let (home, receiver, relay) = with_a_parked_key();
     let out = home.postrider(&["replay", "--from", "oldest"]).expect(1).out;
