@@ -207,9 +207,15 @@ pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<
         Some(Notice { code, text: one[field].as_str()?.to_owned() })
     };
     let mut warnings: Vec<_> = list("findings").filter_map(|one| to_notice(one, "text")).collect();
+    let general = warnings.len();
     for one in shown {
         let name = text(&one["name"]) + ": ";
         warnings.extend(to_notice(one, "problem").map(|notice| notice.prefixed(&name)));
     }
-    print_advice(&warnings, &[], output)
+    print_advice(&warnings, &[], output)?;
+    if warnings.len() > general {
+        output
+            .print_styled(TextStyle::Faint, "add --member NAME to run a command for one of them")?;
+    }
+    Ok(())
 }

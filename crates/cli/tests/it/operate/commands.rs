@@ -64,6 +64,7 @@ fn status_and_doctor_sum_up_and_put_the_worst_first() {
     assert_eq!(["total", "published", "deadLetters"].map(|name| &status[name]), [13, 1, 1]);
     let text = fleet.run("status").expect(0).out;
     assert!(text.starts_with("3 of 13 members") && !text.contains("t09"), "{text}");
+    assert!(text.contains("add --member NAME to run a command"), "{text}");
     assert!(fleet.run("status --all").out.contains("t09"));
 
     let doctor = fleet.run("doctor --json").expect(1).json();
