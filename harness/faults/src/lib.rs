@@ -29,6 +29,7 @@ pub mod fixture;
 mod fleet;
 mod mysql_cluster;
 pub mod namespace;
+pub mod ordinary;
 pub mod outage;
 pub mod play;
 mod proxies;

@@ -16,7 +16,7 @@ use postrider_faults::schedule::create_rng;
 use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, sqs, webhook};
 use postrider_faults::sources::{self, MYSQL, POSTGRES_FEED, POSTGRES_WAL, SQLITE, SourceKind};
 use postrider_faults::writer::sqlite::WriterTask;
-use postrider_faults::{field, namespace, outage, rolling, writer};
+use postrider_faults::{field, namespace, ordinary, outage, rolling, writer};
 use postrider_servers::kafka::is_stand_in;
 
 /// Schedules of brokers in the smoke test: one in which each is killed, one in which it refuses
@@ -29,6 +29,9 @@ const SMOKE_OF_CONTROL: [(SourceKind, SinkKind); 2] =
 const SMOKE_OF_ROUTING: [SourceKind; 4] = [SQLITE, POSTGRES_FEED, POSTGRES_WAL, MYSQL];
 /// Schedules per source and sink in the smoke test, evenly spread: with each sink other themes.
 const SMOKE_SCHEDULES: u64 = 4;
+/// Schedules of ordinary work in the smoke test, and in the short one.
+const SMOKE_OF_ORDINARY: usize = 12;
+const SHORT_SMOKE_OF_ORDINARY: usize = 4;
 
 /// A short outage, in the smoke test.
 const SMOKE_OUTAGE: Duration = Duration::from_secs(2);
@@ -54,6 +57,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults field --source postgres-wal --cause password --schedules 10
   cargo xtask faults field --source postgres-changes --copies --schedules 40 dumps, clones, moves
   cargo xtask faults --source fleet --schedules 60 --jobs 3                  40 members, 3 relays
+  cargo xtask faults ordinary --schedules 100                                no faults, no halts
   cargo xtask faults takeover
   cargo xtask faults takeover --source cosmos
   cargo xtask faults outage --sink nats --seconds 60 --events 100000";
@@ -131,6 +135,9 @@ enum Command {
     /// Simulates operator mistakes, such as revoked permissions, and copies of a database. Measures
     /// how long /readyz is wrong and how soon events flow again. Ends with one line of JSON
     Field(field::Plan),
+    /// Runs ordinary work without faults, in many configurations. Any halt, warning or changed
+    /// event id is a failure. Ends with one line of JSON
+    Ordinary(ordinary::Plan),
     /// Measures how fast another relay takes over all partitions, after kill -9 and after SIGTERM
     Takeover {
         /// The source: sqlite, or cosmos with twelve ranges (kill -9 only)
@@ -265,6 +272,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Some(Command::Field(plan)) => {
             namespace::enter()?;
             field::run(&plan, &find_binary(plan.postrider.clone())?)
+        }
+        Some(Command::Ordinary(plan)) => {
+            ordinary::run(&plan, &find_binary(plan.postrider.clone())?)
         }
         Some(Command::Writer { database, busy_keys, length_ms, largest, name, seed, index }) => {
             let length = Duration::from_millis(length_ms);
@@ -410,6 +420,13 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
     // A short run has one schedule, so the runs themselves take turns at the jobs.
     let at_once = if args.short { jobs } else { 1 };
     let mut code = run_plan::run_all(&Vec::from_iter(plans), at_once, &binary);
+    if args.smoke {
+        let schedules = if args.short { SHORT_SMOKE_OF_ORDINARY } else { SMOKE_OF_ORDINARY };
+        let plan = ordinary::Plan { schedules, seed, from: 0, jobs, postrider: None };
+        if ordinary::run(&plan, &binary)? != ExitCode::SUCCESS {
+            code = ExitCode::FAILURE;
+        }
+    }
     if is_whole_smoke {
         let met = measure_outages(
             &list_smoke_brokers(),

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use postrider_core::Clock;
 use postrider_relay::SystemClock;
 use postrider_store_mysql::mysql_async::prelude::Queryable;
@@ -76,6 +76,25 @@ impl Session {
             })
         });
         numbers.with_context(|| sql.to_owned())
+    }
+
+    /// Runs statements whose rows are of no interest.
+    pub(crate) fn execute(&mut self, sql: &str) -> Result<()> {
+        self.runtime.block_on(async {
+            match &mut self.driver {
+                Driver::Sqlite(connection) => connection.execute_batch(sql)?,
+                Driver::Postgres(client) => client.batch_execute(sql).await?,
+                Driver::Mysql(connection) => connection.query_drop(sql).await?,
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs a statement on PostgreSQL, and returns the texts in its first column.
+    pub(crate) fn query_postgres(&mut self, sql: &str) -> Result<Vec<String>> {
+        let Driver::Postgres(client) = &self.driver else { bail!("this is not PostgreSQL") };
+        let rows = self.runtime.block_on(client.query(sql, &[]))?;
+        Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
     }
 
     /// Runs the transaction, and notes in it what the database answered.
