@@ -109,7 +109,8 @@ fn extract_blocks<'a>(mut lines: impl Iterator<Item = &'a str>, is_rustdoc: bool
     blocks
 }
 
-/// Returns the facade's features that users had to name: those of the modules in the programs.
+/// Returns the facade's features that users had to name: those of the modules in the programs, and
+/// those that the examples require.
 fn list_features(metadata: &Value, files: &BTreeMap<String, String>) -> Result<BTreeSet<String>> {
     let mut packages = metadata["packages"].as_array().into_iter().flatten();
     let facade = packages.find(|package| package["name"] == "postrider");
@@ -123,7 +124,11 @@ fn list_features(metadata: &Value, files: &BTreeMap<String, String>) -> Result<B
         let paths = [format!("postrider::{module}::"), format!("postrider::sinks::{module}::")];
         files.values().any(|text| paths.iter().any(|path| text.contains(path)))
     };
-    Ok(features.keys().filter(|name| is_used(name) && !is_default(name)).cloned().collect())
+    let targets = facade.and_then(|facade| facade["targets"].as_array()).into_iter().flatten();
+    let required = targets.filter_map(|target| target["required-features"].as_array()).flatten();
+    let required: BTreeSet<_> = required.filter_map(Value::as_str).collect();
+    let is_needed = |name: &str| is_used(name) || required.contains(name);
+    Ok(features.keys().filter(|name| is_needed(name) && !is_default(name)).cloned().collect())
 }
 
 fn format_root(release: &str, files: &BTreeMap<String, String>) -> String {

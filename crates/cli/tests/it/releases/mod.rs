@@ -9,6 +9,7 @@ mod cosmos;
 mod flags;
 mod frozen;
 mod http;
+mod mysql;
 mod postgres;
 mod receiver;
 mod relay;

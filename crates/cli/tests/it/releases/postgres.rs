@@ -25,6 +25,8 @@ UPDATE postrider.change_state SET state = replace(state::text,
 FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
 WHERE r.prrelid = relation;
 ";
+/// A relay takes the database for a copy unless each row names the transaction that wrote it.
+const RENEW_ORIGIN: &str = "UPDATE postrider.log_origin SET own = DEFAULT";
 /// The text of its key depends on the time zone, and so may the key's partition.
 const ADOPT: &str = r#"CREATE TABLE invoice (id uuid PRIMARY KEY, slot timestamptz NOT NULL,
         kind text NOT NULL, headers jsonb, payload text);
@@ -122,6 +124,9 @@ impl Cluster {
             release.read("stores/postgres-schema.psql"),
             release.read("stores/postgres-rows.psql")
         ));
+        if cluster.execute("SELECT to_regclass('postrider.log_origin') IS NOT NULL") == "t" {
+            cluster.execute(RENEW_ORIGIN);
+        }
         for slot in facts["slots"].as_array().expect("slots").iter().filter_map(|it| it.as_str()) {
             cluster.execute(&format!(
                 "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"

@@ -31,7 +31,8 @@ const READING: [&str; 7] = [
     "prune --keep 0s --dry-run",
     "verify",
 ];
-const CHANGING: [&str; 19] = [
+const CHANGING: [&str; 20] = [
+    "explain net.login",
     "config check",
     "config check absent.toml",
     "config upgrade --dry-run",
@@ -264,6 +265,39 @@ fn what_a_relay_on_cosmos_shows_is_kept() {
     seen.call("status", "");
     seen.measure(relay, admin);
     seen.finish();
+}
+
+#[test]
+fn what_a_fleet_shows_is_kept() {
+    let home = Home::new();
+    std::fs::create_dir(home.path("members")).expect("a folder");
+    home.write("members/app.toml", "");
+    let config = format!(
+        "{ADMIN}[fleet]\nfolder = 'members'\n[fleet.control]\nurl = 'control.db'\n\
+         [source]\nkind = 'sqlite'\nurl = '{{member}}.db'\n\
+         [[sink]]\nkind = 'jsonl'\npath = '{{member}}.jsonl'\n"
+    );
+    home.write("postrider.toml", config);
+    let [mut fields, mut metrics, mut routes]: [Lines; 3] = Default::default();
+    let mut call = |command: &str| {
+        for document in ask(&home, command) {
+            add_fields(&mut fields, &format!("{command} $"), &document);
+        }
+    };
+    call("init");
+    Sqlite(&home).append(&Event::list(1, &["a"]));
+    let (_relay, admin) = start_with_admin(&home);
+    eventually("the event arrives", || home.read_lines("app.jsonl").lines().next().map(drop));
+    wait_for_metrics(admin, "fleet: ", REFRESH, &mut metrics);
+    metrics.retain(|line| line.contains("_fleet_") || line.contains("_member_"));
+    call("status");
+    add_admin_routes(admin, &mut routes, &mut fields);
+    let report = [
+        compare("metrics", "fleet: ", &metrics, |_| false),
+        compare("routes", "fleet: ", &routes, |_| false),
+        compare("json", "fleet: ", &drop_implied(&fields), |it| fields.contains(it)),
+    ];
+    assert_kept(&report.concat());
 }
 
 /// One metric appears only after the window of duplicate detection, which is at least 20 seconds.

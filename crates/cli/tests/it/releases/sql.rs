@@ -126,6 +126,22 @@ fn the_procedures_of_sql_server_are_kept() {
 }
 
 #[test]
+fn the_procedures_of_mysql_are_kept() {
+    let script = run(&Home::new(), "init --sql --database mysql").expect(0).out;
+    let code = Vec::from_iter(script.split_whitespace()).join(" ");
+    let parse = |definition: &str| {
+        let (name, rest) = definition.split_once('(').expect("a name");
+        let head = rest.split(" BEGIN ").next().unwrap_or_default();
+        let arguments = split_arguments(head.rsplit_once(')').expect("arguments").0);
+        Routine { name: name.to_owned(), arguments, result: String::new() }
+    };
+    let definitions = code.split("CREATE PROCEDURE IF NOT EXISTS ").skip(1);
+    // The page shows this one only in a call.
+    let pages = read_pages("mysql").replace("CALL postrider_grant", "`postrider_grant");
+    compare_routines("mysql: ", &Vec::from_iter(definitions.map(parse)), &pages);
+}
+
+#[test]
 fn the_columns_that_writers_of_sqlite_use_are_kept() {
     let home = Home::new();
     run(&home, "init --source app.db").expect(0);

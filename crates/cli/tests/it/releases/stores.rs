@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::build::{ask, find_freeze_folder, run, start_relay, stop_relay};
 use super::cosmos::Account;
 use super::frozen::{Release, write};
+use super::mysql::MySql;
 use super::postgres::Cluster;
 use super::receiver::{Receiver, Request};
 use super::source::{Event, KEYS, Source};
@@ -67,6 +68,25 @@ fn every_source_of_postgres_and_the_mirror_open_whole() {
                 check(&home, &cluster.select_source(name), &release);
             }
         }
+    }
+}
+
+#[test]
+fn mysql_opens_whole() {
+    const FILE: &str = "stores/mysql.dump";
+    if let Some(folder) = find_freeze_folder() {
+        let home = Home::new();
+        let source = MySql::start(&home);
+        fill(&home, &source);
+        source.add_documents();
+        write_record(&home, &source, &folder);
+        return write(&folder, FILE, &source.dump());
+    }
+    for release in Release::list_all().iter().filter(|it| it.folder.join(FILE).exists()) {
+        let home = Home::new();
+        let source = MySql::start(&home);
+        source.restore(&release.read(FILE));
+        check(&home, &source, release);
     }
 }
 
