@@ -80,6 +80,15 @@ impl Account {
         self.write(self.encode(event, 2));
     }
 
+    /// Appends an event in which these fields replace the usual ones.
+    pub(super) fn append_with(&self, event: Event, fields: &Value) {
+        let mut document = self.encode(event, 1);
+        for (name, value) in fields.as_object().expect("fields") {
+            document[name] = value.clone();
+        }
+        self.write(document);
+    }
+
     fn encode(&self, event: Event, step: usize) -> Value {
         let written = self.written.borrow();
         let seq = written.iter().filter(|one| one["partitionKey"] == event.key).count() + step;

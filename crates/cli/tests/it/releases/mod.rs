@@ -6,6 +6,7 @@
 mod build;
 mod configurations;
 mod cosmos;
+mod events;
 mod flags;
 mod frozen;
 mod http;
