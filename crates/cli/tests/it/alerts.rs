@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 
-use crate::harness::{Home, RunningProcess, eventually, parse_address, send_http};
+use crate::harness::{
+    Home, NO_CLOUD_METADATA, RunningProcess, eventually, parse_address, send_http,
+};
 use crate::names::check_metrics;
 use crate::prometheus::{Monitor, RULES, SQLITE_TO_FILE, build_options};
 
@@ -103,19 +105,12 @@ fn a_forgotten_pause_and_drain_raise_their_own_alerts() {
 }
 
 #[test]
+#[ignore = "needs a release's binary"]
 fn a_relay_of_another_version_raises_an_alert() {
     let home = Home::with_outbox();
     home.write("postrider.toml", SQLITE_TO_FILE);
-    // A copy of the binary in which the last digit of the version is another one.
-    let version = env!("CARGO_PKG_VERSION");
-    let (start, digit) = version.split_at(version.len() - 1);
-    let other = format!("{start}{}", if digit == "9" { 8 } else { 9 });
-    let script = format!(
-        "LC_ALL=C sed 's/{}/{other}/g' \"$0\" > other && chmod +x other && exec ./other run",
-        version.replace('.', "\\.")
-    );
-    let mut command = Command::new("sh");
-    command.args(["-c", &script, env!("CARGO_BIN_EXE_postrider")]).current_dir(home.path(""));
+    let mut command = Command::new(std::env::var_os("POSTRIDER_OLD_BINARY").expect("a binary"));
+    command.arg("run").current_dir(home.path("")).env_clear().envs(NO_CLOUD_METADATA);
     let relays = [home.start(&["run"]), RunningProcess::spawn(command)];
     let monitor = Monitor::start_with(&build_options(&relays.each_ref().map(find_admin)));
     monitor.wait_for_alert("PostriderVersionsDiffer");

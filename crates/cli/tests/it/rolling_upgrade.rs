@@ -1,6 +1,7 @@
 //! Upgrade and downgrade on one database, with two relays and writers that never stop.
 //!
 //! `POSTRIDER_OLD_BINARY` names the build to upgrade from; without it, this build plays that part.
+//! `POSTRIDER_OLD_RELEASE` names its folder in `releases/`.
 //! `POSTRIDER_UPGRADE_EVENTS` is the least number of events between two steps.
 //! No later build exists, so the test itself applies a later, additive migration.
 
@@ -21,18 +22,45 @@ use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use uuid::Uuid;
 
-use crate::harness::{Home, NO_CLOUD_METADATA, Receiver, RunningProcess, eventually};
+use crate::harness::{Delivery, Home, NO_CLOUD_METADATA, Receiver, RunningProcess, eventually};
 
 const WRITERS: usize = 2;
 const KEYS_OF_A_WRITER: usize = 16;
 const APPEND_EVERY: Duration = Duration::from_millis(10);
 /// The text of its key depends on the time zone, and so may the key's partition.
-const ADOPT: &str = r#"CREATE TABLE invoice (id uuid PRIMARY KEY, slot timestamptz, payload text);
+const ADOPT: &str = r#"CREATE TABLE invoice (id $TYPE PRIMARY KEY, slot timestamptz, payload text);
     SELECT postrider.adopt_table('invoice', '{"key": "slot", "topic": {"value": "t"},
-        "type": {"value": "T"}}', add_columns => true)"#;
+        "type": {"value": "T"}}', add_columns => $ADDS)"#;
+/// Its relays halt on the feed of [`Table::Numbered`] if a row is inserted during a tick.
+const HALTING_RELEASE: &str = "b25f9ff";
 
-/// The bodies of the committed events, by id.
-type AppendedEvents = Arc<Mutex<HashMap<Uuid, String>>>;
+/// The body of each committed event, and its id if the writer chose one. No two bodies are equal.
+type AppendedEvents = Arc<Mutex<HashMap<String, Option<Uuid>>>>;
+
+/// Where the writers put their events.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Table {
+    Own,
+    /// An adopted table with UUIDs and added columns.
+    Adopted,
+    /// An adopted table with integer ids and added columns.
+    Numbered,
+    /// An adopted table with integer ids and no added columns.
+    Unchanged,
+}
+
+impl Table {
+    /// Returns the statement that appends an event, and the id that it gives to the event.
+    fn format_append(self, id: Uuid, key: &str, slot: &str, body: &str) -> (String, Option<Uuid>) {
+        let insert = |id: &str| format!("INSERT INTO invoice VALUES ({id}, '{slot}', '{body}')");
+        let append = format!("SELECT postrider.append('{key}', 't', 'T', '{body}', id => '{id}')");
+        match self {
+            Self::Own => (append, Some(id)),
+            Self::Adopted => (insert(&format!("'{id}'")), Some(id)),
+            Self::Numbered | Self::Unchanged => (insert("DEFAULT"), None),
+        }
+    }
+}
 
 /// The path of a binary.
 struct Build(OsString);
@@ -41,7 +69,7 @@ struct Fixture {
     home: Home,
     /// `None` for SQLite.
     database: Option<Database>,
-    is_adopted: bool,
+    table: Table,
     receiver: Receiver,
     appended: AppendedEvents,
     is_writing: Arc<AtomicBool>,
@@ -105,7 +133,7 @@ impl Fixture {
         let appended = Arc::clone(&self.appended);
         let is_writing = Arc::clone(&self.is_writing);
         let url = self.database.as_ref().map(Database::url);
-        let is_adopted = self.is_adopted;
+        let table = self.table;
         let mut sqlite = url.is_none().then(|| open_sqlite(&self.home));
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -118,28 +146,22 @@ impl Fixture {
                 let key = format!("key-{writer}-{}", number % KEYS_OF_A_WRITER);
                 let id = Uuid::now_v7();
                 let body = json!({ "key": key, "n": number }).to_string();
+                let slot = format!("2026-01-01 {}:{writer}Z", number % KEYS_OF_A_WRITER);
+                let (sql, given) = table.format_append(id, &key, &slot, &body);
                 if let Some(client) = &client {
-                    let sql = if is_adopted {
-                        let slot = format!("2026-01-01 {}:{writer}Z", number % KEYS_OF_A_WRITER);
-                        format!("INSERT INTO invoice VALUES ('{id}', '{slot}', '{body}')")
-                    } else {
-                        format!(
-                            "SELECT postrider.append('{key}', 't', 'T', '{body}', id => '{id}')"
-                        )
-                    };
                     runtime.block_on(client.batch_execute(&sql)).expect("appended");
                 }
                 if let Some(sqlite) = &mut sqlite {
                     append_to_sqlite(sqlite, id, &key, &body);
                 }
-                appended.lock().expect("not poisoned").insert(id, body);
+                appended.lock().expect("not poisoned").insert(body, given);
                 std::thread::sleep(APPEND_EVERY);
             }
         })
     }
 
-    /// Waits for more appends, and returns the ids of all so far.
-    fn await_appends(&self) -> Vec<Uuid> {
+    /// Waits for more appends, and returns the bodies of all so far.
+    fn await_appends(&self) -> Vec<String> {
         let events = std::env::var("POSTRIDER_UPGRADE_EVENTS");
         let events: usize = events.map_or(40, |text| text.parse().expect("a number"));
         let count = || self.appended.lock().expect("not poisoned").len();
@@ -147,16 +169,20 @@ impl Fixture {
         for goal in before..before + events {
             eventually("the writers append", || (count() > goal).then_some(()));
         }
-        self.appended.lock().expect("not poisoned").keys().copied().collect()
+        self.list_appended()
     }
 
-    fn await_delivery(&self, step: &str, ids: &[Uuid]) {
+    fn list_appended(&self) -> Vec<String> {
+        self.appended.lock().expect("not poisoned").keys().cloned().collect()
+    }
+
+    fn await_delivery(&self, step: &str, bodies: &[String]) {
         eventually(step, || {
             // Each look copies all deliveries while the receiver waits.
             std::thread::sleep(Duration::from_millis(200));
             let arrived: HashSet<_> =
-                self.receiver.accepted().into_iter().map(|one| one.id).collect();
-            ids.iter().all(|id| arrived.contains(&id.to_string())).then_some(())
+                self.receiver.accepted().into_iter().map(|one| one.body).collect();
+            bodies.iter().all(|body| arrived.contains(body)).then_some(())
         });
     }
 
@@ -200,32 +226,54 @@ impl Fixture {
         relay.wait_for_exit()
     }
 
-    /// Compares what arrived with what was committed, and returns the figures.
-    fn verify(&self) -> String {
+    /// Returns the ids and bodies that `build` reads from the start of an adopted table's feed.
+    fn read_again(&self, build: &Build) -> Vec<(String, String)> {
+        if self.table == Table::Own {
+            return Vec::new();
+        }
+        let tail = ["tail", "--from", "oldest", "--no-follow", "--payload", "--json"];
+        let parse = |line: &str| {
+            let event: Json = serde_json::from_str(line).expect("JSON");
+            ["id", "payload"].map(|name| event[name].as_str().expect(name).to_owned()).into()
+        };
+        let events: Vec<_> = self.run(build, &tail).lines().map(parse).collect();
+        assert_eq!(events.len(), self.list_appended().len(), "the feed has every event once");
+        events
+    }
+
+    /// Compares what arrived with what was committed, and returns the figures. An event that only
+    /// an old relay delivered must have the same id when `current` reads it again.
+    fn verify(&self, current: &Build) -> String {
+        let read_again = self.read_again(current);
         let appended = self.appended.lock().expect("not poisoned");
-        let mut seen = HashSet::new();
+        let mut ids = HashMap::new();
         let mut last = HashMap::new();
-        let mut duplicates = 0;
-        let mut altered = 0;
-        let mut reordered = 0;
-        for delivery in self.receiver.accepted() {
-            let id: Uuid = delivery.id.parse().expect("an id");
-            altered += usize::from(appended.get(&id) != Some(&delivery.body));
-            if !seen.insert(id) {
+        let mut renamed = HashSet::new();
+        let [mut duplicates, mut altered, mut reordered] = [0; 3];
+        for Delivery { id, body } in self.receiver.accepted() {
+            let is_right = |given: &Option<Uuid>| given.is_none_or(|it| it.to_string() == id);
+            altered += usize::from(!appended.get(&body).is_some_and(is_right));
+            if let Some(first) = ids.get(&body) {
                 duplicates += 1;
+                renamed.extend((*first != id).then_some(body));
                 continue;
             }
-            let body: Json = serde_json::from_str(&delivery.body).expect("JSON");
-            let before = last.insert(body["key"].to_string(), body["n"].as_u64());
-            reordered += usize::from(before > Some(body["n"].as_u64()));
+            let event: Json = serde_json::from_str(&body).expect("JSON");
+            let before = last.insert(event["key"].to_string(), event["n"].as_u64());
+            reordered += usize::from(before > Some(event["n"].as_u64()));
+            ids.insert(body, id);
         }
-        let lost = appended.keys().filter(|id| !seen.contains(id)).count();
+        let is_renamed = |(id, body): &(String, String)| ids.get(body).is_some_and(|it| it != id);
+        renamed.extend(read_again.into_iter().filter(is_renamed).map(|(_, body)| body));
+        let renamed = renamed.len();
+        let shared = ids.len() - ids.values().collect::<HashSet<_>>().len();
+        let lost = appended.keys().filter(|body| !ids.contains_key(*body)).count();
         let figures = format!(
-            "appended {}, lost {lost}, reordered {reordered}, altered {altered}, duplicates \
-             {duplicates}",
+            "appended {}, lost {lost}, reordered {reordered}, altered {altered}, under two ids \
+             {renamed}, with another's id {shared}, duplicates {duplicates}",
             appended.len()
         );
-        assert_eq!([lost, reordered, altered], [0; 3], "{figures}");
+        assert_eq!([lost, reordered, altered, renamed, shared], [0; 5], "{figures}");
         figures
     }
 }
@@ -264,7 +312,7 @@ fn shift_compatible_from(fixture: &Fixture, by: i32) {
 
 /// Writes the configuration, and creates the outbox with the `first` build.
 fn install(fixture: &Fixture, kind: &str, first: &Build) {
-    let configure = |keys: &str| {
+    let configure = |kind: &str, keys: &str| {
         let config = format!(
             "[source]\nkind = '{kind}'\nurl = 'env:URL'\n{keys}[admin]\nlisten = 'off'\n[[sink]]\n\
              kind = 'webhook'\nurl = 'http://{}/'\nallow_private = true\nunsigned = true\n\
@@ -273,11 +321,15 @@ fn install(fixture: &Fixture, kind: &str, first: &Build) {
         );
         fixture.home.write("postrider.toml", config);
     };
-    configure("");
+    let is_own = fixture.table == Table::Own;
+    configure(if is_own { kind } else { "postgres-feed" }, "");
     fixture.run(first, &["init"]);
-    if fixture.is_adopted {
-        fixture.execute(ADOPT, "");
-        configure("outbox = 'invoice'\n");
+    if !is_own {
+        let id_type = if fixture.table == Table::Adopted { "uuid" } else { "bigserial" };
+        let adds = (fixture.table != Table::Unchanged).to_string();
+        fixture.execute(&ADOPT.replace("$TYPE", id_type).replace("$ADDS", &adds), "");
+        configure(kind, "outbox = 'invoice'\n");
+        fixture.run(first, &["init"]);
     }
     fixture.execute(
         "CREATE ROLE courier LOGIN REPLICATION; SELECT postrider.grant_relay('courier')",
@@ -285,13 +337,37 @@ fn install(fixture: &Fixture, kind: &str, first: &Build) {
     );
 }
 
-fn upgrade_and_downgrade(kind: &str, database: Option<Database>, is_adopted: bool) {
+/// Commits an event before any relay ticks, so that even relays that halt deliver one.
+fn append_first(fixture: &Fixture) {
+    let body = json!({ "key": "first", "n": 0 }).to_string();
+    let (sql, id) = fixture.table.format_append(Uuid::now_v7(), "first", "2025-01-01Z", &body);
+    fixture.execute(&sql, "");
+    fixture.appended.lock().expect("not poisoned").insert(body, id);
+}
+
+/// Upgrades beside relays that may have halted. Only their successors must deliver.
+fn replace_halted(fixture: &Fixture, relays: &mut Vec<RunningProcess>, current: &Build) {
+    for _ in 0..5 {
+        fixture.await_appends();
+    }
+    let has_halted = relays.iter().any(|relay| relay.output().contains("were restarted"));
+    eprintln!("an old relay has halted: {has_halted}");
+    fixture.run(current, &["init"]);
+    fixture.await_appends();
+    for _ in 0..relays.len() {
+        stop(relays.remove(0));
+        relays.push(RunningProcess::spawn(fixture.command(current, &["run"])));
+    }
+    fixture.await_flow("the new relays deliver what the old ones left", 2);
+}
+
+fn upgrade_and_downgrade(kind: &str, database: Option<Database>, table: Table) {
     let is_log = kind == "postgres-wal";
     let holders = if is_log { 1 } else { 2 };
     let fixture = Fixture {
         home: Home::new(),
         database,
-        is_adopted,
+        table,
         receiver: Receiver::start(),
         appended: AppendedEvents::default(),
         is_writing: Arc::new(AtomicBool::new(true)),
@@ -303,14 +379,23 @@ fn upgrade_and_downgrade(kind: &str, database: Option<Database>, is_adopted: boo
     let start = |build| {
         Vec::from([(); 2].map(|()| RunningProcess::spawn(fixture.command(build, &["run"]))))
     };
+    if table != Table::Own {
+        append_first(&fixture);
+    }
     let mut relays = start(first);
+    fixture.await_delivery("the old relays start", &fixture.list_appended());
     let writers: Vec<_> = (0..WRITERS).map(|writer| fixture.start_writer(writer)).collect();
-    fixture.await_flow("the old relays deliver", holders);
-    fixture.run(&current, &["init"]);
-    fixture.await_flow("the old relays deliver from the new tables", holders);
+    let is_halting = std::env::var("POSTRIDER_OLD_RELEASE").is_ok_and(|it| it == HALTING_RELEASE);
+    if is_halting && table == Table::Numbered && !is_log {
+        replace_halted(&fixture, &mut relays, &current);
+    } else {
+        fixture.await_flow("the old relays deliver", holders);
+        fixture.run(&current, &["init"]);
+        fixture.await_flow("the old relays deliver from the new tables", holders);
+    }
     if !is_log {
         fixture.run(&current, &["partitions", "raise", "16", "--yes"]);
-        fixture.await_flow("the old relays deliver from the new partitions", holders);
+        fixture.await_flow("the relays deliver from the new partitions", holders);
     }
     fixture.roll("old and new relays deliver", &mut relays, &current, holders);
 
@@ -328,12 +413,12 @@ fn upgrade_and_downgrade(kind: &str, database: Option<Database>, is_adopted: boo
 
     fixture.is_writing.store(false, Ordering::Relaxed);
     writers.into_iter().for_each(|writer| writer.join().expect("no append failed"));
-    let ids: Vec<_> = fixture.appended.lock().expect("not poisoned").keys().copied().collect();
-    fixture.await_delivery("everything is delivered", &ids);
+    fixture.await_delivery("everything is delivered", &fixture.list_appended());
     relays.into_iter().for_each(stop);
-    eprintln!("{kind}: {}; exit code of the old binary: {old_code:?}", fixture.verify());
+    let figures = fixture.verify(&current);
+    eprintln!("{kind}, {table:?}: {figures}; exit code of the old binary: {old_code:?}");
     // Removing an adopted table's outbox leaves the default outbox, and so the schema.
-    if !is_adopted {
+    if table == Table::Own {
         remove_upgraded(&fixture, &current);
     }
 }
@@ -351,29 +436,44 @@ fn remove_upgraded(fixture: &Fixture, current: &Build) {
     assert_eq!(fixture.execute(left, ""), "");
 }
 
-fn upgrade_and_downgrade_postgres(kind: &str, is_adopted: bool) {
+fn upgrade_and_downgrade_postgres(kind: &str, table: Table) {
     // A server of its own, because roles and slots belong to the server.
     let server = Options::new(Version::V15).setting("timezone = 'Europe/Berlin'");
     let server = server.launch().expect("a server");
-    upgrade_and_downgrade(kind, Some(server.create_database().expect("a database")), is_adopted);
+    upgrade_and_downgrade(kind, Some(server.create_database().expect("a database")), table);
 }
 
 #[test]
 fn nothing_is_lost_on_sqlite() {
-    upgrade_and_downgrade("sqlite", None, false);
+    upgrade_and_downgrade("sqlite", None, Table::Own);
 }
 
 #[test]
 fn nothing_is_lost_on_the_feed_of_postgres() {
-    upgrade_and_downgrade_postgres("postgres-feed", false);
+    upgrade_and_downgrade_postgres("postgres-feed", Table::Own);
 }
 
 #[test]
 fn nothing_is_lost_on_the_log_of_postgres() {
-    upgrade_and_downgrade_postgres("postgres-wal", false);
+    upgrade_and_downgrade_postgres("postgres-wal", Table::Own);
 }
 
 #[test]
 fn nothing_is_lost_on_an_adopted_table() {
-    upgrade_and_downgrade_postgres("postgres-feed", true);
+    upgrade_and_downgrade_postgres("postgres-feed", Table::Adopted);
+}
+
+#[test]
+fn nothing_is_lost_on_the_feed_of_a_table_with_integer_ids() {
+    upgrade_and_downgrade_postgres("postgres-feed", Table::Numbered);
+}
+
+#[test]
+fn nothing_is_lost_on_the_log_of_a_table_with_integer_ids() {
+    upgrade_and_downgrade_postgres("postgres-wal", Table::Numbered);
+}
+
+#[test]
+fn nothing_is_lost_on_a_table_without_added_columns() {
+    upgrade_and_downgrade_postgres("postgres-feed", Table::Unchanged);
 }
