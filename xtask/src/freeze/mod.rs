@@ -12,12 +12,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 
 use crate::checkout::check_out;
+use crate::test::last_release::{FOLDER, MARK, build_binary};
 use crate::workspace::{Workspace, is_product, read_output};
 use crate::{api, process};
-
-const FOLDER: &str = "releases";
-/// Holds the commit and its time in seconds. A folder with this file is frozen.
-const MARK: &str = "release.txt";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -43,7 +40,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     );
     let binary = match &args.binary {
         Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display()))?,
-        None => build_binary(&checkout)?,
+        None => build_binary(&workspace, &args.revision)?,
     };
     fs::create_dir_all(&releases).context("create the folder of releases")?;
     let scratch = tempfile::tempdir_in(&releases).context("create a folder for the draft")?;
@@ -114,29 +111,6 @@ fn list_metrics(code: &str) -> Vec<&str> {
     code.split('"').filter(is_name).collect()
 }
 
-/// Returns the commit of the newest frozen release.
-pub(crate) fn last_release(workspace: &Workspace) -> Result<String> {
-    let mut releases = Vec::new();
-    for entry in fs::read_dir(workspace.root.join(FOLDER)).context("list the releases")? {
-        let path = entry?.path().join(MARK);
-        let Ok(mark) = fs::read_to_string(&path) else { continue };
-        let (commit, time) = mark.trim().split_once(' ').unwrap_or_default();
-        let time: u64 = time.parse().with_context(|| format!("read the time in {path:?}"))?;
-        releases.push((time, commit.to_owned()));
-    }
-    let last =
-        releases.into_iter().max().context("no release is frozen; run cargo xtask freeze")?;
-    Ok(last.1)
-}
-
-/// Builds in the checkout's own target folder, where it cannot replace a file of the tests.
-fn build_binary(checkout: &Workspace) -> Result<PathBuf> {
-    let mut cargo = checkout.cargo();
-    cargo.args(["build", "--locked", "--package", "postrider-cli", "--features", "full"]);
-    process::require("build the release", cargo.env("CARGO_INCREMENTAL", "0"))?;
-    Ok(checkout.find_target()?.join("debug/postrider"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,17 +120,5 @@ mod tests {
         let names = r#"const A: &str = "postrider_a_total"; f("postrider_b c");"#;
         assert!(list_metrics(names).is_empty());
         assert_eq!(list_metrics(&format!("{names} counter!(A);")), ["postrider_a_total"]);
-    }
-
-    #[test]
-    fn the_last_release_has_the_latest_commit() {
-        let root = tempfile::tempdir().expect("a folder");
-        for (name, mark) in [("a", "aaa 1000\n"), ("b", "bbb 999\n")] {
-            let folder = root.path().join(FOLDER).join(name);
-            fs::create_dir_all(&folder).expect("created");
-            fs::write(folder.join(MARK), mark).expect("written");
-        }
-        let workspace = Workspace { root: root.path().into(), environment: Vec::new() };
-        assert_eq!(last_release(&workspace).expect("a release"), "aaa");
     }
 }

@@ -1,18 +1,48 @@
-//! Builds the last release beside the tests' build, so that both share their foreign crates.
+//! Finds the last releases, and builds them beside the tests' build to share its foreign crates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::checkout::check_out;
+use crate::process;
 use crate::workspace::Workspace;
-use crate::{freeze, process};
 
-/// Checks the release out. Its cargo commands find the foreign crates that the tests' build has.
-pub(super) fn prepare(workspace: &Workspace) -> Result<Workspace> {
-    let mut release = check_out(workspace, &freeze::last_release(workspace)?)?;
+pub(crate) const FOLDER: &str = "releases";
+/// Holds the commit and its time in seconds. A folder with this file is frozen.
+pub(crate) const MARK: &str = "release.txt";
+/// The step `upgrade` starts from this many releases, because users skip one.
+pub(super) const UPGRADED_FROM: usize = 2;
+
+/// A frozen release.
+pub(super) struct Release {
+    /// Its folder in `releases/`.
+    pub name: String,
+    pub commit: String,
+}
+
+/// Returns up to `count` frozen releases, the newest first. There is at least one.
+pub(super) fn list(workspace: &Workspace, count: usize) -> Result<Vec<Release>> {
+    let mut releases = Vec::new();
+    for entry in fs::read_dir(workspace.root.join(FOLDER)).context("list the releases")? {
+        let entry = entry?;
+        let path = entry.path().join(MARK);
+        let Ok(mark) = fs::read_to_string(&path) else { continue };
+        let (commit, time) = mark.trim().split_once(' ').unwrap_or_default();
+        let time: u64 = time.parse().with_context(|| format!("read the time in {path:?}"))?;
+        let name = entry.file_name().display().to_string();
+        releases.push((time, Release { name, commit: commit.to_owned() }));
+    }
+    ensure!(!releases.is_empty(), "no release is frozen; run cargo xtask freeze");
+    releases.sort_by_key(|(time, _)| *time);
+    Ok(releases.into_iter().rev().take(count).map(|(_, release)| release).collect())
+}
+
+/// Checks a release out. Its cargo commands find the foreign crates that the tests' build has.
+pub(super) fn prepare(workspace: &Workspace, revision: &str) -> Result<Workspace> {
+    let mut release = check_out(workspace, revision)?;
     copy_profiles(workspace, &release)?;
     // The release's crates have the names and versions of ours. cargo keeps them apart only because
     // it hashes the path of this wrapper into their file names.
@@ -30,14 +60,14 @@ pub(super) fn prepare(workspace: &Workspace) -> Result<Workspace> {
     Ok(release)
 }
 
-/// Builds the release's binary.
-pub(super) fn build_binary(workspace: &Workspace) -> Result<PathBuf> {
-    let release = prepare(workspace)?;
+/// Builds a release's binary, with all features.
+pub(crate) fn build_binary(workspace: &Workspace, revision: &str) -> Result<PathBuf> {
+    let release = prepare(workspace, revision)?;
     let mut build = release.cargo();
     // With an example, the foreign crates get the features that they have in the tests' build.
     build.args(["build", "--workspace", "--all-features", "--locked"]);
     build.args(["--bin", "postrider", "--example", "hello_outbox"]);
-    process::require("build the last release", &mut build)?;
+    process::require("build the release", &mut build)?;
     Ok(release.find_target()?.join("debug/postrider"))
 }
 
@@ -51,4 +81,23 @@ fn copy_profiles(from: &Workspace, to: &Workspace) -> Result<()> {
     let (_, profiles) = our_text.split_once(FIRST).context("find our profiles")?;
     let (rest, _) = their_text.split_once(FIRST).context("find the release's profiles")?;
     fs::write(&theirs, [rest, FIRST, profiles].concat()).context("write the release's profiles")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_releases_have_the_latest_commits() {
+        let root = tempfile::tempdir().expect("a folder");
+        for (name, mark) in [("a", "aaa 1000\n"), ("b", "bbb 998\n"), ("c", "ccc 999\n")] {
+            let folder = root.path().join(FOLDER).join(name);
+            fs::create_dir_all(&folder).expect("created");
+            fs::write(folder.join(MARK), mark).expect("written");
+        }
+        let workspace = Workspace { root: root.path().into(), environment: Vec::new() };
+        let releases = list(&workspace, 2).expect("releases");
+        let found = releases.iter().map(|release| [&release.name, &release.commit]);
+        assert_eq!(Vec::from_iter(found), [["a", "aaa"], ["c", "ccc"]]);
+    }
 }

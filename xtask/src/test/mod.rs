@@ -9,7 +9,7 @@ pub(crate) mod book;
 mod connect;
 mod contacts;
 pub(crate) mod excluded;
-mod last_release;
+pub(crate) mod last_release;
 mod network;
 mod outcome;
 pub(crate) mod packagers;

@@ -25,7 +25,8 @@ pub(super) fn check(workspace: &Workspace) -> Result<Outcome> {
     if let Some(reason) = api::explain_wrong_toolchain(workspace)? {
         return Ok(Outcome::NotRun(reason));
     }
-    let release = last_release::prepare(workspace)?;
+    let newest = last_release::list(workspace, 1)?.remove(0);
+    let release = last_release::prepare(workspace, &newest.commit)?;
     let libraries = api::list_libraries(&release)?;
     let baseline = api::document(&release, &libraries)?;
     let current = api::document(workspace, &libraries)?;

@@ -25,7 +25,7 @@ pub(super) enum Need {
     Book,
     Bicep,
     Packagers,
-    /// The source of the last release, and its crates.
+    /// The source of the last releases, and their crates.
     LastRelease,
     SemverChecks,
 }
@@ -60,7 +60,11 @@ pub(super) fn install<'a>(
                 packagers::install()?;
                 packagers::install_kubernetes();
             }
-            Need::LastRelease => fetch_crates(&last_release::prepare(workspace)?)?,
+            Need::LastRelease => {
+                for release in last_release::list(workspace, last_release::UPGRADED_FROM)? {
+                    fetch_crates(&last_release::prepare(workspace, &release.commit)?)?;
+                }
+            }
             Need::SemverChecks => semver::install(workspace)?,
         }
     }

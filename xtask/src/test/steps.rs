@@ -145,8 +145,8 @@ pub(super) const STEPS: &[Step] = &[
         run_smoke(at, "bench", "postrider-bench", &["all", "--smoke"])
     })
     .needs(SERVERS),
-    Step::new(Full, "upgrade", "a rolling upgrade from the last release's binary", |at, _| {
-        run_rolling_upgrade(at)
+    Step::new(Full, "upgrade", "upgrades from the last two releases, and their events", |at, _| {
+        run_upgrades(at)
     })
     .needs(&[Need::Compilers, Need::Servers, Need::LastRelease]),
     Step::new(Full, "semver", "cargo semver-checks against the last release", |at, _| {
@@ -245,16 +245,36 @@ fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     run_and_tally("test", command.args(["-E", &selection::narrow(&plan.filter)]))
 }
 
-fn run_rolling_upgrade(workspace: &Workspace) -> Result<Outcome> {
-    let binary = last_release::build_binary(workspace)?;
-    let mut command = nextest(workspace);
-    command.args(["--ignore-default-filter", "-E", "test(/^rolling_upgrade::/)"]);
-    let mut outcome = run_and_tally("upgrade", command.env("POSTRIDER_OLD_BINARY", binary))?;
-    // The other tests are those of the step `test`.
-    if let Outcome::Passed(tally) | Outcome::Failed(tally, _) = &mut outcome {
-        tally.skipped = 0;
+/// Runs the tests that need a release's real binary, once for each of the last releases.
+fn run_upgrades(workspace: &Workspace) -> Result<Outcome> {
+    const TESTS: &str = "package(postrider-cli) & (test(/^rolling_upgrade::/) \
+        | test(/^releases::events::(changes|outboxes)::/) | test(a_relay_of_another_version))";
+    let mut total = Tally::default();
+    let mut failures = Vec::new();
+    for release in last_release::list(workspace, last_release::UPGRADED_FROM)? {
+        let binary = last_release::build_binary(workspace, &release.commit)?;
+        let folder = workspace.root.join(last_release::FOLDER).join(&release.name);
+        let has_mysql = folder.join("stores/mysql.txt").exists();
+        let filter = format!("{TESTS}{}", if has_mysql { "" } else { " & not test(mysql)" });
+        let mut command = nextest(workspace);
+        command.args(["--ignore-default-filter", "--run-ignored=all", "-E", &filter]);
+        command.env("POSTRIDER_OLD_BINARY", binary).env("POSTRIDER_OLD_RELEASE", &release.name);
+        let tally = match run_and_tally("upgrade", &mut command)? {
+            Outcome::Passed(tally) => tally,
+            Outcome::Failed(tally, output) => {
+                failures.push(format!("from {}:\n{output}", release.name));
+                tally
+            }
+            outcome @ Outcome::NotRun(_) => return Ok(outcome),
+        };
+        // The skipped tests are those of the step `test`.
+        total.passed += tally.passed;
+        total.failed += tally.failed;
     }
-    Ok(outcome)
+    if failures.is_empty() {
+        return Ok(Outcome::Passed(total));
+    }
+    Ok(Outcome::Failed(total, failures.concat()))
 }
 
 fn nextest(workspace: &Workspace) -> Command {
