@@ -6,7 +6,7 @@
 -- first. A sequence that is set back in place stops the outbox until `init` renews the identity.
 --
 -- Invariant: no row is handed out before id_mark covers it, so an epoch changes no id that this
--- history has delivered.
+-- history has delivered. A mark's horizon is at or after every transaction whose row it covers.
 
 -- Returns the quoted columns of the id and the number, and the id's sequence; NULL without one.
 CREATE OR REPLACE FUNCTION {schema}.find_id_numbering(
@@ -71,13 +71,18 @@ BEGIN
         RETURN true;
     END IF;
     proof := CASE WHEN pg_relation_filenode(sequence) <> m.sequence_file
-            AND {schema}.hash_sequence(sequence) = m.sequence_hash
-            THEN 'o.%2$s <= $1 AND %3$I.is_newer_version(o.xmin, $2)'
-        WHEN m.columns THEN 'o.%2$s = $1 AND o.postrider_xid > $2'
-            ' AND %3$I.is_newer_version(o.xmin, $2)' END;
+            AND {schema}.hash_sequence(sequence) = m.sequence_hash THEN 'o.%2$s <= $1'
+        WHEN m.columns AND m.horizon IS NOT NULL THEN 'o.%2$s = $1'
+        -- Version 20 kept no horizon, so the row may only have raced with the tick. New ids are
+        -- the safe answer where no older row is left whose id they would change.
+        WHEN m.columns THEN 'o.%2$s = $1'
+            ' AND NOT EXISTS (SELECT FROM %1$s AS e WHERE e.postrider_xid <= $2)' END
+        -- An update gives a row a newer version too, but it keeps the id of its insert.
+        || CASE WHEN m.columns THEN ' AND o.postrider_xid > $2' ELSE '' END;
     IF by_rows AND m.is_own AND proof IS NOT NULL AND NOT row_security_active(source) THEN
-        EXECUTE format('SELECT EXISTS (SELECT FROM %1$s AS o WHERE ' || proof || ')', source, id,
-            {schema_text}) INTO shown USING m.used, m.own;
+        EXECUTE format('SELECT EXISTS (SELECT FROM %1$s AS o WHERE ' || proof
+            || ' AND %3$I.is_newer_version(o.xmin, $2))', source, id, {schema_text})
+            INTO shown USING m.used, coalesce(m.horizon, m.own);
     END IF;
     RETURN shown;
 END
@@ -164,7 +169,12 @@ RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS 
 DECLARE
     wrote pg_catalog.xid;
 BEGIN
+    -- A tick has its own id before it reads the rows, so later transactions may be among them. The
+    -- lock comes first, because the horizon must also cover what another session has just marked.
+    PERFORM FROM {schema}.id_mark AS k WHERE k.outbox = fresh.outbox FOR UPDATE;
     fresh.own := pg_current_xact_id();
+    fresh.horizon := greatest(fresh.own,
+        (pg_snapshot_xmax(pg_current_snapshot())::text::bigint - 1)::text::xid8);
     fresh.used_ms := ceil(extract(epoch FROM clock_timestamp()) * 1000);
     INSERT INTO {schema}.id_mark SELECT (fresh).* WHERE before IS NULL;
     -- After a savepoint the row gets a later id than the transaction's, and a second round.
@@ -173,7 +183,7 @@ BEGIN
                 used_ms = CASE WHEN fresh.used > k.used THEN fresh.used_ms ELSE k.used_ms END,
                 drawn = greatest(nullif(k.drawn, before), fresh.drawn), own = fresh.own,
                 sequence_file = fresh.sequence_file, sequence_hash = fresh.sequence_hash,
-                timeline = fresh.timeline
+                timeline = fresh.timeline, horizon = fresh.horizon
             WHERE k.outbox = fresh.outbox RETURNING k.xmin)
         SELECT d.xmin INTO wrote FROM done AS d LIMIT 1;
         EXIT WHEN wrote IS NULL OR wrote = fresh.own::xid;
@@ -208,7 +218,7 @@ BEGIN
         -- The log keeps the repeated rows, so the problem must stay when the sequence moves on.
         IF m.is_own AND m.used < 9223372036854775807 THEN
             PERFORM {schema}.write_id_mark(ROW(outbox, 9223372036854775807, m.drawn,
-                m.sequence_file, m.sequence_hash, m.timeline, NULL, NULL), m.drawn);
+                m.sequence_file, m.sequence_hash, m.timeline, NULL, NULL, NULL), m.drawn);
         END IF;
         RETURN {schema}.describe_reused_ids(n.source::text);
     END IF;
@@ -220,7 +230,7 @@ BEGIN
         pg_relation_filenode(n.sequence), {schema}.hash_sequence(n.sequence),
         -- Without a timeline, each start of the server may be that of a copy.
         coalesce({schema}.read_timeline(), extract(epoch FROM pg_postmaster_start_time())::text),
-        NULL, NULL);
+        NULL, NULL, NULL);
     -- An id above the sequence was set by hand.
     fresh.used := greatest(m.used, CASE WHEN seen <= fresh.drawn THEN seen END, 0);
     head := CASE WHEN m.is_own IS NOT TRUE THEN {schema}.find_copied_head(outbox) END;
@@ -230,7 +240,9 @@ BEGIN
                 THEN {schema}.find_last_loaded_id(outbox, coalesce(head, 0)) END)), m.place);
     ELSIF m.timeline <> fresh.timeline THEN
         PERFORM {schema}.begin_id_epoch(outbox, least(fresh.drawn, m.drawn), m.place);
-    ELSIF (m.used, m.drawn, m.sequence_file) = (fresh.used, fresh.drawn, fresh.sequence_file) THEN
+    ELSIF (m.used, m.drawn, m.sequence_file) = (fresh.used, fresh.drawn, fresh.sequence_file)
+        AND m.horizon IS NOT NULL
+    THEN
         RETURN NULL;
     END IF;
     PERFORM {schema}.write_id_mark(fresh, m.drawn);

@@ -8,7 +8,7 @@ use crate::config::PostgresConfig;
 use crate::names::{Names, OUTBOX_TABLES};
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
-pub(crate) const VERSION: i32 = 20;
+pub(crate) const VERSION: i32 = 21;
 
 /// An upgrade from an older version commits this one first. The next version revokes rights that
 /// the replaced functions needed, so their running calls must get the time to finish.
@@ -32,6 +32,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (13, include_str!("../migrations/0020_allowance.sql")),
     (13, include_str!("../migrations/0020_key_lock.sql")),
     (13, include_str!("../migrations/0020_row_notes.sql")),
+    (13, include_str!("../migrations/0021_id_horizon.sql")),
     (13, include_str!("../migrations/0020_from_version_12.sql")),
     (14, include_str!("../migrations/0014_revoke.sql")),
     (16, include_str!("../migrations/0016_memberships.sql")),
@@ -46,6 +47,8 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (20, include_str!("../migrations/0020_log_origin.sql")),
     (20, include_str!("../migrations/0020_change_setup.sql")),
     (20, include_str!("../migrations/0020_compatibility.sql")),
+    (21, include_str!("../migrations/0021_id_horizon.sql")),
+    (21, include_str!("../migrations/0021_compatibility.sql")),
 ];
 
 const SCHEMA_ROUTINES: &[&str] = &[

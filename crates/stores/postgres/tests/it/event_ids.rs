@@ -6,10 +6,12 @@ use postrider_core::{EventId, Feed, Position, Result};
 use postrider_servers::postgres::{Options, Version};
 
 use crate::copies::{dump, init, run_cleanly};
-use crate::support::{LIMIT, create_database, record};
+use crate::support::{LIMIT, create_database, open_session, record, wait_for_lock_waiter};
 
 const TABLE: &str = "CREATE TABLE box (id bigserial PRIMARY KEY, key text DEFAULT 'k',
     topic text DEFAULT 't', type text DEFAULT 'T', payload text DEFAULT '')";
+const MARK_AS_VERSION_20: &str =
+    "UPDATE postrider.id_mark SET horizon = NULL, own = pg_current_xact_id()";
 
 async fn adopt(url: &str, add_columns: bool) {
     init(url, "outbox").await;
@@ -98,6 +100,8 @@ async fn numbers_that_are_drawn_once_keep_their_ids() {
         "SELECT setval('box_id_seq', max(id)) FROM box; INSERT INTO box DEFAULT VALUES",
         "ALTER SEQUENCE box_id_seq RESTART 100; INSERT INTO box DEFAULT VALUES",
         "UPDATE box SET payload = 'done'; INSERT INTO box (id) VALUES (1000000)",
+        "UPDATE box SET payload = 'again'; ALTER SEQUENCE box_id_seq RESTART 200;
+            INSERT INTO box DEFAULT VALUES",
         "INSERT INTO box DEFAULT VALUES; BEGIN; SAVEPOINT s; SELECT postrider.box_tick(0); COMMIT",
         "INSERT INTO box DEFAULT VALUES",
     ] {
@@ -110,6 +114,63 @@ async fn numbers_that_are_drawn_once_keep_their_ids() {
         FROM box AS b JOIN postrider.box AS v ON v.seq = b.postrider_seq
         JOIN postrider.feed AS f ON f.outbox = 'box'";
     assert_eq!(database.psql(as_released).expect("compared"), "t");
+}
+
+/// Commits a row after a tick has got its transaction id, and before it reads the highest id.
+async fn insert_during_tick(url: &str) {
+    insert(url, 1);
+    let holder = open_session(url).await;
+    let ticker = open_session(url).await;
+    holder.batch_execute("BEGIN; LOCK TABLE postrider.id_mark").await.expect("locked");
+    let (tick, ()) = tokio::join!(ticker.batch_execute("SELECT postrider.box_tick(0)"), async {
+        wait_for_lock_waiter(&open_session(url).await).await;
+        insert(url, 1);
+        holder.batch_execute("COMMIT").await.expect("unlocked");
+    });
+    tick.expect("a tick");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_is_committed_during_a_tick_halts_nothing() {
+    let database = create_database(Version::V15).await;
+    let url = database.url();
+    adopt(&url, true).await;
+    insert(&url, 1);
+    let before = read_ids(&url).await.expect("readable");
+    insert_during_tick(&url).await;
+    let found = read_ids(&url).await.expect("no halt");
+    assert_eq!((found.len(), &found[..1]), (3, &before[..]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_keeps_the_ids_of_a_table_that_version_20_halted_by_mistake() {
+    let database = create_database(Version::V15).await;
+    let url = database.url();
+    adopt(&url, true).await;
+    insert(&url, 1);
+    let before = read_ids(&url).await.expect("readable");
+    let marker = open_session(&url).await;
+    marker.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.expect("begun");
+    insert(&url, 2);
+    let mark = format!("SELECT postrider.box_ids(NULL, false); {MARK_AS_VERSION_20}; COMMIT");
+    marker.batch_execute(&mark).await.expect("marked");
+    init(&url, "box").await;
+    let found = read_ids(&url).await.expect("no halt");
+    assert_eq!((found.len(), &found[..1]), (3, &before[..]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mark_of_version_20_still_stops_a_table_that_was_emptied_and_set_back() {
+    let database = create_database(Version::V15).await;
+    let url = database.url();
+    adopt(&url, true).await;
+    insert(&url, 3);
+    read_ids(&url).await.expect("readable");
+    run_cleanly(&url, MARK_AS_VERSION_20);
+    run_cleanly(&url, "DELETE FROM box; SELECT setval('box_id_seq', 1)");
+    insert(&url, 9);
+    let error = read_ids(&url).await.expect_err("ids were drawn twice").to_string();
+    assert!(error.contains("would repeat earlier event ids"), "{error}");
 }
 
 mod slow {
