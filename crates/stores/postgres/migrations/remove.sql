@@ -40,7 +40,10 @@ BEGIN
                     'drawing', 'due', 'empty', 'ended', 'forgettable', 'leaf', 'lock_all',
                     'lock_keys', 'next_segment', 'occupied', 'passed', 'payload', 'place',
                     'problem', 'prunable', 'prune', 'raise', 'read', 'rotate', 'settled', 'tick',
-                    'unaccounted']) AS suffix);
+                    'unaccounted']) AS suffix)
+                -- 0020_remove.sql misses these where their short form has a substitute name.
+                OR p.name IN (SELECT {outbox_text} || ending FROM unnest(ARRAY['_append_at',
+                    '_append_json', '_append_json_at', '_appended', '_cancel']) AS ending);
         EXECUTE 'DROP FUNCTION ' || names;
         DROP TABLE {schema}.{outbox_tick}, {schema}.{outbox_tick_lock},
             {schema}.{outbox_prune_lock};

@@ -20,12 +20,9 @@ DECLARE
     form pg_catalog.record;
 BEGIN
     FOR form IN
-        SELECT n.prefix || f.name || t.suffix AS name, t.first, f.parameters, f.arguments,
-            f.later_arguments
-        FROM (SELECT {outbox_text} || '_' UNION ALL SELECT '' WHERE {outbox_text} = 'outbox')
-            AS n (prefix),
-            (VALUES ('', ''), ('_at', 'not_before timestamptz, ')) AS t (suffix, first), (
-            SELECT 'append', format('topic %s, type %s.event_type, payload %s,'
+        SELECT n.name, t.first, f.parameters, f.arguments, f.later_arguments
+        FROM (VALUES ('', ''), ('_at', 'not_before timestamptz, ')) AS t (suffix, first), (
+            SELECT '_append', format('topic %s, type %s.event_type, payload %s,'
                     ' content_type text DEFAULT %L, headers %s DEFAULT NULL',
                     h.topic, {schema_ident_text}, p.type, CASE {payload_type_text} WHEN 'json'
                         THEN 'application/json' ELSE p.content_type END, h.type),
@@ -37,12 +34,17 @@ BEGIN
                 (VALUES ('json', 'text'), ('jsonb', {schema_ident_text} || '.event_topic'))
                     AS h (type, topic)
             UNION ALL
-            SELECT 'append_json', format('topic text, type text, payload %s, headers %s', p, h),
+            SELECT '_append_json', format('topic text, type text, payload %s, headers %s', p, h),
                 'payload::json, ''application/json''',
                 '''application/json'', headers::json, convert_to(payload::json::text, ''UTF8'')'
             FROM unnest(ARRAY['text', 'json', 'jsonb']) AS p,
                 unnest(ARRAY['text DEFAULT NULL', 'json', 'jsonb']) AS h
-        ) AS f (name, parameters, arguments, later_arguments)
+        ) AS f (name, parameters, arguments, later_arguments),
+        -- The short names are spelt out, so that each can get a substitute.
+        LATERAL (SELECT {outbox_text} || f.name || t.suffix UNION ALL
+            SELECT CASE f.name || t.suffix WHEN '_append' THEN 'append'
+                WHEN '_append_at' THEN 'append_at' WHEN '_append_json' THEN 'append_json'
+                ELSE 'append_json_at' END WHERE {outbox_text} = 'outbox') AS n (name)
     LOOP
         -- With the caller's rights, because the key's type may have a cast that the caller wrote.
         -- Other types are refused: the text of a time or a fraction depends on the session.

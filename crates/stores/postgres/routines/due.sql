@@ -91,7 +91,7 @@ BEGIN
     EXCEPTION WHEN lock_not_available THEN
         RETURN;
     END;
-    IF NOT {schema}.try_lock({outbox_text} || '_later_lock') THEN
+    IF NOT {schema}.try_lock({schema}.find_own_relation({outbox_text} || '_later_lock')) THEN
         RETURN;
     END IF;
     -- As many keys as NAME_lock_keys takes from the server's lock table.

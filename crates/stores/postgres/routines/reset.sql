@@ -25,7 +25,8 @@ BEGIN
         WHERE o.payload IS NOT NULL ORDER BY 1
     LOOP
         -- First, so that a move under way leaves no event behind.
-        EXECUTE format('DELETE FROM %I.%I', {schema_text}, name || '_later');
+        EXECUTE format('DELETE FROM %I.%I', {schema_text},
+            {schema}.find_own_relation(name || '_later'));
         GET DIAGNOSTICS deleted = ROW_COUNT;
         total := total + deleted;
         EXECUTE format('DELETE FROM %I.%I', {schema_text}, name);

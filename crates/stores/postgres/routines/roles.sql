@@ -59,7 +59,7 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'find_mapped_columns',
             'check_event_ids', 'remove_expired_documents', 'finish_upgrade', 'find_work',
-            'needs_tick', 'can_prune', 'has_expired_documents']
+            'needs_tick', 'can_prune', 'has_expired_documents', 'find_own_relation']
         ELSE '{}' END,
     CASE part
         WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',
@@ -98,10 +98,12 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{reader,relay}', '_tick', 'SELECT'),
             ('{reader,relay}', '_seq', 'SELECT'),
             ('{relay}', '_ring', 'SELECT'),
-            ('{relay}', '_later', 'SELECT'),
             ('{relay}', '_segment', 'SELECT'),
             ('{documents}', '_given', 'SELECT')
         ) AS g (parts, suffix, privilege)
+        UNION ALL
+        SELECT '{relay}', 'SELECT', {schema}.find_own_relation(o.outbox || '_later')
+        FROM {schema}.feed AS o WHERE o.outbox NOT IN (SELECT a.outbox FROM {schema}.adopted AS a)
         UNION ALL VALUES
             ('{reader,relay}'::text[], 'SELECT', 'feed'),
             ('{reader,relay}', 'SELECT', 'generation'),

@@ -58,7 +58,8 @@ BEGIN
     -- In the order in which an event moves, so that none slips between two of the reads.
     IF NOT EXISTS (SELECT FROM {schema}.adopted AS a WHERE a.outbox = name) THEN
         EXECUTE format('SELECT ceil(extract(epoch FROM min(not_before) - clock_timestamp()) * 1000)'
-            ' FROM %I.%I', {schema_text}, name || '_later') INTO due_ms;
+            ' FROM %I.%I', {schema_text}, {schema}.find_own_relation(name || '_later'))
+            INTO due_ms;
     END IF;
     IF NOT {schema}.needs_tick(name) THEN
         EXECUTE format('SELECT int8send(stamp) || int8send(seq_hi) FROM %I.%I'

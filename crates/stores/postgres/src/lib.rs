@@ -39,6 +39,7 @@ mod retention;
 mod scripts;
 mod stall;
 mod store;
+mod substitutes;
 pub mod tables;
 mod transactions;
 

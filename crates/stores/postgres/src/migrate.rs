@@ -5,6 +5,8 @@
 //! Invariant: each transaction upgrades a schema with all its outboxes, and tables of a newer
 //! version are never migrated.
 
+use std::ops::ControlFlow;
+
 use futures_util::future::BoxFuture;
 use postrider_core::store::check_compatible;
 use postrider_core::{Error, Result, SchemaOnOpen};
@@ -18,6 +20,7 @@ use crate::error::failed;
 use crate::names::Names;
 use crate::repair::{self, EmptiedSchema};
 use crate::scripts::{self, BEFORE_REVOKE, VERSION};
+use crate::substitutes::{SUFFIX, Substitutes};
 
 /// The oldest server that has what the migrations use: SQL-standard function bodies.
 const OLDEST_SERVER: i32 = 140_000;
@@ -36,6 +39,7 @@ struct SchemaState {
     adopted: Option<String>,
     /// Set if the tables have lost the rows that describe them.
     emptied: Option<EmptiedSchema>,
+    substitutes: Substitutes,
 }
 
 /// The owner of the shared tables, and what the connected role is to it.
@@ -56,7 +60,8 @@ pub(crate) struct Opened {
     can_repair: bool,
 }
 
-async fn read_schema_state(tx: &Transaction<'_>, names: &Names) -> Result<SchemaState> {
+/// Also gives `names` the payload type and the substitutes that the database has.
+async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<SchemaState> {
     let place = "read the schema version";
     let mut found = SchemaState::default();
     let there = query_rows(
@@ -71,6 +76,8 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &Names) -> Result<Schema
     if there.is_empty() {
         return Ok(found);
     }
+    found.substitutes = Substitutes::read(tx, names.schema()).await?;
+    names.substitutes.0.extend(found.substitutes.0.iter().cloned());
     let sql = "SELECT part, max(version) FROM {schema}.migration WHERE part IN ('', $1) GROUP BY 1";
     let rows = query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
     for row in rows.map_err(failed(place))? {
@@ -98,6 +105,7 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &Names) -> Result<Schema
             found.payload = Some(PayloadType::from_column(row.cell(0)?));
         }
     }
+    *names = names.with_outbox(names.outbox(), found.payload.unwrap_or(names.payload()));
     if found.of_schema == 0 || found.payload.is_none() {
         found.emptied = EmptiedSchema::find(tx, names, found.of_schema).await?;
     }
@@ -222,14 +230,18 @@ pub(crate) fn open<'a>(
     options: &'a PostgresConfig,
 ) -> BoxFuture<'a, Result<Opened>> {
     Box::pin(async move {
+        let mut names = Names::new(&options.schema, &options.outbox, options.payload);
+        let mut changes = Vec::new();
         let mut opened = loop {
             let options = options.clone();
-            let step =
-                connections.transaction("open the outbox", |tx| Box::pin(open_in(tx, options)));
-            if let Some(opened) = step.await? {
-                break opened;
+            let step = connections
+                .transaction("open the outbox", |tx| Box::pin(open_in(tx, options, names)));
+            match step.await? {
+                ControlFlow::Break(opened) => break opened,
+                ControlFlow::Continue(next) => (names, changes) = next,
             }
         };
+        opened.changes.extend(changes);
         if opened.can_repair {
             opened.changes.extend(repair::repair(connections, &opened.names).await?);
         }
@@ -237,10 +249,13 @@ pub(crate) fn open<'a>(
     })
 }
 
-/// Returns `None` if the upgrade continues in another transaction.
-async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option<Opened>> {
+/// If the upgrade continues in another transaction, returns the names and the changes so far.
+async fn open_in(
+    tx: &Transaction<'_>,
+    options: PostgresConfig,
+    mut names: Names,
+) -> Result<ControlFlow<Opened, (Names, Vec<String>)>> {
     let place = "create Postrider's tables";
-    let mut names = Names::new(&options.schema, &options.outbox, options.payload);
     check_server(tx).await?;
     let can_migrate = options.on_open == SchemaOnOpen::Migrate;
     let mut owner = None;
@@ -248,7 +263,7 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option
         tx.batch_execute(&names.fill(scripts::CHECK_OWNERS)).await.map_err(failed(place))?;
         owner = read_owner(tx, &names).await?;
     }
-    let mut present = read_schema_state(tx, &names).await?;
+    let mut present = read_schema_state(tx, &mut names).await?;
     check_versions(tx, &names, &present).await?;
     let mut changes = Vec::new();
     if !is_current(&present) {
@@ -257,17 +272,19 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option
             return Err(outdated_error(&options, &present, other));
         }
         tx.batch_execute(&names.fill(scripts::BEGIN)).await.map_err(failed(place))?;
-        present = read_schema_state(tx, &names).await?;
+        present = read_schema_state(tx, &mut names).await?;
         check_versions(tx, &names, &present).await?;
         if let Some(emptied) = &present.emptied {
             emptied.refill(tx, &names, options.partitions).await?;
             changes.push("repaired: wrote the setup into the empty tables again".to_owned());
-            present = read_schema_state(tx, &names).await?;
+            present = read_schema_state(tx, &mut names).await?;
         }
-        names = build_names(&options, &present);
-        if !is_current(&present) && apply(tx, &names, &present, options.partitions).await? < VERSION
-        {
-            return Ok(None);
+        if !is_current(&present) {
+            let reached = apply(tx, &mut names, &present, options.partitions).await?;
+            changes.extend(describe_new_substitutes(tx, &names, &present).await?);
+            if reached < VERSION {
+                return Ok(ControlFlow::Continue((names, changes)));
+            }
         }
     }
     // An upgrade from version 12 ends with the transaction that began at this version.
@@ -279,18 +296,23 @@ async fn open_in(tx: &Transaction<'_>, options: PostgresConfig) -> Result<Option
     let can_repair = can_migrate
         && present.of_schema <= VERSION
         && owner.is_some_and(|owner| owner.has_privileges);
-    names = build_names(&options, &present);
     if present.adopted.is_some() {
         tx.batch_execute(&names.fill(CHECK_VIEW)).await.map_err(failed("open the outbox"))?;
     }
     let own = || names.fill("{schema}.{outbox_seq}");
     check_sequence(tx, &present.adopted.unwrap_or_else(own)).await?;
-    Ok(Some(Opened { names, upgraded_version_12, changes, can_repair }))
+    Ok(ControlFlow::Break(Opened { names, upgraded_version_12, changes, can_repair }))
 }
 
-fn build_names(options: &PostgresConfig, found: &SchemaState) -> Names {
-    let payload = found.payload.unwrap_or(options.payload);
-    Names::new(&options.schema, &options.outbox, payload)
+/// Returns a sentence for each object that has got a substitute name since `before` was read.
+async fn describe_new_substitutes(
+    tx: &Transaction<'_>,
+    names: &Names,
+    before: &SchemaState,
+) -> Result<Vec<String>> {
+    let now = Substitutes::read(tx, names.schema()).await?;
+    let describe = |name| format!("the name {name} was taken, so Postrider uses {name}{SUFFIX}");
+    Ok(now.0.difference(&before.substitutes.0).map(describe).collect())
 }
 
 /// Every outbox below version `$1`, except adopted tables.
@@ -313,7 +335,7 @@ END $do$";
 /// Upgrades as far as one transaction may, and returns the version that it reached.
 async fn apply(
     tx: &Transaction<'_>,
-    names: &Names,
+    names: &mut Names,
     found: &SchemaState,
     partitions: u32,
 ) -> Result<i32> {
@@ -322,6 +344,9 @@ async fn apply(
     if found.of_schema == BEFORE_REVOKE {
         tx.batch_execute(AWAIT_OPEN_TRANSACTIONS).await.map_err(failed(place))?;
     }
+    let schema = names.schema().to_owned();
+    let list_own = names.fill("SELECT name FROM {schema}.own_routines()");
+    names.substitutes.add_shared(tx, &schema, found.of_schema, &list_own).await?;
     if found.of_schema < to {
         let sql = scripts::upgrade_schema(names, found.of_schema, to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
@@ -330,14 +355,19 @@ async fn apply(
     let sql = names.fill(OUTDATED_OUTBOXES);
     let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
     for row in outdated.map_err(failed(place))? {
-        let outbox =
-            Names::new(names.schema(), row.cell(0)?, PayloadType::from_column(row.cell(1)?));
+        names.substitutes.add_of_outbox(tx, &schema, row.cell(0)?, row.cell(2)?).await?;
+        let outbox = names.with_outbox(row.cell(0)?, PayloadType::from_column(row.cell(1)?));
         let sql = scripts::upgrade_outbox(&outbox, row.cell(2)?, to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
     if found.of_outbox == 0 && to == VERSION {
+        let outbox = names.outbox().to_owned();
+        names.substitutes.add_of_outbox(tx, &schema, &outbox, 0).await?;
         let sql = scripts::create_outbox(names, partitions);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
+    }
+    if (1..to).contains(&found.of_schema) {
+        tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(place))?;
     }
     tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(failed(place))?;
     Ok(to)

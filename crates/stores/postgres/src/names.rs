@@ -6,10 +6,13 @@
 
 use std::borrow::Cow;
 
+use postrider_core::Result;
 use postrider_postgres_connect::format_text_settings;
-use postrider_postgres_session::{quote_identifier, quote_literal};
+use postrider_postgres_session::{Connections, ReadCell, quote_identifier, quote_literal};
+use tokio_postgres::types::Type;
 
 use crate::config::PayloadType;
+use crate::substitutes::{self, Substitutes};
 
 /// What one record costs of a page's byte budget beside its payload, in bytes: an estimate of its
 /// texts.
@@ -44,11 +47,31 @@ pub struct Names {
     schema: String,
     outbox: String,
     payload: PayloadType,
+    pub(crate) substitutes: Substitutes,
 }
 
 impl Names {
     pub(crate) fn new(schema: &str, outbox: &str, payload: PayloadType) -> Self {
-        Self { schema: schema.to_owned(), outbox: outbox.to_owned(), payload }
+        let substitutes = Substitutes::default();
+        Self { schema: schema.to_owned(), outbox: outbox.to_owned(), payload, substitutes }
+    }
+
+    /// Returns the names of an outbox in the same schema.
+    pub(crate) fn with_outbox(&self, outbox: &str, payload: PayloadType) -> Self {
+        Self { outbox: outbox.to_owned(), payload, ..self.clone() }
+    }
+
+    /// Adds the substitute names that the database has. An opened store has them already. Not
+    /// public API.
+    ///
+    /// # Errors
+    /// `Transient` when the database can't be reached.
+    #[doc(hidden)]
+    pub async fn with_substitutes(mut self, connections: &Connections) -> Result<Self> {
+        let params = [(&self.schema as _, Type::TEXT)];
+        let rows = connections.query("read the tables' names", substitutes::LIST, &params).await?;
+        self.substitutes.0 = rows.iter().map(|row| row.cell(0)).collect::<Result<_>>()?;
+        Ok(self)
     }
 
     /// Returns the outbox's name, unquoted.
@@ -79,6 +102,7 @@ impl Names {
     pub fn fill(&self, sql: &str) -> String {
         let mut text = String::with_capacity(sql.len() + sql.len() / 4);
         let sql = self.protect_quoting(sql);
+        let sql = self.substitutes.apply(&sql);
         let mut rest = &*sql;
         while let Some(open) = rest.find('{') {
             let Some(length) = rest[open..].find('}') else { break };
@@ -115,7 +139,7 @@ impl Names {
     fn resolve_placeholder(&self, name: &str) -> Option<String> {
         let schema = quote_identifier(&self.schema);
         let json = self.payload == PayloadType::Json;
-        let part = |suffix: &str| format!("{}{suffix}", self.outbox);
+        let part = |suffix: &str| self.substitutes.name_part(&self.outbox, suffix);
         Some(match name {
             "schema" => schema,
             "schema_text" => quote_literal(&self.schema),
@@ -139,7 +163,9 @@ impl Names {
             "text_settings" => format_text_settings(" SET ", ""),
             "row_security" => "off".to_owned(),
             "lock_class" => self.lock_class().to_string(),
-            _ if name.ends_with("_template_text") => quote_literal(find_template(name)?),
+            _ if name.ends_with("_template_text") => {
+                quote_literal(&self.substitutes.apply(find_template(name)?))
+            }
             _ => {
                 let rest = name.strip_prefix("outbox")?;
                 let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';

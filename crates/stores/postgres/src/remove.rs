@@ -12,7 +12,7 @@ use tokio_postgres::types::Type;
 use crate::config::PostgresConfig;
 use crate::error::failed;
 use crate::names::Names;
-use crate::scripts::VERSION;
+use crate::scripts::{CHECK_SUBSTITUTES, VERSION};
 
 /// A waiting `DROP` blocks every later statement on its table, so it must not wait for long.
 const SETTINGS: &str =
@@ -49,7 +49,8 @@ const LEFTOVERS: &str = "SELECT format('replication slot %s has no reader and ke
 pub struct Removal {
     options: PostgresConfig,
     names: Names,
-    steps: String,
+    before: String,
+    after: String,
     publication: String,
 }
 
@@ -58,9 +59,13 @@ impl Removal {
     /// statements of the same transaction, with their names filled in.
     pub fn new(options: &PostgresConfig, before: &str, after: &str) -> Self {
         let names = Names::new(&options.schema, &options.outbox, options.payload);
-        let own = STEPS.replace("{version}", &VERSION.to_string());
-        let steps = [SETTINGS, before, &names.fill(&own), after].concat();
-        Self { options: options.clone(), names, steps, publication: String::new() }
+        let [before, after] = [before, after].map(str::to_owned);
+        Self { options: options.clone(), names, before, after, publication: String::new() }
+    }
+
+    fn format_steps(&self, names: &Names, check: &str) -> String {
+        let own = names.fill(&STEPS.replace("{version}", &VERSION.to_string()));
+        [SETTINGS, &names.fill(check), &self.before, &own, &self.after].concat()
     }
 
     /// Names a publication to warn about if it stays.
@@ -71,7 +76,7 @@ impl Removal {
 
     /// Returns the script, which may be run by hand.
     pub fn to_sql(&self) -> String {
-        format!("BEGIN;\n{}COMMIT;\n", self.steps)
+        format!("BEGIN;\n{}COMMIT;\n", self.format_steps(&self.names, CHECK_SUBSTITUTES))
     }
 
     /// Returns whether the outbox exists, in whatever version.
@@ -113,7 +118,8 @@ impl Removal {
             let place = "remove the outbox";
             let connections = Connections::new(&self.options)?;
             let counted = counted.map(|count| count.to_string()).unwrap_or_default();
-            let steps = format!("SET LOCAL postrider.counted = '{counted}';\n{}", self.steps);
+            let steps = self.format_steps(&self.names.clone().with_substitutes(&connections).await?, "");
+            let steps = format!("SET LOCAL postrider.counted = '{counted}';\n{steps}");
             let removed = connections.transaction(place, |tx| {
                 Box::pin(async move { tx.batch_execute(&steps).await.map_err(failed(place)) })
             });

@@ -101,7 +101,7 @@ impl EmptiedSchema {
         let own = query_rows(tx.client(), &names.fill(OWN_OUTBOXES), &[]).await;
         for row in own.map_err(failed(PLACE))? {
             let payload = PayloadType::from_column(row.cell(1)?);
-            let outbox = Names::new(names.schema(), row.cell(0)?, payload);
+            let outbox = names.with_outbox(row.cell(0)?, payload);
             let sql = scripts::upgrade_outbox(&outbox, from, VERSION);
             tx.batch_execute(&sql).await.map_err(failed(PLACE))?;
         }

@@ -53,6 +53,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
 
 const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/server.sql"),
+    include_str!("../routines/substitutes.sql"),
     include_str!("../routines/locks.sql"),
     include_str!("../routines/key_locks.sql"),
     include_str!("../routines/documents.sql"),
@@ -106,8 +107,14 @@ pub(crate) const BEGIN: &str = concat!(
     include_str!("../migrations/check_owners.sql")
 );
 
+/// Begins a script that was made without the database.
+pub(crate) const CHECK_SUBSTITUTES: &str = include_str!("../migrations/check_substitutes.sql");
+
 /// Runs before the versions are read. [`BEGIN`] repeats it for objects that came meanwhile.
 pub(crate) const CHECK_OWNERS: &str = include_str!("../migrations/check_owners.sql");
+
+/// Comes before [`FINISH`] if the schema had an older version.
+pub(crate) const CHECK_OVERLOADS: &str = include_str!("../migrations/check_overloads.sql");
 
 /// Ends every upgrade.
 pub(crate) const FINISH: &str = concat!(

@@ -38,8 +38,10 @@ pub fn schema_sql(options: &SqlServerConfig) -> String {
 
 /// Returns the batches that upgrade the tables from this version.
 pub(crate) fn select_scripts(from: i64) -> String {
-    let mut scripts =
-        if from == LAST_WITH_INSERTS { vec![sql::KEEP_INSERTS, "go"] } else { vec![] };
+    let mut scripts = if from < SCHEMA_VERSION { vec![sql::CHECK_NAMES, "go"] } else { vec![] };
+    if from == LAST_WITH_INSERTS {
+        scripts.extend([sql::KEEP_INSERTS, "go"]);
+    }
     scripts.extend(SCRIPTS.iter().filter(|(version, _)| *version > from).map(|(_, text)| *text));
     scripts.join("\n")
 }
@@ -155,6 +157,17 @@ mod tests {
         let found: Vec<&str> = split_batches(script).map(str::trim).collect();
         assert_eq!(found, ["a", "b -- go on\nlet it go", "c"]);
         assert_eq!(split_batches("go\n \ngo").count(), 0);
+    }
+
+    #[test]
+    fn no_script_drops_a_procedure_before_its_name_is_checked() {
+        assert!(select_scripts(5).starts_with(sql::CHECK_NAMES));
+        let dropped = SCRIPTS[2].1.split("drop procedure if exists [changefeed].[").skip(1);
+        let names = Vec::from_iter(dropped.filter_map(|rest| rest.split(']').next()));
+        assert!(names.contains(&"cancel"));
+        for name in names {
+            assert!(sql::CHECK_NAMES.contains(&format!("N'{name}'")), "{name}");
+        }
     }
 
     #[test]

@@ -22,6 +22,7 @@ texts! {
     APPEND_KNOWN = "append_known";
     BEGIN = "begin";
     CANCEL = "cancel";
+    CHECK_NAMES = "check_names";
     CHECKPOINT_ADVANCE = "checkpoint_advance";
     CHECKPOINT_FILTERED = "checkpoint_filtered";
     CHECKPOINT_FINISH = "checkpoint_finish";

@@ -62,7 +62,9 @@ pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> 
         names.fill(&sql.replace("{from}", &from.to_string()).replace("{to}", &VERSION.to_string()))
     };
     let run = |sql: &str| format!("{};\n", format_execute(&fill(sql)));
-    script.extend([scripts::CHECK_OWNERS, scripts::BEGIN, CHECK_VERSIONS].map(run));
+    let checks = [scripts::CHECK_OWNERS, scripts::BEGIN, CHECK_VERSIONS];
+    script.extend(checks.map(run));
+    script.extend((from < VERSION).then(|| run(scripts::CHECK_SUBSTITUTES)));
     if from < VERSION {
         let schema = scripts::upgrade_schema(&names, from, VERSION);
         let outbox = match from {
@@ -74,6 +76,7 @@ pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> 
             let step = format_execute(&step);
             script += &format!("{question} INTO is_due;\nIF is_due THEN\n{step};\nEND IF;\n");
         }
+        script.extend((from > 0).then(|| run(scripts::CHECK_OVERLOADS)));
         script += &run(scripts::FINISH);
     }
     script += RESTORE_SETTINGS;

@@ -51,6 +51,7 @@ mod settings;
 mod shadows;
 mod support;
 mod table_trust;
+mod taken_names;
 mod tls;
 #[cfg(feature = "kind")]
 mod tool_upgrade;

@@ -9,7 +9,7 @@ use postrider_store_postgres::kind::format_tool_script;
 use crate::roles::{Role, grant};
 use crate::support::{create_database, open_session};
 
-const VERSION_19: &str = concat!(
+pub(crate) const VERSION_19: &str = concat!(
     include_str!("../../../../../releases/1516d68/stores/postgres-schema.psql"),
     "SET session_replication_role = replica;\n",
     include_str!("../../../../../releases/1516d68/stores/postgres-rows.psql"),

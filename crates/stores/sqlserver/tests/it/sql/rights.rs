@@ -100,7 +100,7 @@ fn is_sent_by(statement: &str, role: &str) -> bool {
     match statement {
         "version" | "identity" => !["public", "readers:outbox"].contains(&role),
         // Only the owner sends these.
-        "keep_inserts" | "partition_first" | "partition_raise" => false,
+        "check_names" | "keep_inserts" | "partition_first" | "partition_raise" => false,
         "append" | "append_at" | "append_known" | "cancel" => role == "writers:outbox",
         "document_page" | "document_read" | "document_save" => role == "documents",
         "inbox_first_time" | "inbox_prune" => role == "inbox",

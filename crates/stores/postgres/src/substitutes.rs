@@ -1,0 +1,191 @@
+//! Other names for the objects whose usual name the application has taken.
+//!
+//! A release adds tables and functions to a schema that it may share with the application. A table
+//! of the same name would block the upgrade, and a function of the same name could receive the
+//! application's calls. So such an object of ours is created under its name with [`SUFFIX`].
+//! Invariant: the catalogue is the only record. An object with the suffix exists exactly if its
+//! usual name was taken, so every copy of the schema knows its names.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use postrider_core::Result;
+use postrider_postgres_session::{Param, ReadCell, query_rows};
+use tokio_postgres::Transaction;
+use tokio_postgres::types::Type;
+
+use crate::error::failed;
+
+/// It is short enough to follow the longest name of an outbox's table.
+pub(crate) const SUFFIX: &str = "$pr";
+
+/// The schema version that added the tables below.
+const ADDED_IN: i32 = 20;
+
+/// The shared tables that were added after schema version 19.
+const TABLES: &str =
+    "allowance change_setup id_mark key_digest key_lock log_origin rewind sink_rate";
+
+/// What follows an outbox's name in the relations that were added after schema version 19.
+const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _later_seq";
+
+/// The shared functions that were added after schema version 19. It leaves out those that programs
+/// call without reading the catalogue first; `migrations/check_overloads.sql` guards these.
+const FUNCTIONS: &str = "\
+    allow append_at append_json append_json_at appended apply_rewinds begin_id_epoch can_prune \
+    cancel check_event_ids check_mapped_columns check_view_exists describe_id_sequence \
+    describe_reused_ids describe_setup detach_view find_copied_head find_id_numbering \
+    find_id_problem find_last_loaded_id find_own_relation find_problem find_reused_ids \
+    find_saved_feed finish_upgrade follow_columns guard_column has_expired_documents \
+    has_lost_privileges has_many_keys has_reused_ids has_session_text identify_table is_allowed \
+    is_copy_misnumbered is_emptied is_from_version_12 is_spill_flag_down kind_of_type \
+    list_built_outboxes list_column_warnings list_new_rows list_orphaned_grants \
+    list_public_routines list_saved_feeds list_upgrade_notes locate_columns lock_key \
+    lock_key_by_index lock_key_within mark_event_ids name_lock_setting needs_new_ids needs_tick \
+    parse_not_before pin_names prepare_copy publish_all_columns read_row_header read_system_id \
+    read_timeline record_held_parts refill_records refill_setup renew_default_segments \
+    renew_event_ids repair repair_numbers repair_plain_numbers request_rewind reset_for_tests \
+    restart_emptied_feeds restart_feed resume_sequences resume_shared_sequences salt_event_ids \
+    save_setup saved_setup set_default_segment spill_flag spill_key_locks translate_mapping \
+    try_lock_key uuid7_array watch_keys widen_xid write_id_mark write_row_function";
+
+/// The usual names of the objects that have a substitute in the schema `$1`.
+pub(crate) const LIST: &str = "SELECT DISTINCT left(o.name, -3) FROM (
+        SELECT relname::text, relnamespace FROM pg_class
+        UNION ALL SELECT proname::text, pronamespace FROM pg_proc) AS o (name, home)
+    WHERE o.home = to_regnamespace(quote_ident($1)) AND right(o.name, 3) = '$pr'";
+
+/// Which of the names `$2` a relation or a type of the schema `$1` has.
+const TAKEN_TABLES: &str = "SELECT o.name FROM (
+        SELECT relname::text, relnamespace FROM pg_class
+        UNION ALL SELECT typname::text, typnamespace FROM pg_type) AS o (name, home)
+    WHERE o.home = to_regnamespace(quote_ident($1)) AND o.name = ANY ($2)";
+
+/// Which of the names `$2` a function of the schema `$1` has. With `$3`, the functions of every
+/// schema count, except other installations of ours: any of them may share a `search_path` with it.
+const TAKEN_FUNCTIONS: &str = "SELECT p.proname::text FROM pg_proc AS p
+    WHERE p.proname = ANY ($2::name[]) AND (p.pronamespace = to_regnamespace(quote_ident($1))
+        OR $3 AND p.pronamespace NOT IN (
+            SELECT pronamespace FROM pg_proc WHERE proname = 'own_routines'))";
+
+/// The usual names of the objects that have, or will get, a substitute.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Substitutes(pub(crate) BTreeSet<String>);
+
+async fn list_names(
+    tx: &Transaction<'_>,
+    sql: &str,
+    params: &[Param<'_>],
+) -> Result<BTreeSet<String>> {
+    let rows = query_rows(tx.client(), sql, params).await;
+    rows.map_err(failed("look for taken names"))?.iter().map(|row| row.cell(0)).collect()
+}
+
+/// Returns whether tables at this version lack the added ones. An upgrade from version 12 creates
+/// them with version 13.
+fn lacks_added_tables(version: i32) -> bool {
+    version < ADDED_IN && version != crate::scripts::BEFORE_REVOKE
+}
+
+impl Substitutes {
+    /// Reads those that the schema has.
+    pub(crate) async fn read(tx: &Transaction<'_>, schema: &str) -> Result<Self> {
+        list_names(tx, LIST, &[(&schema, Type::TEXT)]).await.map(Self)
+    }
+
+    /// Adds the shared names that are taken in a schema of this version. `list_own` is the query
+    /// for the names of our functions.
+    pub(crate) async fn add_shared(
+        &mut self,
+        tx: &Transaction<'_>,
+        schema: &str,
+        version: i32,
+        list_own: &str,
+    ) -> Result<()> {
+        if lacks_added_tables(version) {
+            self.add_tables(tx, schema, TABLES.split(' ').map(str::to_owned).collect()).await?;
+        }
+        let own = if version > 0 { list_names(tx, list_own, &[]).await? } else { [].into() };
+        let wanted = Vec::from_iter(FUNCTIONS.split(' ').filter(|name| !own.contains(*name)));
+        let is_upgrade = (1..crate::scripts::VERSION).contains(&version);
+        let params: [Param<'_>; 3] =
+            [(&schema, Type::TEXT), (&wanted, Type::TEXT_ARRAY), (&is_upgrade, Type::BOOL)];
+        self.0.extend(list_names(tx, TAKEN_FUNCTIONS, &params).await?);
+        Ok(())
+    }
+
+    /// Adds the names that are taken for an outbox of this version.
+    pub(crate) async fn add_of_outbox(
+        &mut self,
+        tx: &Transaction<'_>,
+        schema: &str,
+        outbox: &str,
+        version: i32,
+    ) -> Result<()> {
+        if !lacks_added_tables(version) {
+            return Ok(());
+        }
+        let wanted = OUTBOX_TABLES.split(' ').map(|ending| format!("{outbox}{ending}"));
+        self.add_tables(tx, schema, wanted.collect()).await
+    }
+
+    async fn add_tables(
+        &mut self,
+        tx: &Transaction<'_>,
+        schema: &str,
+        wanted: Vec<String>,
+    ) -> Result<()> {
+        let params: [Param<'_>; 2] = [(&schema, Type::TEXT), (&wanted, Type::TEXT_ARRAY)];
+        self.0.extend(list_names(tx, TAKEN_TABLES, &params).await?);
+        Ok(())
+    }
+
+    /// Returns the name of the object of an outbox that usually has this ending.
+    pub(crate) fn name_part(&self, outbox: &str, ending: &str) -> String {
+        let usual = format!("{outbox}{ending}");
+        let is_taken = self.0.contains(&usual) && OUTBOX_TABLES.split(' ').any(|one| one == ending);
+        if is_taken { usual + SUFFIX } else { usual }
+    }
+
+    /// Puts the substitutes of shared objects into a SQL text. A word names an object if it
+    /// follows a dot, qualifies a parameter, or is a whole literal; elsewhere it is prose.
+    pub(crate) fn apply<'a>(&self, sql: &'a str) -> Cow<'a, str> {
+        if self.0.is_empty() {
+            return Cow::Borrowed(sql);
+        }
+        let is_in_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+        let mut text = String::with_capacity(sql.len());
+        let mut rest = sql;
+        while let Some(start) = rest.find(is_in_word) {
+            let length = rest[start..].find(|letter| !is_in_word(letter));
+            let (word, after) = rest[start..].split_at(length.unwrap_or(rest.len() - start));
+            let before = &rest[..start];
+            let is_name = before.ends_with('.')
+                || after.strip_prefix('.').is_some_and(|next| next.starts_with(is_in_word))
+                || before.ends_with('\'') && after.starts_with('\'');
+            let is_shared = || TABLES.split(' ').chain(FUNCTIONS.split(' ')).any(|one| one == word);
+            text.extend([before, word]);
+            if is_name && self.0.contains(word) && is_shared() {
+                text.push_str(SUFFIX);
+            }
+            rest = after;
+        }
+        Cow::Owned(text + rest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_names_of_added_objects_are_replaced() {
+        let taken = Substitutes(["cancel", "feed", "mail_later"].map(str::to_owned).into());
+        assert_eq!(
+            taken.apply("s.cancel(cancel.id, 'cancel', '_cancel', 'cannot cancel.'), s.feed"),
+            "s.cancel$pr(cancel$pr.id, 'cancel$pr', '_cancel', 'cannot cancel.'), s.feed"
+        );
+        assert_eq!(taken.name_part("mail", "_later"), "mail_later$pr");
+        assert_eq!(taken.name_part("mail_later", ""), "mail_later");
+    }
+}
