@@ -2,7 +2,7 @@
 //!
 //! What lives here: a wrapper whose `Debug` and `Display` hide it. What does not: reading it from
 //! its file (`postrider-settings`).
-//! Invariant: the text leaves only through `expose`.
+//! Invariant: the text leaves only through `expose` and `expose_verbatim`.
 
 use std::fmt;
 use std::path::Path;
@@ -12,12 +12,13 @@ use std::path::Path;
 pub struct Secret {
     text: String,
     file: Option<Box<Path>>,
+    verbatim: Option<Box<str>>,
 }
 
 impl Secret {
     /// Wraps a text.
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), file: None }
+        Self { text: text.into(), file: None, verbatim: None }
     }
 
     /// Names the file that the text came from. Stores and sinks that support rotation read it
@@ -30,6 +31,20 @@ impl Secret {
     /// Returns the file that the text came from, if any.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
+    }
+
+    /// Adds the text as it stood in the settings or in its file, before variables were filled in
+    /// and an editor's marks were removed. Not public API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_verbatim(self, text: &str) -> Self {
+        Self { verbatim: (text != self.text).then(|| text.into()), ..self }
+    }
+
+    /// Returns that text if it differs. Release 1516d68 used it as the secret. Not public API.
+    #[doc(hidden)]
+    pub fn expose_verbatim(&self) -> Option<&str> {
+        self.verbatim.as_deref()
     }
 
     /// Returns the text. Call it only where the text is sent to its server.

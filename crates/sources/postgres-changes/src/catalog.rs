@@ -136,7 +136,7 @@ pub(crate) const DESCRIBE: &str = concat!(
 /// have stored `membership`, `definition` and `partitions`, so their form must stay.
 const MEMBERS: &str = concat!(
     "SELECT json_build_object('id', m.oid::bigint, 'name', s.nspname || '.' || m.relname,
-        'root', n.nspname || '.' || c.relname,
+        'root', n.nspname || '.' || c.relname, 'names', ARRAY[s.nspname, m.relname],
         'membership', concat_ws(':', p.oid, p.xmin, r.oid, r.xmin),
         'definition', left(encode(sha256(convert_to(concat_ws(' ', s.nspname, m.relname,
             m.relreplident, ARRAY(SELECT a.xmin::text FROM pg_attribute AS a
@@ -310,6 +310,8 @@ pub(crate) struct PublishedTable {
     pub(crate) id: u32,
     pub(crate) name: String,
     pub(crate) root: String,
+    /// The schema and the table.
+    pub(crate) names: [String; 2],
     pub(crate) membership: String,
     pub(crate) definition: String,
     pub(crate) partitions: String,

@@ -102,6 +102,11 @@ pub struct ChangesConfig {
     /// so. Otherwise such a table needs `init`.
     #[setting(default = "true")]
     pub capture_new_tables: bool,
+    /// Which release's rules choose the tables, topics and keys. With 1, an inherited child needs
+    /// its own entry, topics have the names as they are, and a unique index gives no key. By
+    /// default a source keeps the edition that it started with; a new one gets 2.
+    #[setting(range = 1..=2)]
+    pub edition: Option<u64>,
     /// The prefix of each replication slot's name; the sink's name follows. By default `postrider_`
     /// and the outbox's name.
     pub slot: String,

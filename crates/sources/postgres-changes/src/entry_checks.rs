@@ -17,6 +17,7 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::parse_row;
 use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::edition::Edition;
 use crate::matching::{find_entry, is_excluded};
 use crate::privacy::fold;
 use crate::rules::is_like;
@@ -128,10 +129,11 @@ impl EntryCheck<'_> {
         let mut taken = vec![Vec::new(); self.rules.0.len()];
         let ids: Vec<u32> = tables.iter().map(|table| table.id).collect();
         let mut histories = history::read(self.connections, None, &ids).await?;
+        let edition = Edition::read(self.connections, self.names, self.config).await?;
         for table in &tables {
             let history = histories.remove(&table.id).unwrap_or_default();
             let names = self.list_names(table);
-            let entry = find_entry(self.rules, &names, &history.parents);
+            let entry = find_entry(self.rules, &names, &history.parents, edition.is_first());
             let is_sent = !is_excluded(&self.exclude, &[&table.name], &history)
                 && table.root.as_ref().is_none_or(|root| self.rules.find(&[root]).is_some());
             let Some(entry) = entry.filter(|_| is_sent) else { continue };

@@ -25,7 +25,7 @@ macro_rules! here {
 
 const CAN_READ: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
     JOIN pg_namespace AS n ON n.oid = c.relnamespace
-    WHERE n.nspname = $1 AND c.relname = 'change_setup'
+    WHERE n.nspname = {schema_text} AND c.relname = '{table}'
         AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'))";
 
 /// All that the tables `$1` inherit from, or are partitions of. It takes no lock.
@@ -150,8 +150,17 @@ fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Valu
 
 /// Returns whether the records can be read. Before the first `init` there are none.
 pub(crate) async fn has_records(connections: &Connections, names: &Names) -> Result<bool> {
-    let params: [Param<'_>; 1] = [(&names.schema(), Type::TEXT)];
-    only_row(&connections.query("look for the tables' state", CAN_READ, &params).await?)?.cell(0)
+    can_read(connections, names, "change_setup").await
+}
+
+/// Returns whether one of Postrider's tables exists, and this role may read it.
+pub(crate) async fn can_read(
+    connections: &Connections,
+    names: &Names,
+    table: &'static str,
+) -> Result<bool> {
+    let sql = names.fill(&CAN_READ.replace("{table}", table));
+    only_row(&connections.query("look for the tables' state", &sql, &[]).await?)?.cell(0)
 }
 
 /// Removes the records that no reader needs any more.

@@ -13,6 +13,7 @@ use tokio_postgres::types::Type;
 use crate::catalog::{TableInfo, UniqueIndex, parse_row};
 use crate::codes;
 use crate::config::{ChangesConfig, Envelope, TableConfig};
+use crate::edition::Edition;
 use crate::member::can_publish;
 use crate::remedy::find_full_obstacle;
 use crate::row_key::{KeyChoice, has_old_rows, is_deferrable, is_sent, list_declared};
@@ -79,7 +80,7 @@ impl<'a> KeyAdvice<'a> {
     pub(crate) fn new(
         facts: &'a TableInfo,
         rule: &'a TableConfig,
-        (config, version): (&ChangesConfig, i32),
+        (config, edition, version): (&ChangesConfig, &Edition, i32),
         partitions: &'a Partitions,
     ) -> Self {
         // The table as it is once `init` has published it.
@@ -94,6 +95,7 @@ impl<'a> KeyAdvice<'a> {
             previous: &[],
             inherited: &[],
             is_debezium: config.envelope != Envelope::Native,
+            is_first_edition: edition.is_first(),
         };
         let key = list_declared(Some(facts), rule, &choice.choose().unwrap_or_default());
         let partitions = partitions.0.get(&facts.id).map_or(&[][..], Vec::as_slice);

@@ -45,8 +45,9 @@ impl Layout {
         key: &[(&str, &ColumnType, bool)],
     ) -> Self {
         // Debezium's topic is its name, the schema and the table.
-        let suffix = to_topic_part(&format!(".{schema}.{table}"));
-        let name = topic.strip_suffix(&suffix).unwrap_or(DEFAULT_NAME);
+        let suffix = format!(".{schema}.{table}");
+        let name = topic.strip_suffix(&suffix).or(topic.strip_suffix(&to_topic_part(&suffix)));
+        let name = name.unwrap_or(DEFAULT_NAME);
         let [name, database, schema, table] = [name, database, schema, table].map(Value::from);
         let source = format!(
             r#"{{"version":"postrider-{}","connector":"postgresql","name":{name},"db":{database},"#,

@@ -60,20 +60,23 @@ pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHis
 }
 
 /// Returns the entry for a table that is known under `names`: its own if that is exact, otherwise
-/// the first among its own and its parents'. The others add what they hide, hash and filter.
+/// the first among its own and its parents'. The others add what they hide, hash and filter. In
+/// the first edition, only its own entry can apply.
 pub(crate) fn find_entry<'a, 'p>(
     rules: &'a TableConfigs,
     names: &[&str],
     parents: impl IntoIterator<Item = &'p String>,
+    is_first_edition: bool,
 ) -> Option<Cow<'a, TableConfig>> {
     let own = rules.find(names);
     let mut found: Vec<_> = parents.into_iter().filter_map(|name| rules.find(&[name])).collect();
-    if found.is_empty() {
+    if found.is_empty() || is_first_edition && own.is_none() {
         return own.map(Cow::Borrowed);
     }
     found.extend(own);
     let mut ordered = rules.0.iter().filter(|rule| found.contains(rule));
-    let first = own.filter(|own| !own.is_pattern()).or_else(|| ordered.next())?;
+    let first =
+        own.filter(|own| is_first_edition || !own.is_pattern()).or_else(|| ordered.next())?;
     let mut entry = Cow::Borrowed(first);
     for other in ordered.filter(|other| *other != first) {
         add_protection(entry.to_mut(), other);
@@ -117,7 +120,7 @@ mod tests {
             let mut rules = TableConfigs(entries.to_vec());
             rules.0.rotate_left(turn);
             let parents = ["a.one".to_owned(), "a.two".to_owned()];
-            let entry = find_entry(&rules, &["parts.child"], &parents).unwrap();
+            let entry = find_entry(&rules, &["parts.child"], &parents, false).unwrap();
             assert_eq!([&entry.hide, &entry.hash, &entry.columns], [&["pin"], &["mail"], &[""]]);
             assert_eq!(entry.filter.as_deref(), Some("id > 0"));
         }

@@ -8,6 +8,7 @@ use postrider_core::limits::MAX_NAME_BYTES;
 use postrider_postgres_replication::pgoutput::Relation;
 
 use crate::config::Envelope;
+use crate::edition::Edition;
 
 /// Kafka's limit, at which Debezium cuts a topic.
 const MAX_TOPIC_BYTES: usize = 249;
@@ -28,12 +29,17 @@ pub(crate) fn fill(template: &str, relation: &Relation, op: &str) -> String {
 }
 
 /// Fills the template of a topic. Its own text stays, because it may be meant for another broker.
-pub(crate) fn fill_topic(template: &str, relation: &Relation, envelope: Envelope) -> String {
-    if envelope == Envelope::Native {
-        return fill(template, relation, "");
+pub(crate) fn fill_topic(
+    template: &str,
+    names: [&str; 2],
+    envelope: Envelope,
+    edition: &Edition,
+) -> String {
+    if envelope == Envelope::Native || edition.is_first() {
+        return fill_names(template, names, MAX_NAME_BYTES);
     }
-    let schema = to_topic_part(&relation.namespace);
-    fill_names(template, [&schema, &to_topic_part(&relation.name)], MAX_TOPIC_BYTES)
+    let [schema, table] = names.map(to_topic_part);
+    fill_names(template, [&schema, &table], MAX_TOPIC_BYTES)
 }
 
 /// Replaces what Kafka refuses in a topic. Like Debezium, it counts in units of UTF-16.

@@ -19,6 +19,7 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::{self, TableInfo};
 use crate::config::{ApplyOn, ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::edition::Edition;
 use crate::entry_checks::EntryCheck;
 use crate::former_relays::{self, COMMENT_SUFFIX};
 use crate::history;
@@ -151,6 +152,7 @@ pub(crate) struct Selection {
     publications: Vec<PublicationInfo>,
     version: i32,
     has_former_relay: bool,
+    edition: Edition,
 }
 
 impl Selection {
@@ -217,7 +219,7 @@ pub fn plan_tables<'a>(
 ) -> BoxFuture<'a, Result<Plan>> {
     Box::pin(async move {
         let connections = Connections::new(database)?;
-        let names = build_names(database);
+        let names = build_names(database).with_substitutes(&connections).await?;
         let config = config.clone().complete(names.outbox())?;
         let exclude = config.exclude.as_slice().into();
         PublicationSetup { connections: &connections, names: &names, config: &config, exclude }
@@ -259,8 +261,9 @@ pub(crate) async fn check_new_filters(
         return Ok(());
     }
     let PublicationSetup { connections, names, config, .. } = PublicationSetup::new(shared);
+    let settings = (config, &Edition::read(connections, names, config).await?);
     let (mut chosen, _) =
-        selection::choose(connections, (names, Some(names)), config, (rules, exclude)).await?;
+        selection::choose(connections, (names, Some(names)), settings, (rules, exclude)).await?;
     chosen.retain(|_, table| is_new(&table.rule));
     let ids: Vec<u32> = chosen.keys().copied().collect();
     for facts in shared.describe(&ids).await? {
@@ -349,8 +352,10 @@ impl<'a> PublicationSetup<'a> {
         let has_former_relay =
             stored.is_some() && former_relays::is_connected(connections, names).await?;
         let present = member::list_present(connections, &config.list_publications()).await?;
+        let edition = Edition::read(connections, names, config).await?;
+        let entries = (rules, &*self.exclude);
         let (mut chosen, refused) =
-            selection::choose(connections, (names, stored), config, (rules, &self.exclude)).await?;
+            selection::choose(connections, (names, stored), (config, &edition), entries).await?;
         let is_unwanted = |id: &u32| scope == Scope::All && !chosen.contains_key(id);
         let mut selection = Selection {
             matched: Vec::new(),
@@ -360,6 +365,7 @@ impl<'a> PublicationSetup<'a> {
             version: publications.first().map_or(0, |found| found.version),
             publications,
             has_former_relay,
+            edition,
         };
         selection.unwanted.sort_unstable();
         let is_in_scope = |id: &u32| {
@@ -417,7 +423,9 @@ impl<'a> PublicationSetup<'a> {
         let is_on_server = rule.apply_on == ApplyOn::Server;
         // Such a relay would send what the filter excludes, or read the whole table again.
         let waits = selection.has_former_relay;
-        let keeps_filter = waits && (has_filter || !selection.is_closed_to_former_relays());
+        // Moving a filter shuts the first release out for good, so its owner must ask for that.
+        let keeps_filter = waits && (has_filter || !selection.is_closed_to_former_relays())
+            || has_filter && selection.edition.is_first();
         let filter = rule.filter.clone().filter(|_| is_on_server || keeps_filter);
         let held = member::list_held(&facts, rule, present, version);
         let held_note = held.first().map(|column| describe_held(&column.name));
@@ -451,7 +459,8 @@ impl<'a> PublicationSetup<'a> {
         let is_placed = matches!(present, [one] if one.publication == publication);
         let is_changed =
             !is_placed || has_list != is_listed || has_filter != wanted.filter.is_some();
-        let keys = KeyAdvice::new(&facts, rule, (self.config, version), partitions);
+        let keys =
+            KeyAdvice::new(&facts, rule, (self.config, &selection.edition, version), partitions);
         let problem = find_problem(&facts, rule, version, &keys)
             .or_else(|| held_note.clone().filter(|_| !can_list))
             .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&facts)));
@@ -461,7 +470,7 @@ impl<'a> PublicationSetup<'a> {
         let mut notes = [keys.list_notes(), list_notes(&facts, rule, version)].concat();
         notes.extend(held_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
         notes.extend(wanted.describe_widened(present).filter(|_| is_on_server).map(Notice::from));
-        notes.extend(describe_server_form(&wanted, rule, waits, (has_list, has_filter)));
+        notes.extend(describe_server_form(&wanted, rule, selection, (has_list, has_filter)));
         let present = match present {
             [one] if !is_narrowed => Some(one.publication),
             _ => None,
@@ -529,7 +538,7 @@ impl<'a> PublicationSetup<'a> {
         let store = EntryCheck { connections, names, config, rules, exclude }.plan_store().await?;
         let selection = self.select(rules, Scope::All).await?.check()?;
         let mut script = self.build_script(&selection).await?;
-        script.setup.extend(store);
+        script.setup.extend(store.into_iter().chain(selection.edition.format_store(names)));
         Ok((selection, script))
     }
 
@@ -584,7 +593,7 @@ fn describe_owner(facts: &TableInfo) -> String {
 fn describe_server_form(
     wanted: &WantedMember,
     rule: &TableConfig,
-    has_former_relay: bool,
+    selection: &Selection,
     had: (bool, bool),
 ) -> Option<Notice> {
     let has = (wanted.columns.is_some(), wanted.filter.is_some());
@@ -592,7 +601,10 @@ fn describe_server_form(
         (had != has).then_some("run postrider init to apply the settings in the relay instead")?
     } else if rule.apply_on == ApplyOn::Server {
         "after you add a column, run postrider init. With apply_on = \"relay\" none of this applies"
-    } else if has_former_relay {
+    } else if has.1 && selection.edition.is_first() {
+        "the filter stays in edition 1; set edition = 2 and run postrider init to apply it in the \
+         relay, after which release 1516d68 can no longer read this source"
+    } else if selection.has_former_relay {
         "it stays while a relay of an earlier release is connected; run postrider init when all \
          relays are upgraded"
     } else {

@@ -1,7 +1,8 @@
 //! Which columns are the key that a table's events show.
 //!
 //! The entry's `key` comes first, then the replica identity's index, the primary key, and a unique
-//! index. The log names only the replica identity; all else is as the catalog has it now.
+//! index, which the first edition leaves out. The log names only the replica identity; all else is
+//! as the catalog has it now.
 //! Invariant: a further unique index does not change a key, and a key that the relay picks from one
 //! never shows a column that the entry leaves out.
 
@@ -22,6 +23,7 @@ pub(crate) struct KeyChoice<'a> {
     /// The columns that are hidden although the entry does not name them.
     pub(crate) inherited: &'a [String],
     pub(crate) is_debezium: bool,
+    pub(crate) is_first_edition: bool,
 }
 
 impl KeyChoice<'_> {
@@ -52,6 +54,13 @@ impl KeyChoice<'_> {
 
     fn find_own(&self) -> Option<Vec<String>> {
         let identity = self.select(|column| column.key && self.relation.replica_identity != b'f');
+        if self.is_first_edition {
+            return match self.now {
+                _ if !identity.is_empty() => Some(identity),
+                Some(facts) if facts.key.is_empty() => None,
+                now => now.and_then(|facts| self.fit(&facts.key)).or(self.fit(self.previous)),
+            };
+        }
         let primary = self.list_indexes().find(|index| index.is_primary);
         if !identity.is_empty() {
             // Debezium takes the primary key even if a delete lacks it.

@@ -36,8 +36,8 @@ BEGIN
                 AND CASE c.relreplident WHEN 'i' THEN i.indisreplident ELSE i.indisprimary END)
     LOOP
         RAISE 'the filter of % uses column %, which is not in its replica identity, so its updates'
-            ' would fail; filter by the key, or use apply_on = \"relay\" once every relay is'
-            ' upgraded', one.name, one.attname;
+            ' would fail; filter by the key, or use apply_on = \"relay\" and edition = 2 once every'
+            ' relay is upgraded', one.name, one.attname;
     END LOOP;
 END
 $do$";

@@ -15,15 +15,22 @@ use tokio_postgres::types::Type;
 use crate::catalog::TableInfo;
 use crate::codes;
 use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::edition::Edition;
 use crate::history::{self, TableHistory};
 use crate::matching::{describe_excluded_partition, find_entry, is_excluded};
+use crate::names::fill_topic;
+use crate::topics::{TableTopic, TopicOwners};
 
-/// What an entry can match: not the system's tables, nor Postrider's own (`$1`). The last two
-/// columns say whether this role, and whether the owner of publication `$2`, may publish it.
+/// What an entry can match: not the system's tables, nor Postrider's own (`$1`). The first two
+/// booleans say whether this role, and whether the owner of publication `$2`, may publish it. The
+/// third says whether it is published.
 const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind::text,
         CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END,
         pg_has_role(c.relowner, 'USAGE') AND coalesce(pg_has_role(p.pubowner, 'USAGE'), true),
-        coalesce(pg_has_role(p.pubowner, c.relowner, 'USAGE'), false)
+        coalesce(pg_has_role(p.pubowner, c.relowner, 'USAGE'), false),
+        c.oid IN (SELECT r.prrelid FROM pg_publication_rel AS r JOIN pg_publication AS o
+            ON o.oid = r.prpubid AND o.pubname IN ($2, $2 || '_inserts')),
+        n.nspname::text, c.relname::text
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
     LEFT JOIN pg_publication AS p ON p.pubname = $2
     WHERE c.relkind IN ('r', 'p', 'f', 'm', 'v') AND c.relpersistence <> 't'
@@ -116,6 +123,9 @@ struct Candidate {
     root: Option<u32>,
     can_publish: bool,
     can_owner_publish: bool,
+    is_published: bool,
+    /// The schema and the table.
+    names: [String; 2],
 }
 
 /// A table that an entry matches.
@@ -135,7 +145,7 @@ pub(crate) struct ChosenTable {
 pub(crate) async fn choose(
     connections: &Connections,
     (names, stored): (&Names, Option<&Names>),
-    config: &ChangesConfig,
+    (config, edition): (&ChangesConfig, &Edition),
     (rules, exclude): (&TableConfigs, &[String]),
 ) -> Result<(HashMap<u32, ChosenTable>, Vec<UncapturedTable>)> {
     let candidates = list_candidates(connections, names, config).await?;
@@ -149,11 +159,18 @@ pub(crate) async fn choose(
     let mut chosen = HashMap::new();
     for table in &tables {
         let history = histories.remove(&table.id).unwrap_or_default();
-        let Some(rule) = find_entry(rules, &[&table.name], &history.parents) else { continue };
+        let find = |is_first| find_entry(rules, &[&table.name], &history.parents, is_first);
+        let own = find(edition.is_first());
+        let is_held_back = own.is_none();
+        let Some(rule) = own.or_else(|| find(false)) else { continue };
         let is_exact = exact().any(|name| *name == table.name);
         let is_excluded = is_excluded(exclude, &[&table.name], &history);
         let problem = match &*table.kind {
             _ if is_excluded => "`exclude` matches its parent; remove the entry or that pattern",
+            _ if is_held_back => {
+                "it inherits from a captured table, but in edition 1 it needs a [[source.table]] \
+                 of its own; add one, or set edition = 2 to send all such tables"
+            }
             "v" => "it is a view, which has no rows of its own; capture the tables that it reads",
             "m" => "the server publishes no materialized view; capture the tables that it reads",
             "f" => "it is a foreign table, whose rows are elsewhere; capture them there",
@@ -183,7 +200,37 @@ pub(crate) async fn choose(
             uncaptured.extend(judge_partition(partition, root, rules));
         }
     }
+    uncaptured.extend(remove_collisions(&mut chosen, tables, config, edition));
     Ok((chosen, uncaptured))
+}
+
+/// Removes each table that would get another one's topic by accident. A published one comes first.
+fn remove_collisions(
+    chosen: &mut HashMap<u32, ChosenTable>,
+    mut tables: Vec<&Candidate>,
+    config: &ChangesConfig,
+    edition: &Edition,
+) -> Vec<UncapturedTable> {
+    tables.retain(|table| table.kind != "p" || config.partition_name == PartitionName::Root);
+    tables.sort_by_key(|table| !table.is_published);
+    let mut owners = TopicOwners::default();
+    let mut refused = Vec::new();
+    for table in tables {
+        let Some(template) = chosen.get(&table.id).map(|one| &*one.rule.topic) else { continue };
+        let names = table.names.each_ref().map(String::as_str);
+        let topic = &fill_topic(template, names, config.envelope, edition);
+        let own = TableTopic { id: table.id, names, template, topic };
+        let Some(problem) = owners.find_collision(own) else {
+            owners.add(own);
+            continue;
+        };
+        chosen.remove(&table.id);
+        // Skipping it would end the capture of a published table, so `init` must fail.
+        let kind = UncapturedKind::Unpublished;
+        let unfit = UncapturedTable::unfit(&table.name, kind, false, &problem);
+        refused.push(UncapturedTable { is_exact: true, ..unfit });
+    }
+    refused
 }
 
 /// A partition is published with its root, or not at all.
@@ -219,6 +266,8 @@ async fn list_candidates(
             root: row.cell(3)?,
             can_publish: row.cell(4)?,
             can_owner_publish: row.cell(5)?,
+            is_published: row.cell(6)?,
+            names: [row.cell(7)?, row.cell(8)?],
         })
     };
     rows.iter().map(read).collect()

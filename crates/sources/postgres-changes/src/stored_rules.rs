@@ -78,11 +78,13 @@ pub(crate) struct TableNames {
     pub(crate) parents: Vec<String>,
     /// The partitioned tables above it.
     pub(crate) levels: Vec<String>,
+    pub(crate) is_first_edition: bool,
 }
 
 impl TableNames {
     pub(crate) fn find<'a>(&self, rules: &'a TableConfigs) -> Option<Cow<'a, TableConfig>> {
-        find_entry(rules, &self.own.each_ref().map(String::as_str), &self.parents)
+        let own = self.own.each_ref().map(String::as_str);
+        find_entry(rules, &own, &self.parents, self.is_first_edition)
     }
 
     fn is_excluded(&self, exclude: &[String]) -> bool {

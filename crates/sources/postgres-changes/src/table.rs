@@ -5,7 +5,7 @@
 //! Invariant: the stream and a snapshot build a table here alike, so a row is the same for both. No
 //! hidden value is ever written.
 
-use hmac::{Hmac, KeyInit, Mac};
+use hmac::{Hmac, Mac};
 use postrider_core::{Error, EventType, Result, Topic};
 use postrider_postgres_replication::Value;
 use postrider_postgres_replication::pgoutput::{Column, Relation};
@@ -15,6 +15,7 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::{KeyInfo, TableInfo};
 use crate::config::{ChangesConfig, Envelope, TableConfig};
+use crate::edition::{Edition, format_fingerprint};
 use crate::former_columns::TablePast;
 use crate::key_form::choose_key_order;
 use crate::layout::Layout;
@@ -139,14 +140,9 @@ fn list_inherited(
     names.filter(|name| !rule.columns.contains(name)).cloned().collect()
 }
 
-fn create_hasher(config: &ChangesConfig) -> Option<Hmac<Sha256>> {
-    Hmac::new_from_slice(config.hash_secret.as_ref()?.expose().as_bytes()).ok()
-}
-
-fn describe_form(config: &ChangesConfig, hasher: Option<Hmac<Sha256>>) -> String {
-    let hash = hasher.map(|hasher| hasher.finalize().into_bytes()[..4].to_vec());
+fn describe_form(config: &ChangesConfig, hasher: Option<&Hmac<Sha256>>) -> String {
     let modes = config.to_modes().describe();
-    format!("{:?} {:?} {:02x?}{modes}", config.envelope, config.bigint, hash.unwrap_or_default())
+    format!("{:?} {:?} {}{modes}", config.envelope, config.bigint, format_fingerprint(hasher))
 }
 
 fn to_label(name: &str) -> Vec<u8> {
@@ -161,7 +157,7 @@ impl Table {
     /// # Errors
     /// `Permanent` if a column of the key is hidden and can't be hashed.
     pub(crate) async fn build(
-        shared: &SharedState,
+        (shared, edition): (&SharedState, &Edition),
         relation: &Relation,
         now: Option<&TableInfo>,
         rule: &TableConfig,
@@ -169,16 +165,21 @@ impl Table {
     ) -> Result<Self> {
         let previous = past.schema.as_ref();
         let envelope = shared.config.envelope;
-        let hasher = create_hasher(&shared.config);
+        let hasher = shared.config.hash_secret.as_ref().and_then(|one| edition.create_hasher(one));
         let mut schema = TableSchema {
             name: format!("{}.{}", relation.namespace, relation.name),
-            topic: fill_topic(&rule.topic, relation, envelope),
-            form: describe_form(&shared.config, hasher.clone().filter(|_| !rule.hash.is_empty())),
+            topic: fill_topic(
+                &rule.topic,
+                [&relation.namespace, &relation.name],
+                envelope,
+                edition,
+            ),
+            form: describe_form(&shared.config, hasher.as_ref().filter(|_| !rule.hash.is_empty())),
             inherited: list_inherited(relation, rule, previous),
             ..TableSchema::default()
         };
         schema.follow_renames(relation, now, rule, previous);
-        schema.choose_key(&shared.config, relation, now, rule, past)?;
+        schema.choose_key((&shared.config, edition), relation, now, rule, past)?;
         past.hide_gone_columns(&mut schema, relation, now, rule);
         let mut visibilities = Vec::new();
         let mut types = Vec::new();
@@ -225,12 +226,17 @@ impl Table {
             hasher,
             schema,
         };
-        table.arrange_key(now, previous);
+        table.arrange_key(now, previous, edition);
         if table.is_debezium { table.add_layout(shared, relation).await } else { Ok(table) }
     }
 
-    fn arrange_key(&mut self, now: Option<&TableInfo>, previous: Option<&TableSchema>) {
-        if self.is_debezium {
+    fn arrange_key(
+        &mut self,
+        now: Option<&TableInfo>,
+        previous: Option<&TableSchema>,
+        edition: &Edition,
+    ) {
+        if self.is_debezium && (!edition.is_first() || !self.rule.key.is_empty()) {
             let declared = list_declared(now, &self.rule, &self.schema.key);
             let has_two = self.columns.iter().any(|one| one.is_key && one.kind.has_two_texts());
             self.schema.key_order =
@@ -369,7 +375,7 @@ impl TableSchema {
     /// Comes after the hidden columns are known.
     fn choose_key(
         &mut self,
-        config: &ChangesConfig,
+        (config, edition): (&ChangesConfig, &Edition),
         relation: &Relation,
         now: Option<&TableInfo>,
         rule: &TableConfig,
@@ -380,7 +386,10 @@ impl TableSchema {
         let previous = sent.or(now.is_none().then_some(&past.key)).unwrap_or_default();
         let is_debezium = config.envelope != Envelope::Native;
         let inherited = &self.inherited;
-        self.key = KeyChoice { relation, now, rule, previous, inherited, is_debezium }.choose()?;
+        let is_first_edition = edition.is_first();
+        self.key =
+            KeyChoice { relation, now, rule, previous, inherited, is_debezium, is_first_edition }
+                .choose()?;
         Ok(())
     }
 

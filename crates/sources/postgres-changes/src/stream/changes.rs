@@ -341,8 +341,8 @@ impl Stream<'_> {
                 return Ok(());
             }
             output.report(Error::transient(format!(
-                "table {:?} was truncated, or a row's key columns changed; that event waits for \
-                 {count} dead letters, so requeue or skip them",
+                "table {:?} was truncated, or its key or a row's key columns changed; that event \
+                 waits for {count} dead letters, so requeue or skip them",
                 table.name
             )));
             tokio::time::sleep(DEAD_LETTER_POLL_INTERVAL).await;

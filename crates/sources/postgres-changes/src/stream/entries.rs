@@ -17,11 +17,13 @@ use crate::config::SnapshotMode;
 use crate::former_columns::TablePast;
 use crate::guard::{EntryUse, RuleView};
 use crate::history::TableHistory;
+use crate::names::fill_topic;
 use crate::privacy::fold;
 use crate::row_key::is_sent;
 use crate::shared::lock;
 use crate::stored_rules::TableNames;
 use crate::table::{Table, Visibility};
+use crate::topics::{TableTopic, TopicOwners};
 
 impl Stream<'_> {
     pub(super) fn has_new_rules(&self) -> bool {
@@ -62,6 +64,7 @@ impl Stream<'_> {
             ],
             parents: history.parents.iter().cloned().chain(renamed).collect(),
             levels: history.levels.iter().cloned().collect(),
+            is_first_edition: self.edition.is_first(),
         };
         let schema = self.states.get(&id).and_then(|state| state.schema.as_ref());
         let key = schema.map(|schema| schema.key.clone()).unwrap_or_default();
@@ -121,6 +124,30 @@ impl Stream<'_> {
         self.save(id);
     }
 
+    /// Returns the topics that these tables get from the entries in force.
+    pub(super) fn list_topics(&self, tables: &[PublishedTable]) -> TopicOwners {
+        let mut owners = TopicOwners::default();
+        for PublishedTable { id, name, root, names, .. } in tables {
+            let rule =
+                self.histories.get(id).and_then(|one| self.find_rule(*id, [name, root], one));
+            let Some(template) = rule.as_ref().map(|rule| &*rule.topic) else { continue };
+            let names = names.each_ref().map(String::as_str);
+            let topic = &fill_topic(template, names, self.shared.config.envelope, &self.edition);
+            owners.add(TableTopic { id: *id, names, template, topic });
+        }
+        owners
+    }
+
+    /// Refuses a table that a rename or an earlier release has given another table's topic.
+    fn check_topic(&self, table: &Table, relation: &Relation) -> Result<()> {
+        let names = [&*relation.namespace, &*relation.name];
+        let template = &table.rule.topic;
+        let own = TableTopic { id: table.id, names, template, topic: &table.schema.topic };
+        let Some(problem) = self.topics.find_collision(own) else { return Ok(()) };
+        Err(Error::permanent(format!("the rows of table {:?} wait: {problem}", table.schema.name))
+            .with_code(codes::TABLES_ENTRY))
+    }
+
     /// Allows rows to be encoded by `table`, and records that they are.
     ///
     /// # Errors
@@ -147,6 +174,7 @@ impl Stream<'_> {
         let names: Vec<&str> = names.map(String::as_str).collect();
         self.rules.check_overruled(&table.rule, &names, &shown, &used.key)?;
         check_protected(table, relation, now, &shown)?;
+        self.check_topic(table, relation)?;
         self.pages.output.progress.guard.record(used);
         Ok(())
     }

@@ -37,6 +37,7 @@ use uuid::Uuid;
 
 use crate::checkpoints::StoredState;
 use crate::config::TableConfigs;
+use crate::edition::Edition;
 use crate::envelope::{Encoder, EventOrigin, EventStamp};
 use crate::history::TableHistory;
 use crate::output::{Output, PageBuilder};
@@ -44,6 +45,7 @@ use crate::shared::{SharedState, StateUpdate};
 use crate::slot::SessionStart;
 use crate::state::TableState;
 use crate::table::Table;
+use crate::topics::TopicOwners;
 use memory::{FilterQueue, FootprintWatch, InsertedKeys, RowFilter};
 use old_rows::PartitionIdentities;
 use schedule::SnapshotScheduler;
@@ -113,6 +115,9 @@ pub(crate) struct Stream<'a> {
     transaction: Option<Transaction>,
 
     rules: Arc<TableConfigs>,
+    edition: Edition,
+    /// Of the followed tables, as of the last look at the catalog.
+    topics: TopicOwners,
     described: HashMap<u32, RelationState>,
     partitions: PartitionIdentities,
     /// Of the published tables, as of the last look at the catalog.
@@ -152,6 +157,8 @@ impl<'a> Stream<'a> {
             limit,
             transaction: None,
             rules: shared.rules(),
+            edition: Edition::default(),
+            topics: TopicOwners::default(),
             described: HashMap::new(),
             partitions: PartitionIdentities::default(),
             histories: HashMap::new(),
@@ -171,6 +178,10 @@ impl<'a> Stream<'a> {
     /// Looks at the tables. A consumer that can't resume gets its first position, and with it a
     /// snapshot of each table.
     pub(crate) async fn begin(&mut self, start: &SessionStart) -> Result<()> {
+        let store = &self.shared.store;
+        self.edition =
+            Edition::read(store.connections(), store.names(), &self.shared.config).await?;
+        self.edition.store_if_missing(store.connections(), store.names()).await?;
         if self.pages.output.sent.is_some_and(|place| place.system != self.system.system) {
             self.forget_other_cluster().await?;
         }

@@ -72,7 +72,8 @@ impl Stream<'_> {
         let names = [&*name, now.map_or("", |facts| &facts.root)];
         let Some(rule) = self.find_rule(relation.id, names, &history) else { return Ok(None) };
         let past = self.find_past(relation.id, names, &history);
-        let table = Table::build(&self.shared, relation, now, &rule, &past).await?;
+        let table =
+            Table::build((&self.shared, &self.edition), relation, now, &rule, &past).await?;
         self.admit(&table, relation, now, &history).await?;
         Ok(Some(Arc::new(table)))
     }
@@ -204,6 +205,7 @@ impl Stream<'_> {
                 tables.push(member);
             }
         }
+        self.topics = self.list_topics(&tables);
         Box::pin(self.compare_footprints(&tables, &Look { horizon, overview, end })).await?;
         tables.iter().for_each(|member| self.follow_lists(member));
         self.left.retain(|id, _| !followed.contains(id));

@@ -8,6 +8,7 @@
 mod blocked;
 mod conformance;
 mod debezium;
+mod editions;
 mod events;
 mod field;
 mod filter;

@@ -1,0 +1,152 @@
+//! Which release's rules decide a source's tables, topics, keys and hashes.
+//!
+//! Consumers depend on all four, so a source keeps the rules that it started with until its owner
+//! sets `edition`. The first edition is that of release 1516d68.
+//! Invariant: the edition is stored before this program rewrites any table's state, because only
+//! that state tells which release started the source.
+
+use hmac::{Hmac, KeyInit, Mac};
+use postrider_core::{Error, Result, Secret};
+use postrider_postgres_session::{Connections, ReadCell, only_row, quote_literal};
+use postrider_store_postgres::tables::Names;
+use serde::{Deserialize, Serialize};
+use sha2::Sha256;
+
+use crate::catalog::parse_row;
+use crate::codes;
+use crate::config::ChangesConfig;
+use crate::history::{can_read, has_records};
+
+const FIRST: u64 = 1;
+const LATEST: u64 = 2;
+const PLACE: &str = "read the source's edition";
+
+const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
+    WHERE s.outbox = {outbox_text} AND s.kind = 'edition' AND s.relation = 0";
+
+/// Whether the first release, and whether a later one, has written the state of a captured table;
+/// then the first one's forms. Only later releases write `lists`. It locks no row.
+const DETECT: &str = "SELECT coalesce(bool_or(t.is_first), false),
+        coalesce(bool_or(NOT t.is_first), false),
+        coalesce(array_agg(DISTINCT t.form) FILTER (WHERE t.is_first AND t.form <> ''), '{}')
+    FROM (SELECT s.state -> 'lists' IS NULL AS is_first, s.state -> 'schema' ->> 'form' AS form
+        FROM {schema}.change_state AS s
+        WHERE s.outbox = {outbox_text} AND s.state ->> 'membership' IS NOT NULL) AS t";
+
+/// Locks only that row. A script may run before Postrider's tables exist.
+const STORE: &str = "DO $do$
+BEGIN
+    IF EXISTS (SELECT FROM pg_class
+        WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'change_setup')
+    THEN
+        INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
+        VALUES ({outbox_text}, 'edition', 0, current_setting('postrider.edition')::json)
+        ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state;
+    END IF;
+END
+$do$";
+
+/// Locks only that row.
+const STORE_IF_MISSING: &str = "INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
+    VALUES ({outbox_text}, 'edition', 0, $1::json) ON CONFLICT DO NOTHING";
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Edition {
+    number: u64,
+    /// Each `TableSchema::form` that the first release has left. They show its key for hashing.
+    forms: Vec<String>,
+    /// The number in the database, which the settings may overrule.
+    #[serde(skip)]
+    stored: Option<u64>,
+}
+
+impl Edition {
+    /// Returns the edition of the settings, or else the stored one, or else the sinks' own.
+    ///
+    /// # Errors
+    /// `Permanent` if the sinks differ and the settings do not decide.
+    pub(crate) async fn read(
+        connections: &Connections,
+        names: &Names,
+        config: &ChangesConfig,
+    ) -> Result<Self> {
+        if has_records(connections, names).await?
+            && let Some(row) = connections.query(PLACE, &names.fill(LOAD), &[]).await?.first()
+        {
+            let Self { number, forms, .. } = parse_row(row)?;
+            let stored = Some(number);
+            return Ok(Self { number: config.edition.unwrap_or(number), forms, stored });
+        }
+        let mut edition = Self { number: config.edition.unwrap_or(LATEST), ..Self::default() };
+        if can_read(connections, names, "change_state").await? {
+            let rows = connections.query(PLACE, &names.fill(DETECT), &[]).await?;
+            let row = only_row(&rows)?;
+            edition.forms = row.cell(2)?;
+            if config.edition.is_none() && row.cell(0)? {
+                if row.cell(1)? {
+                    return Err(describe_mixed_sinks());
+                }
+                edition.number = FIRST;
+            }
+        }
+        Ok(edition)
+    }
+
+    /// Returns whether children need their own entry, topics have the names as they are, and only
+    /// the replica identity or the primary key gives a key.
+    pub(crate) fn is_first(&self) -> bool {
+        self.number == FIRST
+    }
+
+    fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("a number and texts")
+    }
+
+    /// Returns what `init` runs to store it, unless it is stored. They need one transaction.
+    pub(crate) fn format_store(&self, names: &Names) -> Vec<String> {
+        if self.stored == Some(self.number) {
+            return Vec::new();
+        }
+        let text = quote_literal(&self.to_json());
+        vec![format!("SET LOCAL postrider.edition = {text}"), names.fill(STORE)]
+    }
+
+    /// Stores it, if no `init` has. That is so after a migration tool's upgrade.
+    pub(crate) async fn store_if_missing(
+        &self,
+        connections: &Connections,
+        names: &Names,
+    ) -> Result<()> {
+        if self.stored.is_none() {
+            let params = [(&self.to_json() as _, tokio_postgres::types::Type::TEXT)];
+            connections.query("store the edition", &names.fill(STORE_IF_MISSING), &params).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the hasher for a secret. The first release read some secrets differently; if the
+    /// stored forms show that reading of this very secret, it stays.
+    pub(crate) fn create_hasher(&self, secret: &Secret) -> Option<Hmac<Sha256>> {
+        let create = |key: &str| Hmac::<Sha256>::new_from_slice(key.as_bytes()).ok();
+        let was_used = |hasher: &Hmac<Sha256>| {
+            let fingerprint = format_fingerprint(Some(hasher));
+            self.forms.iter().any(|form| form.contains(&fingerprint))
+        };
+        secret.expose_verbatim().and_then(create).filter(was_used).or(create(secret.expose()))
+    }
+}
+
+/// Returns the part of a stored form that changes with the key for hashing.
+pub(crate) fn format_fingerprint(hasher: Option<&Hmac<Sha256>>) -> String {
+    let hash = hasher.map(|hasher| hasher.clone().finalize().into_bytes()[..4].to_vec());
+    format!("{:02x?}", hash.unwrap_or_default())
+}
+
+fn describe_mixed_sinks() -> Error {
+    Error::permanent(
+        "edition: release 1516d68 last ran some sinks of this source, and a later release the \
+         others, so they have had different tables, topics or keys; in [source], set edition = 1 \
+         for the rules of 1516d68, or edition = 2 for the later ones",
+    )
+    .with_code(codes::TABLES_ENTRY)
+}
