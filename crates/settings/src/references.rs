@@ -43,28 +43,37 @@ pub fn resolve(
         Some(("file", "")) => {
             Err("\"file:\" is not followed by a path; write \"file:PATH\"".to_owned())
         }
-        _ if has_misplaced_reference(text) => {
+        _ if has_misplaced_reference(text, folder) => {
             Err("env: and file: stand only for a whole value; inside a text, write ${NAME}".into())
         }
         _ if lookup == Lookup::Leave && has_reference(text) => Ok(None),
         Some(("env", name)) => Ok(Some(Secret::new(read_variable(name)?))),
         Some(("file", path)) => {
             let file = folder.join(fill_in("", path, &read_variable)?);
-            Ok(Some(Secret::new(read_value_file(&file)?).with_file(&file)))
+            let secret = Secret::new(read_value_file(&file)?).with_file(&file);
+            let Ok(verbatim) = std::fs::read_to_string(&file) else { return Ok(Some(secret)) };
+            Ok(Some(secret.with_verbatim(verbatim.trim_end_matches(['\n', '\r']))))
         }
-        _ => Ok(Some(Secret::new(fill_in(key, text, &read_variable)?))),
+        _ => Ok(Some(Secret::new(fill_in(key, text, &read_variable)?).with_verbatim(text))),
     }
 }
 
-/// Looks only where a credential stands: elsewhere, `app:env:PROD` is an ordinary name.
-fn has_misplaced_reference(text: &str) -> bool {
-    let text = text.to_ascii_lowercase();
-    text.match_indices("env:").chain(text.match_indices("file:")).any(|(at, _)| {
-        let (before, after) = text.split_at(at);
+/// Looks only where a credential stands: elsewhere, `app:env:PROD` is an ordinary name. A password
+/// may begin with `env:` or `file:` too, so only the name of a variable or file that exists counts.
+fn has_misplaced_reference(text: &str, folder: &Path) -> bool {
+    let lower = text.to_ascii_lowercase();
+    lower.match_indices("env:").chain(lower.match_indices("file:")).any(|(at, prefix)| {
+        let (before, after) = lower.split_at(at);
         let is_in_login = is_url(before) && before.matches('/').count() == 2 && after.contains('@');
-        ["bearer ", "basic ", "token "].contains(&before)
+        let is_credential = ["bearer ", "basic ", "token "].contains(&before)
             || ["password=", "pwd="].iter().any(|name| before.ends_with(name))
-            || (is_in_login && before.ends_with(':'))
+            || (is_in_login && before.ends_with(':'));
+        let name = text[at + prefix.len()..].split(['@', ';', '&', ' ']).next().unwrap_or_default();
+        let exists = || match prefix {
+            "env:" => std::env::vars_os().any(|(known, _)| known == name),
+            _ => folder.join(name).is_file(),
+        };
+        is_credential && exists()
     })
 }
 
@@ -110,8 +119,13 @@ mod tests {
 
     #[test]
     fn a_reference_in_place_of_a_credential_is_never_sent_as_it_stands() {
-        for text in ["Bearer env:A", "postgres://u:env:A@h/d", "Server=h;Password=file:a"] {
-            assert!(resolve(text, Path::new(""), Lookup::Leave).is_err(), "{text}");
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        std::fs::write(folder.path().join("a"), "hunter2").expect("written");
+        for text in ["Bearer env:PATH", "postgres://u:env:PATH@h/d", "Server=h;Password=file:a"] {
+            assert!(resolve(text, folder.path(), Lookup::Leave).is_err(), "{text}");
+        }
+        for text in ["Bearer env:9x", "postgres://u:env:9x@h/d", "host=h password=file:9x"] {
+            assert_eq!(resolve(text, folder.path(), Lookup::Leave), Ok(Some(text.into())));
         }
         for text in ["app:env:PROD", "redis://env:pw@h", "https://h/a:env:b@c"] {
             assert_eq!(resolve(text, Path::new(""), Lookup::Leave), Ok(Some(text.into())));

@@ -2,14 +2,15 @@
 //!
 //! Two underscores separate the levels, because keys have single ones, and so do the variables that
 //! Kubernetes sets for a service named `postrider-admin`.
-//! Invariant: such a variable is used or refused, never ignored, and no error repeats its value.
+//! Invariant: a variable that names a section is used or refused, never ignored. No error repeats a
+//! variable's value.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
 use postrider_core::{Notice, codes};
-use postrider_settings::{ENVIRONMENT, Problem, Problems};
+use postrider_settings::{ENVIRONMENT, Problem, Problems, nearest};
 use toml::{Table, Value};
 
 const PREFIX: &str = "POSTRIDER_";
@@ -19,22 +20,35 @@ const SECTIONS: [&str; 9] =
 /// The lists of tables. Their first entry needs no number.
 const LISTS: [&[&str]; 4] = [&["route"], &["sink"], &["source", "table"], &["serve", "reader"]];
 
-/// Returns the variables that hold settings.
+/// Returns the variables that count as settings when there is no file.
 pub(super) fn list_variables() -> BTreeMap<String, OsString> {
     let all =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-    all.filter(|(name, _)| name.starts_with(PREFIX) && name.contains("__")).collect()
+    let has_levels = |rest: &str| rest.contains("__") && !rest.starts_with('_');
+    all.filter(|(name, _)| name.strip_prefix(PREFIX).is_some_and(has_levels)).collect()
+}
+
+/// Returns whether a variable names one of the sections.
+pub(super) fn has_settings() -> bool {
+    list_variables().keys().any(|name| is_setting(name))
+}
+
+/// An application's own `POSTRIDER__ENABLED` or `POSTRIDER_CLIENT__URL` is no setting of ours.
+fn is_setting(name: &str) -> bool {
+    let section = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once("__"));
+    section.is_some_and(|(section, _)| SECTIONS.iter().any(|one| one.eq_ignore_ascii_case(section)))
 }
 
 /// Refuses variables beside a file, unless the file refers to them.
 pub(super) fn check_unused(file: &Path, text: &str) -> Result<(), Problems> {
     let remedy = "settings come from a file or from variables, not from both; unset it, refer to \
                   it in the file as \"env:NAME\", or use --config env:";
-    let unused = list_variables().into_keys().filter(|name| !text.contains(name));
+    let unused =
+        list_variables().into_keys().filter(|name| is_setting(name) && !text.contains(name));
     Problems::check(file, unused.map(|name| refuse(&name, remedy)).collect())
 }
 
-/// Warns of each variable that looks like a setting with one underscore, unless `text` uses it.
+/// Warns of each variable that looks like a misspelt setting, unless `text` uses it.
 pub(super) fn describe_misspelt(text: &str) -> Vec<Notice> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let describe = |name: String| {
@@ -48,14 +62,17 @@ pub(super) fn describe_misspelt(text: &str) -> Vec<Notice> {
 }
 
 fn correct_name(name: &str) -> Option<String> {
+    if let Some((section, key)) = name.strip_prefix(PREFIX)?.split_once("__") {
+        let meant = nearest(section, SECTIONS).filter(|_| !is_setting(name))?;
+        return Some(format!("{PREFIX}{meant}__{key}"));
+    }
     let (section, key) = name.strip_prefix(PREFIX)?.split_once('_')?;
     let is_of_kubernetes = key.ends_with("SERVICE_HOST") || key.split('_').any(|it| it == "PORT");
     let key = match key.split_once('_') {
         Some((number, key)) if number.parse::<usize>().is_ok() => &format!("{number}__{key}"),
         _ => key,
     };
-    (SECTIONS.contains(&section) && !name.contains("__") && !is_of_kubernetes)
-        .then(|| format!("{PREFIX}{section}__{key}"))
+    (SECTIONS.contains(&section) && !is_of_kubernetes).then(|| format!("{PREFIX}{section}__{key}"))
 }
 
 fn refuse(name: &str, text: &str) -> Problem {
@@ -200,6 +217,10 @@ mod tests {
         let correct = |name: &str| correct_name(&format!("{PREFIX}{name}"));
         assert_eq!(correct("SINK_MAX_RATE").as_deref(), Some("POSTRIDER_SINK__MAX_RATE"));
         assert_eq!(correct("SINK_1_URL").as_deref(), Some("POSTRIDER_SINK__1__URL"));
+        assert_eq!(correct("SORCE__URL").as_deref(), Some("POSTRIDER_SOURCE__URL"));
+        assert_eq!([correct("_ENABLED"), correct("CLIENT__URL")], [None, None]);
+        assert!(!is_setting("POSTRIDER__ENABLED") && !is_setting("POSTRIDER_CLIENT__URL"));
+        assert!(is_setting("POSTRIDER_Source__Url"));
         for name in ["LOG", "SINK__URL", "DB_URL", "ADMIN_PORT_80_TCP", "RELAY_EU_SERVICE_HOST"] {
             assert_eq!(correct(name), None);
         }

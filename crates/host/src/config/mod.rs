@@ -61,7 +61,7 @@ pub use typed::{normalize_level, parse_listen, parse_start};
 /// Returns `env:` in place of a missing `postrider.toml`, if variables hold settings.
 pub fn choose_file(file: PathBuf) -> PathBuf {
     let is_missing = file.ends_with("postrider.toml") && matches!(file.try_exists(), Ok(false));
-    if is_missing && !environment::list_variables().is_empty() { ENVIRONMENT.into() } else { file }
+    if is_missing && environment::has_settings() { ENVIRONMENT.into() } else { file }
 }
 
 /// Lets the file's kind of source prepare the program, which must not have started a thread yet.
