@@ -169,6 +169,11 @@ pub async fn filtered_events_are_counted_once_and_apart<H: StoreHarness>() {
     advance(&harness, &held, &sink, &records[6].position, 1).await;
     advance(&harness, &held, &consumer("other"), &records[6].position, 7).await;
     let kept = store.checkpoint(&sink, &only).await.expect("readable").expect("written");
+    let filtered = store.count_filtered().await.expect("counted");
+    if super::is_skipped::<H>("counts of filtered events", !filtered.is_empty()) {
+        assert_eq!(kept.published, 7, "such a store counts them as published");
+        return;
+    }
     assert_eq!(kept.published, 3);
-    assert_eq!(Vec::from_iter(store.count_filtered().await.expect("counted")), [(sink, 4)]);
+    assert_eq!(Vec::from_iter(filtered), [(sink, 4)]);
 }

@@ -101,6 +101,11 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// An open transaction of the application. Dropping it rolls it back.
     type Transaction: Send;
 
+    /// Whether the store must have what the traits leave optional: events for later, shared rates,
+    /// logs of attempts and counts of filtered events. If false, the behaviours of a capability
+    /// that the store lacks only print that they are skipped.
+    const REQUIRES_OPTIONAL: bool = false;
+
     /// Creates an empty store with this many partitions.
     async fn fresh(partitions: u32) -> Self;
 
@@ -159,6 +164,15 @@ pub(crate) const TTL: Duration = Duration::from_secs(60);
 pub(crate) const SHORT_TTL: Duration = Duration::from_millis(200);
 /// Longer than [`SHORT_TTL`].
 pub(crate) const PAST_SHORT_TTL: Duration = Duration::from_millis(250);
+
+/// Returns whether a behaviour is skipped, because the store lacks an optional capability.
+pub(crate) fn is_skipped<H: StoreHarness>(capability: &str, is_present: bool) -> bool {
+    assert!(is_present || !H::REQUIRES_OPTIONAL, "the store has no {capability}");
+    if !is_present {
+        eprintln!("skipped: the store has no {capability}");
+    }
+    !is_present
+}
 
 /// Appends in a transaction of its own.
 pub(crate) async fn append<H: StoreHarness>(harness: &H, events: &[NewEvent]) -> Vec<EventId> {

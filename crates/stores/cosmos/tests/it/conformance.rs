@@ -438,6 +438,7 @@ pub(crate) struct CosmosHarness(Fixture);
 impl StoreHarness for CosmosHarness {
     type Store = NumberedStore;
     type Transaction = Vec<NewEvent>;
+    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         Self(Fixture::new(partitions).await)

@@ -26,6 +26,7 @@ pub(crate) struct MemoryHarness {
 impl StoreHarness for MemoryHarness {
     type Store = MemoryStore;
     type Transaction = MemoryTransaction;
+    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let clock = Arc::new(ManualClock::default());

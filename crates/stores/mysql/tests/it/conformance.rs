@@ -24,6 +24,7 @@ struct Harness<const SERVER: usize>(Fixture);
 impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
     type Store = MySqlStore;
     type Transaction = Conn;
+    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let mut fixture = Fixture::quick(SERVERS[SERVER], partitions).await;

@@ -82,6 +82,7 @@ pub(crate) struct PostgresHarness<const VERSION: u32>(Fixture, PartitionId);
 impl<const VERSION: u32> StoreHarness for PostgresHarness<VERSION> {
     type Store = PostgresStore;
     type Transaction = OpenTransaction;
+    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let version = Version::ALL.into_iter().find(|version| version.major() == VERSION);

@@ -69,6 +69,7 @@ impl Drop for OpenTransaction {
 impl StoreHarness for SqliteHarness {
     type Store = SqliteStore;
     type Transaction = OpenTransaction;
+    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let fixture = Fixture::new(partitions).await;

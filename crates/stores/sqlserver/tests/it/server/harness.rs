@@ -75,6 +75,7 @@ impl Drop for SqlServerHarness {
 impl StoreHarness for SqlServerHarness {
     type Store = SqlServerStore;
     type Transaction = OpenTransaction;
+    const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let connection = std::env::var("POSTRIDER_TEST_SQLSERVER").expect("it names a server");
