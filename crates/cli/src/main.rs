@@ -29,6 +29,7 @@ use crate::output::Output;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    postrider_host::build::set_commit(env!("BUILT_FROM_COMMIT"));
     let mut cli = args::Cli::parse();
     cli.global.config = postrider_host::config::choose_file(cli.global.config);
     if let Err(error) = postrider_host::config::prepare_process(KINDS, &cli.global.config) {

@@ -117,7 +117,7 @@ impl Frame<'_> {
                 @if !call.is_operator() && call.config.admin.keys.operator_token.is_none() {
                     span { "To make changes, set operator_token in [admin]." }
                 }
-                span { "Version " (env!("CARGO_PKG_VERSION")) }
+                span { "Version " (postrider_host::build::describe_version()) }
                 span #zone { "Times in UTC" }
                 a href={ (API) "/openapi.json" } { "API" }
                 @if call.config.admin.has_tokens() {

@@ -3,6 +3,8 @@
 //! It loads the file, delivers, obeys controls, reloads and reports readiness. It knows no adapter
 //! by name, prints nothing and handles no signal.
 
+#[doc(hidden)]
+pub mod build;
 pub mod config;
 pub mod control;
 pub mod error;

@@ -210,7 +210,7 @@ impl Reloader {
 
     fn describe_setup(&self) -> String {
         let fingerprint = self.config.borrow().compute_fingerprint();
-        format!("version {}, configuration {fingerprint}", env!("CARGO_PKG_VERSION"))
+        format!("version {}, configuration {fingerprint}", crate::build::describe_version())
     }
 
     async fn record(&self, verb: &str, detail: String, reason: String) {

@@ -74,7 +74,7 @@ impl<'a> Stage<'a> {
         stage.copy(&std::path::absolute(binary)?, &stage.binary())?;
         read_output(stage.command("strip").arg(stage.binary()))?;
         let version = read_output(stage.command(stage.binary()).arg("--version"))?;
-        ensure!(version.trim() == format!("postrider {VERSION}"), "the binary is {version}");
+        ensure!(version.split_whitespace().nth(1) == Some(VERSION), "the binary is {version}");
         let share = stage.prefix().join("share");
         for (shell, path) in COMPLETIONS {
             let script = read_output(stage.command(stage.binary()).args(["completions", shell]))?;

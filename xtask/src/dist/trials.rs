@@ -152,7 +152,7 @@ fn try_launcher(stage: &Stage, launcher: &[&str]) -> Result<()> {
         command
     };
     let version = read_output(&mut launch(&["--version"]))?;
-    ensure!(version.trim() == format!("postrider {VERSION}"), "--version printed {version}");
+    ensure!(version.split_whitespace().nth(1) == Some(VERSION), "--version printed {version}");
     let refused = process::run("postrider", &mut launch(&["no-such-command"]))?;
     ensure!(refused.status.code() == Some(2), "a wrong command gave {}", refused.status);
     run_relay(stage, launcher)?.require_drain().map(drop)

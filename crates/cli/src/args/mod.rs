@@ -56,12 +56,16 @@ Examples:
   postrider doctor                               what is wrong, and what to do about it
   postrider dead-letters list --state parked     list events that need an operator";
 
+static VERSION: std::sync::LazyLock<String> =
+    std::sync::LazyLock::new(postrider_host::build::describe_version);
+
 /// The heading of the global flags, which follow each command's own.
 const EVERYWHERE: &str = "Options of every command";
 
 /// Reliable, ordered events out of your database.
 #[derive(Debug, Parser)]
-#[command(name = "postrider", version, after_help = EXIT_CODES, max_term_width = 100)]
+#[command(name = "postrider", version = VERSION.as_str())]
+#[command(after_help = EXIT_CODES, max_term_width = 100)]
 pub(crate) struct Cli {
     /// The flags that every command accepts.
     #[command(flatten)]

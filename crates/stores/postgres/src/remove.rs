@@ -118,7 +118,8 @@ impl Removal {
             let place = "remove the outbox";
             let connections = Connections::new(&self.options)?;
             let counted = counted.map(|count| count.to_string()).unwrap_or_default();
-            let steps = self.format_steps(&self.names.clone().with_substitutes(&connections).await?, "");
+            let steps =
+                self.format_steps(&self.names.clone().with_substitutes(&connections).await?, "");
             let steps = format!("SET LOCAL postrider.counted = '{counted}';\n{steps}");
             let removed = connections.transaction(place, |tx| {
                 Box::pin(async move { tx.batch_execute(&steps).await.map_err(failed(place)) })

@@ -1,0 +1,33 @@
+//! Finds the commit that `--version` shows: `POSTRIDER_COMMIT`, or else that of the checkout.
+//!
+//! A build from an archive has none.
+
+use std::path::Path;
+use std::process::Command;
+
+fn ask_git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    output.status.success().then(|| text.trim().to_owned())
+}
+
+fn find_commit() -> Option<String> {
+    // A copy of the source may lie in another project's repository.
+    if !Path::new("../../.git").exists() {
+        return None;
+    }
+    // The first changes with a checkout, and the second with a commit.
+    for name in ["HEAD", "logs/HEAD"] {
+        let path = ask_git(&["rev-parse", "--git-path", name])?;
+        if Path::new(&path).exists() {
+            println!("cargo::rerun-if-changed={path}");
+        }
+    }
+    ask_git(&["rev-parse", "--short=8", "HEAD"])
+}
+
+fn main() {
+    println!("cargo::rerun-if-env-changed=POSTRIDER_COMMIT");
+    let commit = std::env::var("POSTRIDER_COMMIT").ok().or_else(find_commit);
+    println!("cargo::rustc-env=BUILT_FROM_COMMIT={}", commit.unwrap_or_default());
+}
