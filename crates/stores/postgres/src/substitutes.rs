@@ -32,22 +32,23 @@ const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _lat
 /// The shared functions that were added after schema version 19. It leaves out those that programs
 /// call without reading the catalogue first; `migrations/check_overloads.sql` guards these.
 const FUNCTIONS: &str = "\
-    allow append_at append_json append_json_at appended apply_rewinds begin_id_epoch can_prune \
-    cancel check_event_ids check_mapped_columns check_view_exists describe_id_sequence \
-    describe_reused_ids describe_setup detach_view find_copied_head find_id_numbering \
-    find_id_problem find_last_loaded_id find_own_relation find_problem find_reused_ids \
-    find_saved_feed finish_upgrade follow_columns guard_column has_expired_documents \
-    has_lost_privileges has_many_keys has_reused_ids has_session_text identify_table is_allowed \
-    is_copy_misnumbered is_emptied is_from_version_12 is_spill_flag_down kind_of_type \
-    list_built_outboxes list_column_warnings list_new_rows list_orphaned_grants \
-    list_public_routines list_saved_feeds list_upgrade_notes locate_columns lock_key \
-    lock_key_by_index lock_key_within mark_event_ids name_lock_setting needs_new_ids needs_tick \
-    parse_not_before pin_names prepare_copy publish_all_columns read_row_header read_system_id \
-    read_timeline record_held_parts refill_records refill_setup renew_default_segments \
-    renew_event_ids repair repair_numbers repair_plain_numbers request_rewind reset_for_tests \
-    restart_emptied_feeds restart_feed resume_sequences resume_shared_sequences salt_event_ids \
-    save_setup saved_setup set_default_segment spill_flag spill_key_locks translate_mapping \
-    try_lock_key uuid7_array watch_keys widen_xid write_id_mark write_row_function";
+    allow append_at append_changes_in_session append_json append_json_at appended apply_rewinds \
+    begin_id_epoch can_prune cancel check_event_ids check_mapped_columns check_view_exists \
+    describe_id_sequence describe_reused_ids describe_setup detach_view find_copied_head \
+    find_id_numbering find_id_problem find_last_loaded_id find_own_relation find_problem \
+    find_reused_ids find_saved_feed finish_upgrade follow_columns guard_column \
+    has_expired_documents has_lost_privileges has_many_keys has_reused_ids has_session_text \
+    identify_table is_allowed is_copy_misnumbered is_emptied is_from_version_12 \
+    is_spill_flag_down kind_of_type list_built_outboxes list_column_warnings list_new_rows \
+    list_orphaned_grants list_public_routines list_saved_feeds list_upgrade_notes locate_columns \
+    lock_key lock_key_by_index lock_key_within mark_event_ids name_lock_setting needs_new_ids \
+    needs_tick parse_not_before pin_names prepare_copy publish_all_columns read_row_header \
+    read_system_id read_timeline record_held_parts refill_records refill_setup \
+    renew_default_segments renew_event_ids repair repair_numbers repair_plain_numbers \
+    request_rewind reset_for_tests restart_emptied_feeds restart_feed resume_sequences \
+    resume_shared_sequences salt_event_ids save_setup saved_setup set_default_segment spill_flag \
+    spill_key_locks translate_mapping try_lock_key uuid7_array watch_keys widen_xid \
+    write_id_mark write_row_function";
 
 /// The usual names of the objects that have a substitute in the schema `$1`.
 pub(crate) const LIST: &str = "SELECT DISTINCT left(o.name, -3) FROM (

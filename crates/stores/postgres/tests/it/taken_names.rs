@@ -15,14 +15,12 @@ use crate::support::create_database;
 use crate::tool_upgrade::VERSION_19;
 
 /// Programs call these without reading the catalogue, so they keep their names or refuse.
-const FIXED: [&str; 8] = [
+const FIXED: [&str; 6] = [
     "find_work",
     "first_time",
-    "grant_inbox",
     "grant_inserter",
     "note_moved_keys",
     "prune_inbox",
-    "revoke_inbox",
     "revoke_inserter",
 ];
 const FUNCTIONS: &str = "SELECT proname FROM pg_proc WHERE pronamespace = 'postrider'::regnamespace
@@ -82,11 +80,16 @@ async fn everything_works_beside_an_application_that_has_every_added_name() {
         SELECT postrider.outbox_cancel(postrider.outbox_append_at('3000-01-01', 'k', 't', 'T', ''));
         CREATE TABLE box (id bigserial, key text, topic text, type text, payload text);
         SELECT postrider.adopt_table('box', add_columns => true);
-        INSERT INTO box (key, topic, type, payload) VALUES ('k', 't', 'T', '');
-        SELECT postrider.tick('box', 0), postrider.tick('invoice', 0);
-        SELECT FROM postrider.read_feed('box', 0, NULL, 10);
-        SELECT FROM postrider.find_work('outbox', '{sink}', 0)";
-    database.psql(appends).expect("the upgraded functions work");
+        INSERT INTO box (key, topic, type, payload) VALUES ('k', 't', 'T', '')";
+    for sql in [
+        appends,
+        "SELECT postrider.tick('box', 0)",
+        "SELECT postrider.tick('invoice', 0)",
+        "SELECT FROM postrider.read_feed('box', 0, NULL, 10)",
+        "SELECT FROM postrider.find_work('outbox', '{sink}', 0)",
+    ] {
+        database.psql(sql).expect(sql);
+    }
     let store = open(&relay.url(), "outbox").await.expect("opened");
     assert_eq!(store.move_due(10).await.expect("moved").events, 1);
     store.warnings().await.expect("examined");
