@@ -25,12 +25,15 @@ const SUBJECTS: [&str; 10] = [
 
 /// What the first schedules have with every seed, so that a short run has it too. The first has
 /// the most checks on its rows.
-const FIRST: [&[Choice]; 5] = [
+const FIRST: [&[Choice]; 7] = [
     &[("source", "postgres-feed"), ("table", "adopted"), ("id", "bigserial"), ("columns", "added")],
     &[("source", "postgres-wal")],
     &[("source", "postgres-changes")],
     &[("source", "sqlite")],
     &[("source", "mysql")],
+    // The usual set-up has few choices, so the search for pairs would come to it late.
+    &[("source", "postgres-feed"), ("table", "own"), ("id", "generated"), ("payload", "json")],
+    &[("source", "postgres-wal"), ("table", "own"), ("payload", "text")],
 ];
 
 /// A subject, and the option that was chosen.
