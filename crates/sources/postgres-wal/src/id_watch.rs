@@ -41,7 +41,7 @@ pub(crate) async fn mark_ids(
     let rows = store.query("check an adopted table", MARK, &params).await?;
     let row = only_row(&rows)?;
     if let Some(problem) = row.cell::<Option<String>>(0)? {
-        return Err(Error::transient(problem));
+        return Err(Error::transient(problem).with_code(crate::codes::POSTGRES_NUMBERS));
     }
     let Some(version) = row.cell(1)? else { return Ok(None) };
     let used_at = Timestamp::from_millis(row.cell::<i64>(3)?.unsigned_abs());
