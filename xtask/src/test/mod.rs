@@ -14,6 +14,7 @@ mod network;
 mod outcome;
 pub(crate) mod packagers;
 mod quick;
+mod rusqlite;
 mod sdks;
 mod selection;
 mod semver;

@@ -28,6 +28,8 @@ pub(super) enum Need {
     /// The source of the last releases, and their crates.
     LastRelease,
     SemverChecks,
+    /// A project with the oldest accepted rusqlite, and its crates.
+    OldestRusqlite,
 }
 
 /// Installs what the tests, the lints and the packages need.
@@ -65,6 +67,7 @@ pub(super) fn install<'a>(
                     fetch_crates(&last_release::prepare(workspace, &release.commit)?)?;
                 }
             }
+            Need::OldestRusqlite => super::rusqlite::prepare(workspace)?,
             Need::SemverChecks => semver::install(workspace)?,
         }
     }

@@ -133,6 +133,10 @@ pub(super) const STEPS: &[Step] = &[
         super::sign_in::run(at, nextest(at))
     })
     .needs(SERVERS),
+    Step::new(Full, "rusqlite", "a program with the oldest accepted rusqlite delivers", |at, _| {
+        super::rusqlite::run(at)
+    })
+    .needs(&[Need::Compilers, Need::OldestRusqlite]),
     Step::new(Full, "hostile", "peers that misbehave: memory, aborts, other sinks", |at, _| {
         run_hostile_smoke(at)
     })
