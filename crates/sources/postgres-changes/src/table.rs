@@ -166,14 +166,10 @@ impl Table {
         let previous = past.schema.as_ref();
         let envelope = shared.config.envelope;
         let hasher = shared.config.hash_secret.as_ref().and_then(|one| edition.create_hasher(one));
+        let names = [&*relation.namespace, &*relation.name];
         let mut schema = TableSchema {
-            name: format!("{}.{}", relation.namespace, relation.name),
-            topic: fill_topic(
-                &rule.topic,
-                [&relation.namespace, &relation.name],
-                envelope,
-                edition,
-            ),
+            name: names.join("."),
+            topic: fill_topic(&rule.topic, names, envelope, edition),
             form: describe_form(&shared.config, hasher.as_ref().filter(|_| !rule.hash.is_empty())),
             inherited: list_inherited(relation, rule, previous),
             ..TableSchema::default()

@@ -332,6 +332,12 @@ BEGIN
     END LOOP;
 END $do$";
 
+/// Returns whether this version lacks the tables that version 20 added. An upgrade from version 12
+/// creates most of them with version 13.
+fn lacks_added_tables(version: i32) -> bool {
+    version < 20 && version != BEFORE_REVOKE
+}
+
 /// Upgrades as far as one transaction may, and returns the version that it reached.
 async fn apply(
     tx: &Transaction<'_>,
@@ -346,7 +352,12 @@ async fn apply(
     }
     let schema = names.schema().to_owned();
     let list_own = names.fill("SELECT name FROM {schema}.own_routines()");
-    names.substitutes.add_shared(tx, &schema, found.of_schema, &list_own).await?;
+    let list_own = (found.of_schema > 0).then_some(&*list_own);
+    let is_upgrade = (1..to).contains(&found.of_schema);
+    names.substitutes.add_functions(tx, &schema, list_own, is_upgrade).await?;
+    if lacks_added_tables(found.of_schema) {
+        names.substitutes.add_shared_tables(tx, &schema).await?;
+    }
     if found.of_schema < to {
         let sql = scripts::upgrade_schema(names, found.of_schema, to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
@@ -355,18 +366,20 @@ async fn apply(
     let sql = names.fill(OUTDATED_OUTBOXES);
     let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
     for row in outdated.map_err(failed(place))? {
-        names.substitutes.add_of_outbox(tx, &schema, row.cell(0)?, row.cell(2)?).await?;
+        if lacks_added_tables(row.cell(2)?) {
+            names.substitutes.add_of_outbox(tx, &schema, row.cell(0)?).await?;
+        }
         let outbox = names.with_outbox(row.cell(0)?, PayloadType::from_column(row.cell(1)?));
         let sql = scripts::upgrade_outbox(&outbox, row.cell(2)?, to);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
     if found.of_outbox == 0 && to == VERSION {
         let outbox = names.outbox().to_owned();
-        names.substitutes.add_of_outbox(tx, &schema, &outbox, 0).await?;
+        names.substitutes.add_of_outbox(tx, &schema, &outbox).await?;
         let sql = scripts::create_outbox(names, partitions);
         tx.batch_execute(&sql).await.map_err(failed(place))?;
     }
-    if (1..to).contains(&found.of_schema) {
+    if is_upgrade {
         tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(place))?;
     }
     tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(failed(place))?;

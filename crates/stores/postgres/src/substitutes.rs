@@ -19,9 +19,6 @@ use crate::error::failed;
 /// It is short enough to follow the longest name of an outbox's table.
 pub(crate) const SUFFIX: &str = "$pr";
 
-/// The schema version that added the tables below.
-const ADDED_IN: i32 = 20;
-
 /// The shared tables that were added after schema version 19.
 const TABLES: &str =
     "allowance change_setup id_mark key_digest key_lock log_origin rewind sink_rate";
@@ -82,50 +79,48 @@ async fn list_names(
     rows.map_err(failed("look for taken names"))?.iter().map(|row| row.cell(0)).collect()
 }
 
-/// Returns whether tables at this version lack the added ones. An upgrade from version 12 creates
-/// them with version 13.
-fn lacks_added_tables(version: i32) -> bool {
-    version < ADDED_IN && version != crate::scripts::BEFORE_REVOKE
-}
-
 impl Substitutes {
     /// Reads those that the schema has.
     pub(crate) async fn read(tx: &Transaction<'_>, schema: &str) -> Result<Self> {
         list_names(tx, LIST, &[(&schema, Type::TEXT)]).await.map(Self)
     }
 
-    /// Adds the shared names that are taken in a schema of this version. `list_own` is the query
-    /// for the names of our functions.
-    pub(crate) async fn add_shared(
+    /// Adds the shared tables whose names are taken. The schema must not have these tables yet.
+    pub(crate) async fn add_shared_tables(
         &mut self,
         tx: &Transaction<'_>,
         schema: &str,
-        version: i32,
-        list_own: &str,
     ) -> Result<()> {
-        if lacks_added_tables(version) {
-            self.add_tables(tx, schema, TABLES.split(' ').map(str::to_owned).collect()).await?;
-        }
-        let own = if version > 0 { list_names(tx, list_own, &[]).await? } else { [].into() };
+        self.add_tables(tx, schema, TABLES.split(' ').map(str::to_owned).collect()).await
+    }
+
+    /// Adds the functions whose names are taken. `list_own` is the query for the names of ours,
+    /// if there are any.
+    pub(crate) async fn add_functions(
+        &mut self,
+        tx: &Transaction<'_>,
+        schema: &str,
+        list_own: Option<&str>,
+        is_upgrade: bool,
+    ) -> Result<()> {
+        let own = match list_own {
+            Some(sql) => list_names(tx, sql, &[]).await?,
+            None => BTreeSet::new(),
+        };
         let wanted = Vec::from_iter(FUNCTIONS.split(' ').filter(|name| !own.contains(*name)));
-        let is_upgrade = (1..crate::scripts::VERSION).contains(&version);
         let params: [Param<'_>; 3] =
             [(&schema, Type::TEXT), (&wanted, Type::TEXT_ARRAY), (&is_upgrade, Type::BOOL)];
         self.0.extend(list_names(tx, TAKEN_FUNCTIONS, &params).await?);
         Ok(())
     }
 
-    /// Adds the names that are taken for an outbox of this version.
+    /// Adds an outbox's tables whose names are taken. The outbox must not have these tables yet.
     pub(crate) async fn add_of_outbox(
         &mut self,
         tx: &Transaction<'_>,
         schema: &str,
         outbox: &str,
-        version: i32,
     ) -> Result<()> {
-        if !lacks_added_tables(version) {
-            return Ok(());
-        }
         let wanted = OUTBOX_TABLES.split(' ').map(|ending| format!("{outbox}{ending}"));
         self.add_tables(tx, schema, wanted.collect()).await
     }

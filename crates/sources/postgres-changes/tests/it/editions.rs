@@ -7,7 +7,7 @@ use crate::support::{Fixture, TestConsumer, configure, parse, texts};
 
 /// Release 1516d68 stored no edition, and no `lists` in a table's state.
 const AS_FIRST_RELEASE: &str = "DELETE FROM postrider.change_setup;
-    UPDATE postrider.change_state SET state = (state::jsonb - 'lists')::json WHERE consumer = 'copy'";
+    UPDATE postrider.change_state SET state = (state::jsonb - 'lists')::json";
 const PUBLISHED: &str = "SELECT string_agg(prrelid::regclass::text, ' '
     ORDER BY prrelid::regclass::text COLLATE \"C\") FROM pg_publication_rel";
 const TWINS: &str = r#"CREATE TABLE "订单" (id int PRIMARY KEY);
@@ -95,7 +95,8 @@ async fn topics_and_keys_stay_even_without_init_and_for_tables_that_had_no_row()
 #[tokio::test]
 async fn a_secret_keeps_its_first_reading_until_it_is_replaced() {
     let fixture = Fixture::new(
-        "CREATE TABLE customer (id int PRIMARY KEY, mail text); INSERT INTO customer VALUES (1, 'a')",
+        "CREATE TABLE customer (id int PRIMARY KEY, mail text);
+        INSERT INTO customer VALUES (1, 'a')",
     )
     .await;
     let entry = TableConfig::new("public.customer").hash(texts(&["mail"]));
@@ -130,7 +131,8 @@ async fn sinks_of_two_releases_need_the_setting() {
     let config = || configure([TableConfig::new("public.orders")]);
     start_as_first_release(&fixture, config()).await;
     let later = "INSERT INTO postrider.change_state SELECT outbox, 'later', relation,
-        (state::jsonb || '{\"lists\": null}')::json FROM postrider.change_state WHERE relation <> 0";
+        (state::jsonb || '{\"lists\": null}')::json
+        FROM postrider.change_state WHERE relation <> 0";
     fixture.sql.run(later).await;
     let error = fixture.open(config()).await.prepare().await.unwrap_err().chain();
     assert!(error.contains("set edition = 1"), "{error}");
