@@ -423,9 +423,9 @@ impl<'a> PublicationSetup<'a> {
         let is_on_server = rule.apply_on == ApplyOn::Server;
         // Such a relay would send what the filter excludes, or read the whole table again.
         let waits = selection.has_former_relay;
-        // Moving a filter shuts the first release out for good, so its owner must ask for that.
-        let keeps_filter = waits && (has_filter || !selection.is_closed_to_former_relays())
-            || has_filter && selection.edition.is_first();
+        // A filter in the relay shuts the first release out for good, so its owner must ask for it.
+        let keeps_filter = (waits || selection.edition.is_first() && version >= 150_000)
+            && (has_filter || !selection.is_closed_to_former_relays());
         let filter = rule.filter.clone().filter(|_| is_on_server || keeps_filter);
         let held = member::list_held(&facts, rule, present, version);
         let held_note = held.first().map(|column| describe_held(&column.name));

@@ -30,6 +30,7 @@ use tokio::task::JoinSet;
 use tokio_postgres::types::Type;
 
 use crate::config::{ChangesConfig, TableConfigs};
+use crate::edition::Edition;
 use crate::guard::Guard;
 use crate::output::Output;
 use crate::publication::{self, PublicationSetup};
@@ -373,6 +374,13 @@ impl Checkpoints for PostgresChanges {
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let store = &self.shared.store;
         let slot = checkpoints::load(store, consumer).await?.slot;
+        // This sink's state may be all that shows the edition. Where the sinks differ, removing one
+        // is a remedy, so that error must not stop it.
+        match Edition::read(store.connections(), store.names(), &self.shared.config).await {
+            Ok(edition) => edition.store_if_missing(store.connections(), store.names()).await?,
+            Err(error) if error.is_retryable() => return Err(error),
+            Err(_) => {}
+        }
         let was_known = self.store().remove_consumer(consumer).await?;
         if let Some(slot) = &slot
             && !matches!(read_slot_state(store.connections(), slot).await?, SlotState::Foreign(_))

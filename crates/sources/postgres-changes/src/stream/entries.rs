@@ -144,8 +144,12 @@ impl Stream<'_> {
         let template = &table.rule.topic;
         let own = TableTopic { id: table.id, names, template, topic: &table.schema.topic };
         let Some(problem) = self.topics.find_collision(own) else { return Ok(()) };
-        Err(Error::permanent(format!("the rows of table {:?} wait: {problem}", table.schema.name))
-            .with_code(codes::TABLES_ENTRY))
+        Err(Error::permanent(format!(
+            "the sink waits at a change of table {:?}: {problem}. If the table no longer has that \
+             name, end the entry's name with *",
+            table.schema.name
+        ))
+        .with_code(codes::TABLES_ENTRY))
     }
 
     /// Allows rows to be encoded by `table`, and records that they are.

@@ -1,6 +1,6 @@
 //! A source keeps the tables, topics, keys and hashes of the release that started it.
 
-use postrider_core::Secret;
+use postrider_core::{Checkpoints, Leases, Secret};
 use postrider_source_postgres_changes::*;
 
 use crate::support::{Fixture, TestConsumer, configure, parse, texts};
@@ -113,16 +113,30 @@ async fn a_secret_keeps_its_first_reading_until_it_is_replaced() {
 
 #[tokio::test]
 async fn a_filter_stays_on_the_server_until_the_owner_opts_in() {
-    let fixture = Fixture::new("CREATE TABLE orders (id int PRIMARY KEY)").await;
+    let tables = "CREATE TABLE orders (id int PRIMARY KEY);
+        CREATE TABLE child (PRIMARY KEY (id)) INHERITS (orders)";
+    let fixture = Fixture::new(tables).await;
     let entry = TableConfig::new("public.orders").filter("id < 100");
-    let on_server = configure([entry.clone().apply_on(ApplyOn::Server)]);
+    let entries = [entry.clone(), TableConfig::new("public.child")];
+    let on_server = configure([entry.apply_on(ApplyOn::Server)]);
     let mut consumer = start_as_first_release(&fixture, on_server).await;
     let state = "SELECT count(prqual) || ' ' || bool_or(obj_description(prpubid) LIKE '%relay%')
         FROM pg_publication_rel";
-    upgrade(&fixture, &mut consumer, configure([entry.clone()])).await;
-    assert_eq!(fixture.sql.read(state).await, "1 false");
-    upgrade(&fixture, &mut consumer, configure([entry]).edition(2)).await;
+    upgrade(&fixture, &mut consumer, configure(entries.clone())).await;
+    assert_eq!(fixture.sql.read(state).await, "2 false");
+    upgrade(&fixture, &mut consumer, configure(entries).edition(2)).await;
     assert_eq!(fixture.sql.read(state).await, "0 true");
+}
+
+#[tokio::test]
+async fn the_edition_outlasts_the_removal_of_the_last_sink() {
+    let fixture = Fixture::new(TWINS).await;
+    let config = || configure([TableConfig::new("public.*")]).envelope(Envelope::Debezium);
+    let consumer = start_as_first_release(&fixture, config()).await;
+    consumer.source.store().release(&consumer.lease).await.unwrap();
+    let source = fixture.open(config()).await;
+    assert!(source.remove_consumer(&consumer.name).await.unwrap());
+    source.prepare().await.expect("the topics differ in edition 1");
 }
 
 #[tokio::test]
