@@ -281,7 +281,7 @@ async fn open_in(
         }
         if !is_current(&present) {
             let reached = apply(tx, &mut names, &present, options.partitions).await?;
-            changes.extend(describe_new_substitutes(tx, &names, &present).await?);
+            changes.extend(describe_taken_names(tx, &names, &present).await?);
             if reached < VERSION {
                 return Ok(ControlFlow::Continue((names, changes)));
             }
@@ -304,15 +304,19 @@ async fn open_in(
     Ok(ControlFlow::Break(Opened { names, upgraded_version_12, changes, can_repair }))
 }
 
-/// Returns a sentence for each object that has got a substitute name since `before` was read.
-async fn describe_new_substitutes(
+/// Returns a sentence for each object that has got a substitute name since `before` was read, and
+/// the warning of `check_overloads.sql`.
+async fn describe_taken_names(
     tx: &Transaction<'_>,
     names: &Names,
     before: &SchemaState,
 ) -> Result<Vec<String>> {
     let now = Substitutes::read(tx, names.schema()).await?;
     let describe = |name| format!("the name {name} was taken, so Postrider uses {name}{SUFFIX}");
-    Ok(now.0.difference(&before.substitutes.0).map(describe).collect())
+    let sql = "SELECT nullif(current_setting('postrider.overloads', true), '')";
+    let rows = query_rows(tx.client(), sql, &[]).await.map_err(failed("look for taken names"))?;
+    let warning: Option<String> = only_row(&rows)?.cell(0)?;
+    Ok(now.0.difference(&before.substitutes.0).map(describe).chain(warning).collect())
 }
 
 /// Every outbox below version `$1`, except adopted tables.

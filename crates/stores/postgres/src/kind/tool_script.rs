@@ -18,7 +18,7 @@ DO $postrider$
 DECLARE
     names  pg_catalog.text[] := ARRAY['client_min_messages', 'lock_timeout', 'synchronous_commit',
         'idle_in_transaction_session_timeout', 'postrider.role', 'postrider.routines_before',
-        'postrider.rows_before', 'search_path'];
+        'postrider.rows_before', 'postrider.overloads', 'search_path'];
     before pg_catalog.text[] :=
         ARRAY(SELECT pg_catalog.current_setting(n, true) FROM pg_catalog.unnest(names) AS n);
     is_due boolean;

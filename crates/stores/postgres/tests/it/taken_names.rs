@@ -7,7 +7,7 @@ use postrider_core::LaterEvents;
 use postrider_servers::postgres::{Database, Version};
 use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::kind::format_tool_script;
-use postrider_store_postgres::tables::Removal;
+use postrider_store_postgres::tables::{self, Removal};
 
 use crate::copies::{init, open};
 use crate::roles::{Role, grant};
@@ -143,8 +143,26 @@ async fn where_no_substitute_is_possible_the_upgrade_names_the_function_and_chan
     let script = format_tool_script(&config, Migration { from: 19, statements: &[] });
     let by_script = database.psql(&script.expect("a script")).expect_err("refused").to_string();
     let opened = postrider_store_postgres::PostgresStore::open(config).await;
-    for refusal in [by_script, opened.err().expect("refused").chain()] {
+    for refusal in [by_script, opened.expect_err("refused").chain()] {
         assert!(refusal.contains("your function postrider.outbox_cancel(bigint)"), "{refusal}");
     }
     assert_eq!(database.psql("SELECT max(version) FROM postrider.migration").expect("read"), "19");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fixed_name_in_another_schema_is_refused_on_a_shared_path_and_named_otherwise() {
+    let database = restore_version_19().await;
+    let own = "CREATE FUNCTION public.outbox_cancel(bigint) RETURNS bigint RETURN $1";
+    database.psql(own).expect("created");
+    let set_path = |path: &str| {
+        let sql = format!("ALTER DATABASE {} SET search_path = {path}", database.name());
+        database.psql(&sql).expect("set");
+    };
+    set_path("public, postrider");
+    let opened = postrider_store_postgres::PostgresStore::open(PostgresConfig::new(database.url()));
+    let refusal = opened.await.expect_err("refused").chain();
+    assert!(refusal.contains("your function public.outbox_cancel(bigint)"), "{refusal}");
+    set_path("public");
+    let said = tables::Database(init(&database.url(), "outbox").await).list_changes().concat();
+    assert!(said.contains("names of yours: public.outbox_cancel(bigint)"), "{said}");
 }
