@@ -47,11 +47,16 @@ const FUNCTIONS: &str = "\
     spill_key_locks translate_mapping try_lock_key uuid7_array watch_keys widen_xid \
     write_id_mark write_row_function";
 
-/// The usual names of the objects that have a substitute in the schema `$1`.
+/// The usual names of the objects that have a substitute in the schema `$1`. A fleet's database can
+/// have 100,000 functions, and only `pg_depend` has an index that finds those of one schema.
 pub(crate) const LIST: &str = "SELECT DISTINCT left(o.name, -3) FROM (
-        SELECT relname::text, relnamespace FROM pg_class
-        UNION ALL SELECT proname::text, pronamespace FROM pg_proc) AS o (name, home)
-    WHERE o.home = to_regnamespace(quote_ident($1)) AND right(o.name, 3) = '$pr'";
+        SELECT relname::text FROM pg_class
+        WHERE relnamespace = (SELECT to_regnamespace(quote_ident($1)))
+        UNION ALL
+        SELECT (SELECT p.proname::text FROM pg_proc AS p WHERE p.oid = d.objid) FROM pg_depend AS d
+        WHERE d.classid = 'pg_proc'::regclass AND d.refclassid = 'pg_namespace'::regclass
+            AND d.refobjid = (SELECT to_regnamespace(quote_ident($1)))) AS o (name)
+    WHERE right(o.name, 3) = '$pr'";
 
 /// Which of the names `$2` a relation or a type of the schema `$1` has.
 const TAKEN_TABLES: &str = "SELECT o.name FROM (
