@@ -257,9 +257,22 @@ async fn fail(sink: &RabbitMqStream, record: &Record) -> Error {
 
 /// Publishes until each is confirmed or known, as a relay does.
 async fn publish_all(sink: &RabbitMqStream, records: &[Record]) {
-    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(60);
+    publish_through_outage(sink, records, || true).await;
+}
+
+/// The same, within a minute of the server's return.
+async fn publish_through_outage(
+    sink: &RabbitMqStream,
+    records: &[Record],
+    is_up: impl Fn() -> bool,
+) {
+    let in_a_minute = || tokio::time::Instant::now() + std::time::Duration::from_secs(60);
+    let mut deadline = in_a_minute();
     loop {
         let outcomes = publish(sink, records).await;
+        if !is_up() {
+            deadline = in_a_minute();
+        }
         let done = |one: &Outcome| matches!(one, Outcome::Confirmed | Outcome::Duplicate);
         if outcomes.iter().all(done) {
             return;

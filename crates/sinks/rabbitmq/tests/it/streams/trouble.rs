@@ -45,19 +45,27 @@ async fn a_restarted_server_has_each_event_once() {
     let mut server = server;
     for (from, crash) in [(100, false), (200, true)] {
         let under_way = events(from);
+        let (is_back, watcher) = tokio::sync::watch::channel(false);
         let work = async {
             for call in under_way.chunks(2) {
-                publish_all(&first, call).await;
+                // On a busy machine the server takes over a minute to start. The sink's time to
+                // recover counts from then.
+                super::publish_through_outage(&first, call, || *watcher.borrow()).await;
             }
         };
-        let restart = run_blocking(server, move |server| {
-            if crash {
-                server.kill()?
-            } else {
-                server.stop()?
-            };
-            server.start_again()
-        });
+        let restart = async {
+            let restarted = run_blocking(server, move |server| {
+                if crash {
+                    server.kill()?
+                } else {
+                    server.stop()?
+                };
+                server.start_again()
+            });
+            let server = restarted.await;
+            is_back.send_replace(true);
+            server
+        };
         ((), server) = tokio::join!(work, restart);
         all.extend(under_way);
     }
