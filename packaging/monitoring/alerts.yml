@@ -156,7 +156,9 @@ groups:
           summary: Cosmos DB deleted events before relay {{ $labels.instance }} sent them.
           runbook: docs/runbook.md#postridereventsexpired
       - alert: PostriderVersionsDiffer
-        expr: count by (job) (count by (job, version, commit) (postrider_build_info)) > 1
+        expr: >-
+          count by (job) (count by (job, version) (postrider_build_info)) > 1
+          or count by (job) (count by (job, commit) (postrider_build_commit_info)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:

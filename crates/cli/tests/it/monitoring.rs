@@ -38,7 +38,7 @@ const CASES: [(&str, &str, &str, &str); 26] = [
     ("MirrorBehind", "postrider_wal_mirror_behind_seconds", "300", "301"),
     ("EventsExpireSoon", "postrider_seconds_until_unsent_event_expires", "86400", "86399"),
     ("EventsExpired", "postrider_cosmos_events_expired_total", "_", "1"),
-    ("VersionsDiffer", "postrider_build_info{job='postrider', version='2'}", "_", "1"),
+    ("VersionsDiffer", "postrider_build_commit_info{commit='b'}", "_", "1"),
     ("Paused", "postrider_pauses", "0", "1"),
     ("Drained", "postrider_drained", "0", "1"),
     ("MemberFailing", "postrider_member_failing{member='acme'}", "0", "1"),
@@ -57,7 +57,7 @@ fn describe_case((alert, series, healthy, faulty): (&str, &str, &str, &str)) -> 
             {"series": series, "values": values},
             {"series": "postrider_wal_safe_bytes", "values": "100+0x130"},
             {"series": "up{job='postrider', instance='a'}", "values": "1+0x130"},
-            {"series": "postrider_build_info{job='postrider', version='1'}", "values": "1+0x130"},
+            {"series": "postrider_build_commit_info{commit='a'}", "values": "1+0x130"},
         ],
         "promql_expr_test": [
             // The first bad value alone wakes nobody.

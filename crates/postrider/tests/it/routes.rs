@@ -90,7 +90,7 @@ fn each_route_delivers_and_has_its_own_metrics() {
     let metrics = app.wait_for("/billing/metrics", "postrider_ready");
     for line in metrics.lines().filter(|line| line.starts_with("postrider_")) {
         assert!(
-            line.contains("route=\"billing\"") || line.starts_with("postrider_build_info"),
+            line.contains("route=\"billing\"") || line.starts_with("postrider_build_"),
             "{line}"
         );
     }

@@ -6,7 +6,8 @@
 //!
 //! # Metrics
 //!
-//! - `postrider_build_info{version, commit}`: always 1; `commit` is empty if it is not known
+//! - `postrider_build_info{version}`: always 1
+//! - `postrider_build_commit_info{commit}`: always 1; `commit` is empty if it is not known
 
 pub(crate) mod help;
 mod members;
@@ -31,9 +32,9 @@ pub fn install() -> Result<Metrics> {
     let all = Metrics::default();
     metrics::set_global_recorder(all.clone())
         .map_err(|error| anyhow!("record metrics: {error}"))?;
-    let version = env!("CARGO_PKG_VERSION");
+    metrics::gauge!("postrider_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     let commit = postrider_host::build::commit();
-    metrics::gauge!("postrider_build_info", "version" => version, "commit" => commit).set(1.0);
+    metrics::gauge!("postrider_build_commit_info", "commit" => commit).set(1.0);
 
     Ok(all)
 }
