@@ -201,8 +201,13 @@ pub async fn racing_moves_and_cancellations_agree<H: StoreHarness>() {
 
 /// A time is never dropped.
 pub async fn a_batch_of_documents_honours_a_time_or_is_refused<H: StoreHarness>() {
-    let Some(harness) = start::<H>(1).await else { return };
+    let harness = H::fresh(1).await;
     let store = harness.store();
+    // A store that knows of times may refuse them, but an older one cannot.
+    if !H::REQUIRES_OPTIONAL && is_skipped::<H>("events for later", store.later_events().is_some())
+    {
+        return;
+    }
     let events = vec![later_event(fresh_id(), "p", 1, FUTURE)];
     let batch = DocumentBatch { partition_key: "p".to_owned(), operations: Vec::new(), events };
     let answer = store.commit(batch.clone()).await;
