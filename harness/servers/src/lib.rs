@@ -36,6 +36,7 @@ pub mod servicebus_sdk;
 #[cfg(feature = "tokens")]
 pub mod tokens;
 pub mod tsql_parser;
+pub mod wait;
 
 pub use error::{Error, Result};
 pub use programs::cache_folder;
