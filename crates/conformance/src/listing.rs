@@ -8,13 +8,14 @@
 #[macro_export]
 macro_rules! listed_tests {
     (
+        $(#[$mark:meta])*
         $suite:ident, $module:ident, $harness:ty $(, $skipped:ident = $why:literal)*;
         $($area:ident: $($name:ident)+;)+
     ) => {
         mod $suite {
             macro_rules! declare_test {
                 $(($skipped $test:item) => { #[tokio::test] #[ignore = $why] $test };)*
-                ($other:ident $test:item) => { #[tokio::test] $test };
+                ($other:ident $test:item) => { #[tokio::test] $(#[$mark])* $test };
             }
             #[allow(unused_imports, reason = "a harness given by a full path needs none")]
             use super::*;

@@ -8,6 +8,7 @@
 /// An append that outlives its transaction is among them (`append_after_commit`,
 /// `append_borrows_for_later`, `append_outlives_its_transaction`).
 #[test]
+#[ignore = "slow"]
 fn mistakes_do_not_compile_and_name_the_remedy() {
     trybuild::TestCases::new().compile_fail("tests/misuse/*.rs");
 }

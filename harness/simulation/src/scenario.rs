@@ -381,6 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn scenarios_keep_every_guarantee() {
         for seed in 1..=40 {
             let outcome = run_scenario(seed);
@@ -393,6 +394,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_same_seed_lives_the_same_life() {
         for seed in 1..=12 {
             assert_eq!(run_scenario(seed).verdict, run_scenario(seed).verdict, "seed {seed}");

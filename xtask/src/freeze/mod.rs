@@ -70,7 +70,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 fn observe(workspace: &Workspace, checkout: &Workspace, binary: &Path, to: &Path) -> Result<()> {
     let mut tests = workspace.cargo();
     tests.args(["nextest", "run", "--workspace", "--all-features"]);
-    tests.args(["--locked", "--no-fail-fast", "--ignore-default-filter", "--test-threads=4"]);
+    tests.args(["--locked", "--no-fail-fast", "--test-threads=4"]);
     tests.args(["--filterset", "package(postrider-cli) & test(/^releases::/)"]);
     tests.env("POSTRIDER_FREEZE_BINARY", binary).env("POSTRIDER_FREEZE_CHECKOUT", &checkout.root);
     process::require("observe the release", tests.env("POSTRIDER_FREEZE_FOLDER", to))?;

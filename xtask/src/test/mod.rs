@@ -20,6 +20,7 @@ mod selection;
 mod semver;
 mod setup;
 mod sign_in;
+mod slow;
 mod sql_pages;
 mod steps;
 mod tally;

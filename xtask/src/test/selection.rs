@@ -21,7 +21,7 @@ const REQUIREMENTS: [Requirement; 3] = [
         tests: "package(postrider-sink-kafka) & kind(test) \
             & test(/^(access|changes|restarts)::|transactions::/) \
             | package(postrider-source-postgres-changes) & test(/^debezium::java::/) \
-            | package(postrider-cli) & test(/^(kafka::(kills_|slow::)|doctor::kafka::)/)",
+            | package(postrider-cli) & test(/^(kafka::(kills_|tokens::)|doctor::kafka::)/)",
     },
     Requirement {
         what: "a mount namespace",

@@ -242,11 +242,16 @@ fn check_frozen_api(workspace: &Workspace) -> Result<Outcome> {
     })
 }
 
-/// Without `--full`, the default filter in `.config/nextest.toml` leaves out the slow tests.
 fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     let mut command = nextest(workspace);
-    command.args(plan.is_full.then_some("--ignore-default-filter"));
-    run_and_tally("test", command.args(["-E", &selection::narrow(&plan.filter)]))
+    let mut filter = selection::narrow(&plan.filter);
+    if plan.is_full {
+        let selection = ["--workspace", "--all-features", "--locked"].map(str::to_owned);
+        let others = super::slow::find_other_ignored(workspace, &selection)?;
+        filter = format!("({filter}) - ({others})");
+        command.arg("--run-ignored=all");
+    }
+    run_and_tally("test", command.args(["-E", &filter]))
 }
 
 /// Runs the tests that need a release's real binary, once for each of the last releases.
@@ -261,7 +266,7 @@ fn run_upgrades(workspace: &Workspace) -> Result<Outcome> {
         let has_mysql = folder.join("stores/mysql.txt").exists();
         let filter = format!("{TESTS}{}", if has_mysql { "" } else { " & not test(mysql)" });
         let mut command = nextest(workspace);
-        command.args(["--ignore-default-filter", "--run-ignored=all", "-E", &filter]);
+        command.args(["--run-ignored=all", "-E", &filter]);
         command.env("POSTRIDER_OLD_BINARY", binary).env("POSTRIDER_OLD_RELEASE", &release.name);
         let tally = match run_and_tally("upgrade", &mut command)? {
             Outcome::Passed(tally) => tally,

@@ -26,16 +26,19 @@ macro_rules! table {
             use super::*;
 
             #[test]
+            #[ignore = "slow"]
             fn feed() {
                 check_cell(Source::Feed, operations::$operation, &$feed);
             }
 
             #[test]
+            #[ignore = "slow"]
             fn wal() {
                 check_cell(Source::Wal, operations::$operation, &$wal);
             }
 
             #[test]
+            #[ignore = "slow"]
             fn changes() {
                 check_cell(Source::Changes, operations::$operation, &$changes);
             }

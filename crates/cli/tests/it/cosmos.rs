@@ -108,6 +108,7 @@ fn the_doctor_names_an_account_and_a_namespace_that_are_down() {
 /// Two relays share the ranges, one is killed, a range is split and the account throttles in the
 /// meantime: every event arrives, and the messages of each session, repetitions aside, in order.
 #[test]
+#[ignore = "slow"]
 fn a_kill_a_split_and_throttling_lose_nothing_and_sessions_keep_their_order() {
     let fixture = Fixture::new(3);
     fixture.configure("");
@@ -195,6 +196,7 @@ fn the_log_is_the_relays_own() {
 
 /// Three relays have four of twelve ranges each, and two have six once the third is dead.
 #[test]
+#[ignore = "slow"]
 fn relays_share_the_ranges_evenly() {
     let fixture = Fixture::new(12);
     fixture.configure("");
@@ -237,6 +239,7 @@ fn unsent_events_that_may_expire_are_reported() {
 
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 #[test]
+#[ignore = "slow"]
 fn waiting_and_deleted_events_raise_alerts() {
     let fixture = Fixture::new(1);
     // The alert warns a day ahead, so these events raise it after five seconds.
@@ -320,26 +323,23 @@ fn the_request_to_the_metadata_address_is_off_unless_a_managed_identity_was_chos
     }
 }
 
-mod slow {
-    use super::*;
-
-    /// As bytes, the position of the twelfth event sorts before that of the second.
-    #[test]
-    fn a_replay_up_to_a_position_ends_with_that_events_second() {
-        let fixture = Fixture::new(1);
-        fixture.configure("");
-        for round in 0..5 {
-            if round == 4 {
-                std::thread::sleep(std::time::Duration::from_millis(1_100));
-            }
-            fixture.write(0, round);
+/// As bytes, the position of the twelfth event sorts before that of the second.
+#[test]
+#[ignore = "slow"]
+fn a_replay_up_to_a_position_ends_with_that_events_second() {
+    let fixture = Fixture::new(1);
+    fixture.configure("");
+    for round in 0..5 {
+        if round == 4 {
+            std::thread::sleep(std::time::Duration::from_millis(1_100));
         }
-        let run = |args: &[&str]| fixture.home.postrider(args);
-        let events = run(&["tail", "--from", "oldest", "--no-follow", "--json"]).expect(0);
-        let events = events.json_lines();
-        let position = events[4 * EACH - 1]["position"].as_str().expect("a position");
-        let replay = |to| run(&["replay", "--from", "oldest", "--to", to, "--dry-run", "--json"]);
-        assert_eq!(replay(position).expect(0).json()["matching"], 4 * EACH);
-        replay("01GNSG5PM8ZZZVZZZZZZZZZZZZ").expect(2).expect_stderr(&["another kind of source"]);
+        fixture.write(0, round);
     }
+    let run = |args: &[&str]| fixture.home.postrider(args);
+    let events = run(&["tail", "--from", "oldest", "--no-follow", "--json"]).expect(0);
+    let events = events.json_lines();
+    let position = events[4 * EACH - 1]["position"].as_str().expect("a position");
+    let replay = |to| run(&["replay", "--from", "oldest", "--to", to, "--dry-run", "--json"]);
+    assert_eq!(replay(position).expect(0).json()["matching"], 4 * EACH);
+    replay("01GNSG5PM8ZZZVZZZZZZZZZZZZ").expect(2).expect_stderr(&["another kind of source"]);
 }

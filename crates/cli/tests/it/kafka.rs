@@ -1,7 +1,7 @@
 //! `kind = "kafka"`: the binary against Apache Kafka.
 
 #[cfg(all(feature = "aws", feature = "entra"))]
-mod slow;
+mod tokens;
 
 use std::collections::{HashMap, HashSet};
 use std::process::Command;
@@ -96,6 +96,7 @@ fn append(home: &Home, events: &[NewEvent]) {
 /// The relay is killed in the middle, and then the broker stops for a while: no event is missing,
 /// and each key's come first in order.
 #[test]
+#[ignore = "slow"]
 fn kills_of_the_relay_and_stops_of_the_broker_lose_nothing_and_keep_each_keys_order() {
     let mut server = Kafka::start().expect("a broker");
     let broker = Tenant::join(&server);
@@ -179,6 +180,7 @@ fn list_dead_letters(home: &Home) -> Vec<(String, String, String)> {
 /// Nothing counts as sent while the topic is missing; what waits flows once it is made, and what
 /// was parked when it is requeued, both without a restart.
 #[test]
+#[ignore = "slow"]
 fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
     let broker = Tenant::join_shared().expect("a broker");
     let home = Home::with_outbox();

@@ -92,7 +92,6 @@ mod standing;
 mod tls;
 #[cfg(feature = "default")]
 mod tls_listener;
-mod toy_sink;
 #[cfg(feature = "otlp")]
 mod traces;
 mod upgrade;

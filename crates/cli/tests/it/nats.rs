@@ -94,6 +94,7 @@ fn append_all(home: &Home, events: &[NewEvent]) {
 /// The relay is killed in the middle, the server stops and comes back: each event is in the stream
 /// once, and each key's in order.
 #[test]
+#[ignore = "slow"]
 fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
     let mut server = Nats::start(Version::New, "").expect("a server");
     let reader = Reader::new(&server);
@@ -135,6 +136,7 @@ fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
 /// Hundreds of keys whose subject no stream takes: others flow, the log calls it no outage and does
 /// not repeat itself for each key, and they flow once there is a stream.
 #[test]
+#[ignore = "slow"]
 fn a_missing_stream_with_many_keys_holds_up_nobody_else_and_is_no_outage() {
     let server = Nats::start(Version::New, "").expect("a server");
     let reader = Reader::new(&server);

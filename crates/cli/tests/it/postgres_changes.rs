@@ -386,60 +386,58 @@ fn a_file_names_the_line_of_a_wrong_entry_and_commands_of_an_outbox_refuse() {
     }
 }
 
-mod slow {
-    use super::*;
+const ALL: &str = "[[source.table]]\nname = 'public.orders'\n";
 
-    const ALL: &str = "[[source.table]]\nname = 'public.orders'\n";
+#[test]
+#[ignore = "slow"]
+fn a_relay_with_an_old_file_waits_and_does_not_loosen_the_stored_entries() {
+    let fixture = Fixture::create(Version::V15, ALL);
+    let home = &fixture.home;
+    let url = fixture.database.url();
+    std::fs::copy(home.path("postrider.toml"), home.path("relay.toml")).expect("a copy");
+    let relay = home.start(&["--config", "relay.toml", "run", "--init"]);
+    fixture.wait_for_events("orders.read", 3);
+    fixture.wait_for_checkpoint(3);
 
-    #[test]
-    fn a_relay_with_an_old_file_waits_and_does_not_loosen_the_stored_entries() {
-        let fixture = Fixture::create(Version::V15, ALL);
-        let home = &fixture.home;
-        let url = fixture.database.url();
-        std::fs::copy(home.path("postrider.toml"), home.path("relay.toml")).expect("a copy");
-        let relay = home.start(&["--config", "relay.toml", "run", "--init"]);
-        fixture.wait_for_events("orders.read", 3);
-        fixture.wait_for_checkpoint(3);
+    fixture.configure(&url, ORDERS);
+    assert!(fixture.list_problems().contains(&"tables.stored".to_owned()));
+    home.postrider(&["init"]).expect(0);
+    fixture.run_sql("INSERT INTO orders VALUES (4, 'new', 's')");
+    relay.wait_for_line("which the last init or reload does not allow");
+    assert_has(&home.postrider(&["reload"]).expect(1).out, &["give it the right file"]);
+    assert!(fixture.list_events("orders.insert").is_empty());
 
-        fixture.configure(&url, ORDERS);
-        assert!(fixture.list_problems().contains(&"tables.stored".to_owned()));
-        home.postrider(&["init"]).expect(0);
-        fixture.run_sql("INSERT INTO orders VALUES (4, 'new', 's')");
-        relay.wait_for_line("which the last init or reload does not allow");
-        assert_has(&home.postrider(&["reload"]).expect(1).out, &["give it the right file"]);
-        assert!(fixture.list_events("orders.insert").is_empty());
+    std::fs::copy(home.path("postrider.toml"), home.path("relay.toml")).expect("a copy");
+    home.postrider(&["reload"]).expect(0);
+    let row = &fixture.wait_for_events("orders.insert", 1)[0]["after"];
+    assert_eq!(row, &json!({"id": 4, "note": "new"}));
+}
 
-        std::fs::copy(home.path("postrider.toml"), home.path("relay.toml")).expect("a copy");
-        home.postrider(&["reload"]).expect(0);
-        let row = &fixture.wait_for_events("orders.insert", 1)[0]["after"];
-        assert_eq!(row, &json!({"id": 4, "note": "new"}));
-    }
+#[test]
+#[ignore = "slow"]
+fn a_reload_that_needs_a_restart_holds_the_rows_until_then() {
+    let fixture = Fixture::create(Version::V15, ALL);
+    let home = &fixture.home;
+    let url = fixture.database.url();
+    let relay = home.start(&["run", "--init"]);
+    fixture.wait_for_events("orders.read", 3);
+    fixture.wait_for_checkpoint(3);
+    let secret = format!("hash_secret = '{}'", "k".repeat(32));
+    fixture.configure(&url, &format!("{secret}\n{ALL}hash = ['secret']"));
+    assert_has(&home.postrider(&["reload"]).expect(1).out, &["a restart is needed"]);
+    fixture.run_sql("INSERT INTO orders VALUES (4, 'new', 's')");
+    relay.wait_for_line("which the last init or reload does not allow");
+    fixture.stop(relay);
+    let relay = home.start(&["run"]);
+    assert_ne!(fixture.wait_for_events("orders.insert", 1)[0]["after"]["secret"], "s");
+    fixture.wait_for_checkpoint(4);
+    fixture.stop(relay);
 
-    #[test]
-    fn a_reload_that_needs_a_restart_holds_the_rows_until_then() {
-        let fixture = Fixture::create(Version::V15, ALL);
-        let home = &fixture.home;
-        let url = fixture.database.url();
-        let relay = home.start(&["run", "--init"]);
-        fixture.wait_for_events("orders.read", 3);
-        fixture.wait_for_checkpoint(3);
-        let secret = format!("hash_secret = '{}'", "k".repeat(32));
-        fixture.configure(&url, &format!("{secret}\n{ALL}hash = ['secret']"));
-        assert_has(&home.postrider(&["reload"]).expect(1).out, &["a restart is needed"]);
-        fixture.run_sql("INSERT INTO orders VALUES (4, 'new', 's')");
-        relay.wait_for_line("which the last init or reload does not allow");
-        fixture.stop(relay);
-        let relay = home.start(&["run"]);
-        assert_ne!(fixture.wait_for_events("orders.insert", 1)[0]["after"]["secret"], "s");
-        fixture.wait_for_checkpoint(4);
-        fixture.stop(relay);
-
-        // A restart alone does not loosen the entries; a reload of the unchanged file does.
-        fixture.configure(&url, ALL);
-        fixture.run_sql("INSERT INTO orders VALUES (5, 'new', 's')");
-        let relay = home.start(&["run"]);
-        relay.wait_for_line("which the last init or reload does not allow");
-        home.postrider(&["reload"]).expect(0);
-        assert_eq!(fixture.wait_for_events("orders.insert", 2)[1]["after"]["secret"], "s");
-    }
+    // A restart alone does not loosen the entries; a reload of the unchanged file does.
+    fixture.configure(&url, ALL);
+    fixture.run_sql("INSERT INTO orders VALUES (5, 'new', 's')");
+    let relay = home.start(&["run"]);
+    relay.wait_for_line("which the last init or reload does not allow");
+    home.postrider(&["reload"]).expect(0);
+    assert_eq!(fixture.wait_for_events("orders.insert", 2)[1]["after"]["secret"], "s");
 }

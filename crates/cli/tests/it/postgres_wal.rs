@@ -152,6 +152,7 @@ fn stop(relay: RunningProcess) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slot_without_a_reader_fails_the_check_unless_a_relay_starts_soon() {
     let fixture = Fixture::open(Version::V15);
     let home = &fixture.home;
@@ -373,6 +374,7 @@ fn revoke_and_grant_replication(fixture: &Fixture, relay: &RunningProcess) {
 
 /// The part of a relay and REPLICATION are all that a relay's role needs.
 #[test]
+#[ignore = "slow"]
 fn a_role_without_replication_is_reported_and_with_it_delivers() {
     for version in Version::ALL {
         let server = Options::new(version).launch().expect("a server");
@@ -403,6 +405,7 @@ fn a_role_without_replication_is_reported_and_with_it_delivers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slot_of_somebody_else_is_reported_with_the_remedy() {
     let fixture = Fixture::open(Version::V18);
     let slot = fixture.slot().to_owned();
@@ -455,6 +458,7 @@ impl Drop for Recvlogical {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slot_that_another_process_reads_is_reported_with_its_pid_and_taken_once_it_is_free() {
     let fixture = Fixture::open(Version::V15);
     let made =
@@ -543,6 +547,7 @@ fn without_its_slot_a_sink_halts_with_the_gap_or_catches_up_as_asked() {
 
 /// The server gives the slot up at a checkpoint that finds it holding more than it may.
 #[test]
+#[ignore = "slow"]
 fn a_slot_that_runs_out_of_room_is_forecast_and_its_loss_costs_no_event() {
     for version in Version::ALL {
         let server = Options::new(version)
@@ -791,6 +796,7 @@ fn a_copy_of_the_checkpoints_stands_in_for_lost_ones() {
 /// The checkpoint's table is unavailable for a while: logged, counted, and no more is delivered
 /// than may come again.
 #[test]
+#[ignore = "slow"]
 fn a_checkpoint_that_can_not_be_written_is_reported_and_bounded() {
     const EVENTS: usize = 80_000;
     const WINDOW: usize = 65_536;

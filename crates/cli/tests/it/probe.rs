@@ -81,6 +81,7 @@ fn start_bus(runtime: &Runtime) -> (Emulator, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_of_postgresql_reaches_nats_and_nothing_is_left_even_after_a_signal() {
     let home = Home::new();
     let runtime = Runtime::new().expect("a runtime");
@@ -127,6 +128,7 @@ fn the_log_of_postgresql_reaches_nats_and_nothing_is_left_even_after_a_signal() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn postgresql_reaches_service_bus_and_a_failed_step_is_named() {
     let home = Home::new();
     let runtime = Runtime::new().expect("a runtime");
@@ -170,6 +172,7 @@ fn postgresql_reaches_service_bus_and_a_failed_step_is_named() {
 
 #[cfg(feature = "cosmos")]
 #[test]
+#[ignore = "slow"]
 fn cosmos_db_reaches_service_bus_and_only_what_was_seen_is_claimed() {
     let home = Home::new();
     let runtime = Runtime::new().expect("a runtime");
@@ -205,6 +208,7 @@ fn cosmos_db_reaches_service_bus_and_only_what_was_seen_is_claimed() {
 
 #[cfg(feature = "sqlserver")]
 #[test]
+#[ignore = "slow"]
 fn nothing_is_claimed_of_a_sql_server_that_is_not_there() {
     let home = Home::new();
     let source = format!("kind = 'sqlserver'\nurl = 'Server=127.0.0.1,1;User ID=a;Pwd={SECRET}'");
@@ -215,6 +219,7 @@ fn nothing_is_claimed_of_a_sql_server_that_is_not_there() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sqlite_reaches_redis_and_a_file_and_only_the_named_webhook() {
     let home = Home::with_outbox();
     let receiver = crate::harness::Receiver::start();
@@ -239,6 +244,7 @@ fn sqlite_reaches_redis_and_a_file_and_only_the_named_webhook() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_database_that_publishes_all_tables_is_not_probed() {
     let home = Home::new();
     let (server, source) = start_postgres(&home, "postgres-feed");
@@ -250,6 +256,7 @@ fn a_database_that_publishes_all_tables_is_not_probed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_subject_of_the_real_stream_is_refused() {
     let home = Home::with_outbox();
     let runtime = Runtime::new().expect("a runtime");
@@ -286,6 +293,7 @@ fn a_subject_of_the_real_stream_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_printed_command_cleans_up_without_the_named_destinations() {
     let home = Home::new();
     let receiver = crate::harness::Receiver::start();

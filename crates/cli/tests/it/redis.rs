@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
 use postrider_servers::redis::Redis;
+use postrider_servers::redis::{Group, SENTINEL_MASTER};
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use redis::aio::MultiplexedConnection;
 use rustix::process::Signal;
@@ -233,42 +234,38 @@ fn settings_are_reported_at_the_key_that_they_name() {
     refused("url = \"redis://127.0.0.1\"\nuser = \"a\"", "password");
 }
 
-mod slow {
-    use postrider_servers::redis::{Group, SENTINEL_MASTER};
+fn configure(home: &Home, server: &Redis, more: &str) {
+    let url = server.url();
+    let sink = format!("[[sink]]\nkind = 'redis'\nurl = '{url}'\n{more}\n");
+    let rest = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = 'off'\n";
+    home.write("postrider.toml", sink + rest);
+}
 
-    use super::*;
-
-    fn configure(home: &Home, server: &Redis, more: &str) {
-        let url = server.url();
-        let sink = format!("[[sink]]\nkind = 'redis'\nurl = '{url}'\n{more}\n");
-        let rest = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = 'off'\n";
-        home.write("postrider.toml", sink + rest);
+fn expect_doctor_and_probe(group: &Group, entry: &Redis, more: &str) {
+    let home = Home::with_outbox();
+    configure(&home, entry, &format!("{more}\nmin_replicas = 1"));
+    let report = home.postrider(&["doctor", "--json"]).expect(0).out;
+    assert!(report.contains("appendfsync is no"), "{report}");
+    home.postrider(&["probe", "--events", "100", "--timeout", "60s"]).expect(0);
+    for server in &group.servers {
+        eventually("nothing is left", || server.ask("DBSIZE").ok().filter(|keys| keys == "0"));
     }
+    configure(&home, entry, &format!("{more}\nmin_replicas = 2"));
+    let report = home.postrider(&["doctor", "--json"]).out;
+    assert!(report.contains("only 1 of 2 replicas"), "{report}");
+}
 
-    fn expect_doctor_and_probe(group: &Group, entry: &Redis, more: &str) {
-        let home = Home::with_outbox();
-        configure(&home, entry, &format!("{more}\nmin_replicas = 1"));
-        let report = home.postrider(&["doctor", "--json"]).expect(0).out;
-        assert!(report.contains("appendfsync is no"), "{report}");
-        home.postrider(&["probe", "--events", "100", "--timeout", "60s"]).expect(0);
-        for server in &group.servers {
-            eventually("nothing is left", || server.ask("DBSIZE").ok().filter(|keys| keys == "0"));
-        }
-        configure(&home, entry, &format!("{more}\nmin_replicas = 2"));
-        let report = home.postrider(&["doctor", "--json"]).out;
-        assert!(report.contains("only 1 of 2 replicas"), "{report}");
-    }
+#[test]
+#[ignore = "slow"]
+fn doctor_and_probe_work_on_a_cluster() {
+    let group = Group::start_cluster("").expect("a cluster");
+    expect_doctor_and_probe(&group, &group.servers[1], "");
+}
 
-    #[test]
-    fn doctor_and_probe_work_on_a_cluster() {
-        let group = Group::start_cluster("").expect("a cluster");
-        expect_doctor_and_probe(&group, &group.servers[1], "");
-    }
-
-    #[test]
-    fn doctor_and_probe_work_through_sentinels() {
-        let group = Group::start_sentinels("").expect("servers");
-        let name = format!("sentinel_master = '{SENTINEL_MASTER}'");
-        expect_doctor_and_probe(&group, &group.sentinels[0], &name);
-    }
+#[test]
+#[ignore = "slow"]
+fn doctor_and_probe_work_through_sentinels() {
+    let group = Group::start_sentinels("").expect("servers");
+    let name = format!("sentinel_master = '{SENTINEL_MASTER}'");
+    expect_doctor_and_probe(&group, &group.sentinels[0], &name);
 }

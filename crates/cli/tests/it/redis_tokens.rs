@@ -121,58 +121,56 @@ impl Deployment {
     }
 }
 
-mod slow {
-    use super::*;
+fn run_with_agent(login: &str) {
+    let deployment = Deployment::start(|_| format!("user = '{SUBJECT}'\n{login}"));
+    deployment.expect_renewals();
+    deployment.has_agent.set(false);
+    std::fs::remove_file(deployment.home.path("token")).expect("removed");
+    deployment.expect_failure("token.unavailable");
+    deployment.has_agent.set(true);
+    deployment.expect_delivery();
+    deployment.expect_refusal_by_redis();
+}
 
-    fn run_with_agent(login: &str) {
-        let deployment = Deployment::start(|_| format!("user = '{SUBJECT}'\n{login}"));
-        deployment.expect_renewals();
-        deployment.has_agent.set(false);
-        std::fs::remove_file(deployment.home.path("token")).expect("removed");
-        deployment.expect_failure("token.unavailable");
-        deployment.has_agent.set(true);
-        deployment.expect_delivery();
-        deployment.expect_refusal_by_redis();
-    }
+#[test]
+#[ignore = "slow"]
+fn a_token_from_a_file_outlasts_expiry_outage_and_refusal() {
+    run_with_agent("auth = 'token-file'\ntoken_file = 'token'");
+}
 
-    #[test]
-    fn a_token_from_a_file_outlasts_expiry_outage_and_refusal() {
-        run_with_agent("auth = 'token-file'\ntoken_file = 'token'");
-    }
+#[test]
+#[ignore = "slow"]
+fn a_token_from_a_command_outlasts_expiry_outage_and_refusal() {
+    run_with_agent("auth = 'token-command'\ntoken_command = ['sh', '-c', 'cat token || exit 75']");
+}
 
-    #[test]
-    fn a_token_from_a_command_outlasts_expiry_outage_and_refusal() {
-        run_with_agent(
-            "auth = 'token-command'\ntoken_command = ['sh', '-c', 'cat token || exit 75']",
-        );
-    }
+#[cfg(any(feature = "entra", feature = "aws"))]
+fn run_with_service(deployment: &Deployment) {
+    use postrider_servers::tokens::{Mode, REFUSAL};
+    deployment.expect_renewals();
+    deployment.service.set_mode(Mode::Outage);
+    deployment.expect_failure("token.unavailable");
+    deployment.service.set_mode(Mode::Refuse);
+    deployment.expect_failure(REFUSAL);
+    deployment.service.set_mode(Mode::Issue);
+    deployment.expect_delivery();
+}
 
-    #[cfg(any(feature = "entra", feature = "aws"))]
-    fn run_with_service(deployment: &Deployment) {
-        use postrider_servers::tokens::{Mode, REFUSAL};
-        deployment.expect_renewals();
-        deployment.service.set_mode(Mode::Outage);
-        deployment.expect_failure("token.unavailable");
-        deployment.service.set_mode(Mode::Refuse);
-        deployment.expect_failure(REFUSAL);
-        deployment.service.set_mode(Mode::Issue);
-        deployment.expect_delivery();
-    }
+#[cfg(feature = "entra")]
+#[test]
+#[ignore = "slow"]
+fn an_entra_token_names_its_user_and_outlasts_expiry_outage_and_refusal() {
+    let deployment = Deployment::start(TokenService::entra_settings);
+    run_with_service(&deployment);
+    deployment.expect_refusal_by_redis();
+}
 
-    #[cfg(feature = "entra")]
-    #[test]
-    fn an_entra_token_names_its_user_and_outlasts_expiry_outage_and_refusal() {
-        let deployment = Deployment::start(TokenService::entra_settings);
-        run_with_service(&deployment);
-        deployment.expect_refusal_by_redis();
-    }
-
-    #[cfg(feature = "aws")]
-    #[test]
-    fn an_aws_signature_outlasts_expiry_outage_and_refusal() {
-        let login = format!("user = '{SUBJECT}'\nscope = 'cache'\n");
-        let deployment = Deployment::start(|service| login.clone() + &service.aws_settings());
-        run_with_service(&deployment);
-        deployment.expect_no_token_in(&deployment.relay.output());
-    }
+#[cfg(feature = "aws")]
+#[test]
+#[ignore = "slow"]
+fn an_aws_signature_outlasts_expiry_outage_and_refusal() {
+    let login = format!("user = '{SUBJECT}'\nscope = 'cache'\n");
+    let deployment = Deployment::start(|service| login.clone() + &service.aws_settings());
+    run_with_service(&deployment);
+    deployment.expect_no_token_in(&deployment.relay.output());
 }

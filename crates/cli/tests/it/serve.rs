@@ -157,19 +157,16 @@ fn start_failing_proxy(upstream: SocketAddr) -> SocketAddr {
     address
 }
 
-mod slow {
-    use super::*;
-
-    #[test]
-    fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
-        let home = Home::with_outbox();
-        configure(&home, "");
-        let (_server, address) = start(&home, "serve");
-        write_program(&home, "js", "reader.cjs");
-        let expected = append(&home, 0..1);
-        let reader = prepare_reader(&home, start_failing_proxy(address), "node reader.cjs");
-        assert_eq!([RunningProcess::spawn(reader).wait_for_line("key-")], *expected);
-    }
+#[test]
+#[ignore = "slow"]
+fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
+    let home = Home::with_outbox();
+    configure(&home, "");
+    let (_server, address) = start(&home, "serve");
+    write_program(&home, "js", "reader.cjs");
+    let expected = append(&home, 0..1);
+    let reader = prepare_reader(&home, start_failing_proxy(address), "node reader.cjs");
+    assert_eq!([RunningProcess::spawn(reader).wait_for_line("key-")], *expected);
 }
 
 #[test]
@@ -183,6 +180,7 @@ fn the_guides_reader_in_javascript_continues_where_it_stopped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_guides_reader_in_go_continues_where_it_stopped() {
     let build = "env CGO_ENABLED=0 GOCACHE=\"$NODE_PATH/../go\" go build -o reader reader.go";
     run_guide("go", "reader.go", Some(build), "./reader");

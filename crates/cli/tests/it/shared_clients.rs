@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
+use async_nats::jetstream::{self, stream};
 use postrider_core::{
     ContentType, EventId, EventType, Key, NewEvent, Outcome, PartitionId, Position, Publish,
     Record, Sink, Timestamp, Topic,
 };
 use postrider_host::config::{Deployment, Member, Requirement, load_deployment};
 use postrider_kinds::KINDS;
+use postrider_servers::nats::{Nats, Version};
+use postrider_servers::redis::Redis;
 use postrider_settings::Lookup;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -121,33 +124,27 @@ fn members_share_a_kafka_producer_for_their_own_topics() {
     });
 }
 
-mod slow {
-    use async_nats::jetstream::{self, stream};
-    use postrider_servers::nats::{Nats, Version};
-    use postrider_servers::redis::Redis;
+#[tokio::test]
+#[ignore = "slow"]
+async fn one_nats_stream_keeps_the_same_id_of_each_member_once() {
+    let server = Nats::start(Version::New, "").expect("a server");
+    let context = jetstream::new(async_nats::connect(server.url()).await.expect("connected"));
+    let subjects = vec!["events.>".into()];
+    let config = stream::Config { name: "E".into(), subjects, ..stream::Config::default() };
+    let stream = context.create_stream(config).await.expect("a stream");
+    let url = server.url();
+    let keys = format!("kind = 'nats'\nservers = '{url}'\nsubject = 'events.{{member}}'");
+    assert!(matches!(publish_in_turn(&Home::new(), &keys).await, Outcome::Duplicate));
+    let last = stream.get_raw_message(3).await.expect("stored");
+    let header = |name: &str| last.headers.get(name).expect(name).to_string();
+    assert_eq!(last.subject.as_str(), "events.c");
+    assert_eq!(header("Nats-Msg-Id"), format!("{}/c", header("postrider-id")));
+}
 
-    use super::*;
-
-    #[tokio::test]
-    async fn one_nats_stream_keeps_the_same_id_of_each_member_once() {
-        let server = Nats::start(Version::New, "").expect("a server");
-        let context = jetstream::new(async_nats::connect(server.url()).await.expect("connected"));
-        let subjects = vec!["events.>".into()];
-        let config = stream::Config { name: "E".into(), subjects, ..stream::Config::default() };
-        let stream = context.create_stream(config).await.expect("a stream");
-        let url = server.url();
-        let keys = format!("kind = 'nats'\nservers = '{url}'\nsubject = 'events.{{member}}'");
-        assert!(matches!(publish_in_turn(&Home::new(), &keys).await, Outcome::Duplicate));
-        let last = stream.get_raw_message(3).await.expect("stored");
-        let header = |name: &str| last.headers.get(name).expect(name).to_string();
-        assert_eq!(last.subject.as_str(), "events.c");
-        assert_eq!(header("Nats-Msg-Id"), format!("{}/c", header("postrider-id")));
-    }
-
-    #[tokio::test]
-    async fn one_redis_stream_keeps_the_same_id_of_each_member_once() {
-        let server = Redis::start("").expect("a server");
-        let keys = format!("kind = 'redis'\nurl = '{}'\ncreate_streams = true", server.url());
-        assert!(matches!(publish_in_turn(&Home::new(), &keys).await, Outcome::Duplicate));
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn one_redis_stream_keeps_the_same_id_of_each_member_once() {
+    let server = Redis::start("").expect("a server");
+    let keys = format!("kind = 'redis'\nurl = '{}'\ncreate_streams = true", server.url());
+    assert!(matches!(publish_in_turn(&Home::new(), &keys).await, Outcome::Duplicate));
 }

@@ -138,12 +138,14 @@ fn check_pending_after_raises(outbox: &Outbox) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn events_in_raised_partitions_are_pending_on_sqlite() {
     check_pending_after_raises(&Outbox::on_sqlite());
 }
 
 #[cfg(feature = "postgres")]
 #[test]
+#[ignore = "slow"]
 fn events_in_raised_partitions_are_pending_on_postgres() {
     check_pending_after_raises(&Outbox::on_postgres(FEED));
 }
@@ -187,6 +189,7 @@ fn check_pruning_beside_consumers(outbox: &Outbox, kept: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_outbox_that_is_only_served_is_pruned_on_sqlite() {
     let outbox = Outbox::on_sqlite();
     check_pruning_without_consumers(&outbox, 1);
@@ -195,6 +198,7 @@ fn an_outbox_that_is_only_served_is_pruned_on_sqlite() {
 
 #[cfg(feature = "postgres")]
 #[test]
+#[ignore = "slow"]
 fn an_outbox_that_is_only_served_is_pruned_on_postgres() {
     let outbox = Outbox::on_postgres(FEED);
     check_pruning_without_consumers(&outbox, 0);

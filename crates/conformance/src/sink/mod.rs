@@ -173,10 +173,12 @@ pub(crate) async fn wait_for_pending_call<H: SinkHarness>(harness: &H) {
 /// ```text
 /// postrider_conformance::sink_suite!(MyHarness);
 /// ```
+///
+/// Attributes before the harness, such as `#[ignore]`, apply to each test.
 #[macro_export]
 macro_rules! sink_suite {
-    ($harness:ty) => {
-        $crate::listed_tests! { sink_suite, sink, $harness;
+    ($(#[$mark:meta])* $harness:ty) => {
+        $crate::listed_tests! { $(#[$mark])* sink_suite, sink, $harness;
             delivery:
                 bytes_and_attributes_arrive_unchanged
                 texts_that_are_not_ascii_arrive_unchanged

@@ -85,10 +85,12 @@ impl<H: StoreHarness> SourceHarness for FeedHarness<H> {
 /// ```
 ///
 /// After the harness, `behaviour = "reason"` declares one that can't apply. It counts as skipped.
+///
+/// Attributes before the harness, such as `#[ignore]`, apply to each test.
 #[macro_export]
 macro_rules! source_suite {
-    ($harness:ty $(, $skipped:ident = $why:literal)* $(,)?) => {
-        $crate::listed_tests! { source_suite, source, $harness $(, $skipped = $why)*;
+    ($(#[$mark:meta])* $harness:ty $(, $skipped:ident = $why:literal)* $(,)?) => {
+        $crate::listed_tests! { $(#[$mark])* source_suite, source, $harness $(, $skipped = $why)*;
             reading:
                 every_event_is_read_once_and_in_order
                 reading_resumes_at_every_record

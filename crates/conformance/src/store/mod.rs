@@ -276,10 +276,12 @@ pub(crate) async fn advance<H: StoreHarness>(
 /// ```text
 /// postrider_conformance::store_suite!(MyHarness);
 /// ```
+///
+/// Attributes before the harness, such as `#[ignore]`, apply to each test.
 #[macro_export]
 macro_rules! store_suite {
-    ($harness:ty) => {
-        $crate::listed_tests! { store_suite, store, $harness;
+    ($(#[$mark:meta])* $harness:ty) => {
+        $crate::listed_tests! { $(#[$mark])* store_suite, store, $harness;
             append:
                 events_are_seen_after_commit_and_not_before
                 a_rolled_back_append_leaves_nothing

@@ -30,6 +30,7 @@ macro_rules! on_both_versions {
         }
         mod on_18 {
             $(#[tokio::test(flavor = "multi_thread")]
+            #[ignore = "slow"]
             async fn $name() {
                 super::$name(postrider_servers::postgres::Version::V18).await;
             })*

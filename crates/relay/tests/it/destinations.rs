@@ -185,6 +185,7 @@ async fn a_missing_destination_with_many_keys_holds_up_nobody_else_and_is_no_out
 /// More failing events than fit in memory arrive among others. They are set aside as dead letters,
 /// so that reading continues.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_missing_destination_never_fills_the_memory_of_the_others() {
     const BAD: u32 = 3_000;
     let mut flow = Flow::with_budget(1 << 20);

@@ -190,15 +190,12 @@ mod tests {
         assert_eq!(race_slowed_scan(Version::V9, "").await, "12");
     }
 
-    mod slow {
-        use super::*;
-
-        #[tokio::test]
-        async fn a_slowed_scan_breaks_the_order_only_with_skip_locked() {
-            for version in Version::ALL {
-                assert_eq!(race_slowed_scan(version, "").await, "12");
-                assert_eq!(race_slowed_scan(version, " FOR UPDATE SKIP LOCKED").await, "21");
-            }
+    #[tokio::test]
+    #[ignore = "slow"]
+    async fn a_slowed_scan_breaks_the_order_only_with_skip_locked() {
+        for version in Version::ALL {
+            assert_eq!(race_slowed_scan(version, "").await, "12");
+            assert_eq!(race_slowed_scan(version, " FOR UPDATE SKIP LOCKED").await, "21");
         }
     }
 }

@@ -4,15 +4,20 @@
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit, Mac};
+use postrider_servers::tokens::{CLIENT_SECRET, Mode};
 use postrider_servers::tokens::{TokenService, read_request};
 
+use super::EACH;
 use super::Fixture;
+use crate::harness::{RunningProcess, eventually};
 
 /// The gateway speaks HTTP/1.1 only.
 const NO_HTTP2: [(&str, &str); 1] = [("AZURE_COSMOS_CONNECTION_POOL_IS_HTTP2_ALLOWED", "false")];
@@ -83,68 +88,59 @@ fn sign(head: &str, key: &[u8]) -> String {
     format!("type=master&ver=1.0&sig={}", STANDARD.encode(mac.finalize().into_bytes()))
 }
 
-mod slow {
-    use std::os::unix::fs::PermissionsExt;
-    use std::time::Duration;
-
-    use postrider_servers::tokens::{CLIENT_SECRET, Mode};
-
-    use super::super::EACH;
-    use super::*;
-    use crate::harness::{RunningProcess, eventually};
-
-    #[test]
-    fn expiries_and_an_outage_of_entra_id_cost_no_event() {
-        let fixture = Fixture::new(1);
-        let service = Arc::new(TokenService::start(Duration::from_secs(4)).expect("started"));
-        configure(&fixture, &service, &TokenService::entra_identity());
-        let mut command = fixture.home.command(&["run"]);
-        command.envs(service.entra_env()).envs(NO_HTTP2);
-        let relay = RunningProcess::spawn(command);
-        let mut rounds = 0;
-        let mut write_until = |what, is_done: &dyn Fn() -> bool| {
-            eventually(what, || {
-                fixture.write(0, rounds);
-                rounds += 1;
-                thread::sleep(Duration::from_millis(200));
-                is_done().then_some(())
-            });
-        };
-        write_until("tokens expire", &|| service.issued().len() > 8 && fixture.count_ids() > 0);
-        service.set_mode(Mode::Outage);
-        let is_failure = |line: &str| {
-            line.contains("token.unavailable")
-                && !line.contains("token_renewal_failed")
-                && !line.contains("servicebus:")
-        };
-        write_until("the store names the outage", &|| relay.output().lines().any(is_failure));
-        service.set_mode(Mode::Issue);
-        eventually("all arrive", || (fixture.count_ids() == rounds * EACH).then_some(()));
-        let log = relay.output();
-        assert!(!log.contains(CLIENT_SECRET) && !log.contains("eyJhbGci"));
-    }
-
-    #[test]
-    fn the_azure_cli_is_started_once_and_its_refusal_is_shown() {
-        let fixture = Fixture::new(1);
-        let home = &fixture.home;
-        let service = Arc::new(TokenService::start(Duration::from_secs(3_600)).expect("started"));
-        configure(&fixture, &service, "auth = 'entra'\ncredential = 'azure-cli'");
-        let run_with = |script: &str| {
-            home.write("az", format!("#!/bin/sh\n{script}"));
-            std::fs::set_permissions(home.path("az"), PermissionsExt::from_mode(0o755))
-                .expect("executable");
-            let mut command = home.command(&["status"]);
-            command.envs(service.entra_env()).envs(NO_HTTP2);
-            command.env("PATH", home.path("")).output().expect("ran")
-        };
-        let refused = run_with("echo Please run az login >&2; exit 1");
-        assert!(String::from_utf8_lossy(&refused.stderr).contains("run az login"), "{refused:?}");
-        let answer = serde_json::json!({
-            "accessToken": service.issue(), "tokenType": "Bearer", "expires_on": u32::MAX,
+#[test]
+#[ignore = "slow"]
+fn expiries_and_an_outage_of_entra_id_cost_no_event() {
+    let fixture = Fixture::new(1);
+    let service = Arc::new(TokenService::start(Duration::from_secs(4)).expect("started"));
+    configure(&fixture, &service, &TokenService::entra_identity());
+    let mut command = fixture.home.command(&["run"]);
+    command.envs(service.entra_env()).envs(NO_HTTP2);
+    let relay = RunningProcess::spawn(command);
+    let mut rounds = 0;
+    let mut write_until = |what, is_done: &dyn Fn() -> bool| {
+        eventually(what, || {
+            fixture.write(0, rounds);
+            rounds += 1;
+            thread::sleep(Duration::from_millis(200));
+            is_done().then_some(())
         });
-        let done = run_with(&format!("echo ran >> {:?}; echo '{answer}'", home.path("runs")));
-        assert!(done.status.success(), "{done:?}");
-        assert_eq!(home.read_lines("runs").lines().count(), 1);
-    }
+    };
+    write_until("tokens expire", &|| service.issued().len() > 8 && fixture.count_ids() > 0);
+    service.set_mode(Mode::Outage);
+    let is_failure = |line: &str| {
+        line.contains("token.unavailable")
+            && !line.contains("token_renewal_failed")
+            && !line.contains("servicebus:")
+    };
+    write_until("the store names the outage", &|| relay.output().lines().any(is_failure));
+    service.set_mode(Mode::Issue);
+    eventually("all arrive", || (fixture.count_ids() == rounds * EACH).then_some(()));
+    let log = relay.output();
+    assert!(!log.contains(CLIENT_SECRET) && !log.contains("eyJhbGci"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_azure_cli_is_started_once_and_its_refusal_is_shown() {
+    let fixture = Fixture::new(1);
+    let home = &fixture.home;
+    let service = Arc::new(TokenService::start(Duration::from_secs(3_600)).expect("started"));
+    configure(&fixture, &service, "auth = 'entra'\ncredential = 'azure-cli'");
+    let run_with = |script: &str| {
+        home.write("az", format!("#!/bin/sh\n{script}"));
+        std::fs::set_permissions(home.path("az"), PermissionsExt::from_mode(0o755))
+            .expect("executable");
+        let mut command = home.command(&["status"]);
+        command.envs(service.entra_env()).envs(NO_HTTP2);
+        command.env("PATH", home.path("")).output().expect("ran")
+    };
+    let refused = run_with("echo Please run az login >&2; exit 1");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("run az login"), "{refused:?}");
+    let answer = serde_json::json!({
+        "accessToken": service.issue(), "tokenType": "Bearer", "expires_on": u32::MAX,
+    });
+    let done = run_with(&format!("echo ran >> {:?}; echo '{answer}'", home.path("runs")));
+    assert!(done.status.success(), "{done:?}");
+    assert_eq!(home.read_lines("runs").lines().count(), 1);
 }

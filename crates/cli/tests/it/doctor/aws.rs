@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use postrider_servers::aws::AwsServer;
 use postrider_servers::aws::{Front, LOGIN, format_queue_url};
 use postrider_servers::tokens::TokenService;
 
@@ -82,40 +83,35 @@ fn a_web_identity_signs_the_requests() {
     stop(relay);
 }
 
-mod slow {
-    use postrider_servers::aws::AwsServer;
-
-    use super::*;
-
-    #[test]
-    fn a_replay_gets_past_deduplication_and_a_probe_spares_the_real_queue() {
-        let server = AwsServer::start_elasticmq().expect("a server");
-        let port = server.address().port();
-        for queue in ["real.fifo", "test.fifo"] {
-            server.create_queue(queue).expect("created");
-        }
-        let count = |queue| server.count_messages(queue).expect("counted");
-        let installation = start(&describe_sink(port, "real.fifo", LOGIN));
-        let home = &installation.home;
-        home.append(&[("a", "First"), ("a", "Second")]);
-        stop(installation.deliver(2));
-        let replayed = home.postrider(&["replay", "--from", "oldest"]).expect(0);
-        assert!(replayed.out.contains("--new-ids"), "{}", replayed.out);
-        assert_eq!(count("real.fifo"), 2);
-        for expected in [4, 6] {
-            home.postrider(&["replay", "--from", "oldest", "--new-ids"]).expect(0);
-            assert_eq!(count("real.fifo"), expected);
-        }
-
-        let probe = |url: String| {
-            let to = format!("sqs={url}");
-            home.postrider(&["probe", "--events", "100", "--timeout", "60s", "--to", &to])
-        };
-        let alias = format_queue_url(port, "real.fifo").replace("127.0.0.1", "localhost");
-        let refused = probe(alias).expect(1).out;
-        assert!(refused.contains("real events go to"), "{refused}");
-        let passed = probe(format_queue_url(port, "test.fifo")).expect(0).out;
-        assert!(passed.contains("0 wrong"), "{passed}");
-        assert!(count("test.fifo") >= 100 && count("real.fifo") == 6);
+#[test]
+#[ignore = "slow"]
+fn a_replay_gets_past_deduplication_and_a_probe_spares_the_real_queue() {
+    let server = AwsServer::start_elasticmq().expect("a server");
+    let port = server.address().port();
+    for queue in ["real.fifo", "test.fifo"] {
+        server.create_queue(queue).expect("created");
     }
+    let count = |queue| server.count_messages(queue).expect("counted");
+    let installation = start(&describe_sink(port, "real.fifo", LOGIN));
+    let home = &installation.home;
+    home.append(&[("a", "First"), ("a", "Second")]);
+    stop(installation.deliver(2));
+    let replayed = home.postrider(&["replay", "--from", "oldest"]).expect(0);
+    assert!(replayed.out.contains("--new-ids"), "{}", replayed.out);
+    assert_eq!(count("real.fifo"), 2);
+    for expected in [4, 6] {
+        home.postrider(&["replay", "--from", "oldest", "--new-ids"]).expect(0);
+        assert_eq!(count("real.fifo"), expected);
+    }
+
+    let probe = |url: String| {
+        let to = format!("sqs={url}");
+        home.postrider(&["probe", "--events", "100", "--timeout", "60s", "--to", &to])
+    };
+    let alias = format_queue_url(port, "real.fifo").replace("127.0.0.1", "localhost");
+    let refused = probe(alias).expect(1).out;
+    assert!(refused.contains("real events go to"), "{refused}");
+    let passed = probe(format_queue_url(port, "test.fifo")).expect(0).out;
+    assert!(passed.contains("0 wrong"), "{passed}");
+    assert!(count("test.fifo") >= 100 && count("real.fifo") == 6);
 }

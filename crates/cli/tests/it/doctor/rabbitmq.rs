@@ -126,6 +126,7 @@ impl Broker {
 }
 
 #[test]
+#[ignore = "slow"]
 fn causes_at_rabbitmq_are_named() {
     let broker = Broker::start();
     let check_binding = || {

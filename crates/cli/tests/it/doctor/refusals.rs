@@ -87,6 +87,7 @@ fn check_oversize_row() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusals_of_webhooks_and_files_are_named() {
     run_all(&[
         &|| check_answer("401 No", "webhook.credentials", "make the receiver accept"),
@@ -105,6 +106,7 @@ fn refusals_of_webhooks_and_files_are_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusals_of_nats_are_named() {
     let users = |denied: &str| {
         let rights = format!("permissions: {{ publish: {{ deny: {denied} }} }}");
@@ -157,6 +159,7 @@ fn check_redis(setting: &str, cure: impl FnOnce(&Case, &Redis)) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusals_of_redis_are_named() {
     let cure_size = |case: &Case, server: &Redis| {
         let remedy = case.expect(2 * MIB, "redis.size");
@@ -174,6 +177,7 @@ fn refusals_of_redis_are_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn refusals_of_service_bus_are_named() {
     use postrider_servicebus_emulator::{Config, Emulator, Entity};
 

@@ -2,5 +2,5 @@
 
 mod commands;
 pub(crate) mod fixture;
+mod fleet;
 mod listener;
-mod slow;

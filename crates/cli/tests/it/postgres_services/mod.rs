@@ -55,50 +55,48 @@ fn neons_pooler_serves_the_feed_and_is_named_for_the_log() {
     assert!(fixture.run(&["doctor"], 1).contains("does not work through this pooler"));
 }
 
-mod slow {
-    use super::*;
-
-    #[test]
-    fn a_server_on_windows_gets_all_settings_but_the_one_that_it_refuses() {
-        for kind in [WAL, CHANGES] {
-            let fixture = Fixture::launch(Options::new(Version::V15));
-            let (sender, logins) = std::sync::mpsc::channel();
-            let port = start_gateway(fixture.server.port(), move |startup, _| {
-                let is_refused = startup.contains("client_connection_check_interval");
-                let _ = sender.send(!is_refused && startup.contains("postrider.session"));
-                is_refused.then_some(("22023", "invalid value for parameter"))
-            });
-            fixture.configure(kind, port, "password = 'any'");
-            drop(fixture.start_relay());
-            assert!(logins.try_iter().any(|has_settings| has_settings));
-        }
+#[test]
+#[ignore = "slow"]
+fn a_server_on_windows_gets_all_settings_but_the_one_that_it_refuses() {
+    for kind in [WAL, CHANGES] {
+        let fixture = Fixture::launch(Options::new(Version::V15));
+        let (sender, logins) = std::sync::mpsc::channel();
+        let port = start_gateway(fixture.server.port(), move |startup, _| {
+            let is_refused = startup.contains("client_connection_check_interval");
+            let _ = sender.send(!is_refused && startup.contains("postrider.session"));
+            is_refused.then_some(("22023", "invalid value for parameter"))
+        });
+        fixture.configure(kind, port, "password = 'any'");
+        drop(fixture.start_relay());
+        assert!(logins.try_iter().any(|has_settings| has_settings));
     }
+}
 
-    #[test]
-    fn every_command_of_the_feed_works_without_the_wal_and_control_functions() {
-        let fixture = Fixture::launch(Options::new(Version::V18));
-        fixture.run_sql(
-            "DO $$ BEGIN EXECUTE (SELECT format('REVOKE ALL ON FUNCTION %s FROM PUBLIC',
-                string_agg(oid::regprocedure::text, ',')) FROM pg_proc
-                WHERE proname ~ '^pg_(control_|.*wal)'); END $$",
-        );
-        fixture.configure(FEED, fixture.server.port(), "");
-        let _relay = fixture.start_relay();
-        for command in ["init", "status", "doctor"] {
-            let said = fixture.run(&[command], 0);
-            assert!(said.contains("withholds its system identifier"), "{command}: {said}");
-        }
-        fixture.run(&["probe", "--events", "100"], 0);
-        fixture.run(&["prune", "--keep", "0s"], 0);
-        fixture.run_sql("GRANT EXECUTE ON FUNCTION pg_control_system TO PUBLIC");
-        fixture.server.restart(postrider_servers::postgres::Shutdown::Fast).expect("restarted");
-        fixture.place_order();
-        fixture.wait_for_all_orders();
-        for kind in [WAL, CHANGES] {
-            fixture.configure(kind, fixture.server.port(), "");
-            let said = fixture.run(&["init"], 3);
-            assert!(said.contains("withholds its timeline"), "{said}");
-            assert!(said.contains("rds.logical_replication"), "{said}");
-        }
+#[test]
+#[ignore = "slow"]
+fn every_command_of_the_feed_works_without_the_wal_and_control_functions() {
+    let fixture = Fixture::launch(Options::new(Version::V18));
+    fixture.run_sql(
+        "DO $$ BEGIN EXECUTE (SELECT format('REVOKE ALL ON FUNCTION %s FROM PUBLIC',
+            string_agg(oid::regprocedure::text, ',')) FROM pg_proc
+            WHERE proname ~ '^pg_(control_|.*wal)'); END $$",
+    );
+    fixture.configure(FEED, fixture.server.port(), "");
+    let _relay = fixture.start_relay();
+    for command in ["init", "status", "doctor"] {
+        let said = fixture.run(&[command], 0);
+        assert!(said.contains("withholds its system identifier"), "{command}: {said}");
+    }
+    fixture.run(&["probe", "--events", "100"], 0);
+    fixture.run(&["prune", "--keep", "0s"], 0);
+    fixture.run_sql("GRANT EXECUTE ON FUNCTION pg_control_system TO PUBLIC");
+    fixture.server.restart(postrider_servers::postgres::Shutdown::Fast).expect("restarted");
+    fixture.place_order();
+    fixture.wait_for_all_orders();
+    for kind in [WAL, CHANGES] {
+        fixture.configure(kind, fixture.server.port(), "");
+        let said = fixture.run(&["init"], 3);
+        assert!(said.contains("withholds its timeline"), "{said}");
+        assert!(said.contains("rds.logical_replication"), "{said}");
     }
 }

@@ -107,47 +107,47 @@ fn a_refused_token_and_a_password_beside_it_are_named() {
     assert!(fixture.run(&["init"], 2).contains("a token replaces the password"));
 }
 
-mod slow {
-    use super::*;
+#[test]
+#[cfg(feature = "entra")]
+#[ignore = "slow"]
+fn a_relay_outlasts_the_tokens_of_entra_id() {
+    let (fixture, service) = launch();
+    fixture.configure(WAL, fixture.server.port(), &service.entra_settings());
+    check_login(&fixture, &service, |mode| service.set_mode(mode), REFUSAL);
+}
 
-    #[test]
-    #[cfg(feature = "entra")]
-    fn a_relay_outlasts_the_tokens_of_entra_id() {
-        let (fixture, service) = launch();
-        fixture.configure(WAL, fixture.server.port(), &service.entra_settings());
-        check_login(&fixture, &service, |mode| service.set_mode(mode), REFUSAL);
-    }
+/// The relay signs this password itself, so only a gateway can check it.
+#[test]
+#[cfg(feature = "aws")]
+#[ignore = "slow"]
+fn a_relay_outlasts_the_tokens_of_aws_iam() {
+    let mut fixture = Fixture::launch(Options::new(Version::V15));
+    let service = Arc::new(TokenService::start(LIFETIME).expect("a token service"));
+    let judge = Arc::clone(&service);
+    let port = super::start_gateway(fixture.server.port(), move |_, password| {
+        let is_right = password.contains("DBUser=app") && judge.is_valid(password);
+        (!is_right).then_some(("28000", "PAM authentication failed"))
+    });
+    fixture.variables = service.aws_env();
+    fixture.configure(CHANGES, port, &service.aws_settings());
+    check_login(&fixture, &service, |mode| service.set_mode(mode), REFUSAL);
+}
 
-    /// The relay signs this password itself, so only a gateway can check it.
-    #[test]
-    #[cfg(feature = "aws")]
-    fn a_relay_outlasts_the_tokens_of_aws_iam() {
-        let mut fixture = Fixture::launch(Options::new(Version::V15));
-        let service = Arc::new(TokenService::start(LIFETIME).expect("a token service"));
-        let judge = Arc::clone(&service);
-        let port = super::super::start_gateway(fixture.server.port(), move |_, password| {
-            let is_right = password.contains("DBUser=app") && judge.is_valid(password);
-            (!is_right).then_some(("28000", "PAM authentication failed"))
-        });
-        fixture.variables = service.aws_env();
-        fixture.configure(CHANGES, port, &service.aws_settings());
-        check_login(&fixture, &service, |mode| service.set_mode(mode), REFUSAL);
-    }
+#[test]
+#[ignore = "slow"]
+fn a_relay_outlasts_the_tokens_of_a_file() {
+    let keys = "auth = 'token-file'\ntoken_file = 'token'";
+    check_renewed_file(CHANGES, keys, "the server refused the token");
+    check_renewed_file(WAL, keys, "the server refused the token");
+}
 
-    #[test]
-    fn a_relay_outlasts_the_tokens_of_a_file() {
-        let keys = "auth = 'token-file'\ntoken_file = 'token'";
-        check_renewed_file(CHANGES, keys, "the server refused the token");
-        check_renewed_file(WAL, keys, "the server refused the token");
-    }
-
-    #[test]
-    fn a_relay_outlasts_the_tokens_of_a_command() {
-        let script = format!(
-            "case $(cat token) in wrong) echo \"{REFUSAL}\" >&2; exit 1;; \"\") exit 75;; esac; \
-             cat token"
-        );
-        let keys = format!("auth = 'token-command'\ntoken_command = ['sh', '-c', {script:?}]");
-        check_renewed_file(FEED, &keys, REFUSAL);
-    }
+#[test]
+#[ignore = "slow"]
+fn a_relay_outlasts_the_tokens_of_a_command() {
+    let script = format!(
+        "case $(cat token) in wrong) echo \"{REFUSAL}\" >&2; exit 1;; \"\") exit 75;; esac; \
+         cat token"
+    );
+    let keys = format!("auth = 'token-command'\ntoken_command = ['sh', '-c', {script:?}]");
+    check_renewed_file(FEED, &keys, REFUSAL);
 }

@@ -5,8 +5,8 @@
 mod answers;
 mod hostile;
 mod messages;
+mod servers;
 mod settings;
-mod slow;
 mod suite;
 
 use std::sync::mpsc::{Receiver, channel};

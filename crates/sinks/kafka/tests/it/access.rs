@@ -8,8 +8,11 @@
 use std::net::SocketAddr;
 
 use postrider_core::{ErrorKind, Outcome, Secret, Sink};
+use postrider_servers::kafka::Kafka;
 use postrider_servers::kafka::Operation::{self, Describe, Read, Write};
 use postrider_servers::kafka::{PLAIN_PASSWORD as PASSWORD, PLAIN_USER, Resource, Tenant};
+use postrider_servers::tokens::TokenService;
+use postrider_sink_kafka::{AuthConfig, AuthMethod};
 use postrider_sink_kafka::{KafkaConfig, Sasl};
 
 use crate::proxy::{ELSEWHERE, FaultProxy};
@@ -210,31 +213,24 @@ async fn a_broker_elsewhere_is_not_sent_to_in_the_clear() {
     permitted.check().await.expect("the settings say so");
 }
 
-mod slow {
-    use postrider_servers::kafka::Kafka;
-    use postrider_servers::tokens::TokenService;
-    use postrider_sink_kafka::{AuthConfig, AuthMethod};
-
-    use super::*;
-
-    /// With a token, the reader of the notes is closed between takeovers.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn sinks_with_tokens_know_each_others_transactions() {
-        let server = Kafka::start_with_tokens().expect("a broker");
-        let broker = Tenant::join(&server);
-        make_topic(&broker, TOPIC, 1, &[]);
-        make_topic(&broker, NOTES, 1, &[]);
-        let token = TokenService::start(PATIENCE * 10).expect("started").issue();
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        std::fs::write(&file, token).expect("written");
-        let mut settings = transactions::settings(&broker);
-        settings.login = AuthConfig::new().auth(AuthMethod::TokenFile).token_file(file.path());
-        settings.brokers = server.logins().expect("listeners").sasl.to_string();
-        let sinks = [sink(&settings), sink(&settings)];
-        let events = records_over_keys(5, 1);
-        for turn in 0..events.len() {
-            deliver(&sinks[turn % 2], &events[..=turn]).await;
-        }
-        assert_eq!(read_committed_ids(&broker).await, ids(&events));
+/// With a token, the reader of the notes is closed between takeovers.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn sinks_with_tokens_know_each_others_transactions() {
+    let server = Kafka::start_with_tokens().expect("a broker");
+    let broker = Tenant::join(&server);
+    make_topic(&broker, TOPIC, 1, &[]);
+    make_topic(&broker, NOTES, 1, &[]);
+    let token = TokenService::start(PATIENCE * 10).expect("started").issue();
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, token).expect("written");
+    let mut settings = transactions::settings(&broker);
+    settings.login = AuthConfig::new().auth(AuthMethod::TokenFile).token_file(file.path());
+    settings.brokers = server.logins().expect("listeners").sasl.to_string();
+    let sinks = [sink(&settings), sink(&settings)];
+    let events = records_over_keys(5, 1);
+    for turn in 0..events.len() {
+        deliver(&sinks[turn % 2], &events[..=turn]).await;
     }
+    assert_eq!(read_committed_ids(&broker).await, ids(&events));
 }

@@ -40,6 +40,7 @@ fn start_again(cluster: &mut Cluster) {
 
 /// While the broker is gone, one sink runs into its timeout, and a call of another is dropped.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn what_a_dropped_call_had_not_sent_is_never_sent() {
     let (mut cluster, broker) = launch(Options::default()).await;
     let hasty = sink(&config(&broker).timeout(SHORT).connect_timeout(SHORT));
@@ -79,6 +80,7 @@ async fn hold_commit(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_open_transaction_and_a_fence_outlive_the_broker() {
     let (mut cluster, broker) = launch(Options::default()).await;
     let proxy = FaultProxy::start(&broker).await;
@@ -109,6 +111,7 @@ async fn an_open_transaction_and_a_fence_outlive_the_broker() {
 
 /// Kafka forgets whom it has fenced when the id expires, after seven idle days by default.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_relay_whose_transactional_id_has_expired_repeats_nothing_of_another() {
     let expiry = "transactional.id.expiration.ms=2000
         transaction.remove.expired.transaction.cleanup.interval.ms=200";
@@ -140,6 +143,7 @@ async fn send_load(sink: &Kafka, batches: &AtomicUsize, stop: &AtomicBool) -> Ve
 
 /// Each node leads and is ended once, so the transactions' coordinator and the controller are too.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leaders_are_moved_stopped_and_killed_under_load() {
     let (mut cluster, broker) = launch(Options { nodes: 3, ..Options::default() }).await;
     make_topic(&broker, "plain", 1, &[]);

@@ -10,6 +10,7 @@ use postrider_servers::nats::{Nats as Server, Version};
 use postrider_sink_nats::{Nats, NatsConfig};
 use serde_json::{Value, json};
 
+use crate::deployments::{find_ports, wait_until};
 use crate::failures::sized;
 use crate::{
     STREAM, catch_all_stream, config, confirm, connect_admin, one, publish, read_stored, sink,
@@ -165,76 +166,74 @@ async fn a_repeated_id_lets_nothing_pass_a_refused_event() {
     assert_stored(&context, &chain[..1]).await;
 }
 
-mod slow {
-    use super::*;
-    use crate::deployments::slow::{find_ports, wait_until};
+async fn start_cluster(version: Version, stream: &Value) -> ([Server; 3], Context) {
+    let ports = find_ports::<3>();
+    let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
+    let servers = [0, 1, 2].map(|node| {
+        let listen = format!("listen: '127.0.0.1:{}'", ports[node]);
+        let cluster = format!("cluster {{ name: test, {listen}, routes: {routes:?} }}");
+        Server::start(version, &format!("server_name: n{node}\n{cluster}")).expect("a server")
+    });
+    let context = connect_admin(&servers[0].url()).await;
+    let mut hasty = context.clone();
+    hasty.set_timeout(Duration::from_secs(1));
+    wait_until("a stream", async || apply(&hasty, "CREATE", stream).await).await;
+    (servers, context)
+}
 
-    async fn start_cluster(version: Version, stream: &Value) -> ([Server; 3], Context) {
-        let ports = find_ports::<3>();
-        let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
-        let servers = [0, 1, 2].map(|node| {
-            let listen = format!("listen: '127.0.0.1:{}'", ports[node]);
-            let cluster = format!("cluster {{ name: test, {listen}, routes: {routes:?} }}");
-            Server::start(version, &format!("server_name: n{node}\n{cluster}")).expect("a server")
-        });
-        let context = connect_admin(&servers[0].url()).await;
-        let mut hasty = context.clone();
-        hasty.set_timeout(Duration::from_secs(1));
-        wait_until("a stream", async || apply(&hasty, "CREATE", stream).await).await;
-        (servers, context)
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_cluster_keeps_the_order_and_takes_a_refused_event_later() {
-        for (version, stream, guard) in [
-            (Version::New, replicate(3, true), Some(BATCH_ID)),
-            (Version::New, replicate(3, false), None),
-            (Version::New, replicate(1, false), Some(PREVIOUS_ID)),
-            (Version::Old, replicate(3, false), None),
-        ] {
-            let (servers, context) = start_cluster(version, &stream).await;
-            check_refusals(&servers[0], &context, &stream).await;
-            check_other_writers(&servers[0], &context).await;
-            for header in [BATCH_ID, PREVIOUS_ID] {
-                let is_used = count_with_header(&context, header).await > 0;
-                assert_eq!(is_used, guard == Some(header), "{version:?} {header} {guard:?}");
-            }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_cluster_keeps_the_order_and_takes_a_refused_event_later() {
+    for (version, stream, guard) in [
+        (Version::New, replicate(3, true), Some(BATCH_ID)),
+        (Version::New, replicate(3, false), None),
+        (Version::New, replicate(1, false), Some(PREVIOUS_ID)),
+        (Version::Old, replicate(3, false), None),
+    ] {
+        let (servers, context) = start_cluster(version, &stream).await;
+        check_refusals(&servers[0], &context, &stream).await;
+        check_other_writers(&servers[0], &context).await;
+        for header in [BATCH_ID, PREVIOUS_ID] {
+            let is_used = count_with_header(&context, header).await > 0;
+            assert_eq!(is_used, guard == Some(header), "{version:?} {header} {guard:?}");
         }
     }
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn batches_keep_the_order_when_their_leader_is_killed() {
-        let (mut servers, context) = start_cluster(Version::New, &replicate(3, true)).await;
-        let stream = context.get_stream(STREAM).await.expect("the stream");
-        let leader = stream.cached_info().cluster.clone().and_then(|cluster| cluster.leader);
-        let leader: usize = leader.expect("a leader")[1..].parse().expect("a node's number");
-        let survivor = &servers[(leader + 1) % 3];
-        let context = connect_admin(&survivor.url()).await;
-        let sink = sink(&configure(survivor).timeout(Duration::from_secs(2)));
-        let chain = build_chain("a", 300);
-        assert_eq!(send(&sink, &chain[..100]).await, "c".repeat(100));
-        let kill = async { servers[leader].kill().expect("killed") };
-        tokio::join!(biased; send(&sink, &chain[100..200]), kill);
-        let is_stored = async || send(&sink, &chain[100..]).await.ends_with(['c', 'd']);
-        wait_until("all events are stored", is_stored).await;
-        wait_until("the API answers", async || context.get_stream(STREAM).await.is_ok()).await;
-        assert_stored(&context, &chain).await;
-        assert!(count_with_header(&context, BATCH_ID).await >= 100);
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn batches_keep_the_order_when_their_leader_is_killed() {
+    let (mut servers, context) = start_cluster(Version::New, &replicate(3, true)).await;
+    let stream = context.get_stream(STREAM).await.expect("the stream");
+    let leader = stream.cached_info().cluster.clone().and_then(|cluster| cluster.leader);
+    let leader: usize = leader.expect("a leader")[1..].parse().expect("a node's number");
+    let survivor = &servers[(leader + 1) % 3];
+    let context = connect_admin(&survivor.url()).await;
+    let sink = sink(&configure(survivor).timeout(Duration::from_secs(2)));
+    let chain = build_chain("a", 300);
+    assert_eq!(send(&sink, &chain[..100]).await, "c".repeat(100));
+    let kill = async { servers[leader].kill().expect("killed") };
+    tokio::join!(biased; send(&sink, &chain[100..200]), kill);
+    let is_stored = async || send(&sink, &chain[100..]).await.ends_with(['c', 'd']);
+    wait_until("all events are stored", is_stored).await;
+    wait_until("the API answers", async || context.get_stream(STREAM).await.is_ok()).await;
+    assert_stored(&context, &chain).await;
+    assert!(count_with_header(&context, BATCH_ID).await >= 100);
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn mirrors_and_sources_copy_a_chain_from_its_middle() {
-        let (server, context) = start(Version::New, "").await;
-        assert_eq!(send(&sink(&configure(&server)), &build_chain("a", 8)).await, "c".repeat(8));
-        let origin =
-            stream::Source { name: STREAM.into(), start_sequence: Some(4), ..Default::default() };
-        for copy in [
-            stream::Config { name: "M".into(), mirror: Some(origin.clone()), ..Default::default() },
-            stream::Config { name: "S".into(), sources: Some(vec![origin]), ..Default::default() },
-        ] {
-            let copy = context.create_stream(copy).await.expect("a stream");
-            let has_all = async || copy.get_info().await.is_ok_and(|info| info.state.messages == 5);
-            wait_until("the copy is complete", has_all).await;
-        }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn mirrors_and_sources_copy_a_chain_from_its_middle() {
+    let (server, context) = start(Version::New, "").await;
+    assert_eq!(send(&sink(&configure(&server)), &build_chain("a", 8)).await, "c".repeat(8));
+    let origin =
+        stream::Source { name: STREAM.into(), start_sequence: Some(4), ..Default::default() };
+    for copy in [
+        stream::Config { name: "M".into(), mirror: Some(origin.clone()), ..Default::default() },
+        stream::Config { name: "S".into(), sources: Some(vec![origin]), ..Default::default() },
+    ] {
+        let copy = context.create_stream(copy).await.expect("a stream");
+        let has_all = async || copy.get_info().await.is_ok_and(|info| info.state.messages == 5);
+        wait_until("the copy is complete", has_all).await;
     }
 }

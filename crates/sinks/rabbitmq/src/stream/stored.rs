@@ -196,6 +196,7 @@ mod tests {
 
     /// However many streams a super stream has, and however full: the bound is of all together.
     #[test]
+    #[ignore = "slow"]
     fn all_streams_together_stay_below_the_bound() {
         let stored_ids = StoredIds::default();
         for count in [8, 9, 200] {

@@ -11,6 +11,7 @@ use postrider_servers::rabbitmq::Tls;
 use crate::{Broker, confirm, fail, one, sink, start_server};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn certificates_are_verified_on_both_sides_and_may_be_the_login() {
     let server = start_server("", Tls::Mutual).await;
     let broker = Broker::create_on(server.url(), FieldTable::default()).await;

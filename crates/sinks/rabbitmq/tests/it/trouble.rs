@@ -9,7 +9,9 @@ use std::time::Duration;
 use lapin::types::FieldTable;
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Sink};
+use postrider_core::{Secret, codes};
 use postrider_servers::rabbitmq::{RabbitMq as Server, Tls};
+use postrider_sink_rabbitmq::codes::RABBITMQ_CHANNELS;
 use tokio::time::Instant;
 
 use crate::{Broker, confirm, fail, one, publish, sink, start_server};
@@ -30,6 +32,7 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_event_above_the_servers_limit_parks_with_the_limit_named() {
     let server = start_server("max_message_size = 65536\nframe_max = 0", Tls::Off).await;
     let broker = create_bound_broker(&server).await;
@@ -77,6 +80,7 @@ async fn an_event_above_the_servers_limit_parks_with_the_limit_named() {
 /// A client library that reconnects by itself sends what it still held: here an event that the
 /// relay has given up and that another relay may have sent long ago.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn what_failed_while_the_server_was_away_is_not_sent_later() {
     let server = start_server("", Tls::Off).await;
     let broker = create_bound_broker(&server).await;
@@ -110,6 +114,7 @@ async fn what_failed_while_the_server_was_away_is_not_sent_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_broker_short_of_memory_is_waited_for_without_a_new_connection() {
     let server = start_server("", Tls::Off).await;
     let broker = create_bound_broker(&server).await;
@@ -149,46 +154,39 @@ async fn a_broker_short_of_memory_is_waited_for_without_a_new_connection() {
     sink.close().await.expect("closed");
 }
 
-mod slow {
-    use postrider_core::{Secret, codes};
-    use postrider_sink_rabbitmq::codes::RABBITMQ_CHANNELS;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_user_with_few_rights_and_channels_delivers() {
+    let server = run_blocking(start_server("", Tls::Off).await, |server| {
+        server.run_ctl(&["add_user", "relay", "w0rd"])?;
+        server.run_ctl(&["set_permissions", "relay", "^own-", "^own-[eq]$", "^own-e$"])?;
+        server.run_ctl(&["set_user_limits", "relay", r#"{"max-channels": 20}"#])
+    })
+    .await;
+    let config = crate::config(&server.url(), "own-e").user("relay").password(Secret::new("w0rd"));
+    let config = config.declare(true).timeout(Duration::from_secs(60));
+    let error = sink(&config.clone().queue("own-other")).check().await.expect_err("not bound");
+    assert_eq!(error.code(), Some(codes::SINK_RIGHTS));
+    assert!(error.chain().contains("write on the queue"), "{}", error.chain());
 
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_user_with_few_rights_and_channels_delivers() {
-        let server = run_blocking(start_server("", Tls::Off).await, |server| {
-            server.run_ctl(&["add_user", "relay", "w0rd"])?;
-            server.run_ctl(&["set_permissions", "relay", "^own-", "^own-[eq]$", "^own-e$"])?;
-            server.run_ctl(&["set_user_limits", "relay", r#"{"max-channels": 20}"#])
-        })
-        .await;
-        let config =
-            crate::config(&server.url(), "own-e").user("relay").password(Secret::new("w0rd"));
-        let config = config.declare(true).timeout(Duration::from_secs(60));
-        let error = sink(&config.clone().queue("own-other")).check().await.expect_err("not bound");
-        assert_eq!(error.code(), Some(codes::SINK_RIGHTS));
-        assert!(error.chain().contains("write on the queue"), "{}", error.chain());
-
-        let sink = sink(&config.queue("own-q"));
-        let large = |n| record(sized_event(&format!("k{n}"), n, 20_000), n);
-        let mut pending: Vec<_> = (0..200).map(large).collect();
-        let mut refusals = 0;
-        let until = Instant::now() + Duration::from_secs(120);
-        while !pending.is_empty() {
-            let outcomes = publish(&sink, &pending).await;
-            assert!(Instant::now() < until, "{:?}", outcomes[0]);
-            refusals += usize::from(outcomes.iter().any(|one| {
-                matches!(one, Outcome::Failed(error) if error.code() == Some(RABBITMQ_CHANNELS))
-            }));
-            let mut outcomes = outcomes.into_iter();
-            pending.retain(|_| !matches!(outcomes.next(), Some(Outcome::Confirmed)));
-            // A relay waits too, and the broker frees the closed connection's channels meanwhile.
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        assert!((1..=2).contains(&refusals), "{refusals}");
-        let stored = crate::read_queue(&create_bound_broker(&server).await.channel, "own-q").await;
-        let ids: std::collections::HashSet<_> = stored.iter().map(|one| one.id).collect();
-        assert_eq!(ids.len(), 200);
+    let sink = sink(&config.queue("own-q"));
+    let large = |n| record(sized_event(&format!("k{n}"), n, 20_000), n);
+    let mut pending: Vec<_> = (0..200).map(large).collect();
+    let mut refusals = 0;
+    let until = Instant::now() + Duration::from_secs(120);
+    while !pending.is_empty() {
+        let outcomes = publish(&sink, &pending).await;
+        assert!(Instant::now() < until, "{:?}", outcomes[0]);
+        refusals += usize::from(outcomes.iter().any(
+            |one| matches!(one, Outcome::Failed(error) if error.code() == Some(RABBITMQ_CHANNELS)),
+        ));
+        let mut outcomes = outcomes.into_iter();
+        pending.retain(|_| !matches!(outcomes.next(), Some(Outcome::Confirmed)));
+        // A relay waits too, and the broker frees the closed connection's channels meanwhile.
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
+    assert!((1..=2).contains(&refusals), "{refusals}");
+    let stored = crate::read_queue(&create_bound_broker(&server).await.channel, "own-q").await;
+    let ids: std::collections::HashSet<_> = stored.iter().map(|one| one.id).collect();
+    assert_eq!(ids.len(), 200);
 }

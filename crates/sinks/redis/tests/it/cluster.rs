@@ -122,84 +122,83 @@ async fn announced_nodes_meet_the_rules_for_plain_text_certificates_and_replies(
     }
 }
 
-mod slow {
-    use super::*;
+async fn expect_stream(group: &Group, events: &[Record]) {
+    let owner = group.find_owner(STREAM).expect("an owner");
+    let admin = connect_admin(&group.servers[owner].url()).await;
+    assert_eq!(read_stored_ids(&admin).await, ids(events));
+}
 
-    async fn expect_stream(group: &Group, events: &[Record]) {
-        let owner = group.find_owner(STREAM).expect("an owner");
-        let admin = connect_admin(&group.servers[owner].url()).await;
-        assert_eq!(read_stored_ids(&admin).await, ids(events));
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_replica_leads_to_every_shard_and_a_failure_holds_back_its_key_in_all() {
+    let settings = format!("{USER}\ncluster-preferred-endpoint-type unknown-endpoint");
+    let group = Group::start_cluster(&settings).unwrap();
+    let owner = |key| &group.servers[group.find_owner(key).unwrap()];
+    let sink = sink(&patient_config(log_in(&group.servers[1].url())).min_replicas(1_u32));
+    sink.check().await.unwrap();
+    let events = spread_events();
+    assert!(are_all_confirmed(&publish(&sink, &events).await));
+    assert!(are_all_duplicates(&publish(&sink, &events).await));
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_replica_leads_to_every_shard_and_a_failure_holds_back_its_key_in_all() {
-        let settings = format!("{USER}\ncluster-preferred-endpoint-type unknown-endpoint");
-        let group = Group::start_cluster(&settings).unwrap();
-        let owner = |key| &group.servers[group.find_owner(key).unwrap()];
-        let sink = sink(&patient_config(log_in(&group.servers[1].url())).min_replicas(1_u32));
-        sink.check().await.unwrap();
-        let events = spread_events();
-        assert!(are_all_confirmed(&publish(&sink, &events).await));
-        assert!(are_all_duplicates(&publish(&sink, &events).await));
+    owner("wrong").ask("SET wrong text").unwrap();
+    let outcomes = publish(&sink, &["b", "wrong", "d"].map(|to| to_stream("a", to))).await;
+    assert_eq!(expect_first_failed(&outcomes[1..]).code_id(), Some("redis.key-type"));
+    assert_eq!(["b", "d"].map(|to| owner(to).ask(&format!("XLEN {to}")).unwrap()), ["5", "4"]);
+    owner("d").ask("ACL SETUSER app -evalsha").unwrap();
+    assert_eq!(sink.check().await.expect_err("one shard").code_id(), Some("sink.rights"));
+}
 
-        owner("wrong").ask("SET wrong text").unwrap();
-        let outcomes = publish(&sink, &["b", "wrong", "d"].map(|to| to_stream("a", to))).await;
-        assert_eq!(expect_first_failed(&outcomes[1..]).code_id(), Some("redis.key-type"));
-        assert_eq!(["b", "d"].map(|to| owner(to).ask(&format!("XLEN {to}")).unwrap()), ["5", "4"]);
-        owner("d").ask("ACL SETUSER app -evalsha").unwrap();
-        assert_eq!(sink.check().await.expect_err("one shard").code_id(), Some("sink.rights"));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn order_and_duplicates_hold_at_every_stage_of_a_migration() {
-        let group = Group::start_cluster(USER).unwrap();
-        let config = patient_config(log_in(&group.servers[0].url())).min_replicas(1_u32);
-        let forgetful = sink(&config.clone().seen_for(Duration::ZERO));
-        let sink = sink(&config);
-        let events = Vec::from_iter((0..5).map(|n| one("a", n)));
-        assert!(are_all_confirmed(&publish(&sink, &events[..2]).await));
-        let source = &group.servers[group.find_owner(STREAM).unwrap()];
-        let migration = group.begin_migration(STREAM).unwrap();
-        loop {
-            let outcomes = publish(&sink, &events).await;
-            let error = expect_first_failed(&outcomes);
-            assert!(error.kind() == WAITS && error.chain().contains("TRYAGAIN"), "{error:?}");
-            if !migration.move_keys(1).unwrap() {
-                break;
-            }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn order_and_duplicates_hold_at_every_stage_of_a_migration() {
+    let group = Group::start_cluster(USER).unwrap();
+    let config = patient_config(log_in(&group.servers[0].url())).min_replicas(1_u32);
+    let forgetful = sink(&config.clone().seen_for(Duration::ZERO));
+    let sink = sink(&config);
+    let events = Vec::from_iter((0..5).map(|n| one("a", n)));
+    assert!(are_all_confirmed(&publish(&sink, &events[..2]).await));
+    let source = &group.servers[group.find_owner(STREAM).unwrap()];
+    let migration = group.begin_migration(STREAM).unwrap();
+    loop {
+        let outcomes = publish(&sink, &events).await;
+        let error = expect_first_failed(&outcomes);
+        assert!(error.kind() == WAITS && error.chain().contains("TRYAGAIN"), "{error:?}");
+        if !migration.move_keys(1).unwrap() {
+            break;
         }
-        // Now ASK leads to NOSCRIPT, and WAIT is allowed only where the script runs.
-        source.ask("ACL SETUSER app -wait").unwrap();
-        for server in &group.servers {
-            server.ask("SCRIPT FLUSH").unwrap();
-        }
-        assert!(are_all_duplicates(&publish(&sink, &events[..2]).await));
-        confirm(&forgetful, &events[2]).await;
-        migration.finish().unwrap();
-        assert!(are_all_duplicates(&publish(&sink, &events[..2]).await));
-        assert!(are_all_confirmed(&publish(&sink, &events[3..]).await));
-        expect_stream(&group, &events).await;
     }
+    // Now ASK leads to NOSCRIPT, and WAIT is allowed only where the script runs.
+    source.ask("ACL SETUSER app -wait").unwrap();
+    for server in &group.servers {
+        server.ask("SCRIPT FLUSH").unwrap();
+    }
+    assert!(are_all_duplicates(&publish(&sink, &events[..2]).await));
+    confirm(&forgetful, &events[2]).await;
+    migration.finish().unwrap();
+    assert!(are_all_duplicates(&publish(&sink, &events[..2]).await));
+    assert!(are_all_confirmed(&publish(&sink, &events[3..]).await));
+    expect_stream(&group, &events).await;
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_crash_of_the_only_configured_node_is_survived() {
-        let mut group = Group::start_cluster(USER).unwrap();
-        let primary = group.find_owner(STREAM).unwrap();
-        let config = config(log_in(&group.servers[primary].url())).min_replicas(1_u32);
-        let sink = sink(&config);
-        let events = Vec::from_iter((0..4).map(|n| one("a", n)));
-        deliver(&sink, &events[..2]).await;
-        group.servers[primary].kill().unwrap();
-        assert_eq!(fail(&sink, &events[2]).await.kind(), WAITS);
-        group.fail_over(primary, Failover::Crash).unwrap();
-        // The new primary has no replica yet, so not even a duplicate is confirmed.
-        let mut tries = 0..600;
-        while fail(&sink, &events[1]).await.code_id() != Some("redis.replicas") {
-            tries.next().expect("the new primary is found");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        group.rejoin(primary).unwrap();
-        deliver(&sink, &events).await;
-        expect_stream(&group, &events).await;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn the_crash_of_the_only_configured_node_is_survived() {
+    let mut group = Group::start_cluster(USER).unwrap();
+    let primary = group.find_owner(STREAM).unwrap();
+    let config = config(log_in(&group.servers[primary].url())).min_replicas(1_u32);
+    let sink = sink(&config);
+    let events = Vec::from_iter((0..4).map(|n| one("a", n)));
+    deliver(&sink, &events[..2]).await;
+    group.servers[primary].kill().unwrap();
+    assert_eq!(fail(&sink, &events[2]).await.kind(), WAITS);
+    group.fail_over(primary, Failover::Crash).unwrap();
+    // The new primary has no replica yet, so not even a duplicate is confirmed.
+    let mut tries = 0..600;
+    while fail(&sink, &events[1]).await.code_id() != Some("redis.replicas") {
+        tries.next().expect("the new primary is found");
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    group.rejoin(primary).unwrap();
+    deliver(&sink, &events).await;
+    expect_stream(&group, &events).await;
 }

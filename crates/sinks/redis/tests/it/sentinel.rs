@@ -56,21 +56,18 @@ async fn a_replaced_primary_that_still_takes_writes_is_left() {
     }
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_failover_loses_and_repeats_nothing() {
-        let mut group = Group::start_sentinels("").unwrap();
-        let config = config(group.sentinels[0].url()).sentinel_master(SENTINEL_MASTER);
-        let sink = sink(&config.min_replicas(1_u32));
-        let events = Vec::from_iter((0..4).map(|n| one("a", n)));
-        deliver(&sink, &events[..2]).await;
-        group.fail_over(0, Failover::Crash).unwrap();
-        assert_eq!(fail(&sink, &events[2]).await.code_id(), Some("redis.replicas"));
-        group.rejoin(0).unwrap();
-        deliver(&sink, &events[1..]).await;
-        let admin = connect_admin(&group.servers[1].url()).await;
-        assert_eq!(read_stored_ids(&admin).await, ids(&events));
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_failover_loses_and_repeats_nothing() {
+    let mut group = Group::start_sentinels("").unwrap();
+    let config = config(group.sentinels[0].url()).sentinel_master(SENTINEL_MASTER);
+    let sink = sink(&config.min_replicas(1_u32));
+    let events = Vec::from_iter((0..4).map(|n| one("a", n)));
+    deliver(&sink, &events[..2]).await;
+    group.fail_over(0, Failover::Crash).unwrap();
+    assert_eq!(fail(&sink, &events[2]).await.code_id(), Some("redis.replicas"));
+    group.rejoin(0).unwrap();
+    deliver(&sink, &events[1..]).await;
+    let admin = connect_admin(&group.servers[1].url()).await;
+    assert_eq!(read_stored_ids(&admin).await, ids(&events));
 }

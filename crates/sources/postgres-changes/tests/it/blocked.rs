@@ -94,6 +94,7 @@ mod on_18 {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn unpublished_generated_columns_are_a_further_cause() {
         check_cases(Version::V18, &[&CASES[..], &CASES_OF_18].concat()).await;
     }

@@ -119,6 +119,7 @@ async fn similar_and_hostile_names_stay_apart() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_snapshots_end_beside_one_that_fails() {
     let create =
         |n| format!("CREATE TABLE t{n} (id int PRIMARY KEY); INSERT INTO t{n} VALUES ({n});");

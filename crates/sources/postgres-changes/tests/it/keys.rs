@@ -174,109 +174,109 @@ async fn a_copy_keeps_its_rows_when_a_deferrable_key_is_shifted() {
     assert_eq!(consumer.replica, fixture.read_rows("items").await);
 }
 
-mod slow {
-    use super::*;
+#[tokio::test]
+#[ignore = "slow"]
+async fn debeziums_old_row_leaves_out_what_a_new_partition_did_not_log() {
+    let fixture = create(&[PARTITIONED, FULL].concat()).await;
+    let mut consumer = fixture.start(stream_only(items()).envelope(Envelope::Debezium)).await;
+    fixture
+        .sql
+        .run(&[HIGH, "INSERT INTO items VALUES (11, 'x'); DELETE FROM items"].concat())
+        .await;
+    assert_eq!(take_member(&mut consumer, 2, "before").await, json!([null, {"id": 11}]));
+}
 
-    #[tokio::test]
-    async fn debeziums_old_row_leaves_out_what_a_new_partition_did_not_log() {
-        let fixture = create(&[PARTITIONED, FULL].concat()).await;
-        let mut consumer = fixture.start(stream_only(items()).envelope(Envelope::Debezium)).await;
-        fixture
-            .sql
-            .run(&[HIGH, "INSERT INTO items VALUES (11, 'x'); DELETE FROM items"].concat())
-            .await;
-        assert_eq!(take_member(&mut consumer, 2, "before").await, json!([null, {"id": 11}]));
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_delete_whose_key_the_log_lacks_is_a_dead_letter() {
+    let fixture = create(&[PARTITIONED, FULL].concat()).await;
+    let mut consumer = fixture.start(stream_only(items().key(texts(&["a"])))).await;
+    fixture.sql.run(HIGH).await;
+    let changes = "INSERT INTO items VALUES (11, 'x'); UPDATE items SET id = 12;
+        DELETE FROM items";
+    fixture.sql.run(changes).await;
+    let entries = consumer.take_entries(3).await;
+    let update = parse(&entries[1]);
+    assert_eq!([&update["op"], &update["key"]], [&json!("update"), &json!({"a": "x"})]);
+    assert!(entries[2].malformed_reason().unwrap().contains("the log lacks this row's key"));
+    assert_eq!(parse(&entries[2])["before"], json!({"id": 12}));
+    let attention = consumer.list_attention().await.join("\n");
+    assert!(attention.contains(r#""public"."high" REPLICA IDENTITY FULL"#), "{attention}");
+}
 
-    #[tokio::test]
-    async fn a_delete_whose_key_the_log_lacks_is_a_dead_letter() {
-        let fixture = create(&[PARTITIONED, FULL].concat()).await;
-        let mut consumer = fixture.start(stream_only(items().key(texts(&["a"])))).await;
-        fixture.sql.run(HIGH).await;
-        let changes = "INSERT INTO items VALUES (11, 'x'); UPDATE items SET id = 12;
-            DELETE FROM items";
-        fixture.sql.run(changes).await;
-        let entries = consumer.take_entries(3).await;
-        let update = parse(&entries[1]);
-        assert_eq!([&update["op"], &update["key"]], [&json!("update"), &json!({"a": "x"})]);
-        assert!(entries[2].malformed_reason().unwrap().contains("the log lacks this row's key"));
-        assert_eq!(parse(&entries[2])["before"], json!({"id": 12}));
-        let attention = consumer.list_attention().await.join("\n");
-        assert!(attention.contains(r#""public"."high" REPLICA IDENTITY FULL"#), "{attention}");
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_renamed_column_of_a_named_key_stops_the_sink_until_the_entry_is_corrected() {
+    let fixture = create(&[PARTITIONED, FULL].concat()).await;
+    let named = |name| items().key(texts(&[name]));
+    let mut consumer = fixture.start(stream_only(named("a"))).await;
+    fixture.sql.run("INSERT INTO items VALUES (1, 'x')").await;
+    consumer.take(1).await;
+    consumer.kill();
+    fixture.sql.run("INSERT INTO items VALUES (2, 'y')").await;
+    fixture.sql.run("ALTER TABLE items RENAME a TO c; INSERT INTO items VALUES (3, 'z')").await;
+    assert!(consumer.find_error().await.chain().contains("`key` names column \"a\""));
+    consumer.source.set_tables(TableConfigs(vec![named("c")])).unwrap();
+    consumer.source.prepare().await.unwrap();
+    consumer.kill();
+    assert_eq!(take_member(&mut consumer, 2, "key").await, json!([{"a": "y"}, {"c": "z"}]));
+}
 
-    #[tokio::test]
-    async fn a_renamed_column_of_a_named_key_stops_the_sink_until_the_entry_is_corrected() {
-        let fixture = create(&[PARTITIONED, FULL].concat()).await;
-        let named = |name| items().key(texts(&[name]));
-        let mut consumer = fixture.start(stream_only(named("a"))).await;
-        fixture.sql.run("INSERT INTO items VALUES (1, 'x')").await;
-        consumer.take(1).await;
-        consumer.kill();
-        fixture.sql.run("INSERT INTO items VALUES (2, 'y')").await;
-        fixture.sql.run("ALTER TABLE items RENAME a TO c; INSERT INTO items VALUES (3, 'z')").await;
-        assert!(consumer.find_error().await.chain().contains("`key` names column \"a\""));
-        consumer.source.set_tables(TableConfigs(vec![named("c")])).unwrap();
-        consumer.source.prepare().await.unwrap();
-        consumer.kill();
-        assert_eq!(take_member(&mut consumer, 2, "key").await, json!([{"a": "y"}, {"c": "z"}]));
-    }
+/// The stored state is like that of a release which took no key from a unique index.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_quiet_table_whose_events_had_no_key_gets_one_and_a_snapshot() {
+    let fixture = create("CREATE TABLE items (id int NOT NULL)").await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("INSERT INTO items VALUES (1)").await;
+    assert_eq!(take_member(&mut consumer, 1, "key").await, json!([null]));
+    consumer.kill();
+    fixture.sql.run("CREATE UNIQUE INDEX ON items (id)").await;
+    assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+}
 
-    /// The stored state is like that of a release which took no key from a unique index.
-    #[tokio::test]
-    async fn a_quiet_table_whose_events_had_no_key_gets_one_and_a_snapshot() {
-        let fixture = create("CREATE TABLE items (id int NOT NULL)").await;
-        let mut consumer = fixture.start(configure([items()])).await;
-        consumer.finish_snapshots().await;
-        fixture.sql.run("INSERT INTO items VALUES (1)").await;
-        assert_eq!(take_member(&mut consumer, 1, "key").await, json!([null]));
-        consumer.kill();
-        fixture.sql.run("CREATE UNIQUE INDEX ON items (id)").await;
-        assert_eq!(consumer.take_ops(1).await, ["read 1"]);
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_key_that_is_named_later_brings_a_snapshot_with_nulls_and_duplicates() {
+    let setup = "CREATE TABLE items (id int, n int); ALTER TABLE items REPLICA IDENTITY FULL";
+    let fixture = create(setup).await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("INSERT INTO items VALUES (1, 1), (NULL, 2), (1, 3)").await;
+    consumer.take(3).await;
+    consumer.source.set_tables(TableConfigs(vec![items().key(texts(&["id"]))])).unwrap();
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(consumer.take_ops(3).await, ["read 1", "read null", "read 1"]);
+    fixture.sql.run("DELETE FROM items WHERE n = 2").await;
+    assert_eq!(consumer.take_ops(1).await, ["delete null"]);
+}
 
-    #[tokio::test]
-    async fn a_key_that_is_named_later_brings_a_snapshot_with_nulls_and_duplicates() {
-        let setup = "CREATE TABLE items (id int, n int); ALTER TABLE items REPLICA IDENTITY FULL";
-        let fixture = create(setup).await;
-        let mut consumer = fixture.start(configure([items()])).await;
-        consumer.finish_snapshots().await;
-        fixture.sql.run("INSERT INTO items VALUES (1, 1), (NULL, 2), (1, 3)").await;
-        consumer.take(3).await;
-        consumer.source.set_tables(TableConfigs(vec![items().key(texts(&["id"]))])).unwrap();
-        consumer.source.prepare().await.unwrap();
-        assert_eq!(consumer.take_ops(3).await, ["read 1", "read null", "read 1"]);
-        fixture.sql.run("DELETE FROM items WHERE n = 2").await;
-        assert_eq!(consumer.take_ops(1).await, ["delete null"]);
-    }
-
-    #[tokio::test]
-    async fn a_copy_keeps_its_rows_when_a_deferrable_key_with_a_null_is_swapped() {
-        let setup = "CREATE TABLE items (id int UNIQUE NULLS NOT DISTINCT DEFERRABLE, n int);
-            ALTER TABLE items REPLICA IDENTITY FULL; INSERT INTO items VALUES (1, 1), (NULL, 2)";
-        let fixture = create(setup).await;
-        let mut consumer = fixture.start(configure([items()])).await;
-        consumer.finish_snapshots().await;
-        assert_eq!(consumer.take_ops(2).await, ["read 1", "read null"]);
-        for last in [100, 101] {
-            fixture
-                .sql
-                .run("UPDATE items SET id = CASE WHEN id IS NULL THEN 1 END WHERE n > 0")
-                .await;
-            settle(&fixture, &mut consumer, last).await;
-            assert_eq!(consumer.replica, fixture.read_rows("items").await);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_shift_of_more_keys_than_are_read_singly_reads_the_table() {
-        let setup = "CREATE TABLE items (id int PRIMARY KEY DEFERRABLE, n int);
-            ALTER TABLE items REPLICA IDENTITY FULL;
-            INSERT INTO items SELECT n, n FROM generate_series(1, 400) AS n";
-        let fixture = create(setup).await;
-        let mut consumer = fixture.start(stream_only(items()).order_key_changes(false)).await;
-        fixture.sql.run("UPDATE items SET id = id + 1").await;
-        settle(&fixture, &mut consumer, 1000).await;
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_copy_keeps_its_rows_when_a_deferrable_key_with_a_null_is_swapped() {
+    let setup = "CREATE TABLE items (id int UNIQUE NULLS NOT DISTINCT DEFERRABLE, n int);
+        ALTER TABLE items REPLICA IDENTITY FULL; INSERT INTO items VALUES (1, 1), (NULL, 2)";
+    let fixture = create(setup).await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    consumer.finish_snapshots().await;
+    assert_eq!(consumer.take_ops(2).await, ["read 1", "read null"]);
+    for last in [100, 101] {
+        fixture.sql.run("UPDATE items SET id = CASE WHEN id IS NULL THEN 1 END WHERE n > 0").await;
+        settle(&fixture, &mut consumer, last).await;
         assert_eq!(consumer.replica, fixture.read_rows("items").await);
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_shift_of_more_keys_than_are_read_singly_reads_the_table() {
+    let setup = "CREATE TABLE items (id int PRIMARY KEY DEFERRABLE, n int);
+        ALTER TABLE items REPLICA IDENTITY FULL;
+        INSERT INTO items SELECT n, n FROM generate_series(1, 400) AS n";
+    let fixture = create(setup).await;
+    let mut consumer = fixture.start(stream_only(items()).order_key_changes(false)).await;
+    fixture.sql.run("UPDATE items SET id = id + 1").await;
+    settle(&fixture, &mut consumer, 1000).await;
+    assert_eq!(consumer.replica, fixture.read_rows("items").await);
 }

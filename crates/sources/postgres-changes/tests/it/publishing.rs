@@ -286,75 +286,73 @@ async fn what_a_pattern_cannot_capture_is_named_and_stops_no_other_table() {
     assert_eq!(fixture.sql.read(PUBLISHED).await, "s.good");
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn init_names_who_locks_a_table_and_publishes_the_others() {
-        let fixture = create(&[PERSON, ITEMS].concat()).await;
-        let vacuum = connect(&fixture.database.url()).await;
-        let pid = vacuum.read("pg_backend_pid()").await;
-        vacuum.run("BEGIN; LOCK items IN SHARE UPDATE EXCLUSIVE MODE; SELECT 'private'").await;
-        let source = fixture.open(configure([TableConfig::new("public.*")])).await;
-        let error = source.prepare().await.unwrap_err().chain();
-        for words in ["\"items\" is locked", &format!("process {pid} "), "LOCK items IN SHARE"] {
-            assert!(error.contains(words) && !error.contains("private"), "{error}");
-        }
-        assert_eq!(fixture.sql.read(PUBLISHED).await, "person");
+#[tokio::test]
+#[ignore = "slow"]
+async fn init_names_who_locks_a_table_and_publishes_the_others() {
+    let fixture = create(&[PERSON, ITEMS].concat()).await;
+    let vacuum = connect(&fixture.database.url()).await;
+    let pid = vacuum.read("pg_backend_pid()").await;
+    vacuum.run("BEGIN; LOCK items IN SHARE UPDATE EXCLUSIVE MODE; SELECT 'private'").await;
+    let source = fixture.open(configure([TableConfig::new("public.*")])).await;
+    let error = source.prepare().await.unwrap_err().chain();
+    for words in ["\"items\" is locked", &format!("process {pid} "), "LOCK items IN SHARE"] {
+        assert!(error.contains(words) && !error.contains("private"), "{error}");
     }
+    assert_eq!(fixture.sql.read(PUBLISHED).await, "person");
+}
 
-    #[tokio::test]
-    async fn a_relay_leaves_a_detached_partition_of_a_filtered_table_to_init() {
-        let tables = "CREATE TABLE log (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
-            CREATE TABLE log_old PARTITION OF log DEFAULT; INSERT INTO log VALUES (1, 'private')";
-        let fixture = create(&[tables, ";", READINGS].concat()).await;
-        let log = TableConfig::new("public.log").filter("id > 1");
-        let mut consumer = fixture.start(configure([log, TableConfig::new("public.*")])).await;
-        consumer.finish_snapshots().await;
-        let migration = "ALTER TABLE log DETACH PARTITION log_old; DROP TABLE parts.two;
-            CREATE TABLE more (id int PRIMARY KEY); INSERT INTO more VALUES (2)";
-        fixture.sql.run(migration).await;
-        assert_eq!(consumer.take_ops(1).await, ["read 2"]);
-        assert_eq!(fixture.sql.read(PUBLISHED).await, "log more parts.\"One's\" reading");
-        let noted = "SELECT string_agg(state ->> 'table', ' ') FROM postrider.change_setup
-            WHERE state ->> 'gone_at' IS NOT NULL";
-        assert_eq!(fixture.sql.read(noted).await, "two", "a dropped child's record can be pruned");
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_relay_leaves_a_detached_partition_of_a_filtered_table_to_init() {
+    let tables = "CREATE TABLE log (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
+        CREATE TABLE log_old PARTITION OF log DEFAULT; INSERT INTO log VALUES (1, 'private')";
+    let fixture = create(&[tables, ";", READINGS].concat()).await;
+    let log = TableConfig::new("public.log").filter("id > 1");
+    let mut consumer = fixture.start(configure([log, TableConfig::new("public.*")])).await;
+    consumer.finish_snapshots().await;
+    let migration = "ALTER TABLE log DETACH PARTITION log_old; DROP TABLE parts.two;
+        CREATE TABLE more (id int PRIMARY KEY); INSERT INTO more VALUES (2)";
+    fixture.sql.run(migration).await;
+    assert_eq!(consumer.take_ops(1).await, ["read 2"]);
+    assert_eq!(fixture.sql.read(PUBLISHED).await, "log more parts.\"One's\" reading");
+    let noted = "SELECT string_agg(state ->> 'table', ' ') FROM postrider.change_setup
+        WHERE state ->> 'gone_at' IS NOT NULL";
+    assert_eq!(fixture.sql.read(noted).await, "two", "a dropped child's record can be pruned");
+}
 
-    #[tokio::test]
-    async fn a_relay_publishes_new_recreated_and_swapped_tables_and_children() {
-        let more = "CREATE TABLE log (id int NOT NULL); CREATE SCHEMA next";
-        let fixture = create(&[PERSON, ITEMS, READINGS, more].concat()).await;
-        let entries = [person(), items(), reading(), TableConfig::new("public.*")];
-        let mut consumer = fixture.start(configure(entries)).await;
-        assert_eq!(consumer.take_ops(1).await, ["read 1"]);
-        consumer.finish_snapshots().await;
-        let migration =
-            "CREATE TABLE backup AS TABLE person; ALTER TABLE backup ADD PRIMARY KEY (id);
-            CREATE TABLE next.person (LIKE person INCLUDING ALL);
-            INSERT INTO next.person (id, password) VALUES (2, 'secret');
-            DROP TABLE person, items; ALTER TABLE next.person SET SCHEMA public;
-            CREATE TABLE items (id int PRIMARY KEY); INSERT INTO items VALUES (3);
-            CREATE TABLE fresh (id int PRIMARY KEY); INSERT INTO fresh VALUES (4);
-            CREATE TABLE parts.late (PRIMARY KEY (id)) INHERITS (reading);
-            INSERT INTO parts.late VALUES (5, 'secret'); ALTER TABLE log ADD PRIMARY KEY (id);
-            CREATE TABLE busy (id int PRIMARY KEY); INSERT INTO busy VALUES (6)";
-        let began = tokio::time::Instant::now();
-        fixture.sql.run(migration).await;
-        let index_build = connect(&fixture.database.url()).await;
-        index_build.run("BEGIN; LOCK busy IN SHARE MODE").await;
-        let events = consumer.take(4).await;
-        assert!(began.elapsed().as_secs() >= 5);
-        assert!(!format!("{events:?}").contains("secret"), "{events:?}");
-        let mut ops: Vec<_> = events.iter().map(summarise).collect();
-        ops.sort();
-        assert_eq!(ops, ["read 2", "read 3", "read 4", "read 5"]);
-        index_build.run("COMMIT").await;
-        assert_eq!(consumer.take_ops(1).await, ["read 6"]);
-        let moved = "SELECT pubname = 'postrider_outbox' FROM pg_publication_tables
-            WHERE tablename = 'log'";
-        fixture.sql.wait_until(moved).await;
-        let attention = consumer.list_attention().await;
-        assert!(attention.iter().any(|text| text.contains("public.backup")), "{attention:?}");
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_relay_publishes_new_recreated_and_swapped_tables_and_children() {
+    let more = "CREATE TABLE log (id int NOT NULL); CREATE SCHEMA next";
+    let fixture = create(&[PERSON, ITEMS, READINGS, more].concat()).await;
+    let entries = [person(), items(), reading(), TableConfig::new("public.*")];
+    let mut consumer = fixture.start(configure(entries)).await;
+    assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+    consumer.finish_snapshots().await;
+    let migration = "CREATE TABLE backup AS TABLE person; ALTER TABLE backup ADD PRIMARY KEY (id);
+        CREATE TABLE next.person (LIKE person INCLUDING ALL);
+        INSERT INTO next.person (id, password) VALUES (2, 'secret');
+        DROP TABLE person, items; ALTER TABLE next.person SET SCHEMA public;
+        CREATE TABLE items (id int PRIMARY KEY); INSERT INTO items VALUES (3);
+        CREATE TABLE fresh (id int PRIMARY KEY); INSERT INTO fresh VALUES (4);
+        CREATE TABLE parts.late (PRIMARY KEY (id)) INHERITS (reading);
+        INSERT INTO parts.late VALUES (5, 'secret'); ALTER TABLE log ADD PRIMARY KEY (id);
+        CREATE TABLE busy (id int PRIMARY KEY); INSERT INTO busy VALUES (6)";
+    let began = tokio::time::Instant::now();
+    fixture.sql.run(migration).await;
+    let index_build = connect(&fixture.database.url()).await;
+    index_build.run("BEGIN; LOCK busy IN SHARE MODE").await;
+    let events = consumer.take(4).await;
+    assert!(began.elapsed().as_secs() >= 5);
+    assert!(!format!("{events:?}").contains("secret"), "{events:?}");
+    let mut ops: Vec<_> = events.iter().map(summarise).collect();
+    ops.sort();
+    assert_eq!(ops, ["read 2", "read 3", "read 4", "read 5"]);
+    index_build.run("COMMIT").await;
+    assert_eq!(consumer.take_ops(1).await, ["read 6"]);
+    let moved = "SELECT pubname = 'postrider_outbox' FROM pg_publication_tables
+        WHERE tablename = 'log'";
+    fixture.sql.wait_until(moved).await;
+    let attention = consumer.list_attention().await;
+    assert!(attention.iter().any(|text| text.contains("public.backup")), "{attention:?}");
 }

@@ -276,69 +276,66 @@ async fn a_reload_recalls_the_events_that_wait_for_a_sink() {
     check_recall(true).await;
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_list_or_filter_that_was_changed_by_hand_is_reported_until_init() {
-        let fixture = create(PERSON).await;
-        let on_server = person().hide(texts(&["password"])).filter("id > 0");
-        let on_server = on_server.apply_on(ApplyOn::Server);
-        for (entry, member) in [
-            (person(), "person WHERE (id > 5)"),
-            (person(), "person (id, name)"),
-            (person().filter("id > 0"), "person WHERE (id > 5)"),
-            (on_server.clone(), "person (id, name) WHERE (id > 5)"),
-            (on_server.clone(), "person (id, name)"),
-            (on_server, "person"),
-        ] {
-            let source = fixture.open(configure([entry])).await;
-            let is_reported = async || {
-                let advice = source.advice(&source.report().await.unwrap()).await.unwrap();
-                let mut all = advice.attention.iter().chain(&advice.weaker);
-                all.any(|text| text.contains("is not published as configured"))
-            };
-            source.prepare().await.unwrap();
-            assert!(!is_reported().await, "before {member}");
-            let alter = format!("ALTER PUBLICATION postrider_outbox SET TABLE {member}");
-            fixture.sql.run(&alter).await;
-            assert!(is_reported().await, "{member}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_reload_recalls_the_batch_that_a_subscription_retries() {
-        let fixture =
-            create(&format!("{PERSON} INSERT INTO person VALUES (1, 'a', 'secret')")).await;
-        let source = fixture.open(configure([all()])).await;
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_list_or_filter_that_was_changed_by_hand_is_reported_until_init() {
+    let fixture = create(PERSON).await;
+    let on_server = person().hide(texts(&["password"])).filter("id > 0");
+    let on_server = on_server.apply_on(ApplyOn::Server);
+    for (entry, member) in [
+        (person(), "person WHERE (id > 5)"),
+        (person(), "person (id, name)"),
+        (person().filter("id > 0"), "person WHERE (id > 5)"),
+        (on_server.clone(), "person (id, name) WHERE (id > 5)"),
+        (on_server.clone(), "person (id, name)"),
+        (on_server, "person"),
+    ] {
+        let source = fixture.open(configure([entry])).await;
+        let is_reported = async || {
+            let advice = source.advice(&source.report().await.unwrap()).await.unwrap();
+            let mut all = advice.attention.iter().chain(&advice.weaker);
+            all.any(|text| text.contains("is not published as configured"))
+        };
         source.prepare().await.unwrap();
-        let name = ConsumerName::new("copy").unwrap();
-        let options = SubscriptionOptions::new(name, RelayId::new("r").unwrap());
-        let subscription =
-            Subscription::new(Arc::new(source.clone()), source.relay_store(), options);
-        let stop = CancellationToken::new();
-        let has_refused = Arc::new(AtomicBool::new(false));
-        let done = stop.clone();
-        let refused = Arc::clone(&has_refused);
-        let handle = move |delivery: Delivery| {
-            let payload = delivery.records[0].event.payload();
-            let is_clear = String::from_utf8_lossy(payload).contains("secret");
-            refused.fetch_or(is_clear, Ordering::Relaxed);
-            if !is_clear {
-                done.cancel();
-            }
-            std::future::ready(if is_clear { Err(Error::transient("not now")) } else { Ok(()) })
-        };
-        let reload = async {
-            wait_for(|| has_refused.load(Ordering::Relaxed)).await;
-            source.replace_tables(strict()).await.unwrap();
-        };
-        let both = async { tokio::join!(subscription.run(handle, stop), reload).0 };
-        tokio::time::timeout(PATIENCE, both).await.expect("the row came without it").unwrap();
+        assert!(!is_reported().await, "before {member}");
+        let alter = format!("ALTER PUBLICATION postrider_outbox SET TABLE {member}");
+        fixture.sql.run(&alter).await;
+        assert!(is_reported().await, "{member}");
     }
+}
 
-    #[tokio::test]
-    async fn an_init_elsewhere_recalls_the_events_that_wait_for_a_sink() {
-        check_recall(false).await;
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_reload_recalls_the_batch_that_a_subscription_retries() {
+    let fixture = create(&format!("{PERSON} INSERT INTO person VALUES (1, 'a', 'secret')")).await;
+    let source = fixture.open(configure([all()])).await;
+    source.prepare().await.unwrap();
+    let name = ConsumerName::new("copy").unwrap();
+    let options = SubscriptionOptions::new(name, RelayId::new("r").unwrap());
+    let subscription = Subscription::new(Arc::new(source.clone()), source.relay_store(), options);
+    let stop = CancellationToken::new();
+    let has_refused = Arc::new(AtomicBool::new(false));
+    let done = stop.clone();
+    let refused = Arc::clone(&has_refused);
+    let handle = move |delivery: Delivery| {
+        let payload = delivery.records[0].event.payload();
+        let is_clear = String::from_utf8_lossy(payload).contains("secret");
+        refused.fetch_or(is_clear, Ordering::Relaxed);
+        if !is_clear {
+            done.cancel();
+        }
+        std::future::ready(if is_clear { Err(Error::transient("not now")) } else { Ok(()) })
+    };
+    let reload = async {
+        wait_for(|| has_refused.load(Ordering::Relaxed)).await;
+        source.replace_tables(strict()).await.unwrap();
+    };
+    let both = async { tokio::join!(subscription.run(handle, stop), reload).0 };
+    tokio::time::timeout(PATIENCE, both).await.expect("the row came without it").unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_init_elsewhere_recalls_the_events_that_wait_for_a_sink() {
+    check_recall(false).await;
 }

@@ -5,6 +5,8 @@
 //! Invariant: a consumer that keeps a table as a multiset, and empties it at each truncate, ends
 //! with the table's rows. It never gets a delete of a row that it lacks, unless a scan was cut off.
 
+use std::cell::Cell;
+
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;
 use serde_json::Value;
@@ -140,151 +142,150 @@ async fn a_key_without_a_usable_index_gets_each_row_once() {
     assert_eq!(build_copy(&consumer), read_bag(&fixture, "SELECT * FROM bag WHERE a = '3'").await);
 }
 
-mod slow {
-    use std::cell::Cell;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_scan_locks_only_for_a_chunk_and_begins_again_after_a_rewrite_or_a_kill() {
-        let sql = format!("{BAG} {} DELETE FROM bag WHERE a % 2 = 1", fill(1_200));
-        let fixture = launch(&sql).await;
-        let mut consumer = fixture.start(configure([bag()]).snapshot_rate(400)).await;
-        wait_for_rows(&mut consumer).await;
-        fixture.sql.run("VACUUM FULL bag").await;
-        while count(&consumer, "truncate") < 1 {
-            consumer.step().await.unwrap();
-        }
-        consumer.kill();
-        assert_equal(&fixture, &mut consumer).await;
-        assert_eq!(count(&consumer, "truncate"), 2);
-        let holders = "SELECT FROM pg_stat_activity WHERE state = 'idle in transaction'";
-        fixture.sql.wait_until(&format!("NOT EXISTS ({holders})")).await;
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_scan_locks_only_for_a_chunk_and_begins_again_after_a_rewrite_or_a_kill() {
+    let sql = format!("{BAG} {} DELETE FROM bag WHERE a % 2 = 1", fill(1_200));
+    let fixture = launch(&sql).await;
+    let mut consumer = fixture.start(configure([bag()]).snapshot_rate(400)).await;
+    wait_for_rows(&mut consumer).await;
+    fixture.sql.run("VACUUM FULL bag").await;
+    while count(&consumer, "truncate") < 1 {
+        consumer.step().await.unwrap();
     }
+    consumer.kill();
+    assert_equal(&fixture, &mut consumer).await;
+    assert_eq!(count(&consumer, "truncate"), 2);
+    let holders = "SELECT FROM pg_stat_activity WHERE state = 'idle in transaction'";
+    fixture.sql.wait_until(&format!("NOT EXISTS ({holders})")).await;
+}
 
-    #[tokio::test]
-    async fn large_rows_of_one_page_are_read_in_several_chunks() {
-        let sql = "ALTER TABLE bag ALTER b SET STORAGE EXTERNAL;
-            INSERT INTO bag SELECT g, repeat('x', 1 << 20) FROM generate_series(1, 10) AS g";
-        let fixture = launch(&format!("{BAG} {sql}")).await;
-        let mut consumer = fixture.start(configure([bag()])).await;
-        consumer.finish_snapshots().await;
-        let rows = list_events(&consumer).into_iter().map(|event| event["after"]["a"].as_u64());
-        assert_eq!(Vec::from_iter(rows.flatten()), Vec::from_iter(1..=10));
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn large_rows_of_one_page_are_read_in_several_chunks() {
+    let sql = "ALTER TABLE bag ALTER b SET STORAGE EXTERNAL;
+        INSERT INTO bag SELECT g, repeat('x', 1 << 20) FROM generate_series(1, 10) AS g";
+    let fixture = launch(&format!("{BAG} {sql}")).await;
+    let mut consumer = fixture.start(configure([bag()])).await;
+    consumer.finish_snapshots().await;
+    let rows = list_events(&consumer).into_iter().map(|event| event["after"]["a"].as_u64());
+    assert_eq!(Vec::from_iter(rows.flatten()), Vec::from_iter(1..=10));
+}
 
-    #[tokio::test]
-    async fn a_scan_sends_each_row_of_a_key_with_nulls_and_duplicates() {
-        let fixture = launch(&format!("{PARTITIONED_BAG} {}", fill(900))).await;
-        let config = configure([bag().key(texts(&["a"]))]).snapshot_rate(1_200);
-        let mut consumer = fixture.start(config).await;
-        wait_for_rows(&mut consumer).await;
-        fixture.sql.run("UPDATE bag SET b = 'new' WHERE a IS NULL OR a = 49").await;
-        assert_equal(&fixture, &mut consumer).await;
-        assert_eq!(["read", "update", "truncate"].map(|op| count(&consumer, op)), [900, 36, 0]);
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_scan_sends_each_row_of_a_key_with_nulls_and_duplicates() {
+    let fixture = launch(&format!("{PARTITIONED_BAG} {}", fill(900))).await;
+    let config = configure([bag().key(texts(&["a"]))]).snapshot_rate(1_200);
+    let mut consumer = fixture.start(config).await;
+    wait_for_rows(&mut consumer).await;
+    fixture.sql.run("UPDATE bag SET b = 'new' WHERE a IS NULL OR a = 49").await;
+    assert_equal(&fixture, &mut consumer).await;
+    assert_eq!(["read", "update", "truncate"].map(|op| count(&consumer, op)), [900, 36, 0]);
+}
 
-    /// The filter raises an error for `a = 7`, so the relay judges some chunks row by row.
-    #[tokio::test]
-    async fn a_scan_sends_the_rows_that_meet_the_filter() {
-        let fixture = launch(&format!("{BAG} {}", fill(900))).await;
-        let mut consumer = fixture.start(configure([bag().filter("20 / (a - 7) > 0")])).await;
-        consumer.finish_snapshots().await;
-        let expected = read_bag(&fixture, "SELECT * FROM bag WHERE a BETWEEN 8 AND 27").await;
-        assert!(build_copy(&consumer) == expected, "the copy differs");
-    }
+/// The filter raises an error for `a = 7`, so the relay judges some chunks row by row.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_scan_sends_the_rows_that_meet_the_filter() {
+    let fixture = launch(&format!("{BAG} {}", fill(900))).await;
+    let mut consumer = fixture.start(configure([bag().filter("20 / (a - 7) > 0")])).await;
+    consumer.finish_snapshots().await;
+    let expected = read_bag(&fixture, "SELECT * FROM bag WHERE a BETWEEN 8 AND 27").await;
+    assert!(build_copy(&consumer) == expected, "the copy differs");
+}
 
-    /// A commit that waits for a standby is in the log before a later one, and visible after it.
-    #[tokio::test]
-    async fn no_scan_begins_between_commits_that_became_visible_in_another_order() {
-        let options = Options::new(Version::V15).setting("synchronous_standby_names = 'absent'");
-        let options = options.setting("synchronous_commit = local");
-        let fixture = Fixture::with(options, &format!("{BAG} {}", fill(600))).await;
-        let mut consumer = fixture.start(configure([bag()]).snapshot(SnapshotMode::Never)).await;
-        fixture.sql.run("INSERT INTO bag VALUES (0, 'first')").await;
-        consumer.take(1).await;
-        fixture.sql.run(crate::snapshot::GATE).await;
-        // While the relay waits for its requests, it can't hear of the first commit.
-        let blocker = connect(&fixture.database.url()).await;
-        blocker.run("BEGIN; LOCK TABLE postrider.snapshot_request").await;
-        fixture.sql.wait_until("EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await;
-        let writer = connect(&fixture.database.url()).await;
-        let write = writer.run("SET synchronous_commit = on; DELETE FROM bag WHERE a = 1");
-        let cross = async {
-            let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-            fixture.sql.wait_until(&format!("EXISTS (SELECT {waiting})")).await;
-            fixture.sql.run("INSERT INTO bag VALUES (0, 'second')").await;
-            blocker.run(&format!("{}; COMMIT", crate::snapshot_tables::REQUEST_ALL)).await;
-            fixture.sql.wait_until("SELECT is_called FROM marks").await;
-            fixture.sql.run(&format!("SELECT pg_cancel_backend(pid) {waiting}")).await;
+/// A commit that waits for a standby is in the log before a later one, and visible after it.
+#[tokio::test]
+#[ignore = "slow"]
+async fn no_scan_begins_between_commits_that_became_visible_in_another_order() {
+    let options = Options::new(Version::V15).setting("synchronous_standby_names = 'absent'");
+    let options = options.setting("synchronous_commit = local");
+    let fixture = Fixture::with(options, &format!("{BAG} {}", fill(600))).await;
+    let mut consumer = fixture.start(configure([bag()]).snapshot(SnapshotMode::Never)).await;
+    fixture.sql.run("INSERT INTO bag VALUES (0, 'first')").await;
+    consumer.take(1).await;
+    fixture.sql.run(crate::snapshot::GATE).await;
+    // While the relay waits for its requests, it can't hear of the first commit.
+    let blocker = connect(&fixture.database.url()).await;
+    blocker.run("BEGIN; LOCK TABLE postrider.snapshot_request").await;
+    fixture.sql.wait_until("EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await;
+    let writer = connect(&fixture.database.url()).await;
+    let write = writer.run("SET synchronous_commit = on; DELETE FROM bag WHERE a = 1");
+    let cross = async {
+        let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        fixture.sql.wait_until(&format!("EXISTS (SELECT {waiting})")).await;
+        fixture.sql.run("INSERT INTO bag VALUES (0, 'second')").await;
+        blocker.run(&format!("{}; COMMIT", crate::snapshot_tables::REQUEST_ALL)).await;
+        fixture.sql.wait_until("SELECT is_called FROM marks").await;
+        fixture.sql.run(&format!("SELECT pg_cancel_backend(pid) {waiting}")).await;
+    };
+    tokio::join!(write, cross, wait_for_rows(&mut consumer));
+    assert_equal(&fixture, &mut consumer).await;
+    assert_eq!(count(&consumer, "delete"), 12);
+}
+
+/// Returns the next number of a seeded sequence.
+fn draw(state: &mut u64, below: u64) -> u64 {
+    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    (*state >> 33) % below
+}
+
+/// Changes single rows until it is stopped, and returns how many changes it has committed.
+async fn write(fixture: &Fixture, mut seed: u64, is_stopped: &Cell<bool>) -> u64 {
+    let session = connect(&fixture.database.url()).await;
+    let mut changes = 0;
+    while !is_stopped.get() {
+        let a = draw(&mut seed, 50);
+        let one = format!(
+            "(tableoid, ctid) = (SELECT tableoid, ctid FROM bag WHERE a = {a}
+                LIMIT 1 OFFSET {} FOR UPDATE SKIP LOCKED)",
+            draw(&mut seed, 30)
+        );
+        let sql = match draw(&mut seed, 4) {
+            0 => format!("DELETE FROM bag WHERE {one}"),
+            1 => format!("UPDATE bag SET b = '{}' WHERE {one}", draw(&mut seed, 3)),
+            _ => format!("INSERT INTO bag VALUES ({a}, '{}')", draw(&mut seed, 3)),
         };
-        tokio::join!(write, cross, wait_for_rows(&mut consumer));
-        assert_equal(&fixture, &mut consumer).await;
-        assert_eq!(count(&consumer, "delete"), 12);
+        let is_kept = draw(&mut seed, 8) > 0;
+        session.run("BEGIN").await;
+        let changed = session.client.execute(&sql, &[]).await.unwrap();
+        session.run(if is_kept { "COMMIT" } else { "ROLLBACK" }).await;
+        changes += if is_kept { changed } else { 0 };
+        tokio::time::sleep(std::time::Duration::from_millis(draw(&mut seed, 12))).await;
     }
+    changes
+}
 
-    /// Returns the next number of a seeded sequence.
-    fn draw(state: &mut u64, below: u64) -> u64 {
-        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (*state >> 33) % below
-    }
-
-    /// Changes single rows until it is stopped, and returns how many changes it has committed.
-    async fn write(fixture: &Fixture, mut seed: u64, is_stopped: &Cell<bool>) -> u64 {
-        let session = connect(&fixture.database.url()).await;
-        let mut changes = 0;
-        while !is_stopped.get() {
-            let a = draw(&mut seed, 50);
-            let one = format!(
-                "(tableoid, ctid) = (SELECT tableoid, ctid FROM bag WHERE a = {a}
-                    LIMIT 1 OFFSET {} FOR UPDATE SKIP LOCKED)",
-                draw(&mut seed, 30)
-            );
-            let sql = match draw(&mut seed, 4) {
-                0 => format!("DELETE FROM bag WHERE {one}"),
-                1 => format!("UPDATE bag SET b = '{}' WHERE {one}", draw(&mut seed, 3)),
-                _ => format!("INSERT INTO bag VALUES ({a}, '{}')", draw(&mut seed, 3)),
-            };
-            let is_kept = draw(&mut seed, 8) > 0;
-            session.run("BEGIN").await;
-            let changed = session.client.execute(&sql, &[]).await.unwrap();
-            session.run(if is_kept { "COMMIT" } else { "ROLLBACK" }).await;
-            changes += if is_kept { changed } else { 0 };
-            tokio::time::sleep(std::time::Duration::from_millis(draw(&mut seed, 12))).await;
-        }
-        changes
-    }
-
-    #[tokio::test]
-    async fn scans_beside_random_writes_and_kills_are_exact_and_lose_no_change() {
-        for (mut seed, table, rows) in [(1, BAG, 1_500), (2, PARTITIONED_BAG, 1_500), (3, BAG, 20)]
-        {
-            let options = Options::new(Version::V15).durable();
-            let fixture = Fixture::with(options, &format!("{table} {}", fill(rows))).await;
-            let config = configure([bag()]).snapshot(SnapshotMode::Never).snapshot_rate(4_000);
-            let mut consumer = fixture.start(config).await;
-            let is_stopped = Cell::new(false);
-            let writers = [1, 2, 3].map(|number| write(&fixture, seed * 10 + number, &is_stopped));
-            let read = async {
-                for _ in 0..2 {
-                    consumer.source.request_snapshot("public.bag", None, None).await.unwrap();
-                    let goal = count(&consumer, "truncate") + 1;
-                    while count(&consumer, "truncate") < goal {
-                        consumer.step().await.unwrap();
-                    }
-                    if draw(&mut seed, 2) == 0 {
-                        consumer.kill();
-                    }
-                    consumer.finish_snapshots().await;
-                    build_copy(&consumer);
+#[tokio::test]
+#[ignore = "slow"]
+async fn scans_beside_random_writes_and_kills_are_exact_and_lose_no_change() {
+    for (mut seed, table, rows) in [(1, BAG, 1_500), (2, PARTITIONED_BAG, 1_500), (3, BAG, 20)] {
+        let options = Options::new(Version::V15).durable();
+        let fixture = Fixture::with(options, &format!("{table} {}", fill(rows))).await;
+        let config = configure([bag()]).snapshot(SnapshotMode::Never).snapshot_rate(4_000);
+        let mut consumer = fixture.start(config).await;
+        let is_stopped = Cell::new(false);
+        let writers = [1, 2, 3].map(|number| write(&fixture, seed * 10 + number, &is_stopped));
+        let read = async {
+            for _ in 0..2 {
+                consumer.source.request_snapshot("public.bag", None, None).await.unwrap();
+                let goal = count(&consumer, "truncate") + 1;
+                while count(&consumer, "truncate") < goal {
+                    consumer.step().await.unwrap();
                 }
-                is_stopped.set(true);
-            };
-            let (changes, ()) = tokio::join!(futures_util::future::join_all(writers), read);
-            assert_equal(&fixture, &mut consumer).await;
-            let events: usize =
-                ["insert", "update", "delete"].iter().map(|op| count(&consumer, op)).sum();
-            assert_eq!(events as u64, changes.iter().sum::<u64>() + 1, "{table}");
-        }
+                if draw(&mut seed, 2) == 0 {
+                    consumer.kill();
+                }
+                consumer.finish_snapshots().await;
+                build_copy(&consumer);
+            }
+            is_stopped.set(true);
+        };
+        let (changes, ()) = tokio::join!(futures_util::future::join_all(writers), read);
+        assert_equal(&fixture, &mut consumer).await;
+        let events: usize =
+            ["insert", "update", "delete"].iter().map(|op| count(&consumer, op)).sum();
+        assert_eq!(events as u64, changes.iter().sum::<u64>() + 1, "{table}");
     }
 }

@@ -181,54 +181,54 @@ async fn a_rewrite_brings_a_schema_event_and_then_a_snapshot_if_asked() {
     assert_eq!(consumer.replica["1"], json!({"id": 1, "v": 500}));
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn each_silent_change_is_reported_until_a_snapshot() {
-        for version in Version::ALL {
-            check_silent_changes(version).await;
-        }
+#[tokio::test]
+#[ignore = "slow"]
+async fn each_silent_change_is_reported_until_a_snapshot() {
+    for version in Version::ALL {
+        check_silent_changes(version).await;
     }
+}
 
-    #[tokio::test]
-    async fn what_alters_no_value_causes_no_event_and_no_report() {
-        for version in Version::ALL {
-            check_harmless_changes(version).await;
-        }
+#[tokio::test]
+#[ignore = "slow"]
+async fn what_alters_no_value_causes_no_event_and_no_report() {
+    for version in Version::ALL {
+        check_harmless_changes(version).await;
     }
+}
 
-    #[tokio::test]
-    async fn options_that_were_changed_and_changed_back_are_a_gap_also_beside_a_new_owner() {
-        let tables = create_plain("items", "int", "1") + "CREATE ROLE admin SUPERUSER";
-        let (fixture, mut consumer) = start(Version::V15, &tables, configure_all()).await;
-        let gap = "ALTER PUBLICATION postrider_outbox SET (publish = 'delete');
-            UPDATE items SET v = v + 1;
-            ALTER PUBLICATION postrider_outbox SET (publish = 'insert, update, delete, truncate')";
-        let give = |role| format!("ALTER PUBLICATION postrider_outbox OWNER TO {role}");
-        for (changes, reads) in [
-            (gap.to_owned(), 1),
-            (format!("{}; {gap}", give("admin")), 1),
-            (give("CURRENT_USER"), 0),
-            (format!("{gap}; {}", give("admin")), 1),
-        ] {
-            let changes = format!("{changes}; SELECT pg_stat_force_next_flush(); SELECT");
-            run_while_stopped(&fixture, &mut consumer, &changes).await;
-            assert_eq!(settle(&mut consumer).await, vec!["read public.items"; reads], "{changes}");
-        }
+#[tokio::test]
+#[ignore = "slow"]
+async fn options_that_were_changed_and_changed_back_are_a_gap_also_beside_a_new_owner() {
+    let tables = create_plain("items", "int", "1") + "CREATE ROLE admin SUPERUSER";
+    let (fixture, mut consumer) = start(Version::V15, &tables, configure_all()).await;
+    let gap = "ALTER PUBLICATION postrider_outbox SET (publish = 'delete');
+        UPDATE items SET v = v + 1;
+        ALTER PUBLICATION postrider_outbox SET (publish = 'insert, update, delete, truncate')";
+    let give = |role| format!("ALTER PUBLICATION postrider_outbox OWNER TO {role}");
+    for (changes, reads) in [
+        (gap.to_owned(), 1),
+        (format!("{}; {gap}", give("admin")), 1),
+        (give("CURRENT_USER"), 0),
+        (format!("{gap}; {}", give("admin")), 1),
+    ] {
+        let changes = format!("{changes}; SELECT pg_stat_force_next_flush(); SELECT");
+        run_while_stopped(&fixture, &mut consumer, &changes).await;
+        assert_eq!(settle(&mut consumer).await, vec!["read public.items"; reads], "{changes}");
     }
+}
 
-    #[tokio::test]
-    async fn a_state_without_a_footprint_gets_one_and_nothing_else() {
-        let tables = create_plain("items", "int", "1") + &create_parted("parted");
-        let config = configure_all().snapshot_on_schema_change(true).table_events(true);
-        let (fixture, mut consumer) = start(Version::V15, &tables, config).await;
-        let strip = "UPDATE postrider.change_state SET state = (state::jsonb - ARRAY['footprint',
-            'ownership', 'horizon', 'was_truncated', 'stale', 'notice', 'former_names'])::json";
-        run_while_stopped(&fixture, &mut consumer, strip).await;
-        assert_eq!(settle(&mut consumer).await, [""; 0]);
-        assert_eq!(list_stale(&consumer).await, [""; 0]);
-        run_while_stopped(&fixture, &mut consumer, "DROP TABLE parted_1").await;
-        assert!(settle(&mut consumer).await.contains(&"read public.parted".to_owned()));
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_state_without_a_footprint_gets_one_and_nothing_else() {
+    let tables = create_plain("items", "int", "1") + &create_parted("parted");
+    let config = configure_all().snapshot_on_schema_change(true).table_events(true);
+    let (fixture, mut consumer) = start(Version::V15, &tables, config).await;
+    let strip = "UPDATE postrider.change_state SET state = (state::jsonb - ARRAY['footprint',
+        'ownership', 'horizon', 'was_truncated', 'stale', 'notice', 'former_names'])::json";
+    run_while_stopped(&fixture, &mut consumer, strip).await;
+    assert_eq!(settle(&mut consumer).await, [""; 0]);
+    assert_eq!(list_stale(&consumer).await, [""; 0]);
+    run_while_stopped(&fixture, &mut consumer, "DROP TABLE parted_1").await;
+    assert!(settle(&mut consumer).await.contains(&"read public.parted".to_owned()));
 }

@@ -104,118 +104,118 @@ async fn grants_on_the_columns_that_are_sent_are_enough() {
     assert_eq!(consumer.take_ops(1).await, ["read 2"]);
 }
 
-mod slow {
-    use super::*;
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_table_without_a_key_is_read_with_grants_on_columns_with_or_without_ctid() {
+    let sql = "CREATE TABLE plain (id int, secret text); CREATE TABLE placed (LIKE plain);
+        CREATE TABLE parted (LIKE plain) PARTITION BY RANGE (id);
+        CREATE SCHEMA parts; CREATE TABLE parts.rest PARTITION OF parted DEFAULT;
+        CREATE TABLE parts.low PARTITION OF parted FOR VALUES FROM (0) TO (300);
+        INSERT INTO plain SELECT g, repeat('s', 200) FROM generate_series(1, 1000) AS g;
+        INSERT INTO placed TABLE plain; INSERT INTO parted TABLE plain";
+    let fixture = Fixture::with(Options::new(Version::V15), sql).await;
+    let grants = "GRANT SELECT (id) ON plain TO relay;
+        GRANT SELECT (id, ctid) ON placed, parted TO relay";
+    let mut consumer =
+        start_with_grants(&fixture, all_tables().columns(texts(&["id"])), grants).await;
+    consumer.finish_snapshots().await;
+    assert_complete(&consumer, 3, 1_000);
+    assert!(!has_rights_advice(&consumer).await);
+}
 
-    #[tokio::test]
-    async fn a_table_without_a_key_is_read_with_grants_on_columns_with_or_without_ctid() {
-        let sql = "CREATE TABLE plain (id int, secret text); CREATE TABLE placed (LIKE plain);
-            CREATE TABLE parted (LIKE plain) PARTITION BY RANGE (id);
-            CREATE SCHEMA parts; CREATE TABLE parts.rest PARTITION OF parted DEFAULT;
-            CREATE TABLE parts.low PARTITION OF parted FOR VALUES FROM (0) TO (300);
-            INSERT INTO plain SELECT g, repeat('s', 200) FROM generate_series(1, 1000) AS g;
-            INSERT INTO placed TABLE plain; INSERT INTO parted TABLE plain";
-        let fixture = Fixture::with(Options::new(Version::V15), sql).await;
-        let grants = "GRANT SELECT (id) ON plain TO relay;
-            GRANT SELECT (id, ctid) ON placed, parted TO relay";
-        let mut consumer =
-            start_with_grants(&fixture, all_tables().columns(texts(&["id"])), grants).await;
-        consumer.finish_snapshots().await;
-        assert_complete(&consumer, 3, 1_000);
-        assert!(!has_rights_advice(&consumer).await);
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_parents_scan_has_no_row_of_its_children() {
+    let sql = "CREATE TABLE parent (id int, pad text); CREATE TABLE child () INHERITS (parent);
+        INSERT INTO parent SELECT g, repeat('x', 200) FROM generate_series(1, 600) AS g;
+        INSERT INTO child TABLE ONLY parent";
+    let fixture = Fixture::with(Options::new(Version::V15), sql).await;
+    let mut consumer = fixture.start(configure([TableConfig::new("public.parent")])).await;
+    consumer.finish_snapshots().await;
+    assert_complete(&consumer, 2, 600);
+}
+
+/// The type of column `k`, its value for the number `g`, and the key.
+const KEYS: [(&str, &str, &str); 13] = [
+    ("daterange", "'[2026-01-01,)'", "PRIMARY KEY (id, k WITHOUT OVERLAPS)"),
+    (
+        "int4multirange",
+        "int4multirange(int4range(g, g + 1))",
+        "PRIMARY KEY (z, k WITHOUT OVERLAPS)",
+    ),
+    ("numrange", "numrange(g % 9, g)", "PRIMARY KEY (k, id)"),
+    ("int4multirange", "int4multirange(int4range(-g, 0))", "PRIMARY KEY (k)"),
+    ("citext", "(ARRAY['a', 'B'])[g % 2 + 1] || g", "PRIMARY KEY (z, k) INCLUDE (id)"),
+    ("ltree", "text2ltree('a.' || g % 7 || '.' || g)", "PRIMARY KEY (k)"),
+    ("citext[]", "ARRAY[(ARRAY['a', 'B'])[g % 2 + 1], NULL, g::text]", "PRIMARY KEY (k)"),
+    ("word", "(ARRAY['a', 'B'])[g % 2 + 1] || g", "PRIMARY KEY (k)"),
+    ("pair", "(g % 3, 'X' || g)::pair", "PRIMARY KEY (k)"),
+    ("size", "(enum_range(NULL::size))[g % 2 + 1]", "PRIMARY KEY (k, id)"),
+    ("char(9)", "g", "PRIMARY KEY (k)"),
+    ("float8", "1 / g::float8", "PRIMARY KEY (k)"),
+    ("jsonb", "jsonb_build_object('a', g)", "PRIMARY KEY (k)"),
+];
+const INDEXES: [&str; 5] =
+    ["k DESC", "z, k DESC", "k text_pattern_ops", "k COLLATE \"POSIX\"", "k NULLS FIRST"];
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn on_18_any_key_gets_its_whole_snapshot() {
+    let mut sql = "CREATE EXTENSION btree_gist; CREATE EXTENSION citext; CREATE EXTENSION ltree;
+        CREATE DOMAIN word AS citext; CREATE TYPE pair AS (a int, b citext);
+        CREATE TYPE size AS ENUM ('s', 'm');"
+        .to_owned();
+    let create = |name: &str, kind: &str, value: &str| {
+        format!(
+            "CREATE TABLE {name} (id int NOT NULL, z int NOT NULL, k {kind} NOT NULL);
+            INSERT INTO {name} SELECT g, 0, {value} FROM generate_series(1, 300) AS g;"
+        )
+    };
+    for (number, (kind, value, key)) in KEYS.iter().enumerate() {
+        sql += &create(&format!("k{number}"), kind, value);
+        sql += &format!("ALTER TABLE k{number} ADD {key};");
     }
-
-    #[tokio::test]
-    async fn a_parents_scan_has_no_row_of_its_children() {
-        let sql = "CREATE TABLE parent (id int, pad text); CREATE TABLE child () INHERITS (parent);
-            INSERT INTO parent SELECT g, repeat('x', 200) FROM generate_series(1, 600) AS g;
-            INSERT INTO child TABLE ONLY parent";
-        let fixture = Fixture::with(Options::new(Version::V15), sql).await;
-        let mut consumer = fixture.start(configure([TableConfig::new("public.parent")])).await;
-        consumer.finish_snapshots().await;
-        assert_complete(&consumer, 2, 600);
+    for (number, index) in INDEXES.iter().enumerate() {
+        sql += &create(&format!("i{number}"), "text", "(ARRAY['a', 'B'])[g % 2 + 1] || g");
+        sql += &format!(
+            "CREATE UNIQUE INDEX x{number} ON i{number} ({index});
+            ALTER TABLE i{number} REPLICA IDENTITY USING INDEX x{number};"
+        );
     }
+    let fixture = Fixture::new(&sql).await;
+    let mut consumer = fixture.start(configure([all_tables()])).await;
+    consumer.finish_snapshots().await;
+    assert_complete(&consumer, KEYS.len() + INDEXES.len(), 300);
+}
 
-    /// The type of column `k`, its value for the number `g`, and the key.
-    const KEYS: [(&str, &str, &str); 13] = [
-        ("daterange", "'[2026-01-01,)'", "PRIMARY KEY (id, k WITHOUT OVERLAPS)"),
-        (
-            "int4multirange",
-            "int4multirange(int4range(g, g + 1))",
-            "PRIMARY KEY (z, k WITHOUT OVERLAPS)",
-        ),
-        ("numrange", "numrange(g % 9, g)", "PRIMARY KEY (k, id)"),
-        ("int4multirange", "int4multirange(int4range(-g, 0))", "PRIMARY KEY (k)"),
-        ("citext", "(ARRAY['a', 'B'])[g % 2 + 1] || g", "PRIMARY KEY (z, k) INCLUDE (id)"),
-        ("ltree", "text2ltree('a.' || g % 7 || '.' || g)", "PRIMARY KEY (k)"),
-        ("citext[]", "ARRAY[(ARRAY['a', 'B'])[g % 2 + 1], NULL, g::text]", "PRIMARY KEY (k)"),
-        ("word", "(ARRAY['a', 'B'])[g % 2 + 1] || g", "PRIMARY KEY (k)"),
-        ("pair", "(g % 3, 'X' || g)::pair", "PRIMARY KEY (k)"),
-        ("size", "(enum_range(NULL::size))[g % 2 + 1]", "PRIMARY KEY (k, id)"),
-        ("char(9)", "g", "PRIMARY KEY (k)"),
-        ("float8", "1 / g::float8", "PRIMARY KEY (k)"),
-        ("jsonb", "jsonb_build_object('a', g)", "PRIMARY KEY (k)"),
-    ];
-    const INDEXES: [&str; 5] =
-        ["k DESC", "z, k DESC", "k text_pattern_ops", "k COLLATE \"POSIX\"", "k NULLS FIRST"];
+#[tokio::test]
+#[ignore = "slow"]
+async fn on_18_a_row_with_a_temporal_key_is_read_again_for_its_large_value() {
+    let sql = "CREATE EXTENSION btree_gist; CREATE TYPE size AS ENUM ('s');
+        CREATE TABLE items (id int, fit size, valid daterange, big text,
+            PRIMARY KEY (id, fit, valid WITHOUT OVERLAPS));
+        ALTER TABLE items ALTER big SET STORAGE EXTERNAL;
+        INSERT INTO items VALUES (1, 's', '[2026-01-01,)', repeat('x', 9000))";
+    let fixture = Fixture::new(sql).await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("UPDATE items SET id = 2").await;
+    assert_eq!(consumer.take_ops(4).await, ["read 1", "delete 1", "insert 2", "read 2"]);
+}
 
-    #[tokio::test]
-    async fn on_18_any_key_gets_its_whole_snapshot() {
-        let mut sql =
-            "CREATE EXTENSION btree_gist; CREATE EXTENSION citext; CREATE EXTENSION ltree;
-            CREATE DOMAIN word AS citext; CREATE TYPE pair AS (a int, b citext);
-            CREATE TYPE size AS ENUM ('s', 'm');"
-                .to_owned();
-        let create = |name: &str, kind: &str, value: &str| {
-            format!(
-                "CREATE TABLE {name} (id int NOT NULL, z int NOT NULL, k {kind} NOT NULL);
-                INSERT INTO {name} SELECT g, 0, {value} FROM generate_series(1, 300) AS g;"
-            )
-        };
-        for (number, (kind, value, key)) in KEYS.iter().enumerate() {
-            sql += &create(&format!("k{number}"), kind, value);
-            sql += &format!("ALTER TABLE k{number} ADD {key};");
-        }
-        for (number, index) in INDEXES.iter().enumerate() {
-            sql += &create(&format!("i{number}"), "text", "(ARRAY['a', 'B'])[g % 2 + 1] || g");
-            sql += &format!(
-                "CREATE UNIQUE INDEX x{number} ON i{number} ({index});
-                ALTER TABLE i{number} REPLICA IDENTITY USING INDEX x{number};"
-            );
-        }
-        let fixture = Fixture::new(&sql).await;
-        let mut consumer = fixture.start(configure([all_tables()])).await;
-        consumer.finish_snapshots().await;
-        assert_complete(&consumer, KEYS.len() + INDEXES.len(), 300);
-    }
-
-    #[tokio::test]
-    async fn on_18_a_row_with_a_temporal_key_is_read_again_for_its_large_value() {
-        let sql = "CREATE EXTENSION btree_gist; CREATE TYPE size AS ENUM ('s');
-            CREATE TABLE items (id int, fit size, valid daterange, big text,
-                PRIMARY KEY (id, fit, valid WITHOUT OVERLAPS));
-            ALTER TABLE items ALTER big SET STORAGE EXTERNAL;
-            INSERT INTO items VALUES (1, 's', '[2026-01-01,)', repeat('x', 9000))";
-        let fixture = Fixture::new(sql).await;
-        let mut consumer = fixture.start(configure([items()])).await;
-        consumer.finish_snapshots().await;
-        fixture.sql.run("UPDATE items SET id = 2").await;
-        assert_eq!(consumer.take_ops(4).await, ["read 1", "delete 1", "insert 2", "read 2"]);
-    }
-
-    #[tokio::test]
-    async fn no_chunk_passes_the_rows_of_earlier_ones_again() {
-        let sql = "CREATE EXTENSION citext;
-            CREATE TABLE keyed (id int, word citext, PRIMARY KEY (word, id));
-            INSERT INTO keyed SELECT g, 'same' FROM generate_series(1, 6000) AS g; ANALYZE keyed";
-        let fixture = Fixture::with(Options::new(Version::V15), sql).await;
-        let passed = "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE relname = 'keyed'";
-        let mut consumer = fixture.start(configure([all_tables()]).snapshot_rate(4_000)).await;
-        consumer.finish_snapshots().await;
-        assert_complete(&consumer, 1, 6_000);
-        // A connection reports its counts when it ends.
-        fixture.sql.wait_until(&format!("({passed}) >= 6000")).await;
-        let rows: u32 = fixture.sql.read(passed).await.parse().unwrap();
-        assert!(rows < 7_000, "{rows} rows were passed");
-    }
+#[tokio::test]
+#[ignore = "slow"]
+async fn no_chunk_passes_the_rows_of_earlier_ones_again() {
+    let sql = "CREATE EXTENSION citext;
+        CREATE TABLE keyed (id int, word citext, PRIMARY KEY (word, id));
+        INSERT INTO keyed SELECT g, 'same' FROM generate_series(1, 6000) AS g; ANALYZE keyed";
+    let fixture = Fixture::with(Options::new(Version::V15), sql).await;
+    let passed = "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE relname = 'keyed'";
+    let mut consumer = fixture.start(configure([all_tables()]).snapshot_rate(4_000)).await;
+    consumer.finish_snapshots().await;
+    assert_complete(&consumer, 1, 6_000);
+    // A connection reports its counts when it ends.
+    fixture.sql.wait_until(&format!("({passed}) >= 6000")).await;
+    let rows: u32 = fixture.sql.read(passed).await.parse().unwrap();
+    assert!(rows < 7_000, "{rows} rows were passed");
 }

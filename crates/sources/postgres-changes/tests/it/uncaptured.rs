@@ -42,31 +42,28 @@ async fn each_table_is_named_and_only_an_expected_one_is_required() {
     assert_eq!(named.map(|name| attention.contains(&name)), [false, true, true, true, true]);
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_name_that_was_captured_is_required_until_it_is_captured_again() {
-        let table = "CREATE TABLE item (id int PRIMARY KEY);";
-        let fixture = Fixture::with(Options::new(Version::V15), &[ITEMS, table].concat()).await;
-        let config = configure([TableConfig::new("public.*")]).capture_new_tables(false);
-        let mut consumer = fixture.start(config).await;
-        consumer.finish_snapshots().await;
-        fixture.sql.run("DROP TABLE item").await;
-        let former = "SELECT count(*) FROM postrider.change_state
-            WHERE json_array_length(state -> 'former_names') > 0";
-        while fixture.sql.read(former).await == "0" {
-            consumer.step().await.unwrap();
-        }
-        assert_eq!(list_uncaptured(&consumer).await, [""; 0]);
-        consumer.kill();
-        let writes = "INSERT INTO item VALUES (1); INSERT INTO items VALUES (2)";
-        fixture.sql.run(&[table, writes].concat()).await;
-        assert_eq!(consumer.take_ops(1).await, ["insert 2"]);
-        assert_eq!(list_uncaptured(&consumer).await, ["public.item Unpublished true"]);
-        consumer.source.prepare().await.unwrap();
-        assert_eq!(list_uncaptured(&consumer).await, [""; 0]);
-        assert_eq!(consumer.take_ops(1).await, ["read 1"]);
-        assert_eq!(fixture.sql.read(former).await, "0");
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_name_that_was_captured_is_required_until_it_is_captured_again() {
+    let table = "CREATE TABLE item (id int PRIMARY KEY);";
+    let fixture = Fixture::with(Options::new(Version::V15), &[ITEMS, table].concat()).await;
+    let config = configure([TableConfig::new("public.*")]).capture_new_tables(false);
+    let mut consumer = fixture.start(config).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("DROP TABLE item").await;
+    let former = "SELECT count(*) FROM postrider.change_state
+        WHERE json_array_length(state -> 'former_names') > 0";
+    while fixture.sql.read(former).await == "0" {
+        consumer.step().await.unwrap();
     }
+    assert_eq!(list_uncaptured(&consumer).await, [""; 0]);
+    consumer.kill();
+    let writes = "INSERT INTO item VALUES (1); INSERT INTO items VALUES (2)";
+    fixture.sql.run(&[table, writes].concat()).await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 2"]);
+    assert_eq!(list_uncaptured(&consumer).await, ["public.item Unpublished true"]);
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(list_uncaptured(&consumer).await, [""; 0]);
+    assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+    assert_eq!(fixture.sql.read(former).await, "0");
 }

@@ -97,6 +97,7 @@ proptest! {
     /// Whatever commits when, whatever fails when: each row comes until it is durable and never
     /// after, and what a consumer has is known exactly at every moment.
     #[test]
+    #[ignore = "slow"]
     fn nothing_is_missing_and_nothing_durable_comes_again(ops in ops()) {
         let mut model = Model::new();
         ops.iter().for_each(|op| op.run(&mut model));

@@ -52,67 +52,65 @@ async fn wait_until_stopped(sink: &mut TestConsumer) {
     }
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_sequence_that_is_set_back_stops_the_stream_until_init() {
-        let cluster = Cluster::new(Version::V15).await;
-        let url = cluster.database.url();
-        let run = |sql: &str| cluster.database.psql(sql).expect("it runs");
-        run(&format!("{TABLE}; {}", insert(1)));
-        let mut sink = start_sink(open_box(&url).await).await;
-        let mut ids = take_ids(&mut sink, 1).await;
-        for (reset, count, is_running) in [
-            ("SELECT setval('box_id_seq', 1)", 1, true),
-            ("SELECT setval('box_id_seq', 1)", 9, true),
-            ("ALTER SEQUENCE box_id_seq RESTART", 20, false),
-        ] {
-            run(&format!("{}; DELETE FROM box", insert(3)));
-            ids.extend(take_ids(&mut sink, 3).await);
-            let store = open_box(&url).await;
-            let running = is_running.then_some(sink);
-            run(&format!("{reset}; {}; DELETE FROM box", insert(count)));
-            sink = match running {
-                Some(sink) => sink,
-                None => start_sink(store).await,
-            };
-            wait_until_stopped(&mut sink).await;
-            open_box(&url).await;
-            ids.extend(take_ids(&mut sink, count).await);
-            assert_eq!(ids.iter().collect::<HashSet<_>>().len(), ids.len(), "{reset}");
-        }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_sequence_that_is_set_back_stops_the_stream_until_init() {
+    let cluster = Cluster::new(Version::V15).await;
+    let url = cluster.database.url();
+    let run = |sql: &str| cluster.database.psql(sql).expect("it runs");
+    run(&format!("{TABLE}; {}", insert(1)));
+    let mut sink = start_sink(open_box(&url).await).await;
+    let mut ids = take_ids(&mut sink, 1).await;
+    for (reset, count, is_running) in [
+        ("SELECT setval('box_id_seq', 1)", 1, true),
+        ("SELECT setval('box_id_seq', 1)", 9, true),
+        ("ALTER SEQUENCE box_id_seq RESTART", 20, false),
+    ] {
+        run(&format!("{}; DELETE FROM box", insert(3)));
+        ids.extend(take_ids(&mut sink, 3).await);
+        let store = open_box(&url).await;
+        let running = is_running.then_some(sink);
+        run(&format!("{reset}; {}; DELETE FROM box", insert(count)));
+        sink = match running {
+            Some(sink) => sink,
+            None => start_sink(store).await,
+        };
+        wait_until_stopped(&mut sink).await;
+        open_box(&url).await;
+        ids.extend(take_ids(&mut sink, count).await);
+        assert_eq!(ids.iter().collect::<HashSet<_>>().len(), ids.len(), "{reset}");
     }
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_restored_dump_the_log_and_the_table_give_new_rows_the_same_new_ids() {
-        let cluster = Cluster::new(Version::V15).await;
-        let url = cluster.database.url();
-        cluster.database.psql(&format!("{TABLE}; {}", insert(1))).expect("adopted");
-        let mut sink = start_sink(open_box(&url).await).await;
-        let mut delivered = take_ids(&mut sink, 1).await;
-        let copy = cluster.server.create_database().expect("a database");
-        let program = |name| Version::V15.find_program(name).expect("installed");
-        let mut restore = Command::new("sh");
-        restore.args(["-c", r#""$0" "$1" | "$2" -qX -v ON_ERROR_STOP=1 "$3""#]);
-        restore.arg(program("pg_dump")).arg(&url).arg(program("psql")).arg(copy.url());
-        assert!(restore.output().expect("started").status.success());
-        cluster.database.psql(&insert(2)).expect("inserted");
-        delivered.extend(take_ids(&mut sink, 2).await);
-        drop(sink);
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn after_a_restored_dump_the_log_and_the_table_give_new_rows_the_same_new_ids() {
+    let cluster = Cluster::new(Version::V15).await;
+    let url = cluster.database.url();
+    cluster.database.psql(&format!("{TABLE}; {}", insert(1))).expect("adopted");
+    let mut sink = start_sink(open_box(&url).await).await;
+    let mut delivered = take_ids(&mut sink, 1).await;
+    let copy = cluster.server.create_database().expect("a database");
+    let program = |name| Version::V15.find_program(name).expect("installed");
+    let mut restore = Command::new("sh");
+    restore.args(["-c", r#""$0" "$1" | "$2" -qX -v ON_ERROR_STOP=1 "$3""#]);
+    restore.arg(program("pg_dump")).arg(&url).arg(program("psql")).arg(copy.url());
+    assert!(restore.output().expect("started").status.success());
+    cluster.database.psql(&insert(2)).expect("inserted");
+    delivered.extend(take_ids(&mut sink, 2).await);
+    drop(sink);
 
-        copy.psql(&insert(1)).expect("inserted");
-        let store = open_box(&copy.url()).await;
-        // A relay would be fenced once, and read the checkpoint again.
-        mark_copied_checkpoints(&Database(store.clone())).await.expect("marked");
-        let mut sink = start_sink(store).await;
-        let mut found = take_ids(&mut sink, 2).await;
-        copy.psql(&insert(1)).expect("inserted");
-        found.extend(take_ids(&mut sink, 1).await);
-        assert_eq!(found[0], delivered[0]);
-        assert!(!found[1..].iter().any(|id| delivered.contains(id)), "{found:?} {delivered:?}");
-        let in_table = copy.psql("SELECT id FROM postrider.box ORDER BY seq").expect("read");
-        let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-        assert_eq!(in_table, found.join("\n"));
-    }
+    copy.psql(&insert(1)).expect("inserted");
+    let store = open_box(&copy.url()).await;
+    // A relay would be fenced once, and read the checkpoint again.
+    mark_copied_checkpoints(&Database(store.clone())).await.expect("marked");
+    let mut sink = start_sink(store).await;
+    let mut found = take_ids(&mut sink, 2).await;
+    copy.psql(&insert(1)).expect("inserted");
+    found.extend(take_ids(&mut sink, 1).await);
+    assert_eq!(found[0], delivered[0]);
+    assert!(!found[1..].iter().any(|id| delivered.contains(id)), "{found:?} {delivered:?}");
+    let in_table = copy.psql("SELECT id FROM postrider.box ORDER BY seq").expect("read");
+    let found: Vec<_> = found.iter().map(ToString::to_string).collect();
+    assert_eq!(in_table, found.join("\n"));
 }

@@ -14,8 +14,11 @@ use crate::support::{self, *};
 use crate::wal_support::*;
 
 on_both_versions! {
+    #[ignore = "slow"]
     what_is_pending_in_the_log_is_what_was_not_confirmed
+    #[ignore = "slow"]
     late_rows_are_pending
+    #[ignore = "slow"]
     counting_at_the_head_of_the_log_reads_no_old_rows
 }
 

@@ -15,10 +15,15 @@ use crate::wal_schedules::read_env_number;
 use crate::wal_support::*;
 
 on_both_versions! {
+    #[ignore = "slow"]
     a_blocked_sink_costs_no_connection
+    #[ignore = "slow"]
     what_others_write_is_not_kept
+    #[ignore = "slow"]
     an_idle_pair_writes_next_to_nothing
+    #[ignore = "slow"]
     an_idle_consumer_moves_its_slot_and_lists_no_transactions
+    #[ignore = "slow"]
     a_server_stops_while_a_consumer_waits
 }
 

@@ -22,6 +22,7 @@ use crate::wal_recorder::*;
 use crate::wal_support::*;
 
 on_both_versions! {
+    #[ignore = "slow"]
     a_slot_may_be_lost_at_any_moment
 }
 

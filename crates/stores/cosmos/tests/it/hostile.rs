@@ -6,6 +6,7 @@ use postrider_servers::hostile::{Attack, Protocol, run_suite};
 use postrider_store_cosmos::{CosmosConfig, CosmosStore};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_hostile_account_is_not_opened() {
     run_suite(Protocol::Http, async |case| {
         let url = format!("AccountEndpoint={}/;AccountKey=YQ==", case.format_url("http", "https"));

@@ -96,15 +96,13 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
 postrider_conformance::store_suite!(Harness<0>);
 postrider_conformance::source_suite!(FeedHarness<Harness<0>>);
 
-mod slow {
-    mod mariadb {
-        use super::super::*;
-        postrider_conformance::store_suite!(Harness<1>);
-        postrider_conformance::source_suite!(FeedHarness<Harness<1>>);
-    }
+mod mariadb {
+    use super::*;
+    postrider_conformance::store_suite! { #[ignore = "slow"] Harness<1> }
+    postrider_conformance::source_suite! { #[ignore = "slow"] FeedHarness<Harness<1>> }
+}
 
-    mod on_8 {
-        use super::super::*;
-        postrider_conformance::store_suite!(Harness<2>);
-    }
+mod on_8 {
+    use super::*;
+    postrider_conformance::store_suite! { #[ignore = "slow"] Harness<2> }
 }

@@ -1,19 +1,17 @@
-//! The store on real servers: MySQL 9 by default; MariaDB, MySQL 8.0 and own servers in `slow`.
+//! The store on real servers: MySQL 9, and in the slow tests also MariaDB and MySQL 8.0.
 #![cfg(test)]
 
 /// Runs functions of a server's version as tests, on each kind of server.
 macro_rules! on_all_servers {
-    ($($name:ident)*) => {
-        on_all_servers!(@mysql V9 $($name)*);
-        mod slow {
-            use super::*;
-            on_all_servers!(@mariadb MariaDb $($name)*);
-            on_all_servers!(@on_8 V8 $($name)*);
-        }
+    ($($(#[$mark:meta])* $name:ident)*) => {
+        on_all_servers!(@mysql V9 $($(#[$mark])* $name)*);
+        on_all_servers!(@mariadb MariaDb $(#[ignore = "slow"] $name)*);
+        on_all_servers!(@on_8 V8 $(#[ignore = "slow"] $name)*);
     };
-    (@$module:ident $version:ident $($name:ident)*) => {
+    (@$module:ident $version:ident $($(#[$mark:meta])* $name:ident)*) => {
         mod $module {
             $(#[tokio::test]
+            $(#[$mark])*
             async fn $name() {
                 super::$name(postrider_servers::mysql::Version::$version).await;
             })*
@@ -23,9 +21,10 @@ macro_rules! on_all_servers {
 
 mod applications;
 mod conformance;
+mod copies;
 #[cfg(feature = "kind")]
 mod fleet;
 mod locks;
-mod slow;
+mod servers;
 mod support;
 mod tail;

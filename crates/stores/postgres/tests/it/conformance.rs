@@ -183,7 +183,9 @@ mod on_15 {
 }
 
 mod on_18 {
+    use postrider_conformance::source::FeedHarness;
+
     type Harness = super::PostgresHarness<18>;
-    postrider_conformance::store_suite!(Harness);
-    postrider_conformance::source_suite!(postrider_conformance::source::FeedHarness<Harness>);
+    postrider_conformance::store_suite! { #[ignore = "slow"] Harness }
+    postrider_conformance::source_suite! { #[ignore = "slow"] FeedHarness<Harness> }
 }

@@ -102,6 +102,7 @@ async fn create_original() -> (Database, PostgresStore, Position) {
 
 /// The clone's ids lie between those of the last tick and of the pending event.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_dump_in_a_clone_of_its_cluster_keeps_the_pending_events() {
     let original = Options::new(Version::V15).launch().expect("a server");
     let url = original.url("postgres", "postgres");
@@ -120,6 +121,7 @@ async fn a_dump_in_a_clone_of_its_cluster_keeps_the_pending_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_running_reader_goes_on_after_a_restore_in_place() {
     let (database, store, restored) = create_original().await;
     let url = database.url();
@@ -141,6 +143,7 @@ async fn a_running_reader_goes_on_after_a_restore_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn data_that_is_loaded_after_init_is_read() {
     let (original, _store, mut after) = create_original().await;
     append(&original.url(), "pending");
@@ -152,6 +155,7 @@ async fn data_that_is_loaded_after_init_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_tick_after_a_savepoint_is_not_taken_for_a_copy() {
     let (database, _store, _) = create_original().await;
     append(&database.url(), "1");
@@ -163,6 +167,7 @@ async fn a_tick_after_a_savepoint_is_not_taken_for_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn appends_work_in_empty_tables_and_init_repairs_them() {
     let (original, running, _) = create_original().await;
     let writer = Role::new(&original, "w");
@@ -209,6 +214,7 @@ async fn appends_work_in_empty_tables_and_init_repairs_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn sequences_that_were_left_behind_lose_nothing() {
     let (original, _store, mut after) = create_original().await;
     let adopt = "INSERT INTO box (payload) VALUES ('1'), ('2');
@@ -240,6 +246,7 @@ async fn sequences_that_were_left_behind_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_table_whose_numbers_start_again_gets_new_event_ids() {
     let (database, _store, _) = create_original().await;
     let url = database.url();
@@ -258,6 +265,7 @@ async fn a_table_whose_numbers_start_again_gets_new_event_ids() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn init_restores_the_privileges_that_a_dump_left_out() {
     let (original, _store, _) = create_original().await;
     let writer = Role::new(&original, "w");
@@ -276,6 +284,7 @@ async fn init_restores_the_privileges_that_a_dump_left_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_renamed_writer_keeps_its_ids_and_its_grant() {
     let (database, _store, _) = create_original().await;
     let mut writer = Role::new(&database, "w");
@@ -291,6 +300,7 @@ async fn a_renamed_writer_keeps_its_ids_and_its_grant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn only_the_owner_upgrades_and_init_reports_it() {
     let schema = include_str!("../../../../../releases/1516d68/stores/postgres-schema.psql");
     let database = create_database(Version::V15).await;

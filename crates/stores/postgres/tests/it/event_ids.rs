@@ -173,39 +173,37 @@ async fn a_mark_of_version_20_still_stops_a_table_that_was_emptied_and_set_back(
     assert!(error.contains("would repeat earlier event ids"), "{error}");
 }
 
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn after_a_restored_dump_only_new_rows_get_other_ids() {
+    check_restores(true, true).await;
+    check_restores(false, true).await;
+    check_restores(false, false).await;
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn after_a_restored_dump_only_new_rows_get_other_ids() {
-        check_restores(true, true).await;
-        check_restores(false, true).await;
-        check_restores(false, false).await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_promoted_standby_repeats_no_id_of_a_row_that_it_lacks() {
+    check_promotion("").await;
+    check_promotion(crate::withheld::WITHHOLD).await;
+}
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_promoted_standby_repeats_no_id_of_a_row_that_it_lacks() {
-        check_promotion("").await;
-        check_promotion(crate::withheld::WITHHOLD).await;
-    }
-
-    async fn check_promotion(setup: &str) {
-        let server = Options::new(Version::V15).launch().expect("a server");
-        let database = server.create_database().expect("a database");
-        let url = database.url();
-        run_cleanly(&url, setup);
-        adopt(&url, false).await;
-        insert(&url, 1);
-        read_ids(&url).await.expect("readable");
-        let standby = server.start_standby().expect("a standby");
-        standby.promote().expect("promoted");
-        // A standby's sequence is up to 32 ahead.
-        insert(&url, 50);
-        let delivered = read_ids(&url).await.expect("readable");
-        let url = standby.url("postgres", database.name());
-        insert(&url, 1);
-        let found = read_ids(&url).await.expect("no repair");
-        assert_eq!((found.len(), found[0]), (2, delivered[0]));
-        assert_distinct(&[&delivered, &found[1..]]);
-    }
+async fn check_promotion(setup: &str) {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    let database = server.create_database().expect("a database");
+    let url = database.url();
+    run_cleanly(&url, setup);
+    adopt(&url, false).await;
+    insert(&url, 1);
+    read_ids(&url).await.expect("readable");
+    let standby = server.start_standby().expect("a standby");
+    standby.promote().expect("promoted");
+    // A standby's sequence is up to 32 ahead.
+    insert(&url, 50);
+    let delivered = read_ids(&url).await.expect("readable");
+    let url = standby.url("postgres", database.name());
+    insert(&url, 1);
+    let found = read_ids(&url).await.expect("no repair");
+    assert_eq!((found.len(), found[0]), (2, delivered[0]));
+    assert_distinct(&[&delivered, &found[1..]]);
 }

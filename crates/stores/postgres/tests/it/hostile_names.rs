@@ -13,7 +13,10 @@ use tokio_postgres::Client;
 
 use crate::support::{Fixture, on_both_versions, open_session, query_value};
 
-on_both_versions! { any_name_passes_through_every_routine }
+on_both_versions! {
+    #[ignore = "slow"]
+    any_name_passes_through_every_routine
+}
 
 /// Known attacks. Together they hold every kind of piece.
 const NAMES: [&str; 3] = [
@@ -111,6 +114,7 @@ async fn use_everywhere(client: &Client, name: &str) {
 
 /// The pinned search path hides an extension's `=`, and the caller's path may hold a forged one.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_key_is_compared_by_the_operator_of_its_index() {
     let fixture = Fixture::new(Version::V15, 1).await;
     let client = fixture.connect().await;

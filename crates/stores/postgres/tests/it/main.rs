@@ -8,7 +8,6 @@
 mod adopted;
 mod adopted_migrations;
 mod advice;
-mod ahead;
 mod any_table;
 mod append;
 mod applications;

@@ -10,6 +10,7 @@ use crate::support::{Fixture, event, on_both_versions, query_value, wait_for_loc
 on_both_versions! {
     two_loads_lock_their_own_keys_and_no_others
     a_load_waits_for_a_key_that_was_locked_before_it
+    #[ignore = "slow"]
     every_way_of_appending_keeps_the_lock_table_small
 }
 
@@ -114,6 +115,7 @@ async fn every_way_of_appending_keeps_the_lock_table_small(version: Version) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn one_statement_appends_for_100_000_keys() {
     let fixture = Fixture::new(Version::V15, 1).await;
     let count: i64 = query_value(&fixture.connect().await, &load("k", 100_000)).await;

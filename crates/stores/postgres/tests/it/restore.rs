@@ -85,6 +85,7 @@ fn payloads(records: &[(FeedPosition, String)]) -> Vec<&str> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restored_feed_goes_on_from_the_old_places() {
     for version in Version::ALL {
         let origin = create_original(version, unchanged).await;
@@ -164,6 +165,7 @@ async fn does_a_writer_wait(version: Version, change: impl Fn(String) -> String)
 /// a long `UPDATE` or `VACUUM`. An append that was rolled back to a savepoint counts as an open
 /// writer until its transaction ends.
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_first_tick_holds_no_writer_behind_a_long_transaction() {
     for version in Version::ALL {
         assert!(!does_a_writer_wait(version, unchanged).await);
@@ -188,6 +190,7 @@ async fn check_feed_continues(fixture: &Fixture, mut after: FeedPosition) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_feed_is_restored_a_second_time() {
     let origin = create_original(Version::V15, unchanged).await;
     // Once read in between, once not.
@@ -253,6 +256,7 @@ async fn prune_before_reading(change: impl Fn(String) -> String) -> Vec<String> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn retention_waits_for_the_first_tick_in_the_new_cluster() {
     assert_eq!(prune_before_reading(unchanged).await, ["late", "5", "6", "7"]);
     let unaware = |sql: String| mutate(&sql, "highest > t.seq_hi", "false");

@@ -10,15 +10,17 @@ use tokio_postgres::{Client, NoTls};
 
 /// Lists each of the tests, functions of a version, for both versions of the server.
 macro_rules! on_both_versions {
-    ($($name:ident)*) => {
+    ($($(#[$mark:meta])* $name:ident)*) => {
         mod on_15 {
             $(#[tokio::test(flavor = "multi_thread")]
+            $(#[$mark])*
             async fn $name() {
                 super::$name(postrider_servers::postgres::Version::V15).await;
             })*
         }
         mod on_18 {
             $(#[tokio::test(flavor = "multi_thread")]
+            #[ignore = "slow"]
             async fn $name() {
                 super::$name(postrider_servers::postgres::Version::V18).await;
             })*

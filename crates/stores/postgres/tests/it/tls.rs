@@ -26,6 +26,7 @@ fn ca_path(server: &Server) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn each_mode_takes_what_it_says_and_nothing_else() {
     let server = launch();
     let stranger = launch();
@@ -79,6 +80,7 @@ async fn each_mode_takes_what_it_says_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_server_without_tls_is_not_talked_to_in_plain_text() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let url = format!("{}?sslmode=require", server.url("postgres", "postgres"));
@@ -131,6 +133,7 @@ fn replace(server: &Server, files: &[(&Path, &str)]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_expired_certificate_is_refused() {
     let server = launch();
     let folder = create_ca();
@@ -147,6 +150,7 @@ async fn an_expired_certificate_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_client_certificate_is_the_login() {
     let server = launch();
     let folder = create_ca();
@@ -171,6 +175,7 @@ async fn a_client_certificate_is_the_login() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn new_connections_use_a_rotated_password_and_ca_file() {
     let server = launch();
     let folder = create_ca();
@@ -197,6 +202,7 @@ async fn new_connections_use_a_rotated_password_and_ca_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_certificate_of_an_old_form_is_accepted_or_its_flaw_is_named() {
     let server = launch();
     let folder = create_ca();

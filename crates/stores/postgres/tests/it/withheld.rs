@@ -1,6 +1,7 @@
 //! A server whose WAL and control functions raise errors, from the start or for a while.
 
 use postrider_core::Position;
+use postrider_servers::postgres::Options;
 use postrider_servers::postgres::Version;
 
 use crate::by_sql::{create_database, expect_error};
@@ -69,27 +70,22 @@ async fn an_adopted_table_keeps_its_checks_when_the_functions_go_and_come(versio
     assert!(code == "PR006" && message.contains("would skip rows"), "{message}");
 }
 
-mod slow {
-    use postrider_servers::postgres::Options;
-
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dump_in_a_cluster_with_lower_transaction_ids_loses_nothing() {
-        let mut script = "DO $$ BEGIN
-            FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
-            .to_owned();
-        for expected in [&["1"][..], &["1", "2", "1"]] {
-            let server = Options::new(Version::V15).launch().expect("a server");
-            let database = server.create_database().expect("a database");
-            let url = database.url();
-            run_cleanly(&url, &format!("{WITHHOLD};\n{script}"));
-            let fixture = Fixture { store: init(&url, "outbox").await, database };
-            fixture.append(vec![event("k", "1")]).await;
-            let whole = postrider_core::Feed::whole(&fixture.store).expect("it has one");
-            assert_eq!(payloads(&fixture.read_records(&whole).await), expected);
-            fixture.append(vec![event("k", "2")]).await;
-            script = dump(&url, &["--schema=postrider"]);
-        }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_dump_in_a_cluster_with_lower_transaction_ids_loses_nothing() {
+    let mut script = "DO $$ BEGIN
+        FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
+        .to_owned();
+    for expected in [&["1"][..], &["1", "2", "1"]] {
+        let server = Options::new(Version::V15).launch().expect("a server");
+        let database = server.create_database().expect("a database");
+        let url = database.url();
+        run_cleanly(&url, &format!("{WITHHOLD};\n{script}"));
+        let fixture = Fixture { store: init(&url, "outbox").await, database };
+        fixture.append(vec![event("k", "1")]).await;
+        let whole = postrider_core::Feed::whole(&fixture.store).expect("it has one");
+        assert_eq!(payloads(&fixture.read_records(&whole).await), expected);
+        fixture.append(vec![event("k", "2")]).await;
+        script = dump(&url, &["--schema=postrider"]);
     }
 }

@@ -200,6 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_new_stream_outlives_the_kill_of_its_server() {
         let mut stream = Stream::start(AcceptMode::All).expect("a server with its stream");
         stream.kill().expect("killed");

@@ -34,6 +34,7 @@ fn events(from: u64) -> Vec<Record> {
 /// The server ends in order and as by a crash, while events are under way; whoever published then
 /// goes on, and another begins afterwards.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_restarted_server_has_each_event_once() {
     let server = start_server("", Tls::Off).await;
     let broker = create_broker(&server).await;
@@ -79,6 +80,7 @@ async fn a_restarted_server_has_each_event_once() {
 /// A server that is short of disk reads nothing more of a connection. What was sent by then it
 /// takes when the shortage is over, from connections that were given up long ago.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn an_alarm_is_waited_for_and_repeats_nothing() {
     let server = start_server("", Tls::Off).await;
     let broker = create_broker(&server).await;
@@ -110,6 +112,7 @@ async fn an_alarm_is_waited_for_and_repeats_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn limits_and_permissions_are_the_servers_own() {
     let server = start_server("stream.frame_max = 65536", Tls::Off).await;
     let broker = create_broker(&server).await;
@@ -144,6 +147,7 @@ async fn limits_and_permissions_are_the_servers_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn certificates_are_verified_on_both_sides() {
     let server = start_server("", Tls::Mutual).await;
     let broker = create_broker(&server).await;

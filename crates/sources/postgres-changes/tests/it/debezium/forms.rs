@@ -83,12 +83,11 @@ async fn money_without_decimals_keeps_its_amount() {
     check_money(0, 1, "1234", ["AeII", "2", "1234", "1.234 k."]).await;
 }
 
-mod slow {
-    #[tokio::test(flavor = "multi_thread")]
-    async fn negative_money_with_two_or_three_decimals_keeps_its_amount() {
-        super::check_money(2, 2, "-0.07", ["+Q==", "2", "-0.07", "0,07 k.-"]).await;
-        super::check_money(3, 0, "-1234.567", ["7Sl5", "3", "-1234.567", "(1.234,567 k.)"]).await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn negative_money_with_two_or_three_decimals_keeps_its_amount() {
+    check_money(2, 2, "-0.07", ["+Q==", "2", "-0.07", "0,07 k.-"]).await;
+    check_money(3, 0, "-1234.567", ["7Sl5", "3", "-1234.567", "(1.234,567 k.)"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

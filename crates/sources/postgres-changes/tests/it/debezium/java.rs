@@ -75,6 +75,7 @@ fn run_sink(url: &str, topic: &str, events: &[Entry]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn debeziums_jdbc_sink_builds_a_table_that_equals_the_source() {
     let (table, row) = define_samples(WRITABLE);
     let setup = format!("{table} INSERT INTO samples VALUES (1 {row})");

@@ -9,6 +9,7 @@ mod java;
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::{ChangesConfig, Envelope, TableConfig};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use serde_json::json;
 
 use crate::support::{Fixture, configure, parse};
@@ -65,20 +66,15 @@ async fn a_row_is_read_again_if_an_unchanged_value_has_no_placeholder() {
     assert_eq!(events[1]["after"], json!({"id": 1, "n": 1, "embedding": vec![1.0; 1536]}));
 }
 
-mod slow {
-    use postrider_store_postgres::{PostgresConfig, PostgresStore};
-
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_standby_is_refused_with_the_remedy() {
-        let fixture = Fixture::with(Options::new(Version::V18), "CREATE TABLE notes ()").await;
-        fixture.open(configure_like_debezium(&["notes"])).await.prepare().await.unwrap();
-        let standby = fixture.server.start_standby().unwrap();
-        let url = standby.url("postgres", fixture.database.name());
-        let text = PostgresStore::open(PostgresConfig::new(url)).await.err().unwrap().chain();
-        assert!(text.contains("(a standby)") && text.contains("connect to the primary"), "{text}");
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_standby_is_refused_with_the_remedy() {
+    let fixture = Fixture::with(Options::new(Version::V18), "CREATE TABLE notes ()").await;
+    fixture.open(configure_like_debezium(&["notes"])).await.prepare().await.unwrap();
+    let standby = fixture.server.start_standby().unwrap();
+    let url = standby.url("postgres", fixture.database.name());
+    let text = PostgresStore::open(PostgresConfig::new(url)).await.err().unwrap().chain();
+    assert!(text.contains("(a standby)") && text.contains("connect to the primary"), "{text}");
 }
 
 #[test]

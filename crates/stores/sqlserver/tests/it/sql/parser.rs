@@ -150,6 +150,7 @@ fn the_list_of_key_types_is_that_of_describe_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_generated_text_parses_whatever_the_table_is_called() {
     let long = "n".repeat(120);
     let three = [("a", "int"), ("b", "nvarchar(20)"), ("c", "datetime2(3)")];

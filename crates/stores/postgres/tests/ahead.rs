@@ -1,8 +1,16 @@
 //! Reading two chunks ahead of the readers of a backlog.
 //!
-//! What lives here: that it is done, once for each chunk, and never outlives retention. What does
-//! not: what a chunk holds (`conformance.rs`, `race.rs`).
-//! Invariant: reads are counted by the server itself.
+//! The server itself counts the reads. These tests are a program of their own, so that the test
+//! runner can give them more of the machine.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "tests drive connections and tasks as an application does"
+)]
+
+#[expect(dead_code, reason = "shared with the other tests, which use all of it")]
+#[path = "it/support.rs"]
+mod support;
 
 use std::time::Duration;
 

@@ -9,6 +9,7 @@ use crate::harness::eventually;
 use crate::operate::fixture::{OPERATOR, Tenants};
 
 #[test]
+#[ignore = "slow"]
 fn the_receivers_words_are_two_clicks_away_and_can_be_copied() {
     let fixture = Fixture::start();
     fixture.home.append(&[("order-42", "Refund")]);
@@ -39,6 +40,7 @@ fn the_receivers_words_are_two_clicks_away_and_can_be_copied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_page_is_accessible_in_an_outage_with_10_000_dead_letters_and_long_values() {
     let fixture = Fixture::start();
     fixture.receiver.set_answer(422, HOSTILE_ANSWER.repeat(100));
@@ -72,6 +74,7 @@ fn every_page_is_accessible_in_an_outage_with_10_000_dead_letters_and_long_value
 
 #[cfg(feature = "demo")]
 #[test]
+#[ignore = "slow"]
 fn a_visitor_of_the_demo_sees_parking_and_requeueing() {
     use crate::harness::{Home, parse_address, send_http};
 
@@ -94,6 +97,7 @@ fn a_visitor_of_the_demo_sees_parking_and_requeueing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_operator_finds_the_worst_member_of_a_fleet_and_pauses_a_sleeping_one() {
     let fleet = Tenants::new(11, "");
     fleet.add_damaged("globex");

@@ -11,8 +11,11 @@ use postrider_store_mysql::{AuthConfig, AuthMethod, MySqlConfig, MySqlStore, Tls
 use crate::support::{Account, Fixture, only};
 
 on_all_servers! {
+    #[ignore = "slow"]
     logins_follow_the_rules_for_tls_and_tokens
+    #[ignore = "slow"]
     unusual_defaults_are_overridden_or_named
+    #[ignore = "slow"]
     large_counts_are_estimated_and_bad_rows_are_parked
 }
 

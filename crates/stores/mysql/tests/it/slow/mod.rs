@@ -1,4 +1,0 @@
-//! Tests that start servers, or install several times.
-
-mod copies;
-mod servers;
