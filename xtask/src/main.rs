@@ -17,7 +17,6 @@ mod process;
 mod release;
 mod services;
 mod test;
-mod texts;
 mod tidy;
 mod workspace;
 
@@ -59,8 +58,6 @@ enum Command {
     Api,
     /// Builds the pages in docs/ as an mdBook, and checks their spelling and links.
     Book,
-    /// Lists every text that a user meets: errors, log lines, help, the console.
-    Texts(texts::Args),
     /// Installs the servers that tests need, or runs a command beside them.
     #[command(subcommand)]
     Services(services::Command),
@@ -82,7 +79,6 @@ fn main() -> ExitCode {
         Command::Freeze(args) => freeze::run(&args),
         Command::Api => api::run(),
         Command::Book => test::book::run(),
-        Command::Texts(args) => texts::run(&args),
         Command::Services(command) => services::run(&command),
         Command::Tidy(args) => tidy::run(&args),
     };

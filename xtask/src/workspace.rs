@@ -157,6 +157,16 @@ pub(crate) fn is_product(folder: &str) -> bool {
         && !TEST_CRATES.iter().any(|name| folder.ends_with(name))
 }
 
+/// Returns whether the file is compiled into what users get.
+pub(crate) fn is_product_source(file: &TextFile) -> bool {
+    let folder = ["/src/", "/routines/", "/migrations/"]
+        .iter()
+        .find_map(|part| Some(file.path.split_once(part)?.0));
+    let is_test =
+        file.is_test() || ["tests.rs", "fuzzing.rs"].iter().any(|name| file.path.ends_with(name));
+    folder.is_some_and(is_product) && !is_test
+}
+
 /// Returns whether this path is part of a frozen release, which no later rule may change.
 pub(crate) fn is_frozen(path: &str) -> bool {
     path.strip_prefix("releases/").is_some_and(|rest| rest.contains('/'))

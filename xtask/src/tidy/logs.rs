@@ -1,8 +1,7 @@
 //! Every log line has a stable name. `reference.rs` lists these names on a page.
 
 use super::finding::Finding;
-use crate::texts::is_product_source;
-use crate::workspace::TextFile;
+use crate::workspace::{TextFile, is_product_source};
 
 const LEVELS: &[&str] = &["error", "warn", "info", "debug", "trace"];
 

@@ -5,19 +5,16 @@
 //! Invariant: every rule has a test on a small sample that breaks it.
 
 mod budgets;
-mod circles;
 mod commits;
 mod edges;
 mod finding;
 mod forbidden;
 mod layout;
 mod logs;
-mod modules;
 mod names;
 mod pages;
 #[cfg(test)]
 mod reference;
-mod repetition;
 mod size;
 mod suites;
 mod syntax;
@@ -28,7 +25,6 @@ use std::process::ExitCode;
 use anyhow::Result;
 
 use self::finding::Finding;
-use self::size::Size;
 use crate::checkout::check_out;
 use crate::workspace::{TextFile, Workspace, is_frozen, read_output};
 
@@ -48,7 +44,6 @@ const FILE_RULES: &[FileRule] = &[
 ];
 
 const TREE_RULES: &[TreeRule] = &[
-    circles::find_circles,
     layout::check_file_names,
     logs::check_log_events,
     pages::check_contents,
@@ -60,15 +55,12 @@ const TREE_RULES: &[TreeRule] = &[
 /// What to check or measure.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Count the lines of product code per crate, and the repeated lines, instead.
+    /// Count the lines of product code per crate instead.
     #[arg(long)]
     size: bool,
     /// Print the counts as one line of JSON.
     #[arg(long, requires = "size")]
     json: bool,
-    /// List each repetition too.
-    #[arg(long, requires = "size", conflicts_with = "json")]
-    repeated: bool,
     /// Look at this revision instead of the work tree.
     #[arg(long, value_name = "REV")]
     rev: Option<String>,
@@ -82,11 +74,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.size {
         let files = workspace.read_current_files()?;
-        let size = Size::measure(&files);
-        if args.repeated {
-            size.print_repetitions();
-        }
-        size.print(args.json);
+        size::print(&size::measure(&files), args.json);
         return Ok(ExitCode::SUCCESS);
     }
     for advice in workspace.read_current_files()?.iter().flat_map(budgets::check_file_length) {

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proc_macro2::{TokenStream, TokenTree};
 
 use super::logs::list_log_calls;
-use crate::texts::is_product_source;
-use crate::workspace::{TextFile, Workspace};
+use crate::workspace::{TextFile, Workspace, is_product_source};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The end of a table's head.

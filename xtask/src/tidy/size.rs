@@ -1,87 +1,111 @@
-//! `cargo xtask tidy --size`: how much product code there is, and how much of it is repeated.
-//!
-//! What lives here: what counts as a line of product code, and the report. What does not: finding
-//! repetition (`repetition.rs`).
-//! Invariant: the figures depend on the source alone, so any two revisions can be compared.
+//! `cargo xtask tidy --size`: counts the product's lines of Rust, without blanks, comments and
+//! tests. The figures depend on the source alone, so any two revisions can be compared.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use super::modules::{Source, read_crates};
-use super::repetition::{Line, Repetition, find_alike, find_exact};
+use syn::spanned::Spanned;
+use syn::visit::{self, Visit};
+use syn::{Attribute, Item};
+
+use super::syntax::is_test_only;
 use crate::workspace::{TextFile, is_product};
 
-/// The figures of one revision.
-pub(super) struct Size<'a> {
-    crates: BTreeMap<&'a str, usize>,
-    exact: Vec<Repetition<'a>>,
-    alike: Vec<Repetition<'a>>,
+/// Returns the number of lines by the folder of each crate.
+pub(super) fn measure(files: &[TextFile]) -> BTreeMap<&str, usize> {
+    let mut crates = BTreeMap::new();
+    for file in files {
+        if let Some((folder, "lib.rs" | "main.rs")) = file.path.rsplit_once("/src/")
+            && is_product(folder)
+        {
+            *crates.entry(folder).or_default() += count(files, file, format!("{folder}/src"));
+        }
+    }
+    crates
 }
 
-impl<'a> Size<'a> {
-    /// Counts the lines of Rust that are not blank, not comments and not tests.
-    pub(super) fn measure(files: &'a [TextFile]) -> Self {
-        let mut crates = BTreeMap::new();
-        let mut bodies = Vec::new();
-        let mut functions = Vec::new();
-        for tree in read_crates(files).iter().filter(|tree| is_product(tree.folder)) {
-            for source in &tree.sources {
-                let mut lines = list_code(source);
-                *crates.entry(tree.folder).or_default() += lines.len();
-                // The language forces these lines to be repeated.
-                lines.retain(|line| {
-                    !is_within(&source.imports, line) && !is_within(&source.signatures, line)
-                });
-                functions.extend(source.functions.iter().map(|range| {
-                    lines.iter().filter(|line| range.contains(&line.number)).copied().collect()
-                }));
-                bodies.push(lines);
-            }
-        }
-        Self { crates, exact: find_exact(&bodies), alike: find_alike(&functions) }
+/// Prints the figures as a table, or as one line of JSON.
+pub(super) fn print(crates: &BTreeMap<&str, usize>, as_json: bool) {
+    let total: usize = crates.values().sum();
+    if as_json {
+        return println!("{}", serde_json::json!({ "crates": crates, "total": total }));
     }
-
-    /// Prints the figures as a table, or as one line of JSON.
-    pub(super) fn print(&self, as_json: bool) {
-        let total: usize = self.crates.values().sum();
-        let exact: usize = self.exact.iter().map(|found| found.lines).sum();
-        let alike: usize = self.alike.iter().map(|found| found.lines).sum();
-        if as_json {
-            let report = serde_json::json!({
-                "crates": self.crates, "total": total,
-                "repeated": { "exact": exact, "alike": alike },
-            });
-            return println!("{report}");
-        }
-        let sums = [("total", total), ("repeated, exact", exact), ("repeated, alike", alike)];
-        for (name, lines) in self.crates.iter().map(|(name, lines)| (*name, *lines)).chain(sums) {
-            println!("{name:<36} {lines:>7}");
-        }
-    }
-
-    /// Prints each repetition with the place of its original.
-    pub(super) fn print_repetitions(&self) {
-        for (verb, found) in [("repeat", &self.exact), ("resemble", &self.alike)] {
-            for Repetition { copy, original, lines } in found {
-                let original = format!("{}:{}", original.path, original.number);
-                println!("{}:{}: {lines} lines {verb} {original}", copy.path, copy.number);
-            }
-        }
+    for (name, lines) in crates.iter().chain([(&"total", &total)]) {
+        println!("{name:<36} {lines:>7}");
     }
 }
 
-fn list_code<'a>(source: &Source<'a>) -> Vec<Line<'a>> {
-    let path = &source.file.path;
-    (1..)
-        .zip(source.file.text.lines())
-        .map(|(number, text)| Line { path, number, text: text.trim() })
-        .filter(|line| !line.text.is_empty() && !line.text.starts_with("//"))
-        .filter(|line| !is_within(&source.tests, line))
-        .collect()
+/// Counts a file and the files of its modules, which lie in `folder`.
+fn count(files: &[TextFile], file: &TextFile, folder: String) -> usize {
+    let mut walk = Walk { files, folder, tests: Vec::new(), lines_of_modules: 0 };
+    // Another rule reports a file that does not parse.
+    if let Ok(syntax) = syn::parse_file(&file.text) {
+        walk.visit_file(&syntax);
+    }
+    let is_code = |(number, text): &(usize, &str)| {
+        let is_test = walk.tests.iter().any(|lines| lines.contains(number));
+        !(text.is_empty() || text.starts_with("//") || is_test)
+    };
+    (1..).zip(file.text.lines().map(str::trim)).filter(is_code).count() + walk.lines_of_modules
 }
 
-fn is_within(ranges: &[RangeInclusive<usize>], line: &Line<'_>) -> bool {
-    ranges.iter().any(|range| range.contains(&line.number))
+struct Walk<'a> {
+    files: &'a [TextFile],
+    folder: String,
+    /// The lines of each item under `#[cfg(test)]`.
+    tests: Vec<RangeInclusive<usize>>,
+    lines_of_modules: usize,
+}
+
+impl Walk<'_> {
+    /// Notes the item's lines if only tests have it, and returns whether that is so.
+    fn note_test(&mut self, attributes: &[Attribute], item: &impl Spanned) -> bool {
+        let is_test = is_test_only(attributes);
+        if is_test {
+            self.tests.push(item.span().start().line..=item.span().end().line);
+        }
+        is_test
+    }
+}
+
+impl<'ast> Visit<'ast> for Walk<'_> {
+    fn visit_item(&mut self, item: &'ast Item) {
+        let attributes = match item {
+            Item::Const(item) => &item.attrs,
+            Item::Enum(item) => &item.attrs,
+            Item::Fn(item) => &item.attrs,
+            Item::Impl(item) => &item.attrs,
+            Item::Macro(item) => &item.attrs,
+            Item::Mod(item) => &item.attrs,
+            Item::Static(item) => &item.attrs,
+            Item::Struct(item) => &item.attrs,
+            Item::Trait(item) => &item.attrs,
+            Item::Type(item) => &item.attrs,
+            Item::Use(item) => &item.attrs,
+            _ => return,
+        };
+        if !self.note_test(attributes, item) {
+            visit::visit_item(self, item);
+        }
+    }
+
+    fn visit_impl_item_fn(&mut self, item: &'ast syn::ImplItemFn) {
+        if !self.note_test(&item.attrs, item) {
+            visit::visit_impl_item_fn(self, item);
+        }
+    }
+
+    fn visit_item_mod(&mut self, item: &'ast syn::ItemMod) {
+        let folder = format!("{}/{}", self.folder, item.ident);
+        let paths = [format!("{folder}.rs"), format!("{folder}/mod.rs")];
+        if item.content.is_some() {
+            let outer = std::mem::replace(&mut self.folder, folder);
+            visit::visit_item_mod(self, item);
+            self.folder = outer;
+        } else if let Some(file) = self.files.iter().find(|file| paths.contains(&file.path)) {
+            self.lines_of_modules += count(self.files, file, folder);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -98,6 +122,6 @@ mod tests {
             sample("crates/sinks/memory/src/lib.rs", "fn c() {}\n"),
             sample("harness/bench/src/main.rs", "fn main() {}\n"),
         ];
-        assert_eq!(Size::measure(&files).crates, BTreeMap::from([("crates/a", 3)]));
+        assert_eq!(measure(&files), BTreeMap::from([("crates/a", 3)]));
     }
 }

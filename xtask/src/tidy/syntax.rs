@@ -7,7 +7,6 @@ use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
 
 use super::finding::Finding;
-use super::modules::is_test_only;
 use super::names::find_banned_word;
 use crate::workspace::TextFile;
 
@@ -157,6 +156,15 @@ impl<'ast> Visit<'ast> for Visitor<'_> {
         self.check_name(&pattern.ident);
         visit::visit_pat_ident(self, pattern);
     }
+}
+
+/// Returns whether the attributes include `#[cfg(test)]` or `#[cfg(all(test, …))]`.
+pub(super) fn is_test_only(attributes: &[syn::Attribute]) -> bool {
+    let lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    lists.filter(|list| list.path.is_ident("cfg")).any(|list| {
+        let condition = list.tokens.to_string().replace(' ', "");
+        condition == "test" || condition.starts_with("all(test,")
+    })
 }
 
 #[cfg(test)]
