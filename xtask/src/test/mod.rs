@@ -13,6 +13,7 @@ pub(crate) mod last_release;
 mod network;
 mod outcome;
 pub(crate) mod packagers;
+mod programs;
 mod quick;
 mod rusqlite;
 mod sdks;

@@ -27,6 +27,8 @@ pub(super) enum Need {
     Packagers,
     /// The source of the last releases, and their crates.
     LastRelease,
+    /// The Rust programs of all releases, and their crates.
+    Programs,
     SemverChecks,
     /// A project with the oldest accepted rusqlite, and its crates.
     OldestRusqlite,
@@ -68,6 +70,7 @@ pub(super) fn install<'a>(
                 }
             }
             Need::OldestRusqlite => super::rusqlite::prepare(workspace)?,
+            Need::Programs => super::programs::prepare(workspace)?,
             Need::SemverChecks => semver::install(workspace)?,
         }
     }

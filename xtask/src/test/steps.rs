@@ -16,7 +16,7 @@ use super::{
     azure, blocks, book, contacts, excluded, last_release, network, packagers, selection, semver,
     tools,
 };
-use crate::workspace::{Workspace, is_frozen};
+use crate::workspace::Workspace;
 use crate::{api, clients, tidy};
 
 /// The command that runs a step. `cargo xtask test --full` runs those of all three.
@@ -92,12 +92,16 @@ pub(super) const STEPS: &[Step] = &[
     })
     .needs(COMPILERS),
     Step::new(Test, "network", "the tests can reach loopback only", |at, _| Ok(network::check(at))),
-    Step::new(Test, "build", "the programs, the tests and the releases' programs", |at, _| {
+    Step::new(Test, "build", "the programs and the tests", |at, _| {
         build_test_binaries(at).map(|_| Outcome::Passed(Tally::default()))
     })
     .needs(COMPILERS),
     Step::new(Test, "api", "no Rust item of a release is gone", |at, _| check_frozen_api(at))
         .needs(COMPILERS),
+    Step::new(Test, "programs", "the releases' Rust programs compile", |at, _| {
+        super::programs::check(at)
+    })
+    .needs(&[Need::Compilers, Need::Programs]),
     Step::new(Test, "test", "unit and integration tests", run_tests).with_servers(),
     Step::new(Test, "kafka", "the tests have Apache Kafka, not its stand-in", |_, _| check_kafka()),
     Step::new(Test, "mysql", "the tests have MySQL, not only MariaDB", |_, _| check_mysql()),
@@ -216,8 +220,7 @@ fn deny(workspace: &Workspace) -> Result<Outcome> {
 }
 
 fn build_documentation(workspace: &Workspace) -> Result<Outcome> {
-    let mut packages = workspace.list_packages()?;
-    packages.retain(|folder, _| !is_frozen(folder));
+    let packages = workspace.list_packages()?;
     api::document(workspace, &Vec::from_iter(packages.into_values()))?;
     if let Some(reason) = api::explain_wrong_toolchain(workspace)? {
         return Ok(Outcome::NotRun(format!("the documentation has no warnings, but {reason}")));

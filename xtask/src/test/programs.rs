@@ -1,14 +1,19 @@
-//! Freezes a release's Rust programs as one package that the tests compile.
+//! The step `programs`: the Rust programs of each release compile against today's library.
 //!
-//! Contacts is its library. All other programs are modules of one test, which never calls them.
+//! They are taken from the release's commit, and become one package in the target folder. Contacts
+//! is its library. All other programs are modules of one test, which never calls them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use super::last_release;
+use super::outcome::{Outcome, run_and_tally};
+use crate::checkout::check_out;
+use crate::process;
 use crate::workspace::{TextFile, Workspace};
 
 const CONTACTS: &str = "samples/contacts/";
@@ -16,29 +21,64 @@ const FACADE: &str = "crates/postrider/";
 /// What the pages' programs use besides the dependencies of Contacts.
 const OTHER_CRATES: [&str; 3] =
     ["postrider-conformance", "postrider-servicebus-emulator", "tempfile"];
-const LINTS: &str = r#"[lints.rust]
-deprecated = "allow"
-unexpected_cfgs = "allow"
-unfulfilled_lint_expectations = "allow"
-unused = "allow"
+const LINTS: &str = "[lints.rust]\nwarnings = \"allow\"\n";
 
-[lints.clippy]
-all = "allow"
-"#;
+fn find_folder(workspace: &Workspace) -> Result<PathBuf> {
+    Ok(workspace.find_target()?.join("programs"))
+}
 
-/// Writes `programs/` into the release's folder.
-pub(super) fn write(checkout: &Workspace, folder: &Path) -> Result<()> {
+/// Writes a workspace with one package for each release, and downloads its crates.
+pub(super) fn prepare(workspace: &Workspace) -> Result<()> {
+    let folder = find_folder(workspace)?;
+    if folder.exists() {
+        fs::remove_dir_all(&folder).context("remove the programs of the last run")?;
+    }
+    let releases = last_release::list(workspace, usize::MAX)?;
+    for release in &releases {
+        let exceptions = workspace.root.join(last_release::FOLDER).join(&release.name);
+        let exceptions = fs::read_to_string(exceptions.join("exceptions.txt")).unwrap_or_default();
+        let checkout = check_out(workspace, &release.commit)?;
+        write_package(&checkout, &exceptions, &folder.join(&release.name))?;
+    }
+    // With our versions and profiles, cargo can reuse the foreign crates that clippy has checked.
+    let own = fs::read_to_string(workspace.root.join("Cargo.toml")).context("read Cargo.toml")?;
+    let shared = own.find("[workspace.package]").context("find [workspace.package]")?;
+    let shared =
+        own[shared..].replace("path = \"", &format!("path = \"{}/", workspace.root.display()));
+    let members = Vec::from_iter(releases.iter().map(|release| &release.name));
+    let manifest = format!("[workspace]\nresolver = \"3\"\nmembers = {members:?}\n\n{shared}");
+    fs::write(folder.join("Cargo.toml"), manifest)
+        .and_then(|()| fs::copy(workspace.root.join("Cargo.lock"), folder.join("Cargo.lock")))
+        .context("write the programs' workspace")?;
+    process::require("cargo fetch", workspace.cargo().arg("fetch").current_dir(folder)).map(drop)
+}
+
+/// Compiles them.
+pub(super) fn check(workspace: &Workspace) -> Result<Outcome> {
+    let mut check = workspace.cargo();
+    check.args(["check", "--offline", "--workspace", "--all-features", "--lib", "--tests"]);
+    check.arg("--target-dir").arg(workspace.find_target()?);
+    run_and_tally("programs", check.current_dir(find_folder(workspace)?))
+}
+
+/// Writes a release's package into a folder that has the release's name.
+fn write_package(checkout: &Workspace, exceptions: &str, folder: &Path) -> Result<()> {
     let release = folder.file_name().context("name the release's folder")?.to_string_lossy();
     let sources = checkout.read_files()?;
     let mut files = extract_programs(&sources);
+    for kind in ["contacts/", "examples/", "pages/"] {
+        ensure!(files.keys().any(|path| path.starts_with(kind)), "{release} has no {kind}");
+    }
     let features = list_features(&checkout.read_metadata()?, &files)?;
     let contacts = sources.iter().find(|file| file.path == format!("{CONTACTS}Cargo.toml"));
-    let contacts = &contacts.context("find the manifest of Contacts")?.text;
+    let mut contacts = contacts.context("find the manifest of Contacts")?.text.clone();
+    for feature in exceptions.lines().filter_map(|line| line.strip_prefix("programs: feature ")) {
+        contacts = contacts.replace(&format!("\n{feature} = "), "\n# ");
+    }
     files.insert("programs.rs".to_owned(), format_root(&release, &files));
-    files.insert("Cargo.toml".to_owned(), format_manifest(&release, contacts, &features));
-    files.insert("rustfmt.toml".to_owned(), "disable_all_formatting = true\n".to_owned());
+    files.insert("Cargo.toml".to_owned(), format_manifest(&release, &contacts, &features));
     for (path, text) in files {
-        let path = folder.join("programs").join(path);
+        let path = folder.join(path);
         path.parent()
             .map_or(Ok(()), fs::create_dir_all)
             .and_then(|()| fs::write(&path, text))
@@ -47,7 +87,7 @@ pub(super) fn write(checkout: &Workspace, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the text of each frozen file by its path.
+/// Returns the text of each program's file by its path.
 fn extract_programs(sources: &[TextFile]) -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
     let mut tests = Vec::new();
@@ -132,10 +172,7 @@ fn list_features(metadata: &Value, files: &BTreeMap<String, String>) -> Result<B
 }
 
 fn format_root(release: &str, files: &BTreeMap<String, String>) -> String {
-    let mut text = format!(
-        "//! The programs of release {release}. Never change them to make them compile.\n\n\
-         extern crate programs_{release} as postrider_sample_contacts;\n\n"
-    );
+    let mut text = format!("extern crate programs_{release} as postrider_sample_contacts;\n\n");
     for path in files.keys().filter(|at| !at.starts_with("contacts/") || *at == "contacts/main.rs")
     {
         let module = path.trim_end_matches(".rs").replace('/', "_");
@@ -175,7 +212,7 @@ path = "programs.rs"
 [features]
 {}
 [dependencies]
-postrider = {{ path = "../../../crates/postrider", features = {:?} }}
+postrider = {{ workspace = true, features = {:?} }}
 {}
 [dev-dependencies]
 {others}

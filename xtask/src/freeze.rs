@@ -2,8 +2,6 @@
 //!
 //! The binary's tests do the observing, so that writing and checking cannot drift apart.
 
-mod programs;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -51,7 +49,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if !folder.join("rust.txt").exists() {
         fs::write(draft.join("rust.txt"), api::list_for_freeze(&checkout)?)?;
     }
-    programs::write(&checkout, &draft)?;
 
     fs::create_dir_all(&folder).context("create the release's folder")?;
     for entry in fs::read_dir(&draft)? {
