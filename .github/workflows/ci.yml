@@ -14,7 +14,47 @@ permissions:
   contents: read
 
 jobs:
-  test:
+  plain:
+    name: cargo test (${{ matrix.system }})
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [ubuntu-latest, macos-latest]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: 1.95.0
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --no-fail-fast
+
+  parts:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - postgres
+          - mysql
+          - sqlserver
+          - cosmos
+          - kafka
+          - nats
+          - rabbitmq
+          - redis
+          - servicebus
+          - aws
+          - sample
+          - clients
+          - releases
+          - faults
+          - system
+        include:
+          - part: lint
     runs-on: ubuntu-latest
     timeout-minutes: 120
     # Debian 12 has the servers and the C library that we build for. The trials of the packages
@@ -32,7 +72,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # `--full` builds the last release.
+          # The releases' programs and binaries come from their commits.
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@master
         with:
@@ -43,9 +83,9 @@ jobs:
         with:
           node-version: 20.20.2
       - uses: Swatinem/rust-cache@v2
-      - run: cargo xtask test --full
-        if: ${{ inputs.full }}
-      - run: cargo xtask test
-        if: ${{ !inputs.full }}
+        with:
+          key: ${{ matrix.part }}
       - run: cargo xtask lint
-        if: ${{ !inputs.full }}
+        if: ${{ matrix.part == 'lint' }}
+      - run: cargo xtask test ${{ matrix.part }} ${{ inputs.full && '--full' || '' }}
+        if: ${{ matrix.part != 'lint' }}

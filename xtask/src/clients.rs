@@ -5,8 +5,9 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use postrider_servers::postgres::Version;
 
-use crate::test::tools;
+use crate::test::{servers, system_packages, tools};
 use crate::workspace::{Workspace, read_output};
 use crate::{process, release};
 
@@ -25,23 +26,24 @@ pub(crate) struct BenchArgs {
 pub(crate) fn kit(workspace: &Workspace, name: &str, is_full: bool) -> Command {
     let mut command = workspace.command("python3");
     command.args(["-m", "clients.kit", name]).args(is_full.then_some("--full"));
+    if let Ok(programs) = Version::V15.find_programs() {
+        command.env(Version::V15.programs_variable(), programs);
+    }
     command
 }
 
 /// Installs the compilers, linters and drivers that each `kit.toml` pins.
 pub(crate) fn install(workspace: &Workspace, is_full: bool) -> Result<()> {
-    if !tools::has_virtual_environments() {
-        tools::install_debian_packages(&["python3-venv"])?;
-    }
+    tools::install_python()?;
     let missing = read_output(&mut kit(workspace, "debian", is_full))?;
-    tools::install_debian_packages(&Vec::from_iter(missing.split_whitespace()))?;
+    system_packages::install(&Vec::from_iter(missing.split_whitespace()))?;
     process::require("install for clients/", &mut kit(workspace, "install", is_full)).map(drop)
 }
 
 /// `cargo xtask bench clients`.
 pub(crate) fn bench(args: &BenchArgs) -> Result<ExitCode> {
     let workspace = Workspace::locate()?;
-    tools::install_postgres()?;
+    servers::install_systems_postgres()?;
     install(&workspace, false)?;
     let binary = match &args.binary {
         Some(binary) => std::path::absolute(binary)?,

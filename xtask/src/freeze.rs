@@ -67,8 +67,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 fn observe(workspace: &Workspace, checkout: &Workspace, binary: &Path, to: &Path) -> Result<()> {
     let mut tests = workspace.cargo();
     tests.args(["nextest", "run", "--workspace", "--all-features"]);
-    tests.args(["--locked", "--no-fail-fast", "--test-threads=4"]);
-    tests.args(["--filterset", "package(postrider-cli) & test(/^releases::/)"]);
+    tests.args(["--locked", "--no-fail-fast", "--run-ignored=all", "--test-threads=4"]);
+    // The tests of events compare two binaries, and record nothing.
+    let filter = "package(postrider-cli) & test(/^releases::/) - test(/^releases::events::/)";
+    tests.args(["--filterset", filter]);
     tests.env("POSTRIDER_FREEZE_BINARY", binary).env("POSTRIDER_FREEZE_CHECKOUT", &checkout.root);
     process::require("observe the release", tests.env("POSTRIDER_FREEZE_FOLDER", to))?;
     for entry in fs::read_dir(to)? {

@@ -30,11 +30,14 @@ use clap::{Parser, Subcommand};
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// Install missing system packages without asking. The variable CI does the same.
+    #[arg(long, global = true)]
+    yes: bool,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Builds once and runs the tests. With --full, checks everything.
+    /// Runs the tests that need servers, or one part of them. With --full, checks everything.
     Test(test::Args),
     /// Checks the format, clippy's lints, the house rules, licences and docs.
     Lint(test::Choice),
@@ -66,7 +69,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let done = match Cli::parse().command {
+    let cli = Cli::parse();
+    if cli.yes {
+        test::system_packages::consent();
+    }
+    let done = match cli.command {
         Command::Test(args) => test::run(&args),
         Command::Lint(choice) => test::lint(&choice),
         Command::Faults(args) => faults::run(&args),

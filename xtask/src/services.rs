@@ -1,7 +1,7 @@
 //! `cargo xtask services …`: the real servers that tests need.
 //!
 //! What lives here: installing them, and running them beside a command or in the foreground. What
-//! does not: how a server is started (`harness/servers/`) or what is installed (`test/setup.rs`).
+//! does not: how a server is started (`harness/servers/`) or what is installed (`test/needs.rs`).
 //! Invariant: the servers end with the command, at Ctrl-C, at SIGTERM, and also when this process
 //! is killed.
 
@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// What to do with the servers.
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
-    /// Installs what is missing; asks for nothing.
+    /// Installs what is missing, and starts nothing.
     Install,
     /// Starts them with their addresses in the environment, runs the command, ends them; without a
     /// command prints the environment and runs until Ctrl-C.
@@ -47,21 +47,31 @@ pub(crate) enum Command {
 
 /// The servers that tests share. They end with this value.
 pub(crate) struct SharedServers {
-    postgres: postgres::SharedServers,
+    postgres: Option<postgres::SharedServers>,
     mysql: mysql::SharedServers,
     rabbitmq: Option<rabbitmq::SharedServer>,
     kafka: Option<kafka::SharedBroker>,
 }
 
+/// Which of them to start.
+pub(crate) struct Wanted {
+    pub postgres: bool,
+    /// MySQL 9 and MariaDB.
+    pub mysql: bool,
+    pub mysql_8: bool,
+    pub rabbitmq: bool,
+    pub kafka: bool,
+}
+
 impl SharedServers {
     /// Starts those that the environment does not name already.
-    pub(crate) fn start(with_rabbitmq: bool, with_kafka: bool, with_mysql_8: bool) -> Result<Self> {
-        let starting = with_rabbitmq.then(|| std::thread::spawn(rabbitmq::SharedServer::start));
-        let postgres = postgres::SharedServers::start()?;
+    pub(crate) fn start(wanted: &Wanted) -> Result<Self> {
+        let starting = wanted.rabbitmq.then(|| std::thread::spawn(rabbitmq::SharedServer::start));
+        let postgres = wanted.postgres.then(postgres::SharedServers::start).transpose()?;
         let mut versions = mysql::Version::ALL.to_vec();
-        versions.retain(|version| with_mysql_8 || *version != mysql::Version::V8);
+        versions.retain(|it| if *it == mysql::Version::V8 { wanted.mysql_8 } else { wanted.mysql });
         let mysql = mysql::SharedServers::start(&versions)?;
-        let kafka = with_kafka.then(kafka::SharedBroker::start).transpose()?;
+        let kafka = wanted.kafka.then(kafka::SharedBroker::start).transpose()?;
         let started = starting
             .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         Ok(Self { postgres, mysql, rabbitmq: started.transpose()?, kafka })
@@ -71,8 +81,8 @@ impl SharedServers {
     pub(crate) fn environment(&self) -> Vec<(&'static str, String)> {
         let rabbitmq = self.rabbitmq.as_ref().and_then(rabbitmq::SharedServer::environment);
         let kafka = self.kafka.as_ref().and_then(kafka::SharedBroker::environment);
-        let databases = self.postgres.environment().into_iter().chain(self.mysql.environment());
-        databases.chain(rabbitmq).chain(kafka).collect()
+        let postgres = self.postgres.iter().flat_map(postgres::SharedServers::environment);
+        postgres.chain(self.mysql.environment()).chain(rabbitmq).chain(kafka).collect()
     }
 }
 
@@ -83,10 +93,11 @@ pub(crate) fn run(command: &Command) -> Result<ExitCode> {
             crate::test::install_all(&Workspace::locate()?)?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Run { rabbitmq, kafka, mysql_8, command } => {
+        &Command::Run { rabbitmq, kafka, mysql_8, ref command } => {
             // Before the servers start: from then on nothing but their end ends this process.
             let mut signals = Signals::new([SIGINT, SIGTERM]).context("watch for signals")?;
-            let servers = SharedServers::start(*rabbitmq, *kafka, *mysql_8)?;
+            let wanted = Wanted { postgres: true, mysql: true, mysql_8, rabbitmq, kafka };
+            let servers = SharedServers::start(&wanted)?;
             match command.split_first() {
                 Some((program, arguments)) => {
                     run_with_servers(&servers, &mut signals, program, arguments)

@@ -19,6 +19,9 @@ const TEST_CRATES: [&str; 2] = ["/conformance", "/memory"];
 pub(crate) const NO_CLOUD_METADATA: [(&str, &str); 2] =
     [("AWS_EC2_METADATA_DISABLED", "true"), ("COSMOS_DISABLE_IMDS", "1")];
 
+/// Selects every package with every feature, so that all commands share one build.
+pub(crate) const WHOLE_WORKSPACE: [&str; 3] = ["--workspace", "--all-features", "--locked"];
+
 /// The workspace on this machine.
 pub(crate) struct Workspace {
     /// Its root folder.

@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::stage::Stage;
 use crate::clients::kit;
 use crate::process;
-use crate::test::tools;
+use crate::test::servers;
 
 pub(super) fn make(stage: &Stage, language: &str) -> Result<PathBuf> {
     let mut pack = kit(stage.workspace, "pack", false);
@@ -17,7 +17,7 @@ pub(super) fn make(stage: &Stage, language: &str) -> Result<PathBuf> {
 
 /// Installs the file into an empty project, and follows the language's page there.
 pub(super) fn follow_page(stage: &Stage, language: &str, package: &Path) -> Result<()> {
-    tools::install_postgres()?;
+    servers::install_systems_postgres()?;
     let mut page = kit(stage.workspace, "page", true);
     page.args([language, "--package"]).arg(package).arg("--binary").arg(stage.binary());
     process::require(language, &mut page).map(drop)

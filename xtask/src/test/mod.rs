@@ -10,35 +10,40 @@ mod connect;
 mod contacts;
 pub(crate) mod excluded;
 pub(crate) mod last_release;
+mod marks;
+mod needs;
 mod network;
 mod outcome;
 pub(crate) mod packagers;
+mod parts;
 mod programs;
 mod quick;
 mod rusqlite;
 mod sdks;
-mod selection;
 mod semver;
-mod setup;
+pub(crate) mod servers;
 mod sign_in;
-mod slow;
 mod sql_pages;
 mod steps;
+pub(crate) mod system_packages;
 mod tally;
 pub(crate) mod tools;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use clap::builder::PossibleValuesParser;
 
+pub(crate) use self::needs::install_all;
+use self::needs::{Need, Unmet};
 use self::outcome::Outcome;
+use self::parts::{PARTS, Part};
 use self::quick::Change;
-use self::setup::Need;
-pub(crate) use self::setup::install_all;
 use self::steps::{Plan, STEPS, Step, Tier};
 use self::tally::Tally;
-use crate::services::SharedServers;
+use crate::services::{SharedServers, Wanted};
 use crate::workspace::Workspace;
 
 /// The step that comes before all others, and installs what they need.
@@ -69,6 +74,9 @@ impl Choice {
 /// What to run.
 #[derive(clap::Args)]
 pub(crate) struct Args {
+    /// Build, install and start only what these parts need. Without one, all run.
+    #[arg(value_name = "PART", value_parser = part_names())]
+    parts: Vec<String>,
     #[command(flatten)]
     choice: Choice,
     /// Run everything: also the lints, the slow tests, the packages and the benchmarks' smoke run.
@@ -86,7 +94,11 @@ pub(crate) struct Args {
     times: std::num::NonZeroU32,
 }
 
-fn step_names() -> clap::builder::PossibleValuesParser {
+fn part_names() -> PossibleValuesParser {
+    Vec::from_iter(PARTS.iter().map(|part| part.name)).into()
+}
+
+fn step_names() -> PossibleValuesParser {
     Vec::from_iter([SETUP].into_iter().chain(STEPS.iter().map(|step| step.name))).into()
 }
 
@@ -101,13 +113,22 @@ struct Report {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let workspace = Workspace::locate()?;
     let change = args.quick.then(|| Change::find(&workspace, &args.since)).transpose()?;
-    let steps = args.choice.select(|step| match &change {
-        Some(_) => quick::STEPS.contains(&step.name),
-        None => args.full || step.tier == Tier::Test,
+    let is_chosen = |name: &str| args.parts.is_empty() || args.parts.iter().any(|one| one == name);
+    let steps = args.choice.select(|step| match (&change, step.tier) {
+        (Some(_), _) => quick::STEPS.contains(&step.name),
+        (None, Tier::Lint) => args.full && args.parts.is_empty(),
+        (None, tier) => (args.full || tier == Tier::Test) && step.part.is_none_or(is_chosen),
     });
-    let filter = change.as_ref().map_or_else(|| "all()".to_owned(), Change::to_filter);
-    let plan = Plan { is_full: args.full, filter, times: args.times.get() };
-    let reports = run_steps(workspace, &args.choice, &steps, &plan)?;
+    // A step that --only names brings its part along.
+    let has_step = |part: &Part| steps.iter().any(|step| step.part == Some(part.name));
+    let plan = Plan {
+        is_full: args.full,
+        filter: change.as_ref().map(Change::to_filter),
+        times: args.times.get(),
+        parts: PARTS.iter().filter(|part| is_chosen(part.name) || has_step(part)).collect(),
+        ..Plan::default()
+    };
+    let reports = run_steps(workspace, &args.choice, &steps, plan)?;
     if let Some(change) = change {
         let names = STEPS.iter().map(|step| step.name);
         let left_out = names.filter(|name| steps.iter().all(|step| step.name != *name));
@@ -122,8 +143,45 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 /// `cargo xtask lint`.
 pub(crate) fn lint(choice: &Choice) -> Result<ExitCode> {
     let steps = choice.select(|step| step.tier == Tier::Lint);
-    let plan = Plan { is_full: false, filter: "all()".to_owned(), times: 1 };
-    Ok(print_summary(&run_steps(Workspace::locate()?, choice, &steps, &plan)?))
+    let plan = Plan { times: 1, ..Plan::default() };
+    Ok(print_summary(&run_steps(Workspace::locate()?, choice, &steps, plan)?))
+}
+
+/// Returns what the steps need. The tests need what their parts do, and the build only compilers.
+fn list_needs(steps: &[&Step], plan: &Plan) -> BTreeSet<Need> {
+    let runs = |name: &str| steps.iter().any(|step| step.name == name);
+    let mut needs = BTreeSet::from_iter(steps.iter().flat_map(|step| step.needs).copied());
+    for part in &plan.parts {
+        if runs("test") {
+            let of_slow_tests = if plan.is_full { part.extras_of_slow_tests } else { &[] };
+            needs.extend([part.needs, part.extras, of_slow_tests].concat());
+        } else if runs("build") && part.needs.contains(&Need::Compilers) {
+            needs.insert(Need::Compilers);
+        }
+    }
+    needs
+}
+
+/// Says why something with these needs cannot run, if it cannot.
+fn explain_unmet(needs: &[Need], unmet: &Unmet) -> Option<String> {
+    let (need, reason) = needs.iter().find_map(|need| unmet.get_key_value(need))?;
+    Some(format!("it needs {}: {reason}", need.name()))
+}
+
+/// Meets the needs, unless this process is the one that has entered the namespace after that.
+fn set_up(workspace: &Workspace, needs: Option<&BTreeSet<Need>>, is_full: bool) -> (Report, Unmet) {
+    let passed = Outcome::Passed(Tally::default());
+    if let Some((took, unmet)) = network::read_setup() {
+        return (Report { name: SETUP, outcome: passed, took }, unmet);
+    }
+    let mut unmet = Unmet::new();
+    let report = time_step(SETUP, "install what the steps need", || {
+        if let Some(needs) = needs {
+            unmet = needs::meet(workspace, needs, is_full)?;
+        }
+        Ok(passed)
+    });
+    (report, unmet)
 }
 
 /// Installs what the steps need. If one of them runs tests, the rest happens without a network.
@@ -131,41 +189,42 @@ fn run_steps(
     mut workspace: Workspace,
     choice: &Choice,
     steps: &[&Step],
-    plan: &Plan,
+    mut plan: Plan,
 ) -> Result<Vec<Report>> {
-    let setup = match network::read_setup_time() {
-        Some(took) => Report { name: SETUP, outcome: Outcome::Passed(Tally::default()), took },
-        None => time_step(SETUP, "install what the steps need", || {
-            if !choice.skip.iter().any(|name| name == SETUP) {
-                let has_slow_tests = plan.is_full && steps.iter().any(|step| step.name == "test");
-                let needs = steps.iter().flat_map(|step| step.needs).map(|need| match need {
-                    Need::Clients if plan.is_full => &Need::AllClients,
-                    other => other,
-                });
-                setup::install(
-                    &workspace,
-                    needs.chain(has_slow_tests.then_some(&Need::SlowTests)),
-                )?;
-            }
-            Ok(Outcome::Passed(Tally::default()))
-        }),
-    };
+    let needs = list_needs(steps, &plan);
+    let is_skipped = choice.skip.iter().any(|name| name == SETUP);
+    let (setup, unmet) = set_up(&workspace, (!is_skipped).then_some(&needs), plan.is_full);
     if choice.only == [SETUP] || !matches!(setup.outcome, Outcome::Passed(_)) {
         return Ok(vec![setup]);
     }
-    if network::read_setup_time().is_none() && steps.iter().any(|step| step.tier != Tier::Lint) {
-        network::enter(&workspace, setup.took)?;
+    if network::read_setup().is_none() && steps.iter().any(|step| step.tier != Tier::Lint) {
+        network::enter(&workspace, setup.took, &unmet)?;
     }
     let mut reports = vec![setup];
+    plan.parts.retain(|part| {
+        let Some(reason) = explain_unmet(part.needs, &unmet) else { return true };
+        let outcome = Outcome::NotRun(reason);
+        reports.push(Report { name: part.name, outcome, took: Duration::ZERO });
+        false
+    });
+    plan.packages = parts::select_packages(&workspace, &plan.parts)?;
+    plan.available = needs.into_iter().filter(|need| !unmet.contains_key(need)).collect();
     // Started for the first step that needs them; they end before the summary.
     let mut servers = None;
     for step in steps {
+        // A part that was skipped has its line, which stands for its step of the same name.
+        if reports.iter().any(|report| report.name == step.name) {
+            continue;
+        }
         for _ in 0..if step.repeats { plan.times } else { 1 } {
             reports.push(time_step(step.name, step.what, || {
-                if step.repeats {
-                    start(&mut servers, &mut workspace, plan)?;
+                if let Some(reason) = explain_unmet(step.needs, &unmet) {
+                    return Ok(Outcome::NotRun(reason));
                 }
-                (step.run)(&workspace, plan)
+                if step.repeats {
+                    start(&mut servers, &mut workspace, &plan)?;
+                }
+                (step.run)(&workspace, &plan)
             }));
         }
     }
@@ -194,7 +253,14 @@ fn start(
     plan: &Plan,
 ) -> Result<()> {
     if servers.is_none() {
-        let started = SharedServers::start(true, true, plan.is_full)?;
+        let has = |need| plan.available.contains(&need);
+        let started = SharedServers::start(&Wanted {
+            postgres: has(Need::Postgres),
+            mysql: has(Need::Mysql),
+            mysql_8: has(Need::Mysql) && plan.is_full,
+            rabbitmq: has(Need::Rabbitmq),
+            kafka: has(Need::Kafka),
+        })?;
         workspace.environment = started.environment();
         *servers = Some(started);
     }
@@ -263,6 +329,21 @@ mod tests {
         assert_eq!(select(&["dist", "clippy"], &[]), ["clippy", "dist"]);
         let usual = select(&[], &["sim", "bench"]);
         assert!(usual.contains(&"test") && !usual.contains(&"sim") && !usual.contains(&"clippy"));
+    }
+
+    #[test]
+    fn a_part_needs_no_other_parts_server() {
+        let steps = Vec::from_iter(STEPS.iter().filter(|step| step.name == "test"));
+        let parts = PARTS.iter().filter(|part| part.name == "postgres").collect();
+        let needs = list_needs(&steps, &Plan { parts, ..Plan::default() });
+        assert_eq!(Vec::from_iter(needs), [Need::Nextest, Need::Tools, Need::Postgres]);
+    }
+
+    #[test]
+    fn every_step_names_a_part_that_exists() {
+        for name in STEPS.iter().filter_map(|step| step.part) {
+            assert!(PARTS.iter().any(|part| part.name == name), "{name}");
+        }
     }
 
     #[test]

@@ -5,13 +5,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum;
 
+use super::needs::{Need, Unmet};
 use super::outcome::Outcome;
 use super::tally::Tally;
 use crate::workspace::Workspace;
 
-/// Set inside the namespace, to the milliseconds that the set-up took outside it.
-const SETUP_MS: &str = "POSTRIDER_XTASK_SETUP_MS";
+/// Set inside the namespace, to what the set-up found outside it.
+const SETUP: &str = "POSTRIDER_XTASK_SETUP";
 /// These name servers that the user started, which the namespace would hide.
 const OWN_SERVERS: [&str; 8] = [
     "POSTRIDER_TEST_KAFKA",
@@ -24,13 +26,18 @@ const OWN_SERVERS: [&str; 8] = [
     "POSTRIDER_TEST_SQLSERVER",
 ];
 
-/// Returns how long the set-up took, if this process is the one inside the namespace.
-pub(super) fn read_setup_time() -> Option<Duration> {
-    std::env::var(SETUP_MS).ok()?.parse().ok().map(Duration::from_millis)
+/// Returns how long the set-up took and what it could not install, if this process is the one
+/// inside the namespace.
+pub(super) fn read_setup() -> Option<(Duration, Unmet)> {
+    let (took, unmet): (Duration, Vec<(String, String)>) =
+        serde_json::from_str(&std::env::var(SETUP).ok()?).ok()?;
+    let read =
+        |(name, reason): (String, String)| Some((Need::from_str(&name, false).ok()?, reason));
+    Some((took, unmet.into_iter().filter_map(read).collect()))
 }
 
 /// Replaces this process by the same command inside the namespace. Returns if there can be none.
-pub(super) fn enter(workspace: &Workspace, setup_time: Duration) -> Result<()> {
+pub(super) fn enter(workspace: &Workspace, setup_time: Duration, unmet: &Unmet) -> Result<()> {
     use std::os::unix::process::CommandExt;
 
     if explain_impossible(workspace).is_some() {
@@ -39,13 +46,16 @@ pub(super) fn enter(workspace: &Workspace, setup_time: Duration) -> Result<()> {
     let mut command = isolate(workspace);
     command.arg(std::env::current_exe().context("find this program")?);
     command.args(std::env::args_os().skip(1));
-    command.env(SETUP_MS, setup_time.as_millis().to_string()).env("CARGO_NET_OFFLINE", "true");
+    let unmet = Vec::from_iter(unmet.iter().map(|(need, reason)| (need.name(), reason)));
+    command
+        .env(SETUP, serde_json::to_string(&(setup_time, unmet))?)
+        .env("CARGO_NET_OFFLINE", "true");
     Err(command.exec()).context("enter a network namespace")
 }
 
 /// The step that says whether the tests are confined.
 pub(super) fn check(workspace: &Workspace) -> Outcome {
-    match read_setup_time() {
+    match read_setup() {
         Some(_) => Outcome::Passed(Tally::default()),
         None => Outcome::NotRun(format!(
             "the tests were not confined to loopback, because {}",

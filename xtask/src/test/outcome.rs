@@ -3,6 +3,7 @@
 //! What lives here: the outcome of a command, and the build that all steps share. What does not:
 //! the steps. Invariant: the exit status decides, and a failure keeps the output that shows it.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -10,7 +11,7 @@ use anyhow::Result;
 
 use super::tally::Tally;
 use crate::process;
-use crate::workspace::Workspace;
+use crate::workspace::{WHOLE_WORKSPACE, Workspace};
 
 /// How a step ended.
 pub(super) enum Outcome {
@@ -27,9 +28,17 @@ pub(super) enum Outcome {
 /// Steps that run a binary take it from here: a build with another profile or other features would
 /// take longer than all tests.
 pub(super) fn build_test_binaries(workspace: &Workspace) -> Result<PathBuf> {
+    build_packages(workspace, &WHOLE_WORKSPACE)
+}
+
+/// Does the same for the packages that these flags of cargo select.
+pub(super) fn build_packages(
+    workspace: &Workspace,
+    flags: &[impl AsRef<OsStr>],
+) -> Result<PathBuf> {
     let mut build = workspace.cargo();
     // With the tests, so that features come out as in their build and nothing is built twice.
-    build.args(["build", "--workspace", "--all-features", "--locked", "--bins", "--tests"]);
+    build.args(["build", "--bins", "--tests"]).args(flags);
     process::require("build", &mut build)?;
     Ok(workspace.find_target()?.join("debug"))
 }

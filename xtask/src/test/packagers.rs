@@ -10,10 +10,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::tools::{
-    find_on_path, has_virtual_environments, install_conda_packages, install_debian_packages,
-    install_python_packages,
-};
+use super::system_packages;
+use super::tools::{find_on_path, install_conda_packages, install_python_packages};
 
 /// A file and the Debian package that has it. A name without a folder is a program.
 const DEBIAN: [(&str, &str); 9] = [
@@ -58,13 +56,8 @@ pub(crate) fn install() -> Result<()> {
     if find_on_path("apt-get").is_none() {
         return Ok(());
     }
-    install_debian_packages(&list_missing_from_debian())?;
-    if !has_python_packages() {
-        if !has_virtual_environments() {
-            install_debian_packages(&["python3-venv"])?;
-        }
-        install_python_packages(&folder("python"), PYTHON, &folder("python/installed.txt"))?;
-    }
+    system_packages::install(&list_missing_from_debian())?;
+    install_python_packages(&folder("python"), PYTHON)?;
     if !list_missing_from_conda().is_empty() {
         install_conda_packages(&folder("conda"), &CONDA.map(|(_, package)| package));
     }

@@ -11,6 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use postrider_servers::{cache_folder, cosmos_sdk, servicebus_sdk};
 
+use super::tools;
 use crate::process;
 
 /// What npm installs for one client, to the last hash.
@@ -34,7 +35,6 @@ const AXE: NpmFiles = [
     ("package.json", include_str!("../../../crates/cli/tests/axe/package.json")),
     ("package-lock.json", include_str!("../../../crates/cli/tests/axe/package-lock.json")),
 ];
-const AXE_PACKAGE: &str = "axe-core@4.14.1";
 /// The console's tests look in this folder of the cache.
 const AXE_FOLDER: &str = "axe-core-4.14.1";
 
@@ -43,31 +43,29 @@ const FEED_READERS: NpmFiles = [
     ("package-lock.json", include_str!("../../../crates/cli/tests/readers/package-lock.json")),
 ];
 /// The tests of `postrider serve` look for their clients in this folder of the cache.
-pub(super) const FEED_READERS_FOLDER: &str = "feed-readers";
+const FEED_READERS_FOLDER: &str = "feed-readers";
+const FEED_READERS_IN_PYTHON: &str =
+    include_str!("../../../crates/cli/tests/readers/requirements.txt");
 
-/// Installs those that are missing, and returns their names.
-pub(super) fn install() -> Result<Vec<&'static str>> {
-    let mut done = Vec::new();
+/// Installs Node.js and those that are missing.
+pub(super) fn install() -> Result<()> {
+    tools::install_programs(&[(&["node"], "nodejs"), (&["npm"], "npm")])?;
     if servicebus_sdk::Sdk::JavaScript.find_program().is_err() {
         install_npm_packages(&servicebus_sdk::Sdk::JavaScript.folder(), &SERVICE_BUS)?;
-        done.push(servicebus_sdk::NPM_PACKAGE);
     }
     if cosmos_sdk::Sdk::JavaScript.find_program().is_err() {
         install_npm_packages(&cosmos_sdk::Sdk::JavaScript.folder(), &COSMOS)?;
-        done.push(cosmos_sdk::NPM_PACKAGE);
     }
     let axe = cache_folder(AXE_FOLDER);
     if !axe.join("node_modules/axe-core/axe.min.js").is_file() {
         install_npm_packages(&axe, &AXE)?;
-        done.push(AXE_PACKAGE);
     }
     let readers = cache_folder(FEED_READERS_FOLDER);
     let lock_file = std::fs::read_to_string(readers.join(FEED_READERS[1].0)).unwrap_or_default();
     if lock_file != FEED_READERS[1].1 || !readers.join("node_modules/eventsource").is_dir() {
         install_npm_packages(&readers, &FEED_READERS)?;
-        done.push("eventsource");
     }
-    Ok(done)
+    tools::install_python_packages(&readers.join("python"), FEED_READERS_IN_PYTHON)
 }
 
 fn install_npm_packages(folder: &Path, files: &NpmFiles) -> Result<()> {
@@ -90,7 +88,7 @@ mod tests {
         for (package, folder, files) in [
             (servicebus_sdk::NPM_PACKAGE, servicebus_sdk::Sdk::JavaScript.folder(), SERVICE_BUS),
             (cosmos_sdk::NPM_PACKAGE, cosmos_sdk::Sdk::JavaScript.folder(), COSMOS),
-            (AXE_PACKAGE, cache_folder(AXE_FOLDER), AXE),
+            ("axe-core@4.14.1", cache_folder(AXE_FOLDER), AXE),
         ] {
             let (name, version) = package.rsplit_once('@').expect("it has a version");
             for (file, text) in files {

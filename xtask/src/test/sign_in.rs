@@ -27,7 +27,7 @@ pub(super) fn run(workspace: &Workspace, mut nextest: Command) -> Result<Outcome
         fs::copy(target.join("debug").join(PROGRAM), folder.join(feature))
             .with_context(|| format!("keep the program for {feature}"))?;
     }
-    nextest.args(["-E", &format!("package({PROGRAM})")]);
+    nextest.args(["--run-ignored=all", "-E", &format!("package({PROGRAM})")]);
     let mut outcome = run_and_tally("sign-in", nextest.env("POSTRIDER_SIGN_IN_PROGRAMS", folder))?;
     // The other tests are those of the step `test`.
     if let Outcome::Passed(tally) | Outcome::Failed(tally, _) = &mut outcome {

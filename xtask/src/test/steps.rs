@@ -1,20 +1,19 @@
 //! The table of all steps, in order, and what each one runs.
-//!
-//! Invariant: every step builds the whole workspace with all features, so that foreign crates are
-//! built once for all of them.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::Result;
-use postrider_servers::{cosmos, kafka, mysql};
+use postrider_servers::{cosmos, mysql};
 
 use self::Tier::{Full, Lint, Test};
-use super::outcome::{Outcome, build_test_binaries, run_and_tally};
-use super::setup::Need;
+use super::needs::Need::{self, Compilers, Cosmos, Mysql, Nextest, Postgres, Python, Tools};
+use super::outcome::{Outcome, build_packages, build_test_binaries, run_and_tally};
+use super::parts::{ALL_SERVERS, Part};
 use super::tally::Tally;
 use super::{
-    azure, blocks, book, contacts, excluded, last_release, network, packagers, selection, semver,
-    tools,
+    azure, blocks, book, contacts, excluded, last_release, marks, network, packagers, programs,
+    rusqlite, semver, sign_in, tools,
 };
 use crate::workspace::Workspace;
 use crate::{api, clients, tidy};
@@ -28,13 +27,20 @@ pub(super) enum Tier {
 }
 
 /// How much the steps run.
+#[derive(Default)]
 pub(super) struct Plan {
     /// Whether the slow tests and all schedules of the smoke test are included.
     pub is_full: bool,
-    /// A filterset of nextest.
-    pub filter: String,
+    /// A filterset of nextest that narrows the tests further.
+    pub filter: Option<String>,
     /// How often the steps that repeat are run.
     pub times: u32,
+    /// The chosen parts that can run on this machine.
+    pub parts: Vec<&'static Part>,
+    /// The flags of cargo that select what these parts build.
+    pub packages: Vec<String>,
+    /// The needs that are met.
+    pub available: BTreeSet<Need>,
 }
 
 type Run = fn(&Workspace, &Plan) -> Result<Outcome>;
@@ -46,7 +52,9 @@ pub(super) struct Step {
     pub name: &'static str,
     /// What it does, for the reader of the output.
     pub what: &'static str,
-    /// What is installed for it.
+    /// The part that it belongs to. A step without one runs for any part.
+    pub part: Option<&'static str>,
+    /// What is installed for it. Without one of these it is skipped.
     pub needs: &'static [Need],
     /// Whether it gets the servers that tests share, and `--times` repeats it.
     pub repeats: bool,
@@ -55,26 +63,27 @@ pub(super) struct Step {
 
 impl Step {
     const fn new(tier: Tier, name: &'static str, what: &'static str, run: Run) -> Self {
-        Self { tier, name, what, needs: &[], repeats: false, run }
+        Self { tier, name, what, part: None, needs: &[], repeats: false, run }
     }
 
     const fn needs(self, needs: &'static [Need]) -> Self {
         Self { needs, ..self }
     }
 
+    const fn of(self, part: &'static str, needs: &'static [Need]) -> Self {
+        Self { part: Some(part), needs, ..self }
+    }
+
     const fn with_servers(self) -> Self {
-        Self { repeats: true, ..self.needs(&[Need::Compilers, Need::Servers]) }
+        Self { repeats: true, ..self }
     }
 }
-
-const COMPILERS: &[Need] = &[Need::Compilers];
-const SERVERS: &[Need] = &[Need::Compilers, Need::Servers];
 
 /// All steps, in order.
 pub(super) const STEPS: &[Step] = &[
     Step::new(Lint, "fmt", "the code is formatted", |at, _| format(at)),
     Step::new(Lint, "clippy", "no warnings in any target with any feature", |at, _| run_clippy(at))
-        .needs(COMPILERS),
+        .needs(&[Compilers]),
     Step::new(Lint, "tidy", "the house rules", |at, _| run_tidy(at)),
     Step::new(Lint, "book", "the pages build; spelling and links are right", |at, _| {
         check_book(at)
@@ -82,86 +91,105 @@ pub(super) const STEPS: &[Step] = &[
     .needs(&[Need::Book]),
     Step::new(Lint, "emulators", "no warnings in the Cosmos DB emulator", |at, _| {
         excluded::lint(at)
-    }),
+    })
+    .needs(&[Need::CosmosCrates]),
     Step::new(Lint, "linters", "the linter and the type checker of each client", lint_clients)
         .needs(&[Need::Clients]),
     Step::new(Lint, "deny", "licences, banned crates, sources", |at, _| deny(at))
-        .needs(&[Need::Deny]),
+        .needs(&[Need::CosmosCrates, Need::Deny]),
     Step::new(Lint, "doc", "rustdoc has no warnings, and docs/api is current", |at, _| {
         build_documentation(at)
     })
-    .needs(COMPILERS),
-    Step::new(Test, "network", "the tests can reach loopback only", |at, _| Ok(network::check(at))),
-    Step::new(Test, "build", "the programs and the tests", |at, _| {
-        build_test_binaries(at).map(|_| Outcome::Passed(Tally::default()))
-    })
-    .needs(COMPILERS),
+    .needs(&[Compilers]),
+    Step::new(Test, "network", "the tests can reach loopback only", |at, _| Ok(network::check(at)))
+        .needs(&[Need::Namespace]),
+    Step::new(Test, "build", "the programs and the tests", build),
     Step::new(Test, "api", "no Rust item of a release is gone", |at, _| check_frozen_api(at))
-        .needs(COMPILERS),
-    Step::new(Test, "programs", "the releases' Rust programs compile", |at, _| {
-        super::programs::check(at)
-    })
-    .needs(&[Need::Compilers, Need::Programs]),
-    Step::new(Test, "test", "unit and integration tests", run_tests).with_servers(),
-    Step::new(Test, "kafka", "the tests have Apache Kafka, not its stand-in", |_, _| check_kafka()),
-    Step::new(Test, "mysql", "the tests have MySQL, not only MariaDB", |_, _| check_mysql()),
-    Step::new(Test, "sqlserver", "the store on the SQL Server that is named", |at, _| {
-        run_sqlserver_tests(at)
-    })
-    .needs(COMPILERS),
-    Step::new(Test, "doctest", "the examples in the documentation", |at, _| run_doctests(at))
+        .of("releases", &[Compilers]),
+    Step::new(Test, "programs", "the releases' Rust programs compile", |at, _| programs::check(at))
+        .of("releases", &[Need::Releases]),
+    Step::new(Test, "test", "unit and integration tests", run_tests)
+        .needs(&[Nextest])
         .with_servers(),
+    Step::new(Test, "kafka", "Apache Kafka starts", |_, _| Ok(Outcome::Passed(Tally::default())))
+        .of("kafka", &[Need::Kafka])
+        .with_servers(),
+    Step::new(Test, "mysql", "the tests have MySQL, not only MariaDB", |_, _| check_mysql())
+        .of("mysql", &[]),
+    Step::new(Test, "sqlserver", "the store on the SQL Server that is named", run_sqlserver_tests)
+        .of("sqlserver", &[]),
+    Step::new(Test, "doctest", "the examples in the documentation", |at, _| run_doctests(at))
+        .of("system", &[Compilers]),
     Step::new(Test, "blocks", "the shell commands and the SQL in the pages", |at, _| {
         blocks::run(at)
     })
+    .of("system", &[Compilers, Tools, Python, Postgres])
     .with_servers(),
     Step::new(Test, "clients", "the kit, on the packages of five languages", test_clients)
-        .with_servers()
-        .needs(&[Need::Compilers, Need::Servers, Need::Clients]),
+        .of("clients", &[Compilers, Postgres, Mysql, Cosmos, Need::Clients])
+        .with_servers(),
     Step::new(Test, "faults", "schedules of faults for each source and sink", run_faults)
+        .of("faults", ALL_SERVERS)
         .with_servers(),
     Step::new(Test, "sim", "a hundred seeded scenarios", |at, _| {
         run_smoke(at, "sim", "postrider-simulation", &["--scenarios", "100"])
     })
+    .of("faults", &[Compilers])
     .with_servers(),
-    Step::new(Full, "cosmos", "the tests of the Cosmos DB emulator", |at, _| excluded::test(at)),
+    Step::new(Full, "cosmos", "the tests of the Cosmos DB emulator", |at, _| excluded::test(at))
+        .of("cosmos", &[Cosmos]),
     Step::new(Full, "contacts", "the sample from Cosmos DB to Service Bus", |at, _| {
         contacts::run(at)
     })
-    .needs(SERVERS),
+    .of("system", &[Compilers, Tools, Python, Cosmos]),
     Step::new(Full, "azure", "the Bicep files compile and agree with the relay", |at, _| {
         azure::run(at)
     })
-    .needs(&[Need::Compilers, Need::Servers, Need::Bicep]),
-    Step::new(Full, "sign-in", "each feature that signs in works alone", |at, _| {
-        super::sign_in::run(at, nextest(at))
+    .of("system", &[Compilers, Cosmos, Need::Bicep]),
+    Step::new(Full, "sign-in", "each feature that signs in works alone", |at, plan| {
+        sign_in::run(at, nextest(at, plan))
     })
-    .needs(SERVERS),
+    .of("system", &[Nextest, Compilers, Tools, Cosmos]),
     Step::new(Full, "rusqlite", "a program with the oldest accepted rusqlite delivers", |at, _| {
-        super::rusqlite::run(at)
+        rusqlite::run(at)
     })
-    .needs(&[Need::Compilers, Need::OldestRusqlite]),
+    .of("system", &[Need::OldestRusqlite]),
     Step::new(Full, "hostile", "peers that misbehave: memory, aborts, other sinks", |at, _| {
         run_hostile_smoke(at)
     })
-    .needs(SERVERS),
+    .of("faults", &[Compilers, Tools, Postgres]),
     Step::new(Full, "dist", "the packages are made of the tests' binary, and tried", |at, _| {
         run_dist_smoke(at)
     })
-    .needs(&[Need::Compilers, Need::Servers, Need::Packagers]),
+    .of("system", &[Compilers, Tools, Postgres, Need::Clients, Need::Packagers]),
     Step::new(Full, "bench", "every benchmark runs (nothing is judged)", |at, _| {
         run_smoke(at, "bench", "postrider-bench", &["all", "--smoke"])
     })
-    .needs(SERVERS),
-    Step::new(Full, "upgrade", "upgrades from the last two releases, and their events", |at, _| {
-        run_upgrades(at)
-    })
-    .needs(&[Need::Compilers, Need::Servers, Need::LastRelease]),
+    .of("faults", ALL_SERVERS),
+    Step::new(
+        Full,
+        "upgrade",
+        "upgrades from the last two releases, and their events",
+        run_upgrades,
+    )
+    .of(
+        "releases",
+        &[Nextest, Compilers, Tools, Postgres, Mysql, Cosmos, Need::Prometheus, Need::LastRelease],
+    ),
     Step::new(Full, "semver", "cargo semver-checks against the last release", |at, _| {
         semver::check(at)
     })
-    .needs(&[Need::Compilers, Need::LastRelease, Need::SemverChecks]),
+    .of("releases", &[Compilers, Need::LastRelease, Need::SemverChecks]),
 ];
+
+const NO_PART: &str = "no part can run on this machine";
+
+fn build(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
+    if plan.parts.is_empty() {
+        return Ok(Outcome::NotRun(NO_PART.to_owned()));
+    }
+    build_packages(workspace, &plan.packages).map(|_| Outcome::Passed(Tally::default()))
+}
 
 fn format(workspace: &Workspace) -> Result<Outcome> {
     let mut command = workspace.cargo();
@@ -205,7 +233,7 @@ fn lint_clients(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
 
 fn test_clients(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     let mut command = clients::kit(workspace, "test", plan.is_full);
-    command.arg("--binary").arg(build_test_binaries(workspace)?.join("postrider"));
+    command.arg("--binary").arg(build_packages(workspace, &plan.packages)?.join("postrider"));
     run_and_tally("clients", command.arg("--emulator").arg(cosmos::find_program()?))
 }
 
@@ -246,19 +274,24 @@ fn check_frozen_api(workspace: &Workspace) -> Result<Outcome> {
 }
 
 fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
-    let mut command = nextest(workspace);
-    let mut filter = selection::narrow(&plan.filter);
-    if plan.is_full {
-        let selection = ["--workspace", "--all-features", "--locked"].map(str::to_owned);
-        let others = super::slow::find_other_ignored(workspace, &selection)?;
-        filter = format!("({filter}) - ({others})");
-        command.arg("--run-ignored=all");
+    if plan.parts.is_empty() {
+        return Ok(Outcome::NotRun(NO_PART.to_owned()));
     }
-    run_and_tally("test", command.args(["-E", &filter]))
+    if plan.parts.iter().all(|part| part.name == "clients") {
+        // Its tests are in other languages, and have a step of their own.
+        return Ok(Outcome::Passed(Tally::default()));
+    }
+    let mut command = nextest(workspace, plan);
+    command.arg("--run-ignored=all");
+    let narrower = plan.filter.as_deref().unwrap_or("all()");
+    for filter in marks::select_tests(workspace, plan)? {
+        command.arg(format!("--filterset=({filter}) & ({narrower})"));
+    }
+    run_and_tally("test", &mut command)
 }
 
 /// Runs the tests that need a release's real binary, once for each of the last releases.
-fn run_upgrades(workspace: &Workspace) -> Result<Outcome> {
+fn run_upgrades(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     const TESTS: &str = "package(postrider-cli) & (test(/^rolling_upgrade::/) \
         | test(/^releases::events::(changes|outboxes)::/) | test(a_relay_of_another_version))";
     let mut total = Tally::default();
@@ -268,7 +301,7 @@ fn run_upgrades(workspace: &Workspace) -> Result<Outcome> {
         let folder = workspace.root.join(last_release::FOLDER).join(&release.name);
         let has_mysql = folder.join("stores/mysql.txt").exists();
         let filter = format!("{TESTS}{}", if has_mysql { "" } else { " & not test(mysql)" });
-        let mut command = nextest(workspace);
+        let mut command = nextest(workspace, plan);
         command.args(["--run-ignored=all", "-E", &filter]);
         command.env("POSTRIDER_OLD_BINARY", binary).env("POSTRIDER_OLD_RELEASE", &release.name);
         let tally = match run_and_tally("upgrade", &mut command)? {
@@ -289,24 +322,15 @@ fn run_upgrades(workspace: &Workspace) -> Result<Outcome> {
     Ok(Outcome::Failed(total, failures.concat()))
 }
 
-fn nextest(workspace: &Workspace) -> Command {
+fn nextest(workspace: &Workspace, plan: &Plan) -> Command {
     let mut command = workspace.cargo();
-    command.args(["nextest", "run", "--workspace", "--all-features", "--locked", "--no-fail-fast"]);
+    command.args(["nextest", "run", "--no-fail-fast"]).args(&plan.packages);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         // Many tests wait for a server, so four more than there are cores keep the cores busy.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         command.arg(format!("--test-threads={}", cores + 4));
     }
     command
-}
-
-fn check_kafka() -> Result<Outcome> {
-    if !kafka::is_stand_in() {
-        return Ok(Outcome::Passed(Tally::default()));
-    }
-    let reason = "there is no Java, so noida-db stands in for Kafka; transactions, restarts, \
-                  replicas, logins, quotas, fault schedules and Debezium were not tried";
-    Ok(Outcome::NotRun(reason.to_owned()))
 }
 
 fn check_mysql() -> Result<Outcome> {
@@ -324,13 +348,13 @@ fn run_doctests(workspace: &Workspace) -> Result<Outcome> {
 }
 
 /// No SQL Server can be installed here: whoever has one names it; its tests are run again alone.
-fn run_sqlserver_tests(workspace: &Workspace) -> Result<Outcome> {
+fn run_sqlserver_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     if std::env::var_os("POSTRIDER_TEST_SQLSERVER").is_none_or(|text| text.is_empty()) {
         let reason = "POSTRIDER_TEST_SQLSERVER names no server; nothing was tried on SQL Server";
         return Ok(Outcome::NotRun(reason.to_owned()));
     }
     let mut command = workspace.cargo();
-    command.args(["test", "--workspace", "--all-features", "--locked", "--no-fail-fast"]);
+    command.args(["test", "--no-fail-fast"]).args(&plan.packages);
     command.args(["--test", "it", "--", "--include-ignored"]);
     run_and_tally(
         "sqlserver",

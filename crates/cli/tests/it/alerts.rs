@@ -50,7 +50,7 @@ fn append(server: &Server, database: &str, count: u64) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: prometheus"]
 fn a_dead_receiver_raises_outage_and_lag_and_a_pause_ends_the_lag_alert() {
     let home = Home::with_outbox();
     let sink = "'webhook'\nurl = 'http://127.0.0.1:1/'\nallow_private = true\nunsigned = true";
@@ -67,7 +67,7 @@ fn a_dead_receiver_raises_outage_and_lag_and_a_pause_ends_the_lag_alert() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_due_event_that_cannot_move_raises_an_alert_and_a_rate_limit_none() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let run = |sql: &str| server.psql("shop", sql).expect(sql);
@@ -85,7 +85,7 @@ fn a_due_event_that_cannot_move_raises_an_alert_and_a_rate_limit_none() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: prometheus"]
 fn a_forgotten_pause_and_drain_raise_their_own_alerts() {
     let home = Home::with_outbox();
     home.write("postrider.toml", SQLITE_TO_FILE);
@@ -120,7 +120,7 @@ fn a_relay_of_another_version_raises_an_alert() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_lost_mirror_and_an_unread_slot_raise_alerts() {
     let options = Options::new(Version::V18).setting("max_slot_wal_keep_size = '16MB'");
     let server = options.launch().expect("a server");
@@ -154,7 +154,7 @@ fn a_lost_mirror_and_an_unread_slot_raise_alerts() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_dropped_key_and_a_recreated_table_raise_alerts_and_fail_the_checks() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let run = |sql: &str| server.psql("postgres", sql).expect(sql);
@@ -199,7 +199,7 @@ fn read_seconds(variable: &str) -> u64 {
 /// Four outboxes share a server: feed and log, each idle and under load. Two relays share each of
 /// the loaded ones. All processes start at once, so a later build does not disturb a long run.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn no_alert_fires_when_idle_or_under_normal_load() {
     let [idle, load] = ["POSTRIDER_IDLE_SECONDS", "POSTRIDER_LOAD_SECONDS"].map(read_seconds);
     let options = Options::new(Version::V18).setting("max_slot_wal_keep_size = '1GB'");

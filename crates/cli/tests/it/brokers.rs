@@ -200,7 +200,7 @@ fn end(relay: RunningProcess) {
 /// One sink has no stream, then another one's queue is taken away, then the third one falls silent:
 /// the other two flow each time, readiness names the one, and it flows again without a restart.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: nats, rabbitmq, redis"]
 fn one_bad_sink_of_three_holds_up_no_other_and_is_named() {
     let brokers = Brokers::start(None, "");
     brokers.bind();
@@ -246,7 +246,7 @@ fn one_bad_sink_of_three_holds_up_no_other_and_is_named() {
 /// What is larger than a broker takes is parked with the broker's limit; its key waits or goes on
 /// as it is set, other keys flow; and it goes, when it is asked for, once the limit was raised.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: nats, rabbitmq, redis"]
 fn an_oversize_event_parks_with_the_brokers_limit_and_only_its_key_waits() {
     let own = RabbitMq::start(&format!("max_message_size = {LIMIT_BYTES}")).expect("a server");
     let brokers = Brokers::start(Some(own), "proto-max-bulk-len 1mb");
@@ -287,6 +287,7 @@ fn an_oversize_event_parks_with_the_brokers_limit_and_only_its_key_waits() {
 /// Where it is asked for, what has no stream or queue is parked, and counts as nothing else; it
 /// flows when it is requeued once that is mended, without a restart.
 #[test]
+#[ignore = "needs: nats, rabbitmq, redis"]
 fn what_has_no_stream_or_queue_is_parked_where_asked_and_flows_once_it_has() {
     let brokers = Brokers::start(None, "");
     let home = Home::with_outbox();

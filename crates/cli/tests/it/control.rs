@@ -108,6 +108,7 @@ fn sinks_and_keys_are_paused_on_sqlite() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn sinks_and_keys_are_paused_on_the_feed_of_postgres() {
     let database = shared(Version::V15).expect("a server");
     let source = format!("[source]\nkind = \"postgres-feed\"\nurl = \"{}\"\n", database.url());
@@ -115,6 +116,7 @@ fn sinks_and_keys_are_paused_on_the_feed_of_postgres() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn sinks_and_keys_are_paused_on_the_log_of_postgres() {
     let server = Options::new(Version::V15).setting("wal_level = logical").launch();
     let server = server.expect("a server");

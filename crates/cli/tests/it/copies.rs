@@ -26,19 +26,19 @@ macro_rules! table {
             use super::*;
 
             #[test]
-            #[ignore = "slow"]
+            #[ignore = "slow, needs: postgres"]
             fn feed() {
                 check_cell(Source::Feed, operations::$operation, &$feed);
             }
 
             #[test]
-            #[ignore = "slow"]
+            #[ignore = "slow, needs: postgres"]
             fn wal() {
                 check_cell(Source::Wal, operations::$operation, &$wal);
             }
 
             #[test]
-            #[ignore = "slow"]
+            #[ignore = "slow, needs: postgres"]
             fn changes() {
                 check_cell(Source::Changes, operations::$operation, &$changes);
             }

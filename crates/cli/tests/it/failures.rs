@@ -174,6 +174,7 @@ fn run_on_small_disk(home: &Home, script: &str) -> String {
 /// With the source's disk full the commands say so, and all is delivered once there is space.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs: mount"]
 fn a_full_disk_is_reported_and_nothing_is_lost() {
     let home = Home::with_outbox();
     std::fs::create_dir(home.path("out")).expect("made");

@@ -126,7 +126,7 @@ fn check_after(cause: &str, alert: &str, kind: &str, sql: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_refused_login_shows_everywhere() {
     let sql = "ALTER ROLE courier NOLOGIN; COMMIT;
         SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'courier'";
@@ -134,28 +134,28 @@ fn a_refused_login_shows_everywhere() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn refused_reads_show_everywhere() {
     let sql = "REVOKE EXECUTE ON FUNCTION postrider.events_read FROM courier";
     check_after("reads are refused", "SourceStalled", "postgres-feed", sql);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn an_emptied_publication_shows_everywhere() {
     let sql = "ALTER PUBLICATION postrider_events DROP TABLE events";
     check_after("PostgreSQL's log can't be read", "SourceStalled", "postgres-wal", sql);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn row_security_shows_everywhere() {
     let sql = "ALTER TABLE events ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
     check_after("row security hides events", "RowsUnaccounted", "postgres-feed", sql);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn an_unread_row_without_a_time_shows_everywhere() {
     let sql = "INSERT INTO events (postrider_seq, created_at) OVERRIDING SYSTEM VALUE
         VALUES (500, NULL)";
@@ -163,14 +163,14 @@ fn an_unread_row_without_a_time_shows_everywhere() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn failing_checkpoints_show_everywhere() {
     let sql = "REVOKE UPDATE ON postrider.checkpoint FROM courier";
     check_after("checkpoints fail", "CheckpointsFailing", "postgres-feed", sql);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_halted_sink_shows_everywhere() {
     let fixture = Fixture::start("postgres-feed", &format!("{TO_FILE}\non_failure = 'halt'"));
     fixture.check("a sink is halted", "SinkHalted", || {
@@ -179,7 +179,7 @@ fn a_halted_sink_shows_everywhere() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_sink_that_confirms_nothing_shows_everywhere() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("events.jsonl");
@@ -192,7 +192,7 @@ fn a_sink_that_confirms_nothing_shows_everywhere() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_relay_of_another_kind_in_the_group_shows_everywhere() {
     let fixture = Fixture::start("postgres-feed", TO_FILE);
     fixture.run("CREATE PUBLICATION postrider_events FOR TABLE events");

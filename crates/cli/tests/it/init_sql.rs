@@ -33,6 +33,7 @@ fn configure(url: &str, rest: &str) -> Home {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn the_script_commits_nothing_leaves_no_setting_and_makes_what_the_plain_one_makes() {
     let database = shared(Version::V18).expect("a database");
     let script = print(&Home::new(), &[]);
@@ -53,6 +54,7 @@ fn the_script_commits_nothing_leaves_no_setting_and_makes_what_the_plain_one_mak
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn without_a_transaction_a_late_failure_leaves_nothing() {
     let database = shared(Version::V15).expect("a database");
     database.psql("CREATE SCHEMA postrider; CREATE TABLE postrider.outbox_tick ()").expect("made");
@@ -62,6 +64,7 @@ fn without_a_transaction_a_late_failure_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn no_name_looks_like_a_placeholder_and_the_migrations_own_event_is_delivered() {
     let database = shared(Version::V15).expect("a database");
     let name = "%s :a ${b} ? \\ 🦀";
@@ -78,6 +81,7 @@ fn no_name_looks_like_a_placeholder_and_the_migrations_own_event_is_delivered() 
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_script_for_other_tables_is_refused() {
     let database = shared(Version::V15).expect("a database");
     database.psql(RELEASED).expect("restored");
@@ -101,6 +105,7 @@ fn a_script_for_other_tables_is_refused() {
 
 /// The superuser upgrades another role's schema, after a savepoint.
 #[test]
+#[ignore = "needs: postgres"]
 fn an_upgrade_gives_new_functions_to_existing_roles_and_not_to_public() {
     let database = shared(Version::V15).expect("a database");
     let role = database.name();
@@ -140,6 +145,7 @@ fn the_script_of_sqlite_runs_one_statement_at_a_time_and_rolls_back() {
 
 #[cfg(feature = "sqlserver")]
 #[test]
+#[ignore = "needs: python"]
 fn the_upgrade_of_sql_server_has_only_the_new_steps_and_parses() {
     use postrider_servers::tsql_parser::{Grammar, find_syntax_errors};
 

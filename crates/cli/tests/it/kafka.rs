@@ -96,7 +96,7 @@ fn append(home: &Home, events: &[NewEvent]) {
 /// The relay is killed in the middle, and then the broker stops for a while: no event is missing,
 /// and each key's come first in order.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: kafka, python"]
 fn kills_of_the_relay_and_stops_of_the_broker_lose_nothing_and_keep_each_keys_order() {
     let mut server = Kafka::start().expect("a broker");
     let broker = Tenant::join(&server);
@@ -180,7 +180,7 @@ fn list_dead_letters(home: &Home) -> Vec<(String, String, String)> {
 /// Nothing counts as sent while the topic is missing; what waits flows once it is made, and what
 /// was parked when it is requeued, both without a restart.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: kafka, python"]
 fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
     let broker = Tenant::join_shared().expect("a broker");
     let home = Home::with_outbox();
@@ -211,6 +211,7 @@ fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
 /// What is larger than the topic takes is parked with its limit; its key waits or goes on as it is
 /// set, other keys flow; and it goes, when it is asked for, once the limit was raised.
 #[test]
+#[ignore = "needs: kafka, python"]
 fn an_oversize_event_parks_with_the_topics_limit_and_only_its_key_waits() {
     let broker = Tenant::join_shared().expect("a broker");
     make_topic(&broker, "50000");

@@ -195,31 +195,31 @@ impl Drop for Release<'_> {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_outboxs_stream_is_no_standby_if_named_from_the_start() {
     check_never_a_standby(WAL, Version::V18, "ANY 1 (*)");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_outboxs_stream_is_no_standby_if_named_later() {
     check_never_a_standby(WAL, Version::V15, "");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_stream_of_changes_is_no_standby_if_named_from_the_start() {
     check_never_a_standby(CHANGES, Version::V15, "*");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_stream_of_changes_is_no_standby_if_named_later() {
     check_never_a_standby(CHANGES, Version::V18, "");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn each_database_and_each_copy_has_a_slot_of_its_own() {
     let server = Options::new(Version::V15).launch().expect("a server");
     for (kind, [one, two, copy]) in [(WAL, ["a", "b", "c"]), (CHANGES, ["d", "e", "f"])] {
@@ -250,7 +250,7 @@ fn each_database_and_each_copy_has_a_slot_of_its_own() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn an_outbox_from_before_version_20_keeps_its_slots_name() {
     let server = Options::new(Version::V15).launch().expect("a server");
     server.psql("postgres", "CREATE DATABASE old").expect("created");
@@ -272,7 +272,7 @@ fn an_outbox_from_before_version_20_keeps_its_slots_name() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_remedy_for_a_publication_breaks_neither_its_readers_nor_the_application() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let app = Installation::init(&server, "postgres", WAL);

@@ -68,7 +68,7 @@ fn describe_case((alert, series, healthy, faulty): (&str, &str, &str, &str)) -> 
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: prometheus"]
 fn each_rule_fires_alone_on_its_cause_and_has_a_section_in_the_runbook() {
     let alerts = RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: Postrider"));
     let sections = RUNBOOK.lines().filter_map(|line| line.strip_prefix("## Postrider"));
@@ -128,7 +128,7 @@ fn check_dashboard(monitor: &Monitor, append: impl Fn()) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn a_relay_fills_the_dashboard_and_its_faults_raise_alerts() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let run = |sql: &str| server.psql("postgres", sql).expect(sql);

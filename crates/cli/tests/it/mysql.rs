@@ -5,6 +5,7 @@ use postrider_servers::mysql::{Version, shared};
 use crate::harness::{Home, eventually};
 
 #[test]
+#[ignore = "needs: mysql"]
 fn the_printed_script_installs_an_outbox_that_a_relay_delivers() {
     let database = shared(Version::V9).expect("a server");
     let sql = |script: &str| database.sql(script).expect("the script runs");

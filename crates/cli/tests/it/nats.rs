@@ -94,7 +94,7 @@ fn append_all(home: &Home, events: &[NewEvent]) {
 /// The relay is killed in the middle, the server stops and comes back: each event is in the stream
 /// once, and each key's in order.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: nats"]
 fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
     let mut server = Nats::start(Version::New, "").expect("a server");
     let reader = Reader::new(&server);
@@ -136,7 +136,7 @@ fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
 /// Hundreds of keys whose subject no stream takes: others flow, the log calls it no outage and does
 /// not repeat itself for each key, and they flow once there is a stream.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: nats"]
 fn a_missing_stream_with_many_keys_holds_up_nobody_else_and_is_no_outage() {
     let server = Nats::start(Version::New, "").expect("a server");
     let reader = Reader::new(&server);
@@ -246,6 +246,7 @@ fn two_sinks_into_one_stream_are_refused_with_the_remedy() {
 /// Within the stream's window a replay publishes nothing, under another subject neither, and says
 /// so.
 #[test]
+#[ignore = "needs: nats"]
 fn a_replay_of_what_the_stream_has_says_that_it_had_it() {
     let server = Nats::start(Version::New, "").expect("a server");
     let reader = Reader::new(&server);
@@ -290,6 +291,7 @@ fn write_relay_config(home: &Home, server: &str, more: &str) {
 
 /// The client library logs each attempt by itself, for as long as it is refused.
 #[test]
+#[ignore = "needs: nats"]
 fn a_refused_login_is_reported_as_often_as_the_relay_logs_it() {
     let settings = "authorization { users: [ { user: app, password: right } ] }";
     let server = Nats::start(Version::New, settings).expect("a server");
@@ -311,6 +313,7 @@ fn a_refused_login_is_reported_as_often_as_the_relay_logs_it() {
 
 /// A server's limit is raised by a reload: what was parked flows when it is requeued.
 #[test]
+#[ignore = "needs: nats"]
 fn what_was_too_large_flows_once_the_servers_limit_was_raised() {
     let server = Nats::start(Version::New, "max_payload: 1KB").expect("a server");
     let reader = Reader::new(&server);
@@ -342,6 +345,7 @@ fn what_was_too_large_flows_once_the_servers_limit_was_raised() {
 
 /// Such a stream confirms what it keeps for nobody.
 #[test]
+#[ignore = "needs: nats"]
 fn a_stream_that_may_lose_events_is_warned_of_at_the_start() {
     let server = Nats::start(Version::New, "").expect("a server");
     let reader = Reader::new(&server);

@@ -53,6 +53,7 @@ fn stop(relay: RunningProcess) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_relay_waits_while_its_login_is_refused() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -74,6 +75,7 @@ fn a_relay_waits_while_its_login_is_refused() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn status_names_a_stalled_partition_beside_those_that_move() {
     let (database, home) = with_outbox(Version::V15);
     let sql = |sql: &str| database.psql(sql).expect("done");
@@ -149,16 +151,19 @@ fn check_every_command(version: Version) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn every_command_works_on_postgresql_15() {
     check_every_command(Version::V15);
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn every_command_works_on_postgresql_18() {
     check_every_command(Version::V18);
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn the_sql_for_review_is_as_configured_and_does_what_init_does() {
     let database = shared(Version::V15).expect("a server");
     let home = create_home(
@@ -182,6 +187,7 @@ fn the_sql_for_review_is_as_configured_and_does_what_init_does() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn init_says_what_an_outbox_that_exists_keeps_and_what_is_weaker() {
     let (database, _home) = with_outbox(Version::V15);
     let home = create_home(&database.url(), "partitions = 16\npayload = \"json\"");
@@ -224,6 +230,7 @@ fn assert_refused(home: &Home, code: i32, parts: &[&str]) -> ProcessOutput {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_login_or_database_that_is_refused_is_reported_with_its_remedy() {
     let server = Options::new(Version::V15).password("s3cret").launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -262,6 +269,7 @@ fn a_login_or_database_that_is_refused_is_reported_with_its_remedy() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_standby_is_distinguished_from_a_primary() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -282,6 +290,7 @@ fn a_standby_is_distinguished_from_a_primary() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_certificate_that_nobody_vouches_for_is_refused_and_a_file_can_vouch() {
     let server = Options::new(Version::V15).tls().launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -297,6 +306,7 @@ fn a_certificate_that_nobody_vouches_for_is_refused_and_a_file_can_vouch() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn tables_of_a_newer_version_are_refused_with_both_versions() {
     let (database, home) = with_outbox(Version::V15);
     database
@@ -309,6 +319,7 @@ fn tables_of_a_newer_version_are_refused_with_both_versions() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_restart_of_the_server_is_reported_and_delivery_goes_on_by_itself() {
     let server = Options::new(Version::V15).durable().launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -357,6 +368,7 @@ fn a_restart_of_the_server_is_reported_and_delivery_goes_on_by_itself() {
 
 #[cfg(feature = "webhook")]
 #[test]
+#[ignore = "needs: postgres"]
 fn a_refused_event_waits_with_its_key_until_it_is_requeued() {
     let (database, home) = with_outbox(Version::V18);
     let receiver = crate::harness::Receiver::start();
@@ -403,6 +415,7 @@ fn a_refused_event_waits_with_its_key_until_it_is_requeued() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn dead_consumers_need_attention() {
     let (database, home) = with_outbox(Version::V15);
     append(&database, &[("a", "First")]);
@@ -434,6 +447,7 @@ fn dead_consumers_need_attention() {
 /// A role with no more than a relay's part delivers, and sees nothing of another role's session:
 /// the age is taken from the ticks.
 #[test]
+#[ignore = "needs: postgres"]
 fn a_transaction_that_was_left_open_needs_attention() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");

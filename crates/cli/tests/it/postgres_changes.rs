@@ -118,6 +118,7 @@ fn assert_has(text: &str, parts: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn init_shows_its_plan_first_and_changes_nothing_for_that() {
     let fixture = Fixture::create(Version::V15, &format!("snapshot_rate = 1\n{ORDERS}{VISITS}"));
     let home = &fixture.home;
@@ -146,6 +147,7 @@ fn init_shows_its_plan_first_and_changes_nothing_for_that() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn rows_and_changes_arrive_and_every_view_shows_the_slot() {
     let fixture = Fixture::create(Version::V18, &ORDERS.replace("'secret'", "\n\n'file:column'"));
     fixture.home.write("column", "secret");
@@ -197,6 +199,7 @@ fn rows_and_changes_arrive_and_every_view_shows_the_slot() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_reload_adds_and_removes_tables() {
     let fixture = Fixture::create(Version::V18, ORDERS);
     let home = &fixture.home;
@@ -228,6 +231,7 @@ fn a_reload_adds_and_removes_tables() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_snapshot_is_estimated_requested_shown_and_awaited() {
     let fixture = Fixture::create(Version::V15, &format!("snapshot = 'never'\n{ORDERS}"));
     let home = &fixture.home;
@@ -271,6 +275,7 @@ fn a_snapshot_is_estimated_requested_shown_and_awaited() {
 
 /// Also seeds the causes that only this source has, one at a time.
 #[test]
+#[ignore = "needs: postgres"]
 fn the_doctor_names_each_missing_right_and_the_least_rights_deliver() {
     let fixture = Fixture::create(Version::V18, ORDERS);
     let home = &fixture.home;
@@ -321,6 +326,7 @@ fn the_doctor_names_each_missing_right_and_the_least_rights_deliver() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_removal_refuses_while_changes_wait_and_then_leaves_only_the_tables() {
     let fixture = Fixture::create(Version::V18, ORDERS);
     let home = &fixture.home;
@@ -389,7 +395,7 @@ fn a_file_names_the_line_of_a_wrong_entry_and_commands_of_an_outbox_refuse() {
 const ALL: &str = "[[source.table]]\nname = 'public.orders'\n";
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_relay_with_an_old_file_waits_and_does_not_loosen_the_stored_entries() {
     let fixture = Fixture::create(Version::V15, ALL);
     let home = &fixture.home;
@@ -414,7 +420,7 @@ fn a_relay_with_an_old_file_waits_and_does_not_loosen_the_stored_entries() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_reload_that_needs_a_restart_holds_the_rows_until_then() {
     let fixture = Fixture::create(Version::V15, ALL);
     let home = &fixture.home;

@@ -13,6 +13,7 @@ const USES: &str = "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
 const REMEDY: &str = "ALTER FUNCTION public.note() SET search_path = public, pg_temp";
 
 #[test]
+#[ignore = "needs: postgres"]
 fn init_names_what_needs_a_statement_once_and_the_upgraded_schema_can_be_removed() {
     for is_json in [false, true] {
         let database = shared(Version::V15).expect("a server");

@@ -152,7 +152,7 @@ fn stop(relay: RunningProcess) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_slot_without_a_reader_fails_the_check_unless_a_relay_starts_soon() {
     let fixture = Fixture::open(Version::V15);
     let home = &fixture.home;
@@ -223,16 +223,19 @@ fn check_every_command(version: Version) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn every_command_works_on_the_log_of_postgresql_15() {
     check_every_command(Version::V15);
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn every_command_works_on_the_log_of_postgresql_18() {
     check_every_command(Version::V18);
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_clean_stop_and_start_repeats_nothing() {
     let fixture = Fixture::open(Version::V18);
     fixture.append(&[("a", "First"), ("a", "Second")]);
@@ -250,6 +253,7 @@ fn a_clean_stop_and_start_repeats_nothing() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn the_sql_for_review_makes_the_tables_and_the_publication() {
     let fixture = Fixture::without_init(shared(Version::V15).expect("a server"));
     let names = "schema = \"re\\\"lay\"\noutbox = \"or;ders\"\npublication = \"pub ;\\\"x\"";
@@ -313,6 +317,7 @@ fn a_sink_must_say_where_in_the_log_it_begins() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_server_without_a_logical_log_is_reported_with_the_remedy() {
     for version in Version::ALL {
         let server = Options::new(version).setting("wal_level = replica").launch();
@@ -329,6 +334,7 @@ fn a_server_without_a_logical_log_is_reported_with_the_remedy() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_missing_publication_or_one_that_passes_events_over_is_reported_with_the_remedy() {
     let fixture = Fixture::open(Version::V15);
     let sql = |sql: &str| fixture.database.psql(sql).expect("done");
@@ -374,7 +380,7 @@ fn revoke_and_grant_replication(fixture: &Fixture, relay: &RunningProcess) {
 
 /// The part of a relay and REPLICATION are all that a relay's role needs.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_role_without_replication_is_reported_and_with_it_delivers() {
     for version in Version::ALL {
         let server = Options::new(version).launch().expect("a server");
@@ -405,7 +411,7 @@ fn a_role_without_replication_is_reported_and_with_it_delivers() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_slot_of_somebody_else_is_reported_with_the_remedy() {
     let fixture = Fixture::open(Version::V18);
     let slot = fixture.slot().to_owned();
@@ -458,7 +464,7 @@ impl Drop for Recvlogical {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_slot_that_another_process_reads_is_reported_with_its_pid_and_taken_once_it_is_free() {
     let fixture = Fixture::open(Version::V15);
     let made =
@@ -480,6 +486,7 @@ fn a_slot_that_another_process_reads_is_reported_with_its_pid_and_taken_once_it_
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_server_without_room_for_a_slot_or_a_walsender_is_reported() {
     let server = Options::new(Version::V15)
         .setting("max_replication_slots = 1")
@@ -501,6 +508,7 @@ fn a_server_without_room_for_a_slot_or_a_walsender_is_reported() {
 
 /// The halted sink waits for a person; the table has what the slot had not.
 #[test]
+#[ignore = "needs: postgres"]
 fn without_its_slot_a_sink_halts_with_the_gap_or_catches_up_as_asked() {
     for version in Version::ALL {
         let fixture = Fixture::open(version);
@@ -547,7 +555,7 @@ fn without_its_slot_a_sink_halts_with_the_gap_or_catches_up_as_asked() {
 
 /// The server gives the slot up at a checkpoint that finds it holding more than it may.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_slot_that_runs_out_of_room_is_forecast_and_its_loss_costs_no_event() {
     for version in Version::ALL {
         let server = Options::new(version)
@@ -597,6 +605,7 @@ fn a_slot_that_runs_out_of_room_is_forecast_and_its_loss_costs_no_event() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn what_the_server_could_do_better_is_advised() {
     let server = Options::new(Version::V18)
         .setting("wal_sender_timeout = 0")
@@ -648,6 +657,7 @@ fn what_the_server_could_do_better_is_advised() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn the_log_is_in_the_metrics() {
     let fixture = Fixture::open(Version::V18);
     fixture.append(&[("a", "First")]);
@@ -698,6 +708,7 @@ fn find_mirror_gauge<'a>(metrics: &'a str, mirror: &str) -> Option<&'a str> {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn each_mirror_is_named_without_its_secret() {
     let fixture = Fixture::open(Version::V18);
     let second = shared(Version::V18).expect("a server");
@@ -737,6 +748,7 @@ fn each_mirror_is_named_without_its_secret() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_copy_of_the_checkpoints_stands_in_for_lost_ones() {
     for version in Version::ALL {
         let fixture = Fixture::open(version);
@@ -796,7 +808,7 @@ fn a_copy_of_the_checkpoints_stands_in_for_lost_ones() {
 /// The checkpoint's table is unavailable for a while: logged, counted, and no more is delivered
 /// than may come again.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_checkpoint_that_can_not_be_written_is_reported_and_bounded() {
     const EVENTS: usize = 80_000;
     const WINDOW: usize = 65_536;
@@ -866,6 +878,7 @@ fn a_checkpoint_that_can_not_be_written_is_reported_and_bounded() {
 
 /// Making the slot for a snapshot waits for whoever writes at that moment, without an end.
 #[test]
+#[ignore = "needs: postgres"]
 fn a_catch_up_that_waits_for_a_writer_says_so_and_delivers() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let fixture = Fixture::with_server(&server);

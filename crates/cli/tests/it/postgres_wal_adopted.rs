@@ -67,7 +67,7 @@ fn stop(relay: RunningProcess) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn debeziums_table_is_read_and_what_is_deleted_at_once_is_delivered() {
     for version in Version::ALL {
         let server = Options::new(version).launch().expect("a server");
@@ -108,7 +108,7 @@ fn debeziums_table_is_read_and_what_is_deleted_at_once_is_delivered() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_table_whose_columns_changed_is_refused_with_the_remedy() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -141,7 +141,7 @@ fn start_streaming(home: &Home, database: &Database) -> RunningProcess {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_row_without_a_key_is_logged() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -156,7 +156,7 @@ fn a_row_without_a_key_is_logged() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_stopped_walsender_is_signalled_and_logged_once() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -191,7 +191,7 @@ fn insert_numbered(database: &Database, event_type: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn no_event_gets_an_earlier_id_after_the_numbers_restart() {
     const RESTART: &str = "truncate numbered restart identity";
     const STOPPED: &str = "would repeat earlier event ids; run `postrider init`";

@@ -81,7 +81,7 @@ fn start_bus(runtime: &Runtime) -> (Emulator, String) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, nats"]
 fn the_log_of_postgresql_reaches_nats_and_nothing_is_left_even_after_a_signal() {
     let home = Home::new();
     let runtime = Runtime::new().expect("a runtime");
@@ -128,7 +128,7 @@ fn the_log_of_postgresql_reaches_nats_and_nothing_is_left_even_after_a_signal() 
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn postgresql_reaches_service_bus_and_a_failed_step_is_named() {
     let home = Home::new();
     let runtime = Runtime::new().expect("a runtime");
@@ -172,7 +172,7 @@ fn postgresql_reaches_service_bus_and_a_failed_step_is_named() {
 
 #[cfg(feature = "cosmos")]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos"]
 fn cosmos_db_reaches_service_bus_and_only_what_was_seen_is_claimed() {
     let home = Home::new();
     let runtime = Runtime::new().expect("a runtime");
@@ -219,7 +219,7 @@ fn nothing_is_claimed_of_a_sql_server_that_is_not_there() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn sqlite_reaches_redis_and_a_file_and_only_the_named_webhook() {
     let home = Home::with_outbox();
     let receiver = crate::harness::Receiver::start();
@@ -244,7 +244,7 @@ fn sqlite_reaches_redis_and_a_file_and_only_the_named_webhook() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_database_that_publishes_all_tables_is_not_probed() {
     let home = Home::new();
     let (server, source) = start_postgres(&home, "postgres-feed");
@@ -256,7 +256,7 @@ fn a_database_that_publishes_all_tables_is_not_probed() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, nats"]
 fn a_subject_of_the_real_stream_is_refused() {
     let home = Home::with_outbox();
     let runtime = Runtime::new().expect("a runtime");
@@ -293,7 +293,7 @@ fn a_subject_of_the_real_stream_is_refused() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_printed_command_cleans_up_without_the_named_destinations() {
     let home = Home::new();
     let receiver = crate::harness::Receiver::start();

@@ -73,7 +73,7 @@ fn append(home: &Home, from: usize) {
 /// The relay is killed in the middle, the server stops and comes back: nothing is missing, and each
 /// key's events come in order; those that come again do so under their ids.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: rabbitmq"]
 fn kills_and_restarts_lose_nothing_and_keep_each_keys_order() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");

@@ -94,6 +94,7 @@ fn append_to(home: &Home, topic: &str, numbers: std::ops::Range<usize>) {
 /// The relay is killed in the middle, and then the server: each event is in the stream once, and
 /// each key's in order.
 #[test]
+#[ignore = "needs: redis"]
 fn kills_of_relay_and_server_lose_nothing_and_the_stream_has_each_event_once() {
     let mut server = Redis::start("").expect("a server");
     let reader = Reader::new(&server);
@@ -169,6 +170,7 @@ fn two_sinks_of_one_stream_are_refused_unless_they_are_apart() {
 /// One of the streams is missing: its events wait for longer than any number of attempts takes,
 /// nobody else's do, and they flow once somebody makes it.
 #[test]
+#[ignore = "needs: redis"]
 fn a_missing_stream_holds_up_nobody_else_and_loses_no_event() {
     let server = Redis::start("").expect("a server");
     let reader = Reader::new(&server);
@@ -256,14 +258,14 @@ fn expect_doctor_and_probe(group: &Group, entry: &Redis, more: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn doctor_and_probe_work_on_a_cluster() {
     let group = Group::start_cluster("").expect("a cluster");
     expect_doctor_and_probe(&group, &group.servers[1], "");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn doctor_and_probe_work_through_sentinels() {
     let group = Group::start_sentinels("").expect("servers");
     let name = format!("sentinel_master = '{SENTINEL_MASTER}'");

@@ -133,13 +133,13 @@ fn run_with_agent(login: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn a_token_from_a_file_outlasts_expiry_outage_and_refusal() {
     run_with_agent("auth = 'token-file'\ntoken_file = 'token'");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn a_token_from_a_command_outlasts_expiry_outage_and_refusal() {
     run_with_agent("auth = 'token-command'\ntoken_command = ['sh', '-c', 'cat token || exit 75']");
 }
@@ -158,7 +158,7 @@ fn run_with_service(deployment: &Deployment) {
 
 #[cfg(feature = "entra")]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn an_entra_token_names_its_user_and_outlasts_expiry_outage_and_refusal() {
     let deployment = Deployment::start(TokenService::entra_settings);
     run_with_service(&deployment);
@@ -167,7 +167,7 @@ fn an_entra_token_names_its_user_and_outlasts_expiry_outage_and_refusal() {
 
 #[cfg(feature = "aws")]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn an_aws_signature_outlasts_expiry_outage_and_refusal() {
     let login = format!("user = '{SUBJECT}'\nscope = 'cache'\n");
     let deployment = Deployment::start(|service| login.clone() + &service.aws_settings());

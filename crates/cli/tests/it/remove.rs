@@ -151,16 +151,19 @@ fn remove_two_outboxes(version: Version) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn postgres_15_keeps_the_shared_objects_until_the_last_outbox_goes() {
     remove_two_outboxes(Version::V15);
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn postgres_18_keeps_the_shared_objects_until_the_last_outbox_goes() {
     remove_two_outboxes(Version::V18);
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn adopted_tables_and_other_objects_in_the_schema_stay() {
     let database = shared(Version::V15).expect("a server");
     let sql = |sql: &str| query(&database, sql);
@@ -190,6 +193,7 @@ fn adopted_tables_and_other_objects_in_the_schema_stay() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn names_that_need_quoting_are_removed_and_a_schema_of_another_name_stays() {
     let database = shared(Version::V15).expect("a server");
     query(&database, "CREATE SCHEMA \"a$d\"\"%s\"");
@@ -200,6 +204,7 @@ fn names_that_need_quoting_are_removed_and_a_schema_of_another_name_stays() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn the_slot_and_the_publication_go_unless_they_are_anothers() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -245,6 +250,7 @@ fn the_slot_and_the_publication_go_unless_they_are_anothers() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_slot_stays_unless_it_is_proven_to_be_the_outboxs_own() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");
@@ -276,6 +282,7 @@ fn a_slot_stays_unless_it_is_proven_to_be_the_outboxs_own() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn postgres_keeps_an_append_that_commits_while_the_removal_waits() {
     let database = shared(Version::V15).expect("a server");
     let sql = |sql: &str| query(&database, sql);
@@ -322,6 +329,7 @@ fn sqlite_keeps_an_append_that_commits_while_the_removal_waits() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_failure_to_list_the_slots_is_only_a_warning() {
     let database = shared(Version::V15).expect("a server");
     let home = init("postgres-feed", &database.url(), "");
@@ -331,6 +339,7 @@ fn a_failure_to_list_the_slots_is_only_a_warning() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn newer_compatible_tables_are_neither_removed_nor_given_another_outbox() {
     let database = shared(Version::V15).expect("a server");
     let home = init("postgres-feed", &database.url(), "");

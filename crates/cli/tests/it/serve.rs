@@ -65,6 +65,7 @@ fn prepare_reader(home: &Home, address: SocketAddr, line: &str) -> Command {
 }
 
 #[test]
+#[ignore = "needs: node"]
 fn the_clients_of_pypi_read_every_event_in_order_across_a_raise() {
     let home = Home::with_outbox();
     configure(&home, "");
@@ -158,7 +159,7 @@ fn start_failing_proxy(upstream: SocketAddr) -> SocketAddr {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: node"]
 fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
     let home = Home::with_outbox();
     configure(&home, "");
@@ -170,23 +171,26 @@ fn the_guides_reader_in_javascript_reconnects_after_a_proxys_502() {
 }
 
 #[test]
+#[ignore = "needs: node"]
 fn the_guides_reader_in_python_continues_where_it_stopped() {
     run_guide("python", "reader.py", None, "$PYTHON reader.py");
 }
 
 #[test]
+#[ignore = "needs: node"]
 fn the_guides_reader_in_javascript_continues_where_it_stopped() {
     run_guide("js", "reader.cjs", None, "node reader.cjs");
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: go, node"]
 fn the_guides_reader_in_go_continues_where_it_stopped() {
     let build = "env CGO_ENABLED=0 GOCACHE=\"$NODE_PATH/../go\" go build -o reader reader.go";
     run_guide("go", "reader.go", Some(build), "./reader");
 }
 
 #[test]
+#[ignore = "needs: node"]
 fn the_guides_reader_in_the_shell_continues_where_it_stopped() {
     run_guide("bash", "reader.sh", None, "bash reader.sh");
 }
@@ -249,6 +253,7 @@ fn serve_has_probes_and_the_pages_metrics_and_ends_its_streams_at_sigterm() {
 
 #[cfg(feature = "default")]
 #[test]
+#[ignore = "needs: node"]
 fn with_a_certificate_the_feed_is_served_over_https_only() {
     let home = Home::with_outbox();
     crate::tls_listener::make_certificates(&home);

@@ -158,6 +158,7 @@ fn an_oversize_event_among_a_thousand_keys_is_parked_with_the_limit_and_all_othe
 
 #[cfg(feature = "postgres")]
 #[test]
+#[ignore = "needs: postgres"]
 fn postgresqls_log_reaches_the_bus_once_and_in_order_although_the_slot_is_dropped() {
     use postrider_servers::postgres::{Options, Version};
 

@@ -105,6 +105,7 @@ async fn a_webhook_that_hangs_takes_no_permit_from_another_member() {
 
 #[cfg(feature = "kafka")]
 #[test]
+#[ignore = "needs: kafka"]
 fn members_share_a_kafka_producer_for_their_own_topics() {
     let broker = postrider_servers::kafka::Tenant::join_shared().expect("a broker");
     let prefix = broker.name("fleet");
@@ -125,7 +126,7 @@ fn members_share_a_kafka_producer_for_their_own_topics() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: nats"]
 async fn one_nats_stream_keeps_the_same_id_of_each_member_once() {
     let server = Nats::start(Version::New, "").expect("a server");
     let context = jetstream::new(async_nats::connect(server.url()).await.expect("connected"));
@@ -142,7 +143,7 @@ async fn one_nats_stream_keeps_the_same_id_of_each_member_once() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 async fn one_redis_stream_keeps_the_same_id_of_each_member_once() {
     let server = Redis::start("").expect("a server");
     let keys = format!("kind = 'redis'\nurl = '{}'\ncreate_streams = true", server.url());

@@ -145,7 +145,7 @@ fn events_in_raised_partitions_are_pending_on_sqlite() {
 
 #[cfg(feature = "postgres")]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn events_in_raised_partitions_are_pending_on_postgres() {
     check_pending_after_raises(&Outbox::on_postgres(FEED));
 }
@@ -198,7 +198,7 @@ fn an_outbox_that_is_only_served_is_pruned_on_sqlite() {
 
 #[cfg(feature = "postgres")]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn an_outbox_that_is_only_served_is_pruned_on_postgres() {
     let outbox = Outbox::on_postgres(FEED);
     check_pruning_without_consumers(&outbox, 0);

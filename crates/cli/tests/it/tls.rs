@@ -97,12 +97,14 @@ impl Adapter {
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn webhook_follows_the_tls_rules() {
     Adapter::sink("webhook", "unsigned = true\nallow_private = true", Preamble::None)
         .check_all("url = 'https://HOST:PORT/'", "url = 'http://HOST:PORT/'");
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn servicebus_follows_the_tls_rules() {
     let text = "Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=SAS_KEY_VALUE";
     Adapter::sink("servicebus", "entity = 'q'", Preamble::None).check_all(
@@ -113,24 +115,28 @@ fn servicebus_follows_the_tls_rules() {
 
 #[cfg(feature = "sqs")]
 #[test]
+#[ignore = "needs: aws"]
 fn sqs_follows_the_tls_rules() {
     Adapter::sink("sqs", postrider_servers::aws::LOGIN, Preamble::None)
         .check_trust("queue_url = 'https://HOST:PORT/1/q'");
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn nats_follows_the_tls_rules() {
     Adapter::sink("nats", "", Preamble::Nats)
         .check_all("servers = ['tls://HOST:PORT']", "servers = ['nats://HOST:PORT']");
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn rabbitmq_follows_the_tls_rules() {
     Adapter::sink("rabbitmq", "exchange = 'e'", Preamble::None)
         .check_all("servers = ['amqps://HOST:PORT']", "servers = ['amqp://HOST:PORT']");
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn rabbitmq_stream_follows_the_tls_rules() {
     Adapter::sink("rabbitmq-stream", "stream = 's'\nproducer = 'p'", Preamble::None).check_all(
         "servers = ['rabbitmq-stream+tls://HOST:PORT']",
@@ -139,6 +145,7 @@ fn rabbitmq_stream_follows_the_tls_rules() {
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn redis_follows_the_tls_rules() {
     // The client library refuses `0.0.0.0`. This is its short form.
     let redis = Adapter { other_host: "0", ..Adapter::sink("redis", "", Preamble::None) };
@@ -147,6 +154,7 @@ fn redis_follows_the_tls_rules() {
 
 #[cfg(feature = "kafka")]
 #[test]
+#[ignore = "needs: tools"]
 fn kafka_follows_the_tls_rules() {
     Adapter::sink("kafka", "", Preamble::None)
         .check_all("brokers = 'HOST:PORT'\ntls = true", "brokers = 'HOST:PORT'\ntls = false");
@@ -160,17 +168,20 @@ fn check_postgres(kind: &str) {
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn postgres_feed_follows_the_tls_rules() {
     check_postgres("postgres-feed");
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn postgres_wal_follows_the_tls_rules() {
     check_postgres("postgres-wal");
 }
 
 #[cfg(feature = "sqlserver")]
 #[test]
+#[ignore = "needs: tools"]
 fn sqlserver_follows_the_tls_rules() {
     let url = |encrypt| format!("url = 'Server=HOST,PORT;User ID=u;Password=p;Encrypt={encrypt}'");
     let sqlserver = Adapter::source("sqlserver", "", Preamble::SqlServer);
@@ -180,12 +191,14 @@ fn sqlserver_follows_the_tls_rules() {
 
 #[cfg(feature = "cosmos")]
 #[test]
+#[ignore = "needs: tools"]
 fn cosmos_follows_the_plain_text_rule() {
     Adapter::source("cosmos", "key = 'a2V5'\ndatabase = 'd'\ncontainer = 'c'", Preamble::None)
         .check_plain_text("url = 'http://HOST:PORT/'");
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn unusable_files_are_named_by_their_key() {
     let webhook = Adapter::sink("webhook", "unsigned = true\nallow_private = true", Preamble::None);
     webhook.home.write("bad.pem", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
@@ -204,6 +217,7 @@ fn unusable_files_are_named_by_their_key() {
 const WEBHOOK: &str = "unsigned = true\nallow_private = true";
 
 #[test]
+#[ignore = "needs: tools"]
 fn running_sinks_trust_a_rotated_ca_file() {
     let bus =
         "connection_string = 'Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=b'";
@@ -232,6 +246,7 @@ fn running_sinks_trust_a_rotated_ca_file() {
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn running_sinks_send_a_rotated_secret() {
     let webhook = "url = 'http://HOST:PORT/'\nheaders = { authorization = 'file:secret' }";
     for (kind, keys, address, preamble) in [

@@ -53,6 +53,7 @@ fn deliver_with_a_gap(database: &Database, kind: &str, add_columns: bool) -> Hom
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_row_that_the_feed_never_shows_is_found() {
     let database = shared(Version::V15).expect("a server");
     let sql = |sql: &str| database.psql(sql).expect("done");
@@ -70,6 +71,7 @@ fn a_row_that_the_feed_never_shows_is_found() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_row_that_appears_behind_a_checkpoint_is_found() {
     let database = shared(Version::V15).expect("a server");
     let home = deliver_with_a_gap(&database, "postgres-feed", false);
@@ -81,6 +83,7 @@ fn a_row_that_appears_behind_a_checkpoint_is_found() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_row_that_never_was_in_the_log_is_found() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");

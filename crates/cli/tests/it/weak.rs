@@ -155,6 +155,7 @@ async fn the_libraries_create_private_files_without_the_binarys_umask() {
 }
 
 #[test]
+#[ignore = "needs: systemd"]
 fn the_systemd_unit_has_an_exposure_of_at_most_2() {
     let unit = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/postrider.service");
     assert!(std::fs::read_to_string(unit).expect("the unit").contains("\nUMask=0027\n"));

@@ -173,7 +173,7 @@ async fn passwords_are_proven_by_scram_md5_and_clear_text(version: Version) {
     let port = server.port();
     let url = |login: &str| format!("postgres://{login}@127.0.0.1:{port}/postgres");
     let made = connect_walsender(&url("postgres:s3cret")).await;
-    assert_eq!(made.version() / 10_000, version.major());
+    assert_eq!(made.version() / 10_000, version.read_major().expect("a version"));
     let error = expect_login_error(&url("postgres:s3cretx")).await;
     assert_eq!((error.kind(), code_of(&error)), (ErrorKind::Permanent, Some("28P01")));
     assert!(error.to_string().contains("refused the password"), "{error:?}");

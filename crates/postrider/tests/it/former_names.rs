@@ -65,6 +65,7 @@ async fn sqlites_functions_for_sqlx_do_the_same() {
 
 #[cfg(feature = "postgres-sqlx")]
 #[tokio::test]
+#[ignore = "needs: postgres"]
 async fn postgres_appends_and_its_log_source_is_a_relays_store() {
     use std::sync::Arc;
     use std::time::Duration;

@@ -78,6 +78,7 @@ fn every_store_has_the_same_program() {
 
 #[cfg(feature = "cosmos")]
 #[test]
+#[ignore = "needs: cosmos"]
 fn cosmos_outbox_delivers_its_event() {
     let folder = tempfile::tempdir().unwrap();
     let account = postrider_servers::cosmos::Cosmos::start().unwrap();

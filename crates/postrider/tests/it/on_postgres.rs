@@ -17,6 +17,7 @@ fn the_guides_first_block_of_rust_is_the_example() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn postgres_outbox_delivers_its_event_and_ctrl_c_drains_it() {
     let folder = tempfile::tempdir().unwrap();
     let database = shared(Version::V15).expect("a server");

@@ -27,6 +27,7 @@ async fn run(words: &[&str]) -> Result<AccessToken> {
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn a_refusal_names_its_cause_and_an_outage_can_be_retried() {
     let service = TokenService::start(HOUR).unwrap();
     for config in [service.entra_settings(), service.oauth_settings()].map(|text| read(&text)) {
@@ -53,6 +54,7 @@ async fn a_refusal_names_its_cause_and_an_outage_can_be_retried() {
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn an_expired_token_is_not_returned_in_an_outage() {
     let lifetime = Duration::from_secs(2);
     let service = TokenService::start(lifetime).unwrap();
@@ -64,6 +66,7 @@ async fn an_expired_token_is_not_returned_in_an_outage() {
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn a_rotated_secret_reaches_a_service_that_wants_it_in_the_body() {
     let service = TokenService::start(HOUR).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -80,6 +83,7 @@ async fn a_rotated_secret_reaches_a_service_that_wants_it_in_the_body() {
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn an_untrusted_service_gets_no_secret() {
     let service = TokenService::start(HOUR).unwrap();
     let other = TokenService::start(HOUR).unwrap();

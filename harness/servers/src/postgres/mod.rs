@@ -30,4 +30,4 @@ pub use database::Database;
 pub use options::Options;
 pub use server::{Server, Shutdown};
 pub use shared::{SharedServers, shared};
-pub use version::Version;
+pub use version::{Version, conda_release};

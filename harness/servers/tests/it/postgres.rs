@@ -26,7 +26,10 @@ fn every_version_starts_and_answers_and_leaves_nothing() {
         let database = server.create_database().unwrap();
         println!("{version:?} fresh database: {:?}", started.elapsed());
         let answer = database.psql("select current_setting('server_version_num')").unwrap();
-        assert!(answer.starts_with(&version.major().to_string()), "{answer}");
+        assert!(
+            answer.starts_with(&version.read_major().expect("a version").to_string()),
+            "{answer}"
+        );
         let settings = "select current_setting('wal_level'), current_setting('fsync')";
         assert_eq!(database.psql(settings).unwrap(), "logical|off");
         drop((database, server));

@@ -37,6 +37,7 @@ fn sign_in(feature: &str, address: Option<&str>, unset: &[&str]) -> (String, Str
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn each_source_of_tokens_is_reached() {
     for (feature, unset, asked) in [
         ("auth-aws", &[][..], "Action=AssumeRoleWithWebIdentity"),
@@ -51,6 +52,7 @@ fn each_source_of_tokens_is_reached() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs: tools"]
 async fn service_bus_signs_in() {
     let names = Config::default().with_queue("orders", Entity::default());
     let bus = Emulator::start(names).await.unwrap();
@@ -61,6 +63,7 @@ async fn service_bus_signs_in() {
 
 /// The emulator refuses every token, so the login fails only after Entra ID has given one.
 #[test]
+#[ignore = "needs: cosmos"]
 fn cosmos_signs_in() {
     let account = Cosmos::start().unwrap();
     let (output, request) = sign_in("cosmos-entra", Some(account.endpoint()), &[]);

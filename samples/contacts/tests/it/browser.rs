@@ -43,7 +43,7 @@ impl RunningRelay {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser"]
 async fn a_person_creates_edits_and_deletes_a_contact_and_sees_three_events_in_order() {
     let service = Running::with(enable_receiver).await;
     let delivering = RunningRelay::start(&service).await;
@@ -82,7 +82,7 @@ async fn a_person_creates_edits_and_deletes_a_contact_and_sees_three_events_in_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser"]
 async fn the_page_shows_what_was_refused_and_never_overwrites_another_persons_change() {
     let service = Running::with(enable_receiver).await;
     let page = Page::open(&service.base).await;
@@ -109,7 +109,7 @@ async fn the_page_shows_what_was_refused_and_never_overwrites_another_persons_ch
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser"]
 async fn the_api_page_sends_a_request_and_shows_its_answer() {
     let service = Running::start().await;
     let page = Page::open(&format!("{}/docs", service.base)).await;

@@ -66,6 +66,7 @@ fn a_session_has_the_role_of_its_token_and_cannot_be_forged() {
 }
 
 #[test]
+#[ignore = "needs: tools"]
 fn other_hosts_get_the_console_only_with_a_token_and_tls_or_a_named_proxy() {
     let home = Home::with_outbox();
     let open = format!("listen = '0.0.0.0:0'\noperator_token = '{OPERATOR}'\n");

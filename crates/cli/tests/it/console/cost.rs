@@ -38,6 +38,7 @@ fn start(home: &Home, source: &str) -> (RunningProcess, SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn refreshing_the_overview_adds_at_most_two_queries_a_minute() {
     let settings = ["logging_collector = on", "log_filename = 'all'", "log_statement = 'all'"];
     let server = settings.into_iter().fold(Options::new(Version::V15), Options::setting);

@@ -9,7 +9,7 @@ use crate::harness::eventually;
 use crate::operate::fixture::{OPERATOR, Tenants};
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn the_receivers_words_are_two_clicks_away_and_can_be_copied() {
     let fixture = Fixture::start();
     fixture.home.append(&[("order-42", "Refund")]);
@@ -40,7 +40,7 @@ fn the_receivers_words_are_two_clicks_away_and_can_be_copied() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn every_page_is_accessible_in_an_outage_with_10_000_dead_letters_and_long_values() {
     let fixture = Fixture::start();
     fixture.receiver.set_answer(422, HOSTILE_ANSWER.repeat(100));
@@ -74,7 +74,7 @@ fn every_page_is_accessible_in_an_outage_with_10_000_dead_letters_and_long_value
 
 #[cfg(feature = "demo")]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn a_visitor_of_the_demo_sees_parking_and_requeueing() {
     use crate::harness::{Home, parse_address, send_http};
 
@@ -97,7 +97,7 @@ fn a_visitor_of_the_demo_sees_parking_and_requeueing() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn an_operator_finds_the_worst_member_of_a_fleet_and_pauses_a_sleeping_one() {
     let fleet = Tenants::new(11, "");
     fleet.add_damaged("globex");

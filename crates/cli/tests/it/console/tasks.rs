@@ -25,7 +25,7 @@ fn append_stuck_key(fixture: &Fixture) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn an_operator_follows_a_stuck_key_and_frees_it() {
     let fixture = Fixture::start();
     append_stuck_key(&fixture);
@@ -85,7 +85,7 @@ fn an_operator_follows_a_stuck_key_and_frees_it() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn an_operator_requeues_pauses_and_replays() {
     let fixture = Fixture::start();
     append_stuck_key(&fixture);
@@ -142,7 +142,7 @@ fn an_operator_requeues_pauses_and_replays() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn an_operator_finds_the_holder_of_a_partition_and_drains_it() {
     let fixture = Fixture::start();
     let first = fixture.get("overview")["relay"].as_str().expect("a relay").to_owned();
@@ -170,7 +170,7 @@ fn an_operator_finds_the_holder_of_a_partition_and_drains_it() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn an_operator_reads_why_a_relay_is_not_ready() {
     let home = Home::new();
     let source = "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[admin]\nlisten = '127.0.0.1:0'\n";
@@ -191,7 +191,7 @@ fn an_operator_reads_why_a_relay_is_not_ready() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: browser, node"]
 fn the_other_pages_are_accessible_also_in_the_dark_and_on_a_phone() {
     let fixture = Fixture::start();
     append_stuck_key(&fixture);

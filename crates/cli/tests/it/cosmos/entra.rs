@@ -89,7 +89,7 @@ fn sign(head: &str, key: &[u8]) -> String {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos"]
 fn expiries_and_an_outage_of_entra_id_cost_no_event() {
     let fixture = Fixture::new(1);
     let service = Arc::new(TokenService::start(Duration::from_secs(4)).expect("started"));
@@ -121,7 +121,7 @@ fn expiries_and_an_outage_of_entra_id_cost_no_event() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos"]
 fn the_azure_cli_is_started_once_and_its_refusal_is_shown() {
     let fixture = Fixture::new(1);
     let home = &fixture.home;

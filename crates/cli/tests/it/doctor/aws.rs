@@ -17,6 +17,7 @@ fn describe_sink(port: u16, queue: &str, login: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs: aws"]
 fn causes_at_sqs_are_named() {
     let front = Front::start(|request| {
         let mut codes = ["QueueDoesNotExist", "ExpiredToken", "AccessDenied"].into_iter();
@@ -41,6 +42,7 @@ fn causes_at_sqs_are_named() {
 }
 
 #[test]
+#[ignore = "needs: aws"]
 fn a_rewritten_profile_replaces_expired_keys_and_no_request_is_logged() {
     let service = TokenService::start(Duration::from_secs(900)).expect("a service");
     let front = Front::start(|request| {
@@ -67,6 +69,7 @@ fn a_rewritten_profile_replaces_expired_keys_and_no_request_is_logged() {
 }
 
 #[test]
+#[ignore = "needs: aws"]
 fn a_web_identity_signs_the_requests() {
     let service = TokenService::start(Duration::from_secs(900)).expect("a service");
     let front = Front::start(|request| {
@@ -84,7 +87,7 @@ fn a_web_identity_signs_the_requests() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: aws"]
 fn a_replay_gets_past_deduplication_and_a_probe_spares_the_real_queue() {
     let server = AwsServer::start_elasticmq().expect("a server");
     let port = server.address().port();

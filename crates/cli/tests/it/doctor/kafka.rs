@@ -31,7 +31,7 @@ fn configure_topic(broker: &Tenant, topic: &str, remedy: &str, name: &str) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: kafka"]
 fn a_missing_topic_is_named_and_not_created() {
     let broker = Tenant::join_shared().expect("a broker");
     let topic = broker.name("orders");
@@ -45,7 +45,7 @@ fn a_missing_topic_is_named_and_not_created() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: kafka"]
 fn refusals_are_named() {
     let broker = Tenant::join_shared().expect("a broker");
     let check_size = || {
@@ -82,7 +82,7 @@ fn refusals_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: kafka"]
 fn causes_in_a_cluster_are_named() {
     const MIN_IN_SYNC: &str = "min.insync.replicas";
     let mut cluster = Kafka::launch(&Options { nodes: 3, ..Options::default() }).expect("started");

@@ -121,7 +121,7 @@ impl Fixture {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_in_roles_and_the_schema_are_named() {
     let fixture = Fixture::launch(Options::new(Version::V15), FEED);
     let installation = &fixture.installation;
@@ -198,7 +198,7 @@ fn causes_in_roles_and_the_schema_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_in_settings_and_transactions_are_named() {
     let mut fixture = Fixture::start(Version::V18, FEED);
     for (id, name) in [("postgres.fsync", "fsync"), ("postgres.autovacuum", "autovacuum")] {
@@ -249,7 +249,7 @@ fn causes_in_settings_and_transactions_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_in_an_adopted_table_are_named() {
     let fixture = Fixture::start(Version::V15, FEED);
     fixture.run(ADOPT);
@@ -290,7 +290,7 @@ fn causes_in_an_adopted_table_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_in_the_publication_and_the_slot_are_named() {
     let fixture = Fixture::start(Version::V15, WAL);
     fixture.installation.expect_healthy();
@@ -335,7 +335,7 @@ fn causes_in_the_publication_and_the_slot_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_in_the_settings_of_the_log_are_named() {
     let fixture = Fixture::start(Version::V18, WAL);
     fixture.installation.expect_healthy();
@@ -372,7 +372,7 @@ fn causes_in_the_settings_of_the_log_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_around_a_relay_of_the_log_are_named() {
     let fixture = Fixture::start(Version::V18, WAL);
     let installation = &fixture.installation;
@@ -410,7 +410,7 @@ fn causes_around_a_relay_of_the_log_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn the_doctor_writes_nothing() {
     for source in [FEED, WAL] {
         let fixture = Fixture::start(Version::V15, source);
@@ -428,7 +428,7 @@ fn the_doctor_writes_nothing() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_in_the_login_over_tls_are_named() {
     let fixture = Fixture::launch(Options::new(Version::V15).tls().password(SECRET), FEED);
     let authority = fixture.server.certificate_authority().expect("TLS");
@@ -447,7 +447,7 @@ fn causes_in_the_login_over_tls_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn fix_creates_a_missing_publication() {
     let fixture = Fixture::start(Version::V15, WAL);
     fixture.run("DROP PUBLICATION postrider_outbox");
@@ -463,7 +463,7 @@ fn fix_creates_a_missing_publication() {
 
 /// Field reports 11 and 16. The relay now survives both, so the doctor must fall silent.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn causes_under_a_running_relay_are_named_only_while_they_last() {
     let fixture = Fixture::start(Version::V15, WAL);
     fixture.run("ALTER ROLE courier SET idle_session_timeout = '200ms'");
@@ -485,7 +485,7 @@ fn causes_under_a_running_relay_are_named_only_while_they_last() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_relay_that_cannot_read_or_write_is_named_beside_its_cause() {
     let check = |right: &str, id: &str| {
         let fixture = Fixture::start(Version::V15, FEED);
@@ -506,7 +506,7 @@ fn a_relay_that_cannot_read_or_write_is_named_beside_its_cause() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_walsender_that_keeps_failing_is_named() {
     let fixture = Fixture::start(Version::V15, WAL);
     let source = format!("{WAL}\nurl = 'file:url'");

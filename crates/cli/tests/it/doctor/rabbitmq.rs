@@ -126,7 +126,7 @@ impl Broker {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: rabbitmq"]
 fn causes_at_rabbitmq_are_named() {
     let broker = Broker::start();
     let check_binding = || {

@@ -106,7 +106,7 @@ fn refusals_of_webhooks_and_files_are_named() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: nats"]
 fn refusals_of_nats_are_named() {
     let users = |denied: &str| {
         let rights = format!("permissions: {{ publish: {{ deny: {denied} }} }}");
@@ -159,7 +159,7 @@ fn check_redis(setting: &str, cure: impl FnOnce(&Case, &Redis)) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: redis"]
 fn refusals_of_redis_are_named() {
     let cure_size = |case: &Case, server: &Redis| {
         let remedy = case.expect(2 * MIB, "redis.size");

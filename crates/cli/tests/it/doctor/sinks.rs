@@ -31,6 +31,7 @@ pub(super) fn run_at_redis(server: &Redis, line: &str) -> redis::Value {
 }
 
 #[test]
+#[ignore = "needs: redis"]
 fn causes_at_redis_are_named() {
     let server = Redis::start("").expect("a server");
     let sink = format!("kind = 'redis'\nurl = '{}'\nstream = 'events'", server.url());
@@ -80,6 +81,7 @@ fn causes_at_redis_are_named() {
 }
 
 #[test]
+#[ignore = "needs: nats"]
 fn causes_at_nats_are_named() {
     let login = format!("authorization {{ user: relay, password: {SECRET} }}");
     let server = Nats::start(nats::Version::New, &login).expect("a server");
@@ -133,6 +135,7 @@ fn causes_at_nats_are_named() {
 }
 
 #[test]
+#[ignore = "needs: nats, redis"]
 fn the_certificate_of_nats_is_seen_after_its_greeting() {
     let server = Nats::start_with(nats::Version::New, "", nats::Tls::On).expect("a server");
     let url = server.url();
@@ -171,6 +174,7 @@ fn issue_certificate(
 }
 
 #[test]
+#[ignore = "needs: redis"]
 fn causes_in_certificates_are_named() {
     const HERE: &str = "IP:127.0.0.1";
     let mut server = Redis::start_with("", Tls::On).expect("a server");
@@ -275,6 +279,7 @@ fn a_webhook_that_is_away_is_named() {
 }
 
 #[test]
+#[ignore = "needs: nats"]
 fn an_account_without_jetstream_is_named() {
     let users = format!("users: [{{ user: a, password: {SECRET} }}]");
     let account = |keys: &str| format!("accounts {{ A: {{ {keys}{users} }} }}");
@@ -288,6 +293,7 @@ fn an_account_without_jetstream_is_named() {
 }
 
 #[test]
+#[ignore = "needs: nats"]
 fn one_replica_in_a_cluster_of_nats_is_named() {
     let listeners = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
     let ports = listeners.map(|one| one.local_addr().expect("bound").port());

@@ -61,7 +61,7 @@ fn has_logged(log: &str, sinks: &[&str], words: &[&str]) -> bool {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: kafka, python"]
 fn refusals_expiries_and_an_outage_cost_no_event_with_any_login() {
     let broker = Kafka::start_with_tokens().expect("a broker");
     let service = TokenService::start(LIFETIME).expect("a token service");

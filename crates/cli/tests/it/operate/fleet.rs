@@ -9,7 +9,7 @@ use crate::harness::{Home, eventually};
 use crate::prometheus::Monitor;
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: prometheus"]
 fn sleeping_members_raise_no_alert_and_each_fault_raises_its_own() {
     let fleet = Tenants::new(2, &format!("metric_members = 1\n{CONTROL}"));
     let relay = fleet.start();
@@ -29,7 +29,7 @@ fn sleeping_members_raise_no_alert_and_each_fault_raises_its_own() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: prometheus"]
 fn a_paused_member_does_not_hide_the_lag_of_another() {
     let fleet = Tenants::new(2, "");
     let silent = TcpListener::bind("127.0.0.1:0").expect("bound");
@@ -50,7 +50,7 @@ fn a_paused_member_does_not_hide_the_lag_of_another() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: prometheus"]
 fn a_member_without_a_turn_raises_an_alert() {
     let fleet = Tenants::new(4, "max_connections = 8\nturn = '1h'");
     let config = fleet.home.read_lines("postrider.toml");
@@ -62,7 +62,7 @@ fn a_member_without_a_turn_raises_an_alert() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres, prometheus"]
 fn commands_and_pages_keep_within_the_connections_of_a_server() {
     let server = Options::new(Version::V18).launch().expect("a server");
     let run = |sql: &str| server.psql("postgres", sql).expect(sql);

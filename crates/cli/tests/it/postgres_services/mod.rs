@@ -10,6 +10,7 @@ use self::fixture::{CHANGES, FEED, Fixture, WAL};
 use self::gateway::start_gateway;
 
 #[test]
+#[ignore = "needs: postgres"]
 fn the_password_comes_from_the_url_a_setting_a_variable_or_the_password_file() {
     let mut fixture = Fixture::launch(Options::new(Version::V15).password("other"));
     fixture.run_sql("ALTER ROLE app PASSWORD 's3:cr@t'");
@@ -42,6 +43,7 @@ fn the_password_comes_from_the_url_a_setting_a_variable_or_the_password_file() {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn neons_pooler_serves_the_feed_and_is_named_for_the_log() {
     let fixture = Fixture::launch(Options::new(Version::V15));
     let port = start_gateway(fixture.server.port(), |startup, _| {
@@ -56,7 +58,7 @@ fn neons_pooler_serves_the_feed_and_is_named_for_the_log() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_server_on_windows_gets_all_settings_but_the_one_that_it_refuses() {
     for kind in [WAL, CHANGES] {
         let fixture = Fixture::launch(Options::new(Version::V15));
@@ -73,7 +75,7 @@ fn a_server_on_windows_gets_all_settings_but_the_one_that_it_refuses() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn every_command_of_the_feed_works_without_the_wal_and_control_functions() {
     let fixture = Fixture::launch(Options::new(Version::V18));
     fixture.run_sql(

@@ -96,6 +96,7 @@ fn check_renewed_file(kind: &str, keys: &str, cause: &str) {
 }
 
 #[test]
+#[ignore = "needs: postgres"]
 fn a_refused_token_and_a_password_beside_it_are_named() {
     let fixture = Fixture::launch(Options::new(Version::V15).password("other"));
     fixture.home.write("token", "t0ken");
@@ -109,7 +110,7 @@ fn a_refused_token_and_a_password_beside_it_are_named() {
 
 #[test]
 #[cfg(feature = "entra")]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_relay_outlasts_the_tokens_of_entra_id() {
     let (fixture, service) = launch();
     fixture.configure(WAL, fixture.server.port(), &service.entra_settings());
@@ -119,7 +120,7 @@ fn a_relay_outlasts_the_tokens_of_entra_id() {
 /// The relay signs this password itself, so only a gateway can check it.
 #[test]
 #[cfg(feature = "aws")]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_relay_outlasts_the_tokens_of_aws_iam() {
     let mut fixture = Fixture::launch(Options::new(Version::V15));
     let service = Arc::new(TokenService::start(LIFETIME).expect("a token service"));
@@ -134,7 +135,7 @@ fn a_relay_outlasts_the_tokens_of_aws_iam() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_relay_outlasts_the_tokens_of_a_file() {
     let keys = "auth = 'token-file'\ntoken_file = 'token'";
     check_renewed_file(CHANGES, keys, "the server refused the token");
@@ -142,7 +143,7 @@ fn a_relay_outlasts_the_tokens_of_a_file() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: postgres"]
 fn a_relay_outlasts_the_tokens_of_a_command() {
     let script = format!(
         "case $(cat token) in wrong) echo \"{REFUSAL}\" >&2; exit 1;; \"\") exit 75;; esac; \

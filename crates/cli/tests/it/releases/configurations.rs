@@ -19,6 +19,7 @@ const SAMPLES: &str = include_str!("samples.toml");
 const FOR_EXAMPLES: &str = "--skip-references";
 
 #[test]
+#[ignore = "needs: releases, tools"]
 fn configurations_are_accepted() {
     let home = Home::new();
     certificate::make(&home.path(""), &home.path("ca.pem")).expect("certificates");

@@ -5,6 +5,7 @@ use super::frozen::{Lines, assert_kept, compare};
 use crate::harness::Home;
 
 #[test]
+#[ignore = "needs: releases"]
 fn commands_and_flags_are_kept() {
     let home = Home::new();
     let mut lines = Lines::new();

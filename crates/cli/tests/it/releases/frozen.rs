@@ -144,6 +144,7 @@ pub(super) fn drop_implied(lines: &Lines) -> Lines {
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn a_broken_line_needs_an_exception_and_an_exception_needs_a_broken_line() {
     let home = crate::harness::Home::new();
     home.write("exceptions.txt", "# A case.\nflags: a\nflags: b\nmetrics: c\n");

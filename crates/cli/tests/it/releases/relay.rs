@@ -165,6 +165,7 @@ fn wait_for_metrics(admin: SocketAddr, scope: &str, time: Duration, metrics: &mu
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, cosmos"]
 fn what_a_relay_on_sqlite_shows_is_kept() {
     let home = Home::new();
     let source = Sqlite(&home);
@@ -227,6 +228,7 @@ fn steer(seen: &mut Observation<'_>, admin: SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, cosmos"]
 fn what_a_relay_on_postgres_shows_is_kept() {
     let cluster = Cluster::start();
     cluster.create_changed_table();
@@ -255,6 +257,7 @@ fn what_a_relay_on_postgres_shows_is_kept() {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, cosmos"]
 fn what_a_relay_on_cosmos_shows_is_kept() {
     let home = Home::new();
     let account = Account::start();
@@ -268,6 +271,7 @@ fn what_a_relay_on_cosmos_shows_is_kept() {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, cosmos"]
 fn what_a_fleet_shows_is_kept() {
     let home = Home::new();
     std::fs::create_dir(home.path("members")).expect("a folder");
@@ -302,6 +306,7 @@ fn what_a_fleet_shows_is_kept() {
 
 /// One metric appears only after the window of duplicate detection, which is at least 20 seconds.
 #[test]
+#[ignore = "needs: releases, postgres, cosmos"]
 fn the_metrics_of_service_bus_are_kept() {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("a runtime");

@@ -7,6 +7,7 @@ use super::frozen::{Lines, assert_kept, compare};
 
 /// Scripts without a number run in every upgrade, and may change with the schema's version.
 #[test]
+#[ignore = "needs: releases"]
 fn no_released_migration_has_changed() {
     let mut lines = Lines::new();
     for path in list_sources("crates/stores") {
@@ -26,6 +27,7 @@ fn no_released_migration_has_changed() {
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn cargo_features_are_kept() {
     let mut lines = Lines::new();
     for folder in ["cli", "postrider"] {

@@ -12,6 +12,7 @@ use crate::harness::Home;
 pub(super) type Tables = BTreeMap<String, BTreeMap<String, Value>>;
 
 #[test]
+#[ignore = "needs: releases"]
 fn settings_and_their_defaults_are_kept() {
     let home = Home::new();
     let mut lines = Lines::new();

@@ -65,6 +65,7 @@ fn read_function_names() -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres"]
 fn the_functions_of_postgres_are_kept() {
     let database = postgres::shared(Version::V15).expect("a database");
     let home = Home::new();
@@ -97,6 +98,7 @@ fn split_arguments(text: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn the_procedures_of_sql_server_are_kept() {
     let home = Home::new();
     let url = "Server=127.0.0.1,1;Database=shop;User ID=relay;Password=example";
@@ -126,6 +128,7 @@ fn the_procedures_of_sql_server_are_kept() {
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn the_procedures_of_mysql_are_kept() {
     let script = run(&Home::new(), "init --sql --database mysql").expect(0).out;
     let code = Vec::from_iter(script.split_whitespace()).join(" ");
@@ -142,6 +145,7 @@ fn the_procedures_of_mysql_are_kept() {
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn the_columns_that_writers_of_sqlite_use_are_kept() {
     let home = Home::new();
     run(&home, "init --source app.db").expect(0);
@@ -155,6 +159,7 @@ fn the_columns_that_writers_of_sqlite_use_are_kept() {
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn only_a_new_default_keeps_a_signature() {
     let arguments = split_arguments("a numeric(3, 1), b text = 'x', c text = NULL");
     let routine = Routine { name: "f".to_owned(), arguments, result: String::new() };

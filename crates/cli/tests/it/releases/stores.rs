@@ -27,6 +27,7 @@ const UNSTORED: [&str; 2] = ["lagSeconds", "ageSeconds"];
 const UNSTORED_IN_COSMOS: [&str; 4] = ["appendedAt", "oldestPendingAt", "parkedAt", "updatedAt"];
 
 #[test]
+#[ignore = "needs: releases, postgres, mysql, cosmos"]
 fn sqlite_opens_whole() {
     if let Some(folder) = find_freeze_folder() {
         let home = Home::new();
@@ -44,6 +45,7 @@ fn sqlite_opens_whole() {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, mysql, cosmos"]
 fn every_source_of_postgres_and_the_mirror_open_whole() {
     if let Some(folder) = find_freeze_folder() {
         let home = Home::new();
@@ -72,6 +74,7 @@ fn every_source_of_postgres_and_the_mirror_open_whole() {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, mysql, cosmos"]
 fn mysql_opens_whole() {
     const FILE: &str = "stores/mysql.dump";
     if let Some(folder) = find_freeze_folder() {
@@ -91,6 +94,7 @@ fn mysql_opens_whole() {
 }
 
 #[test]
+#[ignore = "needs: releases, postgres, mysql, cosmos"]
 fn cosmos_opens_whole() {
     const FILES: [&str; 2] = ["stores/cosmos-orders.jsonl", "stores/cosmos-leases.jsonl"];
     if let Some(folder) = find_freeze_folder() {

@@ -130,11 +130,13 @@ async fn commit_on_postgres(is_open_throughout: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs: postgres"]
 async fn an_event_appended_while_its_member_falls_asleep_arrives_on_postgres() {
     commit_on_postgres(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs: postgres"]
 async fn a_transaction_that_is_open_while_its_member_falls_asleep_arrives_on_postgres() {
     commit_on_postgres(true).await;
 }

@@ -78,6 +78,7 @@ async fn confirm_four_at_a_time(sink: &Webhook) {
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn requests_share_an_open_connection_while_handshakes_hang_and_start_no_more() {
     let certificates = Certificates::make();
     let tls = certificates.build_acceptor("http/1.1");
@@ -121,6 +122,7 @@ async fn a_receiver_that_serves_one_connection_at_a_time_gets_none_without_a_req
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn http2_keeps_its_connection_and_repeats_a_refused_request_twice() {
     let certificates = Certificates::make();
     let tls = certificates.build_acceptor("h2");
@@ -150,6 +152,7 @@ async fn http2_keeps_its_connection_and_repeats_a_refused_request_twice() {
 }
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn a_tunnel_takes_the_proxys_login_and_the_receiver_never_sees_it() {
     let certificates = Certificates::make();
     let tls = certificates.build_acceptor("http/1.1");

@@ -31,6 +31,7 @@ fn python_program() -> &'static str {
 }
 
 #[tokio::test]
+#[ignore = "needs: python"]
 async fn the_python_consumer_takes_signed_events_once_and_refuses_others() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("receive.py");

@@ -9,6 +9,7 @@ use postrider_servers::hostile::{Attack, Protocol, run_suite};
 use postrider_sink_webhook::Webhook;
 
 #[tokio::test]
+#[ignore = "needs: tools"]
 async fn a_hostile_receiver_confirms_only_by_a_complete_head() {
     run_suite(Protocol::Http, async |case| {
         let config = crate::config(case.format_url("http", "https"));

@@ -47,7 +47,8 @@ async fn the_servers_time_outs_end_no_connection(version: Version) {
     let session = cluster.connect().await;
     cluster.append(&[("k", "first")]).await;
     let mut settings = vec!["idle_session_timeout", "idle_in_transaction_session_timeout"];
-    settings.extend((version.major() >= 17).then_some("transaction_timeout"));
+    settings
+        .extend((version.read_major().expect("a version") >= 17).then_some("transaction_timeout"));
     for setting in settings {
         session.batch_execute(&format!("ALTER ROLE ALL SET {setting} = '1s'")).await.expect("set");
     }

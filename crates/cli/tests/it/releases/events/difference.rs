@@ -114,6 +114,7 @@ fn compare_values(lines: &mut Lines, path: &str, old: Option<&Value>, new: Optio
 }
 
 #[test]
+#[ignore = "needs: releases"]
 fn every_change_of_an_event_is_a_difference_but_its_place_and_the_version() {
     let line = concat!(
         r#"{"id":"1","position":"2","topic":"t","key":"k","type":"T","#,

@@ -206,7 +206,7 @@ async fn compare(version: Version, setup: &str, samples: &str, modes: usize) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
+#[ignore = "slow, needs: debezium"]
 async fn debezium_sends_the_same_records_in_each_mode_on_15_with_postgis() {
     let samples = "geometry = POINT(1 2)\ngeography = POINT(1 2)\nxml = <a/>";
     let counts = judge(&compare(Version::V15, "CREATE EXTENSION postgis;", samples, 7).await);
@@ -217,7 +217,7 @@ async fn debezium_sends_the_same_records_in_each_mode_on_15_with_postgis() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
+#[ignore = "slow, needs: debezium"]
 async fn debezium_sends_the_same_records_on_18_with_pgvector() {
     let samples = "vector = [1,0.1]\nhalfvec = [1,0.5]";
     judge(&compare(Version::V18, "CREATE EXTENSION vector;", samples, 1).await);

@@ -1,0 +1,78 @@
+//! Installs the servers that are missing. `harness/servers` knows where they are looked for.
+
+use anyhow::{Context, Result, ensure};
+use postrider_servers::postgres::{self, Version};
+use postrider_servers::{mysql, nats, pgbouncer, rabbitmq, redis};
+
+use super::system_packages;
+use super::tools::{find_on_path, install_conda_packages, install_programs};
+
+/// Installs the PostgreSQL that the system offers, if it has none.
+pub(crate) fn install_systems_postgres() -> Result<()> {
+    if Version::V15.find_programs().is_err() {
+        system_packages::install(&["postgresql"])?;
+    }
+    Ok(Version::V15.find_programs().map(drop)?)
+}
+
+/// Installs both versions of PostgreSQL, PostGIS for the older one, and PgBouncer.
+pub(super) fn install_postgres() -> Result<()> {
+    if Version::V18.find_programs().is_err() {
+        let (packages, folder) = postgres::conda_release();
+        install_conda_packages(&folder, &packages);
+        Version::V18.find_programs().context("install PostgreSQL 18, which needs micromamba")?;
+    }
+    install_systems_postgres()?;
+    let mut missing = Vec::new();
+    if !Version::V15.has_extension("postgis")? {
+        let postgis = format!("postgresql-{}-postgis-3", Version::V15.read_major()?);
+        missing.extend([format!("{postgis}-scripts"), postgis]);
+    }
+    missing.extend(pgbouncer::find_program().is_err().then(|| "pgbouncer".to_owned()));
+    system_packages::install(&missing)
+}
+
+/// Installs MariaDB, and each version of MySQL, which Debian lacks.
+pub(super) fn install_mysql() -> Result<()> {
+    for version in mysql::Version::ALL.into_iter().filter(|version| !version.is_installed()) {
+        let Some((release, folder)) = version.conda_release() else {
+            system_packages::install(&["mariadb-server-core", "mariadb-client"])?;
+            continue;
+        };
+        let packages = ["server", "client"].map(|part| format!("mysql-{part}={release}"));
+        install_conda_packages(&folder, &packages);
+        let is_usable = version.is_installed() || mysql::is_stand_in();
+        ensure!(is_usable, "MySQL {release} could not be installed with micromamba");
+    }
+    Ok(())
+}
+
+pub(super) fn install_nats() -> Result<()> {
+    install_unless(nats::Version::Old.find_program().is_ok(), "nats-server")?;
+    Ok(nats::Version::New.find_program().map(drop)?)
+}
+
+pub(super) fn install_rabbitmq() -> Result<()> {
+    install_unless(rabbitmq::find_program().is_ok(), "rabbitmq-server")
+}
+
+pub(super) fn install_redis() -> Result<()> {
+    install_unless(redis::find_program().is_ok(), "redis-server")
+}
+
+fn install_unless(is_installed: bool, package: &str) -> Result<()> {
+    if is_installed { Ok(()) } else { system_packages::install(&[package]) }
+}
+
+/// Installs Java, and then a server's jars into the cache folder.
+pub(super) fn install_from_maven(
+    is_installed: impl Fn() -> bool,
+    install: impl Fn() -> Result<()>,
+) -> Result<()> {
+    install_programs(&[(&["java"], "default-jre-headless")])?;
+    if is_installed() {
+        return Ok(());
+    }
+    install_unless(find_on_path("mvn").is_some(), "maven")?;
+    install().context("install the jars, which need Java 17 or later")
+}
