@@ -37,7 +37,7 @@ fn the_binary_then_delivers_to_it_and_runs_its_check() {
         git ls-files -z --cached --others --exclude-standard |
             tar --null --ignore-failed-read -T - -cf - | tar -C "$1/copy" -xf -
         cd "$1/copy"; git init -q; {APPLY}
-        cargo build --offline --target-dir "$1" --profile demo \
+        cargo build --offline --target-dir "$1" --profile demo --package postrider-cli \
             --no-default-features --features sqlite,toy"#
     );
     run_shell(ROOT, &build, &home);

@@ -381,7 +381,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "slow"]
     fn scenarios_keep_every_guarantee() {
         for seed in 1..=40 {
             let outcome = run_scenario(seed);

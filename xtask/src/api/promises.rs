@@ -93,7 +93,8 @@ pub(super) fn list_all(lists: &BTreeMap<String, String>) -> BTreeSet<String> {
 pub(super) fn list_features(name: &str, package: &Value) -> BTreeSet<String> {
     let mut promises = BTreeSet::new();
     let Some(features) = package["features"].as_object() else { return promises };
-    for feature in features.keys() {
+    // A feature that begins with an underscore is private.
+    for feature in features.keys().filter(|feature| !feature.starts_with('_')) {
         promises.insert(format!("{name} feature {feature}"));
         let mut open = vec![feature.as_str()];
         while let Some(next) = open.pop() {

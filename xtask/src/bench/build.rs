@@ -17,7 +17,14 @@ use crate::workspace::Workspace;
 /// `times` prints the shell's processor time and then, on the last line, that of its children.
 const SCRIPT: &str = r#""${CARGO:-cargo}" build "$@" --locked --timings 2>&1 && times"#;
 /// What the alias `cargo demo` builds.
-const DEMO: &[&str] = &["--profile", "demo", "--no-default-features", "--features", "demo-sqlite"];
+const DEMO: &[&str] = &[
+    "--package=postrider-cli",
+    "--profile",
+    "demo",
+    "--no-default-features",
+    "--features",
+    "demo-sqlite",
+];
 
 /// Measures a cold `cargo build --release`: processor seconds, wall seconds and crates.
 #[derive(clap::Parser)]

@@ -5,11 +5,11 @@ mod entra;
 
 use std::collections::{HashMap, HashSet};
 
+use postrider::cosmos::azure_data_cosmos::TransactionalBatch;
+use postrider::cosmos::azure_data_cosmos::clients::ContainerClient;
+use postrider::cosmos::{CosmosConfig, CosmosStore};
 use postrider_servers::cosmos::Cosmos;
 use postrider_servicebus_emulator::{Config, Emulator, Entity};
-use postrider_store_cosmos::azure_data_cosmos::TransactionalBatch;
-use postrider_store_cosmos::azure_data_cosmos::clients::ContainerClient;
-use postrider_store_cosmos::{CosmosConfig, CosmosStore};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -96,6 +96,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "needs: cosmos"]
 fn the_doctor_names_an_account_and_a_namespace_that_are_down() {
     let fixture = Fixture::new(1);
     fixture.configure("");
@@ -108,7 +109,7 @@ fn the_doctor_names_an_account_and_a_namespace_that_are_down() {
 /// Two relays share the ranges, one is killed, a range is split and the account throttles in the
 /// meantime: every event arrives, and the messages of each session, repetitions aside, in order.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos"]
 fn a_kill_a_split_and_throttling_lose_nothing_and_sessions_keep_their_order() {
     let fixture = Fixture::new(3);
     fixture.configure("");
@@ -172,6 +173,7 @@ fn a_kill_a_split_and_throttling_lose_nothing_and_sessions_keep_their_order() {
 
 /// The Azure libraries' own log lines appear only if the log level names them.
 #[test]
+#[ignore = "needs: cosmos"]
 fn the_log_is_the_relays_own() {
     let fixture = Fixture::new(1);
     fixture.configure("");
@@ -196,7 +198,7 @@ fn the_log_is_the_relays_own() {
 
 /// Three relays have four of twelve ranges each, and two have six once the third is dead.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos"]
 fn relays_share_the_ranges_evenly() {
     let fixture = Fixture::new(12);
     fixture.configure("");
@@ -222,6 +224,7 @@ fn relays_share_the_ranges_evenly() {
 
 /// An event that waits longer than a quarter of its time to live is reported before it expires.
 #[test]
+#[ignore = "needs: cosmos"]
 fn unsent_events_that_may_expire_are_reported() {
     let fixture = Fixture::new(1);
     fixture.configure("event_ttl = \"4s\"\n");
@@ -239,7 +242,7 @@ fn unsent_events_that_may_expire_are_reported() {
 
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos, prometheus"]
 fn waiting_and_deleted_events_raise_alerts() {
     let fixture = Fixture::new(1);
     // The alert warns a day ahead, so these events raise it after five seconds.
@@ -266,6 +269,7 @@ fn waiting_and_deleted_events_raise_alerts() {
 }
 
 #[test]
+#[ignore = "needs: cosmos"]
 fn settings_are_reported_at_the_key_that_they_name() {
     let home = Home::new();
     let refused = |more: &str, part: &str| {
@@ -288,6 +292,7 @@ fn settings_are_reported_at_the_key_that_they_name() {
 }
 
 #[test]
+#[ignore = "needs: cosmos"]
 fn a_web_page_cannot_control_the_emulator() {
     let account = Cosmos::start().expect("started");
     let address = parse_address(account.endpoint());
@@ -299,6 +304,7 @@ fn a_web_page_cannot_control_the_emulator() {
 
 /// `config check` opens nothing. The sink's name shows the variable as the process has it.
 #[test]
+#[ignore = "needs: cosmos"]
 fn the_request_to_the_metadata_address_is_off_unless_a_managed_identity_was_chosen() {
     const VARIABLE: &str = "COSMOS_DISABLE_IMDS";
     let cosmos = "kind = 'cosmos'\nurl = 'https://localhost/'\ndatabase = 'd'\ncontainer = 'c'";
@@ -325,7 +331,7 @@ fn the_request_to_the_metadata_address_is_off_unless_a_managed_identity_was_chos
 
 /// As bytes, the position of the twelfth event sorts before that of the second.
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow, needs: cosmos"]
 fn a_replay_up_to_a_position_ends_with_that_events_second() {
     let fixture = Fixture::new(1);
     fixture.configure("");

@@ -9,6 +9,7 @@ use crate::harness::{Home, parse_address};
 mod page;
 
 #[test]
+#[ignore = "slow, needs: browser"]
 fn a_person_sees_three_events_in_order_and_ctrl_c_ends_the_demonstration() {
     let home = Home::new();
     let demo = home.start(&["demo", "--listen", "127.0.0.1:0"]);

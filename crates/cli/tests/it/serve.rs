@@ -253,7 +253,7 @@ fn serve_has_probes_and_the_pages_metrics_and_ends_its_streams_at_sigterm() {
 
 #[cfg(feature = "default")]
 #[test]
-#[ignore = "needs: node"]
+#[ignore = "needs: node, tools"]
 fn with_a_certificate_the_feed_is_served_over_https_only() {
     let home = Home::with_outbox();
     crate::tls_listener::make_certificates(&home);

@@ -3,8 +3,8 @@
 
 use std::net::TcpListener;
 
+use postrider::sqlserver::{SchemaOnOpen, SqlServerConfig, SqlServerStore};
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
-use postrider_store_sqlserver::{SchemaOnOpen, SqlServerConfig, SqlServerStore};
 use rustix::process::Signal;
 use uuid::Uuid;
 

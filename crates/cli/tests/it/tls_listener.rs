@@ -27,6 +27,7 @@ pub(crate) enum Preamble {
     Nats,
     Postgres,
     /// Also wraps the handshake in packets.
+    #[cfg_attr(not(feature = "sqlserver"), expect(dead_code, reason = "only its test uses it"))]
     SqlServer,
 }
 

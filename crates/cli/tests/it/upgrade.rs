@@ -147,6 +147,7 @@ fn a_sink_may_be_named_like_a_reader_unless_one_keeps_its_cursor_under_that_name
 /// Each case has the keys of the first release, the one setting to add, and whether it is refused.
 #[cfg(feature = "full")]
 #[test]
+#[ignore = "needs: tools"]
 fn check_and_init_name_each_difference_and_its_one_setting_ends_it() {
     let hook = "kind = 'webhook'\nurl = 'https://h.invalid/'\nunsigned = true";
     let bus = "kind = 'servicebus'\nentity = 'q'\nconnection_string = 'Endpoint=sb://h.invalid;\

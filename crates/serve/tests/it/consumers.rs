@@ -108,7 +108,9 @@ async fn an_acknowledgement_never_moves_back_or_past_a_parent() {
     assert_eq!(client.ack(&whole).await.problem(), "400 bad_cursor");
 }
 
+#[cfg(feature = "_cosmos-tests")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs: cosmos"]
 async fn a_page_that_is_acknowledged_after_a_split_does_not_come_again() {
     for is_finished_first in [false, true] {
         let store = Store::cosmos().await;

@@ -19,14 +19,11 @@ use postrider_core::{
 use postrider_http::ServerOptions;
 use postrider_relay::SystemClock;
 use postrider_serve::{FeedServer, ReaderConfig, ServeConfig};
-use postrider_servers::cosmos::Cosmos;
 use postrider_servers::postgres::{Database, Version, shared};
-use postrider_store_cosmos::azure_data_cosmos::TransactionalBatch;
-use postrider_store_cosmos::{CosmosConfig, CosmosStore};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use reqwest::header::HeaderMap;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -38,12 +35,26 @@ pub(crate) const PARTITIONS: u32 = 2;
 /// Declares a test for each named store.
 macro_rules! on_stores {
     ($test:ident: $($store:ident),+) => {
-        mod $test {$(
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $store() {
-                Box::pin(super::$test(crate::harness::Store::$store().await)).await;
-            }
-        )+}
+        mod $test {
+            $(crate::harness::on_stores!(@$store $test $store);)+
+        }
+    };
+    (@sqlite $($rest:tt)+) => {
+        crate::harness::on_stores!(@marked [] $($rest)+);
+    };
+    (@postgres $($rest:tt)+) => {
+        crate::harness::on_stores!(@marked [ignore = "needs: postgres"] $($rest)+);
+    };
+    (@cosmos $($rest:tt)+) => {
+        #[cfg(feature = "_cosmos-tests")]
+        crate::harness::on_stores!(@marked [ignore = "needs: cosmos"] $($rest)+);
+    };
+    (@marked [$($mark:meta)?] $test:ident $store:ident) => {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        $(#[$mark])?
+        async fn $store() {
+            Box::pin(super::$test(crate::harness::Store::$store().await)).await;
+        }
     };
 }
 pub(crate) use on_stores;
@@ -54,7 +65,8 @@ pub(crate) enum Store {
         PostgresStore,
         #[expect(dead_code, reason = "dropping it drops the database")] Database,
     ),
-    Cosmos(CosmosStore, Cosmos),
+    #[cfg(feature = "_cosmos-tests")]
+    Cosmos(postrider::cosmos::CosmosStore, postrider_servers::cosmos::Cosmos),
 }
 
 pub(crate) fn build_event(topic: &str, event_type: &str, key: &str) -> NewEventBuilder {
@@ -80,7 +92,11 @@ impl Store {
         Self::Postgres(PostgresStore::open(config).await.unwrap(), database)
     }
 
+    #[cfg(feature = "_cosmos-tests")]
     pub(crate) async fn cosmos() -> Self {
+        use postrider::cosmos::{CosmosConfig, CosmosStore};
+        use postrider_servers::cosmos::Cosmos;
+
         let account = Cosmos::start().unwrap();
         account.create_container("shop", "orders", PARTITIONS).unwrap();
         account.create_container("shop", "leases", 1).unwrap();
@@ -95,6 +111,7 @@ impl Store {
         match self {
             Self::Sqlite(store, _) => (Arc::new(store.clone()), Arc::new(store.clone()).into()),
             Self::Postgres(store, _) => (Arc::new(store.clone()), Arc::new(store.clone()).into()),
+            #[cfg(feature = "_cosmos-tests")]
             Self::Cosmos(store, _) => (Arc::new(store.clone()), Arc::new(store.clone()).into()),
         }
     }
@@ -112,27 +129,31 @@ impl Store {
                 });
                 appending.await.unwrap();
             }
+            #[cfg(feature = "_cosmos-tests")]
             Self::Cosmos(..) => unreachable!("Cosmos DB takes numbered events only"),
         }
     }
 
     pub(crate) async fn append(&self, numbers: Range<u64>) {
         let name_key = |n: u64| format!("key-{}", n % 10);
-        let Self::Cosmos(store, _) = self else {
-            let make = |n| {
-                with_json(build_event("orders", "Placed", &name_key(n)), format!("{{\"n\":{n}}}"))
-            };
-            return self.append_events(numbers.map(make).collect()).await;
-        };
-        for n in numbers {
-            let id = uuid::Uuid::new_v4().to_string();
-            let event = json!({
-                "id": id, "partitionKey": name_key(n), "type": "domainEvent", "ttl": 864_000,
-                "data": { "action": "Placed", "id": id, "n": n }, "seq": n / 10 + 1,
-            });
-            let batch = TransactionalBatch::new(name_key(n)).create_item(event).unwrap();
-            store.container().execute_transactional_batch(batch, None).await.unwrap();
+        #[cfg(feature = "_cosmos-tests")]
+        if let Self::Cosmos(store, _) = self {
+            use postrider::cosmos::azure_data_cosmos::TransactionalBatch;
+
+            for n in numbers {
+                let id = uuid::Uuid::new_v4().to_string();
+                let event = serde_json::json!({
+                    "id": id, "partitionKey": name_key(n), "type": "domainEvent", "ttl": 864_000,
+                    "data": { "action": "Placed", "id": id, "n": n }, "seq": n / 10 + 1,
+                });
+                let batch = TransactionalBatch::new(name_key(n)).create_item(event).unwrap();
+                store.container().execute_transactional_batch(batch, None).await.unwrap();
+            }
+            return;
         }
+        let make =
+            |n| with_json(build_event("orders", "Placed", &name_key(n)), format!("{{\"n\":{n}}}"));
+        self.append_events(numbers.map(make).collect()).await;
     }
 
     /// Doubles the partitions, or splits one range. `round` counts from 0.
@@ -142,6 +163,7 @@ impl Store {
             Self::Sqlite(store, _) => store.raise_partitions(count).await.unwrap(),
             Self::Postgres(store, _) => store.raise_partitions(count).await.unwrap(),
             // The second round splits a child of the first.
+            #[cfg(feature = "_cosmos-tests")]
             Self::Cosmos(_, account) => drop(account.split("shop", "orders", round * 2).unwrap()),
         }
     }

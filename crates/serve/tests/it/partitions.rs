@@ -81,7 +81,9 @@ async fn a_raise_closes_the_parents_and_changes_the_token(store: Store) {
 }
 on_stores!(a_raise_closes_the_parents_and_changes_the_token: sqlite, postgres);
 
+#[cfg(feature = "_cosmos-tests")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs: cosmos"]
 async fn a_split_lists_every_ancestor_whose_cursor_is_valid() {
     let store = Store::cosmos().await;
     let mut listed = json!(null);
@@ -209,7 +211,9 @@ async fn a_server_that_has_missed_a_raise_asks_for_a_new_discovery() {
     );
 }
 
+#[cfg(feature = "_cosmos-tests")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs: cosmos"]
 async fn a_busy_partition_does_not_starve_the_others_of_a_whole_feed() {
     let store = Store::cosmos().await;
     store.append(0..40).await;

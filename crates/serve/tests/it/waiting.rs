@@ -62,6 +62,7 @@ async fn one_read_serves_all_who_wait(store: Store) {
 on_stores!(one_read_serves_all_who_wait: sqlite, postgres);
 
 #[tokio::test]
+#[ignore = "needs: postgres"]
 async fn a_reader_that_does_not_wait_sees_what_was_committed_before_it_asked() {
     let store = Store::postgres().await;
     let server = Server::start(&store, open_config()).await;

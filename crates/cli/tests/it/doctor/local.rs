@@ -106,6 +106,7 @@ fn a_file_that_the_user_may_not_write_is_named() {
 }
 
 #[test]
+#[ignore = "needs: mount"]
 fn a_full_disk_is_named() {
     let installation = start();
     installation.configure(SQLITE, "kind = 'jsonl'\npath = 'disk/events.jsonl'");

@@ -6,11 +6,11 @@
 use std::cell::RefCell;
 
 use futures_util::TryStreamExt;
+use postrider::cosmos::azure_data_cosmos::clients::ContainerClient;
+use postrider::cosmos::azure_data_cosmos::feed::FeedScope;
+use postrider::cosmos::azure_data_cosmos::{Query, TransactionalBatch};
+use postrider::cosmos::{CosmosConfig, CosmosStore};
 use postrider_servers::cosmos::Cosmos;
-use postrider_store_cosmos::azure_data_cosmos::clients::ContainerClient;
-use postrider_store_cosmos::azure_data_cosmos::feed::FeedScope;
-use postrider_store_cosmos::azure_data_cosmos::{Query, TransactionalBatch};
-use postrider_store_cosmos::{CosmosConfig, CosmosStore};
 use serde_json::{Value, json};
 
 use super::build::parse_documents;
