@@ -13,6 +13,7 @@ mod faults;
 mod freeze;
 mod fuzz;
 mod hostile;
+mod mutants;
 mod process;
 mod release;
 mod services;
@@ -47,6 +48,8 @@ enum Command {
     Fuzz(fuzz::Args),
     /// Runs the real relay against peers that misbehave on the wire.
     Hostile(hostile::Args),
+    /// Changes the relay in small ways, and lists the changes that no test notices.
+    Mutants(mutants::Args),
     /// Runs the Contacts sample on Cosmos DB, a relay and a Service Bus here, until Ctrl-C.
     Contacts(contacts::Args),
     /// Runs the real relay in seeded scenarios with a fake clock.
@@ -79,6 +82,7 @@ fn main() -> ExitCode {
         Command::Faults(args) => faults::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Hostile(args) => hostile::run(&args),
+        Command::Mutants(args) => mutants::run(&args),
         Command::Contacts(args) => contacts::run(&args),
         Command::Sim(args) => release::run("postrider-simulation", &args),
         Command::Bench(args) => bench::run(&args),

@@ -82,7 +82,7 @@ impl Need {
 
     fn meet(self, workspace: &Workspace, is_full: bool) -> Result<()> {
         match self {
-            Self::Nextest => tools::install_cargo_command(workspace, "nextest", "0.9.132"),
+            Self::Nextest => tools::install_nextest(workspace),
             Self::Namespace => tools::install_programs(&[(&["ip", "/usr/sbin/ip"], "iproute2")]),
             Self::Compilers => tools::install_compilers(),
             Self::Tools => tools::install_programs(tools::PROGRAMS),

@@ -88,10 +88,14 @@ pub(super) fn has_cargo_command(workspace: &Workspace, name: &str) -> bool {
     version.is_ok_and(|version| version.status.success())
 }
 
+pub(crate) fn install_nextest(workspace: &Workspace) -> Result<()> {
+    install_cargo_command(workspace, "nextest", "0.9.132")
+}
+
 /// Installs `cargo NAME` if it is missing, in a version that compiles with our `rust-version`.
 ///
 /// Takes conda-forge's build where there is one, because compiling takes minutes.
-pub(super) fn install_cargo_command(
+pub(crate) fn install_cargo_command(
     workspace: &Workspace,
     name: &str,
     version: &str,
