@@ -41,6 +41,7 @@ pub(crate) struct Link {
     /// The JetStream domain of the settings, and that of the server.
     pub(crate) domain: Option<String>,
     pub(crate) servers_domain: Option<String>,
+    pub(crate) servers_version: String,
     timeout: Duration,
     questions: Semaphore,
     opened: Instant,
@@ -102,6 +103,7 @@ impl Link {
         Ok(Self {
             domain: login.config.domain.clone(),
             servers_domain: connection.info.domain.clone().filter(|name| is_stream_name(name)),
+            servers_version: connection.info.version.clone(),
             notes_ids_early: !connection.info.version.starts_with("2.9."),
             session: Session::start(connection, Arc::clone(announced), timeout),
             timeout,

@@ -2,8 +2,10 @@
 //!
 //! What lives here: which streams can do that, and how many events go together. What does not:
 //! sending (`chains.rs`).
-//! Invariant: a stream that cannot be inspected gets one event of a key at a time.
+//! Invariant: a stream that cannot be inspected gets one event of a key at a time, and so does one
+//! on a version of NATS that is not known to honour the guard.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -43,6 +45,32 @@ pub(crate) enum Guard {
     AtomicBatch,
 }
 
+impl Guard {
+    /// Returns the versions of NATS that are known to honour it.
+    fn list_safe_versions(self) -> &'static [Range<[u32; 3]>] {
+        match self {
+            // The versions in between note an event's id before they check the account's storage.
+            // An event that they refuse then lets its successor pass (nats-server#7658).
+            Self::PreviousId => &[
+                [2, 9, 0]..[2, 10, 0],
+                [2, 11, 12]..[2, 12, 0],
+                [2, 12, 4]..[2, 13, 0],
+                [2, 14, 0]..[2, 16, 0],
+            ],
+            // Earlier versions can skip a refused message, and confirm the whole batch
+            // (nats-server#7607 and #8022).
+            Self::AtomicBatch => &[[2, 12, 8]..[2, 13, 0], [2, 14, 0]..[2, 16, 0]],
+        }
+    }
+
+    /// A version that is not three numbers, such as a release candidate, is not safe.
+    fn is_safe_on(self, version: &str) -> bool {
+        let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
+        let Some(&[major, minor, patch]) = numbers.as_deref() else { return false };
+        self.list_safe_versions().iter().any(|safe| safe.contains(&[major, minor, patch]))
+    }
+}
+
 /// What the sink knows about sending a key's events together to its stream.
 pub(crate) struct Pipelining {
     stream: String,
@@ -70,7 +98,9 @@ impl Pipelining {
         let (guard, holds) = match answer.unwrap_or(Err(RequestError::TimedOut)) {
             Ok(info) => {
                 let domains = [link.domain.as_deref(), link.servers_domain.as_deref()];
-                (choose_guard(&info, domains), SETTINGS_HOLD)
+                let guard = choose_guard(&info, domains);
+                let is_safe = |guard: &Guard| is_honoured(*guard, &info, &link.servers_version);
+                (guard.filter(is_safe), SETTINGS_HOLD)
             }
             Err(RequestError::Lost) => return None,
             Err(RequestError::Denied(_) | RequestError::TimedOut) => (None, ASK_AGAIN_AFTER),
@@ -121,6 +151,17 @@ fn choose_guard(info: &StreamInfo, [domain, servers_domain]: [Option<&str>; 2]) 
     (!is_moving && (is_alone || is_recent)).then_some(Guard::PreviousId)
 }
 
+/// Returns whether the stream's leader and the connected server both honour a guard.
+fn is_honoured(guard: Guard, info: &StreamInfo, connected_version: &str) -> bool {
+    let leaders_version = match info.config.metadata.server_version.as_str() {
+        // Before 2.11 a leader does not name its version. Such a stream gets a guard only outside
+        // clusters and domains, where the connected server is its leader.
+        "" => connected_version,
+        version => version,
+    };
+    guard.is_safe_on(leaders_version) && guard.is_safe_on(connected_version)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -153,6 +194,32 @@ mod tests {
             });
             let parsed = serde_json::from_value(info.clone()).expect("well-formed");
             assert_eq!(choose_guard(&parsed, domains), guard, "{info} {domains:?}");
+        }
+    }
+
+    #[test]
+    fn a_guard_is_used_only_on_versions_that_are_known_to_honour_it() {
+        for (leader, connected, by_id, as_batch) in [
+            ("", "2.9.10", true, false),
+            ("", "2.10.26", false, false),
+            ("2.11.11", "2.11.11", false, false),
+            ("2.11.12", "2.11.12", true, false),
+            ("2.12.3", "2.12.3", false, false),
+            ("2.12.4", "2.12.4", true, false),
+            ("2.12.7", "2.12.7", true, false),
+            ("2.12.8", "2.12.8", true, true),
+            ("2.15.1", "2.14.0", true, true),
+            ("2.12.2", "2.14.0", false, false),
+            ("2.14.0", "2.12.2", false, false),
+            ("2.14.0-RC.1", "2.14.0-RC.1", false, false),
+            ("2.16.0", "2.16.0", false, false),
+        ] {
+            let config = json!({ "metadata": { "_nats.ver": leader } });
+            let info = json!({ "config": config, "state": { "consumer_count": 0 } });
+            let info = serde_json::from_value(info).expect("well-formed");
+            let found = [Guard::PreviousId, Guard::AtomicBatch]
+                .map(|guard| is_honoured(guard, &info, connected));
+            assert_eq!(found, [by_id, as_batch], "{leader} behind {connected}");
         }
     }
 

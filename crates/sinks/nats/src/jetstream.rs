@@ -91,4 +91,7 @@ pub(crate) struct StreamMetadata {
     /// That of the stream's leader; empty before NATS 2.11.
     #[serde(rename = "_nats.level")]
     pub(crate) api_level: String,
+    /// Likewise.
+    #[serde(rename = "_nats.ver")]
+    pub(crate) server_version: String,
 }
