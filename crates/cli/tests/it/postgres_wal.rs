@@ -579,13 +579,13 @@ fn a_slot_that_runs_out_of_room_is_forecast_and_its_loss_costs_no_event() {
                 let writer = scope.spawn(|| fixture.database.psql(write).expect("written"));
                 let status = fixture.read_status();
                 writer.join().expect("written");
-                let log = &status["log"];
-                assert_ne!(log["state"], "lost", "not yet: {status}");
-                (log["lostInSeconds"].is_u64() && log["safeBytes"].is_u64()).then_some(status)
+                assert_ne!(status["log"]["state"], "lost", "not yet: {status}");
+                // A status that misses the write sees a rate too low to warn of.
+                status["warnings"].to_string().contains("will be lost in about").then_some(status)
             })
         });
-        let warnings = status["warnings"].to_string();
-        assert!(warnings.contains("will be lost in about"), "{warnings}");
+        let log = &status["log"];
+        assert!(log["lostInSeconds"].is_u64() && log["safeBytes"].is_u64(), "{status}");
         eventually("it is lost", || {
             fixture.database.psql("select pg_switch_wal()").expect("switched");
             fixture.database.psql("checkpoint").expect("done");
