@@ -167,14 +167,17 @@ fn run_relay(stage: &Stage, launcher: &[&str]) -> Result<RelayExit> {
     sandbox.deliver(relay.args(["run", "--init", "--config"]).arg(config), state.path())
 }
 
-/// Lints the workflows, and checks that their only commands are xtask's.
+/// Lints the workflows, and checks that their only commands are xtask's and `cargo test`.
 pub(super) fn lint_workflows(stage: &Stage) -> Result<()> {
     for file in std::fs::read_dir(stage.workspace.root.join(".github/workflows"))? {
         let path = file?.path();
         for (_, command) in read(&path)?.lines().filter_map(|line| line.split_once(" run: ")) {
-            let is_xtask =
-                command.starts_with("cargo xtask ") && !command.contains([';', '&', '|']);
-            ensure!(is_xtask, "{} runs {command}; move that into xtask", path.display());
+            let is_ours = ["cargo xtask ", "cargo test "].iter().any(|it| command.starts_with(it));
+            // The runner replaces `${{ … }}` before the shell sees the command.
+            let pieces =
+                command.split("${{").map(|piece| piece.rsplit("}}").next().unwrap_or(piece));
+            let is_one = !String::from_iter(pieces).contains([';', '&', '|']);
+            ensure!(is_ours && is_one, "{} runs {command}; move that into xtask", path.display());
         }
     }
     // Without these flags, the result would depend on which other linters are installed.
