@@ -14,6 +14,8 @@ use postrider_core::{
     NewEventBuilder, PollInterval, RelayId, RelayStore, Sink, Source, Topic,
 };
 use postrider_relay::{Relay, RelayOptions, RelayStatus, SinkOptions, SystemClock};
+use postrider_servers::relay::read_proc_kib;
+use postrider_servers::wait::Wait;
 use postrider_store_memory::MemoryStore;
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use tokio_util::sync::CancellationToken;
@@ -130,15 +132,7 @@ pub(crate) fn build_relay_from(
 
 /// Returns this process's peak memory in KiB, as Linux counts it.
 pub(crate) fn read_peak_kib() -> Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
-    parse_peak_kib(&status)
-}
-
-/// Parses the peak memory in KiB from the text of `/proc/PID/status`.
-pub(crate) fn parse_peak_kib(status: &str) -> Result<u64> {
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kib = peak.context("the system does not tell the peak memory")?;
-    Ok(kib.trim().trim_end_matches(" kB").parse()?)
+    Ok(read_proc_kib("self", "status", "VmHWM:")?)
 }
 
 /// Runs the relay until `events` are published, stops it, and returns how long it took up to the
@@ -158,11 +152,11 @@ pub(crate) async fn drain(relay: Relay, events: u64) -> Result<Duration> {
     Ok(took)
 }
 
-async fn wait_published(status: &RelayStatus, events: u64) -> Result<()> {
-    let give_up = Instant::now() + Duration::from_secs(600);
+pub(crate) async fn wait_published(status: &RelayStatus, events: u64) -> Result<()> {
+    let wait = Wait::new("the backlog is drained", Duration::from_secs(600))
+        .every(Duration::from_millis(1));
     while status.snapshot().sinks.iter().map(|sink| sink.published).sum::<u64>() < events {
-        anyhow::ensure!(Instant::now() < give_up, "not drained within ten minutes");
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        wait.pause_async().await?;
     }
     Ok(())
 }

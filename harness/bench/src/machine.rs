@@ -41,6 +41,11 @@ impl Process {
         line.as_deref().and_then(Self::parse).with_context(|| format!("read {}", file.display()))
     }
 
+    /// Reads the folder of the process with this id.
+    pub(crate) fn find(id: u32) -> Result<Self> {
+        Self::read(Path::new(&format!("/proc/{id}")))
+    }
+
     fn parse(line: &str) -> Option<Self> {
         let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_whitespace().collect();

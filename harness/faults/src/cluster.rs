@@ -15,12 +15,13 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 use postrider_servers::proxy::Proxy;
+use postrider_servers::wait::Wait;
 
 use crate::disk::Disk;
 use crate::proxies::Proxies;
@@ -244,18 +245,10 @@ impl Cluster {
         disk.free()?;
         let server = self.server();
         self.jobs.push(std::thread::spawn(move || {
-            let until = Instant::now() + PATIENCE;
-            loop {
-                // It may still be about to end, or to recover.
-                let answers = server.start().and_then(|()| server.psql(DATABASE, "select 1"));
-                match answers {
-                    Ok(_) => return Ok(()),
-                    Err(error) if Instant::now() > until => {
-                        return Err(error).context("start the server that had no room");
-                    }
-                    Err(_) => std::thread::sleep(TRY_EVERY),
-                }
-            }
+            // It may still be about to end, or to recover.
+            let answer = begin_wait("the server answers")
+                .retry(|| server.start().and_then(|()| server.psql(DATABASE, "select 1")));
+            answer.map(drop).context("start the server that had no room")
         }));
         Ok(())
     }
@@ -303,11 +296,11 @@ impl Cluster {
         }
         self.proxies.switch_upstream(address(&self.server));
         let sessions = format!("{SESSIONS}%");
-        let until = Instant::now() + PATIENCE;
-        while old.psql(DATABASE, &terminate_sql(&sessions)).context("end the sessions")? != "0" {
-            anyhow::ensure!(Instant::now() < until, "sessions of the replaced server go on");
-            std::thread::sleep(TRY_EVERY);
-        }
+        begin_wait("the replaced server has no sessions").until(|| {
+            let ended =
+                old.psql(DATABASE, &terminate_sql(&sessions)).context("end the sessions")?;
+            anyhow::Ok(ended == "0")
+        })?;
         Ok(old)
     }
 
@@ -340,16 +333,12 @@ impl Drop for Cluster {
 
 /// Runs SQL, again and again while the server can't, and returns the rows.
 fn run_sql_with_retry(server: &Server, sql: &str) -> Result<String> {
-    let until = Instant::now() + PATIENCE;
-    loop {
-        match server.psql(DATABASE, sql) {
-            Ok(rows) => return Ok(rows),
-            Err(error) if Instant::now() > until => {
-                return Err(error).context(format!("run {sql:?}"));
-            }
-            Err(_) => std::thread::sleep(TRY_EVERY),
-        }
-    }
+    let rows = begin_wait("the SQL runs").retry(|| server.psql(DATABASE, sql));
+    rows.with_context(|| format!("run {sql:?}"))
+}
+
+fn begin_wait(what: &str) -> Wait<'_> {
+    Wait::new(what, PATIENCE).every(TRY_EVERY)
 }
 
 pub(crate) fn join_job<T>(job: JoinHandle<Result<T>>) -> Result<T> {

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use postrider_servers::wait::Wait;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
@@ -134,11 +135,11 @@ impl Operator {
     /// When a command keeps failing.
     pub fn heal(mut self) -> Result<()> {
         self.command.as_mut().map(Child::wait).transpose().context("wait for a command")?;
-        let until = Instant::now() + HEAL_WITHIN;
+        let wait = Wait::new("the command succeeds", HEAL_WITHIN);
         let relays = self.drained.iter().map(|name| vec!["resume", "--relay", name]);
         for args in relays.chain([vec!["resume"]]) {
             while !self.spawn(&args)?.wait().context("wait for a command")?.success() {
-                ensure!(Instant::now() < until, "{args:?} keeps failing");
+                wait.pause().with_context(|| format!("run {args:?}"))?;
             }
         }
         Ok(())

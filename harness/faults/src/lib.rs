@@ -23,6 +23,7 @@ pub mod cosmos;
 pub mod deliveries;
 pub mod destination;
 mod disk;
+pub mod driver;
 pub mod field;
 pub mod figure;
 pub mod fixture;

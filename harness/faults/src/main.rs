@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
+use postrider_faults::driver::to_exit_code;
 use postrider_faults::figure::print_figures;
 use postrider_faults::run_plan::{self, RunPlan};
 use postrider_faults::schedule::create_rng;
-use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, sqs, webhook};
+use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, webhook};
 use postrider_faults::sources::{self, MYSQL, POSTGRES_FEED, POSTGRES_WAL, SQLITE, SourceKind};
 use postrider_faults::writer::sqlite::WriterTask;
 use postrider_faults::{field, namespace, ordinary, outage, rolling, writer};
-use postrider_servers::kafka::is_stand_in;
 
 /// Schedules of brokers in the smoke test: one in which each is killed, one in which it refuses
 /// events, one of a relay that dies.
@@ -354,7 +354,7 @@ fn measure_outages(
             met &= print_figures(&[figure], json) == ExitCode::SUCCESS;
         }
     }
-    Ok(if met { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(to_exit_code(met))
 }
 
 fn find_binary(given: Option<PathBuf>) -> Result<PathBuf> {
@@ -429,7 +429,7 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
     }
     if is_whole_smoke {
         let met = measure_outages(
-            &list_smoke_brokers(),
+            &Vec::from_iter(list_brokers()),
             SMOKE_OUTAGE,
             SMOKE_BACKLOG,
             false,
@@ -472,13 +472,6 @@ fn list_brokers() -> impl Iterator<Item = SinkKind> {
     sinks::ALL.iter().copied().filter(|sink| sink.is_broker())
 }
 
-/// Leaves Kafka and SQS out where there is no Java; `cargo xtask test` names that as skipped.
-fn list_smoke_brokers() -> Vec<SinkKind> {
-    list_brokers()
-        .filter(|sink| ![kafka::KIND, sqs::KIND].contains(sink) || !is_stand_in())
-        .collect()
-}
-
 /// A few of every source and every sink.
 fn list_smoke_runs() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
     let all = || sources::ALL.iter().map(|source| (*source, source.profile()));
@@ -490,8 +483,7 @@ fn list_smoke_runs() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
             })
         });
     // A sink in trouble is the same trouble from every source.
-    let brokers =
-        list_smoke_brokers().into_iter().map(|sink| (SQLITE, sink, SMOKE_OF_BROKERS.to_vec()));
+    let brokers = list_brokers().map(|sink| (SQLITE, sink, SMOKE_OF_BROKERS.to_vec()));
     let chosen = all()
         .rev()
         .filter_map(|(source, profile)| Some((source, profile.sinks[0], profile.smoke?.to_vec())));

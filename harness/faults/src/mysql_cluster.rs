@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_servers::mysql::{Database, Options, Server, Version};
+use postrider_servers::wait::Wait;
 use postrider_store_mysql::mysql_async::{Conn, Opts, OptsBuilder};
 
 use crate::cluster::join_job;
@@ -160,13 +161,7 @@ impl MySqlCluster {
 
 /// Tries until it succeeds, for as long as a server may be away.
 pub(crate) fn retry<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
-    let begun = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if begun.elapsed() < PATIENCE => std::thread::sleep(TRY_EVERY),
-            result => return result,
-        }
-    }
+    Wait::new("the server answers", PATIENCE).every(TRY_EVERY).retry(attempt)
 }
 
 /// Returns how many there were.

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
+use postrider_servers::wait::Wait;
 use postrider_store_sqlite::rusqlite::{Connection, OpenFlags, TransactionBehavior};
 use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
-use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::broker::Broker;
@@ -71,8 +71,7 @@ pub fn run(plan: Plan, binary: &Path) -> Result<Vec<Figure>> {
     let mut relay = build_setup(binary, &folder, &broker, &backlog).start(1, 0, None)?;
     let calm = drain(&broker, &backlog, plan.events)?.whole;
     let found = measure_outage(plan, &broker, &backlog, &relay)?;
-    relay.send_signal(Signal::TERM)?;
-    relay.finish(PATIENCE)?;
+    relay.stop(PATIENCE)?;
     // A stop in order loses no confirmation that a broker gave; it may lose what it was about to.
     let held = broker.count_stored()?;
     ensure!(held >= 2 * plan.events, "{held} events are there of {}", 2 * plan.events);
@@ -98,21 +97,19 @@ fn measure_outage(
     backlog: &Backlog,
     relay: &Relay,
 ) -> Result<OutageResult> {
-    let before = relay.log_lines()?;
+    let before = relay.read_log()?.matches('\n').count();
     broker.set_outage(Some(Outage::ServerError))?;
     // A broker that is stopping still takes events.
     broker.wait_for_jobs()?;
     let begun = Instant::now();
     backlog.append(plan.events)?;
-    while begun.elapsed() < plan.length {
-        std::thread::sleep(LOOK_EVERY);
-    }
-    let log_lines = relay.log_lines()? - before;
+    std::thread::sleep(plan.length.saturating_sub(begun.elapsed()));
+    let log_lines = relay.read_log()?.matches('\n').count() - before;
     ensure!(backlog.open()? >= plan.events, "events were delivered to a broker that is away");
     broker.set_outage(None)?;
     let drained = drain(broker, backlog, 0)?;
     let dead_letters = backlog.count_dead_letters()?;
-    let memory_mib = relay.read_peak_memory_kib()? as f64 / 1_024.0;
+    let memory_mib = relay.read_peak_kib()? as f64 / 1_024.0;
     Ok(OutageResult { dead_letters, log_lines, memory_mib, drained })
 }
 
@@ -129,13 +126,8 @@ fn drain(broker: &Broker, backlog: &Backlog, events: u64) -> Result<DrainTimes> 
     Ok(DrainTimes { first, whole: begun.elapsed() })
 }
 
-fn wait_until(what: &str, mut attempt: impl FnMut() -> Result<bool>) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
-    while !attempt()? {
-        ensure!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(LOOK_EVERY);
-    }
-    Ok(())
+fn wait_until(what: &str, is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::new(what, PATIENCE).every(LOOK_EVERY).until(is_done)
 }
 
 impl OutageResult {
@@ -188,16 +180,10 @@ fn build_setup(
     destination: &dyn Destination,
     backlog: &Backlog,
 ) -> Setup {
-    Setup {
-        binary: binary.to_owned(),
-        folder: folder.path().to_owned(),
-        source: build_source(&backlog.path),
-        targets: destination.list_targets(SINK),
-        lease_ttl: Duration::from_secs(5),
-        retention: None,
-        clock: None,
-        retries: "max_attempts = 3\n",
-    }
+    let source = build_source(&backlog.path);
+    let targets = destination.list_targets(SINK);
+    let setup = Setup::new(binary, folder.path(), source, targets, Duration::from_secs(5));
+    Setup { retries: "max_attempts = 3\n", ..setup }
 }
 
 /// An outbox in SQLite.

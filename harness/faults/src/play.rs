@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use postrider_servers::wait::Wait;
 
 use crate::allowance::Incidents;
 use crate::clock::ShiftedClock;
@@ -21,8 +22,9 @@ use crate::cluster::Templates;
 use crate::control::{Operator, count_effects};
 use crate::deliveries::{Deliveries, Mark};
 use crate::destination::Destination;
+use crate::driver::ScheduleOutcome;
 use crate::fixture::{Fixture, ReplacedHistory};
-use crate::relays::{QUICK_RETRIES, Setup};
+use crate::relays::{STOP_WITHIN, Setup};
 use crate::runner::Runner;
 use crate::schedule::{LEASE_TTL, Schedule};
 use crate::sinks::{SinkKind, jsonl, webhook};
@@ -34,25 +36,6 @@ pub(crate) const SETTLE_WITHIN: Duration = Duration::from_secs(60);
 pub(crate) const TICK: Duration = Duration::from_millis(5);
 /// How often parked events are asked to be sent again while settling.
 pub(crate) const REQUEUE_EVERY: Duration = Duration::from_millis(150);
-/// A drained stop ends well within the relay's own limit of ten seconds.
-pub(crate) const STOP_WITHIN: Duration = Duration::from_secs(15);
-
-/// The outcome of a schedule.
-pub struct ScheduleOutcome {
-    /// The counts.
-    pub evaluation: Evaluation,
-    /// How long it took.
-    pub took: Duration,
-    /// How many faults were really made.
-    pub faults: usize,
-    /// How often relays obeyed each kind of control.
-    pub controls: BTreeMap<&'static str, usize>,
-    /// What happened how often, for the feed over HTTP and for the changes of tables. Of a count
-    /// named `peak_…`, a campaign keeps the highest.
-    pub counts: BTreeMap<&'static str, usize>,
-    /// Where everything about it was left, if it failed.
-    pub kept: Option<PathBuf>,
-}
 
 /// What the schedules of one run share.
 pub struct RunContext<'a> {
@@ -78,7 +61,6 @@ pub fn run_schedule(
     fixture: Fixture,
 ) -> Result<ScheduleOutcome> {
     let RunContext { binary, sink, control, .. } = *context;
-    let begun = Instant::now();
     let clock = schedule.movable_clock.then(|| ShiftedClock::new(fixture.folder())).transpose()?;
     let destinations = start_destinations(schedule, sink, &fixture)?;
     let setup = build_setup(schedule, binary, &fixture, &destinations, clock);
@@ -101,17 +83,12 @@ pub fn run_schedule(
         evidence.push(Evidence { incidents, arrived, source_state });
     }
     evaluation.findings.extend(runner.take_findings());
-    evaluation.findings.extend(acted.err().map(|error| format!("{error:#}")));
     evaluation.findings.extend(fixture.data().list_slot_findings());
     let faults = runner.faults();
     drop(runner);
     let controls = if control { count_effects(fixture.folder()) } else { BTreeMap::new() };
-    let kept = if evaluation.has_passed() {
-        None
-    } else {
-        Some(save_evidence(fixture, &evaluation, &evidence)?)
-    };
-    Ok(ScheduleOutcome { evaluation, took: begun.elapsed(), faults, controls, counts, kept })
+    ScheduleOutcome { controls, ..ScheduleOutcome::new(evaluation, faults, counts) }
+        .conclude(acted, |evaluation| save_evidence(fixture, evaluation, &evidence))
 }
 
 /// The data that an evaluation is based on.
@@ -143,16 +120,9 @@ fn build_setup(
 ) -> Setup {
     let named = fixture.consumers().iter().zip(destinations);
     let targets = named.flat_map(|(name, destination)| destination.list_targets(name)).collect();
-    Setup {
-        binary: binary.to_owned(),
-        folder: fixture.folder().to_owned(),
-        source: fixture.data().relay_source(),
-        targets,
-        lease_ttl: LEASE_TTL,
-        retention: schedule.retention,
-        clock,
-        retries: QUICK_RETRIES,
-    }
+    let source = fixture.data().relay_source();
+    let setup = Setup::new(binary, fixture.folder(), source, targets, LEASE_TTL);
+    Setup { retention: schedule.retention, clock, ..setup }
 }
 
 /// From the first process to the last.
@@ -184,28 +154,21 @@ fn run_faults(
 
 /// Waits until nothing is pending and nothing is among the dead letters.
 fn settle(runner: &mut Runner<'_>) -> Result<()> {
-    let begun = Instant::now();
     let mut requeued: Option<Instant> = None;
-    loop {
+    Wait::new("everything is settled", SETTLE_WITHIN).every(TICK).until(|| {
         runner.tick()?;
         let is_done = match runner.destinations()[0].as_reader() {
             Some(reader) => reader.is_settled(&|| runner.fixture().data().read_committed())?,
             None => runner.fixture().data().may_be_settled()? && is_settled(runner.fixture())?,
         };
-        if is_done {
-            return Ok(());
-        }
-        if requeued.is_none_or(|at| at.elapsed() >= REQUEUE_EVERY) {
+        if !is_done && requeued.is_none_or(|at| at.elapsed() >= REQUEUE_EVERY) {
             // Its locks hold up writers that ended long ago, and they a slot that is made again.
             runner.fixture().data().roll_back_orphans()?;
             runner.fixture().data().requeue_all()?;
             requeued = Some(Instant::now());
         }
-        if begun.elapsed() > SETTLE_WITHIN {
-            anyhow::bail!("not settled within {SETTLE_WITHIN:?} of healing");
-        }
-        std::thread::sleep(TICK);
-    }
+        Ok(is_done)
+    })
 }
 
 fn is_settled(fixture: &Fixture) -> Result<bool> {

@@ -5,14 +5,16 @@
 //! no relay outlives the thread that started it.
 
 use std::fmt::Write as _;
-use std::fs::File;
+use std::ops::{Deref, DerefMut};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Context, Result, ensure};
+use postrider_servers::relay::{Log, RelayProcess, create_child_command, remove_settings};
+use postrider_servers::wait::{DEADLINE, Wait};
+use rustix::process::Signal;
 
 use crate::clock::ShiftedClock;
 
@@ -65,7 +67,13 @@ pub struct Setup {
 }
 
 /// Retries that fit into a schedule.
-pub const QUICK_RETRIES: &str = "base_delay = \"20ms\"\nmax_delay = \"300ms\"\n";
+const QUICK_RETRIES: &str = "base_delay = \"20ms\"\nmax_delay = \"300ms\"\n";
+/// A supervisor's pause before it starts a dead process again.
+pub(crate) const RESTART_AFTER: Duration = Duration::from_millis(100);
+/// A drained stop ends well within the relay's own limit of ten seconds.
+pub(crate) const STOP_WITHIN: Duration = Duration::from_secs(15);
+/// `postrider run` ends with it when the database can't be used for now.
+pub(crate) const NOT_READY: i32 = 3;
 
 /// A named failpoint, and the hit at which the relay dies there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,13 +91,32 @@ const STARTED: [&str; 2] = ["delivering", "feed at http"];
 pub struct Relay {
     /// Its start's number.
     pub number: usize,
-    child: Child,
-    log: PathBuf,
+    process: RelayProcess,
     /// Whether it may die at a failpoint that it has not passed yet.
     armed: bool,
 }
 
 impl Setup {
+    /// Returns a set-up with quick retries and the true clock, and without retention.
+    pub(crate) fn new(
+        binary: &Path,
+        folder: &Path,
+        source: RelaySource,
+        targets: Vec<(&'static str, Target)>,
+        lease_ttl: Duration,
+    ) -> Self {
+        Self {
+            binary: binary.to_owned(),
+            folder: folder.to_owned(),
+            source,
+            targets,
+            lease_ttl,
+            retention: None,
+            clock: None,
+            retries: QUICK_RETRIES,
+        }
+    }
+
     /// The configuration of start `number`, in `slot`.
     pub(crate) fn format_config(&self, number: usize, slot: usize) -> String {
         let settings = &self.source.settings;
@@ -148,28 +175,8 @@ pub fn build_command(binary: &Path, file: &Path, action: &str) -> Command {
     let mut command = create_child_command(binary);
     command.arg("--config").arg(file).arg(action);
     command.stdin(Stdio::null()).stdout(Stdio::null());
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("POSTRIDER_") {
-            command.env_remove(name);
-        }
-    }
+    remove_settings(&mut command);
     command
-}
-
-/// A command whose process is killed when the thread that starts it ends, whatever ends it.
-pub fn create_child_command(program: &Path) -> Command {
-    let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "--"]).arg(program);
-    command
-}
-
-/// Sends a signal to a process of ours.
-///
-/// # Errors
-/// When it is gone.
-pub fn send_signal(child: &Child, signal: Signal) -> Result<()> {
-    let id = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    kill_process(id.context("a process has an id")?, signal).context("send a signal")
 }
 
 impl Relay {
@@ -179,35 +186,8 @@ impl Relay {
     /// When the system starts no process.
     pub fn spawn(mut command: Command, folder: &Path, number: usize) -> Result<Self> {
         let log = folder.join(format!("relay-{number}.log"));
-        let stderr = File::create(&log).context("make a relay's log")?;
-        let child = command.stderr(stderr).spawn().context("start a relay")?;
-        Ok(Self { number, child, log, armed: false })
-    }
-
-    /// Its process id, which is part of the name under which it holds leases.
-    pub fn process_id(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// How many lines it has logged.
-    ///
-    /// # Errors
-    /// When its log can't be read.
-    pub fn log_lines(&self) -> Result<usize> {
-        let log = std::fs::read(&self.log).context("read a relay's log")?;
-        Ok(log.iter().filter(|byte| **byte == b'\n').count())
-    }
-
-    /// Its peak resident memory so far, in KiB, as Linux counts it.
-    ///
-    /// # Errors
-    /// When it is gone.
-    pub fn read_peak_memory_kib(&self) -> Result<u64> {
-        let path = format!("/proc/{}/status", self.process_id());
-        let status = std::fs::read_to_string(path).context("read a relay's status")?;
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kib = peak.context("the system does not tell the peak memory")?;
-        kib.trim().trim_end_matches(" kB").parse().context("read a relay's peak memory")
+        let process = RelayProcess::spawn(&mut command, Log::Stderr(&log))?;
+        Ok(Self { number, process, armed: false })
     }
 
     /// Returns whether it has come so far that a signal to stop is heard.
@@ -215,8 +195,7 @@ impl Relay {
     /// # Errors
     /// When its log can't be read.
     pub fn can_handle_signals(&self) -> Result<bool> {
-        let log = std::fs::read(&self.log).context("read a relay's log")?;
-        let log = String::from_utf8_lossy(&log);
+        let log = self.read_log()?;
         Ok(STARTED.iter().any(|text| log.contains(text)))
     }
 
@@ -225,14 +204,8 @@ impl Relay {
     /// # Errors
     /// When that takes over a minute.
     pub fn await_start(&self) -> Result<()> {
-        let begun = std::time::Instant::now();
-        while !self.can_handle_signals()? {
-            if begun.elapsed() > Duration::from_secs(60) {
-                bail!("relay {} does not start", self.number);
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
+        let what = format!("relay {} has started", self.number);
+        Wait::new(&what, DEADLINE).until(|| self.can_handle_signals())
     }
 
     /// Returns the name under which it holds leases, once it has logged that.
@@ -240,18 +213,9 @@ impl Relay {
     /// # Errors
     /// When its log can't be read.
     pub fn read_name(&self) -> Result<Option<String>> {
-        let log = std::fs::read(&self.log).context("read a relay's log")?;
-        let log = String::from_utf8_lossy(&log);
+        let log = self.read_log()?;
         let quoted = log.split_once(" relay=\"").and_then(|(_, rest)| rest.split_once('"'));
         Ok(quoted.map(|(name, _)| name.to_owned()))
-    }
-
-    /// Sends it a signal.
-    ///
-    /// # Errors
-    /// When it is gone.
-    pub fn send_signal(&self, wanted: Signal) -> Result<()> {
-        send_signal(&self.child, wanted)
     }
 
     /// Returns whether it may die at a failpoint.
@@ -259,21 +223,10 @@ impl Relay {
         self.armed
     }
 
-    /// How it ended, if it has.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
-        self.child.try_wait().context("look after a relay")
-    }
-
-    /// Kills it and waits for its end.
-    ///
-    /// # Errors
-    /// The system's.
-    pub fn kill(&mut self) -> Result<()> {
-        self.child.kill().context("kill a relay")?;
-        self.child.wait().context("wait for a killed relay").map(drop)
+    /// Sends SIGTERM, and waits until it has ended in order.
+    pub(crate) fn stop(&mut self, within: Duration) -> Result<()> {
+        self.send_signal(Signal::TERM)?;
+        self.finish(within)
     }
 
     /// Waits until it has ended in order.
@@ -281,26 +234,24 @@ impl Relay {
     /// # Errors
     /// When it ends otherwise or not in time.
     pub fn finish(&mut self, within: Duration) -> Result<()> {
-        let until = std::time::Instant::now() + within;
-        loop {
-            if let Some(status) = self.try_wait()? {
-                let died = self.armed && status.signal() == Some(Signal::KILL.as_raw());
-                if status.success() || died {
-                    return Ok(());
-                }
-                bail!("relay {} ended with {status} after SIGTERM", self.number);
-            }
-            if std::time::Instant::now() > until {
-                bail!("relay {} did not end within {within:?} after SIGTERM", self.number);
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let number = self.number;
+        let status = self.wait_for_exit(within).with_context(|| format!("stop relay {number}"))?;
+        let died = self.armed && status.signal() == Some(Signal::KILL.as_raw());
+        ensure!(status.success() || died, "relay {number} ended with {status} after SIGTERM");
+        Ok(())
     }
 }
 
-impl Drop for Relay {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+impl Deref for Relay {
+    type Target = RelayProcess;
+
+    fn deref(&self) -> &RelayProcess {
+        &self.process
+    }
+}
+
+impl DerefMut for Relay {
+    fn deref_mut(&mut self) -> &mut RelayProcess {
+        &mut self.process
     }
 }

@@ -10,9 +10,10 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use postrider_core::limits::LEASE_TTL_MS;
 use postrider_servers::postgres::{Options, Version};
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::tokio_postgres::{Client, NoTls, connect};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::Signal;
@@ -81,7 +82,7 @@ impl Load {
 
     /// Goes on until `relays` share all partitions evenly. Returns each holder and epoch.
     async fn settle(&mut self, relays: usize) -> Result<Vec<(String, i64)>> {
-        let until = Instant::now() + PATIENCE;
+        let wait = Wait::new("the relays share evenly", PATIENCE).every(Duration::ZERO);
         loop {
             self.append_for(SETTLE_FOR).await?;
             let mut leases: Vec<(String, i64)> = Vec::new();
@@ -94,15 +95,15 @@ impl Load {
             if leases.len() == PARTITIONS && shares.len() == relays && is_even {
                 return Ok(leases);
             }
-            ensure!(Instant::now() < until, "{relays} relays do not share evenly: {leases:?}");
+            wait.pause().with_context(|| format!("{relays} relays hold {leases:?}"))?;
         }
     }
 
     /// Waits for all events, and returns the 99th percentile since the last call.
     fn take_p99_ms(&mut self) -> Result<f64> {
-        let until = Instant::now() + PATIENCE;
+        let wait = Wait::new("all events arrive", PATIENCE).every(Duration::ZERO);
         while !self.pending.is_empty() {
-            ensure!(Instant::now() < until, "{} events did not arrive", self.pending.len());
+            wait.pause().with_context(|| format!("{} events are pending", self.pending.len()))?;
             self.read_for(APPEND_EVERY)?;
         }
         let mut latencies = std::mem::take(&mut self.latencies);
@@ -124,16 +125,11 @@ pub fn run(binary: &Path, rounds: usize) -> Result<Vec<Figure>> {
     let path = folder.path().join(jsonl::FILE);
     File::create(&path).context("make the sink's file")?;
     let file = BufReader::new(File::open(&path).context("read the sink's file")?);
-    let setup = Setup {
-        binary: binary.to_owned(),
-        folder: folder.path().to_owned(),
-        source: build_source("postgres-feed", std::slice::from_ref(&url), ""),
-        targets: vec![(SINK, jsonl::build_target(folder.path(), None))],
-        lease_ttl: Duration::from_millis(LEASE_TTL_MS),
-        retention: None,
-        clock: None,
-        retries: "",
-    };
+    let source = build_source("postgres-feed", std::slice::from_ref(&url), "");
+    let targets = vec![(SINK, jsonl::build_target(folder.path(), None))];
+    let lease_ttl = Duration::from_millis(LEASE_TTL_MS);
+    let setup =
+        Setup { retries: "", ..Setup::new(binary, folder.path(), source, targets, lease_ttl) };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("start a runtime")?.block_on(async {
         PostgresStore::open(PostgresConfig::new(url.clone())).await.context("open the store")?;

@@ -7,15 +7,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use postrider_conformance::oracle::{RunInfo, Verdict};
 
 use crate::cluster::Templates;
-use crate::play::{RunContext, ScheduleOutcome};
+use crate::driver::{ScheduleOutcome, run_jobs, to_exit_code};
+use crate::play::RunContext;
 use crate::routing;
 use crate::schedule::Schedule;
 use crate::sinks::SinkKind;
@@ -123,32 +121,19 @@ impl Summary {
         // An operator whom nobody obeyed proves nothing.
         let has_obeyed = self.controls.is_empty() || self.controls.values().sum::<usize>() > 0;
         let passed = self.failed.is_empty() && self.verdict.is_passing(&self.run) && has_obeyed;
-        if passed && self.run.schedules > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        to_exit_code(passed && self.run.schedules > 0)
     }
 }
 
 /// Runs several campaigns, so many at once. It succeeds only if each of them does.
 pub fn run_all(plans: &[RunPlan], at_once: usize, binary: &Path) -> ExitCode {
-    let waiting = Mutex::new(plans.iter());
-    let take = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let has_failed = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        for _ in 0..at_once {
-            scope.spawn(|| {
-                while let Some(plan) = take() {
-                    let passed = run(plan, binary).exit_code() == ExitCode::SUCCESS;
-                    has_failed.fetch_or(!passed, Ordering::SeqCst);
-                }
-            });
-        }
-    });
-    if has_failed.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    let codes = run_jobs(at_once, plans.iter(), |plan| run(plan, binary).exit_code());
+    to_exit_code(codes.iter().all(|code| *code == ExitCode::SUCCESS))
 }
 
 /// Runs the campaign.
 pub fn run(run_plan: &RunPlan, binary: &Path) -> Summary {
     let begun = Instant::now();
-    let next = AtomicU64::new(0);
     let run = RunInfo {
         source: run_plan.source.to_string(),
         sink: run_plan.sink.to_string(),
@@ -157,29 +142,30 @@ pub fn run(run_plan: &RunPlan, binary: &Path) -> Summary {
     };
     let RunPlan { sink, control, large, .. } = *run_plan;
     let context = RunContext { binary, sink, control, large, templates: Templates::default() };
-    let sum = Mutex::new(Summary { run, ..Summary::default() });
-    std::thread::scope(|scope| {
-        for _ in 0..run_plan.jobs {
-            scope.spawn(|| {
-                loop {
-                    let at = next.fetch_add(1, Ordering::SeqCst);
-                    let at = usize::try_from(at).unwrap_or(usize::MAX);
-                    let Some(index) = run_plan.indices.get(at) else { return };
-                    let schedule = run_plan.schedule(*index);
-                    let outcome = run_plan.play(&schedule, &context);
-                    let mut sum = sum.lock().unwrap_or_else(PoisonError::into_inner);
-                    report(&schedule, &outcome, run_plan);
-                    sum.add(*index, outcome.ok().as_ref());
-                }
-            });
-        }
+    let mut outcomes = run_jobs(run_plan.jobs, run_plan.indices.iter(), |index| {
+        let begun = Instant::now();
+        let schedule = run_plan.schedule(*index);
+        let outcome = run_plan.play(&schedule, &context);
+        report(&schedule, &outcome, begun.elapsed(), run_plan);
+        (*index, outcome.ok())
     });
-    let sum = sum.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut sum = Summary { run, ..Summary::default() };
+    outcomes.sort_by_key(|(index, _)| *index);
+    for (index, outcome) in outcomes {
+        sum.add(index, outcome.as_ref());
+    }
     close(&sum, run_plan, begun);
     sum
 }
 
-fn report(schedule: &Schedule, outcome: &anyhow::Result<ScheduleOutcome>, run_plan: &RunPlan) {
+fn report(
+    schedule: &Schedule,
+    outcome: &anyhow::Result<ScheduleOutcome>,
+    took: Duration,
+    run_plan: &RunPlan,
+) {
+    // The lines of one schedule stay together.
+    let _stderr = std::io::stderr().lock();
     let Schedule { source, sink, index, seed, .. } = schedule;
     let events = schedule.events.filter(|_| !sink.is_feed());
     let events = events.map(|events| format!(" --events {events}")).unwrap_or_default();
@@ -202,7 +188,7 @@ fn report(schedule: &Schedule, outcome: &anyhow::Result<ScheduleOutcome>, run_pl
             eprintln!(
                 "{source} {sink} {index}: {word} in {:.1} s: {} faults, {} appended, {} delivered, \
                  {} duplicates of {} allowed",
-                outcome.took.as_secs_f64(),
+                took.as_secs_f64(),
                 outcome.faults,
                 verdict.appended,
                 verdict.delivered,
@@ -251,23 +237,13 @@ fn close(sum: &Summary, run_plan: &RunPlan, begun: Instant) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::verdict::Evaluation;
 
     fn outcome(verdict: Verdict, findings: &[&str]) -> ScheduleOutcome {
         let findings = findings.iter().map(|text| (*text).to_owned()).collect();
         let evaluation = Evaluation { verdict, duplicates_allowed: 2, findings };
-        let (controls, counts) = Default::default();
-        ScheduleOutcome {
-            evaluation,
-            took: Duration::ZERO,
-            faults: 0,
-            controls,
-            counts,
-            kept: None,
-        }
+        ScheduleOutcome { evaluation, ..ScheduleOutcome::default() }
     }
 
     fn is_success(all: &[Option<ScheduleOutcome>]) -> bool {

@@ -13,18 +13,20 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use postrider_core::limits::LEASE_TTL_MS;
 use postrider_core::{Key, key_hash};
+use postrider_servers::wait::Wait;
 use postrider_store_sqlite::rusqlite::Connection;
 use rustix::process::Signal;
 
 use crate::allowance::Incidents;
+use crate::driver::to_exit_code;
 use crate::figure::Figure;
 use crate::fixture::sqlite::{SqliteData, connect};
 use crate::fixture::{Fixture, SINK};
 use crate::play::read_source_state;
-use crate::relays::{QUICK_RETRIES, Relay, Setup};
+use crate::relays::{Relay, Setup};
 use crate::schedule::{Schedule, create_rng};
 use crate::sinks::jsonl;
 use crate::verdict::evaluate;
@@ -76,7 +78,7 @@ pub fn run(binary: &Path, rounds: usize, as_json: bool) -> Result<ExitCode> {
         met &= measured.is_goal_met();
         measured.print(as_json);
     }
-    Ok(if met { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(to_exit_code(met))
 }
 
 struct Measurement {
@@ -160,16 +162,9 @@ fn find_partition_keys() -> Result<Vec<Key>> {
 fn measure(exit_mode: ExitMode, binary: &Path, rounds: usize) -> Result<Measurement> {
     let schedule = schedule_without_faults();
     let fixture = Fixture::create(&schedule, |folder| SqliteData::create(folder, PARTITIONS))?;
-    let setup = Setup {
-        binary: binary.to_owned(),
-        folder: fixture.folder().to_owned(),
-        source: fixture.data().relay_source(),
-        targets: vec![(SINK, jsonl::build_target(fixture.lines(), None))],
-        lease_ttl: LEASE_TTL,
-        retention: None,
-        clock: None,
-        retries: QUICK_RETRIES,
-    };
+    let targets = vec![(SINK, jsonl::build_target(fixture.lines(), None))];
+    let setup =
+        Setup::new(binary, fixture.folder(), fixture.data().relay_source(), targets, LEASE_TTL);
     let stop = AtomicBool::new(false);
     let mut relays = Vec::new();
     let database = fixture.database()?.to_owned();
@@ -184,8 +179,7 @@ fn measure(exit_mode: ExitMode, binary: &Path, rounds: usize) -> Result<Measurem
     })?;
     wait_until("everything is delivered", || Ok(fixture.data().count_unsettled(SINK)? == 0))?;
     for relay in &mut relays {
-        relay.send_signal(Signal::TERM)?;
-        relay.finish(PATIENCE)?;
+        relay.stop(PATIENCE)?;
     }
     let evaluation = evaluate(
         &read_source_state(&fixture, SINK)?,
@@ -304,11 +298,6 @@ fn wait_for_balance(connection: &Connection, relays: &[Relay]) -> Result<()> {
     })
 }
 
-fn wait_until(what: &str, mut attempt: impl FnMut() -> Result<bool>) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
-    while !attempt()? {
-        ensure!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    Ok(())
+fn wait_until(what: &str, is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::new(what, PATIENCE).every(Duration::from_millis(1)).until(is_done)
 }

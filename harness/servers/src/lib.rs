@@ -11,14 +11,21 @@
 
 mod address;
 pub mod aws;
+mod both_versions;
 pub mod certificate;
 pub mod cosmos;
 pub mod cosmos_sdk;
 pub mod delay_line;
 mod error;
+#[cfg(feature = "proxy")]
+pub mod fault_proxy;
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
+pub mod fixtures;
 mod folder;
 pub mod hostile;
 pub mod kafka;
+#[cfg(feature = "proxy")]
+mod listener;
 pub mod mysql;
 pub mod nats;
 pub mod pages;
@@ -31,7 +38,9 @@ pub mod prometheus;
 pub mod proxy;
 pub mod python;
 pub mod rabbitmq;
+pub mod receiver;
 pub mod redis;
+pub mod relay;
 pub mod servicebus_sdk;
 #[cfg(feature = "tokens")]
 pub mod tokens;

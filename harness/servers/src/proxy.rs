@@ -6,19 +6,18 @@
 //! are never changed or reordered, only held back, dropped or cut.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
-use crate::error::{IoContext, Result};
+use crate::error::Result;
+use crate::listener::Listener;
 
 const BUFFER_BYTES: usize = 16 * 1024;
 
@@ -56,7 +55,6 @@ struct Rules {
     cuts: Arc<AtomicU64>,
     /// How often something went to a client after something had gone to its server.
     round_trips: Arc<AtomicU64>,
-    stopped: bool,
 }
 
 impl Rules {
@@ -87,9 +85,9 @@ enum CloseMode {
 /// # }
 /// ```
 pub struct Proxy {
-    port: u16,
+    /// It is dropped first, so that no connection finds the rules gone.
+    listener: Listener,
     rules: watch::Sender<Rules>,
-    thread: Option<JoinHandle<()>>,
 }
 
 impl Proxy {
@@ -99,16 +97,6 @@ impl Proxy {
     ///
     /// If it can't listen.
     pub fn start(upstream: SocketAddr) -> Result<Self> {
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-        let listener = listener.during(|| "listen".to_owned())?;
-        let port = listener.local_addr().during(|| "listen".to_owned())?.port();
-        listener.set_nonblocking(true).during(|| "listen".to_owned())?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.during(|| "start a runtime".to_owned())?;
-        let listener = {
-            let _entered = runtime.enter();
-            TcpListener::from_std(listener).during(|| "listen".to_owned())?
-        };
         let (rules, watched) = watch::channel(Rules {
             upstream,
             flow: Flow::Open,
@@ -120,18 +108,14 @@ impl Proxy {
             losses: [0; 2],
             cuts: Arc::default(),
             round_trips: Arc::default(),
-            stopped: false,
         });
-        let thread = std::thread::Builder::new()
-            .name("proxy".to_owned())
-            .spawn(move || runtime.block_on(accept(listener, watched)))
-            .during(|| "start a thread".to_owned())?;
-        Ok(Self { port, rules, thread: Some(thread) })
+        let listener = Listener::start(move |client| serve_connection(client, watched.clone()))?;
+        Ok(Self { listener, rules })
     }
 
     /// Its port on 127.0.0.1.
     pub fn port(&self) -> u16 {
-        self.port
+        self.listener.address.port()
     }
 
     /// Holds everything back; connections stay open and new ones are accepted, but wait.
@@ -195,32 +179,6 @@ impl Proxy {
     /// Passes new connections on to another server; open ones stay where they are.
     pub fn switch_upstream(&self, upstream: SocketAddr) {
         self.rules.send_modify(|rules| rules.upstream = upstream);
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.rules.send_modify(|rules| rules.stopped = true);
-        if let Some(thread) = self.thread.take() {
-            // A panic of the thread was printed when it happened.
-            let _ = thread.join();
-        }
-    }
-}
-
-async fn accept(listener: TcpListener, mut rules: watch::Receiver<Rules>) {
-    let mut connections = JoinSet::new();
-    loop {
-        let others = rules.clone();
-        tokio::select! {
-            _ = rules.wait_for(|rules| rules.stopped) => return,
-            accepted = listener.accept() => {
-                if let Ok((client, _)) = accepted {
-                    connections.spawn(serve_connection(client, others));
-                }
-            }
-            Some(_) = connections.join_next() => {}
-        }
     }
 }
 

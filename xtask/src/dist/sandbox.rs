@@ -9,14 +9,15 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use postrider_servers::relay::{Log, RelayProcess};
+use postrider_servers::wait::Wait;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
 use super::stage::{Stage, read};
-use crate::services::terminate;
 use crate::workspace::read_output;
 
 /// Mounts the overlay at `$1/root`, and keeps the namespaces until its input is closed.
@@ -101,20 +102,20 @@ impl<'a> Sandbox<'a> {
             read_output(curl.arg(format!("http://127.0.0.1:9180/{path}"))).is_ok()
         };
         relay.wait_until("become ready", || is_answered("readyz"))?;
-        let status = read(&PathBuf::from(format!("/proc/{}/status", relay.child.id())))?;
+        let status = read(&PathBuf::from(format!("/proc/{}/status", relay.process.process_id())))?;
         let user = status.lines().find_map(|line| line.strip_prefix("Uid:")?.split('\t').nth(2));
         read_output(self.enter(&["python3", "-c", APPEND]).arg(state.join("outbox.db")))?;
         let mut grep = self.enter(&["grep", "OrderPlaced"]);
         grep.arg(state.join("events.jsonl"));
         relay.wait_until("deliver the event", || read_output(&mut grep).is_ok())?;
         // To the first process only, as a supervisor does.
-        terminate(&relay.child);
+        relay.process.send_signal(Signal::TERM)?;
         let has_ended =
-            poll(|| !matches!(relay.child.try_wait(), Ok(None)) && !is_answered("healthz"));
-        let log = read(relay.log.path())?;
+            poll(|| !matches!(relay.process.try_wait(), Ok(None)) && !is_answered("healthz"));
+        let log = relay.process.read_log()?;
         ensure!(has_ended, "the relay still runs after SIGTERM:\n{log}");
         let user = user.context("find the relay's user")?.to_owned();
-        Ok(RelayExit { user, exit: relay.child.wait()?, log })
+        Ok(RelayExit { user, exit: relay.process.child().wait()?, log })
     }
 }
 
@@ -143,34 +144,28 @@ impl RelayExit {
 
 /// Returns whether the condition came true in time.
 fn poll(mut is_met: impl FnMut() -> bool) -> bool {
-    let started = Instant::now();
-    while started.elapsed() < PATIENCE {
-        if is_met() {
-            return true;
-        }
-        std::thread::sleep(POLL);
-    }
-    false
+    let wait = Wait::new("the condition holds", PATIENCE).every(POLL);
+    wait.until(|| postrider_servers::Result::Ok(is_met())).is_ok()
 }
 
 /// A relay and what started it, in a process group that is killed with this value.
 struct Relay {
-    child: Child,
-    log: tempfile::NamedTempFile,
+    process: RelayProcess,
+    _log: tempfile::NamedTempFile,
 }
 
 impl Relay {
     fn start(command: &mut Command) -> Result<Self> {
         let log = tempfile::NamedTempFile::new().context("make the relay's log")?;
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.reopen()?);
-        Ok(Self { child: command.process_group(0).spawn().context("start the relay")?, log })
+        command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+        Ok(Self { process: RelayProcess::spawn(command, Log::Stderr(log.path()))?, _log: log })
     }
 
     /// Waits for a condition, during which the relay must keep running.
     fn wait_until(&mut self, goal: &str, mut is_met: impl FnMut() -> bool) -> Result<()> {
-        let is_in_time = poll(|| is_met() || !matches!(self.child.try_wait(), Ok(None)));
-        let exit = self.child.try_wait()?;
-        let log = read(self.log.path())?;
+        let is_in_time = poll(|| is_met() || !matches!(self.process.try_wait(), Ok(None)));
+        let exit = self.process.try_wait()?;
+        let log = self.process.read_log()?;
         ensure!(is_in_time && exit.is_none(), "the relay did not {goal} (exit: {exit:?}):\n{log}");
         Ok(())
     }
@@ -178,8 +173,7 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Both fail only if everything has ended already.
-        let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
-        let _ = self.child.wait();
+        // It fails only if everything has ended already.
+        let _ = kill_process_group(Pid::from_child(self.process.child()), Signal::KILL);
     }
 }

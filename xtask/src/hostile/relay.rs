@@ -3,12 +3,14 @@
 //! What lives here: starting it, and watching its memory and its end. What does not: its peers.
 //! Invariant: the process is killed when its value is dropped.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{ChildStdout, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use postrider_servers::relay::{Log, RelayProcess};
+use postrider_servers::wait::Wait;
 use tempfile::TempDir;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -22,7 +24,7 @@ const FIXED_SETTINGS: &str =
     "[admin]\nlisten = 'off'\n[[sink]]\nkind = 'jsonl'\npath = '-'\nfrom = 'oldest'";
 
 pub(super) struct Relay {
-    process: Child,
+    process: RelayProcess,
     folder: TempDir,
     /// The most resident memory so far.
     pub peak_mib: u64,
@@ -36,10 +38,10 @@ impl Relay {
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
         let settings = format!("{FIXED_SETTINGS}\n[source]\n{settings}");
         fs::write(folder.path().join("postrider.toml"), settings).context("write the settings")?;
-        let log = File::create(folder.path().join("log")).context("create the log")?;
+        let log = folder.path().join("log");
         command.env_remove("POSTRIDER_CONFIG").env_remove("POSTRIDER_LOG");
-        command.current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        let process = command.spawn().context("start the relay")?;
+        command.current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::piped());
+        let process = RelayProcess::spawn(command, Log::Stderr(&log))?;
         Ok(Self { process, folder, peak_mib: 0, exit: None })
     }
 
@@ -48,7 +50,7 @@ impl Relay {
     }
 
     pub(super) fn take_output(&mut self) -> Result<ChildStdout> {
-        self.process.stdout.take().context("read the relay's output")
+        self.process.child().stdout.take().context("read the relay's output")
     }
 
     /// Watches for at most `time`, until `is_done` or an orderly exit. Returns `is_done`.
@@ -56,15 +58,15 @@ impl Relay {
     /// # Errors
     /// If the relay aborts, panics or grows beyond `MAX_MIB`.
     pub(super) fn watch(&mut self, time: Duration, is_done: impl Fn() -> bool) -> Result<bool> {
-        let start = Instant::now();
+        let wait = Wait::new("the phase ends", time).every(POLL_INTERVAL);
         while self.exit.is_none() {
-            self.peak_mib = self.peak_mib.max(self.read_peak_mib().unwrap_or_default());
+            self.peak_mib =
+                self.peak_mib.max(self.process.read_peak_kib().unwrap_or_default() >> 10);
             ensure!(self.peak_mib < MAX_MIB, "the relay was stopped at {MAX_MIB} MiB");
-            self.exit = self.process.try_wait().context("wait for the relay")?;
-            if is_done() || start.elapsed() >= time {
+            self.exit = self.process.try_wait()?;
+            if is_done() || wait.pause().is_err() {
                 break;
             }
-            std::thread::sleep(POLL_INTERVAL);
         }
         if let Some(exit) = self.exit {
             let is_orderly = exit.code().is_some_and(|code| ORDERLY_CODES.contains(&code));
@@ -77,20 +79,6 @@ impl Relay {
     }
 
     pub(super) fn read_log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.locate("log")).unwrap_or_default()).into_owned()
-    }
-
-    fn read_peak_mib(&self) -> Option<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
-        let kib = status.split_once("VmHWM:")?.1.split_whitespace().next()?;
-        Some(kib.parse::<u64>().ok()? >> 10)
-    }
-}
-
-impl Drop for Relay {
-    fn drop(&mut self) {
-        // These fail only if the process has ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.read_log().unwrap_or_default()
     }
 }

@@ -1,36 +1,27 @@
 //! Three brokers as the sinks of one relay: what is wrong with one is nobody else's.
 
-use std::time::Duration;
-
-use async_nats::jetstream::{self, stream};
-use lapin::options::{
-    BasicGetOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
-};
-use lapin::types::FieldTable;
-use lapin::{Channel, Connection, ConnectionProperties, ExchangeKind};
-use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
+use async_nats::ConnectOptions;
+use postrider_servers::fixtures::rabbitmq::{Client, ExchangeKind};
+use postrider_servers::fixtures::{block_on, nats, redis};
 use postrider_servers::nats::{Nats, Version};
 use postrider_servers::proxy::Proxy;
 use postrider_servers::rabbitmq::{self, RabbitMq};
 use postrider_servers::redis::Redis;
-use postrider_store_sqlite::rusqlite;
 use rustix::process::Signal;
-use tokio::runtime::Runtime;
 use uuid::Uuid;
 
-use crate::harness::{Home, RunningProcess, eventually, parse_address, send_http};
+use crate::harness::{
+    Home, RunningProcess, build_event, eventually, parse_address, save, send_http,
+};
 
-const STREAM: &str = "EVENTS";
-const SUBJECTS: &str = "events.>";
 /// Beyond the limit of each of the brokers that have one.
 const LARGE_BYTES: usize = 1_300_000;
 const LIMIT_BYTES: &str = "1048576";
 /// Each of three sinks with its own.
 const SINKS: [&str; 3] = ["nats", "rabbitmq", "redis"];
 
-/// The servers, and what tests do to them, on a runtime of its own.
+/// The servers, and what tests do to them.
 struct Brokers {
-    runtime: Runtime,
     nats: Nats,
     redis: Redis,
     /// One's own where it is set otherwise; else the one that tests share.
@@ -38,97 +29,58 @@ struct Brokers {
     rabbitmq_url: String,
     /// Exchange and queue, under a name that nobody else has.
     name: String,
-    channel: Channel,
-    _connection: Connection,
+    client: Client,
 }
 
 impl Brokers {
     /// No stream, an exchange and an unbound queue, and nothing in Redis.
     fn start(rabbitmq: Option<RabbitMq>, redis: &str) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-        let runtime = runtime.expect("a runtime");
         let url = match &rabbitmq {
             Some(own) => own.url(),
             None => rabbitmq::shared().expect("a server"),
         };
         let name = format!("events-{}", Uuid::new_v4());
-        let (channel, connection) = runtime.block_on(async {
-            let limited = format!("{url}/%2f?frame_max=131072");
-            let connection = Connection::connect(&limited, ConnectionProperties::default()).await;
-            let connection = connection.expect("it answers");
-            let channel = connection.create_channel().await.expect("a channel");
-            let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
-            let kind = ExchangeKind::Topic;
-            let none = FieldTable::default();
-            let made = channel.exchange_declare(name.as_str().into(), kind, durable, none);
-            made.await.expect("made");
-            let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-            let made = channel.queue_declare(name.as_str().into(), durable, FieldTable::default());
-            made.await.expect("made");
-            (channel, connection)
-        });
+        let client = block_on(Client::connect(&url)).expect("it answers");
+        block_on(client.declare_exchange(&name, ExchangeKind::Topic, &[])).expect("made");
+        block_on(client.declare_queue(&name, &[])).expect("made");
         Self {
-            runtime,
             nats: Nats::start(Version::New, "").expect("a server"),
             redis: Redis::start(redis).expect("a server"),
             _rabbitmq: rabbitmq,
             rabbitmq_url: url,
             name,
-            channel,
-            _connection: connection,
+            client,
         }
     }
 
-    async fn open_context(&self) -> jetstream::Context {
-        jetstream::new(async_nats::connect(self.nats.url()).await.expect("it answers"))
-    }
-
     fn make_stream(&self) {
-        let config = stream::Config {
-            name: STREAM.into(),
-            subjects: vec![SUBJECTS.into()],
-            ..stream::Config::default()
-        };
-        self.runtime
-            .block_on(async { self.open_context().await.create_stream(config).await.map(drop) })
-            .expect("made");
+        block_on(nats::create_stream(&self.nats.url(), ConnectOptions::new())).expect("made");
     }
 
     fn bind(&self) {
-        let name = || self.name.as_str().into();
-        let options = QueueBindOptions::default();
-        let none = FieldTable::default();
-        let bound = self.channel.queue_bind(name(), name(), "#".into(), options, none);
-        self.runtime.block_on(bound).expect("bound");
+        block_on(self.client.bind(&self.name, &self.name, "#", &[])).expect("bound");
     }
 
     fn unbind(&self) {
-        let name = || self.name.as_str().into();
-        let unbound = self.channel.queue_unbind(name(), name(), "#".into(), FieldTable::default());
-        self.runtime.block_on(unbound).expect("unbound");
+        block_on(self.client.unbind(&self.name, &self.name, "#")).expect("unbound");
     }
 
-    fn run_redis_command(&self, words: &[&str]) -> redis::Value {
-        let client = redis::Client::open(self.redis.url()).expect("an address");
-        let mut connection = client.get_connection().expect("it answers");
-        let mut command = redis::cmd(words[0]);
-        command.arg(&words[1..]).query(&mut connection).expect("permitted")
+    fn run_redis_command(&self, line: &str) {
+        let connection = block_on(redis::connect(&self.redis.url())).expect("it answers");
+        block_on(redis::query::<()>(&connection, line)).expect("permitted");
     }
 
-    /// How many messages each broker has.
+    /// How many messages each broker has. NATS may have no stream yet.
     fn count_messages(&self) -> [u64; 3] {
-        let nats = self.runtime.block_on(async {
-            let stream = self.open_context().await.get_stream(STREAM).await;
-            stream.map_or(0, |stream| stream.cached_info().state.messages)
-        });
-        let passive = QueueDeclareOptions { passive: true, durable: true, ..Default::default() };
-        let name = self.name.as_str().into();
-        let queue = self.channel.queue_declare(name, passive, FieldTable::default());
-        let queue = self.runtime.block_on(queue).expect("the queue");
-        let redis::Value::Int(redis) = self.run_redis_command(&["XLEN", "events"]) else {
-            panic!("a length is a number")
-        };
-        [nats, u64::from(queue.message_count()), redis.unsigned_abs()]
+        block_on(async {
+            let context = nats::connect(&self.nats.url()).await.expect("it answers");
+            let connection = redis::connect(&self.redis.url()).await.expect("it answers");
+            [
+                nats::count_messages(&context, nats::STREAM).await.unwrap_or(0),
+                self.client.count_messages(&self.name).await.expect("the queue"),
+                redis::count_messages(&connection, "events").await.expect("a length"),
+            ]
+        })
     }
 
     /// The configuration, with these lines for each of the sinks.
@@ -153,21 +105,9 @@ impl Brokers {
 /// Appends an event of so many bytes for each key.
 fn append(home: &Home, events: &[(&str, usize)]) {
     let event = |(key, bytes): &(&str, usize)| {
-        NewEvent::builder(
-            Key::new(*key).expect("valid"),
-            Topic::new("orders").expect("valid"),
-            EventType::new("OrderPlaced").expect("valid"),
-        )
-        .payload(ContentType::new("text/plain").expect("valid"), vec![b'x'; *bytes])
-        .build()
-        .expect("valid")
+        build_event(key, "orders", ("text/plain", "x".repeat(*bytes)))
     };
-    let events: Vec<NewEvent> = events.iter().map(event).collect();
-    let mut connection = rusqlite::Connection::open(home.path("app.db")).expect("opened");
-    connection.busy_timeout(Duration::from_secs(30)).expect("set");
-    let tx = connection.transaction().expect("begun");
-    postrider_store_sqlite::Outbox::default().append(&tx, &events).expect("appended");
-    tx.commit().expect("committed");
+    save(&home.path("app.db"), &Vec::from_iter(events.iter().map(event)));
 }
 
 /// Fifty small events of as many keys.
@@ -278,7 +218,7 @@ fn an_oversize_event_parks_with_the_brokers_limit_and_only_its_key_waits() {
     for (sink, state, reason) in found.iter().filter(|(_, state, _)| state != "waiting") {
         assert!(reason.contains(LIMIT_BYTES), "{sink}, {state}: {reason}");
     }
-    brokers.run_redis_command(&["CONFIG", "SET", "proto-max-bulk-len", "4mb"]);
+    brokers.run_redis_command("CONFIG SET proto-max-bulk-len 4mb");
     home.postrider(&["dead-letters", "requeue", "--sink", "redis"]).expect(0);
     eventually("the key flows again", || (brokers.count_messages() == [2, 3, 4]).then_some(()));
     end(relay);
@@ -311,11 +251,9 @@ fn what_has_no_stream_or_queue_is_parked_where_asked_and_flows_once_it_has() {
     assert_eq!(SINKS.map(|sink| parse_published(&metrics, sink)), [0; 3], "{metrics}");
     brokers.make_stream();
     brokers.bind();
-    brokers.run_redis_command(&["XGROUP", "CREATE", "events", "readers", "$", "MKSTREAM"]);
+    brokers.run_redis_command("XGROUP CREATE events readers $ MKSTREAM");
     home.postrider(&["dead-letters", "requeue", "--all"]).expect(0);
     eventually("all of them flow", || (brokers.count_messages() == [2; 3]).then_some(()));
-    let taken = BasicGetOptions { no_ack: true };
-    let first = brokers.channel.basic_get(brokers.name.as_str().into(), taken);
-    assert!(brokers.runtime.block_on(first).expect("read").is_some());
+    assert!(!block_on(brokers.client.read_queue(&brokers.name)).expect("read").is_empty());
     end(relay);
 }

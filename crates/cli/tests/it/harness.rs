@@ -2,19 +2,19 @@
 
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use postrider_core::{
     ContentType, EventType, Headers, Key, NewEvent, TRACEPARENT, Topic, TraceContext,
 };
+use postrider_servers::receiver;
+use postrider_servers::relay::{Log, RelayProcess, remove_settings};
+pub(crate) use postrider_servers::wait::{DEADLINE, eventually};
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
-
-/// Longer than anything here takes on a loaded machine.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// For a child whose environment is cleared: what `.cargo/config.toml` sets for all others.
 pub(crate) const NO_CLOUD_METADATA: [(&str, &str); 2] =
@@ -102,11 +102,7 @@ impl Home {
 
     fn prepare(&self, mut command: Command, args: &[&str]) -> Command {
         command.args(args).current_dir(self.folder.path()).stdin(Stdio::null());
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("POSTRIDER_") || name == "SUDO_USER" {
-                command.env_remove(name);
-            }
-        }
+        remove_settings(command.env_remove("SUDO_USER"));
         command
     }
 
@@ -150,9 +146,6 @@ pub(crate) fn append_traced(
     events: &[(&str, &str)],
     trace: Option<&TraceContext>,
 ) {
-    let mut connection = Connection::open(database).expect("opened");
-    connection.busy_timeout(Duration::from_secs(30)).expect("set");
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
     let mut headers = Headers::new();
     if let Some(trace) = trace {
         headers.insert(TRACEPARENT, &trace.traceparent).expect("valid");
@@ -174,13 +167,34 @@ pub(crate) fn append_traced(
             .expect("valid")
         })
         .collect();
-    postrider_store_sqlite::Outbox::default().append(&tx, &events).expect("appended");
+    save(database, &events);
+}
+
+/// Returns an event of the type `OrderPlaced`.
+pub(crate) fn build_event(key: &str, topic: &str, payload: (&str, String)) -> NewEvent {
+    let (content_type, payload) = payload;
+    NewEvent::builder(
+        Key::new(key).expect("valid"),
+        Topic::new(topic).expect("valid"),
+        EventType::new("OrderPlaced").expect("valid"),
+    )
+    .payload(ContentType::new(content_type).expect("valid"), payload)
+    .build()
+    .expect("valid")
+}
+
+/// Appends these events in one transaction.
+pub(crate) fn save(database: &Path, events: &[NewEvent]) {
+    let mut connection = Connection::open(database).expect("opened");
+    connection.busy_timeout(Duration::from_secs(30)).expect("set");
+    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
+    postrider_store_sqlite::Outbox::default().append(&tx, events).expect("appended");
     tx.commit().expect("committed");
 }
 
 /// A process that goes on; killed when dropped.
 pub(crate) struct RunningProcess {
-    child: Child,
+    process: RelayProcess,
     lines: mpsc::Receiver<String>,
     seen: Arc<Mutex<String>>,
 }
@@ -188,11 +202,11 @@ pub(crate) struct RunningProcess {
 impl RunningProcess {
     /// Starts a command and collects its lines.
     pub(crate) fn spawn(mut command: Command) -> Self {
-        let mut child =
-            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = RelayProcess::spawn(&mut command, Log::Off).expect("started");
         let (sender, lines) = mpsc::channel();
-        let out = child.stdout.take().expect("piped");
-        let err = child.stderr.take().expect("piped");
+        let out = process.child().stdout.take().expect("piped");
+        let err = process.child().stderr.take().expect("piped");
         let seen = Arc::new(Mutex::new(String::new()));
         for stream in [Box::new(out) as Box<dyn Read + Send>, Box::new(err)] {
             let sender = sender.clone();
@@ -205,7 +219,7 @@ impl RunningProcess {
                 }
             });
         }
-        RunningProcess { child, lines, seen }
+        RunningProcess { process, lines, seen }
     }
 
     /// Waits for a line that has `part`.
@@ -229,21 +243,17 @@ impl RunningProcess {
 
     /// Returns the most memory that it has had, in KiB, where the system reports that.
     pub(crate) fn read_peak_kib(&self) -> Option<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
-        status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
+        self.process.read_peak_kib().ok()
     }
 
     pub(crate) fn send_signal(&self, signal: rustix::process::Signal) {
-        let pid = i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw);
-        rustix::process::kill_process(pid.expect("a process id"), signal).expect("a signal");
+        self.process.send_signal(signal).expect("a signal");
     }
 
     /// Waits for its end.
     #[track_caller]
     pub(crate) fn wait_for_exit(mut self) -> Option<i32> {
-        let code = eventually("the process ends", || {
-            self.child.try_wait().expect("waited").map(|status| status.code())
-        });
+        let code = self.process.wait_for_exit(DEADLINE).expect("ended").code();
         if code != Some(0) {
             eprintln!("{}", self.output());
         }
@@ -256,21 +266,6 @@ impl Drop for RunningProcess {
         if std::thread::panicking() {
             eprintln!("the process said:\n{}", self.output());
         }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Tries until there is an answer.
-#[track_caller]
-pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + DEADLINE;
-    loop {
-        if let Some(found) = attempt() {
-            return found;
-        }
-        assert!(Instant::now() < until, "not within {DEADLINE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -313,6 +308,9 @@ pub(crate) fn parse_address(line: &str) -> SocketAddr {
     after[..end.unwrap_or(after.len())].parse().expect("an address")
 }
 
+/// The header with which a receiver takes one request for each connection.
+pub(crate) const CLOSE: &str = "connection: close\r\n";
+
 /// What a webhook receiver got: one delivery.
 #[derive(Debug, Clone)]
 pub(crate) struct Delivery {
@@ -338,21 +336,22 @@ pub(crate) struct Receiver {
 impl Receiver {
     /// Starts a receiver. It accepts everything until a test sets a text to refuse.
     pub(crate) fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-        let address = listener.local_addr().expect("bound");
         let accepted: Arc<Mutex<Vec<Delivery>>> = Arc::default();
         let refuse = Arc::new(Mutex::new(Refusal { part: None, status: 422, answer: [].into() }));
         let got = Arc::clone(&accepted);
         let refused = Arc::clone(&refuse);
-        std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                let got = Arc::clone(&got);
-                let refused = Arc::clone(&refused);
-                std::thread::spawn(move || {
-                    let _ = receive(stream, &got, &refused);
-                });
+        let server = receiver::Receiver::start(move |request, connection| {
+            let id = request.header("webhook-id").to_owned();
+            let body = String::from_utf8(request.body).unwrap_or_default();
+            let Refusal { part, status, answer } = refused.lock().expect("not poisoned").clone();
+            if part.is_some_and(|part| body.contains(&part)) {
+                return connection.answer(status, CLOSE, &answer);
             }
+            got.lock().expect("not poisoned").push(Delivery { id, body });
+            connection.answer(204, CLOSE, b"")
         });
+        // Tests keep only the address, so it listens until their process ends.
+        let address = std::mem::ManuallyDrop::new(server.expect("bound")).address();
         Self { address, accepted, refuse }
     }
 
@@ -370,41 +369,4 @@ impl Receiver {
     pub(crate) fn accepted(&self) -> Vec<Delivery> {
         self.accepted.lock().expect("not poisoned").clone()
     }
-}
-
-fn receive(
-    mut stream: TcpStream,
-    accepted: &Mutex<Vec<Delivery>>,
-    refuse: &Mutex<Refusal>,
-) -> std::io::Result<()> {
-    let mut reader = BufReader::new(stream.try_clone()?);
-    let mut id = String::new();
-    let mut length = 0;
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 {
-            // Only looked whether somebody is here.
-            return Ok(());
-        }
-        if line == "\r\n" {
-            break;
-        }
-        let (name, value) = line.split_once(':').unwrap_or_default();
-        match name.to_ascii_lowercase().as_str() {
-            "webhook-id" => id = value.trim().to_owned(),
-            "content-length" => length = value.trim().parse().unwrap_or_default(),
-            _ => {}
-        }
-    }
-    let mut body = vec![0; length];
-    reader.read_exact(&mut body)?;
-    let body = String::from_utf8(body).unwrap_or_default();
-    let Refusal { part, status, answer } = refuse.lock().expect("not poisoned").clone();
-    if part.is_some_and(|part| body.contains(&part)) {
-        let head = format!("connection: close\r\ncontent-length: {}", answer.len());
-        stream.write_all(format!("HTTP/1.1 {status} Refused\r\n{head}\r\n\r\n").as_bytes())?;
-        return stream.write_all(&answer);
-    }
-    accepted.lock().expect("not poisoned").push(Delivery { id, body });
-    stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")
 }

@@ -3,154 +3,35 @@
 #[cfg(all(feature = "aws", feature = "entra"))]
 mod tokens;
 
-use std::collections::{HashMap, HashSet};
-use std::process::Command;
-use std::time::Duration;
-
-use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
-use postrider_servers::kafka::{Kafka, Tenant};
-use postrider_servers::python;
-use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
+use postrider_core::NewEvent;
+use postrider_servers::fixtures::kafka::{Isolation, Reader};
+use postrider_servers::kafka::Tenant;
+use postrider_servers::wait::DEADLINE;
 use rustix::process::Signal;
 
-use crate::harness::{Home, eventually};
+use crate::harness::{Home, build_event, eventually, save};
 
 const TOPIC: &str = "orders";
-const KEYS: usize = 10;
-/// Events of each round.
-const ROUND: usize = 1_000;
-
 const LIMIT: &str = "max.message.bytes";
 /// As brokers have it from the start.
 const USUAL_LIMIT: &str = "1048588";
-/// Prints how many records a topic has; as many lines as it has with `-`: key, id and value.
-const READ: &str = r"
-import sys
-from confluent_kafka import Consumer, TopicPartition
-brokers, topic = sys.argv[1:3]
-reader = Consumer({'bootstrap.servers': brokers, 'group.id': 'test', 'enable.auto.commit': False})
-ends = {}
-for partition in range(3):
-    place = TopicPartition(topic, partition, 0)
-    ends[partition] = reader.get_watermark_offsets(place, timeout=20)[1]
-if len(sys.argv) == 3:
-    print(sum(ends.values()))
-else:
-    reader.assign([TopicPartition(topic, partition, 0) for partition in ends])
-    left = sum(ends.values())
-    while left:
-        record = reader.poll(20)
-        if record is None:
-            sys.exit('records are missing')
-        if record.error():
-            continue
-        left -= 1
-        print(record.key().decode(), dict(record.headers())['postrider-id'].decode(),
-              record.value().decode())
-reader.close()
-";
-
-/// Runs a program with the client that the guide's consumer uses.
-fn run_python(program: &str, arguments: &[&str]) -> String {
-    let mut command = Command::new(python::find_program().expect("Python is installed"));
-    let ran = command.args(["-c", program]).args(arguments).output().expect("it is installed");
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
-    String::from_utf8(ran.stdout).expect("text")
-}
 
 /// Makes the topic with three partitions, and this limit of its records' bytes.
 fn make_topic(broker: &Tenant, limit: &str) {
     broker.admin().create_topic(&broker.name(TOPIC), 3, &[(LIMIT, limit)]).expect("created");
 }
 
-fn count(broker: &Tenant) -> usize {
-    let count = run_python(READ, &[&broker.address.to_string(), &broker.name(TOPIC)]);
-    count.trim().parse().expect("a number")
+fn count(broker: &Tenant) -> u64 {
+    let reader = Reader::new(&broker.address.to_string(), Isolation::Committed, DEADLINE);
+    reader.and_then(|reader| reader.count_messages(&broker.name(TOPIC))).expect("the topic")
 }
 
 fn event(key: &str, payload: String) -> NewEvent {
-    NewEvent::builder(
-        Key::new(key).expect("valid"),
-        Topic::new(TOPIC).expect("valid"),
-        EventType::new("OrderPlaced").expect("valid"),
-    )
-    .payload(ContentType::new("application/json").expect("valid"), payload)
-    .build()
-    .expect("valid")
-}
-
-fn append_round(home: &Home, from: usize) {
-    let numbers = from..from + ROUND;
-    let events = numbers.map(|n| event(&format!("k{}", n % KEYS), n.to_string()));
-    append(home, &events.collect::<Vec<_>>());
+    build_event(key, TOPIC, ("application/json", payload))
 }
 
 fn append(home: &Home, events: &[NewEvent]) {
-    let mut connection = Connection::open(home.path("app.db")).expect("opened");
-    connection.busy_timeout(Duration::from_secs(30)).expect("set");
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    postrider_store_sqlite::Outbox::default().append(&tx, events).expect("appended");
-    tx.commit().expect("committed");
-}
-
-/// The relay is killed in the middle, and then the broker stops for a while: no event is missing,
-/// and each key's come first in order.
-#[test]
-#[ignore = "slow, needs: kafka, python"]
-fn kills_of_the_relay_and_stops_of_the_broker_lose_nothing_and_keep_each_keys_order() {
-    let mut server = Kafka::start().expect("a broker");
-    let broker = Tenant::join(&server);
-    let brokers = broker.address.to_string();
-    let topic = broker.name(TOPIC);
-    make_topic(&broker, USUAL_LIMIT);
-    let home = Home::with_outbox();
-    home.write(
-        "postrider.toml",
-        format!(
-            "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"kafka\"\n\
-             brokers = \"{brokers}\"\ntopic = \"{topic}\"\ntimeout = \"2s\"\n\
-             librdkafka = {{ \"compression.type\" = \"zstd\" }}\n\n[admin]\nlisten = \"off\"\n"
-        ),
-    );
-    append_round(&home, 0);
-    let relay = home.start(&["run"]);
-    eventually("some arrive", || (count(&broker) > 0).then_some(()));
-    relay.send_signal(Signal::KILL);
-    assert_eq!(relay.wait_for_exit(), None);
-    append_round(&home, ROUND);
-    let relay = home.start(&["run"]);
-    eventually("more than the first arrive", || (count(&broker) > ROUND).then_some(()));
-    append_round(&home, 2 * ROUND);
-    server.stop(0).expect("stopped");
-    server.start_again().expect("started");
-    let all = 3 * ROUND;
-    let read = || {
-        let lines = run_python(READ, &[&brokers, &topic, "-"]);
-        let event = |line: &str| {
-            let mut words = line.split(' ').map(str::to_owned);
-            let mut word = || words.next().expect("three words");
-            (word(), word(), word().parse::<usize>().expect("a number"))
-        };
-        lines.lines().map(event).collect::<Vec<_>>()
-    };
-    let events = eventually("all arrive", || {
-        if count(&broker) < all {
-            return None;
-        }
-        let events = read();
-        let ids: HashSet<&String> = events.iter().map(|(_, id, _)| id).collect();
-        (ids.len() == all).then_some(events)
-    });
-    relay.send_signal(Signal::TERM);
-    assert_eq!(relay.wait_for_exit(), Some(0));
-    let mut seen = HashSet::new();
-    let mut last = HashMap::new();
-    for (key, id, number) in &events {
-        if seen.insert(id) {
-            let before = last.insert(key, *number);
-            assert!(before.is_none_or(|before: usize| before + KEYS == *number), "{key}: {number}");
-        }
-    }
+    save(&home.path("app.db"), events);
 }
 
 /// Two sinks into the broker, with a line of settings each.
@@ -180,11 +61,12 @@ fn list_dead_letters(home: &Home) -> Vec<(String, String, String)> {
 /// Nothing counts as sent while the topic is missing; what waits flows once it is made, and what
 /// was parked when it is requeued, both without a restart.
 #[test]
-#[ignore = "slow, needs: kafka, python"]
+#[ignore = "slow, needs: kafka"]
 fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
     let broker = Tenant::join_shared().expect("a broker");
     let home = Home::with_outbox();
-    let settings = [("waits", ""), ("parks", "unroutable = \"park\"")];
+    let compressed = "librdkafka = { \"compression.type\" = \"zstd\" }";
+    let settings = [("waits", compressed), ("parks", "unroutable = \"park\"")];
     home.write("postrider.toml", format_two_sinks(&broker, settings));
     let relay = home.start(&["run"]);
     append(&home, &[event("a", "1".into()), event("b", "2".into())]);
@@ -211,7 +93,7 @@ fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
 /// What is larger than the topic takes is parked with its limit; its key waits or goes on as it is
 /// set, other keys flow; and it goes, when it is asked for, once the limit was raised.
 #[test]
-#[ignore = "needs: kafka, python"]
+#[ignore = "needs: kafka"]
 fn an_oversize_event_parks_with_the_topics_limit_and_only_its_key_waits() {
     let broker = Tenant::join_shared().expect("a broker");
     make_topic(&broker, "50000");

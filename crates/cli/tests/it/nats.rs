@@ -1,136 +1,21 @@
 //! `kind = "nats"`: the binary against a real server.
 
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
-
+use async_nats::ConnectOptions;
 use async_nats::jetstream::{self, stream};
-use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
+use postrider_core::{EventType, Key, NewEvent, Topic};
+use postrider_servers::fixtures::{block_on, nats};
 use postrider_servers::nats::{Nats, Version};
-use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use rustix::process::Signal;
 
-use crate::harness::{Home, eventually};
+use crate::harness::{Home, build_event, eventually, save};
 
-const STREAM: &str = "EVENTS";
-const KEYS: usize = 10;
-/// Events of each round.
-const ROUND: usize = 1_000;
-
-/// Reads the stream, on a runtime of its own, since these tests have none.
-struct Reader {
-    runtime: tokio::runtime::Runtime,
-    url: String,
+/// Creates the stream that takes every subject under `events`.
+fn create_stream(server: &Nats) -> jetstream::Context {
+    block_on(nats::create_stream(&server.url(), ConnectOptions::new())).expect("a stream")
 }
 
-impl Reader {
-    fn new(server: &Nats) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-        let reader = Self { runtime: runtime.expect("a runtime"), url: server.url() };
-        reader.runtime.block_on(async {
-            let config = stream::Config {
-                name: STREAM.into(),
-                subjects: vec!["events.>".into()],
-                duplicate_window: Duration::from_secs(120),
-                ..stream::Config::default()
-            };
-            reader.open_context().await.create_stream(config).await.expect("a stream");
-        });
-        reader
-    }
-
-    async fn open_context(&self) -> jetstream::Context {
-        jetstream::new(async_nats::connect(&self.url).await.expect("the server answers"))
-    }
-
-    fn count(&self) -> u64 {
-        self.runtime.block_on(async {
-            let mut stream =
-                self.open_context().await.get_stream(STREAM).await.expect("the stream");
-            stream.info().await.expect("its state").state.messages
-        })
-    }
-
-    /// Key, id and number of each event, in the stream's order.
-    fn read_events(&self) -> Vec<(String, String, usize)> {
-        self.runtime.block_on(async {
-            let mut stream =
-                self.open_context().await.get_stream(STREAM).await.expect("the stream");
-            let last = stream.info().await.expect("its state").state.last_sequence;
-            let mut events = Vec::new();
-            for sequence in 1..=last {
-                let message = stream.get_raw_message(sequence).await.expect("a message");
-                let header = |name: &str| message.headers.get(name).expect(name).to_string();
-                let number = String::from_utf8(message.payload.to_vec()).expect("text");
-                let number = number.parse().expect("a number");
-                events.push((header("postrider-key"), header("Nats-Msg-Id"), number));
-            }
-            events
-        })
-    }
-}
-
-fn append(home: &Home, from: usize) {
-    let event = |n: usize| {
-        NewEvent::builder(
-            Key::new(format!("k{}", n % KEYS)).expect("valid"),
-            Topic::new("orders").expect("valid"),
-            EventType::new("OrderPlaced").expect("valid"),
-        )
-        .payload(ContentType::new("application/json").expect("valid"), n.to_string())
-        .build()
-        .expect("valid")
-    };
-    append_all(home, &(from..from + ROUND).map(event).collect::<Vec<_>>());
-}
-
-fn append_all(home: &Home, events: &[NewEvent]) {
-    let mut connection = Connection::open(home.path("app.db")).expect("opened");
-    connection.busy_timeout(Duration::from_secs(30)).expect("set");
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    postrider_store_sqlite::Outbox::default().append(&tx, events).expect("appended");
-    tx.commit().expect("committed");
-}
-
-/// The relay is killed in the middle, the server stops and comes back: each event is in the stream
-/// once, and each key's in order.
-#[test]
-#[ignore = "slow, needs: nats"]
-fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
-    let mut server = Nats::start(Version::New, "").expect("a server");
-    let reader = Reader::new(&server);
-    let home = Home::with_outbox();
-    home.write(
-        "postrider.toml",
-        format!(
-            "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"nats\"\n\
-             servers = [\"{}\"]\nsubject = \"events.{{topic}}\"\nstream = \"{STREAM}\"\n\
-             timeout = \"1s\"\n\n[admin]\nlisten = \"off\"\n",
-            server.url()
-        ),
-    );
-    append(&home, 0);
-    let relay = home.start(&["run"]);
-    eventually("some arrive", || (reader.count() > 0).then_some(()));
-    relay.send_signal(Signal::KILL);
-    assert_eq!(relay.wait_for_exit(), None);
-    append(&home, ROUND);
-    let relay = home.start(&["run"]);
-    eventually("more than the first arrive", || (reader.count() > ROUND as u64).then_some(()));
-    server.stop().expect("stopped");
-    append(&home, 2 * ROUND);
-    server.start_again().expect("started");
-    let all = 3 * ROUND;
-    eventually("all arrive", || (reader.count() >= all as u64).then_some(()));
-    relay.send_signal(Signal::TERM);
-    assert_eq!(relay.wait_for_exit(), Some(0));
-    let events = reader.read_events();
-    let ids: HashSet<&String> = events.iter().map(|(_, id, _)| id).collect();
-    assert_eq!((ids.len(), events.len()), (all, all), "missing, or more than once");
-    let mut last: HashMap<&String, usize> = HashMap::new();
-    for (key, _, number) in &events {
-        let before = last.insert(key, *number);
-        assert!(before.is_none_or(|before| before + KEYS == *number), "{key}: {number}");
-    }
+fn count(context: &jetstream::Context, stream: &str) -> u64 {
+    block_on(nats::count_messages(context, stream)).expect("the stream")
 }
 
 /// Hundreds of keys whose subject no stream takes: others flow, the log calls it no outage and does
@@ -139,7 +24,7 @@ fn kills_and_restarts_lose_nothing_and_the_stream_has_each_event_once() {
 #[ignore = "slow, needs: nats"]
 fn a_missing_stream_with_many_keys_holds_up_nobody_else_and_is_no_outage() {
     let server = Nats::start(Version::New, "").expect("a server");
-    let reader = Reader::new(&server);
+    let context = create_stream(&server);
     let home = Home::new();
     home.write(
         "postrider.toml",
@@ -160,13 +45,13 @@ fn a_missing_stream_with_many_keys_holds_up_nobody_else_and_is_no_outage() {
     let relay = home.start(&["run"]);
     let flow = |numbers: std::ops::Range<u64>| {
         for n in numbers {
-            append_all(&home, &[event(format!("good{n}"), "events.orders")]);
-            eventually("it arrives", || (reader.count() > n).then_some(()));
+            save(&home.path("app.db"), &[event(format!("good{n}"), "events.orders")]);
+            eventually("it arrives", || (count(&context, nats::STREAM) > n).then_some(()));
         }
     };
     flow(0..100);
     let lost: Vec<_> = (0..500).map(|n| event(format!("lost{n}"), "lost.orders")).collect();
-    append_all(&home, &lost);
+    save(&home.path("app.db"), &lost);
     flow(100..400);
     let log = relay.output();
     assert_eq!(
@@ -176,19 +61,17 @@ fn a_missing_stream_with_many_keys_holds_up_nobody_else_and_is_no_outage() {
     );
     let lines = log.matches("event delivery failed").count();
     assert!((1..=12).contains(&lines) && log.contains("keys_waiting="), "{lines} lines: {log}");
-    let stream = reader.runtime.block_on(async {
-        let subjects = vec!["lost.>".into()];
-        let config = stream::Config { name: "LOST".into(), subjects, ..stream::Config::default() };
-        reader.open_context().await.create_stream(config).await.expect("a stream")
-    });
-    let count = || {
-        let info = reader.runtime.block_on(stream.get_info());
-        info.expect("its state").state.messages
-    };
-    eventually("they arrive", || (count() == 500).then_some(()));
+    let subjects = vec!["lost.>".into()];
+    let config = stream::Config { name: "LOST".into(), subjects, ..stream::Config::default() };
+    block_on(context.create_stream(config)).expect("a stream");
+    eventually("they arrive", || (count(&context, "LOST") == 500).then_some(()));
     relay.send_signal(Signal::TERM);
     assert_eq!(relay.wait_for_exit(), Some(0));
-    assert_eq!((count(), reader.count()), (500, 400), "each of them once");
+    assert_eq!(
+        (count(&context, "LOST"), count(&context, nats::STREAM)),
+        (500, 400),
+        "each of them once"
+    );
 }
 
 #[test]
@@ -249,7 +132,7 @@ fn two_sinks_into_one_stream_are_refused_with_the_remedy() {
 #[ignore = "needs: nats"]
 fn a_replay_of_what_the_stream_has_says_that_it_had_it() {
     let server = Nats::start(Version::New, "").expect("a server");
-    let reader = Reader::new(&server);
+    let context = create_stream(&server);
     let home = Home::with_outbox();
     let config = |subject: &str| {
         home.write(
@@ -273,9 +156,9 @@ fn a_replay_of_what_the_stream_has_says_that_it_had_it() {
         "{again}"
     );
     assert_eq!(replay(&["--json"]).expect(0).json()["duplicates"], 2);
-    assert_eq!(reader.count(), 2);
+    assert_eq!(count(&context, nats::STREAM), 2);
     replay(&["--new-ids"]).expect(0);
-    assert_eq!(reader.count(), 4);
+    assert_eq!(count(&context, nats::STREAM), 4);
 }
 
 fn write_relay_config(home: &Home, server: &str, more: &str) {
@@ -316,18 +199,11 @@ fn a_refused_login_is_reported_as_often_as_the_relay_logs_it() {
 #[ignore = "needs: nats"]
 fn what_was_too_large_flows_once_the_servers_limit_was_raised() {
     let server = Nats::start(Version::New, "max_payload: 1KB").expect("a server");
-    let reader = Reader::new(&server);
+    let context = create_stream(&server);
     let home = Home::with_outbox();
     write_relay_config(&home, &server.url(), "");
-    let large = NewEvent::builder(
-        Key::new("a").expect("valid"),
-        Topic::new("orders").expect("valid"),
-        EventType::new("OrderPlaced").expect("valid"),
-    )
-    .payload(ContentType::new("text/plain").expect("valid"), vec![b'x'; 2_000])
-    .build()
-    .expect("valid");
-    append_all(&home, &[large]);
+    let large = build_event("a", "orders", ("text/plain", "x".repeat(2_000)));
+    save(&home.path("app.db"), &[large]);
     let relay = home.start(&["run"]);
     let letters = || home.postrider(&["dead-letters", "list", "--json"]).expect(0).json_lines();
     let found = eventually("it is parked", || Some(letters()).filter(|found| !found.is_empty()));
@@ -336,7 +212,7 @@ fn what_was_too_large_flows_once_the_servers_limit_was_raised() {
     server.reload().expect("reloaded");
     eventually("it flows", || {
         home.postrider(&["dead-letters", "requeue", "--all"]);
-        (reader.count() == 1).then_some(())
+        (count(&context, nats::STREAM) == 1).then_some(())
     });
     eventually("no letter is left", || letters().is_empty().then_some(()));
     relay.send_signal(Signal::TERM);
@@ -348,17 +224,15 @@ fn what_was_too_large_flows_once_the_servers_limit_was_raised() {
 #[ignore = "needs: nats"]
 fn a_stream_that_may_lose_events_is_warned_of_at_the_start() {
     let server = Nats::start(Version::New, "").expect("a server");
-    let reader = Reader::new(&server);
-    reader.runtime.block_on(async {
-        let config = stream::Config {
-            name: "OTHER".into(),
-            subjects: vec!["other.>".into()],
-            retention: stream::RetentionPolicy::Interest,
-            storage: stream::StorageType::Memory,
-            ..stream::Config::default()
-        };
-        reader.open_context().await.create_stream(config).await.expect("a stream");
-    });
+    let context = create_stream(&server);
+    let config = stream::Config {
+        name: "OTHER".into(),
+        subjects: vec!["other.>".into()],
+        retention: stream::RetentionPolicy::Interest,
+        storage: stream::StorageType::Memory,
+        ..stream::Config::default()
+    };
+    block_on(context.create_stream(config)).expect("a stream");
     let home = Home::with_outbox();
     write_relay_config(&home, &server.url(), "stream = \"OTHER\"");
     let relay = home.start(&["run"]);

@@ -1,136 +1,17 @@
 //! `kind = "redis"`: the binary against a real server.
 
-use std::collections::{HashMap, HashSet};
-use std::time::Duration;
-
-use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
-use postrider_servers::redis::Redis;
-use postrider_servers::redis::{Group, SENTINEL_MASTER};
-use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
-use redis::aio::MultiplexedConnection;
+use postrider_servers::fixtures::{block_on, redis};
+use postrider_servers::redis::{Group, Redis, SENTINEL_MASTER};
 use rustix::process::Signal;
 
-use crate::harness::{Home, eventually};
+use crate::harness::{Home, build_event, eventually, save};
 
-const STREAM: &str = "events:orders";
-const KEYS: usize = 10;
-/// Events of each round.
-const ROUND: usize = 1_000;
-
-/// Reads the stream, on a runtime of its own, since these tests have none.
-struct Reader {
-    runtime: tokio::runtime::Runtime,
-    client: redis::Client,
-}
-
-impl Reader {
-    fn new(server: &Redis) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-        let client = redis::Client::open(server.url()).expect("an address");
-        Self { runtime: runtime.expect("a runtime"), client }
-    }
-
-    async fn connect(&self) -> MultiplexedConnection {
-        self.client
-            .get_multiplexed_async_connection_with_config(
-                &redis::AsyncConnectionConfig::new()
-                    .set_response_timeout(Some(std::time::Duration::from_secs(60))),
-            )
-            .await
-            .expect("the server answers")
-    }
-
-    fn count(&self) -> usize {
-        self.runtime.block_on(async {
-            let mut connection = self.connect().await;
-            let mut length = redis::cmd("XLEN");
-            length.arg(STREAM).query_async(&mut connection).await.expect("a stream, or none")
-        })
-    }
-
-    /// Key, id and number of each event, in the stream's order.
-    fn read_events(&self) -> Vec<(String, String, usize)> {
-        let entries: Vec<(String, Vec<String>)> = self.runtime.block_on(async {
-            let mut connection = self.connect().await;
-            let mut range = redis::cmd("XRANGE");
-            let range = range.arg(STREAM).arg("-").arg("+");
-            range.query_async(&mut connection).await.expect("a stream")
-        });
-        let event = |(_, fields): (String, Vec<String>)| {
-            let field = |name: &str| {
-                let at = fields.iter().step_by(2).position(|field| field == name).expect(name);
-                fields[2 * at + 1].clone()
-            };
-            (field("key"), field("id"), field("payload").parse().expect("a number"))
-        };
-        entries.into_iter().map(event).collect()
-    }
-}
-
-fn append(home: &Home, from: usize) {
-    append_to(home, "orders", from..from + ROUND);
-}
-
-/// Each topic's keys are its own.
-fn append_to(home: &Home, topic: &str, numbers: std::ops::Range<usize>) {
-    let event = |n: usize| {
-        NewEvent::builder(
-            Key::new(format!("{topic}-{}", n % KEYS)).expect("valid"),
-            Topic::new(topic).expect("valid"),
-            EventType::new("OrderPlaced").expect("valid"),
-        )
-        .payload(ContentType::new("application/json").expect("valid"), n.to_string())
-        .build()
-        .expect("valid")
+/// Each topic has ten keys of its own.
+fn append_to(home: &Home, topic: &str, numbers: std::ops::Range<u64>) {
+    let event = |n: u64| {
+        build_event(&format!("{topic}-{}", n % 10), topic, ("application/json", n.to_string()))
     };
-    let events: Vec<NewEvent> = numbers.map(event).collect();
-    let mut connection = Connection::open(home.path("app.db")).expect("opened");
-    connection.busy_timeout(Duration::from_secs(30)).expect("set");
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).expect("begun");
-    postrider_store_sqlite::Outbox::default().append(&tx, &events).expect("appended");
-    tx.commit().expect("committed");
-}
-
-/// The relay is killed in the middle, and then the server: each event is in the stream once, and
-/// each key's in order.
-#[test]
-#[ignore = "needs: redis"]
-fn kills_of_relay_and_server_lose_nothing_and_the_stream_has_each_event_once() {
-    let mut server = Redis::start("").expect("a server");
-    let reader = Reader::new(&server);
-    let home = Home::with_outbox();
-    home.write(
-        "postrider.toml",
-        format!(
-            "[source]\nkind = \"sqlite\"\nurl = \"app.db\"\n\n[[sink]]\nkind = \"redis\"\n\
-             url = \"{}\"\nstream = \"events:{{topic}}\"\ntimeout = \"1s\"\n\n\
-             [admin]\nlisten = \"off\"\n",
-            server.url()
-        ),
-    );
-    append(&home, 0);
-    let relay = home.start(&["run"]);
-    eventually("some arrive", || (reader.count() > 0).then_some(()));
-    relay.send_signal(Signal::KILL);
-    assert_eq!(relay.wait_for_exit(), None);
-    append(&home, ROUND);
-    let relay = home.start(&["run"]);
-    eventually("more than the first arrive", || (reader.count() > ROUND).then_some(()));
-    append(&home, 2 * ROUND);
-    server.kill().expect("killed");
-    server.start_again().expect("started");
-    let all = 3 * ROUND;
-    eventually("all arrive", || (reader.count() >= all).then_some(()));
-    relay.send_signal(Signal::TERM);
-    assert_eq!(relay.wait_for_exit(), Some(0));
-    let events = reader.read_events();
-    let ids: HashSet<&String> = events.iter().map(|(_, id, _)| id).collect();
-    assert_eq!((ids.len(), events.len()), (all, all), "missing, or more than once");
-    let mut last: HashMap<&String, usize> = HashMap::new();
-    for (key, _, number) in &events {
-        let before = last.insert(key, *number);
-        assert!(before.is_none_or(|before| before + KEYS == *number), "{key}: {number}");
-    }
+    save(&home.path("app.db"), &Vec::from_iter(numbers.map(event)));
 }
 
 /// The server would take the one's events for repetitions of the other's, and drop them.
@@ -173,21 +54,9 @@ fn two_sinks_of_one_stream_are_refused_unless_they_are_apart() {
 #[ignore = "needs: redis"]
 fn a_missing_stream_holds_up_nobody_else_and_loses_no_event() {
     let server = Redis::start("").expect("a server");
-    let reader = Reader::new(&server);
-    let group = |stream: &str| {
-        reader.runtime.block_on(async {
-            let mut connection = reader.connect().await;
-            let mut made = redis::cmd("XGROUP");
-            made.arg("CREATE").arg(stream).arg("readers").arg("$").arg("MKSTREAM");
-            made.query_async::<()>(&mut connection).await.expect("made");
-        });
-    };
-    let length = |stream: &str| -> usize {
-        reader.runtime.block_on(async {
-            let mut connection = reader.connect().await;
-            redis::cmd("XLEN").arg(stream).query_async(&mut connection).await.expect("answered")
-        })
-    };
+    let connection = block_on(redis::connect(&server.url())).expect("it answers");
+    let group = |stream| block_on(redis::create_stream(&connection, stream)).expect("made");
+    let length = |stream| block_on(redis::count_messages(&connection, stream)).expect("answered");
     let home = Home::with_outbox();
     home.write(
         "postrider.toml",

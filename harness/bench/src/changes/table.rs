@@ -5,10 +5,11 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use postrider_servers::postgres::Database;
+use postrider_servers::wait::Wait;
 use postrider_sink_memory::MemorySink;
 use postrider_source_postgres_changes::{Envelope, PostgresChanges, SnapshotMode};
 use tokio::task::JoinSet;
@@ -89,10 +90,9 @@ impl Table {
         let sql = format!(
             "SELECT count(position) FROM postrider.checkpoint WHERE consumer = '{consumer}'"
         );
-        let give_up = Instant::now() + GIVE_UP;
+        let wait = Wait::new("the relay writes a checkpoint", GIVE_UP);
         while self.session.query_number(&sql).await? == 0 {
-            ensure!(Instant::now() < give_up, "the relay writes no checkpoint");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause_async().await?;
         }
         stop.cancel();
         Ok(tasks.join_next().await.context("run the relay")???)

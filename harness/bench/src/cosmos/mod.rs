@@ -19,7 +19,7 @@ use postrider_sink_memory::MemorySink;
 use tokio_util::sync::CancellationToken;
 
 use crate::figure::{Goal, Report, Samples};
-use crate::fixtures::{build_relay_from, build_runtime, clock, drain, per_second};
+use crate::fixtures::{build_relay_from, build_runtime, clock, drain, per_second, wait_published};
 use account::{Account, RequestCounts};
 
 /// Ranges of the container: partitions of the relay.
@@ -127,9 +127,7 @@ async fn measure_idle(report: &mut Report, smoke: bool) -> Result<()> {
     let status = relay.status();
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(relay.run(stop.clone()));
-    while status.snapshot().sinks.iter().map(|sink| sink.published).sum::<u64>() < 90 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_published(&status, 90).await?;
     // Until the pauses between two looks are as long as they get.
     tokio::time::sleep(4 * POLL.idle).await;
     account.forget()?;

@@ -4,20 +4,20 @@
 //! does (`child.rs`, `peer.rs`).
 //! Invariant: every side is watched in the same way, and it runs until it is ended.
 
-use std::fs::File;
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use postrider_servers::relay::{self, Log};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::binary::format_config;
 use super::destinations::Destination;
 use super::peer::Peer;
-use crate::fixtures::{as_f64, parse_peak_kib};
+use crate::fixtures::as_f64;
 use crate::machine::Process;
 use crate::postgres::server::BenchServer;
 use crate::wal::backlog::Backlog;
@@ -28,7 +28,6 @@ const LOOK_OFTEN: Duration = Duration::from_millis(5);
 const LOOK_SELDOM: Duration = Duration::from_millis(40);
 /// The longest time without a new message.
 pub(super) const GIVE_UP: Duration = Duration::from_secs(180);
-const LOG: &str = "log";
 
 /// Who relays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +128,7 @@ impl Comparison<'_> {
         // Without this the binary starts itself again to set it, and so escapes Valgrind.
         command.env("COSMOS_DISABLE_IMDS", "1");
         let mut running = RelayProcess::spawn(side, command)?;
-        let mut input = running.process.stdin.take().context("open the relay's input")?;
+        let mut input = running.process.child().stdin.take().context("open the relay's input")?;
         input.write_all(format_config(&database, slot, self.place, name)?.as_bytes())?;
         Ok(running)
     }
@@ -146,8 +145,8 @@ pub(crate) struct Progress {
 /// A side at work. It is killed with this value.
 pub(crate) struct RelayProcess {
     side: Candidate,
-    process: Child,
-    folder: TempDir,
+    process: relay::RelayProcess,
+    _folder: TempDir,
 }
 
 impl RelayProcess {
@@ -157,12 +156,9 @@ impl RelayProcess {
         if matches!(side, Candidate::Peer(_)) {
             command.current_dir(folder.path());
         }
-        let log = File::create(folder.path().join(LOG))?;
-        command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
-        let process = command
-            .spawn()
-            .with_context(|| format!("start {}", command.get_program().display()))?;
-        Ok(Self { side, process, folder })
+        let log = folder.path().join("log");
+        let process = relay::RelayProcess::spawn(command.stdin(Stdio::piped()), Log::Both(&log))?;
+        Ok(Self { side, process, _folder: folder })
     }
 
     /// Waits until the stream holds so many messages. Returns every look, the first at zero.
@@ -180,12 +176,13 @@ impl RelayProcess {
             tokio::time::sleep(if is_midway { LOOK_SELDOM } else { LOOK_OFTEN }).await;
             let messages = place.count_messages(name).await?;
             let at = Instant::now();
-            let process = Process::read(&self.locate_in_proc())?;
+            let process = Process::find(self.process.process_id())?;
             if messages > last.messages {
                 give_up = at + GIVE_UP;
             }
             if process.has_ended || at > give_up {
-                bail!("it stopped after {messages} of {events} events:\n{}", self.read_log());
+                let log = self.process.read_log()?;
+                bail!("it stopped after {messages} of {events} events:\n{log}");
             }
             last = Progress { at, messages, cpu: process.cpu() };
             looks.push(last);
@@ -194,8 +191,7 @@ impl RelayProcess {
     }
 
     pub(crate) fn read_peak_mib(&self) -> Result<f64> {
-        let status = std::fs::read_to_string(self.locate_in_proc().join("status"))?;
-        Ok(as_f64(parse_peak_kib(&status)?) / 1_024.0)
+        Ok(as_f64(self.process.read_peak_kib()?) / 1_024.0)
     }
 
     /// Stops Postrider in order, so that its lease is free. A rival is killed.
@@ -204,28 +200,12 @@ impl RelayProcess {
             return Ok(());
         }
         // The library's relay ends with its input. A binary has read its configuration from there.
-        if self.process.stdin.take().is_none() {
-            kill_process(Pid::from_child(&self.process), Signal::TERM)?;
+        if self.process.child().stdin.take().is_none() {
+            self.process.send_signal(Signal::TERM)?;
         }
-        let status = tokio::task::block_in_place(|| self.process.wait())?;
-        eprint!("{}", self.read_log());
+        let status = tokio::task::block_in_place(|| self.process.child().wait())?;
+        eprint!("{}", self.process.read_log()?);
         ensure!(status.success(), "the relay ended with {status}");
         Ok(())
-    }
-
-    fn locate_in_proc(&self) -> PathBuf {
-        format!("/proc/{}", self.process.id()).into()
-    }
-
-    fn read_log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join(LOG)).unwrap_or_default()
-    }
-}
-
-impl Drop for RelayProcess {
-    fn drop(&mut self) {
-        // It fails only if the process has ended.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -69,7 +69,7 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
     build_runtime()?.block_on(async {
         eprintln!("creating {members} databases …");
         let server = FleetServer::launch(args.postgres.into(), members).await?;
-        let receiver = Receiver::start().await?;
+        let receiver = Receiver::start()?;
         let source_settings = args.source_setting.join("\n");
         let site = Site { server, receiver, binary, source_settings, members, size };
         start_first(report, &site).await?;

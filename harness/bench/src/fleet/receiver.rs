@@ -2,16 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use axum::extract::{Request, State};
-use axum::http::StatusCode;
-use futures_util::StreamExt;
+use anyhow::{Context, Result};
+use postrider_servers::receiver::{self, Connection, Request};
+use postrider_servers::wait::Wait;
 use postrider_sink_webhook::WEBHOOK_ID_HEADER;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::postgres::paced::Latencies;
@@ -32,7 +29,8 @@ pub(super) enum Failure {
 #[derive(Default)]
 struct Shared {
     arrivals: Mutex<HashMap<Uuid, Instant>>,
-    failure: watch::Sender<Option<Failure>>,
+    failure: Mutex<Option<Failure>>,
+    failure_changed: Condvar,
 }
 
 impl Shared {
@@ -44,52 +42,54 @@ impl Shared {
 pub(super) struct Receiver {
     pub address: SocketAddr,
     shared: Arc<Shared>,
-    _server: JoinSet<std::io::Result<()>>,
+    _server: receiver::Receiver,
 }
 
 impl Receiver {
-    pub(super) async fn start() -> Result<Self> {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?;
+    pub(super) fn start() -> Result<Self> {
         let shared = Arc::<Shared>::default();
-        let router = axum::Router::new().fallback(answer).with_state(Arc::clone(&shared));
-        let mut server = JoinSet::new();
-        server.spawn(axum::serve(listener, router).into_future());
-        Ok(Self { address, shared, _server: server })
+        let served = Arc::clone(&shared);
+        let server = receiver::Receiver::start(move |request, to| answer(&served, &request, to))?;
+        Ok(Self { address: server.address(), shared, _server: server })
     }
 
     pub(super) fn set_failure(&self, failure: Option<Failure>) {
-        self.shared.failure.send_replace(failure);
+        *self.shared.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        self.shared.failure_changed.notify_all();
     }
 
     /// Waits until all of these events have arrived.
     pub(super) async fn collect_latencies(&self, events: &[Appended]) -> Result<Latencies> {
-        let begun = Instant::now();
+        let wait = Wait::new("all events arrive", PATIENCE).every(Duration::from_millis(10));
         let mut waits = Vec::new();
         while let Some((id, committed)) = events.get(waits.len()) {
             let arrival = self.shared.lock_arrivals().get(id).copied();
             waits.extend(arrival.map(|at| at.saturating_duration_since(*committed)));
             if arrival.is_none() {
-                ensure!(begun.elapsed() < PATIENCE, "event {id} did not arrive in {PATIENCE:?}");
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                wait.pause_async().await.with_context(|| format!("event {id} is missing"))?;
             }
         }
         Ok(Latencies::new(waits))
     }
 }
 
-async fn answer(State(shared): State<Arc<Shared>>, request: Request) -> StatusCode {
-    let (head, body) = request.into_parts();
-    let mut chunks = body.into_data_stream();
-    while let Some(Ok(_)) = chunks.next().await {}
-    let member = head.uri.path().strip_prefix("/m").and_then(|number| number.parse::<u32>().ok());
-    let id = head.headers.get(WEBHOOK_ID_HEADER).map(|id| Uuid::try_parse_ascii(id.as_bytes()));
-    let Some((member, Ok(id))) = member.zip(id) else { return StatusCode::BAD_REQUEST };
-    let mut failure = shared.failure.subscribe();
-    let _ = failure.wait_for(|now| *now != Some(Failure::Hangs(member))).await;
-    if *failure.borrow() == Some(Failure::Refuses(member)) {
-        return StatusCode::SERVICE_UNAVAILABLE;
+fn answer(shared: &Shared, request: &Request, connection: &Connection) -> std::io::Result<()> {
+    let member = request.target.strip_prefix("/m").and_then(|number| number.parse::<u32>().ok());
+    let id = Uuid::try_parse(request.header(WEBHOOK_ID_HEADER)).ok();
+    let Some((member, id)) = member.zip(id) else { return connection.answer(400, "", b"") };
+    let mut failure = shared.failure.lock().unwrap_or_else(PoisonError::into_inner);
+    while *failure == Some(Failure::Hangs(member)) {
+        failure = shared.failure_changed.wait(failure).unwrap_or_else(PoisonError::into_inner);
+        // A request that the relay has given up meanwhile has not arrived.
+        if connection.is_closed()? {
+            return Ok(());
+        }
+    }
+    let is_refused = *failure == Some(Failure::Refuses(member));
+    drop(failure);
+    if is_refused {
+        return connection.answer(503, "", b"");
     }
     shared.lock_arrivals().entry(id).or_insert_with(Instant::now);
-    StatusCode::NO_CONTENT
+    connection.answer(204, "", b"")
 }

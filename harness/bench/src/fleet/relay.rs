@@ -1,24 +1,26 @@
 //! One process of the real binary. It is killed with its value, or with this process.
 
-use std::fs::File;
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Result, ensure};
+use postrider_servers::relay::{self, Log, create_child_command, read_proc_kib};
+use postrider_servers::wait::Wait;
+use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::fixtures::as_f64;
 use crate::machine::Process;
 
 /// For the first start of hundreds of members on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 pub(super) struct RelayProcess {
-    child: Child,
+    process: relay::RelayProcess,
     admin: SocketAddr,
-    folder: TempDir,
+    _folder: TempDir,
 }
 
 impl RelayProcess {
@@ -28,11 +30,11 @@ impl RelayProcess {
         let admin = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let file = folder.path().join("postrider.toml");
         std::fs::write(&file, format!("{config}[admin]\nlisten = '{admin}'\n"))?;
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--"]).arg(binary).args(["run", "--config"]).arg(file);
-        command.stdin(Stdio::null()).stdout(Stdio::null());
-        let child = command.stderr(File::create(folder.path().join("log"))?).spawn();
-        Ok(Self { child: child.context("start a relay")?, admin, folder })
+        let mut command = create_child_command(binary);
+        command.args(["run", "--config"]).arg(file).stdin(Stdio::null()).stdout(Stdio::null());
+        let log = folder.path().join("log");
+        let process = relay::RelayProcess::spawn(&mut command, Log::Stderr(&log))?;
+        Ok(Self { process, admin, _folder: folder })
     }
 
     pub(super) async fn wait_until_asleep(&mut self, members: u32) -> Result<()> {
@@ -43,7 +45,7 @@ impl RelayProcess {
     pub(super) async fn wait_for_gauge(&mut self, series: &str, least: u32) -> Result<()> {
         let http = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(PATIENCE);
         let http = http.build()?;
-        let begun = Instant::now();
+        let wait = Wait::new(series, PATIENCE).every(Duration::from_millis(200));
         loop {
             if let Ok(answer) = http.get(format!("http://{}/metrics", self.admin)).send().await {
                 let text = answer.error_for_status()?.text().await?;
@@ -52,43 +54,29 @@ impl RelayProcess {
                     return Ok(());
                 }
             }
-            let can_wait = self.child.try_wait()?.is_none() && begun.elapsed() < PATIENCE;
+            let can_wait = self.process.try_wait()?.is_none() && wait.pause_async().await.is_ok();
             ensure!(can_wait, "{series} did not reach {least}:\n{}", self.read_log());
-            tokio::time::sleep(Duration::from_millis(200)).await;
         }
-    }
-
-    fn locate_in_proc(&self) -> PathBuf {
-        format!("/proc/{}", self.child.id()).into()
     }
 
     /// Reads a size from one of its files in `/proc`.
     pub(super) fn read_mib(&self, file: &str, field: &str) -> Result<f64> {
-        let text = std::fs::read_to_string(self.locate_in_proc().join(file))?;
-        let kib = text.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
-        Ok(kib.with_context(|| format!("find {field} in {file}"))?.trim().parse::<f64>()? / 1024.0)
+        Ok(as_f64(read_proc_kib(self.process.process_id(), file, field)?) / 1024.0)
     }
 
     pub(super) fn read_cpu(&self) -> Result<Duration> {
-        Ok(Process::read(&self.locate_in_proc())?.cpu())
+        Ok(Process::find(self.process.process_id())?.cpu())
     }
 
     pub(super) fn read_log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        self.process.read_log().unwrap_or_default()
     }
 
     /// Stops it in order, so that the next relay finds the leases free.
     pub(super) fn stop(mut self) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        let status = self.child.wait()?;
+        self.process.send_signal(Signal::TERM)?;
+        let status = self.process.child().wait()?;
         ensure!(status.success(), "the relay ended with {status}:\n{}", self.read_log());
         Ok(())
-    }
-}
-
-impl Drop for RelayProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

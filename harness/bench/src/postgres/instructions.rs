@@ -8,10 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_servers::postgres::{Database, Options, Server, Shutdown, Version};
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -126,11 +127,10 @@ impl CallgrindServer {
         command.current_dir(&data).uid(owner.uid()).gid(owner.gid()).stderr(Stdio::null());
         let process = command.spawn().context("start valgrind")?;
         let mut counter = Self { process, data, url: database.url() };
-        let give_up = Instant::now() + START_WITHIN;
+        let wait = Wait::new("PostgreSQL answers", START_WITHIN).every(Duration::from_millis(500));
         while Session::open(database).await.is_err() {
-            let runs = counter.process.try_wait()?.is_none();
-            ensure!(runs && Instant::now() < give_up, "PostgreSQL did not start under valgrind");
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            ensure!(counter.process.try_wait()?.is_none(), "PostgreSQL has ended under valgrind");
+            wait.pause_async().await?;
         }
         Ok(counter)
     }

@@ -9,11 +9,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use async_trait::async_trait;
 use postrider_core::{Capabilities, Chain, EventId, Outcome, Publish, Result as CoreResult, Sink};
 use postrider_relay::{Relay, RelayStatus};
 use postrider_servers::postgres::Database;
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::PostgresStore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -95,11 +96,9 @@ impl RunningRelay {
 
     /// Waits until `id` is confirmed.
     pub(crate) async fn wait_for_confirmation(&self, id: EventId) -> Result<()> {
-        let give_up = Instant::now() + GIVE_UP;
+        let wait = Wait::new("an event is confirmed", GIVE_UP).every(Duration::from_millis(5));
         while !self.sink.lock_confirmed().contains_key(&id) {
-            let late = Instant::now() >= give_up;
-            ensure!(!late, "an event was not confirmed: {:?}", self.status.snapshot());
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            wait.pause_async().await.with_context(|| format!("{:?}", self.status.snapshot()))?;
         }
         Ok(())
     }

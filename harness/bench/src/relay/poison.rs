@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use postrider_core::{
     Capabilities, Chain, Error, EventId, Outcome, Publish, Result as CoreResult, Sink,
 };
+use postrider_servers::wait::Wait;
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use tokio_util::sync::CancellationToken;
 
@@ -107,10 +108,10 @@ fn measure_p99(poisoned: bool, seconds: u64) -> Result<f64> {
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(relay.run(stop.clone()));
         let committed = append_at_rate(&store, seconds).await?;
-        let give_up = Instant::now() + Duration::from_secs(30);
+        let wait = Wait::new("everything is confirmed", Duration::from_secs(30))
+            .every(Duration::from_millis(5));
         while confirmed.lock().unwrap_or_else(PoisonError::into_inner).len() < committed.len() {
-            anyhow::ensure!(Instant::now() < give_up, "not everything was confirmed");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            wait.pause_async().await?;
         }
         stop.cancel();
         while let Some(ended) = tasks.join_next().await {

@@ -5,7 +5,7 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
@@ -13,11 +13,12 @@ use postrider_core::PollInterval;
 use postrider_http::ServerOptions;
 use postrider_serve::{FeedServer, ReaderConfig, ServeConfig};
 use postrider_servers::postgres::Database;
+use postrider_servers::relay::{Log, RelayProcess};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
-use crate::fixtures::{build_runtime, clock, parse_peak_kib};
+use crate::fixtures::{as_f64, build_runtime, clock};
 
 /// The token of the measured readers, and that of the slow ones.
 pub(super) const TOKENS: [&str; 2] =
@@ -54,7 +55,7 @@ pub(crate) fn serve_until_input_ends(url: &str) -> Result<()> {
 
 /// A running server. It ends with this value.
 pub(super) struct Server {
-    child: Child,
+    process: RelayProcess,
     pub(super) address: SocketAddr,
 }
 
@@ -63,22 +64,14 @@ impl Server {
     pub(super) fn start(database: &Database) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["feed-server", &database.url()]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().context("start the server")?;
+        let mut process = RelayProcess::spawn(&mut command, Log::Off)?;
         let mut line = String::new();
-        BufReader::new(child.stdout.take().context("read the server's output")?)
+        BufReader::new(process.child().stdout.take().context("read the server's output")?)
             .read_line(&mut line)?;
-        Ok(Self { child, address: line.trim().parse().context("read the server's address")? })
+        Ok(Self { process, address: line.trim().parse().context("read the server's address")? })
     }
 
     pub(super) fn read_peak_mib(&self) -> Result<f64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        Ok(f64::from(u32::try_from(parse_peak_kib(&status)?)?) / 1_024.0)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It has ended already if this fails.
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        Ok(as_f64(self.process.read_peak_kib()?) / 1_024.0)
     }
 }

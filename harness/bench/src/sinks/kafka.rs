@@ -8,17 +8,18 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use postrider_core::{Event, Sink, Timestamp};
 use postrider_encoding::format_rfc3339;
+use postrider_servers::fixtures::kafka::{Isolation, Reader};
 use postrider_servers::kafka::{Kafka, KafkaProxy, Options};
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::KafkaConfig;
 use rdkafka::ClientConfig;
 use rdkafka::client::ClientContext;
-use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
@@ -43,14 +44,6 @@ pub(super) fn start(setting: StorageMode) -> Result<Box<dyn Broker>> {
     let server = Kafka::launch(&Options { nodes, benchmark: true, ..Options::default() })?;
     let way = KafkaProxy::start(&server.addresses())?;
     Ok(Box::new(KafkaBroker { server, way }))
-}
-
-impl KafkaBroker {
-    fn client_config(&self) -> ClientConfig {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", self.server.address().to_string());
-        config
-    }
 }
 
 /// Counts confirmations.
@@ -92,7 +85,8 @@ impl Broker for KafkaBroker {
     }
 
     async fn send(&self, name: &str, events: &[Event]) -> Result<Cost> {
-        let mut config = self.client_config();
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", self.server.address().to_string());
         config.set("enable.idempotence", "true").set("partitioner", "murmur2_random");
         let producer: ThreadedProducer<Counter> = config.create_with_context(Counter::default())?;
         // Connected before the time begins. Only the second answer gets it a producer id at once.
@@ -116,28 +110,18 @@ impl Broker for KafkaBroker {
                 }
             }
             // `flush` would notice the last confirmation up to 100 ms late.
-            let give_up = Instant::now() + PATIENCE;
             let confirmed = || producer.context().confirmed.load(Ordering::Relaxed);
-            while confirmed() < events.len() as u64 {
-                ensure!(Instant::now() < give_up, "{} records were confirmed", confirmed());
-                std::thread::sleep(QUEUE_POLL);
-            }
-            Ok(())
+            let wait = Wait::new("all records are confirmed", PATIENCE).every(QUEUE_POLL);
+            wait.until(|| anyhow::Ok(confirmed() >= events.len() as u64))
         };
         measure_cost(async { tokio::task::spawn_blocking(work).await.context("send")? }).await
     }
 
     async fn end(&self, name: &str) -> Result<u64> {
-        let mut config = self.client_config();
+        let brokers = self.server.address().to_string();
         let topic = name.to_owned();
-        let config = config.set("group.id", "count").clone();
         let counted = tokio::task::spawn_blocking(move || {
-            let reader: BaseConsumer = config.create()?;
-            (0..PARTITIONS).try_fold(0, |sum, partition| {
-                let (first, end) = reader.fetch_watermarks(&topic, partition, PATIENCE)?;
-                let held = u64::try_from(end - first)?;
-                anyhow::Ok(sum + held)
-            })
+            Reader::new(&brokers, Isolation::Committed, PATIENCE)?.count_messages(&topic)
         });
         let held = counted.await.context("count")??;
         self.server.admin().delete_topic(name)?;

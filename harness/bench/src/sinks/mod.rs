@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use postrider_core::{Event, EventId};
-use postrider_servers::kafka::is_stand_in;
 use postrider_servers::proxy::Proxy;
 use postrider_store_memory::MemoryStore;
 use uuid::Uuid;
@@ -89,8 +88,8 @@ pub(crate) fn run(report: &mut Report, runs: usize, smoke: bool) -> Result<()> {
         if !report.begin_if_selected(&figure) {
             continue;
         }
-        if [KAFKA_DURABLE, SQS_FIFO].contains(&name) && (smoke || is_stand_in()) {
-            eprintln!("skipping {name}: it needs Java and a run without --smoke");
+        if [KAFKA_DURABLE, SQS_FIFO].contains(&name) && smoke {
+            eprintln!("skipping {name}: it needs a run without --smoke");
             continue;
         }
         // It outlives the report: what a killed server has used would count as foreign work.

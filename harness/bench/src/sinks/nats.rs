@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use async_nats::HeaderMap;
-use async_nats::jetstream::{self, stream};
+use async_nats::jetstream::stream;
 use async_trait::async_trait;
 use bytes::Bytes;
 use postrider_core::{Event, Secret, Sink};
+use postrider_servers::fixtures::nats::{connect, count_messages};
 use postrider_servers::nats::{Nats, Version};
 use postrider_sink_nats::NatsConfig;
 
@@ -33,12 +34,6 @@ pub(super) fn start(setting: StorageMode) -> Result<Box<dyn Broker>> {
     Ok(Box::new(JetStream { server, storage }))
 }
 
-impl JetStream {
-    async fn open_context(&self) -> Result<jetstream::Context> {
-        Ok(jetstream::new(async_nats::connect(self.server.url()).await?))
-    }
-}
-
 #[async_trait]
 impl Broker for JetStream {
     fn address(&self) -> Option<SocketAddr> {
@@ -52,7 +47,8 @@ impl Broker for JetStream {
             storage: self.storage,
             ..stream::Config::default()
         };
-        self.open_context().await?.create_stream(config).await.context("make a stream").map(drop)
+        let context = connect(&self.server.url()).await?;
+        context.create_stream(config).await.context("make a stream").map(drop)
     }
 
     fn build_sink(&self, name: &str, proxy: Option<u16>) -> Result<Arc<dyn Sink>> {
@@ -64,7 +60,7 @@ impl Broker for JetStream {
     }
 
     async fn send(&self, name: &str, events: &[Event]) -> Result<Cost> {
-        let context = self.open_context().await?;
+        let context = connect(&self.server.url()).await?;
         let messages: Vec<(HeaderMap, Bytes)> = events
             .iter()
             .map(|event| (build_headers(event, name), event.payload().clone()))
@@ -90,8 +86,8 @@ impl Broker for JetStream {
     }
 
     async fn end(&self, name: &str) -> Result<u64> {
-        let context = self.open_context().await?;
-        let held = context.get_stream(name).await?.cached_info().state.messages;
+        let context = connect(&self.server.url()).await?;
+        let held = count_messages(&context, name).await?;
         context.delete_stream(name).await?;
         Ok(held)
     }

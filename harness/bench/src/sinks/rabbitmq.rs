@@ -11,12 +11,11 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
-use lapin::options::{
-    BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions, QueueDeleteOptions,
-};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Confirmation};
 use postrider_core::{Event, Secret, Sink};
+use postrider_servers::fixtures::rabbitmq::Client;
 use postrider_servers::rabbitmq::RabbitMq;
 use postrider_sink_rabbitmq::RabbitMqConfig;
 
@@ -32,15 +31,6 @@ pub(super) fn start(setting: StorageMode) -> Result<Box<dyn Broker>> {
     Ok(Box::new(RabbitMqBroker { server, durable: setting == StorageMode::Durable }))
 }
 
-impl RabbitMqBroker {
-    async fn open_channel(&self) -> Result<(Connection, Channel)> {
-        let url = format!("{}/%2f?frame_max=131072", self.server.url());
-        let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
-        let channel = connection.create_channel().await?;
-        Ok((connection, channel))
-    }
-}
-
 #[async_trait]
 impl Broker for RabbitMqBroker {
     fn address(&self) -> Option<SocketAddr> {
@@ -48,9 +38,9 @@ impl Broker for RabbitMqBroker {
     }
 
     async fn make(&self, name: &str) -> Result<()> {
-        let (_connection, channel) = self.open_channel().await?;
+        let client = Client::connect(&self.server.url()).await?;
         let options = QueueDeclareOptions { durable: self.durable, ..Default::default() };
-        channel.queue_declare(name.into(), options, FieldTable::default()).await?;
+        client.channel.queue_declare(name.into(), options, FieldTable::default()).await?;
         Ok(())
     }
 
@@ -62,7 +52,8 @@ impl Broker for RabbitMqBroker {
     }
 
     async fn send(&self, name: &str, events: &[Event]) -> Result<Cost> {
-        let (_connection, channel) = self.open_channel().await?;
+        let client = Client::connect(&self.server.url()).await?;
+        let channel = &client.channel;
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
         let messages: Vec<(BasicProperties, Bytes)> =
             events.iter().map(|event| (build_properties(event), event.payload().clone())).collect();
@@ -88,9 +79,7 @@ impl Broker for RabbitMqBroker {
     }
 
     async fn end(&self, name: &str) -> Result<u64> {
-        let (_connection, channel) = self.open_channel().await?;
-        let held = channel.queue_delete(name.into(), QueueDeleteOptions::default()).await?;
-        Ok(held.into())
+        Ok(Client::connect(&self.server.url()).await?.delete_queue(name).await?)
     }
 
     fn find_alarm(&self) -> Option<String> {

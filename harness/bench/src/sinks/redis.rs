@@ -12,10 +12,10 @@ use anyhow::Result;
 use async_trait::async_trait;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use postrider_core::{Event, Secret, Sink};
+use postrider_servers::fixtures::redis::{connect, count_messages};
 use postrider_servers::redis::Redis;
 use postrider_sink_redis::RedisConfig;
-use redis::aio::MultiplexedConnection;
-use redis::{Client, Pipeline, Script, cmd, pipe};
+use redis::{Pipeline, Script, cmd, pipe};
 
 use super::broker::{Broker, Cost, PIPELINED, StorageMode, measure_cost};
 
@@ -49,18 +49,6 @@ fn start_server(setting: StorageMode, bare: bool) -> Result<Box<dyn Broker>> {
     Ok(Box::new(RedisBroker { server: Redis::start(settings)?, bare }))
 }
 
-impl RedisBroker {
-    async fn connect(&self) -> Result<MultiplexedConnection> {
-        let client = Client::open(self.server.url())?;
-        Ok(client
-            .get_multiplexed_async_connection_with_config(
-                &redis::AsyncConnectionConfig::new()
-                    .set_response_timeout(Some(std::time::Duration::from_secs(60))),
-            )
-            .await?)
-    }
-}
-
 #[async_trait]
 impl Broker for RedisBroker {
     fn address(&self) -> Option<SocketAddr> {
@@ -80,7 +68,7 @@ impl Broker for RedisBroker {
     }
 
     async fn send(&self, name: &str, events: &[Event]) -> Result<Cost> {
-        let mut connection = self.connect().await?;
+        let mut connection = connect(&self.server.url()).await?;
         let script = Script::new(SCRIPT);
         cmd("SCRIPT").arg("LOAD").arg(SCRIPT).exec_async(&mut connection).await?;
         let add = |pipeline: &mut Pipeline, event: &Event| {
@@ -113,8 +101,8 @@ impl Broker for RedisBroker {
     }
 
     async fn end(&self, name: &str) -> Result<u64> {
-        let mut connection = self.connect().await?;
-        let held = cmd("XLEN").arg(name).query_async(&mut connection).await?;
+        let mut connection = connect(&self.server.url()).await?;
+        let held = count_messages(&connection, name).await?;
         // With what the script remembers of it.
         cmd("FLUSHALL").exec_async(&mut connection).await?;
         Ok(held)

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use postrider_servers::postgres::Database;
+use postrider_servers::wait::Wait;
 use postrider_sink_memory::MemorySink;
 use postrider_source_postgres_wal::WalConsumer;
 use tokio::task::JoinSet;
@@ -139,10 +140,9 @@ impl Backlog {
         let sql = format!(
             "SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"
         );
-        let give_up = Instant::now() + GIVE_UP;
+        let wait = Wait::new("nobody reads the slot", GIVE_UP).every(Duration::from_millis(5));
         while self.session.query_number(&sql).await? > 0 {
-            ensure!(Instant::now() < give_up, "slot {slot} is still read");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            wait.pause_async().await?;
         }
         self.session
             .run(&format!(
@@ -225,15 +225,14 @@ async fn begin(url: &str, slot: &str) -> Result<()> {
     let mut tasks = JoinSet::new();
     let relay = child::build_relay(&wal, Arc::new(MemorySink::counting(clock())))?;
     tasks.spawn(relay.run(stop.clone()));
-    let give_up = Instant::now() + GIVE_UP;
+    let wait = Wait::new("the relay reads the log", GIVE_UP);
     loop {
         let report = wal.report().await?;
         let own = |one: &&WalConsumer| one.consumer.as_str() == CONSUMER;
         if report.consumers.iter().find(own).is_some_and(|own| !own.catches_up) {
             break;
         }
-        ensure!(Instant::now() < give_up, "the relay does not come into the log");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await?;
     }
     stop.cancel();
     while let Some(ended) = tasks.join_next().await {

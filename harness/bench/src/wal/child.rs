@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use postrider_relay::{Relay, RelayStatus};
+use postrider_servers::wait::Wait;
 use postrider_sink_memory::MemorySink;
 use postrider_source_postgres_wal::{PostgresWal, WalConfig};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
@@ -116,10 +117,9 @@ async fn wait_until_published(
     events: u64,
     look_every: Duration,
 ) -> Result<()> {
-    let give_up = Instant::now() + Duration::from_secs(1_800);
+    let wait = Wait::new("the backlog is drained", Duration::from_secs(1_800)).every(look_every);
     while count_published(status) < events {
-        ensure!(Instant::now() < give_up, "not drained within half an hour");
-        tokio::time::sleep(look_every).await;
+        wait.pause_async().await?;
     }
     Ok(())
 }

@@ -7,16 +7,17 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use postrider_servers::postgres::{Options, Server};
+use postrider_servers::wait::Wait;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-use super::plan::{LARGE_ROWS, PATIENCE, POLL_INTERVAL, Plan, Step, WorkloadSize};
+use super::plan::{LARGE_ROWS, PATIENCE, Plan, Step, WorkloadSize};
 use super::stream::{FENCE, ReceivedState, Stream};
 use super::writers::{Progress, Session, WRITERS, Writer, is_expected};
 use crate::cluster::SLOT;
@@ -123,12 +124,10 @@ impl Deployment {
 
     /// Runs SQL, again after a deadlock. Returns the first column of all rows.
     pub(super) async fn run_sql(&self, sql: &str) -> Result<Vec<String>> {
-        let begun = Instant::now();
+        let wait = Wait::new("the SQL runs", PATIENCE);
         loop {
             match async { Session::open(&self.url()).await?.run(sql).await }.await {
-                Err(error) if is_expected(&error) && begun.elapsed() < PATIENCE => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
+                Err(error) if is_expected(&error) && wait.pause_async().await.is_ok() => {}
                 result => return result.with_context(|| format!("run {sql:.80}")),
             }
         }
@@ -160,7 +159,7 @@ impl Deployment {
 
     pub(super) async fn stop_writers(&mut self) -> Result<()> {
         self.progress.is_over.store(true, Ordering::Relaxed);
-        self.wait_for("the writers' end", |deployment| deployment.writers.is_empty()).await
+        self.wait_for("the writers end", |deployment| deployment.writers.is_empty()).await
     }
 
     /// Starts a relay, and waits until it has connected.
@@ -169,7 +168,7 @@ impl Deployment {
         let command = build_command(&self.binary, &self.folder.join(CONFIG_FILE), "run");
         self.relay = Some(Relay::spawn(command, &self.folder, self.starts)?);
         let listens = |relay: &Relay| relay.can_handle_signals().unwrap_or_default();
-        self.wait_for("the relay's start", |deployment| {
+        self.wait_for("the relay has started", |deployment| {
             deployment.relay.as_ref().is_some_and(listens)
         })
         .await
@@ -179,9 +178,8 @@ impl Deployment {
     pub(super) fn end_relay(&mut self, signal: Signal) -> Result<()> {
         self.check_health()?;
         let mut relay = self.relay.take().context("no relay runs")?;
-        self.peak_kib = self.peak_kib.max(relay.read_peak_memory_kib()?);
-        relay.send_signal(signal)?;
-        if signal == Signal::TERM { relay.finish(PATIENCE) } else { relay.kill() }
+        self.peak_kib = self.peak_kib.max(relay.read_peak_kib()?);
+        if signal == Signal::TERM { relay.stop(PATIENCE) } else { Ok(relay.kill()?) }
     }
 
     async fn restart_relay(&mut self, signal: Signal) -> Result<()> {
@@ -190,7 +188,9 @@ impl Deployment {
     }
 
     fn check_health(&mut self) -> Result<()> {
-        if let Some(status) = self.relay.as_mut().map(Relay::try_wait).transpose()?.flatten() {
+        if let Some(status) =
+            self.relay.as_mut().map(|relay| relay.try_wait()).transpose()?.flatten()
+        {
             bail!("relay {} ended with {status}", self.starts);
         }
         while let Some(ended) = self.writers.try_join_next().or(self.reader.try_join_next()) {
@@ -205,16 +205,15 @@ impl Deployment {
         what: &str,
         is_done: impl Fn(&Self) -> bool,
     ) -> Result<()> {
-        let begun = Instant::now();
-        let mut last_event = (0, begun);
+        let wait = Wait::new(what, PATIENCE * 5);
+        let mut last_event = (0, Instant::now());
         while !is_done(self) {
             let events = self.read(|received| received.events);
             if events > last_event.0 {
                 last_event = (events, Instant::now());
             }
-            let has_hope = last_event.1.elapsed() < PATIENCE && begun.elapsed() < PATIENCE * 5;
-            ensure!(has_hope, "waited in vain for {what}");
-            tokio::time::sleep(POLL_INTERVAL).await;
+            ensure!(last_event.1.elapsed() < PATIENCE, "waited in vain until {what}");
+            wait.pause_async().await?;
             self.check_health()?;
         }
         Ok(())
@@ -228,7 +227,7 @@ impl Deployment {
     pub(super) async fn wait_for_flow(&mut self) -> Result<()> {
         let version = self.read_newest_version().await?;
         let has_arrived = |received: &ReceivedState| received.history.highest_version > version;
-        self.wait_for("a new change", |deployment| deployment.read(has_arrived)).await
+        self.wait_for("a new change arrives", |deployment| deployment.read(has_arrived)).await
     }
 
     async fn read_newest_version(&self) -> Result<i64> {
@@ -239,7 +238,7 @@ impl Deployment {
     pub(super) async fn pass_fence(&mut self) -> Result<()> {
         let fences = self.read(|received| received.fences);
         self.run_sql(&format!("TRUNCATE {FENCE}")).await?;
-        self.wait_for("a truncate", |deployment| {
+        self.wait_for("a truncate arrives", |deployment| {
             deployment.read(|received| received.fences > fences)
         })
         .await
@@ -282,10 +281,10 @@ impl Deployment {
     async fn lose_slot(&mut self, function: &str) -> Result<()> {
         self.stream.received.lock().history.lost_up_to = i64::MAX;
         let sql = format!("SELECT fault.await_slot(); SELECT fault.{function}()");
-        let begun = Instant::now();
+        let wait = Wait::new("the relay makes a new slot", PATIENCE).every(Duration::ZERO);
         while self.read_value(&sql).await? != "t" {
             self.check_health()?;
-            ensure!(begun.elapsed() < PATIENCE, "the relay makes no new slot");
+            wait.pause()?;
         }
         let version = self.read_newest_version().await?;
         self.stream.received.lock().history.lost_up_to = version;
@@ -304,11 +303,14 @@ impl Deployment {
         self.progress.count("large_transaction_kib", changes * large_row_bytes / 1_024);
         let count = |deployment: &Self| deployment.read(|received| received.history.large_changes);
         if kills_relay {
-            self.wait_for("the large transaction", |deployment| count(deployment) >= changes / 2)
-                .await?;
+            self.wait_for("the large transaction arrives", |deployment| {
+                count(deployment) >= changes / 2
+            })
+            .await?;
             self.restart_relay(Signal::KILL).await?;
             self.progress.count(Step::KillRelay.name(), 1);
         }
-        self.wait_for("the large transaction", |deployment| count(deployment) >= changes).await
+        self.wait_for("the large transaction arrives", |deployment| count(deployment) >= changes)
+            .await
     }
 }

@@ -19,9 +19,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use postrider_servers::wait::Wait;
 use rustix::process::Signal;
 
 use self::deployment::Deployment;
@@ -29,7 +30,8 @@ use self::history::Takeover;
 pub use self::plan::THEMES;
 use self::plan::{PATIENCE, Plan};
 use self::writers::Session;
-use crate::play::ScheduleOutcome;
+use crate::driver::ScheduleOutcome;
+use crate::fixture::create_folder;
 use crate::schedule::create_rng;
 use crate::verdict::Evaluation;
 
@@ -50,10 +52,8 @@ pub fn run_schedule(
     is_large: bool,
     binary: &Path,
 ) -> Result<ScheduleOutcome> {
-    let begun = Instant::now();
     let plan = Plan::derive(seed, index, is_large);
-    let prefix = format!("postrider-faults-changes-{index}-");
-    let folder = tempfile::Builder::new().prefix(&prefix).tempdir().context("make a folder")?;
+    let folder = create_folder("changes", index)?;
     std::fs::write(folder.path().join("plan.txt"), format!("{plan:#?}\n"))?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     // The schedule runs on this thread, so it may block, and its relays end with the thread.
@@ -61,18 +61,15 @@ pub fn run_schedule(
         let rng = create_rng(seed, index, "site");
         let mut deployment = Deployment::create(&plan, rng, binary, folder.path()).await?;
         let acted = run_steps(&mut deployment, &plan).await;
-        let mut evaluation = evaluate(&deployment).await?;
-        evaluation.findings.extend(acted.err().map(|error| format!("{error:#}")));
+        let evaluation = evaluate(&deployment).await?;
         let mut counts = deployment.read(|received| received.history.counts.clone());
         counts
             .append(&mut deployment.progress.counts.lock().unwrap_or_else(PoisonError::into_inner));
         counts.insert("different_rows", usize::try_from(evaluation.verdict.altered)?);
         counts.insert("peak_relay_mib", usize::try_from(deployment.peak_kib.div_ceil(1_024))?);
         std::fs::write(folder.path().join("server.log"), deployment.server.log_tail())?;
-        let kept = (!evaluation.has_passed()).then(|| folder.keep());
-        let took = begun.elapsed();
-        let faults = plan.steps.len();
-        Ok(ScheduleOutcome { evaluation, took, faults, controls: BTreeMap::new(), counts, kept })
+        ScheduleOutcome::new(evaluation, plan.steps.len(), counts)
+            .conclude(acted, |_| Ok(folder.keep()))
     })
 }
 
@@ -90,13 +87,13 @@ async fn run_steps(deployment: &mut Deployment, plan: &Plan) -> Result<()> {
     deployment.find_slot().await?;
     for (number, (step, waits_for_flow)) in (1..).zip(&plan.steps) {
         deployment.progress.limit.store(share * (number + 1), Ordering::Relaxed);
-        deployment.wait_for("the writers", has_written(share * number)).await?;
+        deployment.wait_for("the writers have written", has_written(share * number)).await?;
         if *waits_for_flow {
             deployment.wait_for_flow().await?;
         }
         deployment.apply(*step).await.with_context(|| format!("step {number}, {}", step.name()))?;
     }
-    deployment.wait_for("the writers", has_written(plan.size.changes)).await?;
+    deployment.wait_for("the writers have written", has_written(plan.size.changes)).await?;
     deployment.wait_for_flow().await?;
     deployment.stop_writers().await?;
     settle(deployment).await?;
@@ -105,14 +102,14 @@ async fn run_steps(deployment: &mut Deployment, plan: &Plan) -> Result<()> {
     let has_all = |deployment: &Deployment| {
         deployment.read(|received| received.events + received.fences >= stored)
     };
-    deployment.wait_for("the stream's last message", has_all).await
+    deployment.wait_for("the stream's last message arrives", has_all).await
 }
 
 /// Waits until events stop coming and the replica equals the source, or stays different.
 async fn settle(deployment: &mut Deployment) -> Result<()> {
     let mut events = 0;
     let mut quiet_fences = 0;
-    let give_up = Instant::now() + PATIENCE * 5;
+    let wait = Wait::new("events stop coming without any writer", PATIENCE * 5).every(FENCE_PAUSE);
     while quiet_fences < QUIET_FENCES {
         deployment.pass_fence().await?;
         let before = std::mem::replace(&mut events, deployment.read(|received| received.events));
@@ -120,8 +117,7 @@ async fn settle(deployment: &mut Deployment) -> Result<()> {
         if quiet_fences == 1 && list_different_rows(deployment).await?.is_empty() {
             break;
         }
-        anyhow::ensure!(Instant::now() < give_up, "events keep coming without any writer");
-        tokio::time::sleep(FENCE_PAUSE).await;
+        wait.pause_async().await?;
     }
     Ok(())
 }

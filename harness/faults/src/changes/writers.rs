@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::tokio_postgres::error::SqlState;
 use postrider_store_postgres::tokio_postgres::{self, Client, NoTls, SimpleQueryMessage};
 use rand::RngExt;
@@ -158,11 +159,9 @@ impl Writer {
     }
 
     async fn pause(&mut self, newest_version: i64) {
-        let begun = Instant::now();
+        let wait = Wait::new("the replica catches up", MAX_WAIT);
         tokio::time::sleep(self.size.pause.mul_f64(self.rng.random())).await;
-        while begun.elapsed() < MAX_WAIT && self.is_ahead(newest_version) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        while self.is_ahead(newest_version) && wait.pause_async().await.is_ok() {}
     }
 
     fn is_ahead(&self, newest_version: i64) -> bool {

@@ -16,14 +16,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use postrider_servers::wait::Wait;
 use rustix::process::Signal;
 
 use crate::allowance::Incidents;
 use crate::deliveries::{Deliveries, Delivery};
 use crate::destination::Destination;
-use crate::fixture::SINK;
-use crate::play::ScheduleOutcome;
-use crate::relays::{Failpoint, QUICK_RETRIES, Relay, RelaySource, Setup};
+use crate::driver::ScheduleOutcome;
+use crate::fixture::{SINK, create_folder};
+use crate::relays::{Failpoint, NOT_READY, RESTART_AFTER, Relay, RelaySource, STOP_WITHIN, Setup};
 use crate::schedule::{LEASE_TTL, Schedule};
 use crate::sinks::{SinkKind, servicebus};
 use account::{Account, WriterTask};
@@ -32,14 +33,8 @@ use plan::{Fault, Plan, REGIONS};
 pub(crate) use plan::THEMES;
 pub use takeover::measure_takeovers;
 
-/// A supervisor's pause before it starts a dead process again.
-const RESTART_AFTER: Duration = Duration::from_millis(100);
-/// `postrider run` ends with it when the account can't be used for now.
-const NOT_READY: i32 = 3;
 /// Longest that healed relays may need for everything left over, also on a busy machine.
 const SETTLE_WITHIN: Duration = Duration::from_secs(90);
-/// A drained stop ends well within the relay's own limit of ten seconds.
-const STOP_WITHIN: Duration = Duration::from_secs(15);
 /// Longest wait for anything that is measured.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// How often the relays are looked after.
@@ -82,15 +77,11 @@ pub fn run_schedule(schedule: &Schedule, sink: SinkKind, binary: &Path) -> Resul
         sink == servicebus::KIND || schedule.sink.is_feed(),
         "from cosmos, use --sink servicebus or --sink http-feed"
     );
-    let begun = Instant::now();
     let mut plan = Plan::derive(schedule.seed, schedule.index);
     if schedule.sink.is_feed() {
         plan.adapt_to_feed(schedule);
     }
-    let folder = tempfile::Builder::new()
-        .prefix(&format!("postrider-faults-cosmos-{}-", schedule.index))
-        .tempdir()
-        .context("make the schedule's folder")?;
+    let folder = create_folder("cosmos", schedule.index)?;
     let account = Account::start(plan.ranges, plan.regions())?;
     let destination =
         sink.start(&Schedule { relays: plan.relays, ..schedule.clone() }, folder.path())?;
@@ -121,23 +112,13 @@ pub fn run_schedule(schedule: &Schedule, sink: SinkKind, binary: &Path) -> Resul
     let arrived = destination.read_deliveries()?;
     let mut evaluation = destination.evaluate(&source_state, &arrived, &Incidents::default());
     evaluation.findings.extend(findings);
-    evaluation.findings.extend(acted.err().map(|error| format!("{error:#}")));
-    let kept = (!evaluation.has_passed()).then(|| {
+    ScheduleOutcome::new(evaluation, faults, counts).conclude(acted, |evaluation| {
         let kept = folder.keep();
         let text = format!("{evaluation:#?}\n{plan:#?}\n");
         std::fs::write(kept.join("judgement.txt"), text).context("keep the judgement")?;
         std::fs::write(kept.join("arrived.txt"), format_deliveries(&arrived))
             .context("keep the messages")?;
-        anyhow::Ok(kept)
-    });
-    let kept = kept.transpose()?;
-    Ok(ScheduleOutcome {
-        evaluation,
-        took: begun.elapsed(),
-        faults,
-        controls: BTreeMap::new(),
-        counts,
-        kept,
+        Ok(kept)
     })
 }
 
@@ -163,16 +144,8 @@ fn build_setup(
          container = \"orders\"\npoll_interval = \"100ms\"\n",
         account.emulator.connection_string()
     );
-    Setup {
-        binary: binary.to_owned(),
-        folder: folder.to_owned(),
-        source: RelaySource { settings: vec![settings], from: "" },
-        targets: destination.list_targets(SINK),
-        lease_ttl: LEASE_TTL,
-        retention: None,
-        clock: None,
-        retries: QUICK_RETRIES,
-    }
+    let source = RelaySource { settings: vec![settings], from: "" };
+    Setup::new(binary, folder, source, destination.list_targets(SINK), LEASE_TTL)
 }
 
 impl Runner<'_> {
@@ -375,9 +348,8 @@ impl Runner<'_> {
 
     /// Waits until nothing is pending and nothing is among the dead letters.
     fn settle(&mut self) -> Result<()> {
-        let begun = Instant::now();
         let mut asked: Option<Instant> = None;
-        loop {
+        Wait::new("everything is settled", SETTLE_WITHIN).every(TICK).until(|| {
             self.tick()?;
             if asked.is_none_or(|at| at.elapsed() >= ASK_EVERY) {
                 let is_done = match self.destination.as_reader() {
@@ -388,16 +360,15 @@ impl Runner<'_> {
                     None => self.account.count_unsettled()? == 0,
                 };
                 if is_done {
-                    return Ok(());
+                    return Ok(true);
                 }
                 if self.destination.as_reader().is_none() {
                     self.account.requeue_all()?;
                 }
                 asked = Some(Instant::now());
             }
-            ensure!(begun.elapsed() < SETTLE_WITHIN, "not settled within {SETTLE_WITHIN:?}");
-            std::thread::sleep(TICK);
-        }
+            Ok(false)
+        })
     }
 
     fn close(&mut self) -> Result<()> {

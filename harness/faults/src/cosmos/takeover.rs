@@ -8,9 +8,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use postrider_core::limits::LEASE_TTL_MS;
-use rustix::process::Signal;
+use postrider_servers::wait::Wait;
 
 use super::account::Account;
 use super::{PATIENCE, build_setup};
@@ -51,8 +51,7 @@ pub fn measure_takeovers(binary: &Path, rounds: usize) -> Result<Vec<Figure>> {
         relays.push(setup.start(RELAYS + round, 0, None)?);
     }
     for relay in &mut relays {
-        relay.send_signal(Signal::TERM)?;
-        relay.finish(PATIENCE)?;
+        relay.stop(PATIENCE)?;
     }
     times.sort();
     let goal = LEASE_TTL + AFTER_LEASE;
@@ -101,11 +100,6 @@ fn measure_round(
     Ok((begun.elapsed(), begun.elapsed().saturating_sub(taken)))
 }
 
-fn wait_until(what: &str, mut attempt: impl FnMut() -> Result<bool>) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
-    while !attempt()? {
-        ensure!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(())
+fn wait_until(what: &str, is_done: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::new(what, PATIENCE).until(is_done)
 }

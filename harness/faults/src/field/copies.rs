@@ -6,10 +6,10 @@
 
 use std::fs;
 use std::process::{Command, Output};
-use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use postrider_servers::postgres::{Options, Server};
+use postrider_servers::wait::Wait;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -126,12 +126,10 @@ impl Deployment {
 
     /// A statement that locks every table can be the victim of a deadlock with the relay.
     fn truncate_all(&self) -> Result<()> {
-        let begun = Instant::now();
+        let wait = Wait::new("TRUNCATE meets no deadlock", PATIENCE);
         loop {
             match self.run_sql(TRUNCATE_ALL) {
-                Err(error) if format!("{error:#}").contains("40P01") => {
-                    ensure!(begun.elapsed() < PATIENCE, "TRUNCATE is always a deadlock's victim");
-                }
+                Err(error) if format!("{error:#}").contains("40P01") => wait.pause()?,
                 result => return result,
             }
         }
@@ -158,12 +156,8 @@ impl Deployment {
     }
 
     fn await_copy(&self, condition: &str) -> Result<()> {
-        let begun = Instant::now();
-        while self.get_target()?.psql(COPY, condition)? != "t" {
-            ensure!(begun.elapsed() < PATIENCE, "the subscriber never reaches: {condition}");
-            std::thread::sleep(POLL_INTERVAL * 10);
-        }
-        Ok(())
+        let wait = Wait::new(condition, PATIENCE).every(POLL_INTERVAL * 10);
+        wait.until(|| Ok(self.get_target()?.psql(COPY, condition)? == "t"))
     }
 
     /// Stops the relay, and points it and the application at the copy.

@@ -9,18 +9,18 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{ContentType, EventType, Key, NewEvent, Secret, Topic};
 use postrider_servers::postgres::{Options, Server, Version};
+use postrider_servers::wait::Wait;
 use postrider_sink_webhook::verify::Verifier;
 use postrider_store_sqlite::Outbox;
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 use rand::RngExt;
 use rand::rngs::StdRng;
-use rustix::process::Signal;
 
 use super::causes::{ADOPT, Cause, Step};
 use super::rows::{KEYS, create_message};
@@ -292,8 +292,7 @@ impl Deployment {
             return Ok(());
         }
         let Some((mut relay, _)) = self.relay.take() else { return Ok(()) };
-        relay.send_signal(Signal::TERM)?;
-        relay.finish(PATIENCE)
+        relay.stop(PATIENCE)
     }
 
     fn restart(&mut self) -> Result<()> {
@@ -310,13 +309,12 @@ impl Deployment {
         let file = self.write_config(self.starts, "file:url", &admin.to_string())?;
         let command = build_command(&self.binary, &file, "run");
         let mut relay = Relay::spawn(command, &self.folder, self.starts)?;
-        let begun = Instant::now();
+        let wait = Wait::new("the relay has started", PATIENCE).every(POLL_INTERVAL);
         while !relay.can_handle_signals()? {
             if relay.try_wait()?.is_some() {
                 return Ok(false);
             }
-            ensure!(begun.elapsed() < PATIENCE, "relay {} did not start", self.starts);
-            std::thread::sleep(POLL_INTERVAL);
+            wait.pause()?;
         }
         self.stop()?;
         self.relay = Some((relay, admin));

@@ -13,17 +13,16 @@ mod rows;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use postrider_conformance::oracle::{RunInfo, Verdict};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::causes::{CAUSES, COPIES, Cause};
 use self::deployment::Deployment;
 use self::play::{Outcome, run_timeline};
+use crate::driver::{Campaign, Judgement};
 use crate::schedule::create_rng;
 use crate::sources::{COSMOS, POSTGRES_FEED, POSTGRES_WAL, SQLITE, SourceKind};
 
@@ -81,29 +80,16 @@ pub fn run(plan: &Plan, binary: &Path) -> Result<ExitCode> {
         count > 0 && plan.jobs > 0 && plan.events > 0,
         "--schedules, --jobs, --events: give at least 1"
     );
-    let next = AtomicU64::new(plan.from);
-    let (sender, results) = mpsc::channel();
-    std::thread::scope(|scope| {
-        for _ in 0..plan.jobs {
-            scope.spawn(|| {
-                loop {
-                    let index = next.fetch_add(1, Ordering::Relaxed);
-                    if index - plan.from >= count {
-                        return;
-                    }
-                    let cause = causes[index as usize % causes.len()];
-                    let result = run_schedule(plan, cause, index, binary);
-                    if let Err(error) = &result {
-                        eprintln!("{} {index} {}: FAILED: {error:#}", plan.source, cause.name);
-                    }
-                    sender
-                        .send((index, cause.name, result.ok()))
-                        .expect("the receiver outlives the scope");
-                }
-            });
-        }
+    let find_cause = |index: u64| causes[index as usize % causes.len()];
+    let name = |index| format!("{} {index} {}", plan.source, find_cause(index).name);
+    let indices = plan.from..plan.from.saturating_add(count);
+    let campaign = Campaign::run(plan.jobs, indices, name, |index, folder| {
+        let cause = find_cause(index);
+        let mut rng = create_rng(plan.seed, index, "field");
+        let deployment = Deployment::start(plan.source, cause, binary, folder, &mut rng)?;
+        run_timeline(deployment, cause, Duration::from_secs(plan.seconds), plan.events, &mut rng)
     });
-    print_sums(plan, results.try_iter().collect())
+    print_sums(plan, &campaign, |index| find_cause(index).name)
 }
 
 /// Plays one short schedule of each source.
@@ -140,64 +126,48 @@ pub fn run_smoke(binary: &Path) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// Keeps the folder with the relays' logs unless the schedule passes.
-fn run_schedule(plan: &Plan, cause: &Cause, index: u64, binary: &Path) -> Result<Outcome> {
-    let folder = tempfile::tempdir().context("make a folder")?.keep();
-    let logs = format!("logs in {}", folder.display());
-    let mut rng = create_rng(plan.seed, index, "field");
-    let length = Duration::from_secs(plan.seconds);
-    let outcome = Deployment::start(plan.source, cause, binary, &folder, &mut rng)
-        .and_then(|deployment| run_timeline(deployment, cause, length, plan.events, &mut rng))
-        .context(logs.clone())?;
-    let Outcome { verdict, ready_lies, recovery, inits, .. } = &outcome;
-    let result = if has_passed(&outcome) {
-        std::fs::remove_dir_all(&folder)?;
-        "passed".to_owned()
-    } else {
-        format!("FAILED: {verdict:?}; {logs}")
-    };
-    eprintln!(
-        "{} {index} {}: {result}; wrongly ready for {ready_lies:.1?}, back after {recovery:.1?}, \
-         {inits} runs of init",
-        plan.source, cause.name
-    );
-    Ok(outcome)
+impl Judgement for Outcome {
+    fn verdict(&self) -> Verdict {
+        self.verdict
+    }
+
+    fn has_passed(&self) -> bool {
+        let run = RunInfo { duplicates_allowed: self.duplicates_allowed, ..RunInfo::default() };
+        self.verdict.is_passing(&run) && self.ready_lies <= MAX_READY_LIES
+    }
+
+    fn describe(&self, logs: &str, _: Duration) -> String {
+        let Self { verdict, ready_lies, recovery, inits, .. } = self;
+        let result =
+            if self.has_passed() { "passed" } else { &format!("FAILED: {verdict:?}; {logs}") };
+        format!(
+            "{result}; wrongly ready for {ready_lies:.1?}, back after {recovery:.1?}, \
+             {inits} runs of init"
+        )
+    }
 }
 
-fn has_passed(outcome: &Outcome) -> bool {
-    let run = RunInfo { duplicates_allowed: outcome.duplicates_allowed, ..RunInfo::default() };
-    outcome.verdict.is_passing(&run) && outcome.ready_lies <= MAX_READY_LIES
-}
-
-fn print_sums(plan: &Plan, results: Vec<(u64, &str, Option<Outcome>)>) -> Result<ExitCode> {
-    let mut run = RunInfo {
+fn print_sums(
+    plan: &Plan,
+    campaign: &Campaign<Outcome>,
+    name_cause: impl Fn(u64) -> &'static str,
+) -> Result<ExitCode> {
+    let run = RunInfo {
         source: plan.source.to_string(),
         sink: "webhook".into(),
         seed: plan.seed,
-        schedules: results.len() as u64,
-        duplicates_allowed: 0,
+        duplicates_allowed: campaign.sum(|one| one.duplicates_allowed),
+        ..RunInfo::default()
     };
-    let mut verdict = Verdict::default();
     let mut ready_lies = Duration::ZERO;
     let mut recoveries: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
-    let mut failed = Vec::new();
-    let mut inits = 0;
-    for (index, cause, outcome) in results {
-        if !outcome.as_ref().is_some_and(has_passed) {
-            failed.push(index);
-        }
-        let Some(outcome) = outcome else { continue };
-        verdict = verdict.merge(outcome.verdict);
-        run.duplicates_allowed += outcome.duplicates_allowed;
+    for (index, outcome) in &campaign.outcomes {
         ready_lies = ready_lies.max(outcome.ready_lies);
-        inits += outcome.inits;
-        recoveries.entry(cause).or_default().push(outcome.recovery);
+        recoveries.entry(name_cause(*index)).or_default().push(outcome.recovery);
     }
     let to_seconds = |time: Duration| time.as_millis() as f64 / 1_000.0;
-    let mut line: Value = serde_json::from_str(&verdict.to_json_line(&run))?;
-    line["failed"] = json!(failed);
-    line["inits"] = json!(inits);
-    line["ready_lies_s"] = json!(to_seconds(ready_lies));
+    let inits = campaign.sum(|one| one.inits as u64);
+    let mut line = json!({ "inits": inits, "ready_lies_s": to_seconds(ready_lies) });
     for (cause, mut times) in recoveries {
         times.sort();
         let count = times.len();
@@ -205,6 +175,5 @@ fn print_sums(plan: &Plan, results: Vec<(u64, &str, Option<Outcome>)>) -> Result
         let worst = to_seconds(times[count - 1]);
         line["recovery_s"][cause] = json!({ "count": count, "median": median, "worst": worst });
     }
-    println!("{line}");
-    Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    campaign.close(run, line)
 }

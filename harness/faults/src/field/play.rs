@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use postrider_conformance::oracle::{AppendedEvent, Verdict};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::EventId;
+use postrider_servers::wait::Wait;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -91,14 +92,14 @@ pub(super) fn run_timeline(
     };
     cause.repair.iter().try_for_each(|step| timeline.apply(*step, rng))?;
     let repaired_at = Instant::now();
+    let readiness = Wait::new("the relay is ready again", PATIENCE).every(PROBE_INTERVAL);
     timeline.append()?;
     let backlog = timeline.pending.len();
     timeline.monitor(PATIENCE, |pending| pending < backlog)?;
     let recovery = repaired_at.elapsed();
     timeline.monitor(PATIENCE.saturating_sub(recovery), |pending| pending == 0)?;
     while timeline.pending.is_empty() && !timeline.probe()? {
-        ensure!(repaired_at.elapsed() < PATIENCE, "all arrived, but the relay stays not ready");
-        std::thread::sleep(PROBE_INTERVAL);
+        readiness.pause()?;
     }
     timeline.deployment.stop()?;
     timeline.collect_arrivals()?;

@@ -3,18 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use postrider_servers::postgres::{Options, Server};
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::Signal;
 
 use super::plan::{CONTROL, LEASE_TTL, MEMBERS, NEWCOMERS, Plan, RELAYS, Step};
 use crate::destination::Destination;
-use crate::play::{SETTLE_WITHIN, STOP_WITHIN};
+use crate::play::SETTLE_WITHIN;
 use crate::proxies::Proxies;
-use crate::relays::{QUICK_RETRIES, Relay, RelaySource, Setup, Target};
+use crate::relays::{Relay, RelaySource, STOP_WITHIN, Setup, Target};
 use crate::routing::session::Address;
 
 const USER: &str = "postgres";
@@ -68,16 +69,8 @@ impl<'a> Deployment<'a> {
             // The receiver is never silent here, so only a busy machine would reach a short one.
             *settings = settings.replace("timeout = \"1500ms\"\n", "");
         }
-        let setup = Setup {
-            binary: binary.to_owned(),
-            folder: folder.to_owned(),
-            source: RelaySource { settings: settings.collect(), from: "" },
-            targets,
-            lease_ttl: LEASE_TTL,
-            retention: None,
-            clock: None,
-            retries: QUICK_RETRIES,
-        };
+        let source = RelaySource { settings: settings.collect(), from: "" };
+        let setup = Setup::new(binary, folder, source, targets, LEASE_TTL);
         let listed = (0..MEMBERS - NEWCOMERS).collect();
         let (relays, stopping, starts) = Default::default();
         let mut new = Self { relays, stopping, starts, proxies, servers, listed, setup, plan };
@@ -102,9 +95,8 @@ impl<'a> Deployment<'a> {
         let mut relay = single.start(0, 0, None)?;
         let mut template = Address::Postgres(url).connect()?;
         let sql = "SELECT count(position) FROM postrider.checkpoint";
-        self.wait_for("the template's checkpoints", move || Ok(template.query(sql)? == [2]))?;
-        relay.send_signal(Signal::TERM)?;
-        relay.finish(STOP_WITHIN)?;
+        self.wait_for("the template has checkpoints", move || Ok(template.query(sql)? == [2]))?;
+        relay.stop(STOP_WITHIN)?;
         copy(0..MEMBERS - NEWCOMERS)
     }
 
@@ -118,7 +110,7 @@ impl<'a> Deployment<'a> {
         for number in Vec::from_iter(self.relays.values().map(|relay| relay.number)) {
             let log = self.setup.folder.join(format!("relay-{number}.log"));
             let has_started = || Ok(std::fs::read_to_string(&log)?.contains("fleet_started"));
-            self.wait_for(&format!("the start of relay {number}"), has_started)?;
+            self.wait_for(&format!("relay {number} has started"), has_started)?;
         }
         Ok(())
     }
@@ -129,11 +121,10 @@ impl<'a> Deployment<'a> {
         what: &str,
         mut is_done: impl FnMut() -> Result<bool>,
     ) -> Result<()> {
-        let begun = Instant::now();
+        let wait = Wait::new(what, SETTLE_WITHIN).every(Duration::from_millis(100));
         while !is_done()? {
             self.check_relays()?;
-            ensure!(begun.elapsed() < SETTLE_WITHIN, "waited {SETTLE_WITHIN:?} for {what}");
-            std::thread::sleep(Duration::from_millis(100));
+            wait.pause()?;
         }
         Ok(())
     }

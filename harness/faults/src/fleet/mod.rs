@@ -8,7 +8,7 @@ mod judge;
 mod plan;
 mod writer;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -21,7 +21,9 @@ use self::plan::{MEMBERS, Plan};
 use self::writer::Writer;
 use crate::deliveries::Delivery;
 use crate::destination::Destination;
-use crate::play::{RunContext, ScheduleOutcome};
+use crate::driver::ScheduleOutcome;
+use crate::fixture::create_folder;
+use crate::play::RunContext;
 use crate::schedule::{Schedule, create_rng};
 
 /// Plays a schedule. It fails when the machine refuses, never for what a relay does.
@@ -29,11 +31,9 @@ pub(crate) fn run_schedule(
     schedule: &Schedule,
     context: &RunContext<'_>,
 ) -> Result<ScheduleOutcome> {
-    let begun = Instant::now();
     let Schedule { seed, index, .. } = *schedule;
     let plan = Plan::derive(seed, index);
-    let prefix = format!("postrider-faults-fleet-{index}-");
-    let folder = tempfile::Builder::new().prefix(&prefix).tempdir().context("make a folder")?;
+    let folder = create_folder("fleet", index)?;
     let receiver = context.sink.start(schedule, folder.path())?;
     let mut deployment = Deployment::create(&plan, context.binary, folder.path(), &*receiver)?;
     let create_writer = |n| Writer::new(n, deployment.locate(n), create_rng(seed, index, n));
@@ -42,19 +42,14 @@ pub(crate) fn run_schedule(
     let acted = write_under_faults(&mut deployment, &plan, &mut writers, &mut history)
         .and_then(|()| settle(&mut deployment, &*receiver, &mut writers));
     deployment.prepare_verdict()?;
-    let (mut evaluation, counts) = judge::evaluate(&writers, &receiver.read_deliveries()?)?;
-    evaluation.findings.extend(acted.err().map(|error| format!("{error:#}")));
-    let mut kept = None;
-    if !evaluation.has_passed() {
+    let (evaluation, counts) = judge::evaluate(&writers, &receiver.read_deliveries()?)?;
+    ScheduleOutcome::new(evaluation, plan.faults, counts).conclude(acted, |_| {
         let transactions = writers.iter().flat_map(|writer| &writer.transactions);
         history.extend(transactions.map(|one| format!("{one:?}\n")));
         history.extend(receiver.list_requests().iter().map(|(id, at)| format!("{at:?} {id}\n")));
         std::fs::write(folder.path().join("history.txt"), history)?;
-        kept = Some(folder.keep());
-    }
-    let took = begun.elapsed();
-    let faults = plan.faults;
-    Ok(ScheduleOutcome { evaluation, took, faults, controls: BTreeMap::new(), counts, kept })
+        Ok(folder.keep())
+    })
 }
 
 fn write_under_faults(
@@ -84,10 +79,10 @@ fn settle(
     writers: &mut [Writer],
 ) -> Result<()> {
     receiver.heal()?;
-    deployment.wait_for("the confirmed events", || has_all_confirmed(receiver, writers))?;
+    deployment.wait_for("the confirmed events arrive", || has_all_confirmed(receiver, writers))?;
     for writer in &mut *writers {
         let mut session = writer.address.connect()?;
-        deployment.wait_for(&format!("m{} to finish and sleep", writer.member), || {
+        deployment.wait_for(&format!("m{} has finished and sleeps", writer.member), || {
             let state = judge::read_state(writer, &mut session)?;
             Ok(state.published >= state.committed.len() as i64
                 && session.query("SELECT fault_is_asleep()::int::bigint")? == [1])
@@ -97,7 +92,7 @@ fn settle(
             writer.write_once()?;
         }
     }
-    deployment.wait_for("the sleepers' events", || has_all_confirmed(receiver, writers))?;
+    deployment.wait_for("the sleepers' events arrive", || has_all_confirmed(receiver, writers))?;
     deployment.stop()
 }
 

@@ -3,12 +3,18 @@
 //! Invariant: an event is known by the number in its payload, never by the id that it came with.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
 
 use postrider_conformance::oracle::{AppendedEvent, RunInfo, Verdict};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::EventId;
 use serde_json::Value;
 use uuid::Uuid;
+
+use crate::driver::Judgement;
+
+/// A halt repeats itself in each partition and each observer.
+const MAX_FINDINGS_SHOWN: usize = 8;
 
 /// An event, as a writer, the sink or a reader saw it.
 #[derive(Clone)]
@@ -91,12 +97,29 @@ impl Outcome {
     pub(super) fn has_complaints(&self) -> bool {
         !self.halts.is_empty() || !self.findings.is_empty()
     }
+}
 
-    pub(super) fn has_passed(&self) -> bool {
+impl Judgement for Outcome {
+    fn verdict(&self) -> Verdict {
+        self.verdict
+    }
+
+    fn has_passed(&self) -> bool {
         // A relay that stops in order repeats nothing.
         self.verdict.is_passing(&RunInfo::default())
             && self.changed_ids == 0
             && !self.has_complaints()
+    }
+
+    fn describe(&self, logs: &str, took: Duration) -> String {
+        let Self { verdict, changed_ids, pruned, halts, findings, .. } = self;
+        if self.has_passed() {
+            return format!("passed; {} events, {pruned} pruned, {took:.1?}", verdict.appended);
+        }
+        let shown = halts.iter().take(MAX_FINDINGS_SHOWN / 2).chain(findings);
+        let lines: String =
+            shown.take(MAX_FINDINGS_SHOWN).flat_map(|text| ["\n  ", text]).collect();
+        format!("FAILED: {verdict:?}, {changed_ids} changed ids; {logs}{lines}")
     }
 }
 

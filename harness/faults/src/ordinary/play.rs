@@ -9,10 +9,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use postrider_servers::wait::Wait;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use reqwest::Method;
-use rustix::process::Signal;
 use serde_json::Value;
 
 use super::choices::Choices;
@@ -110,7 +110,7 @@ impl Run<'_> {
     fn spawn(&mut self, file: &str, action: &str, url: &str) -> Result<Relay> {
         self.starts += 1;
         let mut process = self.deployment.spawn(file, action, self.starts)?;
-        let begun = Instant::now();
+        let wait = Wait::new("the process is ready", PATIENCE).every(POLL_INTERVAL);
         while let Err(error) = self.http.ask(Method::GET, url) {
             let text = error.to_string();
             let is_starting = STARTING.iter().any(|code| text.contains(code));
@@ -119,8 +119,7 @@ impl Run<'_> {
                 break;
             }
             ensure!(process.try_wait()?.is_none(), "process {} has ended", self.starts);
-            ensure!(begun.elapsed() < PATIENCE, "process {} is not ready: {error:#}", self.starts);
-            sleep(POLL_INTERVAL);
+            wait.pause().with_context(|| format!("process {}: {error:#}", self.starts))?;
         }
         process.await_start()?;
         Ok(process)
@@ -135,8 +134,7 @@ impl Run<'_> {
 
     fn stop_relay(&mut self) -> Result<()> {
         let Some(mut relay) = self.relay.take() else { return Ok(()) };
-        relay.send_signal(Signal::TERM)?;
-        self.note(relay.finish(PATIENCE));
+        self.note(relay.stop(PATIENCE));
         Ok(())
     }
 
@@ -208,8 +206,7 @@ impl Run<'_> {
         self.note(self.deployment.run_command(RELAY_FILE, &["status", "--check"]).map(drop));
         self.stop_relay()?;
         if let Some(mut server) = self.server.take() {
-            server.send_signal(Signal::TERM)?;
-            self.note(server.finish(PATIENCE));
+            self.note(server.stop(PATIENCE));
         }
         for number in 1..=self.starts {
             let file = self.deployment.folder.join(format!("relay-{number}.log"));

@@ -12,20 +12,22 @@ pub(crate) mod transaction;
 mod truth;
 mod writers;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use postrider_core::{Clock, Timestamp};
 use postrider_relay::SystemClock;
+use postrider_servers::wait::Wait;
 
 use self::session::Address;
 use self::sinks::{LIMITED, RATE, SINKS, UNFILTERED};
 use self::truth::Truth;
 use crate::deliveries::Delivery;
+use crate::driver::ScheduleOutcome;
 use crate::fixture::Fixture;
-use crate::play::{REQUEUE_EVERY, RunContext, SETTLE_WITHIN, STOP_WITHIN, ScheduleOutcome, TICK};
-use crate::relays::{QUICK_RETRIES, Relay, RelaySource, Setup, Target};
+use crate::play::{REQUEUE_EVERY, RunContext, SETTLE_WITHIN, TICK};
+use crate::relays::{Relay, RelaySource, STOP_WITHIN, Setup, Target};
 use crate::runner::Runner;
 use crate::schedule::{Fault, Schedule, create_rng};
 
@@ -79,7 +81,6 @@ pub(crate) fn run_schedule(
     fixture: Fixture,
     judges_times: bool,
 ) -> Result<ScheduleOutcome> {
-    let begun = Instant::now();
     let mut destinations = Vec::new();
     let mut targets = Vec::new();
     for sink in &SINKS {
@@ -92,23 +93,14 @@ pub(crate) fn run_schedule(
         }
         destinations.push(destination);
     }
-    let setup = Setup {
-        binary: context.binary.to_owned(),
-        folder: fixture.folder().to_owned(),
-        source: RelaySource { from: "from = \"oldest\"\n", ..fixture.data().relay_source() },
-        targets,
-        lease_ttl: LEASE_TTL,
-        retention: schedule.retention,
-        clock: None,
-        retries: QUICK_RETRIES,
-    };
+    let source = RelaySource { from: "from = \"oldest\"\n", ..fixture.data().relay_source() };
+    let setup = Setup::new(context.binary, fixture.folder(), source, targets, LEASE_TTL);
     let mut runner = Runner::new(schedule, &fixture, destinations, setup.clone());
     let mut truth = Truth::default();
     let steady = write_under_faults(&mut runner, schedule, &mut truth)
         .and_then(|()| drain_backlog(&mut runner, schedule, &mut truth));
     let since = steady.as_ref().map_or(SystemClock.now(), |since| *since);
     let (mut evaluation, counts) = judge::evaluate(&mut runner, &truth, since, judges_times)?;
-    evaluation.findings.extend(steady.err().map(|error| format!("{error:#}")));
     evaluation.findings.extend(runner.take_findings());
     evaluation.findings.extend(fixture.data().list_slot_findings());
     evaluation.findings.extend(judge::find_imbalance(&setup, truth.list_messages().count())?);
@@ -120,9 +112,7 @@ pub(crate) fn run_schedule(
     }
     let faults = runner.faults();
     drop(runner);
-    let kept = (!evaluation.has_passed()).then(|| fixture.persist()).transpose()?;
-    let took = begun.elapsed();
-    Ok(ScheduleOutcome { evaluation, took, faults, controls: BTreeMap::new(), counts, kept })
+    ScheduleOutcome::new(evaluation, faults, counts).conclude(steady, |_| fixture.persist())
 }
 
 fn write_under_faults(
@@ -195,12 +185,11 @@ fn wait_until(
     runner: &mut Runner<'_>,
     is_done: impl Fn(&Runner<'_>) -> Result<bool>,
 ) -> Result<()> {
-    let begun = Instant::now();
+    let wait = Wait::new("everything is settled", SETTLE_WITHIN).every(REQUEUE_EVERY);
     while !is_done(runner)? {
-        ensure!(begun.elapsed() < SETTLE_WITHIN, "not settled within {SETTLE_WITHIN:?}");
         runner.tick()?;
         runner.fixture().data().requeue_all()?;
-        std::thread::sleep(REQUEUE_EVERY);
+        wait.pause()?;
     }
     Ok(())
 }

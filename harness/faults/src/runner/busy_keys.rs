@@ -2,9 +2,10 @@
 //!
 //! Invariant: each fault begins just after a chain was seen, however slow the machine is.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use postrider_servers::wait::Wait;
 
 use super::Runner;
 use crate::destination::ChainCounts;
@@ -34,22 +35,16 @@ impl Runner<'_> {
 
     /// Waits for a new chain, and for the schedule's first refusal in the middle of one.
     fn wait_for_chain(&mut self, tick: Duration) -> Result<()> {
-        let begun = Instant::now();
+        let what = "a key is pipelined, and one was refused in mid-chain";
         let before = self.count_chains()?.events;
-        loop {
+        Wait::new(what, CHAIN_WITHIN).every(Duration::ZERO).until(|| {
             for _ in 0..TICKS_PER_COUNT {
                 self.tick()?;
                 std::thread::sleep(tick);
             }
             let now = self.count_chains()?;
-            if now.events > before && now.refused_midway > 0 {
-                return Ok(());
-            }
-            ensure!(
-                begun.elapsed() < CHAIN_WITHIN,
-                "within {CHAIN_WITHIN:?}, no key was pipelined or none was refused in mid-chain"
-            );
-        }
+            Ok(now.events > before && now.refused_midway > 0)
+        })
     }
 
     fn count_chains(&self) -> Result<ChainCounts> {

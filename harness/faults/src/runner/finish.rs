@@ -4,12 +4,13 @@
 //! schedule is over (`play.rs`).
 //! Invariant: a relay gets at most one signal to stop, so that it can drain.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rustix::process::Signal;
+use postrider_servers::wait::Wait;
 
-use super::{RESTART_AFTER, RelayState, Runner};
+use super::{RelayState, Runner};
+use crate::relays::RESTART_AFTER;
 
 impl Runner<'_> {
     /// Puts everything right.
@@ -56,18 +57,16 @@ impl Runner<'_> {
                 RelayState::Leaving(relay) => (relay, true),
                 RelayState::Down => continue,
             };
-            let until = Instant::now() + within;
+            // One that never starts is signalled all the same, and judged by how it ends.
+            let start = Wait::new("the relay has started", within);
             while relay.try_wait()?.is_none()
                 && !relay.can_handle_signals()?
-                && Instant::now() < until
-            {
-                std::thread::sleep(Duration::from_millis(5));
-            }
+                && start.pause().is_ok()
+            {}
             if was_signalled {
                 relay.finish(within)?;
             } else if relay.try_wait()?.is_none() {
-                relay.send_signal(Signal::TERM)?;
-                relay.finish(within)?;
+                relay.stop(within)?;
             }
         }
         self.record_takeovers()

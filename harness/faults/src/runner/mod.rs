@@ -18,19 +18,15 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use postrider_servers::relay::create_child_command;
 use rustix::process::Signal;
 
 use crate::allowance::{Incidents, Pause, Replacement};
 use crate::deliveries::Mark;
 use crate::destination::Destination;
 use crate::fixture::{FeedPosition, Fixture};
-use crate::relays::{Failpoint, Relay, Setup, create_child_command};
+use crate::relays::{Failpoint, NOT_READY, RESTART_AFTER, Relay, Setup};
 use crate::schedule::{Fault, Schedule, Side, WireFault};
-
-/// A supervisor's pause before it starts a dead process again.
-const RESTART_AFTER: Duration = Duration::from_millis(100);
-/// `postrider run` ends with it when the database can't be used for now.
-const NOT_READY: i32 = 3;
 
 /// The state of one relay.
 enum RelayState {

@@ -8,10 +8,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use postrider_servers::relay::create_child_command;
 
 use super::{Action, Runner};
 use crate::allowance::Replacement;
-use crate::relays::create_child_command;
 use crate::schedule::Fault;
 
 /// How often the copy in the making is looked at.

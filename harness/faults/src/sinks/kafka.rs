@@ -8,21 +8,17 @@
 //! lead back whenever it has started, so that the next fault hits the leader too.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::ops::Range;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use postrider_conformance::sink::ReceivedMessage;
-use postrider_core::EventId;
+use postrider_servers::fixtures::kafka::{Isolation, Reader, Record, decode};
 use postrider_servers::kafka::protocol::NOT_ENOUGH_REPLICAS;
-use postrider_servers::kafka::{self, Kafka, KafkaProxy, Options};
-use rdkafka::ClientConfig;
-use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::message::{BorrowedMessage, Headers, Message};
-use rdkafka::producer::{BaseRecord, Producer, ThreadedProducer};
-use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
-use uuid::Uuid;
+use postrider_servers::kafka::{Kafka, KafkaProxy, Options};
 
 use super::kind::{SinkKind, Start};
+use super::nats::to_received;
 use crate::broker::server::{AcceptMode, BrokerProfile, PATIENCE, Server};
 use crate::schedule::{Schedule, SinkProfile};
 use crate::writer::LARGEST;
@@ -39,8 +35,6 @@ pub const KIND: SinkKind = SinkKind {
 const TOPIC: &str = "events";
 /// Where the sink notes what it committed.
 const NOTES: &str = "notes";
-/// The key of the record that this runner puts behind all others.
-const END: &[u8] = b"end of the schedule";
 /// With one, the topic has an order of its own.
 const PARTITION: i32 = 0;
 const LIMIT: &str = "max.message.bytes";
@@ -59,15 +53,13 @@ const QUEUED_IF_BUSY: u64 = 256;
 const PRODUCERS: u64 = 3;
 /// What the proxy waits before each piece while the broker is slow.
 const SLOW: Duration = Duration::from_millis(20);
-/// How long the reader waits for a record before it looks at the clock.
-const POLL: Duration = Duration::from_millis(100);
 
 /// A running server with its topic.
 struct Topic {
     server: Kafka,
     proxy: KafkaProxy,
     /// Connected to the server that runs now.
-    reader: Option<BaseConsumer>,
+    reader: Option<Reader>,
     relays: u64,
     in_transactions: bool,
     has_busy_keys: bool,
@@ -75,7 +67,6 @@ struct Topic {
 
 impl Topic {
     fn start(schedule: &Schedule) -> Result<Self> {
-        ensure!(!kafka::is_stand_in(), "faults need Apache Kafka; install Java 17 or later");
         let options = Options { nodes: schedule.kafka_nodes, ..Options::default() };
         let server = Kafka::launch(&options).context("start Kafka")?;
         let proxy = KafkaProxy::start(&server.addresses()).context("start a way to it")?;
@@ -97,37 +88,15 @@ impl Topic {
         Ok(())
     }
 
-    fn build_client_config(&self) -> ClientConfig {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", self.server.address().to_string());
-        config.set("group.id", "judge").set("enable.auto.commit", "false");
-        config.set("isolation.level", "read_committed");
-        config.set("allow.auto.create.topics", "false").set("log.connection.close", "false");
-        config
-    }
-
-    fn open_reader(&mut self) -> Result<&BaseConsumer> {
+    fn open_reader(&mut self) -> Result<&Reader> {
         if !self.server.is_running() {
             bail!("the broker is away");
         }
         if self.reader.is_none() {
-            self.reader = Some(self.build_client_config().create().context("make a client")?);
+            let brokers = self.server.address().to_string();
+            self.reader = Some(Reader::new(&brokers, Isolation::Committed, PATIENCE)?);
         }
         self.reader.as_ref().context("there is a reader")
-    }
-
-    /// The first record's place and the place after the last.
-    fn fetch_watermarks(&mut self) -> Result<(i64, i64)> {
-        let marks = self.open_reader()?.fetch_watermarks(TOPIC, PARTITION, PATIENCE);
-        marks.context("ask for the topic's end")
-    }
-
-    fn put_end(&self) -> Result<()> {
-        let producer: ThreadedProducer<_> =
-            self.build_client_config().create().context("make a client")?;
-        let end = BaseRecord::to(TOPIC).partition(PARTITION).key(END).payload(END);
-        producer.send(end).map_err(|(error, _)| error).context("put a record at the end")?;
-        producer.flush(PATIENCE).context("put a record at the end")
     }
 }
 
@@ -204,63 +173,16 @@ impl Server for Topic {
     }
 
     fn count(&mut self) -> Result<u64> {
-        let (first, end) = self.fetch_watermarks()?;
-        ensure!(first == 0, "the topic begins at {first}: records were deleted");
+        let Range { start, end } = self.open_reader()?.fetch_offsets(TOPIC, PARTITION)?;
+        ensure!(start == 0, "the topic begins at {start}: records were deleted");
         u64::try_from(end).context("an offset is not negative")
     }
 
-    /// What is committed. Nothing before the record that it puts at the end is open then.
+    /// Reads what is committed.
     fn read_stored(&mut self) -> Result<Vec<Result<ReceivedMessage>>> {
-        self.put_end()?;
-        let in_transactions = self.in_transactions;
-        let reader = self.open_reader()?;
-        let mut from = TopicPartitionList::new();
-        from.add_partition_offset(TOPIC, PARTITION, Offset::Beginning)?;
-        reader.assign(&from).context("begin to read")?;
-        let mut held = Vec::new();
-        let mut heard = Instant::now();
-        loop {
-            let came = held.len();
-            ensure!(heard.elapsed() < PATIENCE, "after {came} records no more came, nor the end");
-            let Some(record) = reader.poll(POLL) else { continue };
-            let record = record.context("read a record")?;
-            if record.key() == Some(END) {
-                return Ok(held);
-            }
-            let is_next = in_transactions || record.offset() == held.len() as i64;
-            ensure!(is_next, "a record is missing");
-            held.push(decode_message(&record));
-            heard = Instant::now();
-        }
+        let records = self.open_reader()?.read_to_end(TOPIC)?;
+        let has_no_gap = (0..).zip(&records).all(|(offset, record)| record.offset() == offset);
+        ensure!(self.in_transactions || has_no_gap, "a record is missing");
+        Ok(to_received(records.iter().map(decode)))
     }
-}
-
-/// The event, as it arrived.
-fn decode_message(record: &BorrowedMessage<'_>) -> Result<ReceivedMessage> {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).context("read a text");
-    let mut own = std::collections::HashMap::new();
-    let mut headers = Vec::new();
-    for header in record.headers().context("a record has no headers")?.iter() {
-        let value = text(header.value.context("a header has no value")?)?;
-        match header.key {
-            "content-type" => drop(own.insert("content-type", value)),
-            name => match name.strip_prefix("postrider-") {
-                Some("id" | "topic" | "type" | "time") => drop(own.insert(name, value)),
-                Some(_) | None => headers.push((name.to_ascii_lowercase(), value)),
-            },
-        }
-    }
-    headers.sort();
-    let mut take =
-        |name: &str| own.remove(name).with_context(|| format!("a record has no header {name}"));
-    let id: Uuid = take("postrider-id")?.parse().context("read the id of a record")?;
-    Ok(ReceivedMessage {
-        id: EventId::from_uuid(id),
-        key: text(record.key().context("a record has no key")?)?,
-        topic: take("postrider-topic")?,
-        event_type: take("postrider-type")?,
-        content_type: take("content-type")?,
-        headers,
-        payload: record.payload().unwrap_or_default().to_vec(),
-    })
 }

@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use postrider_conformance::sink::ReceivedMessage;
-use postrider_core::EventId;
+use postrider_servers::fixtures::{block_on, block_on_within, redis as fixture};
 use postrider_servers::redis::Redis;
-use redis::{Client, Connection, cmd};
-use uuid::Uuid;
 
 use super::kind::{SinkKind, Start};
+use super::nats::to_received;
 use crate::broker::server::{AcceptMode, BrokerProfile, PATIENCE, Server};
 use crate::schedule::{LARGEST, SinkProfile};
 
@@ -27,8 +26,6 @@ pub const KIND: SinkKind = SinkKind {
 };
 
 pub(super) const STREAM: &str = "events";
-/// Entries that are read at a time.
-const PAGE: usize = 200;
 /// The server's own default, in bytes.
 const ANY_BYTES: u64 = 512 << 20;
 /// The smallest limit of one text that the server accepts, in bytes.
@@ -38,42 +35,25 @@ const SLOW: Duration = Duration::from_millis(20);
 /// A login that may not ask for the server's settings: then the server itself refuses what is too
 /// large, and ends the connection with it.
 const LIMITED: &str = "user relay on >relay ~* &* +@all -config";
-/// Before the names of an event's own headers.
-const EVENT_HEADER: &str = "header-";
 
 /// A running server with its stream.
 struct Stream {
     server: Redis,
     limited: bool,
-    open: Option<Connection>,
 }
 
 impl Stream {
     /// In every other schedule relays have a limited login.
     fn start(index: u64) -> Result<Self> {
         let server = Redis::start(LIMITED).context("start Redis")?;
-        Ok(Self { server, limited: index % 2 == 1, open: None })
+        Ok(Self { server, limited: index % 2 == 1 })
     }
 
-    fn run_command<T>(
-        &mut self,
-        ask: impl Fn(&mut Connection) -> redis::RedisResult<T>,
-    ) -> Result<T> {
-        if let Some(open) = self.open.as_mut() {
-            match ask(open) {
-                Ok(answer) => return Ok(answer),
-                Err(error) if !error.is_io_error() => return Err(error).context("ask Redis"),
-                Err(_) => self.open = None,
-            }
-        }
-        let client = Client::open(self.server.url()).context("read the address of Redis")?;
-        let open = client.get_connection_with_timeout(PATIENCE).context("connect to Redis")?;
-        open.set_read_timeout(Some(PATIENCE)).context("connect to Redis")?;
-        ask(self.open.insert(open)).context("ask Redis")
-    }
-
-    fn set(&mut self, name: &str, value: u64) -> Result<()> {
-        self.run_command(|open| cmd("CONFIG").arg("SET").arg(name).arg(value).exec(open))
+    fn set(&self, name: &str, value: u64) -> Result<()> {
+        block_on_within(PATIENCE, async {
+            let connection = fixture::connect(&self.server.url()).await?;
+            Ok(fixture::query(&connection, &format!("CONFIG SET {name} {value}")).await?)
+        })
     }
 }
 
@@ -124,53 +104,19 @@ impl Server for Stream {
     }
 
     fn count(&mut self) -> Result<u64> {
-        self.run_command(|open| cmd("XLEN").arg(STREAM).query(open))
+        block_on_within(PATIENCE, async {
+            let connection = fixture::connect(&self.server.url()).await?;
+            Ok(fixture::count_messages(&connection, STREAM).await?)
+        })
     }
 
     fn read_stored(&mut self) -> Result<Vec<Result<ReceivedMessage>>> {
-        self.run_command(read_stream)
+        read_stream(&self.server)
     }
 }
 
 /// Reads the whole stream, in its order.
-pub(super) fn read_stream(
-    open: &mut Connection,
-) -> redis::RedisResult<Vec<Result<ReceivedMessage>>> {
-    let mut held = Vec::new();
-    let mut from = "-".to_owned();
-    loop {
-        let page: Vec<(String, Vec<Vec<u8>>)> =
-            cmd("XRANGE").arg(STREAM).arg(&from).arg("+").arg("COUNT").arg(PAGE).query(open)?;
-        let Some((last, _)) = page.last() else { return Ok(held) };
-        from = format!("({last}");
-        held.extend(page.into_iter().map(|(_, fields)| decode_message(fields)));
-    }
-}
-
-/// The event, as it arrived.
-fn decode_message(fields: Vec<Vec<u8>>) -> Result<ReceivedMessage> {
-    let text = |bytes: &Vec<u8>| String::from_utf8(bytes.clone()).context("read a text");
-    let mut own = std::collections::HashMap::new();
-    let mut headers = Vec::new();
-    for pair in fields.chunks_exact(2) {
-        let name = text(&pair[0])?;
-        let value = &pair[1];
-        match name.strip_prefix(EVENT_HEADER) {
-            Some(header) => headers.push((header.to_ascii_lowercase(), text(value)?)),
-            None => drop(own.insert(name, value.clone())),
-        }
-    }
-    headers.sort();
-    let mut bytes =
-        |name: &str| own.remove(name).with_context(|| format!("an entry has no field {name}"));
-    let id: Uuid = text(&bytes("id")?)?.parse().context("read the id of an entry")?;
-    Ok(ReceivedMessage {
-        id: EventId::from_uuid(id),
-        key: text(&bytes("key")?)?,
-        topic: text(&bytes("topic")?)?,
-        event_type: text(&bytes("type")?)?,
-        content_type: text(&bytes("content-type")?)?,
-        headers,
-        payload: bytes("payload")?,
-    })
+pub(super) fn read_stream(server: &Redis) -> Result<Vec<Result<ReceivedMessage>>> {
+    let connection = block_on(fixture::connect(&server.url()))?;
+    Ok(to_received(block_on(fixture::read_stream(&connection, STREAM))?))
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use postrider_servers::redis::{Failover, Group, Redis, SENTINEL_MASTER, ask};
+use postrider_servers::wait::Wait;
 
 use super::kind::{SinkKind, Start};
 use super::redis::{STREAM, read_stream};
@@ -94,24 +95,22 @@ impl Shared {
     }
 
     /// Waits until relays append, so that the next fault meets calls in flight.
-    fn wait_for_load(&self) -> u64 {
+    fn wait_for_load(&self) -> Result<u64> {
         let before = self.count().unwrap_or(0);
-        loop {
-            sleep(Duration::from_millis(20));
+        // The end of the schedule ends the wait.
+        Wait::new("relays append", Duration::MAX).find(|| {
             let now = self.count().unwrap_or(0);
-            if now > before || self.is_healed.load(Ordering::Relaxed) {
-                return now;
-            }
-        }
+            Ok((now > before || self.is_healed.load(Ordering::Relaxed)).then_some(now))
+        })
     }
 
     fn inject_faults(&self) -> Result<Faults> {
         let mut group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         let mut faults = Vec::new();
-        self.wait_for_load();
+        self.wait_for_load()?;
         sleep(3 * STAGE);
         if group.sentinels.is_empty() {
-            faults.push(("migrations_under_load", self.wait_for_load()));
+            faults.push(("migrations_under_load", self.wait_for_load()?));
             let migration = group.begin_migration(STREAM)?;
             sleep(STAGE);
             migration.move_keys(20)?;
@@ -121,7 +120,7 @@ impl Shared {
             migration.finish()?;
         }
         let primary = group.find_owner(STREAM)?;
-        faults.push(("failovers_under_load", self.wait_for_load()));
+        faults.push(("failovers_under_load", self.wait_for_load()?));
         group.fail_over(primary, self.failover)?;
         group.rejoin(primary)?;
         Ok(faults)
@@ -139,9 +138,9 @@ impl Destination for Replicated {
 
     fn read_deliveries(&self) -> Result<Deliveries> {
         let group = self.shared.group.lock().unwrap_or_else(PoisonError::into_inner);
-        let client = redis::Client::open(group.servers[group.find_owner(STREAM)?].url())?;
+        let stored = read_stream(&group.servers[group.find_owner(STREAM)?])?;
         let mut arrived = Deliveries { drops_repetitions: true, ..Deliveries::default() };
-        for (at, message) in (0..).zip(read_stream(&mut client.get_connection()?)?) {
+        for (at, message) in (0..).zip(stored) {
             let place = DeliveryPosition::Stored { at };
             match message {
                 Ok(message) => arrived.deliveries.push(Delivery { message, place }),

@@ -1,24 +1,18 @@
 //! The destination for `webhook`: an HTTP receiver that verifies, records and misbehaves.
 //!
-//! What lives here: listening, and the life of a connection. What does not: reading a request
-//! (`request.rs`) and choosing an answer (`answer.rs`).
 //! Invariant: an event counts as delivered from the moment at which the receiver decided to take
 //! it, also when it then answers nothing; what it refuses is never counted.
-//!
-//! It speaks HTTP/1.1 on plain sockets, because resetting a connection between two bytes is what a
-//! server library is made to avoid.
 
-use std::io::{BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::Read;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{Clock, EventId, Secret, Timestamp};
 use postrider_relay::SystemClock;
+use postrider_servers::receiver::{self, Connection, Request};
 use postrider_sink_webhook::verify::Verifier;
 
 use super::kind::{SinkKind, Start};
@@ -26,7 +20,7 @@ use crate::answer::{Answer, AnswerPicker};
 use crate::deliveries::{Deliveries, Delivery, DeliveryPosition, Mark};
 use crate::destination::Destination;
 use crate::relays::{START_NUMBER, Target};
-use crate::request::{RELAY_HEADER, RequestHeaders, read_head};
+use crate::request::{RELAY_HEADER, is_of_a_stranger, verify};
 use crate::schedule::{Outage, Schedule, SinkProfile, create_rng};
 
 /// `--sink webhook`.
@@ -45,15 +39,13 @@ const SILENCE: Duration = Duration::from_secs(20);
 
 /// A running receiver.
 pub struct Receiver {
-    address: SocketAddr,
+    server: receiver::Receiver,
     shared: Arc<Shared>,
-    listening: Option<JoinHandle<()>>,
 }
 
 struct Shared {
     state: Mutex<State>,
     verifier: Verifier,
-    stopping: AtomicBool,
 }
 
 struct State {
@@ -75,18 +67,12 @@ impl Receiver {
     /// # Errors
     /// When there is none.
     pub fn start(verifier: Verifier, answers: AnswerPicker) -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").context("bind the receiver")?;
-        let address = listener.local_addr().context("bind the receiver")?;
         let state =
             State { arrived: Deliveries::default(), requests: Vec::new(), count: 0, answers };
-        let shared = Arc::new(Shared {
-            state: Mutex::new(state),
-            verifier,
-            stopping: AtomicBool::new(false),
-        });
-        let for_listener = Arc::clone(&shared);
-        let listening = std::thread::spawn(move || listen(&listener, &for_listener));
-        Ok(Self { address, shared, listening: Some(listening) })
+        let shared = Arc::new(Shared { state: Mutex::new(state), verifier });
+        let served = Arc::clone(&shared);
+        let server = receiver::Receiver::start_raw(move |connection| serve(connection, &served))?;
+        Ok(Self { server, shared })
     }
 
     fn start_for(schedule: &Schedule) -> Result<Self> {
@@ -100,7 +86,7 @@ impl Receiver {
 
     /// Where it listens.
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.server.address()
     }
 
     /// Refuses every request with `status`, until [`heal`](Self::heal).
@@ -122,7 +108,7 @@ impl Destination for Receiver {
              signing_keys = [\"{SIGNING_KEY}\"]\n\
              headers = {{ {RELAY_HEADER} = \"{START_NUMBER}\" }}\n\
              timeout = \"1500ms\"\nconcurrency = 8\n",
-            self.address
+            self.address()
         );
         vec![(name, Target::Sink(settings))]
     }
@@ -150,56 +136,27 @@ impl Destination for Receiver {
     }
 }
 
-impl Drop for Receiver {
-    fn drop(&mut self) {
-        self.shared.stopping.store(true, Ordering::SeqCst);
-        // Wakes the listener; a failure means that it has ended already.
-        let _ = TcpStream::connect(self.address);
-        if let Some(listening) = self.listening.take() {
-            let _ = listening.join();
-        }
-    }
-}
-
-fn listen(listener: &TcpListener, shared: &Arc<Shared>) {
-    for stream in listener.incoming() {
-        if shared.stopping.load(Ordering::SeqCst) {
-            return;
-        }
-        let Ok(stream) = stream else { continue };
-        let shared = Arc::clone(shared);
-        // Ends by itself when the peer closes, or by its time-out.
-        std::thread::spawn(move || {
-            // A broken connection is the peer's business: it sends again.
-            let _ = serve(&stream, &shared);
-        });
-    }
-}
-
 /// Serves one connection until either side ends it.
-fn serve(stream: &TcpStream, shared: &Shared) -> std::io::Result<()> {
-    stream.set_read_timeout(Some(SILENCE))?;
-    stream.set_nodelay(true)?;
-    let mut reader = BufReader::new(stream.try_clone()?);
+fn serve(connection: &mut Connection, shared: &Shared) -> std::io::Result<()> {
+    connection.stream().set_read_timeout(Some(SILENCE))?;
     if shared.lock_state().answers.outage == Some(Outage::Refused) {
-        return reset(stream);
+        return reset(connection);
     }
-    while let Some(head) = read_head(&mut reader)? {
+    while let Some(mut request) = connection.read_head()? {
         let (begun, cut) = {
             let mut state = shared.lock_state();
             state.count += 1;
             (state.count - 1, state.answers.should_cut_before_body())
         };
         if cut {
-            return reset(stream);
+            return reset(connection);
         }
-        let mut body = vec![0; head.length];
-        reader.read_exact(&mut body)?;
-        let Some((id, answer)) = take(shared, head, body, begun) else {
-            send_answer(stream, shared, None, UNTRUSTED)?;
+        connection.read_body(&mut request)?;
+        let Some((id, answer)) = take(shared, &request, begun) else {
+            connection.answer(401, "", b"")?;
             continue;
         };
-        if !send_answer(stream, shared, Some(id), answer)? {
+        if !send_answer(connection, shared, id, answer)? {
             return Ok(());
         }
     }
@@ -207,30 +164,25 @@ fn serve(stream: &TcpStream, shared: &Shared) -> std::io::Result<()> {
 }
 
 /// Verifies a request, chooses the answer and remembers what was taken.
-fn take(
-    shared: &Shared,
-    head: RequestHeaders,
-    body: Vec<u8>,
-    begun: u64,
-) -> Option<(EventId, Answer)> {
-    if head.is_of_a_stranger() {
+fn take(shared: &Shared, request: &Request, begun: u64) -> Option<(EventId, Answer)> {
+    if is_of_a_stranger(request) {
         return None;
     }
-    let verified = head.verify(&shared.verifier, &body);
+    let verified = verify(request, &shared.verifier);
     let mut state = shared.lock_state();
-    let (id, relay) = match verified {
+    let (message, relay) = match verified {
         Ok(found) => found,
         Err(error) => {
             state.arrived.unreadable.push(format!("{error:#}"));
             return None;
         }
     };
+    let id = message.id;
     state.requests.push((id, SystemClock.now()));
     let answer = state.answers.choose(*id.as_uuid());
     if answer.is_accepted() {
         state.count += 1;
         let place = DeliveryPosition::Request { begun, relay };
-        let message = head.into_message(id, body);
         state.arrived.deliveries.push(Delivery { message, place });
         if answer.is_unconfirmed() {
             state.arrived.withheld.push(id);
@@ -241,55 +193,35 @@ fn take(
 
 /// Gives the answer; says whether the connection goes on.
 fn send_answer(
-    stream: &TcpStream,
+    connection: &Connection,
     shared: &Shared,
-    id: Option<EventId>,
+    id: EventId,
     answer: Answer,
 ) -> std::io::Result<bool> {
-    let mut writer = stream;
+    let confirm = || connection.answer(204, "", b"");
     match answer {
-        Answer::Confirm => writer.write_all(CONFIRMED).map(|()| true),
-        Answer::ConfirmAndClose => writer.write_all(CONFIRMED).map(|()| false),
+        Answer::Confirm => confirm().map(|()| true),
+        Answer::ConfirmAndClose => confirm().map(|()| false),
         Answer::Late(delay) => {
             std::thread::sleep(delay);
-            let gone = is_peer_closed(stream)?;
-            let sent = writer.write_all(CONFIRMED);
+            let gone = connection.is_closed()?;
+            let sent = confirm();
             if gone || sent.is_err() {
-                shared.lock_state().arrived.withheld.extend(id);
+                shared.lock_state().arrived.withheld.push(id);
             }
             sent.map(|()| !gone)
         }
-        Answer::Status(status, more) => {
-            let text = format!("HTTP/1.1 {status} Refused\r\n{more}content-length: 0\r\n\r\n");
-            writer.write_all(text.as_bytes()).map(|()| true)
-        }
-        Answer::TakeAndReset => reset(stream).map(|()| false),
+        Answer::Status(status, more) => connection.answer(status, more, b"").map(|()| true),
+        Answer::TakeAndReset => reset(connection).map(|()| false),
         Answer::TakeAndSaySilence => {
             // Held until the peer gives up.
-            let mut reader = stream;
-            let _ = reader.read(&mut [0; 1]);
+            let _ = connection.stream().read(&mut [0; 1]);
             Ok(false)
         }
     }
 }
 
-const UNTRUSTED: Answer = Answer::Status(401, "");
-const CONFIRMED: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
-
-/// Closes with a reset instead of a proper end.
-fn reset(stream: &TcpStream) -> std::io::Result<()> {
-    rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO))?;
-    // Both handles of the socket are dropped by the caller's return.
-    Ok(())
-}
-
-/// Returns whether the other side has closed the connection.
-fn is_peer_closed(stream: &TcpStream) -> std::io::Result<bool> {
-    stream.set_nonblocking(true)?;
-    let peeked = stream.peek(&mut [0; 1]);
-    stream.set_nonblocking(false)?;
-    match peeked {
-        Ok(bytes) => Ok(bytes == 0),
-        Err(error) => Ok(error.kind() != std::io::ErrorKind::WouldBlock),
-    }
+/// Makes the connection end with a reset when it is closed.
+fn reset(connection: &Connection) -> std::io::Result<()> {
+    Ok(rustix::net::sockopt::set_socket_linger(connection.stream(), Some(Duration::ZERO))?)
 }

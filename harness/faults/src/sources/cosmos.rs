@@ -7,8 +7,9 @@ use anyhow::Result;
 
 use super::kind::{Source, SourceKind, SourceProfile};
 use crate::cosmos;
+use crate::driver::ScheduleOutcome;
 use crate::figure::print_figures;
-use crate::play::{RunContext, ScheduleOutcome};
+use crate::play::RunContext;
 use crate::schedule::{Schedule, SinkProfile, http_feed};
 use crate::sinks::servicebus;
 

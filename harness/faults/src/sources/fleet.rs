@@ -3,8 +3,9 @@
 use anyhow::{Result, ensure};
 
 use super::kind::{Source, SourceKind, SourceProfile};
+use crate::driver::ScheduleOutcome;
 use crate::fleet;
-use crate::play::{RunContext, ScheduleOutcome};
+use crate::play::RunContext;
 use crate::schedule::{FaultRates, Schedule, SinkProfile};
 use crate::sinks::webhook;
 

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 
+use crate::driver::ScheduleOutcome;
 use crate::fixture::Fixture;
-use crate::play::{self, RunContext, ScheduleOutcome};
+use crate::play::{self, RunContext};
 use crate::schedule::{Schedule, SinkProfile};
 use crate::sinks::{SinkKind, jsonl, webhook};
 

@@ -4,7 +4,8 @@ use anyhow::Result;
 
 use super::kind::{Source, SourceKind, SourceProfile};
 use crate::changes;
-use crate::play::{RunContext, ScheduleOutcome};
+use crate::driver::ScheduleOutcome;
+use crate::play::RunContext;
 use crate::schedule::{Schedule, SinkProfile};
 use crate::sinks::nats;
 

@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::node::is_stand_in;
 use super::wire::{Request, Response};
 use crate::error::{Error, IoContext, Result};
 use crate::programs;
@@ -230,9 +229,6 @@ impl Admin {
     /// Nodes apply changes in order, but show each one a moment before it takes effect. So all
     /// earlier changes are in effect once a node has shown a marker, and then its removal.
     fn wait_until_applied(&self) -> Result<()> {
-        if is_stand_in() {
-            return Ok(());
-        }
         let what = "wait for a change";
         let marker = format!("marker-{}", programs::random());
         let find = Request::new(DESCRIBE_QUOTAS, 0).count(1).text("client-id").i8(NO);

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use rustix::process::Signal;
 
 use super::admin::Admin;
-use super::node::{CLASS_ARCHIVE, Node, is_stand_in, locate_installation};
+use super::node::{CLASS_ARCHIVE, Node, locate_installation};
 use super::settings::{FOR_TOKENS, Listeners, Logins, Options, format_properties};
 use crate::error::{Error, Result};
 use crate::{certificate, programs};
@@ -59,13 +59,10 @@ impl Kafka {
     ///
     /// # Errors
     ///
-    /// As [`Self::start`]; also if the options ask for more than the stand-in has.
+    /// As [`Self::start`].
     pub fn launch(options: &Options) -> Result<Self> {
         let archive = locate_installation().join(CLASS_ARCHIVE);
-        if is_stand_in() && (options.nodes > 1 || options.logins || !options.settings.is_empty()) {
-            return Err(Error::missing("java"));
-        }
-        if !is_stand_in() && !archive.is_file() {
+        if !archive.is_file() {
             return Err(Error::missing("Apache Kafka"));
         }
         let mut flags = vec![format!("-XX:SharedArchiveFile={}", archive.display())];
@@ -93,9 +90,7 @@ impl Kafka {
         let mut logins = None;
         for (id, listeners) in all.iter().enumerate() {
             let node = Node::create(listeners.plain, java_flags.to_vec())?;
-            if !is_stand_in() {
-                node.prepare(&format_properties(options, &all, id), &cluster, id)?;
-            }
+            node.prepare(&format_properties(options, &all, id), &cluster, id)?;
             if options.settings == FOR_TOKENS {
                 node.compile("TokenValidator.java", include_str!("TokenValidator.java"))?;
             }

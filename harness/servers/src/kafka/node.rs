@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use crate::error::{IoContext, Result};
 use crate::folder::{Folder, Medium};
 use crate::process::Process;
-use crate::{programs, python};
+use crate::programs;
 
 /// A start takes two processor seconds, but a busy machine may give it few of them.
 const PATIENCE: Duration = Duration::from_secs(180);
@@ -29,11 +29,6 @@ pub(super) const PROPERTIES: &str = "server.properties";
 
 /// The folder of a node's own classes, if it has any.
 const OWN_CLASSES: &str = "own-classes";
-
-/// Returns whether noida-db stands in for Kafka, because this machine has no Java.
-pub fn is_stand_in() -> bool {
-    programs::find("java").is_err()
-}
 
 /// Returns the folder of the installation.
 pub(super) fn locate_installation() -> PathBuf {
@@ -103,12 +98,6 @@ impl Node {
     }
 
     fn build_command(&self) -> Result<Command> {
-        if is_stand_in() {
-            let mut command = Command::new(python::find("noida_db/noida-db")?);
-            command.args(["start", "--data-dir", "data", "--only", "kafka", "--kafka-port"]);
-            command.arg(self.address.port().to_string());
-            return Ok(command);
-        }
         let mut command = build_java_command(&self.java_flags, "kafka.Kafka")?;
         command.arg(PROPERTIES);
         Ok(command)
@@ -123,8 +112,7 @@ impl Node {
     }
 
     pub(super) fn wait_until_ready(&mut self) -> Result<()> {
-        let line = if is_stand_in() { "press Ctrl-C" } else { "Kafka Server started" };
-        self.process.wait_until_ready(PATIENCE, line, self.address)
+        self.process.wait_until_ready(PATIENCE, "Kafka Server started", self.address)
     }
 
     /// Sends the signal and waits until the process has ended.

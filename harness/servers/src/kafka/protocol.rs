@@ -1,12 +1,8 @@
 //! The parts of Kafka's protocol that a proxy needs.
 //!
-//! What lives here: frames, where a broker tells its address, requests with records, and an answer
+//! What lives here: where a broker tells its address, requests with records, and an answer
 //! to them. What does not: who passes them on (`proxy.rs`, and men in the middle of tests).
 //! Invariant: what is not understood is passed on unchanged; a frame never grows or shrinks.
-
-use std::io;
-
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The broker has fewer in-sync replicas than the topic asks for.
 pub const NOT_ENOUGH_REPLICAS: i16 = 19;
@@ -17,36 +13,6 @@ const PRODUCE: [u8; 2] = [0, 0];
 /// The first version in which lengths are short and fields may follow unknown.
 const FLEXIBLE: i16 = 9;
 const HOST: &str = "127.0.0.1";
-/// No request or answer of a test is larger, in bytes.
-const MAX_FRAME_BYTES: i32 = 256 << 20;
-
-/// Reads a request or an answer, without its length.
-///
-/// # Errors
-/// When the connection ends, or what comes is no frame.
-/// # Cancellation
-/// What was read of a frame is lost.
-pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let length = from.read_i32().await?;
-    if !(4..=MAX_FRAME_BYTES).contains(&length) {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut frame = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-    from.read_exact(&mut frame).await?;
-    Ok(frame)
-}
-
-/// Writes a request or an answer, with its length before it.
-///
-/// # Errors
-/// When the connection ends.
-/// # Cancellation
-/// Part of it may be written.
-pub async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &[u8]) -> io::Result<()> {
-    to.write_i32(i32::try_from(frame.len()).map_err(io::Error::other)?).await?;
-    to.write_all(frame).await?;
-    to.flush().await
-}
 
 /// The number by which an answer belongs to its request.
 pub fn read_correlation_id(answer: &[u8]) -> Option<i32> {

@@ -9,7 +9,6 @@ use std::sync::{Mutex, PoisonError};
 
 use super::admin::Admin;
 use super::cluster::Kafka;
-use super::node::is_stand_in;
 use super::settings::{Logins, Options};
 use crate::error::{Error, Result};
 use crate::programs;
@@ -36,11 +35,7 @@ impl SharedBroker {
         if std::env::var_os(VARIABLE).is_some() {
             return Ok(Self(None));
         }
-        let options = if is_stand_in() {
-            Options::default()
-        } else {
-            Options { logins: true, settings: SETTINGS, ..Options::default() }
-        };
+        let options = Options { logins: true, settings: SETTINGS, ..Options::default() };
         Ok(Self(Some(Kafka::launch(&options)?)))
     }
 

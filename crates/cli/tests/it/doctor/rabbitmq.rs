@@ -3,9 +3,8 @@
 //! What lives here: all of them, because a server takes long to start. What does not: other sinks.
 //! Invariant: causes that are seeded side by side share no exchange, queue or user.
 
-use lapin::options::{QueueBindOptions, QueueDeclareOptions, QueuePurgeOptions};
-use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
+use postrider_servers::fixtures::block_on;
+use postrider_servers::fixtures::rabbitmq::{AMQPValue, Client};
 use postrider_servers::rabbitmq::RabbitMq;
 
 use super::case::{Case, run_all};
@@ -17,20 +16,14 @@ const GUEST: &str = "user = 'guest'\npassword = 'file:guest'";
 
 struct Broker {
     server: RabbitMq,
-    channel: Channel,
-    _connection: Connection,
-    runtime: tokio::runtime::Runtime,
+    client: Client,
 }
 
 impl Broker {
     fn start() -> Self {
         let server = RabbitMq::start("max_message_size = 65536").expect("a server");
-        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let url = server.url();
-        let connect = async { Connection::connect(&url, ConnectionProperties::default()).await };
-        let connection = runtime.block_on(connect).expect("connected");
-        let channel = runtime.block_on(connection.create_channel()).expect("a channel");
-        Self { server, channel, _connection: connection, runtime }
+        let client = block_on(Client::connect(&server.url())).expect("connected");
+        Self { server, client }
     }
 
     /// Returns a sink with these keys, and a folder in which its passwords are.
@@ -51,18 +44,8 @@ impl Broker {
 
     /// Declares a queue, and binds it with its name as the key.
     fn declare(&self, name: &str, arguments: &[(&str, AMQPValue)]) {
-        let mut table = FieldTable::default();
-        for (key, value) in arguments {
-            table.insert((*key).into(), value.clone());
-        }
-        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-        let declared = self.channel.queue_declare(name.into(), durable, table);
-        self.runtime.block_on(declared).expect("declared");
-        let options = QueueBindOptions::default();
-        let none = FieldTable::default();
-        let bound =
-            self.channel.queue_bind(name.into(), "amq.direct".into(), name.into(), options, none);
-        self.runtime.block_on(bound).expect("bound");
+        block_on(self.client.declare_queue(name, arguments)).expect("declared");
+        block_on(self.client.bind(name, "amq.direct", name, &[])).expect("bound");
     }
 
     fn check_start(&self) {
@@ -91,13 +74,10 @@ impl Broker {
     fn check_full_queue(&self) {
         let overflow = ("x-overflow", AMQPValue::LongString("reject-publish".into()));
         self.declare("full", &[("x-max-length", AMQPValue::LongInt(1)), overflow]);
-        let options = Default::default();
-        let plain = BasicProperties::default();
-        let filled = self.channel.basic_publish("".into(), "full".into(), options, b"x", plain);
-        drop(self.runtime.block_on(filled).expect("sent"));
+        block_on(self.client.publish("full", b"x")).expect("sent");
         self.start_relay(GUEST, "full").follow(9, "rabbitmq.queue-full", "consumers", || {
-            let taken = self.channel.queue_purge("full".into(), QueuePurgeOptions::default());
-            assert_eq!(self.runtime.block_on(taken).expect("emptied"), 1);
+            let taken = self.client.channel.queue_purge("full".into(), Default::default());
+            assert_eq!(block_on(taken).expect("emptied"), 1);
         });
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use postrider_servers::kafka::Kafka;
 use postrider_servers::tokens::{CLIENT_SECRET, Mode, REFUSAL, TokenService};
 
-use super::{append, event, run_python};
+use super::{append, event};
 use crate::harness::{Home, RunningProcess, eventually};
 
 const LIFETIME: Duration = Duration::from_secs(8);
@@ -58,6 +58,15 @@ fn has_logged(log: &str, sinks: &[&str], words: &[&str]) -> bool {
     let lines = log.lines().filter(|line| words.iter().all(|word| line.contains(word)));
     let lines = String::from_iter(lines);
     sinks.iter().all(|sink| lines.contains(&format!("\"sink\":\"{sink}\"")))
+}
+
+/// Runs a program with the client that the guide's consumer uses.
+fn run_python(program: &str, arguments: &[&str]) -> String {
+    let python = postrider_servers::python::find_program().expect("Python is installed");
+    let mut command = std::process::Command::new(python);
+    let ran = command.args(["-c", program]).args(arguments).output().expect("it is installed");
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    String::from_utf8(ran.stdout).expect("text")
 }
 
 #[test]

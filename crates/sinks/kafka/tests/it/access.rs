@@ -15,7 +15,7 @@ use postrider_servers::tokens::TokenService;
 use postrider_sink_kafka::{AuthConfig, AuthMethod};
 use postrider_sink_kafka::{KafkaConfig, Sasl};
 
-use crate::proxy::{ELSEWHERE, FaultProxy};
+use crate::proxy::{ELSEWHERE, start_proxy};
 use crate::transactions::{self, read_committed, read_committed_ids};
 use crate::{
     NOTES, PATIENCE, SHORT, THROTTLED, TOPIC, administer, broker, config, confirm, deliver, fail,
@@ -194,9 +194,9 @@ async fn a_forbidden_topic_holds_up_no_other_topic_in_its_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_elsewhere_is_not_sent_to_in_the_clear() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
+    let (proxy, proxied) = start_proxy(&broker);
     proxy.plan().elsewhere = true;
-    let settings = config(&proxy.broker).connect_timeout(SHORT * 2);
+    let settings = config(&proxied).connect_timeout(SHORT * 2);
     let silent = sink(&settings);
     for refusal in [fail(&silent, &one("a", 1)).await, silent.check().await.expect_err("elsewhere")]
     {

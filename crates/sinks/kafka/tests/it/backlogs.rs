@@ -10,13 +10,15 @@ use postrider_conformance::sink::ReceiverFault;
 use postrider_core::{
     ContentType, ErrorKind, EventId, EventType, NewEvent, Outcome, Record, Secret, Topic,
 };
+use postrider_servers::fault_proxy::FaultProxy;
 use postrider_servers::kafka::Tenant;
 use postrider_servers::kafka::protocol::NOT_ENOUGH_REPLICAS;
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::Kafka;
 use rdkafka::message::Message;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use crate::proxy::FaultProxy;
+use crate::proxy::{Plan, start_proxy};
 use crate::{
     PATIENCE, SHORT, THROTTLED, TOPIC, are_all_confirmed, assert_in_order, broker, config, confirm,
     deliver, empty_broker, expect_first_failed, ids, make_topic, one, publish, read_records,
@@ -32,7 +34,7 @@ const PAIRS: (&str, &str) = ("batch.num.messages", "2");
 
 struct Route {
     broker: Tenant,
-    proxy: FaultProxy,
+    proxy: FaultProxy<Plan>,
     sink: Arc<Kafka>,
 }
 
@@ -41,8 +43,8 @@ impl Route {
     async fn start(overrides: &[(&str, &str)], timeout: Duration) -> Self {
         let broker = empty_broker().await;
         make_topic(&broker, TOPIC, 2, &[("max.message.bytes", "5000")]);
-        let proxy = FaultProxy::start(&broker).await;
-        let mut settings = config(&proxy.broker).timeout(timeout);
+        let (proxy, proxied) = start_proxy(&broker);
+        let mut settings = config(&proxied).timeout(timeout);
         for (name, value) in overrides {
             settings.librdkafka.insert((*name).into(), Secret::new(*value));
         }
@@ -54,15 +56,14 @@ impl Route {
     /// Sends chains until one takes clearly fewer requests than it has events. The partition of
     /// [`KEY`] learns nothing of the producer from that.
     async fn wait_for_runs(&self) {
-        let until = Instant::now() + PATIENCE;
+        let wait = Wait::new("events share requests", PATIENCE).every(Duration::from_millis(300));
         loop {
             self.proxy.plan().requests = 0;
             deliver(&self.sink, &build_chain(OTHER_KEY)).await;
             if self.proxy.plan().requests < 30 {
                 return;
             }
-            assert!(Instant::now() < until, "each event still takes a request");
-            sleep(Duration::from_millis(300)).await;
+            wait.pause_async().await.expect("in time");
         }
     }
 
@@ -150,14 +151,14 @@ async fn a_key_goes_on_to_another_topic_only_after_its_run_is_confirmed() {
 async fn nothing_overtakes_an_event_that_times_out_in_a_run() {
     let route = Route::start(&[PAIRS, ("retries", "1")], SHORT).await;
     let events = build_chain(KEY);
-    route.proxy.plan().poisoned.insert(events[20].event.id(), ReceiverFault::Unreachable);
+    route.proxy.plan().faults.poisoned.insert(events[20].event.id(), ReceiverFault::Unreachable);
     let outcomes = publish(&route.sink, &events).await;
     let confirmed = outcomes.iter().take_while(|one| matches!(one, Outcome::Confirmed)).count();
     let kind = expect_first_failed(&outcomes[confirmed..]).kind();
     assert!([THROTTLED, ErrorKind::Transient].contains(&kind), "{outcomes:?}");
     route.wait_for_runs().await;
     assert_eq!(route.read_arrivals(&events[20..]).await, []);
-    route.proxy.plan().poisoned.clear();
+    route.proxy.plan().faults.poisoned.clear();
     deliver(&route.sink, &events[confirmed..]).await;
     assert_in_order(&route.read_arrivals(&events).await, &events);
 }
@@ -167,13 +168,12 @@ async fn the_rest_of_a_dropped_run_is_never_sent() {
     let route = Route::start(&[PAIRS], PATIENCE).await;
     let events = build_chain(KEY);
     route.proxy.plan().unheld = 4;
-    route.proxy.plan().waiting = false;
-    route.proxy.hold(true);
+    route.proxy.hold();
     tokio::select! {
         outcomes = publish(&route.sink, &events) => panic!("{outcomes:?}"),
         () = route.proxy.wait_until_holding() => {}
     }
-    route.proxy.hold(false);
+    route.proxy.release();
     route.wait_for_runs().await;
     let arrived = route.read_arrivals(&events).await;
     assert!(ids(&events[..12]).starts_with(&arrived), "{} arrived", arrived.len());
@@ -185,16 +185,16 @@ async fn a_later_requests_success_confirms_nothing_of_a_failed_one() {
     let broker = broker().await;
     let events = records_over_keys(4, 4);
     confirm(&sink(&config(&broker)), &events[0]).await;
-    let proxy = FaultProxy::start(&broker).await;
-    let mut settings = config(&proxy.broker);
+    let (proxy, proxied) = start_proxy(&broker);
+    let mut settings = config(&proxied);
     settings.librdkafka.insert("batch.num.messages".into(), Secret::new("1"));
     let sink = sink(&settings);
     proxy.plan().next_refusal = Some(NOT_ENOUGH_REPLICAS);
-    proxy.hold(true);
+    proxy.hold();
     tokio::join!(deliver(&sink, &events[1..]), async {
         proxy.wait_until_holding().await;
         sleep(Duration::from_millis(100)).await;
-        proxy.hold(false);
+        proxy.release();
     });
     assert_in_order(&read_stored_ids(&broker).await, &events);
 }

@@ -6,11 +6,11 @@
 
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, EventId, Outcome, Secret, Timestamp};
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::RecordTime;
 use rdkafka::message::Message;
-use tokio::time::Instant;
 
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::transactions::{self, are_all_duplicates, read_committed_ids, settings};
 use crate::{
     NOTES, PATIENCE, SHORT, THROTTLED, TOPIC, administer, are_all_confirmed, assert_in_order,
@@ -78,7 +78,7 @@ async fn added_partitions_are_used_and_each_key_moves_once() {
     let mut events = records_over_keys(40, 20);
     assert!(are_all_confirmed(&publish(&sink, &events).await));
     administer(&broker, |admin| admin.set_partitions(&broker.name(TOPIC), 3));
-    let until = Instant::now() + PATIENCE;
+    let wait = Wait::new("the new partitions are used", PATIENCE);
     let stored = loop {
         let more = records_over_keys(40, 20);
         assert!(are_all_confirmed(&publish(&sink, &more).await));
@@ -87,7 +87,7 @@ async fn added_partitions_are_used_and_each_key_moves_once() {
         if stored.iter().any(|one| one.partition() == 2) {
             break stored;
         }
-        assert!(Instant::now() < until, "the new partitions are used");
+        wait.pause_async().await.expect("in time");
     };
     // Partition 0 comes first, so a key that went back to it would be out of order.
     let arrived: Vec<EventId> = stored.iter().map(|one| to_delivered(one).id).collect();
@@ -153,8 +153,8 @@ async fn a_quota_throttles_events_and_parks_none() {
 async fn a_gap_in_the_sequence_fails_an_event_and_the_next_attempt_goes_on() {
     const NO_ERROR: i16 = 0;
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&config(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied));
     let events = records_over_keys(4, 1);
     confirm(&sink, &events[0]).await;
     proxy.plan().refusal = Some(NO_ERROR);

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use postrider_conformance::sink::ReceiverFault;
 use postrider_core::{ErrorKind, Outcome, Record, Sink};
-use postrider_encoding::Encoding;
+use postrider_servers::wait;
 use postrider_sink_kafka::{KafkaConfig, RecordTime, Unroutable};
 use rdkafka::message::Message;
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use tokio::time::Instant;
 
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::{
     PATIENCE, SHORT, THROTTLED, TOPIC, are_all_confirmed, assert_in_order, broker, config, confirm,
-    deliver, empty_broker, expect_first_failed, fail, header, ids, make_topic, one, publish, read,
+    deliver, empty_broker, expect_first_failed, fail, ids, make_topic, one, publish, read,
     read_records, read_stored_ids, records_over_keys, run_blocking, sink, to_delivered,
 };
 
@@ -40,11 +40,8 @@ async fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
     assert!(error.contains("create_topics"), "{error}");
     // Not by one answer: brokers that make a topic say so at first, too.
     assert_eq!(fail(&parking, &events[0]).await.kind(), THROTTLED);
-    let until = Instant::now() + PATIENCE;
-    while fail(&parking, &events[0]).await.kind() != ErrorKind::Permanent {
-        assert!(Instant::now() < until, "it is parked after a while");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let is_parked = async || fail(&parking, &events[0]).await.kind() == ErrorKind::Permanent;
+    wait::until("the event is parked", is_parked).await;
     make_topic(&broker, TOPIC, 1, &[]);
     waiting.check().await.expect("there is one");
     assert!(are_all_confirmed(&publish(&waiting, &events).await));
@@ -74,7 +71,7 @@ async fn a_name_that_no_topic_has_parks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_are_distinguished_and_events_flow_again_afterwards() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
+    let (proxy, proxied) = start_proxy(&broker);
     let mut confirmed = Vec::new();
     for (code, kind, part) in [
         // TOPIC_AUTHORIZATION_FAILED
@@ -96,7 +93,7 @@ async fn refusals_are_distinguished_and_events_flow_again_afterwards() {
     ] {
         // Only what the client repeats has to run into the timeout.
         let timeout = if part == "in time" { SHORT } else { PATIENCE };
-        let sink = sink(&config(&proxy.broker).timeout(timeout));
+        let sink = sink(&config(&proxied).timeout(timeout));
         proxy.plan().refusal = Some(code);
         let events = [one("a", 1), one("a", 2)];
         let outcomes = publish(&sink, &events).await;
@@ -161,30 +158,25 @@ async fn a_broker_that_is_gone_does_not_hold_up_the_others_topics() {
         other => panic!("{other:?}"),
     }
     cluster.broker_up(1).expect("up");
-    let until = Instant::now() + PATIENCE;
-    while !are_all_confirmed(&publish(&sink, &events).await) {
-        assert!(Instant::now() < until, "it is there again");
-    }
+    wait::until("it is back", async || are_all_confirmed(&publish(&sink, &events).await)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_overtakes_an_event_that_is_refused_in_the_middle() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&config(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied));
     let events: Vec<Record> = (0..4).map(|n| one("a", n)).collect();
-    proxy.plan().poisoned.insert(events[1].event.id(), ReceiverFault::Refusing);
+    proxy.plan().faults.poisoned.insert(events[1].event.id(), ReceiverFault::Refusing);
     confirm(&sink, &events[0]).await;
     for _ in 0..3 {
         expect_first_failed(&publish(&sink, &events[1..]).await);
         assert_eq!(read_stored_ids(&broker).await, ids(&events[..1]));
     }
-    proxy.plan().poisoned.clear();
-    let until = Instant::now() + PATIENCE;
-    while !are_all_confirmed(&publish(&sink, &events[1..]).await) {
-        // The request that he spoiled is spoiled for good; another attempt is another request.
-        assert!(Instant::now() < until);
-    }
+    proxy.plan().faults.poisoned.clear();
+    // The proxy keeps refusing the same request, but another attempt is another request.
+    let is_confirmed = async || are_all_confirmed(&publish(&sink, &events[1..]).await);
+    wait::until("the events are confirmed", is_confirmed).await;
     assert_eq!(read_stored_ids(&broker).await, ids(&events));
 }
 
@@ -192,8 +184,8 @@ async fn nothing_overtakes_an_event_that_is_refused_in_the_middle() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_that_was_cut_off_doubles_nothing() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&config(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied));
     let events: Vec<Record> = (0..10).map(|n| one("a", n)).collect();
     for event in &events {
         proxy.plan().cut_next = true;
@@ -206,10 +198,10 @@ async fn an_answer_that_was_cut_off_doubles_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn events_whose_answers_were_lost_come_again_and_none_overtakes() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&config(&proxy.broker).timeout(SHORT));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied).timeout(SHORT));
     let events: Vec<Record> = records_over_keys(60, 5);
-    proxy.plan().spoil_next(3, ReceiverFault::LosingConfirms);
+    proxy.plan().faults.next = Some((3, ReceiverFault::LosingConfirms));
     assert!(!deliver(&sink, &events).await.is_empty());
     assert_in_order(&read_stored_ids(&broker).await, &events);
 }
@@ -219,15 +211,14 @@ async fn events_whose_answers_were_lost_come_again_and_none_overtakes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&config(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied));
     confirm(&sink, &one("a", 0)).await;
     // The promise covers answers that come within this time, which a busy machine may exceed.
     let promised = Duration::from_millis(100);
     let mut judged = 0;
     for round in 0..100 {
-        proxy.hold(true);
-        proxy.plan().waiting = false;
+        proxy.hold();
         let others: Vec<Record> = (0..5).map(|n| one(&format!("b{n}"), n)).collect();
         let dropped = one("a", round + 1);
         let (outcomes, dropped_at) = tokio::join!(publish(&sink, &others), async {
@@ -237,7 +228,7 @@ async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
             assert!(answer.is_err(), "nobody answered, yet {answer:?}");
             let dropped_at = Instant::now();
             drop(call);
-            proxy.hold(false);
+            proxy.release();
             dropped_at
         });
         let is_in_time = dropped_at.elapsed() < promised;
@@ -264,16 +255,15 @@ async fn a_dropped_call_repeats_nothing_of_others_that_was_on_its_way() {
 #[tokio::test(flavor = "multi_thread")]
 async fn closing_ends_what_is_under_way_without_confirming_it() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&config(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied));
     confirm(&sink, &one("a", 0)).await;
-    proxy.hold(true);
-    proxy.plan().waiting = false;
+    proxy.hold();
     let event = [one("a", 1)];
     let (outcomes, ()) = tokio::join!(publish(&sink, &event), async {
         proxy.wait_until_holding().await;
         sink.close().await.expect("closed");
-        proxy.hold(false);
+        proxy.release();
     });
     let error = expect_first_failed(&outcomes);
     assert_eq!(error.kind(), ErrorKind::Transient);
@@ -296,21 +286,6 @@ async fn a_place_without_broker_is_named_as_such() {
     assert!(outcomes.iter().all(|one| matches!(
         one, Outcome::Failed(error) if error.kind() == ErrorKind::Transient
     )));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cloud_events_follow_the_binding_for_kafka() {
-    let broker = broker().await;
-    for encoding in [Encoding::CloudEventsBinary, Encoding::CloudEventsStructured] {
-        confirm(&sink(&config(&broker).encoding(encoding)), &one("a", 1)).await;
-    }
-    let found = read_records(&broker, TOPIC).await;
-    assert_eq!(header(&found[0], "ce_specversion"), Some("1.0"));
-    assert_eq!(header(&found[0], "ce_id"), header(&found[0], "postrider-id"));
-    assert_eq!(header(&found[1], "ce_id"), None);
-    assert_eq!(header(&found[1], "content-type"), Some("application/cloudevents+json"));
-    let body = String::from_utf8_lossy(found[1].payload().expect("one")).into_owned();
-    assert!(body.contains("\"specversion\":\"1.0\""), "{body}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -132,5 +132,6 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
     for ((shape, event), line) in sent.iter().zip(printed.lines()) {
         let report = assert_printed(event, &NAMES, *shape, line);
         assert_eq!(report["postrider-time"], APPENDED_AT);
+        assert_eq!(report.get("ce_id").is_some(), *shape == EventEncoding::Binary);
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use postrider_conformance::samples::sized_event;
 use postrider_core::{Error, ErrorKind, Outcome, PartitionId, Publish, Record, Secret, Sink};
 
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::{
     SHORT, TOPIC, are_all_confirmed, broker, config, configure_topic, deliver, empty_broker, ids,
     make_topic, one, publish, read_stored_ids, sink,
@@ -105,15 +105,15 @@ async fn a_call_ends_in_time_and_gives_back_the_rest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_queue_asks_for_patience() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let mut settings = config(&proxy.broker).timeout(SHORT);
+    let (proxy, proxied) = start_proxy(&broker);
+    let mut settings = config(&proxied).timeout(SHORT);
     settings.librdkafka.insert("queue.buffering.max.messages".into(), Secret::new("10"));
     let sink = sink(&settings);
     let events: Vec<Record> = (0..100).map(|n| one(&format!("k{n}"), n)).collect();
     let failures = deliver(&sink, &events[..50]).await;
     let is_full = |error: &Error| error.chain().contains("queue stayed full");
     assert!(!failures.iter().any(is_full), "they wait for places: {failures:?}");
-    proxy.hold(true);
+    proxy.hold();
     let partition = PartitionId::numbered(0, 1);
     let call = Publish::new(&partition, &events[50..]).within(Duration::from_millis(100));
     let outcomes = sink.publish(call).await;
@@ -122,7 +122,7 @@ async fn a_full_queue_asks_for_patience() {
         _ => false,
     });
     assert_eq!(throttled.count(), 40, "{outcomes:?}");
-    proxy.hold(false);
+    proxy.release();
     deliver(&sink, &events[50..]).await;
 }
 

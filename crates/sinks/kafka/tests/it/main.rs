@@ -26,14 +26,12 @@ use std::time::Duration;
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{Error, ErrorKind, EventId, Outcome, PartitionId, Publish, Record, Sink};
+use postrider_servers::fixtures::Message;
+use postrider_servers::fixtures::kafka::{Isolation, OwnedMessage, Reader, decode};
 use postrider_servers::kafka::{Admin, Tenant};
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::{Kafka, KafkaConfig};
-use rdkafka::ClientConfig;
-use rdkafka::consumer::{BaseConsumer, Consumer};
-use rdkafka::message::{Headers, Message, OwnedMessage};
-use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use tokio::time::Instant;
-use uuid::Uuid;
 
 /// The topic of all that tests send: their events'.
 const TOPIC: &str = "orders";
@@ -95,61 +93,15 @@ async fn read_records(broker: &Tenant, topic: &str) -> Vec<OwnedMessage> {
 }
 
 fn read(brokers: &str, topic: &str) -> Vec<OwnedMessage> {
-    let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", brokers).set("group.id", fresh_id().to_string());
-    config.set("enable.auto.commit", "false").set("allow.auto.create.topics", "false");
-    let consumer: BaseConsumer = config.create().expect("an address");
-    let metadata = consumer.fetch_metadata(Some(topic), PATIENCE).expect("an answer");
-    let mut missing = Vec::new();
-    let mut from = TopicPartitionList::new();
-    for partition in metadata.topics()[0].partitions() {
-        let marks = consumer.fetch_watermarks(topic, partition.id(), PATIENCE).expect("an answer");
-        if marks.1 > marks.0 {
-            missing.push((partition.id(), marks.1));
-        }
-        from.add_partition_offset(topic, partition.id(), Offset::Beginning).expect("an offset");
-    }
-    consumer.assign(&from).expect("partitions");
-    let mut found = Vec::new();
-    let until = std::time::Instant::now() + PATIENCE;
-    while !missing.is_empty() {
-        assert!(std::time::Instant::now() < until, "records are missing: {missing:?}");
-        let Some(message) = consumer.poll(Duration::from_millis(100)) else { continue };
-        let message = message.expect("a record").detach();
-        missing.retain(|(id, end)| *id != message.partition() || message.offset() + 1 < *end);
-        found.push(message);
-    }
-    found.sort_by_key(|message| (message.partition(), message.offset()));
-    found
+    let reader = Reader::new(brokers, Isolation::Committed, PATIENCE).expect("an address");
+    reader.read_topic(topic).expect("all records")
 }
 
-fn header<'a>(message: &'a OwnedMessage, name: &str) -> Option<&'a str> {
-    let headers = message.headers()?;
-    let found = headers.iter().find(|header| header.key == name)?;
-    Some(std::str::from_utf8(found.value.expect("a value")).expect("text"))
-}
-
-fn to_delivered(message: &OwnedMessage) -> ReceivedMessage {
-    let text = |name: &str| header(message, name).expect(name).to_owned();
-    let is_own = |name: &str| name.starts_with("postrider-") || name == "content-type";
-    let mut headers = Vec::new();
-    for one in message.headers().expect("headers").iter() {
-        let value = String::from_utf8(one.value.expect("a value").to_vec()).expect("text");
-        if !is_own(one.key) {
-            headers.push((one.key.to_ascii_lowercase(), value));
-        }
-    }
-    headers.sort();
-    let id: Uuid = text("postrider-id").parse().expect("a UUID");
-    ReceivedMessage {
-        id: EventId::from_uuid(id),
-        key: String::from_utf8(message.key().expect("a key").to_vec()).expect("text"),
-        topic: text("postrider-topic"),
-        event_type: text("postrider-type"),
-        content_type: text("content-type"),
-        headers,
-        payload: message.payload().unwrap_or_default().to_vec(),
-    }
+fn to_delivered(record: &OwnedMessage) -> ReceivedMessage {
+    let Message { id, key, topic, event_type, content_type, headers, payload } =
+        decode(record).expect("an event");
+    let id = EventId::from_uuid(id);
+    ReceivedMessage { id, key, topic, event_type, content_type, headers, payload }
 }
 
 /// All that the topic holds, in its order.
@@ -204,14 +156,14 @@ async fn deliver(sink: &Kafka, records: &[Record]) -> Vec<Error> {
 
 /// Sends an event until it fails with these words. It must never be acknowledged or parked.
 async fn fail_saying(sink: &Kafka, record: &Record, words: &str) -> Error {
-    let until = Instant::now() + PATIENCE;
+    let wait = Wait::new("the error has the words", PATIENCE);
     loop {
         let error = fail(sink, record).await;
         if error.chain().contains(words) {
             return error;
         }
-        assert!(error.kind() != ErrorKind::Permanent && Instant::now() < until, "{error:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(error.kind() != ErrorKind::Permanent, "{error:?}");
+        assert!(wait.pause_async().await.is_ok(), "{error:?}");
     }
 }
 

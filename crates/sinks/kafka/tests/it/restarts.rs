@@ -8,12 +8,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use postrider_core::{ErrorKind, Outcome, Record, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
+use postrider_servers::fixtures::kafka::Isolation;
 use postrider_servers::kafka::{Kafka as Cluster, Options, Tenant};
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::Kafka;
 use tokio::task::block_in_place;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::proxy::FaultProxy;
+use crate::proxy::{Plan, start_proxy};
 use crate::transactions::{
     are_all_duplicates, format_transactional_id, read_committed, read_committed_ids, read_to_end,
     settings,
@@ -64,17 +67,16 @@ async fn what_a_dropped_call_had_not_sent_is_never_sent() {
 
 /// Starts a call, runs `meanwhile` when only its commit is missing, and then lets the commit go.
 async fn hold_commit(
-    (proxy, sink): (&FaultProxy, &Kafka),
+    (proxy, sink): (&FaultProxy<Plan>, &Kafka),
     events: &[Record],
     meanwhile: impl Future<Output = ()>,
 ) -> Vec<Outcome> {
-    proxy.hold(true);
+    proxy.hold();
     proxy.plan().holds_ends = true;
-    proxy.plan().waiting = false;
     let (outcomes, ()) = tokio::join!(publish(sink, events), async {
         proxy.wait_until_holding().await;
         meanwhile.await;
-        proxy.hold(false);
+        proxy.release();
     });
     outcomes
 }
@@ -83,8 +85,8 @@ async fn hold_commit(
 #[ignore = "slow"]
 async fn an_open_transaction_and_a_fence_outlive_the_broker() {
     let (mut cluster, broker) = launch(Options::default()).await;
-    let proxy = FaultProxy::start(&broker).await;
-    let relay = sink(&settings(&proxy.broker).timeout(PATIENCE * 5));
+    let (proxy, proxied) = start_proxy(&broker);
+    let relay = sink(&settings(&proxied).timeout(PATIENCE * 5));
     let events = records_over_keys(50, 3);
     deliver(&relay, &events[..10]).await;
     for (end, batch) in [(Cluster::stop as StopFn, 10..20), (Cluster::kill, 20..30)] {
@@ -95,7 +97,7 @@ async fn an_open_transaction_and_a_fence_outlive_the_broker() {
         let outcomes = hold_commit((&proxy, &relay), &events[batch], restart).await;
         assert!(are_all_confirmed(&outcomes), "{outcomes:?}");
     }
-    let written = read_to_end(&broker, TOPIC, "read_uncommitted").await;
+    let written = read_to_end(&broker, TOPIC, Isolation::Uncommitted).await;
     assert_eq!(written.len(), 30, "no transaction was aborted and sent again");
 
     let take_over = async {
@@ -157,10 +159,9 @@ async fn leaders_are_moved_stopped_and_killed_under_load() {
     let stop = AtomicBool::new(false);
     let await_progress = || {
         let before = batches.each_ref().map(|one| one.load(SeqCst));
-        let until = Instant::now();
+        let wait = Wait::new("both sinks go on", PATIENCE * 2);
         while batches.iter().zip(before).any(|(now, before)| now.load(SeqCst) < before + 2) {
-            assert!(until.elapsed() < PATIENCE * 2, "both sinks go on");
-            std::thread::sleep(Duration::from_millis(20));
+            wait.pause().expect("in time");
         }
     };
     let disturb = || {
@@ -184,8 +185,10 @@ async fn leaders_are_moved_stopped_and_killed_under_load() {
             let loads =
                 (send_load(&once, &batches[0], &stop), send_load(&plain, &batches[1], &stop));
             let watch = async {
+                // Each step of the operator has its own time limit.
+                let wait = Wait::new("the operator has finished", Duration::MAX);
                 while !operator.is_finished() {
-                    sleep(Duration::from_millis(20)).await;
+                    wait.pause_async().await.expect("in time");
                 }
                 stop.store(true, SeqCst);
             };

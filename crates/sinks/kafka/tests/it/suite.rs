@@ -9,10 +9,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_conformance::sink::{ReceivedMessage, ReceiverFault, SinkHarness};
 use postrider_core::{Capabilities, EventId, Outcome, Publish, Result, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
 use postrider_servers::kafka::Tenant;
 use postrider_sink_kafka::{Kafka, KafkaConfig};
 
-use crate::proxy::FaultProxy;
+use crate::proxy::{Plan, start_proxy};
 use crate::transactions::read_committed;
 use crate::{NOTES, PATIENCE, TOPIC, config, make_topic, read_stored, sink, to_delivered};
 
@@ -45,7 +46,7 @@ impl Sink for NoDeadlineSink {
 
 struct Harness<const IN_TRANSACTIONS: bool> {
     broker: Tenant,
-    proxy: FaultProxy,
+    proxy: FaultProxy<Plan>,
     config: KafkaConfig,
     sink: Arc<Kafka>,
 }
@@ -57,8 +58,8 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
         // The suite's largest event has a payload of a whole MiB.
         make_topic(&broker, TOPIC, 1, &[("max.message.bytes", "2000000")]);
         make_topic(&broker, NOTES, 1, &[]);
-        let proxy = FaultProxy::start(&broker).await;
-        let mut config = config(&proxy.broker).topic(broker.name(TOPIC)).timeout(TIMEOUT);
+        let (proxy, proxied) = start_proxy(&broker);
+        let mut config = config(&proxied).topic(broker.name(TOPIC)).timeout(TIMEOUT);
         config.transactions = IN_TRANSACTIONS.then(|| broker.name("suite"));
         config.librdkafka.insert("ssl.key.password".into(), Secret::new(PASSWORD));
         let sink = sink(&config);
@@ -83,15 +84,13 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
     }
 
     async fn fail_next(&self, times: u32, fault: ReceiverFault) {
-        if IN_TRANSACTIONS {
-            self.proxy.plan().spoil_next_transactions(times, fault)
-        } else {
-            self.proxy.plan().spoil_next(times, fault)
-        }
+        // Without transactions, an event of a refused request is sent once more, alone.
+        let each = if fault == ReceiverFault::Refusing && !IN_TRANSACTIONS { 2 } else { 1 };
+        self.proxy.plan().faults.next = Some((times * each, fault));
     }
 
     async fn fail_event(&self, id: EventId, fault: ReceiverFault) {
-        self.proxy.plan().poisoned.insert(id, fault);
+        self.proxy.plan().faults.poisoned.insert(id, fault);
     }
 
     fn can_hold(&self) -> bool {
@@ -99,15 +98,15 @@ impl<const IN_TRANSACTIONS: bool> SinkHarness for Harness<IN_TRANSACTIONS> {
     }
 
     async fn hold(&self) {
-        self.proxy.hold(true);
+        self.proxy.hold();
     }
 
     async fn release(&self) {
-        self.proxy.hold(false);
+        self.proxy.release();
     }
 
     async fn is_waiting(&self) -> bool {
-        self.proxy.plan().waiting
+        self.proxy.is_holding()
     }
 
     fn secrets(&self) -> Vec<String> {

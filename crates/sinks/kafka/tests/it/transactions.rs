@@ -9,27 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use postrider_conformance::samples::{fresh_id, key, record, sized_event};
+use postrider_conformance::samples::{key, record, sized_event};
 use postrider_core::{
     ContentType, ErrorKind, EventId, EventType, NewEvent, Outcome, PartitionId, Publish, Record,
     Sink, Topic,
 };
+use postrider_servers::fixtures::kafka::{Isolation, Reader};
 use postrider_servers::kafka::Tenant;
+use postrider_servers::wait::Wait;
 use postrider_sink_kafka::{Kafka, KafkaConfig};
 use rdkafka::ClientConfig;
-use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::{Message, OwnedMessage};
 use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedProducer};
-use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::{
     NOTES, PATIENCE, SHORT, TOPIC, are_all_confirmed, config, configure_topic, deliver,
     empty_broker, fail, ids, make_topic, one, publish, records_over_keys, run_blocking, sink,
     to_delivered,
 };
-
-const END: &[u8] = b"end";
 
 /// The shared broker with the topic and the topic of notes.
 pub(crate) async fn broker() -> Tenant {
@@ -49,35 +47,18 @@ pub(crate) fn format_transactional_id(broker: &Tenant) -> String {
 
 /// All that is committed, in order.
 pub(crate) async fn read_committed(broker: &Tenant, topic: &str) -> Vec<OwnedMessage> {
-    read_to_end(broker, topic, "read_committed").await
+    read_to_end(broker, topic, Isolation::Committed).await
 }
 
 /// Writes a record behind everything and reads up to it: nothing before it is open then.
-pub(crate) async fn read_to_end(broker: &Tenant, topic: &str, level: &str) -> Vec<OwnedMessage> {
+pub(crate) async fn read_to_end(
+    broker: &Tenant,
+    topic: &str,
+    isolation: Isolation,
+) -> Vec<OwnedMessage> {
     let topic = broker.name(topic);
-    let end = fresh_id().to_string();
-    let mut client = ClientConfig::new();
-    client.set("bootstrap.servers", broker.address.to_string());
-    let producer: ThreadedProducer<_> = client.create().expect("an address");
-    client.set("group.id", "reader").set("enable.auto.commit", "false");
-    let consumer: BaseConsumer = client.set("isolation.level", level).create().expect("an address");
-    run_blocking(move || {
-        producer.send(BaseRecord::to(&topic).partition(0).key(END).payload(&end)).expect("queued");
-        producer.flush(PATIENCE).expect("confirmed");
-        let mut from = TopicPartitionList::new();
-        from.add_partition_offset(&topic, 0, Offset::Beginning).expect("an offset");
-        consumer.assign(&from).expect("a partition");
-        let mut found = Vec::new();
-        loop {
-            let message = consumer.poll(PATIENCE).expect("no transaction is open");
-            let message = message.expect("a record").detach();
-            if message.payload() == Some(end.as_bytes()) {
-                return found;
-            }
-            found.extend((message.key() != Some(END)).then_some(message));
-        }
-    })
-    .await
+    let reader = Reader::new(&broker.address.to_string(), isolation, PATIENCE).expect("an address");
+    run_blocking(move || reader.read_to_end(&topic).expect("no transaction is open")).await
 }
 
 pub(crate) async fn read_committed_ids(broker: &Tenant) -> Vec<EventId> {
@@ -110,12 +91,11 @@ async fn what_was_committed_before_a_crash_is_not_sent_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_comes_back_adds_nothing_to_what_another_sent() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
+    let (proxy, proxied) = start_proxy(&broker);
     let events = records_over_keys(30, 3);
-    let zombie = sink(&settings(&proxy.broker));
+    let zombie = sink(&settings(&proxied));
     assert!(are_all_confirmed(&publish(&zombie, &events[..10]).await));
-    proxy.hold(true);
-    proxy.plan().waiting = false;
+    proxy.hold();
     let other = sink(&settings(&broker));
     let (late, ()) = tokio::join!(publish(&zombie, &events[10..20]), async {
         proxy.wait_until_holding().await;
@@ -124,7 +104,7 @@ async fn a_relay_that_comes_back_adds_nothing_to_what_another_sent() {
             are_all_duplicates(&outcomes[..10]) && are_all_confirmed(&outcomes[10..]),
             "{outcomes:?}"
         );
-        proxy.hold(false);
+        proxy.release();
     });
     // It was kept from ending its transaction, looked again, and found what the other had sent.
     assert!(are_all_duplicates(&late), "{late:?}");
@@ -158,8 +138,8 @@ async fn two_relays_at_once_commit_each_event_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_nobody_heard_of_is_found_out() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let sink = sink(&settings(&proxy.broker).timeout(SHORT));
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&settings(&proxied).timeout(SHORT));
     let events = records_over_keys(6, 2);
     deliver(&sink, &events[..2]).await;
     proxy.plan().loses_ends = true;
@@ -220,17 +200,17 @@ async fn what_is_sent_alone_was_not_sent_by_another_meanwhile() {
     let broker = empty_broker().await;
     make_topic(&broker, NOTES, 1, &[]);
     make_topic(&broker, TOPIC, 1, &[("max.message.bytes", "20000")]);
-    let proxy = FaultProxy::start(&broker).await;
-    let zombie = sink(&settings(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let zombie = sink(&settings(&proxied));
     let other = sink(&settings(&broker));
     let sized = |n| record(sized_event(&format!("k{n}"), n, 9_000), n);
     let events: Vec<_> = (0..6).map(sized).collect();
-    proxy.hold(true);
+    proxy.hold();
     proxy.plan().unheld = 1;
     let (late, ()) = tokio::join!(publish(&zombie, &events), async {
         proxy.wait_until_holding().await;
         assert!(are_all_confirmed(&publish(&other, &events).await));
-        proxy.hold(false);
+        proxy.release();
     });
     assert!(are_all_duplicates(&late), "{late:?}");
     assert_eq!(read_committed_ids(&broker).await, ids(&events));
@@ -297,16 +277,11 @@ async fn who_reads_the_notes_first_finds_its_mark_behind_what_was_open() {
     let own = broker.address.to_string();
     let notes = broker.name(NOTES);
     let ends = run_blocking(move || {
-        let mut client = ClientConfig::new();
-        client.set("bootstrap.servers", own).set("group.id", "end");
-        client.set("isolation.level", "read_uncommitted");
-        let reader: BaseConsumer = client.create().expect("an address");
-        let end = || reader.fetch_watermarks(&notes, 0, PATIENCE).expect("an answer").1;
+        let reader = Reader::new(&own, Isolation::Uncommitted, PATIENCE).expect("an address");
+        let end = || reader.fetch_offsets(&notes, 0).expect("an answer").end;
         // Behind it come the mark and the end of its transaction.
-        let until = std::time::Instant::now() + PATIENCE;
-        while end() < PLACES + 2 && std::time::Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let wait = Wait::new("the mark is written", PATIENCE);
+        while end() < PLACES + 2 && wait.pause().is_ok() {}
         // It has read to the open one by then.
         std::thread::sleep(Duration::from_millis(300));
         open.commit_transaction(PATIENCE).expect("committed");
@@ -335,13 +310,12 @@ fn begin_transaction(broker: &Tenant, id: &str) -> ThreadedProducer<DefaultProdu
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_was_given_up_takes_the_partition_from_nobody() {
     let broker = broker().await;
-    let proxy = FaultProxy::start(&broker).await;
-    let zombie = sink(&settings(&proxy.broker));
+    let (proxy, proxied) = start_proxy(&broker);
+    let zombie = sink(&settings(&proxied));
     let other = sink(&settings(&broker));
     let events = records_over_keys(9, 3);
     assert!(are_all_confirmed(&publish(&zombie, &events[..3]).await));
-    proxy.hold(true);
-    proxy.plan().waiting = false;
+    proxy.hold();
     tokio::select! {
         outcomes = publish(&zombie, &events[3..6]) => panic!("{outcomes:?}"),
         () = proxy.wait_until_holding() => {}
@@ -349,7 +323,7 @@ async fn a_call_that_was_given_up_takes_the_partition_from_nobody() {
     let behind = publish(&zombie, &events[6..]);
     tokio::time::timeout(Duration::from_millis(200), behind).await.expect_err("its turn is later");
     assert!(are_all_confirmed(&publish(&other, &events[3..6]).await));
-    proxy.hold(false);
+    proxy.release();
     assert!(are_all_duplicates(&publish(&zombie, &events[..6]).await));
     assert_eq!(read_committed_ids(&broker).await, ids(&events[..6]));
     let notes = read_committed(&broker, NOTES).await;

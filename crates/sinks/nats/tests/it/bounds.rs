@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use postrider_core::{ErrorKind, Secret, Sink};
 use postrider_servers::hostile::{Attack, Peer, Protocol, Script};
+use postrider_servers::wait;
 
 use crate::failures::sized;
 use crate::{config, confirm, fail, one, sink};
@@ -80,12 +81,7 @@ async fn the_sink_passes_a_hostile_server_and_leaves_one_that_stops() {
         confirm(&sink, &one("a", number)).await;
         assert_eq!(good.connections(), number);
     }
-    let pong = async {
-        while good.attacks() == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, pong).await.unwrap();
+    wait::until("the sink answers the ping", async || good.attacks() > 0).await;
 }
 
 #[tokio::test]

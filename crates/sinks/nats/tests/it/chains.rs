@@ -14,7 +14,7 @@ use crate::deployments::{find_ports, wait_until};
 use crate::failures::sized;
 use crate::{
     STREAM, catch_all_stream, config, confirm, connect_admin, one, publish, read_stored, sink,
-    start_server_with,
+    start,
 };
 
 const PREVIOUS_ID: &str = "Nats-Expected-Last-Msg-Id";
@@ -22,13 +22,6 @@ const BATCH_ID: &str = "Nats-Batch-Id";
 
 fn configure(server: &Server) -> NatsConfig {
     config(server.url()).stream(STREAM).timeout(Duration::from_secs(20))
-}
-
-async fn start(version: Version, settings: &str) -> (Server, Context) {
-    let server = start_server_with(version, settings).await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
-    (server, context)
 }
 
 fn build_chain(key: &str, events: u64) -> Vec<Record> {

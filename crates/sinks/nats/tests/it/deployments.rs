@@ -8,11 +8,12 @@ use std::time::Duration;
 use async_nats::{ConnectOptions, jetstream};
 use postrider_core::{ErrorKind, Outcome, Record, Sink, codes};
 use postrider_servers::nats::{Nats as Server, Tls, Version};
+use postrider_servers::wait::Wait;
 use postrider_sink_nats::{Nats, NatsConfig, Unroutable};
 
 use crate::{
-    STREAM, catch_all_stream, config, confirm, connect_admin, fail, one, publish, read_stored,
-    sink, start_server_with,
+    STREAM, catch_all_stream, config, confirm, connect_admin, create_stream, fail, one, publish,
+    read_stored, sink, start_server_with,
 };
 
 /// Starts a server whose certificate others can use, and returns their `tls` settings.
@@ -38,8 +39,7 @@ async fn a_server_that_expects_tls_first_is_reached_and_verified() {
     let settings = format!("tls {{ {files}, handshake_first: true }}");
     let server = start_server_with(Version::New, &settings).await;
     let admin = ConnectOptions::new().add_root_certificates(issuer.authority()).tls_first();
-    let context = jetstream::new(admin.connect(format_tls_url(&server)).await.expect("connected"));
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let context = create_stream(&format_tls_url(&server), admin).await;
     for is_set in [true, false] {
         confirm(&sink(&configure_tls(&server, &issuer).tls_first(is_set)), &one("a", 1)).await;
         let untrusted = sink(&config(format_tls_url(&server)).tls_first(is_set));
@@ -58,12 +58,10 @@ pub(crate) fn find_ports<const N: usize>() -> [u16; N] {
 }
 
 pub(crate) async fn wait_until(what: &str, is_done: impl AsyncFn() -> bool) {
-    let wait = async {
-        while !is_done().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(90), wait).await.expect(what);
+    let wait = Wait::new(what, Duration::from_secs(90)).every(Duration::from_millis(50));
+    while !is_done().await {
+        wait.pause_async().await.expect("in time");
+    }
 }
 
 /// Retries as a relay does, and fails where that would park the event.
@@ -129,7 +127,7 @@ async fn an_outage_of_a_leaf_nodes_hub_parks_nothing() {
     let [port] = find_ports();
     let mut hub = start("hub", format!("listen: '127.0.0.1:{port}'"));
     let leaf = start("leaf", format!("remotes: [{{ url: 'nats://127.0.0.1:{port}' }}]"));
-    connect_admin(&hub.url()).await.create_stream(catch_all_stream()).await.expect("a stream");
+    create_stream(&hub.url(), ConnectOptions::new()).await;
     let base = config(leaf.url()).unroutable(Unroutable::Park);
     let by_stream = sink(&base.clone().stream(STREAM));
     let by_domain = sink(&base.clone().domain("hub"));

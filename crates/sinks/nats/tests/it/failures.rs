@@ -11,11 +11,12 @@ use nkeys::KeyPair;
 use postrider_conformance::samples::sized_event;
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Secret, Sink, codes};
 use postrider_servers::nats::{Nats as Server, Tls, Version};
+use postrider_servers::wait::Wait;
 use postrider_sink_nats::Unroutable;
 
 use crate::{
-    STREAM, catch_all_stream, config, confirm, connect_admin, fail, one, publish, read_stored,
-    sink, start_server_with,
+    STREAM, catch_all_stream, config, confirm, connect_admin, create_stream, fail, one, publish,
+    read_stored, sink, start, start_server_with,
 };
 
 macro_rules! on_both_versions {
@@ -80,9 +81,7 @@ async fn a_missing_stream_is_waited_for_or_parks(version: Version) {
 }
 
 async fn another_stream_than_asked_for_takes_nothing(version: Version) {
-    let server = start_server_with(version, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, context) = start(version, "").await;
     let other = config(server.url()).stream("OTHER");
     let error = fail(&sink(&other), &one("a", 1)).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None }, "{}", error.chain());
@@ -136,24 +135,21 @@ async fn an_event_above_a_limit_parks_with_the_limit_named(version: Version) {
 
 /// The client library learns the limit when it connects, and never again.
 async fn a_limit_that_was_raised_is_heard_of_without_a_restart(version: Version) {
-    let server = start_server_with(version, "max_payload: 64KB").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, context) = start(version, "max_payload: 64KB").await;
     let sink = sink(&config(server.url()));
     let event = sized("a", 1, 70_000);
     assert_eq!(fail(&sink, &event).await.kind(), ErrorKind::Permanent);
     server.configure("max_payload: 1MB").expect("written");
     let reloaded = tokio::task::spawn_blocking(move || server.reload().map(|()| server));
     let _server = reloaded.await.expect("no panic").expect("reloaded");
-    let until = tokio::time::Instant::now() + Duration::from_secs(60);
+    let wait = Wait::new("the sink learns the new limit", Duration::from_secs(60));
     // What was learned a moment ago still holds; then it is asked for again, and the event waits.
     let waits = loop {
         let error = fail(&sink, &event).await;
         if error.kind() != ErrorKind::Permanent {
             break error;
         }
-        assert!(tokio::time::Instant::now() < until, "{}", error.chain());
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        wait.pause_async().await.expect("in time");
     };
     assert_eq!(waits.kind(), ErrorKind::Throttled { retry_after: None }, "{}", waits.chain());
     assert!(waits.chain().contains("changed from 65536 to 1048576"), "{}", waits.chain());
@@ -173,9 +169,7 @@ async fn a_stream_that_does_not_acknowledge_is_no_good(version: Version) {
 }
 
 async fn a_repetition_is_reported_as_a_duplicate(version: Version) {
-    let server = start_server_with(version, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, context) = start(version, "").await;
     let sink = sink(&config(server.url()));
     let event = one("a", 1);
     confirm(&sink, &event).await;
@@ -197,9 +191,7 @@ async fn start_server(mut server: Server) -> Server {
 /// A client library that reconnects by itself sends what it still held: here an event that the
 /// relay has given up and that another relay may have sent long ago.
 async fn what_failed_while_the_server_was_away_is_not_sent_later(version: Version) {
-    let server = start_server_with(version, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, _) = start(version, "").await;
     let sink = sink(&config(server.url()).timeout(Duration::from_millis(500)));
     let events = [one("a", 1), one("b", 2), one("c", 3)];
     confirm(&sink, &events[0]).await;
@@ -209,11 +201,12 @@ async fn what_failed_while_the_server_was_away_is_not_sent_later(version: Versio
     for event in [&given_up, &events[1]] {
         assert_eq!(fail(&sink, event).await.kind(), ErrorKind::Transient);
     }
-    let _server = start_server(server).await;
-    let until = tokio::time::Instant::now() + Duration::from_secs(20);
+    let server = start_server(server).await;
+    let context = connect_admin(&server.url()).await;
+    let wait = Wait::new("the server is back", Duration::from_secs(20));
     for event in &events[1..] {
         while !matches!(publish(&sink, std::slice::from_ref(event)).await[0], Outcome::Confirmed) {
-            assert!(tokio::time::Instant::now() < until, "the server is back");
+            wait.pause_async().await.expect("in time");
         }
     }
     // A second is what a reconnecting client needs several times over.
@@ -228,9 +221,7 @@ async fn what_failed_while_the_server_was_away_is_not_sent_later(version: Versio
 }
 
 async fn a_silent_server_is_left(version: Version) {
-    let server = start_server_with(version, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, context) = start(version, "").await;
     let proxy = postrider_servers::proxy::Proxy::start(server.address()).expect("a proxy");
     let url = format!("nats://127.0.0.1:{}", proxy.port());
     let sink = sink(
@@ -259,9 +250,7 @@ async fn logins_are_distinguished(version: Version) {
     );
     let server = start_server_with(version, &settings).await;
     let admin = async_nats::ConnectOptions::with_user_and_password("app".into(), "p@ss".into());
-    let admin = admin.connect(server.url()).await.expect("the server answers");
-    let context = async_nats::jetstream::new(admin);
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let context = create_stream(&server.url(), admin).await;
     let base = config(server.url());
     let password = |word: &str| base.clone().user("app").password(Secret::new(word));
     let nkey = |pair: &KeyPair| base.clone().nkey(Secret::new(pair.seed().expect("made just now")));
@@ -285,9 +274,7 @@ async fn a_forbidden_subject_is_named(version: Version) {
     ] }";
     let server = start_server_with(version, settings).await;
     let admin = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());
-    let admin = admin.connect(server.url()).await.expect("the server answers");
-    let context = async_nats::jetstream::new(admin);
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let context = create_stream(&server.url(), admin).await;
     let sink =
         sink(&config(server.url().replace("//", "//app:b@")).timeout(Duration::from_millis(500)));
     let error = fail(&sink, &one("a", 1)).await;
@@ -311,9 +298,7 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
         let options = async_nats::ConnectOptions::new()
             .add_root_certificates(server.authority())
             .add_client_certificate(certificate, key);
-        let admin = options.connect(server.url()).await.expect("the server answers");
-        let context = async_nats::jetstream::new(admin);
-        context.create_stream(catch_all_stream()).await.expect("a stream");
+        let context = create_stream(&server.url(), options).await;
         let (good, bad) = match tls {
             Tls::Mutual => (proven, known),
             _ => (known, config(server.url())),
@@ -328,9 +313,7 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
 
 /// A key's events go one after the other: a call of many takes as many round trips.
 async fn a_call_ends_in_time_and_gives_back_the_rest(version: Version) {
-    let server = start_server_with(version, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, context) = start(version, "").await;
     let proxy = postrider_servers::proxy::Proxy::start(server.address()).expect("a proxy");
     let sink = sink(&config(format!("nats://127.0.0.1:{}", proxy.port())));
     sink.check().await.expect("connected");
@@ -386,8 +369,7 @@ async fn events_without_an_answer_do_not_stop_other_calls(version: Version) {
 async fn an_accounts_limit_parks_only_the_large_event(version: Version) {
     let settings = "no_auth_user: a
         accounts { A { jetstream: enabled, limits { max_payload: 65536 }, users: [{ user: a }] } }";
-    let server = start_server_with(version, settings).await;
-    connect_admin(&server.url()).await.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, _) = start(version, settings).await;
     let outcomes =
         publish(&sink(&config(server.url())), &[sized("a", 1, 100_000), one("b", 2)]).await;
     let [Outcome::Failed(error), Outcome::Confirmed] = &outcomes[..] else {
@@ -407,8 +389,7 @@ async fn the_guides_rights_pass_the_check_and_a_missing_one_is_named(version: Ve
         { user: no_api, password: a, permissions: { publish: "events.>" } }
         { user: no_inbox, password: a, permissions: { subscribe: "other" } }
     ] }"#;
-    let server = start_server_with(version, settings).await;
-    connect_admin(&server.url()).await.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, _) = start(version, settings).await;
     let base = config(server.url()).password(Secret::new("a")).timeout(Duration::from_secs(60));
     for config in [base.clone().stream(STREAM), base.clone().subject("events.all"), base] {
         sink(&config.clone().user("guide")).check().await.expect("permitted");

@@ -15,7 +15,7 @@ use postrider_encoding::Encoding;
 use postrider_servers::nats::Version;
 use postrider_servers::python;
 
-use crate::{STREAM, catch_all_stream, config, confirm, connect_admin, sink, start_server_with};
+use crate::{STREAM, config, confirm, sink, start};
 
 const GUIDE: &str = include_str!("../../../../../docs/sinks/nats.md");
 
@@ -36,9 +36,7 @@ fn python_program() -> &'static str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_consumer_reads_what_was_sent_in_order() {
-    let server = start_server_with(Version::New, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, _) = start(Version::New, "").await;
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("consume.py");
     std::fs::write(&path, python_program()).expect("written");
@@ -93,9 +91,7 @@ const NAMES: AttributeNames = AttributeNames {
 /// In each encoding, as the guide says.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_python_reader_gets_all_that_the_guide_promises() {
-    let server = start_server_with(Version::New, "").await;
-    let context = connect_admin(&server.url()).await;
-    context.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, _) = start(Version::New, "").await;
     let mut sent = Vec::new();
     for shape in EventEncoding::ALL {
         let encoding = match shape {

@@ -17,17 +17,14 @@ mod suite;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::{self, stream};
+use async_nats::{ConnectOptions, jetstream};
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{Error, EventId, Outcome, PartitionId, Publish, Record, Secret, Sink};
-use postrider_encoding::decode_header_value;
+use postrider_servers::fixtures::Message;
+use postrider_servers::fixtures::nats::{self as fixture, STREAM, catch_all_stream};
 use postrider_servers::nats::{Nats as Server, Version};
 use postrider_sink_nats::{Nats, NatsConfig};
-use uuid::Uuid;
-
-const EVENT_HEADER: &str = "postrider-header-";
-const STREAM: &str = "EVENTS";
 
 /// A server, started off the runtime's threads.
 async fn start_server_with(version: Version, settings: &str) -> Server {
@@ -37,19 +34,18 @@ async fn start_server_with(version: Version, settings: &str) -> Server {
 }
 
 async fn connect_admin(url: &str) -> jetstream::Context {
-    jetstream::new(async_nats::connect(url).await.expect("the server answers"))
+    fixture::connect(url).await.expect("the server answers")
 }
 
-/// The stream of all that tests send.
-fn catch_all_stream() -> stream::Config {
-    stream::Config {
-        name: STREAM.into(),
-        subjects: vec!["events.>".into()],
-        max_message_size: -1,
-        duplicate_window: Duration::from_secs(120),
-        discard: stream::DiscardPolicy::New,
-        ..stream::Config::default()
-    }
+async fn create_stream(url: &str, login: ConnectOptions) -> jetstream::Context {
+    fixture::create_stream(url, login).await.expect("a stream")
+}
+
+/// Returns a server with the stream of all that tests send.
+async fn start(version: Version, settings: &str) -> (Server, jetstream::Context) {
+    let server = start_server_with(version, settings).await;
+    let context = create_stream(&server.url(), ConnectOptions::new()).await;
+    (server, context)
 }
 
 fn config(url: impl Into<String>) -> NatsConfig {
@@ -64,36 +60,15 @@ fn sink(config: &NatsConfig) -> Arc<Nats> {
 
 /// All that the stream holds, in its order.
 async fn read_stored(context: &jetstream::Context) -> Vec<ReceivedMessage> {
-    let Ok(mut stream) = context.get_stream(STREAM).await else { return Vec::new() };
-    let state = stream.info().await.expect("the stream's state").state.clone();
-    let mut found = Vec::new();
-    for sequence in state.first_sequence.max(1)..=state.last_sequence {
-        let message = stream.get_raw_message(sequence).await.expect("a message");
-        let decoded = |name: &str| {
-            let value = message.headers.get(name).expect(name).as_str();
-            decode_header_value(value.as_bytes()).expect("percent-encoded")
-        };
-        let mut headers: Vec<(String, String)> = Vec::new();
-        for (name, values) in message.headers.iter() {
-            let name: &str = name.as_ref();
-            if let Some(own) = name.strip_prefix(EVENT_HEADER) {
-                let value = decode_header_value(values[0].as_str().as_bytes()).expect("encoded");
-                headers.push((own.to_ascii_lowercase(), value));
-            }
-        }
-        headers.sort();
-        let id: Uuid = decoded("Nats-Msg-Id").parse().expect("a UUID");
-        found.push(ReceivedMessage {
-            id: EventId::from_uuid(id),
-            key: decoded("postrider-key"),
-            topic: decoded("postrider-topic"),
-            event_type: decoded("postrider-type"),
-            content_type: message.headers.get("content-type").expect("one").to_string(),
-            headers,
-            payload: message.payload.to_vec(),
-        });
-    }
-    found
+    let stored = fixture::read_stream(context, STREAM).await.expect("the stream");
+    stored.into_iter().map(to_received).collect()
+}
+
+fn to_received(stored: postrider_servers::Result<Message>) -> ReceivedMessage {
+    let Message { id, key, topic, event_type, content_type, headers, payload } =
+        stored.expect("an event");
+    let id = EventId::from_uuid(id);
+    ReceivedMessage { id, key, topic, event_type, content_type, headers, payload }
 }
 
 fn one(key: &str, n: u64) -> Record {

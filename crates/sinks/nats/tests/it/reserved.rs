@@ -7,7 +7,7 @@ use postrider_conformance::samples::{key, record};
 use postrider_core::{ErrorKind, EventType, NewEvent, Record, Topic};
 use postrider_servers::nats::Version;
 
-use crate::{STREAM, catch_all_stream, config, connect_admin, fail, sink, start_server_with};
+use crate::{STREAM, config, fail, sink, start};
 
 fn build_record(topic: &str) -> Record {
     let topic = Topic::new(topic).expect("valid");
@@ -17,9 +17,7 @@ fn build_record(topic: &str) -> Record {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_reaches_no_reply_subject_and_no_api() {
-    let server = start_server_with(Version::New, "").await;
-    let admin = connect_admin(&server.url()).await;
-    admin.create_stream(catch_all_stream()).await.expect("a stream");
+    let (server, admin) = start(Version::New, "").await;
     let sink = sink(&config(server.url()).subject("{topic}"));
     fail(&sink, &build_record(&format!("$JS.API.STREAM.DELETE.{STREAM}"))).await;
     admin.get_stream(STREAM).await.expect("the stream is still there");

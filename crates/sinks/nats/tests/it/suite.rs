@@ -9,17 +9,18 @@ use async_nats::jetstream;
 use async_trait::async_trait;
 use postrider_conformance::sink::{ReceivedMessage, ReceiverFault, SinkHarness};
 use postrider_core::{EventId, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
 use postrider_servers::nats::{Nats as Server, Version};
 use postrider_sink_nats::{Nats, NatsConfig};
 
-use crate::proxy::FaultProxy;
-use crate::{STREAM, catch_all_stream, config, read_stored, sink, start_server_with};
+use crate::proxy::Plan;
+use crate::{STREAM, config, create_stream, read_stored, sink, start_server_with};
 
 const SETTINGS: &str = "max_payload: 8MB\nauthorization { token: s3cret-t0ken }";
 
 struct Harness {
     context: jetstream::Context,
-    proxy: FaultProxy,
+    proxy: FaultProxy<Plan>,
     config: NatsConfig,
     sink: Arc<Nats>,
     _server: Server,
@@ -28,11 +29,9 @@ struct Harness {
 impl Harness {
     async fn start_on(version: Version) -> Self {
         let server = start_server_with(version, SETTINGS).await;
-        let client = async_nats::ConnectOptions::with_token("s3cret-t0ken".into());
-        let client = client.connect(server.url()).await.expect("the server answers");
-        let context = jetstream::new(client);
-        context.create_stream(catch_all_stream()).await.expect("a stream");
-        let proxy = FaultProxy::start(server.address()).await;
+        let login = async_nats::ConnectOptions::with_token("s3cret-t0ken".into());
+        let context = create_stream(&server.url(), login).await;
+        let proxy = FaultProxy::<Plan>::start(server.address()).expect("a proxy");
         let config = config(proxy.url()).token(Secret::new("s3cret-t0ken")).stream(STREAM);
         let sink = sink(&config);
         Self { context, proxy, config, sink, _server: server }
@@ -59,22 +58,22 @@ macro_rules! harness {
                 !matches!(fault, ReceiverFault::Throttling { .. })
             }
             async fn fail_next(&self, times: u32, fault: ReceiverFault) {
-                self.0.proxy.plan().next = Some((times, fault));
+                self.0.proxy.plan().faults.next = Some((times, fault));
             }
             async fn fail_event(&self, id: EventId, fault: ReceiverFault) {
-                self.0.proxy.plan().poisoned.insert(id, fault);
+                self.0.proxy.plan().faults.poisoned.insert(id, fault);
             }
             fn can_hold(&self) -> bool {
                 true
             }
             async fn hold(&self) {
-                self.0.proxy.hold(true);
+                self.0.proxy.hold();
             }
             async fn release(&self) {
-                self.0.proxy.hold(false);
+                self.0.proxy.release();
             }
             async fn is_waiting(&self) -> bool {
-                self.0.proxy.plan().waiting
+                self.0.proxy.is_holding()
             }
             fn secrets(&self) -> Vec<String> {
                 vec!["s3cret-t0ken".into()]

@@ -9,26 +9,26 @@ use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use lapin::types::{AMQPValue, FieldTable};
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_core::{
     ContentType, ErrorKind, EventType, Headers, Key, NewEvent, Outcome, PartitionId, Publish,
     Record, Secret, Sink, Topic,
 };
+use postrider_servers::fault_proxy::FaultProxy;
+use postrider_servers::fixtures::rabbitmq::{AMQPValue, to_value};
 use postrider_servers::proxy::{Direction, Proxy};
 use postrider_sink_rabbitmq::{QueueType, RabbitMqConfig};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use crate::proxy::FaultProxy;
+use crate::proxy::{Plan, start_fault_proxy};
 use crate::{Broker, confirm, fail, one, publish, sink};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_queue_asks_for_patience() {
     let shared = Broker::shared().await;
-    let mut limits = FieldTable::default();
-    limits.insert("x-max-length".into(), AMQPValue::LongInt(1));
-    limits.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
-    let broker = Broker::create_on(shared.url.clone(), limits).await;
+    let limits =
+        [("x-max-length", AMQPValue::LongInt(1)), ("x-overflow", to_value("reject-publish"))];
+    let broker = Broker::create_on(shared.url.clone(), &limits).await;
     broker.bind("orders").await;
     let sink = sink(&broker.config());
     let first = one("a", 1);
@@ -94,7 +94,7 @@ async fn what_is_larger_than_the_settings_allow_is_never_sent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn logins_and_virtual_hosts_are_distinguished() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1.to_owned();
+    let server = broker.address();
     let as_whom = |login: &str, path: &str| {
         broker.config().servers(vec![Secret::new(format!("amqp://{login}{server}{path}"))])
     };
@@ -124,8 +124,7 @@ fn config_via_proxy(proxy: &Proxy, broker: &Broker, timeout_ms: u64) -> RabbitMq
 }
 
 fn start_proxy(broker: &Broker) -> Proxy {
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    Proxy::start(server.parse().expect("an address")).expect("a proxy")
+    Proxy::start(broker.address().parse().expect("an address")).expect("a proxy")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,8 +176,7 @@ async fn a_call_ends_in_time_and_gives_back_the_rest() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_of_the_connection_is_no_events_own() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+    let proxy = start_fault_proxy(&broker);
     let sink = sink(&broker.config().servers(vec![Secret::new(proxy.url())]));
     // The word and the end of the connection arrive together, now one first, now the other.
     for round in 0..10 {
@@ -197,8 +195,7 @@ async fn an_error_of_the_connection_is_no_events_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_that_the_user_may_not_look_at_is_only_a_note() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+    let proxy = start_fault_proxy(&broker);
     proxy.plan().hides_queues = true;
     let config = broker.config().servers(vec![Secret::new(proxy.url())]);
     let sink = sink(&config.queue(broker.queue.clone()));
@@ -207,15 +204,15 @@ async fn a_queue_that_the_user_may_not_look_at_is_only_a_note() {
     confirm(&sink, &one("a", 1)).await;
 }
 
-/// Waits until an event of the call is in the middle.
+/// Runs the call until the proxy holds one of its events.
 async fn wait_until_held(
-    proxy: &FaultProxy,
+    proxy: &FaultProxy<Plan>,
     call: &mut (impl Future<Output = Vec<Outcome>> + Unpin),
 ) {
-    let until = Instant::now() + Duration::from_secs(20);
-    while !proxy.plan().waiting {
-        assert!(Instant::now() < until, "it never arrives");
-        timeout(Duration::from_millis(5), &mut *call).await.expect_err("it is held");
+    let holding = timeout(Duration::from_secs(20), proxy.wait_until_holding());
+    tokio::select! {
+        outcomes = call => panic!("it is held, yet {outcomes:?}"),
+        held = holding => held.expect("it arrives"),
     }
 }
 
@@ -224,15 +221,14 @@ async fn wait_until_held(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_is_given_up_keeps_its_channel_until_it_is_answered() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+    let proxy = start_fault_proxy(&broker);
     let sink = sink(&broker.config().servers(vec![Secret::new(proxy.url())]));
     let events = [one("a", 1), one("a", 2)];
-    proxy.hold(true);
+    proxy.hold();
     let mut given_up = Box::pin(publish(&sink, &events));
     wait_until_held(&proxy, &mut given_up).await;
     drop(given_up);
-    proxy.hold(false);
+    proxy.release();
     // Of the call that was dropped, only what was under way arrives.
     for event in &events {
         confirm(&sink, event).await;
@@ -247,8 +243,7 @@ async fn an_event_that_is_given_up_keeps_its_channel_until_it_is_answered() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_connection_is_enough_for_as_many_events_as_the_settings_allow() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+    let proxy = start_fault_proxy(&broker);
     let config = broker
         .config()
         .servers(vec![Secret::new(proxy.url())])
@@ -263,14 +258,13 @@ async fn one_connection_is_enough_for_as_many_events_as_the_settings_allow() {
         let outcomes = publish(&sink, &events).await;
         assert!(outcomes.iter().all(|one| matches!(one, Outcome::Confirmed)), "{outcomes:?}");
     }
-    assert_eq!(proxy.plan().connections, 1);
+    assert_eq!(proxy.connections().accepted, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_of_different_keys_share_channels() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+    let proxy = start_fault_proxy(&broker);
     let config = broker.config().servers(vec![Secret::new(proxy.url())]);
     let sink = sink(&config.timeout(Duration::from_secs(60)));
     confirm(&sink, &one("k000", 1)).await;
@@ -285,8 +279,7 @@ async fn events_of_different_keys_share_channels() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_ends_in_time_also_while_others_fill_the_connection() {
     let broker = Broker::create_bound().await;
-    let server = broker.url.rsplit_once('@').expect("a login").1;
-    let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+    let proxy = start_fault_proxy(&broker);
     let config = broker
         .config()
         .servers(vec![Secret::new(proxy.url())])
@@ -294,7 +287,7 @@ async fn a_call_ends_in_time_also_while_others_fill_the_connection() {
         .timeout(Duration::from_secs(60));
     let sink = sink(&config);
     confirm(&sink, &one("a", 1)).await;
-    proxy.hold(true);
+    proxy.hold();
     let first = one("a", 2);
     let call = std::slice::from_ref(&first);
     let mut filling = Box::pin(publish(&sink, call));
@@ -312,7 +305,7 @@ async fn a_call_ends_in_time_also_while_others_fill_the_connection() {
         }
         other => panic!("{other:?}"),
     }
-    proxy.hold(false);
+    proxy.release();
     assert!(matches!(filling.await[0], Outcome::Confirmed));
     for event in &events {
         confirm(&sink, event).await;

@@ -19,15 +19,11 @@ mod trouble;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lapin::options::{
-    BasicGetOptions, BasicNackOptions, ExchangeDeclareOptions, QueueBindOptions,
-    QueueDeclareOptions, QueuePurgeOptions,
-};
-use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Channel, Connection, ConnectionProperties, ExchangeKind};
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{Error, EventId, Outcome, PartitionId, Publish, Record, Secret, Sink};
+use postrider_servers::fixtures::Message;
+use postrider_servers::fixtures::rabbitmq::{Arguments, Client, ExchangeKind};
 use postrider_servers::rabbitmq::{self, RabbitMq as Server, Tls};
 use postrider_sink_rabbitmq::{RabbitMq, RabbitMqConfig};
 use uuid::Uuid;
@@ -37,52 +33,35 @@ struct Broker {
     url: String,
     exchange: String,
     queue: String,
-    channel: Channel,
-    _connection: Connection,
+    client: Client,
 }
 
 impl Broker {
     /// On the server that tests share.
     async fn shared() -> Self {
         let url = tokio::task::spawn_blocking(rabbitmq::shared).await.expect("no panic");
-        Self::create_on(url.expect("a server"), FieldTable::default()).await
+        Self::create_on(url.expect("a server"), &[]).await
     }
 
     /// With a direct exchange and an empty queue, to which nothing is routed yet.
-    async fn create_on(url: String, arguments: FieldTable) -> Self {
-        // Without a limit of its own the client takes the server's, also where that is none.
-        let limited = format!("{url}/%2f?frame_max=131072");
-        let connection = Connection::connect(&limited, ConnectionProperties::default()).await;
-        let connection = connection.expect("the server answers");
-        let channel = connection.create_channel().await.expect("a channel");
+    async fn create_on(url: String, arguments: Arguments<'_>) -> Self {
+        let client = connect(&url).await;
         let name = Uuid::new_v4();
         let exchange = format!("events-{name}");
         let queue = format!("queue-{name}");
-        let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
-        let kind = ExchangeKind::Direct;
-        let none = FieldTable::default();
-        channel
-            .exchange_declare(exchange.as_str().into(), kind, durable, none)
-            .await
-            .expect("made");
-        let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-        channel.queue_declare(queue.as_str().into(), durable, arguments).await.expect("made");
-        Self { url, exchange, queue, channel, _connection: connection }
+        client.declare_exchange(&exchange, ExchangeKind::Direct, &[]).await.expect("made");
+        client.declare_queue(&queue, arguments).await.expect("made");
+        Self { url, exchange, queue, client }
     }
 
     /// Routes a key to the queue.
     async fn bind(&self, routing_key: &str) {
-        let queue = self.queue.as_str().into();
-        let exchange = self.exchange.as_str().into();
-        let options = QueueBindOptions::default();
-        let bound = self.channel.queue_bind(
-            queue,
-            exchange,
-            routing_key.into(),
-            options,
-            FieldTable::default(),
-        );
-        bound.await.expect("bound");
+        self.client.bind(&self.queue, &self.exchange, routing_key, &[]).await.expect("bound");
+    }
+
+    /// Its address, without a login.
+    fn address(&self) -> &str {
+        self.url.rsplit_once('@').expect("a login").1
     }
 
     /// A broker whose queue takes the samples' topic.
@@ -98,12 +77,12 @@ impl Broker {
 
     async fn purge(&self) {
         let queue = self.queue.as_str().into();
-        self.channel.queue_purge(queue, QueuePurgeOptions::default()).await.expect("purged");
+        self.client.channel.queue_purge(queue, Default::default()).await.expect("purged");
     }
 
     /// All that the queue holds, in its order; it stays there.
     async fn read_stored(&self) -> Vec<ReceivedMessage> {
-        read_queue(&self.channel, &self.queue).await
+        read_queue(&self.client, &self.queue).await
     }
 
     async fn read_ids(&self) -> Vec<EventId> {
@@ -111,50 +90,28 @@ impl Broker {
     }
 }
 
-async fn read_queue(channel: &Channel, queue: &str) -> Vec<ReceivedMessage> {
-    let mut found = Vec::new();
-    while let Some(message) =
-        channel.basic_get(queue.into(), BasicGetOptions::default()).await.expect("read")
-    {
-        let properties = &message.delivery.properties;
-        let text = |value: &Option<lapin::types::ShortString>| {
-            value.as_ref().expect("a property").to_string()
-        };
-        assert_eq!(*properties.delivery_mode(), Some(2), "persistent");
-        let mut headers: Vec<(String, String)> = Vec::new();
-        let mut own = std::collections::HashMap::new();
-        for (name, value) in properties.headers().as_ref().expect("headers").inner() {
-            // A quorum queue's own.
-            if name.as_str() == "x-delivery-count" {
-                continue;
-            }
-            let AMQPValue::LongString(value) = value else { panic!("{name}: {value:?}") };
-            match name.as_str() {
-                "postrider-key" | "postrider-topic" => own.insert(name.as_str(), value.to_string()),
-                _ => {
-                    headers.push((name.as_str().to_ascii_lowercase(), value.to_string()));
-                    None
-                }
-            };
-        }
-        headers.sort();
-        let id: Uuid = text(properties.message_id()).parse().expect("a UUID");
-        found.push(ReceivedMessage {
-            id: EventId::from_uuid(id),
-            key: own.remove("postrider-key").expect("a key"),
-            topic: own.remove("postrider-topic").expect("a topic"),
-            event_type: text(properties.kind()),
-            content_type: text(properties.content_type()),
-            headers,
-            payload: message.delivery.data,
-        });
-    }
-    // All of them go back to their places.
-    let back = BasicNackOptions { multiple: true, requeue: true };
-    if !found.is_empty() {
-        channel.basic_nack(0, back).await.expect("given back");
-    }
-    found
+async fn connect(url: &str) -> Client {
+    Client::connect(url).await.expect("the server answers")
+}
+
+async fn read_queue(client: &Client, queue: &str) -> Vec<ReceivedMessage> {
+    client.read_queue(queue).await.expect("the queue").into_iter().map(to_received).collect()
+}
+
+fn to_received(stored: postrider_servers::Result<Message>) -> ReceivedMessage {
+    let Message { id, key, topic, event_type, content_type, headers, payload } =
+        stored.expect("an event");
+    let id = EventId::from_uuid(id);
+    ReceivedMessage { id, key, topic, event_type, content_type, headers, payload }
+}
+
+/// Changes a server off the runtime's threads.
+async fn run_blocking<T: Send + 'static>(
+    mut server: Server,
+    work: impl FnOnce(&mut Server) -> postrider_servers::Result<T> + Send + 'static,
+) -> Server {
+    let done = tokio::task::spawn_blocking(move || work(&mut server).map(|_| server)).await;
+    done.expect("no panic").expect("the server does it")
 }
 
 /// A server of its own, started off the runtime's threads.

@@ -4,11 +4,9 @@
 //! and connections do in trouble.
 //! Invariant: nothing counts as sent that is in no queue.
 
-use lapin::ExchangeKind;
-use lapin::options::ExchangeDeclareOptions;
-use lapin::types::{AMQPValue, FieldTable};
 use postrider_conformance::samples::{key, record};
 use postrider_core::{ErrorKind, EventType, NewEvent, Outcome, Record, Sink, Topic};
+use postrider_servers::fixtures::rabbitmq::{ExchangeKind, to_value};
 use postrider_sink_rabbitmq::{ExchangeType, QueueType, Unroutable};
 
 use crate::{Broker, confirm, fail, one, publish, read_queue, sink};
@@ -67,7 +65,8 @@ async fn a_deleted_exchange_fails_only_its_own_events_of_a_batch() {
     };
     confirm(&sink, &to(&stays, 0)).await;
     confirm(&sink, &to(&goes, 0)).await;
-    let deleted = goes.channel.exchange_delete(goes.exchange.as_str().into(), Default::default());
+    let deleted =
+        goes.client.channel.exchange_delete(goes.exchange.as_str().into(), Default::default());
     deleted.await.expect("deleted");
     let events: Vec<_> = (0..40).map(|n| to(if n == 20 { &goes } else { &stays }, n)).collect();
     let mut pending = events.clone();
@@ -132,16 +131,8 @@ async fn a_missing_exchange_is_waited_for_however_many_events_it_refused() {
             assert!(is_expected, "round {round}: {text}");
         }
     }
-    let name = exchange.as_str().into();
-    let options = ExchangeDeclareOptions::default();
-    let none = FieldTable::default();
-    let declared =
-        broker.channel.exchange_declare(name, ExchangeKind::Fanout, options, none.clone());
-    declared.await.expect("made");
-    let queue = broker.queue.as_str().into();
-    let name = exchange.as_str().into();
-    let bound = broker.channel.queue_bind(queue, name, "".into(), Default::default(), none);
-    bound.await.expect("bound");
+    broker.client.declare_exchange(&exchange, ExchangeKind::Fanout, &[]).await.expect("made");
+    broker.client.bind(&broker.queue, &exchange, "", &[]).await.expect("bound");
     let events: Vec<Record> = (0..512).map(|key| one(&format!("k{key}"), 9)).collect();
     let mut sent = 0;
     for _ in 0..2 {
@@ -186,7 +177,7 @@ async fn what_is_missing_is_named_by_the_check_and_made_only_where_asked() {
     confirm(&sink(&made), &event).await;
     sink(&wanted).check().await.expect("both are there now");
     sink(&made).check().await.expect("made again, they are the same");
-    let found = read_queue(&broker.channel, &new("queue")).await;
+    let found = read_queue(&broker.client, &new("queue")).await;
     assert_eq!(found.len(), 1);
     assert_eq!(found[0].id, event.event.id());
     let other = made.clone().exchange_type(ExchangeType::Fanout);
@@ -211,16 +202,11 @@ async fn an_event_is_not_sent_as_a_direct_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn declare_uses_an_exchange_and_a_queue_with_arguments_as_they_are() {
-    let mut arguments = FieldTable::default();
-    for (name, value) in [("x-overflow", "reject-publish"), ("alternate-exchange", "amq.fanout")] {
-        arguments.insert(name.into(), AMQPValue::LongString(value.into()));
-    }
-    let broker = Broker::create_on(Broker::shared().await.url, arguments.clone()).await;
+    let arguments = [("x-overflow", "reject-publish"), ("alternate-exchange", "amq.fanout")];
+    let arguments = arguments.map(|(name, value)| (name, to_value(value)));
+    let broker = Broker::create_on(Broker::shared().await.url, &arguments).await;
     let exchange = format!("own-{}", broker.exchange);
-    let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
-    let name = exchange.as_str().into();
-    let declared = broker.channel.exchange_declare(name, ExchangeKind::Topic, durable, arguments);
-    declared.await.expect("made");
+    broker.client.declare_exchange(&exchange, ExchangeKind::Topic, &arguments).await.expect("made");
     let config = broker.config().exchange(exchange).queue(broker.queue.clone());
     let sink = sink(&config.queue_type(QueueType::Classic).declare(true));
     sink.check().await.expect("both exist");

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use postrider_conformance::sink::{ReceivedMessage, ReceiverFault, SinkHarness};
 use postrider_core::{EventId, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
 use postrider_sink_rabbitmq::{QueueType, RabbitMq, RabbitMqConfig};
 
-use crate::proxy::FaultProxy;
+use crate::proxy::{Plan, start_fault_proxy};
 use crate::{Broker, sink};
 
 struct Harness {
     broker: Broker,
-    proxy: FaultProxy,
+    proxy: FaultProxy<Plan>,
     config: RabbitMqConfig,
     sink: Arc<RabbitMq>,
 }
@@ -24,8 +25,8 @@ struct Harness {
 impl SinkHarness for Harness {
     async fn fresh() -> Self {
         let broker = Broker::shared().await;
-        let (login, server) = broker.url.rsplit_once('@').expect("a login");
-        let proxy = FaultProxy::start(server.parse().expect("an address")).await;
+        let (login, _) = broker.url.rsplit_once('@').expect("a login");
+        let proxy = start_fault_proxy(&broker);
         let (_, password) = login.rsplit_once(':').expect("a password");
         let config = broker
             .config()
@@ -52,22 +53,22 @@ impl SinkHarness for Harness {
         !matches!(fault, ReceiverFault::Throttling { .. })
     }
     async fn fail_next(&self, times: u32, fault: ReceiverFault) {
-        self.proxy.plan().next = Some((times, fault));
+        self.proxy.plan().faults.next = Some((times, fault));
     }
     async fn fail_event(&self, id: EventId, fault: ReceiverFault) {
-        self.proxy.plan().poisoned.insert(id, fault);
+        self.proxy.plan().faults.poisoned.insert(id, fault);
     }
     fn can_hold(&self) -> bool {
         true
     }
     async fn hold(&self) {
-        self.proxy.hold(true);
+        self.proxy.hold();
     }
     async fn release(&self) {
-        self.proxy.hold(false);
+        self.proxy.release();
     }
     async fn is_waiting(&self) -> bool {
-        self.proxy.plan().waiting
+        self.proxy.is_holding()
     }
     fn secrets(&self) -> Vec<String> {
         vec!["hunter2-in-the-url".into()]

@@ -4,7 +4,6 @@
 //! logins (`failures.rs`).
 //! Invariant: no connection is made to a server whose certificate is not by a known authority.
 
-use lapin::types::FieldTable;
 use postrider_core::{ErrorKind, Secret};
 use postrider_servers::rabbitmq::Tls;
 
@@ -14,7 +13,7 @@ use crate::{Broker, confirm, fail, one, sink, start_server};
 #[ignore = "slow"]
 async fn certificates_are_verified_on_both_sides_and_may_be_the_login() {
     let server = start_server("", Tls::Mutual).await;
-    let broker = Broker::create_on(server.url(), FieldTable::default()).await;
+    let broker = Broker::create_on(server.url(), &[]).await;
     broker.bind("orders").await;
     let (certificate, key) = server.certificate();
     let mut proven = broker.config();

@@ -6,29 +6,20 @@
 
 use std::time::Duration;
 
-use lapin::types::FieldTable;
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Sink};
 use postrider_core::{Secret, codes};
 use postrider_servers::rabbitmq::{RabbitMq as Server, Tls};
+use postrider_servers::wait::Wait;
 use postrider_sink_rabbitmq::codes::RABBITMQ_CHANNELS;
 use tokio::time::Instant;
 
-use crate::{Broker, confirm, fail, one, publish, sink, start_server};
+use crate::{Broker, confirm, fail, one, publish, run_blocking, sink, start_server};
 
 async fn create_bound_broker(server: &Server) -> Broker {
-    let broker = Broker::create_on(server.url(), FieldTable::default()).await;
+    let broker = Broker::create_on(server.url(), &[]).await;
     broker.bind("orders").await;
     broker
-}
-
-async fn run_blocking<T: Send + 'static>(
-    server: Server,
-    work: impl FnOnce(&mut Server) -> postrider_servers::Result<T> + Send + 'static,
-) -> Server {
-    let mut server = server;
-    let done = tokio::task::spawn_blocking(move || work(&mut server).map(|_| server)).await;
-    done.expect("no panic").expect("the server does it")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,20 +85,18 @@ async fn what_failed_while_the_server_was_away_is_not_sent_later() {
         assert_eq!(fail(&sink, event).await.kind(), ErrorKind::Transient);
     }
     let server = run_blocking(server, Server::start_again).await;
-    let until = Instant::now() + Duration::from_secs(20);
+    let wait = Wait::new("the server is back", Duration::from_secs(20));
     for event in &events[1..] {
         while !matches!(publish(&sink, std::slice::from_ref(event)).await[0], Outcome::Confirmed) {
-            assert!(Instant::now() < until, "the server is back");
+            wait.pause_async().await.expect("in time");
         }
     }
-    let connection = lapin::Connection::connect(&server.url(), Default::default()).await;
-    let channel = connection.as_ref().expect("it answers").create_channel().await;
-    let channel = channel.expect("a channel");
+    let client = crate::connect(&server.url()).await;
     let expected: Vec<_> = events.iter().map(|one| one.event.id()).collect();
     // A second is what a reconnecting client needs several times over.
     let until = Instant::now() + Duration::from_secs(1);
     while Instant::now() < until {
-        let found = crate::read_queue(&channel, &broker.queue).await;
+        let found = crate::read_queue(&client, &broker.queue).await;
         assert_eq!(found.iter().map(|one| one.id).collect::<Vec<_>>(), expected);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -122,10 +111,10 @@ async fn a_broker_short_of_memory_is_waited_for_without_a_new_connection() {
     confirm(&sink, &one("a", 0)).await;
     let server = run_blocking(server, |server| server.is_short_of_memory(true)).await;
     // The broker tells a connection only once it publishes again.
-    let until = Instant::now() + Duration::from_secs(20);
+    let wait = Wait::new("the alarm has come and gone", Duration::from_secs(20));
     let mut confirmed = 1;
     let error = loop {
-        assert!(Instant::now() < until, "it never blocks");
+        wait.pause_async().await.expect("it blocks");
         match publish(&sink, &[one("a", 1)]).await.remove(0) {
             Outcome::Confirmed => confirmed += 1,
             Outcome::Failed(error) => break error,
@@ -142,8 +131,7 @@ async fn a_broker_short_of_memory_is_waited_for_without_a_new_connection() {
     let server = run_blocking(server, |server| server.is_short_of_memory(false)).await;
     let last = one("c", 3);
     while !matches!(publish(&sink, std::slice::from_ref(&last)).await[0], Outcome::Confirmed) {
-        assert!(Instant::now() < until, "it never takes messages again");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("it takes messages again");
     }
     let found = broker.read_ids().await;
     assert_eq!(found.last(), Some(&last.event.id()));
@@ -173,20 +161,20 @@ async fn a_user_with_few_rights_and_channels_delivers() {
     let large = |n| record(sized_event(&format!("k{n}"), n, 20_000), n);
     let mut pending: Vec<_> = (0..200).map(large).collect();
     let mut refusals = 0;
-    let until = Instant::now() + Duration::from_secs(120);
+    let wait =
+        Wait::new("all are confirmed", Duration::from_secs(120)).every(Duration::from_millis(500));
     while !pending.is_empty() {
         let outcomes = publish(&sink, &pending).await;
-        assert!(Instant::now() < until, "{:?}", outcomes[0]);
         refusals += usize::from(outcomes.iter().any(
             |one| matches!(one, Outcome::Failed(error) if error.code() == Some(RABBITMQ_CHANNELS)),
         ));
-        let mut outcomes = outcomes.into_iter();
-        pending.retain(|_| !matches!(outcomes.next(), Some(Outcome::Confirmed)));
+        let mut each = outcomes.iter();
+        pending.retain(|_| !matches!(each.next(), Some(Outcome::Confirmed)));
         // A relay waits too, and the broker frees the closed connection's channels meanwhile.
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert!(wait.pause_async().await.is_ok(), "{:?}", outcomes[0]);
     }
     assert!((1..=2).contains(&refusals), "{refusals}");
-    let stored = crate::read_queue(&create_bound_broker(&server).await.channel, "own-q").await;
+    let stored = crate::read_queue(&create_bound_broker(&server).await.client, "own-q").await;
     let ids: std::collections::HashSet<_> = stored.iter().map(|one| one.id).collect();
     assert_eq!(ids.len(), 200);
 }

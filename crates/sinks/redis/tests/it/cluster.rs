@@ -7,9 +7,10 @@ use std::time::Duration;
 use postrider_core::{ErrorKind, Outcome, Record, Secret, Sink};
 use postrider_servers::hostile::{Attack, Peer, Protocol};
 use postrider_servers::redis::{Failover, Group, Redis as Server, Tls, ask_until};
+use postrider_servers::wait::{self, DEADLINE, Wait};
 
 use crate::failures::{WAITS, are_all_confirmed, expect_first_failed, to_stream};
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::{
     STREAM, config, confirm, connect_admin, deliver, fail, ids, one, patient_config, publish,
     read_stored_ids, sink,
@@ -41,7 +42,7 @@ async fn a_cluster_behind_a_proxy_that_looks_like_one_server_takes_the_default_s
     assert_eq!(error.code_id(), Some("redis.cluster"), "{}", error.chain());
     server.ask("CLUSTER ADDSLOTSRANGE 0 16383").unwrap();
     ask_until(server.address(), "CLUSTER INFO", |info| info.contains("state:ok")).unwrap();
-    let proxy = FaultProxy::start(server.address()).await;
+    let proxy = start_proxy(&server);
     proxy.plan().is_managed = true;
     let config = patient_config(log_in(&proxy.url()));
     let events = spread_events();
@@ -87,15 +88,15 @@ fn start_redirecting(host: &str, port: u16, tls: Tls) -> Server {
 
 /// Returns the first error after a node's start, during which it answers `CLUSTERDOWN`.
 async fn fail_when_up(sink: &postrider_sink_redis::Redis) -> String {
-    for _ in 0..600 {
+    let wait = Wait::new("the node is up", DEADLINE);
+    loop {
         let error = fail(sink, &one("a", 1)).await;
         assert_eq!(error.kind(), WAITS, "{}", error.chain());
         if !error.chain().contains("CLUSTERDOWN") {
             return error.chain();
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        wait.pause_async().await.expect("in time");
     }
-    panic!("the node stays down");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,11 +194,8 @@ async fn the_crash_of_the_only_configured_node_is_survived() {
     assert_eq!(fail(&sink, &events[2]).await.kind(), WAITS);
     group.fail_over(primary, Failover::Crash).unwrap();
     // The new primary has no replica yet, so not even a duplicate is confirmed.
-    let mut tries = 0..600;
-    while fail(&sink, &events[1]).await.code_id() != Some("redis.replicas") {
-        tries.next().expect("the new primary is found");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let lacks_replica = async || fail(&sink, &events[1]).await.code_id() == Some("redis.replicas");
+    wait::until("the new primary is found", lacks_replica).await;
     group.rejoin(primary).unwrap();
     deliver(&sink, &events).await;
     expect_stream(&group, &events).await;

@@ -10,11 +10,12 @@ use std::time::Duration;
 use postrider_core::{ErrorKind, Record, Secret, Sink};
 use postrider_servers::proxy::Proxy;
 use postrider_servers::redis::Redis as Server;
+use postrider_servers::wait::Wait;
 use redis::aio::MultiplexedConnection;
 
 use crate::failures::{are_all_confirmed, expect_first_failed};
 use crate::{
-    config, confirm, connect_admin, fail, ids, one, publish, read_stored_ids, run, sink,
+    config, confirm, connect_admin, fail, ids, one, publish, query, read_stored_ids, run, sink,
     start_server,
 };
 
@@ -46,7 +47,7 @@ async fn a_server_that_was_demoted_is_left() {
     for (settings, part) in [("", "READONLY"), ("replica-serve-stale-data no", "lost its primary")]
     {
         let demote = async |old: &Server| {
-            run(&mut connect_admin(&old.url()).await, "REPLICAOF 127.0.0.1 1").await;
+            run(&connect_admin(&old.url()).await, "REPLICAOF 127.0.0.1 1").await;
         };
         is_left(start_server(settings).await, demote, part).await;
     }
@@ -55,7 +56,7 @@ async fn a_server_that_was_demoted_is_left() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_without_its_replicas_is_left() {
     let isolate = async |old: &Server| {
-        run(&mut connect_admin(&old.url()).await, "CONFIG SET min-replicas-to-write 1").await;
+        run(&connect_admin(&old.url()).await, "CONFIG SET min-replicas-to-write 1").await;
     };
     is_left(start_server("").await, isolate, "NOREPLICAS").await;
 }
@@ -66,23 +67,18 @@ async fn a_server_without_its_disk_is_left() {
         // Nothing can take a folder's place.
         let folder = old.authority().with_file_name("dump.rdb");
         std::fs::create_dir(folder).expect("made");
-        let mut admin = connect_admin(&old.url()).await;
-        run(&mut admin, "BGSAVE").await;
-        let until = tokio::time::Instant::now() + Duration::from_secs(20);
-        while !fetch_info(&mut admin).await.contains("rdb_last_bgsave_status:err") {
-            assert!(tokio::time::Instant::now() < until, "a snapshot fails");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+        let admin = connect_admin(&old.url()).await;
+        run(&admin, "BGSAVE").await;
+        let wait = Wait::new("a snapshot fails", Duration::from_secs(20));
+        while !query::<String>(&admin, "INFO").await.contains("rdb_last_bgsave_status:err") {
+            wait.pause_async().await.expect("in time");
         }
     };
     is_left(start_server("save 3600 1000000").await, spoil, "MISCONF").await;
 }
 
-async fn fetch_info(admin: &mut MultiplexedConnection) -> String {
-    redis::cmd("INFO").query_async(admin).await.expect("permitted")
-}
-
-async fn count_connections(admin: &mut MultiplexedConnection) -> u64 {
-    let text = fetch_info(admin).await;
+async fn count_connections(admin: &MultiplexedConnection) -> u64 {
+    let text: String = query(admin, "INFO").await;
     let found = text.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
     found.expect("reported").trim().parse().expect("a number")
 }
@@ -91,14 +87,14 @@ async fn count_connections(admin: &mut MultiplexedConnection) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_is_not_left_for_the_name_of_a_stream() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()).stream("READONLY"));
-    run(&mut admin, "SET READONLY x").await;
+    run(&admin, "SET READONLY x").await;
     fail(&sink, &one("a", 1)).await;
-    let before = count_connections(&mut admin).await;
+    let before = count_connections(&admin).await;
     let error = fail(&sink, &one("a", 1)).await;
     assert!(error.chain().contains("the key READONLY is not a stream"), "{}", error.chain());
-    assert_eq!(count_connections(&mut admin).await, before);
+    assert_eq!(count_connections(&admin).await, before);
 }
 
 /// It takes writes of its own, which its primary never gets.
@@ -109,8 +105,8 @@ async fn a_replica_that_can_be_written_to_confirms_nothing() {
         "replica-read-only no\nuser role on >p4ss {may} +role\nuser info on >p4ss {may} +info"
     ))
     .await;
-    let mut admin = connect_admin(&server.url()).await;
-    run(&mut admin, "REPLICAOF 127.0.0.1 1").await;
+    let admin = connect_admin(&server.url()).await;
+    run(&admin, "REPLICAOF 127.0.0.1 1").await;
     let event = one("a", 1);
     let logins =
         ["role", "info"].map(|user| config(server.url()).user(user).password(Secret::new("p4ss")));
@@ -121,10 +117,10 @@ async fn a_replica_that_can_be_written_to_confirms_nothing() {
     }
     assert!(read_stored_ids(&admin).await.is_empty());
     // A connection that was there before is given up by the next look.
-    run(&mut admin, "REPLICAOF NO ONE").await;
+    run(&admin, "REPLICAOF NO ONE").await;
     let sink = sink(&logins[1]);
     confirm(&sink, &event).await;
-    run(&mut admin, "REPLICAOF 127.0.0.1 1").await;
+    run(&admin, "REPLICAOF 127.0.0.1 1").await;
     sink.check().await.expect_err("a replica");
     assert!(fail(&sink, &one("a", 2)).await.chain().contains("address of the primary"));
     assert_eq!(read_stored_ids(&admin).await, [event.event.id()]);

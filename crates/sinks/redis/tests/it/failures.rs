@@ -14,12 +14,13 @@ use postrider_core::{
 };
 use postrider_servers::proxy::{Direction, Proxy};
 use postrider_servers::redis::{Redis as Server, Tls};
+use postrider_servers::wait::Wait;
 use postrider_sink_redis::{Redis, Unroutable};
 
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::{
-    STREAM, config, confirm, connect_admin, fail, ids, one, publish, read_entries, read_stored_ids,
-    run, sink, start_server,
+    STREAM, config, confirm, connect_admin, fail, ids, one, publish, query, read_stored_ids, run,
+    sink, start_server,
 };
 
 /// Of what is wrong with one stream: others may go on.
@@ -41,16 +42,16 @@ pub(crate) fn expect_first_failed(outcomes: &[Outcome]) -> &postrider_core::Erro
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_out_of_memory_asks_for_patience_and_flows_again() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()));
     let events: Vec<Record> = (0..4).map(|n| one("a", n)).collect();
     confirm(&sink, &events[0]).await;
-    run(&mut admin, "CONFIG SET maxmemory 1").await;
+    run(&admin, "CONFIG SET maxmemory 1").await;
     let outcomes = publish(&sink, &events[1..]).await;
     let error = expect_first_failed(&outcomes);
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None }, "{}", error.chain());
     assert!(error.chain().contains("maxmemory"), "{}", error.chain());
-    run(&mut admin, "CONFIG SET maxmemory 0").await;
+    run(&admin, "CONFIG SET maxmemory 0").await;
     assert!(are_all_confirmed(&publish(&sink, &events[1..]).await));
     assert_eq!(read_stored_ids(&admin).await, ids(&events));
 }
@@ -58,19 +59,19 @@ async fn a_server_out_of_memory_asks_for_patience_and_flows_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_that_became_a_replica_is_waited_for() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()));
     let events: Vec<Record> = (0..3).map(|n| one("a", n)).collect();
     confirm(&sink, &events[0]).await;
     // Of a primary that there is not: it keeps what it has.
-    run(&mut admin, "REPLICAOF 127.0.0.1 1").await;
+    run(&admin, "REPLICAOF 127.0.0.1 1").await;
     let outcomes = publish(&sink, &events[1..]).await;
     let error = expect_first_failed(&outcomes);
     assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.chain().contains("READONLY"), "{}", error.chain());
     let error = sink.check().await.expect_err("a replica");
     assert!(error.chain().contains("address of the primary"), "{}", error.chain());
-    run(&mut admin, "REPLICAOF NO ONE").await;
+    run(&admin, "REPLICAOF NO ONE").await;
     sink.check().await.expect("a primary");
     assert!(are_all_confirmed(&publish(&sink, &events[1..]).await));
     assert_eq!(read_stored_ids(&admin).await, ids(&events));
@@ -79,7 +80,7 @@ async fn a_primary_that_became_a_replica_is_waited_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_stream_is_waited_for_or_parks() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let closed = config(server.url()).create_streams(false);
     let waiting = sink(&closed.clone().stream(STREAM));
     let parking = sink(&closed.unroutable(Unroutable::Park));
@@ -90,13 +91,13 @@ async fn a_missing_stream_is_waited_for_or_parks() {
     assert!(error.chain().contains("the stream orders does not exist"), "{}", error.chain());
     assert_eq!(fail(&parking, &events[0]).await.kind(), ErrorKind::Permanent);
     assert!(waiting.check().await.is_err());
-    run(&mut admin, "XGROUP CREATE orders readers $ MKSTREAM").await;
+    run(&admin, "XGROUP CREATE orders readers $ MKSTREAM").await;
     waiting.check().await.expect("there is one");
     // Nothing was remembered of the events that no stream took.
     assert!(are_all_confirmed(&publish(&waiting, &events).await));
     assert_eq!(read_stored_ids(&admin).await, ids(&events));
     let making = sink(&config(server.url()));
-    run(&mut admin, "DEL orders").await;
+    run(&admin, "DEL orders").await;
     confirm(&making, &one("b", 3)).await;
     assert_eq!(read_stored_ids(&admin).await.len(), 1);
 }
@@ -104,9 +105,9 @@ async fn a_missing_stream_is_waited_for_or_parks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_of_another_type_is_named_and_mended() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()).stream(STREAM));
-    run(&mut admin, "SET orders x").await;
+    run(&admin, "SET orders x").await;
     let events = [one("a", 1), one("a", 2)];
     let outcomes = publish(&sink, &events).await;
     let error = expect_first_failed(&outcomes);
@@ -117,7 +118,7 @@ async fn a_key_of_another_type_is_named_and_mended() {
     assert!(evidence.answer().contains("wrong kind of value"), "{}", evidence.answer());
     let error = sink.check().await.expect_err("a string").chain();
     assert!(error.contains("the key orders holds a string"), "{error}");
-    run(&mut admin, "DEL orders").await;
+    run(&admin, "DEL orders").await;
     sink.check().await.expect("mended");
     assert!(are_all_confirmed(&publish(&sink, &events).await));
     assert_eq!(read_stored_ids(&admin).await, ids(&events));
@@ -127,14 +128,14 @@ async fn a_key_of_another_type_is_named_and_mended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_overtakes_an_event_that_is_refused_in_the_middle() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
-    let proxy = FaultProxy::start(server.address()).await;
+    let admin = connect_admin(&server.url()).await;
+    let proxy = start_proxy(&server);
     let closed = config(proxy.url()).create_streams(false);
     let sink = sink(&closed);
-    run(&mut admin, "XGROUP CREATE orders readers $ MKSTREAM").await;
+    run(&admin, "XGROUP CREATE orders readers $ MKSTREAM").await;
     let events: Vec<Record> = (0..4).map(|n| one("a", n)).collect();
     let refused = events[1].event.id();
-    proxy.plan().poisoned.insert(refused, ReceiverFault::Refusing);
+    proxy.plan().faults.poisoned.insert(refused, ReceiverFault::Refusing);
     for attempt in 0..3 {
         let outcomes = publish(&sink, &events).await;
         let first_is_fine = match attempt {
@@ -145,7 +146,7 @@ async fn nothing_overtakes_an_event_that_is_refused_in_the_middle() {
         expect_first_failed(&outcomes[1..]);
         assert_eq!(read_stored_ids(&admin).await, ids(&events[..1]));
     }
-    proxy.plan().poisoned.clear();
+    proxy.plan().faults.poisoned.clear();
     publish(&sink, &events).await;
     assert_eq!(read_stored_ids(&admin).await, ids(&events));
 }
@@ -155,15 +156,15 @@ async fn nothing_overtakes_an_event_that_is_refused_in_the_middle() {
 async fn events_whose_answers_were_lost_are_not_appended_twice() {
     let server = start_server("").await;
     let admin = connect_admin(&server.url()).await;
-    let proxy = FaultProxy::start(server.address()).await;
+    let proxy = start_proxy(&server);
     let sink = sink(&config(proxy.url()));
     let events: Vec<Record> = (0..60).map(|n| one(&format!("k{}", n % 5), n)).collect();
     for attempt in 0..3 {
-        proxy.plan().next = Some((5, ReceiverFault::LosingConfirms));
+        proxy.plan().faults.next = Some((5, ReceiverFault::LosingConfirms));
         let outcomes = publish(&sink, &events).await;
         let failed = outcomes.iter().filter(|one| matches!(one, Outcome::Failed(_))).count();
         assert!(failed > 0, "attempt {attempt}: {outcomes:?}");
-        proxy.plan().next = None;
+        proxy.plan().faults.next = None;
     }
     let outcomes = publish(&sink, &events).await;
     assert!(outcomes.iter().all(|one| matches!(one, Outcome::Confirmed | Outcome::Duplicate)));
@@ -180,7 +181,7 @@ async fn events_whose_answers_were_lost_are_not_appended_twice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repetition_is_detected_within_the_window_and_appended_without_one() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let windowed = sink(&config(server.url()));
     assert_eq!(windowed.capabilities().dedup_window, Some(Duration::from_secs(600)));
     let event = one("a", 1);
@@ -188,7 +189,7 @@ async fn a_repetition_is_detected_within_the_window_and_appended_without_one() {
     let again = publish(&windowed, std::slice::from_ref(&event)).await;
     assert!(matches!(again[0], Outcome::Duplicate), "{again:?}");
     let seen = format!("postrider:seen:orders:{}", event.event.id());
-    let left: i64 = redis::cmd("PTTL").arg(&seen).query_async(&mut admin).await.expect("a time");
+    let left: i64 = query(&admin, &format!("PTTL {seen}")).await;
     assert!((1..=600_000).contains(&left), "{left}");
     let without = sink(&config(server.url()).seen_for(Duration::ZERO));
     assert_eq!(without.capabilities().dedup_window, None);
@@ -202,10 +203,10 @@ async fn a_repetition_is_detected_within_the_window_and_appended_without_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forgotten_script_is_given_again() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()));
     confirm(&sink, &one("a", 1)).await;
-    run(&mut admin, "SCRIPT FLUSH").await;
+    run(&admin, "SCRIPT FLUSH").await;
     confirm(&sink, &one("a", 2)).await;
     assert_eq!(read_stored_ids(&admin).await.len(), 2);
 }
@@ -226,13 +227,13 @@ async fn a_silent_server_is_left() {
     proxy.thaw();
     // On the old connection nothing would ever come back.
     proxy.lose_all(Direction::ToClient);
-    let until = tokio::time::Instant::now() + Duration::from_secs(20);
+    let wait = Wait::new("the sink connects again", Duration::from_secs(20));
     loop {
         let again = publish(&sink, std::slice::from_ref(&event)).await;
         if matches!(again[0], Outcome::Confirmed | Outcome::Duplicate) {
             break;
         }
-        assert!(tokio::time::Instant::now() < until, "{again:?}");
+        assert!(wait.pause_async().await.is_ok(), "{again:?}");
     }
     assert_eq!(read_stored_ids(&admin).await.len(), 2);
 }
@@ -354,38 +355,18 @@ async fn certificates_are_verified_on_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cloud_events_have_their_attributes_beside_the_event() {
-    use postrider_encoding::Encoding;
-    let server = start_server("").await;
-    let admin = connect_admin(&server.url()).await;
-    for encoding in [Encoding::CloudEventsBinary, Encoding::CloudEventsStructured] {
-        confirm(&sink(&config(server.url()).encoding(encoding)), &one("a", 1)).await;
-    }
-    let entries = read_entries(&admin).await;
-    let of = |entry: usize, name: &str| {
-        let found = entries[entry].iter().find(|(field, _)| field == name);
-        found.map(|(_, value)| String::from_utf8_lossy(value).into_owned())
-    };
-    assert_eq!(of(0, "ce-specversion").as_deref(), Some("1.0"));
-    assert_eq!(of(0, "ce-id"), of(0, "id"));
-    assert_eq!(of(1, "ce-id"), None);
-    assert_eq!(of(1, "content-type").as_deref(), Some("application/cloudevents+json"));
-    assert!(of(1, "payload").expect("one").contains("\"specversion\":\"1.0\""));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_forged_seen_key_suppresses_no_event() {
     let may = "resetchannels ~orders ~postrider:seen:* -@all +evalsha +script|load +set +xadd";
     let server = start_server(&format!("user app on >p4ss {may}")).await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url().replace("//", "//app:p4ss@")));
     let victims = [one("a", 1), one("a", 2), one("a", 3)];
     let keys = victims.each_ref().map(|one| format!("postrider:seen:orders:{}", one.event.id()));
 
     let attack = publish(&sink, &[to_stream("mallory", &keys[0])]).await;
     // An earlier version may have left such a stream.
-    run(&mut admin, &format!("XADD {} * a b", keys[1])).await;
-    run(&mut admin, &format!("SET {} foreign", keys[2])).await;
+    run(&admin, &format!("XADD {} * a b", keys[1])).await;
+    run(&admin, &format!("SET {} foreign", keys[2])).await;
     publish(&sink, &victims).await;
     assert_eq!(read_stored_ids(&admin).await, ids(&victims));
     let error = expect_first_failed(&attack);
@@ -395,10 +376,10 @@ async fn a_forged_seen_key_suppresses_no_event() {
     for at in [0, 2] {
         let again = publish(&sink, &victims[at..=at]).await;
         assert!(matches!(again[0], Outcome::Duplicate), "{again:?}");
-        let ttl = redis::cmd("PTTL").arg(&keys[at]).query_async::<i64>(&mut admin).await;
-        assert!(ttl.expect("a time") > 0, "the seen key expires");
+        let ttl: i64 = query(&admin, &format!("PTTL {}", keys[at])).await;
+        assert!(ttl > 0, "the seen key expires");
     }
-    let length = redis::cmd("XLEN").arg(&keys[1]).query_async::<i64>(&mut admin).await;
-    assert_eq!(length.expect("the stream is kept"), 1);
+    let length: i64 = query(&admin, &format!("XLEN {}", keys[1])).await;
+    assert_eq!(length, 1, "the stream is kept");
     Redis::new(&config(server.url()).stream("postrider:seen:{topic}")).expect_err("reserved");
 }

@@ -119,6 +119,7 @@ async fn a_python_reader_gets_all_that_the_guide_promises() {
     let printed = String::from_utf8(printed.stdout).expect("text");
     assert_eq!(printed.lines().count(), sent.len(), "{printed}");
     for ((shape, event), line) in sent.iter().zip(printed.lines()) {
-        assert_printed(event, &NAMES, *shape, line);
+        let fields = assert_printed(event, &NAMES, *shape, line);
+        assert_eq!(fields.get("ce-id").is_some(), *shape == EventEncoding::Binary);
     }
 }

@@ -9,10 +9,12 @@ use std::time::Duration;
 use postrider_conformance::samples::sized_event;
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Sink};
 use postrider_servers::proxy::Proxy;
+use postrider_servers::wait::Wait;
 
-use crate::proxy::FaultProxy;
+use crate::proxy::start_proxy;
 use crate::{
-    config, confirm, connect_admin, ids, one, publish, read_stored_ids, run, sink, start_server,
+    config, confirm, connect_admin, ids, one, publish, query, read_stored_ids, run, sink,
+    start_server,
 };
 
 const MIB: usize = 1 << 20;
@@ -51,12 +53,12 @@ async fn an_event_above_the_limit_parks_with_the_limit_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_flows_once_the_limit_is_raised() {
     let server = start_server(LIMIT).await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()));
     let event = sized("a", 1, 2 * MIB);
     let outcomes = publish(&sink, std::slice::from_ref(&event)).await;
     expect_permanent(&outcomes[0]);
-    run(&mut admin, "CONFIG SET proto-max-bulk-len 4mb").await;
+    run(&admin, "CONFIG SET proto-max-bulk-len 4mb").await;
     confirm(&sink, &event).await;
     assert_eq!(sink.capabilities().max_event_bytes, Some(4 * MIB));
 }
@@ -68,11 +70,11 @@ async fn an_event_above_an_untold_limit_is_found_and_parks_alone() {
     let admin = connect_admin(&server.url()).await;
     let sink = sink(&config(server.url()));
     let events = [one("a", 1), one("a", 2), sized("a", 3, 2 * MIB), one("a", 4)];
-    let until = tokio::time::Instant::now() + Duration::from_secs(20);
+    let wait = Wait::new("the large event is refused", Duration::from_secs(20));
     let mut outcomes = publish(&sink, &events).await;
     // The server's answer can be lost when it ends the connection in the middle of a command.
     while !matches!(&outcomes[2], Outcome::Failed(e) if e.kind() == ErrorKind::Permanent) {
-        assert!(tokio::time::Instant::now() < until, "{outcomes:?}");
+        assert!(wait.pause_async().await.is_ok(), "{outcomes:?}");
         outcomes = publish(&sink, &events).await;
     }
     assert!(expect_permanent(&outcomes[2]).contains("proto-max-bulk-len"), "{outcomes:?}");
@@ -86,7 +88,7 @@ async fn an_event_above_an_untold_limit_is_found_and_parks_alone() {
 async fn a_key_needs_one_round_trip_unless_it_has_many_bytes() {
     let server = start_server("").await;
     let admin = connect_admin(&server.url()).await;
-    let proxy = FaultProxy::start(server.address()).await;
+    let proxy = start_proxy(&server);
     let sink = sink(&config(proxy.url()).timeout(Duration::from_secs(30)));
     let small: Vec<Record> = (0..100).map(|n| one("a", n)).collect();
     publish(&sink, &small).await;
@@ -140,10 +142,10 @@ async fn a_large_event_gets_over_a_slow_link() {
 async fn a_key_without_a_free_place_is_given_back_in_time() {
     let server = start_server("").await;
     let admin = connect_admin(&server.url()).await;
-    let proxy = FaultProxy::start(server.address()).await;
+    let proxy = start_proxy(&server);
     let sink = sink(&config(proxy.url()).timeout(Duration::from_secs(60)));
     confirm(&sink, &one("first", 0)).await;
-    proxy.hold(true);
+    proxy.hold();
     let mut crowd = tokio::task::JoinSet::new();
     for n in 0..256 {
         let sink = std::sync::Arc::clone(&sink);
@@ -151,14 +153,14 @@ async fn a_key_without_a_free_place_is_given_back_in_time() {
     }
     let events = [one("a", 1), one("b", 2), one("a", 3), one("b", 4)];
     let partition = PartitionId::numbered(0, 1);
-    let until = tokio::time::Instant::now() + Duration::from_secs(30);
+    let wait = Wait::new("a call ends and all arrive", Duration::from_secs(30));
     // As long as there is a place it is sent, and then no answer comes.
     let outcomes = loop {
         let call = Publish::new(&partition, &events).within(Duration::from_millis(200));
         let ended = tokio::time::timeout(Duration::from_secs(2), sink.publish(call)).await;
         match ended {
             Ok(outcomes) => break outcomes,
-            Err(_) => assert!(tokio::time::Instant::now() < until, "no call ends"),
+            Err(_) => wait.pause_async().await.expect("a call ends"),
         }
     };
     let throttled = |outcome: &Outcome| {
@@ -169,10 +171,10 @@ async fn a_key_without_a_free_place_is_given_back_in_time() {
     let waits = |outcome: &Outcome| matches!(outcome, Outcome::HeldBack);
     assert!(outcomes[2..].iter().all(waits), "the second of each: {outcomes:?}");
     crowd.abort_all();
-    proxy.hold(false);
+    proxy.release();
     let fine = |outcome: &Outcome| matches!(outcome, Outcome::Confirmed | Outcome::Duplicate);
     while !publish(&sink, &events).await.iter().all(fine) {
-        assert!(tokio::time::Instant::now() < until, "all arrive");
+        wait.pause_async().await.expect("all arrive");
     }
     let stored = read_stored_ids(&admin).await;
     let place = |n: usize| stored.iter().position(|id| *id == events[n].event.id());
@@ -183,11 +185,11 @@ async fn a_key_without_a_free_place_is_given_back_in_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_share_a_call_and_not_their_trouble() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
-    let proxy = FaultProxy::start(server.address()).await;
+    let admin = connect_admin(&server.url()).await;
+    let proxy = start_proxy(&server);
     let config = config(proxy.url()).stream("{key}");
     let sink = sink(&config);
-    run(&mut admin, "SET bad text").await;
+    run(&admin, "SET bad text").await;
     let events = [one("a", 1), one("bad", 2), one("a", 3), one("b", 4), one("bad", 5)];
     let outcomes = publish(&sink, &events).await;
     assert_eq!(proxy.plan().calls, 1);
@@ -196,11 +198,11 @@ async fn keys_share_a_call_and_not_their_trouble() {
     assert!(matches!(&outcomes[1], Outcome::Failed(error) if error.chain().contains("bad")));
     assert!(matches!(outcomes[4], Outcome::HeldBack), "{outcomes:?}");
     for (stream, length) in [("a", 2), ("b", 1)] {
-        let found: i64 = redis::cmd("XLEN").arg(stream).query_async(&mut admin).await.expect("a");
+        let found: i64 = query(&admin, &format!("XLEN {stream}")).await;
         assert_eq!(found, length, "{stream}");
     }
     // Nothing of the bad key is remembered as sent.
-    run(&mut admin, "DEL bad").await;
+    run(&admin, "DEL bad").await;
     let again = [events[1].clone(), events[4].clone()];
     let outcomes = publish(&sink, &again).await;
     assert!(outcomes.iter().all(|one| matches!(one, Outcome::Confirmed)), "{outcomes:?}");
@@ -224,9 +226,8 @@ async fn a_server_that_greets_nobody_is_waited_for_once() {
 }
 
 /// How many calls of scripts the server has run.
-async fn count_script_calls(admin: &mut redis::aio::MultiplexedConnection) -> u64 {
-    let mut info = redis::cmd("INFO");
-    let text: String = info.arg("commandstats").query_async(admin).await.expect("permitted");
+async fn count_script_calls(admin: &redis::aio::MultiplexedConnection) -> u64 {
+    let text: String = query(admin, "INFO commandstats").await;
     let calls = text.split("cmdstat_evalsha:calls=").nth(1).and_then(|rest| rest.split(',').next());
     calls.map_or(0, |calls| calls.parse().expect("a number"))
 }
@@ -235,7 +236,7 @@ async fn count_script_calls(admin: &mut redis::aio::MultiplexedConnection) -> u6
 #[tokio::test(flavor = "multi_thread")]
 async fn what_arrives_late_is_dropped() {
     let server = start_server("").await;
-    let mut admin = connect_admin(&server.url()).await;
+    let admin = connect_admin(&server.url()).await;
     let proxy = Proxy::start(server.address()).expect("a proxy");
     let url = format!("redis://127.0.0.1:{}", proxy.port());
     let held_up = sink(&config(url).timeout(Duration::from_secs(2)));
@@ -248,12 +249,11 @@ async fn what_arrives_late_is_dropped() {
     for event in &events {
         confirm(&other, event).await;
     }
-    let before = count_script_calls(&mut admin).await;
+    let before = count_script_calls(&admin).await;
     proxy.thaw();
-    let until = tokio::time::Instant::now() + Duration::from_secs(20);
-    while count_script_calls(&mut admin).await == before {
-        assert!(tokio::time::Instant::now() < until, "what was held up arrives");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+    let wait = Wait::new("what was held up arrives", Duration::from_secs(20));
+    while count_script_calls(&admin).await == before {
+        wait.pause_async().await.expect("in time");
     }
     assert_eq!(read_stored_ids(&admin).await[1..], ids(&events));
 }

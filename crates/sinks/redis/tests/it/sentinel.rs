@@ -1,9 +1,8 @@
 //! Finding the primary through Sentinels.
 
-use std::time::Duration;
-
 use postrider_core::{ErrorKind, Secret};
 use postrider_servers::redis::{Failover, Group, Redis as Server, SENTINEL_MASTER};
+use postrider_servers::wait;
 
 use crate::{
     config, confirm, connect_admin, deliver, fail, ids, one, patient_config, read_stored_ids, sink,
@@ -49,11 +48,11 @@ async fn a_replaced_primary_that_still_takes_writes_is_left() {
     let sink = sink(&config);
     confirm(&sink, &one("a", 0)).await;
     second.start_again().unwrap();
-    let mut numbers = 1..600;
-    while new.ask("XLEN orders").unwrap() == "0" {
-        confirm(&sink, &one("a", numbers.next().expect("the old primary is left"))).await;
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let has_moved = async || {
+        confirm(&sink, &one("a", 1)).await;
+        new.ask("XLEN orders").unwrap() != "0"
+    };
+    wait::until("the old primary is left", has_moved).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

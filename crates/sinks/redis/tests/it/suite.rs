@@ -8,18 +8,20 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use postrider_conformance::sink::{ReceivedMessage, ReceiverFault, SinkHarness};
 use postrider_core::{EventId, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
+use postrider_servers::fixtures::redis::create_stream;
 use postrider_servers::redis::Redis as Server;
 use postrider_sink_redis::{Redis, RedisConfig, Unroutable};
 use redis::aio::MultiplexedConnection;
 
-use crate::proxy::FaultProxy;
-use crate::{STREAM, config, connect_admin, read_stored, run, sink, start_server};
+use crate::proxy::{Plan, start_proxy};
+use crate::{STREAM, config, connect_admin, read_stored, sink, start_server};
 
 const PASSWORD: &str = "s3cret-p4ss";
 
 struct Harness {
     admin: MultiplexedConnection,
-    proxy: FaultProxy,
+    proxy: FaultProxy<Plan>,
     config: RedisConfig,
     sink: Arc<Redis>,
     _server: Server,
@@ -30,12 +32,12 @@ impl SinkHarness for Harness {
     async fn fresh() -> Self {
         let server = start_server(&format!("requirepass {PASSWORD}")).await;
         let url = server.url().replace("//", &format!("//:{PASSWORD}@"));
-        let mut admin = connect_admin(&url).await;
-        run(&mut admin, &format!("XGROUP CREATE {STREAM} readers $ MKSTREAM")).await;
-        let proxy = FaultProxy::start(server.address()).await;
+        let admin = connect_admin(&url).await;
+        create_stream(&admin, STREAM).await.expect("a stream");
+        let proxy = start_proxy(&server);
         let config = config(proxy.url())
             .password(Secret::new(PASSWORD))
-            // So that an event whose stream he changes is refused for good.
+            // So that an event whose stream the proxy changes is refused for good.
             .stream(STREAM)
             .create_streams(false)
             .unroutable(Unroutable::Park);
@@ -57,11 +59,11 @@ impl SinkHarness for Harness {
     }
 
     async fn fail_next(&self, times: u32, fault: ReceiverFault) {
-        self.proxy.plan().next = Some((times, fault));
+        self.proxy.plan().faults.next = Some((times, fault));
     }
 
     async fn fail_event(&self, id: EventId, fault: ReceiverFault) {
-        self.proxy.plan().poisoned.insert(id, fault);
+        self.proxy.plan().faults.poisoned.insert(id, fault);
     }
 
     fn can_hold(&self) -> bool {
@@ -69,15 +71,15 @@ impl SinkHarness for Harness {
     }
 
     async fn hold(&self) {
-        self.proxy.hold(true);
+        self.proxy.hold();
     }
 
     async fn release(&self) {
-        self.proxy.hold(false);
+        self.proxy.release();
     }
 
     async fn is_waiting(&self) -> bool {
-        self.proxy.plan().waiting
+        self.proxy.is_holding()
     }
 
     fn secrets(&self) -> Vec<String> {

@@ -31,6 +31,7 @@ use postrider_core::{
     Clock, ContentType, Error, EventId, EventType, Headers, Key, NewEvent, Outcome, PartitionId,
     Position, Publish, Record, Secret, Sink, Timestamp, Topic, TraceContext,
 };
+use postrider_servers::wait::Wait;
 use postrider_servicebus_emulator::{Config, Emulator, Entity, StoredMessage};
 use postrider_sink_servicebus::{ServiceBus, ServiceBusConfig};
 use uuid::Uuid;
@@ -193,10 +194,8 @@ async fn confirm_in_the_end(sink: &ServiceBus, record: Record) {
 
 /// Polls until it is so.
 async fn wait_until(what: &str, so: impl Fn() -> bool) {
-    let waiting = async {
-        while !so() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(DEADLINE, waiting).await.expect(what);
+    let wait = Wait::new(what, DEADLINE).every(Duration::from_millis(2));
+    while !so() {
+        wait.pause_async().await.expect("in time");
+    }
 }

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use postrider_servers::wait::Wait;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
@@ -170,15 +171,13 @@ impl Tap {
     /// so many bytes.
     pub(crate) async fn drain(&self) -> usize {
         self.drains.send_replace(true);
-        let draining = async {
-            loop {
-                if let Some(bytes) = self.state().drained {
-                    return bytes;
-                }
-                tokio::time::sleep(Duration::from_millis(2)).await;
+        let wait = Wait::new("the connection ends", Duration::from_secs(20));
+        loop {
+            if let Some(bytes) = self.state().drained {
+                return bytes;
             }
-        };
-        tokio::time::timeout(Duration::from_secs(20), draining).await.expect("it ends")
+            wait.pause_async().await.expect("in time");
+        }
     }
 
     /// The next transfers end their connections before they reach the server.
@@ -207,12 +206,11 @@ impl Tap {
     }
 
     pub(crate) async fn wait_until_held(&self) {
-        let waiting = async {
-            while !self.is_waiting() {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), waiting).await.expect("a transfer comes");
+        let wait = Wait::new("a transfer comes", Duration::from_secs(20));
+        let wait = wait.every(Duration::from_millis(2));
+        while !self.is_waiting() {
+            wait.pause_async().await.expect("in time");
+        }
     }
 }
 

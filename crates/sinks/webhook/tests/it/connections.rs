@@ -184,7 +184,7 @@ async fn a_tunnel_takes_the_proxys_login_and_the_receiver_never_sees_it() {
 
 #[tokio::test]
 async fn logins_become_headers_unless_the_configuration_has_those() {
-    let proxy = Receiver::start_with_status(200).await;
+    let proxy = Receiver::start_with_status(200);
     let mut config = config(format!("http://{}@webhook.invalid:80/{{key}}", LOGIN.0));
     config.tls.allow_plain = true;
     config.proxy = Some(Secret::new(proxy.url("").replace("http://", "p@")));
@@ -192,7 +192,7 @@ async fn logins_become_headers_unless_the_configuration_has_those() {
     config.headers.insert("Authorization".into(), Secret::new("Bearer b"));
     confirm(&webhook(&config), record(2, "k", b"")).await;
     let requests = proxy.received();
-    assert_eq!(requests[0].uri, "http://webhook.invalid/k");
+    assert_eq!(requests[0].target, "http://webhook.invalid/k");
     let names = ["host", "accept", "content-length", "authorization", "proxy-authorization"];
     let expected = ["webhook.invalid", "*/*", "0", LOGIN.1, "Basic cDo="];
     assert_eq!(names.map(|name| requests[0].header(name)), expected);

@@ -4,16 +4,13 @@
 //! Invariant: body bytes are compared with the payload's.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use axum::http::{Method, Version};
-use axum::response::IntoResponse;
 use postrider_core::{Chain, ErrorKind, Outcome, PartitionId, Publish, Secret, Sink};
 use postrider_encoding::{CloudEvent, Encoding, decode_header_value};
 use postrider_sink_webhook::{Webhook, WebhookConfig};
-use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
 use crate::receiver::Receiver;
@@ -21,7 +18,7 @@ use crate::{FixedClock, OTHER_KEY, config, confirm, fail, record, webhook};
 
 #[tokio::test]
 async fn a_plain_request_carries_body_and_attributes_unchanged() {
-    let receiver = Receiver::start_with_status(204).await;
+    let receiver = Receiver::start_with_status(204);
     let mut config = config(receiver.url("/hook"));
     config.headers = BTreeMap::from([("Authorization".into(), Secret::new("Bearer x"))]);
     let payload = [b"{\"a\": 1.0}\n".as_slice(), &[0xff, 0]].concat();
@@ -29,8 +26,8 @@ async fn a_plain_request_carries_body_and_attributes_unchanged() {
 
     let requests = receiver.received();
     let [request] = &requests[..] else { panic!("{requests:?}") };
-    assert_eq!((&request.method, request.uri.as_str()), (&Method::POST, "/hook"));
-    assert_eq!(request.version, Version::HTTP_11);
+    assert_eq!((request.method.as_str(), request.target.as_str()), ("POST", "/hook"));
+    assert_eq!(request.version, 1, "HTTP/1.1");
     assert_eq!(&request.body[..], &payload[..]);
     for (name, value) in [
         ("content-type", "application/json"),
@@ -55,7 +52,7 @@ async fn a_plain_request_carries_body_and_attributes_unchanged() {
 
 #[tokio::test]
 async fn cloud_events_arrive_in_both_modes() {
-    let receiver = Receiver::start_with_status(200).await;
+    let receiver = Receiver::start_with_status(200);
     let mut config = config(receiver.url("/"));
     config.source = Some("/shop".into());
     for encoding in [Encoding::CloudEventsBinary, Encoding::CloudEventsStructured] {
@@ -65,7 +62,8 @@ async fn cloud_events_arrive_in_both_modes() {
     let requests = receiver.received();
     let [binary, structured] = &requests[..] else { panic!("{requests:?}") };
     let headers = binary.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-    let from_binary = CloudEvent::from_http_binary(headers, binary.body.clone()).expect("valid");
+    let from_binary =
+        CloudEvent::from_http_binary(headers, binary.body.clone().into()).expect("valid");
     assert_eq!(structured.header("content-type"), "application/cloudevents+json");
     let from_structured = CloudEvent::from_structured(&structured.body).expect("valid");
     assert_eq!(from_binary, from_structured);
@@ -77,10 +75,10 @@ async fn cloud_events_arrive_in_both_modes() {
 
 #[tokio::test]
 async fn the_url_may_hold_placeholders() {
-    let receiver = Receiver::start_with_status(200).await;
+    let receiver = Receiver::start_with_status(200);
     let sink = webhook(&config(receiver.url("/{topic}/{key}?t={header.tenant}")));
     confirm(&sink, record(1, "a/b", b"{}")).await;
-    assert_eq!(receiver.received()[0].uri, "/orders/a%2Fb?t=50%20%25%20%22%C3%A9%22");
+    assert_eq!(receiver.received()[0].target, "/orders/a%2Fb?t=50%20%25%20%22%C3%A9%22");
     let error = fail(&sink, record(2, "..", b"{}")).await;
     assert_eq!(error.kind(), ErrorKind::Permanent);
     let missing = webhook(&config(receiver.url("/{header.absent}")));
@@ -91,7 +89,7 @@ async fn the_url_may_hold_placeholders() {
 
 #[tokio::test]
 async fn a_redelivery_has_the_same_id_also_from_a_new_sink() {
-    let receiver = Receiver::start_with_status(200).await;
+    let receiver = Receiver::start_with_status(200);
     for _ in 0..2 {
         confirm(&webhook(&config(receiver.url("/"))), record(9, "k", b"{}")).await;
     }
@@ -102,26 +100,19 @@ async fn a_redelivery_has_the_same_id_also_from_a_new_sink() {
 
 #[tokio::test]
 async fn one_host_gets_no_more_requests_at_a_time_than_allowed_whichever_sink_sends() {
-    let running = Arc::new(AtomicUsize::new(0));
+    let running = AtomicUsize::new(0);
     let most = Arc::new(AtomicUsize::new(0));
-    let gate = Arc::new(Barrier::new(3));
-    let seen = running.clone();
+    let gate = Barrier::new(3);
     let highest = most.clone();
-    let door = gate.clone();
-    let receiver = Receiver::start(move |_| {
-        let seen = seen.clone();
-        let highest = highest.clone();
-        let door = door.clone();
-        async move {
-            highest.fetch_max(seen.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-            // Three at a time get through together: fewer permits would hang, more would count.
-            door.wait().await;
-            tokio::task::yield_now().await;
-            seen.fetch_sub(1, Ordering::SeqCst);
-            axum::http::StatusCode::OK.into_response()
-        }
-    })
-    .await;
+    let receiver = Receiver::start(move |_, connection| {
+        highest.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+        // Three at a time get through together: fewer permits would hang, more would count.
+        gate.wait();
+        // A request beyond the limit has its own thread, which needs time to be counted.
+        std::thread::sleep(Duration::from_millis(20));
+        running.fetch_sub(1, Ordering::SeqCst);
+        connection.answer(200, "", b"")
+    });
     let config = config(receiver.url("/")).concurrency(3);
     let sinks = [Arc::new(webhook(&config)), Arc::new(webhook(&config))];
     assert_eq!(sinks[0].capabilities().max_in_flight, 3);
@@ -140,13 +131,9 @@ async fn one_host_gets_no_more_requests_at_a_time_than_allowed_whichever_sink_se
 
 #[tokio::test]
 async fn after_a_failure_later_events_of_the_key_are_held_back() {
-    let receiver = Receiver::start(|request| async move {
-        let refused = &request.body[..] == b"bad";
-        axum::http::StatusCode::from_u16(if refused { 400 } else { 200 })
-            .expect("a status")
-            .into_response()
-    })
-    .await;
+    let receiver = Receiver::start(|request, connection| {
+        connection.answer(if request.body == b"bad" { 400 } else { 200 }, "", b"")
+    });
     let sink = webhook(&config(receiver.url("/")));
     let records = [
         record(1, "a", b"bad"),
@@ -164,7 +151,7 @@ async fn after_a_failure_later_events_of_the_key_are_held_back() {
 
 #[tokio::test]
 async fn an_idle_connection_is_used_again_and_a_large_event_passes() {
-    let receiver = Receiver::start_with_status(200).await;
+    let receiver = Receiver::start_with_status(200);
     let sink = webhook(&config(receiver.url("/")));
     let large = vec![b' '; 8 * 1024 * 1024];
     confirm(&sink, record(1, "k", &large)).await;
@@ -176,7 +163,7 @@ async fn an_idle_connection_is_used_again_and_a_large_event_passes() {
 
 #[tokio::test]
 async fn names_that_resolve_to_private_addresses_are_refused_at_connect() {
-    let receiver = Receiver::start_with_status(200).await;
+    let receiver = Receiver::start_with_status(200);
     let url = receiver.url("/").replace("127.0.0.1", "localhost");
     let config = config(url).allow_private(false);
     let sink = webhook(&config);
@@ -219,17 +206,17 @@ fn settings_are_checked_before_anything_is_sent() {
 
 #[tokio::test]
 async fn a_proxy_is_used_only_when_configured() {
-    let proxy = Receiver::start_with_status(200).await;
+    let proxy = Receiver::start_with_status(200);
     let mut config = config("http://webhook.test/hook");
     config.tls.allow_plain = true;
     config.proxy = Some(Secret::new(proxy.url("")));
     confirm(&webhook(&config), record(1, "k", b"{}")).await;
-    assert_eq!(proxy.received()[0].uri, "http://webhook.test/hook");
+    assert_eq!(proxy.received()[0].target, "http://webhook.test/hook");
 }
 
 #[tokio::test]
 async fn each_active_key_adds_a_signature() {
-    let receiver = Receiver::start_with_status(200).await;
+    let receiver = Receiver::start_with_status(200);
     let mut config = config(receiver.url("/"));
     config.signing_keys.push(Secret::new(OTHER_KEY));
     confirm(&webhook(&config), record(1, "k", b"{}")).await;
@@ -239,5 +226,5 @@ async fn each_active_key_adds_a_signature() {
     confirm(&webhook(&config), record(2, "k", b"{}")).await;
     let requests = receiver.received();
     assert_eq!(requests[0].header("webhook-signature").matches("v1,").count(), 2);
-    assert!(!requests[1].headers.contains_key("webhook-signature"));
+    assert!(requests[1].find_header("webhook-signature").is_none());
 }

@@ -3,8 +3,6 @@
 use std::io::Read;
 use std::time::Duration;
 
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use flate2::Compression;
 use flate2::read::{DeflateEncoder, GzEncoder, ZlibEncoder};
 use postrider_core::limits::MAX_ANSWER_BYTES;
@@ -29,9 +27,8 @@ async fn expect_evidence(config: WebhookConfig) -> Evidence {
 }
 
 async fn answer_with(name: &'static str, value: &'static str, body: Vec<u8>) -> Evidence {
-    let answer = (StatusCode::UNPROCESSABLE_ENTITY, [(name, value)], body);
-    let receiver = Receiver::start(move |_| std::future::ready(answer.clone().into_response()));
-    let receiver = receiver.await;
+    let header = format!("{name}: {value}\r\n");
+    let receiver = Receiver::start(move |_, connection| connection.answer(422, &header, &body));
     expect_evidence(config(receiver.url("/"))).await
 }
 
@@ -118,13 +115,12 @@ async fn a_dripping_or_broken_answer_keeps_what_came() {
 
 #[tokio::test]
 async fn an_echo_of_the_request_has_no_credentials() {
-    let receiver = Receiver::start(|request| async move {
+    let receiver = Receiver::start(|request, connection| {
         let names = ["authorization", "x-api-key", "webhook-signature", "postrider-topic"];
         let headers = names.map(|name| request.header(name)).join("|");
-        let echo = format!("{}|{headers}|{KEY}|hunter@2", request.uri);
-        (StatusCode::UNPROCESSABLE_ENTITY, echo).into_response()
-    })
-    .await;
+        let echo = format!("{}|{headers}|{KEY}|hunter@2", request.target);
+        connection.answer(422, "content-type: text/plain; charset=utf-8\r\n", echo.as_bytes())
+    });
     let url = receiver.url("/orders/T0kenInPath?code=in%2Fquery");
     let mut config = config(url.replace("//", "//u:hunter%402@"));
     config.headers.insert("x-api-key".into(), "in-header".into());

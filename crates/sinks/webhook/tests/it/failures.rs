@@ -4,11 +4,9 @@
 //! whole table of statuses (`src/error.rs`).
 //! Invariant: nothing but a 2xx is ever confirmed, and no error shows a secret or a body.
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use postrider_core::{Error, ErrorKind, Sink};
 use postrider_sink_webhook::WebhookConfig;
 use tokio::io::AsyncWriteExt;
@@ -36,11 +34,9 @@ async fn statuses_become_reactions_without_the_answers_body() {
         (500, ErrorKind::Transient),
         (503, ErrorKind::Throttled { retry_after: Some(Duration::from_secs(7)) }),
     ] {
-        let code = StatusCode::from_u16(status).expect("a status");
-        let receiver = Receiver::start(move |_| async move {
-            (code, [("retry-after", "7"), ("location", "/else")], "hunter2").into_response()
-        })
-        .await;
+        let receiver = Receiver::start(move |_, connection| {
+            connection.answer(status, "retry-after: 7\r\nlocation: /else\r\n", b"hunter2")
+        });
         let url = receiver.url("/?token=hunter2").replace("//127", "//u:hunter2@127");
         let error = expect_error(&config(url)).await;
         assert_eq!(error.kind(), kind, "{status}");
@@ -65,8 +61,9 @@ async fn the_standard_backoff_throttles_and_each_refusal_has_a_code() {
         (502, "", wait(None), "webhook.server"),
         (504, "", wait(None), "webhook.server"),
     ] {
-        let answer = (StatusCode::from_u16(status).unwrap(), [("retry-after", retry_after)]);
-        let receiver = Receiver::start(move |_| async move { answer.into_response() }).await;
+        let header = format!("retry-after: {retry_after}\r\n");
+        let receiver =
+            Receiver::start(move |_, connection| connection.answer(status, &header, b""));
         let error = expect_error(&config(receiver.url("/")).standard_backoff(true)).await;
         assert_eq!((error.kind(), error.code().map(|code| code.id)), (kind, Some(id)), "{status}");
     }
@@ -143,13 +140,13 @@ async fn a_silent_or_dripping_receiver_is_given_up_in_time() {
 
 #[tokio::test]
 async fn a_2xx_confirms_whatever_becomes_of_its_body() {
-    let endless = Receiver::start(|_| async {
-        let chunks = futures_util::stream::repeat_with(|| {
-            Ok::<_, std::io::Error>(axum::body::Bytes::from(vec![b'x'; 16_384]))
-        });
-        Response::new(Body::from_stream(chunks))
-    })
-    .await;
+    let endless = Receiver::start(|_, connection| {
+        let chunk = format!("4000\r\n{}\r\n", "x".repeat(0x4000));
+        connection.stream().write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")?;
+        loop {
+            connection.stream().write_all(chunk.as_bytes())?;
+        }
+    });
     let sink = webhook(&config(endless.url("/")));
     confirm(&sink, record(1, "k", b"{}")).await;
     let cut = RawServer::start(|_, mut stream| async move {

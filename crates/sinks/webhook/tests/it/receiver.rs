@@ -1,83 +1,45 @@
-//! Two kinds of servers: a well-behaved one (axum), and one that writes bytes by hand.
+//! Two kinds of servers: one that records whole requests, and one that writes bytes by hand.
 //!
-//! What lives here: the servers. What does not: any expectation.
 //! Invariant: a server ends when its value is dropped.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use axum::body::Bytes;
-use axum::http::{HeaderMap, Method, StatusCode, Uri, Version};
-use axum::response::{IntoResponse, Response};
-use axum::routing::any;
+use postrider_servers::receiver::{self, Connection, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// A request as it arrived.
-#[derive(Debug, Clone)]
-pub(crate) struct ReceivedRequest {
-    pub(crate) method: Method,
-    pub(crate) uri: String,
-    pub(crate) version: Version,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-}
-
-impl ReceivedRequest {
-    pub(crate) fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", |value| value.to_str().expect("ASCII"))
-    }
-}
-
 /// A server on a free port.
 pub(crate) struct Receiver {
-    address: SocketAddr,
-    received: Arc<Mutex<Vec<ReceivedRequest>>>,
-    _tasks: JoinSet<()>,
+    server: receiver::Receiver,
+    received: Arc<Mutex<Vec<Request>>>,
 }
 
 impl Receiver {
     /// Answers each request by `answer`.
-    pub(crate) async fn start<F, R>(answer: F) -> Self
-    where
-        F: Fn(ReceivedRequest) -> R + Clone + Send + Sync + 'static,
-        R: Future<Output = Response> + Send,
-    {
-        let received: Arc<Mutex<Vec<ReceivedRequest>>> = Arc::default();
+    pub(crate) fn start(
+        answer: impl Fn(Request, &Connection) -> std::io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        let received: Arc<Mutex<Vec<Request>>> = Arc::default();
         let log = received.clone();
-        let handler = move |method: Method, uri: Uri, version, headers, body| {
-            let uri = uri.to_string();
-            let request = ReceivedRequest { method, uri, version, headers, body };
+        let server = receiver::Receiver::start(move |request, connection| {
             log.lock().expect("not poisoned").push(request.clone());
-            let answer = answer.clone();
-            async move { answer(request).await }
-        };
-        let app = axum::Router::new()
-            .fallback(any(
-                move |method: Method, uri: Uri, v: Version, h: HeaderMap, body: Bytes| {
-                    handler(method, uri, v, h, body)
-                },
-            ))
-            .layer(axum::extract::DefaultBodyLimit::disable());
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("bound");
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move { axum::serve(listener, app).await.expect("served") });
-        Self { address, received, _tasks: tasks }
+            answer(request, connection)
+        });
+        Self { server: server.expect("a free port"), received }
     }
 
     /// Answers every request with one status.
-    pub(crate) async fn start_with_status(status: u16) -> Self {
-        let status = StatusCode::from_u16(status).expect("a status");
-        Self::start(move |_| async move { status.into_response() }).await
+    pub(crate) fn start_with_status(status: u16) -> Self {
+        Self::start(move |_, connection| connection.answer(status, "", b""))
     }
 
     pub(crate) fn url(&self, path: &str) -> String {
-        format!("http://{}{path}", self.address)
+        format!("http://{}{path}", self.server.address())
     }
 
-    pub(crate) fn received(&self) -> Vec<ReceivedRequest> {
+    pub(crate) fn received(&self) -> Vec<Request> {
         self.received.lock().expect("not poisoned").clone()
     }
 }

@@ -1,24 +1,22 @@
 //! The shared sink suite.
 //!
-//! What lives here: the harness, whose receiver reads requests by hand so that it can break off at
-//! any point. What does not: behaviours.
 //! Invariant: a request counts as taken only if its signature is genuine.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use postrider_conformance::sink::{ReceivedMessage, ReceiverFault, SinkHarness};
 use postrider_core::{Clock, EventId, Secret, Sink};
 use postrider_encoding::decode_header_value;
+use postrider_servers::receiver::{Connection, Receiver, Request};
 use postrider_sink_webhook::verify::{SignedRequest, Verifier};
 use postrider_sink_webhook::{Webhook, WebhookConfig};
-use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::receiver::{RawServer, write};
 use crate::{KEY, RealClock, config};
 
 const EVENT_HEADER: &str = "postrider-header-";
@@ -36,71 +34,32 @@ struct Harness {
     held: watch::Sender<bool>,
     config: WebhookConfig,
     sink: Arc<Webhook>,
-    _server: RawServer,
+    _server: Receiver,
 }
 
-struct Request {
-    headers: BTreeMap<String, Vec<u8>>,
-    body: Vec<u8>,
-}
-
-impl Request {
-    async fn read(stream: &mut TcpStream) -> Option<Self> {
-        let mut seen = Vec::new();
-        let end = loop {
-            if let Some(end) = seen.windows(4).position(|four| four == b"\r\n\r\n") {
-                break end;
-            }
-            if stream.read_buf(&mut seen).await.ok()? == 0 {
-                return None;
-            }
-        };
-        let mut body = seen.split_off(end + 4);
-        let mut headers = BTreeMap::new();
-        for line in seen[..end].split(|byte| *byte == b'\n').skip(1) {
-            let colon = line.iter().position(|byte| *byte == b':').expect("a header");
-            let name = String::from_utf8(line[..colon].to_ascii_lowercase()).expect("ASCII");
-            headers.insert(name, line[colon + 1..].trim_ascii().to_vec());
-        }
-        let length = headers.get("content-length").map_or(b"0".as_slice(), Vec::as_slice);
-        let length: usize = std::str::from_utf8(length).ok()?.parse().ok()?;
-        while body.len() < length {
-            if stream.read_buf(&mut body).await.ok()? == 0 {
-                return None;
-            }
-        }
-        Some(Self { headers, body })
-    }
-
-    fn text(&self, name: &str) -> &str {
-        std::str::from_utf8(&self.headers[name]).expect("UTF-8")
-    }
-
-    fn decode_header(&self, name: &str) -> String {
-        decode_header_value(&self.headers[name]).expect("percent-encoded")
-    }
-
-    fn to_delivered(&self) -> ReceivedMessage {
-        let signed = SignedRequest {
-            id: self.text("webhook-id"),
-            timestamp: self.text("webhook-timestamp"),
-            signature: self.text("webhook-signature"),
-            body: &self.body,
-        };
-        let verifier = Verifier::new(&[Secret::new(KEY)]).expect("a valid key");
-        verifier.verify(&signed, RealClock.now()).expect("genuine");
-        let own = |name: &String| name.strip_prefix(EVENT_HEADER).map(str::to_owned);
-        let headers =
-            self.headers.keys().filter_map(|name| Some((own(name)?, self.decode_header(name))));
-        ReceivedMessage {
-            id: EventId::from_uuid(self.text("webhook-id").parse::<Uuid>().expect("a UUID")),
-            key: self.decode_header("postrider-key"),
-            topic: self.decode_header("postrider-topic"),
-            event_type: self.decode_header("postrider-type"),
-            content_type: self.text("content-type").to_owned(),
-            headers: headers.collect(),
-            payload: self.body.clone(),
-        }
+fn read_message(request: &Request) -> ReceivedMessage {
+    let text = |name: &str| request.find_header(name).expect("a header");
+    let decode = |value: &str| decode_header_value(value.as_bytes()).expect("percent-encoded");
+    let signed = SignedRequest {
+        id: text("webhook-id"),
+        timestamp: text("webhook-timestamp"),
+        signature: text("webhook-signature"),
+        body: &request.body,
+    };
+    let verifier = Verifier::new(&[Secret::new(KEY)]).expect("a valid key");
+    verifier.verify(&signed, RealClock.now()).expect("genuine");
+    let mut headers = Vec::from_iter(request.headers.iter().filter_map(|(name, value)| {
+        Some((name.strip_prefix(EVENT_HEADER)?.to_owned(), decode(value)))
+    }));
+    headers.sort();
+    ReceivedMessage {
+        id: EventId::from_uuid(text("webhook-id").parse::<Uuid>().expect("a UUID")),
+        key: decode(text("postrider-key")),
+        topic: decode(text("postrider-topic")),
+        event_type: decode(text("postrider-type")),
+        content_type: text("content-type").to_owned(),
+        headers,
+        payload: request.body.clone(),
     }
 }
 
@@ -115,32 +74,24 @@ fn take_fault(state: &mut State, id: EventId) -> Option<ReceiverFault> {
     Some(fault)
 }
 
-async fn serve(mut stream: TcpStream, state: Arc<Mutex<State>>, mut held: watch::Receiver<bool>) {
-    let Some(request) = Request::read(&mut stream).await else { return };
-    if *held.borrow() {
-        state.lock().expect("not poisoned").waiting = true;
-        if held.wait_for(|held| !held).await.is_err() {
-            return;
-        }
+fn answer(request: &Request, connection: &Connection, state: &Mutex<State>) -> io::Result<()> {
+    let message = read_message(request);
+    let mut state = state.lock().expect("not poisoned");
+    let fault = take_fault(&mut state, message.id);
+    if matches!(fault, None | Some(ReceiverFault::LosingConfirms)) {
+        state.taken.push(message);
     }
-    let delivered = request.to_delivered();
-    let answer = {
-        let mut state = state.lock().expect("not poisoned");
-        let fault = take_fault(&mut state, delivered.id);
-        if matches!(fault, None | Some(ReceiverFault::LosingConfirms)) {
-            state.taken.push(delivered);
+    let (status, headers) = match fault {
+        None => (200, String::new()),
+        Some(ReceiverFault::Refusing) => (422, String::new()),
+        Some(ReceiverFault::Throttling { retry_after }) => {
+            (429, format!("retry-after: {}\r\n", retry_after.as_secs()))
         }
-        match fault {
-            None => "200 OK\r\n".to_owned(),
-            Some(ReceiverFault::Refusing) => "422 No\r\n".to_owned(),
-            Some(ReceiverFault::Throttling { retry_after }) => {
-                format!("429 Wait\r\nretry-after: {}\r\n", retry_after.as_secs())
-            }
-            Some(ReceiverFault::Unreachable | ReceiverFault::LosingConfirms) => return,
+        Some(ReceiverFault::Unreachable | ReceiverFault::LosingConfirms) => {
+            return Err(ErrorKind::ConnectionAborted.into());
         }
     };
-    let answer = format!("HTTP/1.1 {answer}content-length: 0\r\nconnection: close\r\n\r\n");
-    write(&mut stream, &answer).await;
+    connection.answer(status, &(headers + "connection: close\r\n"), b"")
 }
 
 impl Harness {
@@ -155,9 +106,18 @@ impl SinkHarness for Harness {
         let state: Arc<Mutex<State>> = Arc::default();
         let (held, holding) = watch::channel(false);
         let shared = state.clone();
-        let server =
-            RawServer::start(move |_, stream| serve(stream, shared.clone(), holding.clone())).await;
-        let url = server.url().replace("//", "//user:passw0rd@") + "t0ken?secret=qu3ry";
+        let runtime = Handle::current();
+        let server = Receiver::start(move |request, connection| {
+            if *holding.borrow() {
+                shared.lock().expect("not poisoned").waiting = true;
+                runtime
+                    .block_on(holding.clone().wait_for(|held| !held))
+                    .map_err(io::Error::other)?;
+            }
+            answer(&request, connection, &shared)
+        });
+        let server = server.expect("a free port");
+        let url = format!("http://user:passw0rd@{}/t0ken?secret=qu3ry", server.address());
         let mut config = config(url);
         config.headers = BTreeMap::from([("authorization".into(), Secret::new("Bearer b3arer"))]);
         let sink = Arc::new(Webhook::new(&config, Arc::new(RealClock)).expect("valid settings"));

@@ -13,7 +13,6 @@ use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use postrider_core::{Capabilities, Outcome, Publish, Sink};
 use postrider_servers::delay_line::DelayLine;
-use postrider_servers::kafka::is_stand_in;
 use postrider_store_memory::MemoryStore;
 use tokio::runtime::Runtime;
 
@@ -55,7 +54,7 @@ pub(super) fn run(report: &mut Report, runs: usize, smoke: bool) -> Result<()> {
         let mut figures = vec![(format!("{name}, one key"), Duration::ZERO)];
         figures.extend((name != JSONL).then(|| (format!("{name}, one key, 5 ms added"), ADDED)));
         figures.retain(|(figure, _)| report.is_selected(figure));
-        if figures.is_empty() || name == SQS && (smoke || is_stand_in()) {
+        if figures.is_empty() || name == SQS && smoke {
             continue;
         }
         let target = start(&runtime)?;

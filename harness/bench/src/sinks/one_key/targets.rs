@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use lapin::options::QueueDeclareOptions;
-use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Connection, ConnectionProperties};
 use postrider_core::{Secret, Sink};
+use postrider_servers::fixtures::rabbitmq::Client;
 use postrider_servers::rabbitmq::RabbitMq;
 use postrider_servicebus_emulator::{Config, Emulator, Entity};
 use postrider_sink_jsonl::{JsonLines, JsonlConfig};
@@ -123,12 +121,7 @@ impl Target for RabbitMqStreams {
     }
 
     async fn open_sink(&self, name: &str, port: Option<u16>) -> Result<Arc<dyn Sink>> {
-        let url = format!("{}/%2f?frame_max=131072", self.0.url());
-        let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
-        let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-        let mut arguments = FieldTable::default();
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
-        connection.create_channel().await?.queue_declare(name.into(), durable, arguments).await?;
+        Client::connect(&self.0.url()).await?.declare_stream(name).await?;
         let address = replace_port(self.0.stream_address(), port);
         let server = Secret::new(format!("rabbitmq-stream://guest:guest@{address}"));
         let config = RabbitMqStreamConfig::new(vec![server], name, "bench");

@@ -1,5 +1,6 @@
 //! RabbitMQ: schedules take turns at a queue and a stream.
 
+mod client;
 mod queue;
 mod stream;
 

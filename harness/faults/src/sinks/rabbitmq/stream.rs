@@ -5,24 +5,17 @@
 //! Invariant: it is read by another client over another protocol than the one that is judged.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use futures_util::StreamExt;
-use lapin::options::{
-    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions,
-    ConfirmSelectOptions, QueueDeclareOptions,
-};
-use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Connection};
+use anyhow::{Context, Result};
 use postrider_conformance::sink::ReceivedMessage;
+use postrider_servers::fixtures::rabbitmq::Client;
 use postrider_servers::rabbitmq::RabbitMq;
-use tokio::runtime::{Builder, Runtime};
-use tokio::time::timeout;
-use uuid::Uuid;
+use postrider_servers::wait::Wait;
 
-use super::queue::{connect, decode_message};
+use super::client::ask;
 use crate::broker::server::{AcceptMode, BrokerProfile, PATIENCE, Server};
+use crate::sinks::nats::to_received;
 use crate::writer::LARGEST;
 
 const STREAM: &str = "events";
@@ -35,14 +28,11 @@ const SMALL_FRAME: usize = 40_000;
 const SLOW: Duration = Duration::from_millis(20);
 /// How soon a server that has just started is asked again for its stream.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
-/// Messages that the reader has not acknowledged, at most.
-const AHEAD: u16 = 500;
 
 /// A running server with its stream.
 pub(super) struct Stream {
     server: RabbitMq,
-    runtime: Runtime,
-    open: Option<(Connection, Channel)>,
+    open: Option<Client>,
     /// Whether it takes small frames only.
     limited: bool,
     /// Whether it is configured to treat its disk as full.
@@ -58,33 +48,10 @@ impl Stream {
     pub(super) fn start(takes: AcceptMode) -> Result<Self> {
         let limited = takes == AcceptMode::Small;
         let server = RabbitMq::start(&format_settings(limited)).context("start RabbitMQ")?;
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.context("start a runtime")?;
-        let mut stream = Self { server, runtime, open: None, limited, is_full: false };
-        stream.run_on_channel(async |channel| {
-            let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-            let mut arguments = FieldTable::default();
-            arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
-            channel.queue_declare(STREAM.into(), durable, arguments).await.map(drop)
-        })?;
-        stream.server.wait_until_streams_last().context("keep the stream")?;
-        Ok(stream)
-    }
-
-    /// Asks on the connection that there is; on a new one if that has ended.
-    fn run_on_channel<T>(
-        &mut self,
-        ask: impl AsyncFnOnce(Channel) -> lapin::Result<T>,
-    ) -> Result<T> {
-        let Self { open, runtime, server, .. } = self;
-        let asked = async {
-            let channel = match open.take().filter(|(_, channel)| channel.status().connected()) {
-                Some((connection, channel)) => open.insert((connection, channel)).1.clone(),
-                None => open.insert(connect(&server.url()).await?).1.clone(),
-            };
-            ask(channel).await.context("ask RabbitMQ")
-        };
-        runtime.block_on(async { timeout(PATIENCE, asked).await }).context("wait for RabbitMQ")?
+        let mut open = None;
+        ask(&server, &mut open, async |client| client.declare_stream(STREAM).await)?;
+        server.wait_until_streams_last().context("keep the stream")?;
+        Ok(Self { server, open, limited, is_full: false })
     }
 
     fn fill(&mut self, full: bool) -> Result<()> {
@@ -131,11 +98,8 @@ impl Server for Stream {
     /// The stream is there a while after the server is.
     fn start_again(&mut self) -> Result<()> {
         self.server.start_again()?;
-        let deadline = Instant::now() + PATIENCE;
-        while let Err(error) = self.count() {
-            ensure!(Instant::now() < deadline, "the stream does not come back: {error:#}");
-            std::thread::sleep(AGAIN_AFTER);
-        }
+        let wait = Wait::new("the stream is back", PATIENCE).every(AGAIN_AFTER);
+        wait.retry(|| self.count()).context("wait for the stream")?;
         Ok(())
     }
 
@@ -150,48 +114,12 @@ impl Server for Stream {
     }
 
     fn count(&mut self) -> Result<u64> {
-        self.run_on_channel(async |channel| {
-            let passive =
-                QueueDeclareOptions { passive: true, durable: true, ..Default::default() };
-            let none = FieldTable::default();
-            let queue = channel.queue_declare(STREAM.into(), passive, none).await?;
-            Ok(u64::from(queue.message_count()))
-        })
+        ask(&self.server, &mut self.open, async |client| client.count_messages(STREAM).await)
     }
 
-    /// Up to a message of this runner's own, which it puts at the end.
     fn read_stored(&mut self) -> Result<Vec<Result<ReceivedMessage>>> {
-        self.run_on_channel(async |channel| {
-            let end = Uuid::new_v4();
-            channel.confirm_select(ConfirmSelectOptions::default()).await?;
-            let none = BasicProperties::default();
-            let options = BasicPublishOptions::default();
-            let put =
-                channel.basic_publish("".into(), STREAM.into(), options, end.as_bytes(), none);
-            put.await?.await?;
-            channel.basic_qos(AHEAD, BasicQosOptions::default()).await?;
-            let mut from = FieldTable::default();
-            from.insert("x-stream-offset".into(), AMQPValue::LongString("first".into()));
-            let tag = end.to_string();
-            let options = BasicConsumeOptions::default();
-            let consumer = channel.basic_consume(STREAM.into(), tag.as_str().into(), options, from);
-            let mut consumer = consumer.await?;
-            let mut held = Vec::new();
-            while let Some(delivery) = consumer.next().await {
-                let delivery = delivery?;
-                delivery.acker.ack(BasicAckOptions::default()).await?;
-                if delivery.data == end.as_bytes() {
-                    let cancelled = BasicCancelOptions::default();
-                    channel.basic_cancel(tag.as_str().into(), cancelled).await?;
-                    return Ok(held);
-                }
-                if delivery.properties.message_id().is_some() {
-                    held.push(decode_message(delivery));
-                }
-            }
-            held.push(Err(anyhow::anyhow!("the reader ended before the stream did")));
-            Ok(held)
-        })
+        ask(&self.server, &mut self.open, async |client| client.read_stream(STREAM).await)
+            .map(to_received)
     }
 }
 

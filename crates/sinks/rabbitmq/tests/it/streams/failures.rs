@@ -10,7 +10,7 @@ use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Secret, Sink};
 use postrider_sink_rabbitmq::Unroutable;
 
-use super::{Broker, confirm, fail, ids_of, make_super, publish, read, sink};
+use super::{Broker, confirm, fail, ids_of, make_super, publish, sink};
 use crate::one;
 
 const THROTTLED: ErrorKind = ErrorKind::Throttled { retry_after: None };
@@ -119,7 +119,6 @@ async fn the_limit_is_the_servers_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_are_spread_over_a_super_stream_as_other_clients_do() {
     let broker = Broker::shared().await;
-    let channel = broker.open_channel().await;
     let super_stream = make_super(&broker, 3).await;
     let config = broker.config().stream(super_stream.clone()).super_stream(true);
     let sink = sink(&config);
@@ -128,9 +127,7 @@ async fn keys_are_spread_over_a_super_stream_as_other_clients_do() {
     confirm(&sink, &events).await;
     let mut streams = Vec::new();
     for n in 0..3 {
-        let channel = broker.open_channel().await;
-        let stored = read(&channel, &format!("{super_stream}-{n}")).await;
-        streams.push(stored.iter().map(super::to_delivered).collect::<Vec<_>>());
+        streams.push(broker.read_stream(&format!("{super_stream}-{n}")).await);
     }
     assert_eq!(streams.iter().map(Vec::len).sum::<usize>(), 40);
     let of = |key: &str| streams.iter().position(|stream| stream.iter().any(|one| one.key == key));
@@ -144,9 +141,7 @@ async fn keys_are_spread_over_a_super_stream_as_other_clients_do() {
     sent.sort();
     assert_eq!(ids, sent);
     // One of its streams is deleted: what went there goes to those that are left.
-    let gone = format!("{super_stream}-0");
-    let options = lapin::options::QueueDeleteOptions::default();
-    channel.queue_delete(gone.as_str().into(), options).await.expect("deleted");
+    broker.client.delete_queue(&format!("{super_stream}-0")).await.expect("deleted");
     let again = one("key-2", 100);
     assert_eq!(fail(&sink, &again).await.kind(), THROTTLED);
     super::publish_all(&sink, std::slice::from_ref(&again)).await;

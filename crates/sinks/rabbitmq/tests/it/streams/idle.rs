@@ -8,17 +8,19 @@
 use std::time::Duration;
 
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
+use postrider_servers::wait::Wait;
 use postrider_sink_rabbitmq::RabbitMqStreamConfig;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
-use super::proxy::FaultProxy;
+use super::proxy::{Plan, start_proxy};
 use super::{Broker, confirm, fail, ids_of, make_super, publish_all, sink};
 use crate::one;
 
 /// The limit that the guide names.
 const MAX_CONNECTIONS: usize = 256;
 
-fn config_via_proxy(proxy: &FaultProxy, broker: &Broker) -> RabbitMqStreamConfig {
+fn config_via_proxy(proxy: &FaultProxy<Plan>, broker: &Broker) -> RabbitMqStreamConfig {
     broker.config().servers(vec![Secret::new(proxy.url())]).timeout(Duration::from_secs(120))
 }
 
@@ -26,18 +28,17 @@ fn config_via_proxy(proxy: &FaultProxy, broker: &Broker) -> RabbitMqStreamConfig
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_connection_lives_by_heartbeats() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     proxy.plan().heartbeat_s = Some(1);
     let sink = sink(&config_via_proxy(&proxy, &broker));
     confirm(&sink, &[one("a", 1)]).await;
     // Two a second: it outlives the server's patience more than twice.
-    let deadline = Instant::now() + Duration::from_secs(40);
+    let wait = Wait::new("the sink has sent 16 heartbeats", Duration::from_secs(40));
     while proxy.plan().heartbeats < 16 {
-        assert!(Instant::now() < deadline, "heartbeats: {}", proxy.plan().heartbeats);
-        sleep(Duration::from_millis(50)).await;
+        wait.pause_async().await.expect("in time");
     }
     confirm(&sink, &[one("a", 2)]).await;
-    assert_eq!(proxy.plan().connections, 1);
+    assert_eq!(proxy.connections().accepted, 1);
     assert!(timeout(Duration::from_secs(20), sink.close()).await.is_ok());
 }
 
@@ -46,20 +47,19 @@ async fn an_idle_connection_lives_by_heartbeats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_fell_silent_is_noticed_idle_and_in_use() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     proxy.plan().heartbeat_s = Some(1);
     let sink = sink(&config_via_proxy(&proxy, &broker));
     let events = [one("a", 1), one("a", 2), one("a", 3)];
     confirm(&sink, &events[..1]).await;
-    proxy.plan().silenced = 1;
-    let deadline = Instant::now() + Duration::from_secs(40);
-    while proxy.plan().ended < 1 {
-        assert!(Instant::now() < deadline, "it was not noticed");
-        sleep(Duration::from_millis(50)).await;
+    proxy.silence_all();
+    let wait = Wait::new("the sink notices the silence", Duration::from_secs(40));
+    while proxy.connections().ended < 1 {
+        wait.pause_async().await.expect("in time");
     }
     confirm(&sink, &events[1..2]).await;
-    assert_eq!(proxy.plan().connections, 2);
-    proxy.plan().silenced = 2;
+    assert_eq!(proxy.connections().accepted, 2);
+    proxy.silence_all();
     let failed = timeout(Duration::from_secs(40), fail(&sink, &events[2])).await;
     let error = failed.expect("it was noticed");
     assert_eq!(error.kind(), ErrorKind::Transient, "{}", error.chain());
@@ -71,7 +71,7 @@ async fn a_connection_that_fell_silent_is_noticed_idle_and_in_use() {
 #[tokio::test(flavor = "multi_thread")]
 async fn there_are_never_more_connections_than_the_limit() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let super_stream = make_super(&broker, 4).await;
     let config = config_via_proxy(&proxy, &broker).stream(super_stream).super_stream(true);
     let sink = sink(&config);
@@ -83,10 +83,7 @@ async fn there_are_never_more_connections_than_the_limit() {
         let all = outcomes.iter().all(|one| matches!(one, Outcome::Confirmed));
         assert!(all, "{partition}: {outcomes:?}");
     }
-    let (connections, most) = {
-        let orders = proxy.plan();
-        (orders.connections, orders.most_open)
-    };
-    // The middle hears of an end a little later than who ended it; without a limit there are 280.
-    assert!(connections > MAX_CONNECTIONS && most <= MAX_CONNECTIONS + 8, "{connections}, {most}");
+    let seen = proxy.connections();
+    // The proxy notices an end a little later than the sink. Without a limit there are 280.
+    assert!(seen.accepted > MAX_CONNECTIONS && seen.most_open <= MAX_CONNECTIONS + 8, "{seen:?}");
 }

@@ -14,26 +14,20 @@ mod retention;
 mod suite;
 mod trouble;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures_util::StreamExt;
-use lapin::message::Delivery;
-use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions,
-    ConfirmSelectOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions,
-    QueueDeleteOptions,
-};
-use lapin::types::{AMQPValue, FieldTable};
-use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
 use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::{
     Clock, Error, EventId, Outcome, PartitionId, Publish, Record, Secret, Sink, Timestamp,
 };
+use postrider_servers::fixtures::rabbitmq::{AMQPValue, Client, ExchangeKind};
 use postrider_servers::rabbitmq;
+use postrider_servers::wait::Wait;
 use postrider_sink_rabbitmq::{RabbitMqStream, RabbitMqStreamConfig};
 use uuid::Uuid;
+
+use crate::{connect, to_received};
 
 /// A stream under a name of its own, and a look into it.
 struct Broker {
@@ -41,7 +35,7 @@ struct Broker {
     url: String,
     stream: String,
     amqp: String,
-    connection: Connection,
+    client: Client,
 }
 
 impl Broker {
@@ -61,23 +55,12 @@ impl Broker {
     }
 
     async fn without_stream(amqp: String, url: String) -> Self {
-        let connection = connect(&amqp).await;
-        Self { url, stream: format!("stream-{}", Uuid::new_v4()), amqp, connection }
+        let client = connect(&amqp).await;
+        Self { url, stream: format!("stream-{}", Uuid::new_v4()), amqp, client }
     }
 
     async fn make(&self) {
-        make(&self.open_channel().await, &self.stream).await;
-    }
-
-    async fn delete(&self) {
-        let options = QueueDeleteOptions::default();
-        let deleted =
-            self.open_channel().await.queue_delete(self.stream.as_str().into(), options).await;
-        deleted.expect("deleted");
-    }
-
-    async fn open_channel(&self) -> Channel {
-        self.connection.create_channel().await.expect("a channel")
+        self.client.declare_stream(&self.stream).await.expect("made");
     }
 
     fn config(&self) -> RabbitMqStreamConfig {
@@ -92,119 +75,32 @@ impl Broker {
 
     /// All that the stream holds, in its order.
     async fn read_stored(&self) -> Vec<ReceivedMessage> {
-        self.read_deliveries().await.iter().map(to_delivered).collect()
+        self.read_stream(&self.stream).await
     }
 
     async fn read_ids(&self) -> Vec<EventId> {
         self.read_stored().await.iter().map(|one| one.id).collect()
     }
 
-    async fn read_deliveries(&self) -> Vec<Delivery> {
+    async fn read_stream(&self, name: &str) -> Vec<ReceivedMessage> {
         // The server may have been started anew.
-        let connection = connect(&self.amqp).await;
-        let channel = connection.create_channel().await.expect("a channel");
-        read(&channel, &self.stream).await
+        let stored = connect(&self.amqp).await.read_stream(name).await.expect("the stream");
+        stored.into_iter().map(to_received).collect()
     }
-}
-
-async fn connect(amqp: &str) -> Connection {
-    let limited = format!("{amqp}/%2f?frame_max=131072");
-    let connection = Connection::connect(&limited, ConnectionProperties::default()).await;
-    connection.expect("the server answers")
-}
-
-async fn make(channel: &Channel, stream: &str) {
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
-    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-    channel.queue_declare(stream.into(), durable, arguments).await.expect("made");
 }
 
 /// A super stream of so many, made as RabbitMQ's own tools make one; its name.
-async fn make_super(broker: &Broker, streams: i64) -> String {
-    let channel = broker.open_channel().await;
-    let super_stream = format!("super-{}", broker.stream);
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-super-stream".into(), AMQPValue::Boolean(true));
-    let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
-    let name = || super_stream.as_str().into();
-    let made = channel.exchange_declare(name(), ExchangeKind::Direct, durable, arguments).await;
-    made.expect("made");
+async fn make_super(Broker { client, stream, .. }: &Broker, streams: i64) -> String {
+    let name = format!("super-{stream}");
+    let arguments = [("x-super-stream", AMQPValue::Boolean(true))];
+    client.declare_exchange(&name, ExchangeKind::Direct, &arguments).await.expect("made");
     for n in 0..streams {
-        let stream = format!("{super_stream}-{n}");
-        make(&channel, &stream).await;
-        let mut order = FieldTable::default();
-        order.insert("x-stream-partition-order".into(), AMQPValue::LongLongInt(n));
-        let key = n.to_string();
-        let options = QueueBindOptions::default();
-        let bound =
-            channel.queue_bind(stream.as_str().into(), name(), key.as_str().into(), options, order);
-        bound.await.expect("bound");
+        let stream = format!("{name}-{n}");
+        client.declare_stream(&stream).await.expect("made");
+        let order = [("x-stream-partition-order", AMQPValue::LongLongInt(n))];
+        client.bind(&stream, &name, &n.to_string(), &order).await.expect("bound");
     }
-    super_stream
-}
-
-/// Puts a message behind all others and reads up to it. Such messages of others stay there.
-async fn read(channel: &Channel, stream: &str) -> Vec<Delivery> {
-    let end = Uuid::new_v4();
-    channel.confirm_select(ConfirmSelectOptions::default()).await.expect("confirms");
-    let options = BasicPublishOptions::default();
-    let sent = channel.basic_publish(
-        "".into(),
-        stream.into(),
-        options,
-        end.as_bytes(),
-        BasicProperties::default(),
-    );
-    sent.await.expect("sent").await.expect("confirmed");
-    channel.basic_qos(100, BasicQosOptions::default()).await.expect("a limit");
-    let mut from = FieldTable::default();
-    from.insert("x-stream-offset".into(), AMQPValue::LongString("first".into()));
-    let tag = Uuid::new_v4().to_string();
-    let options = BasicConsumeOptions::default();
-    let mut consumer = channel
-        .basic_consume(stream.into(), tag.as_str().into(), options, from)
-        .await
-        .expect("a consumer");
-    let mut found = Vec::new();
-    loop {
-        let delivery = consumer.next().await.expect("a message").expect("it goes on");
-        delivery.acker.ack(BasicAckOptions::default()).await.expect("acknowledged");
-        if delivery.data == end.as_bytes() {
-            return found;
-        }
-        if delivery.properties.message_id().is_some() {
-            found.push(delivery);
-        }
-    }
-}
-
-fn to_delivered(message: &Delivery) -> ReceivedMessage {
-    let properties = &message.properties;
-    let mut headers: Vec<(String, String)> = Vec::new();
-    let mut own = HashMap::new();
-    for (name, value) in properties.headers().as_ref().expect("headers").inner() {
-        let AMQPValue::LongString(value) = value else { continue };
-        match name.as_str() {
-            "postrider-key" | "postrider-topic" | "postrider-type" => {
-                drop(own.insert(name.as_str(), value.to_string()));
-            }
-            name => headers.push((name.to_ascii_lowercase(), value.to_string())),
-        }
-    }
-    headers.sort();
-    let id = properties.message_id().as_ref().expect("an id").to_string();
-    let content_type = properties.content_type().as_ref().expect("a content type");
-    let mut own = |name: &str| own.remove(name).unwrap_or_else(|| panic!("no {name}"));
-    ReceivedMessage {
-        id: EventId::from_uuid(id.parse().expect("a UUID")),
-        key: own("postrider-key"),
-        topic: own("postrider-topic"),
-        event_type: own("postrider-type"),
-        content_type: content_type.to_string(),
-        headers,
-        payload: message.data.clone(),
-    }
+    name
 }
 
 /// As processes have it: producers are ranked by it.
@@ -266,19 +162,18 @@ async fn publish_through_outage(
     records: &[Record],
     is_up: impl Fn() -> bool,
 ) {
-    let in_a_minute = || tokio::time::Instant::now() + std::time::Duration::from_secs(60);
-    let mut deadline = in_a_minute();
+    let begin_wait = || Wait::new("the stream has the events", Duration::from_secs(60));
+    let mut wait = begin_wait();
     loop {
         let outcomes = publish(sink, records).await;
         if !is_up() {
-            deadline = in_a_minute();
+            wait = begin_wait();
         }
         let done = |one: &Outcome| matches!(one, Outcome::Confirmed | Outcome::Duplicate);
         if outcomes.iter().all(done) {
             return;
         }
-        assert!(tokio::time::Instant::now() < deadline, "{outcomes:?}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        assert!(wait.pause_async().await.is_ok(), "{outcomes:?}");
     }
 }
 

@@ -8,13 +8,13 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use lapin::BasicProperties;
-use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use postrider_conformance::sink::ReceiverFault;
 use postrider_core::{ErrorKind, Outcome, PartitionId, Publish, Record, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
+use postrider_servers::wait;
 use postrider_sink_rabbitmq::RabbitMqStreamConfig;
 
-use super::proxy::FaultProxy;
+use super::proxy::{Plan, start_proxy};
 use super::{Broker, confirm, expect_duplicates, fail, ids_of, publish, publish_all, sink};
 use crate::one;
 
@@ -22,12 +22,12 @@ fn events(keys: &str, from: u64) -> Vec<Record> {
     keys.chars().zip(from..).map(|(key, n)| one(&key.to_string(), n)).collect()
 }
 
-fn config_via_proxy(proxy: &FaultProxy, broker: &Broker) -> RabbitMqStreamConfig {
+fn config_via_proxy(proxy: &FaultProxy<Plan>, broker: &Broker) -> RabbitMqStreamConfig {
     broker.config().servers(vec![Secret::new(proxy.url())])
 }
 
-/// First to the middle, then, whenever a connection ends, to the server itself.
-fn config_via_proxy_first(proxy: &FaultProxy, broker: &Broker) -> RabbitMqStreamConfig {
+/// First to the proxy, then, whenever a connection ends, to the server itself.
+fn config_via_proxy_first(proxy: &FaultProxy<Plan>, broker: &Broker) -> RabbitMqStreamConfig {
     let servers = vec![Secret::new(proxy.url()), Secret::new(broker.url.clone())];
     broker.config().servers(servers).timeout(Duration::from_secs(1))
 }
@@ -61,11 +61,11 @@ async fn late_rows_requeues_and_a_recovery_are_not_dropped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_dies_before_the_confirmation_leaves_no_repetition() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let first = sink(&config_via_proxy(&proxy, &broker));
     confirm(&first, &events("xy", 1)).await;
     let before = broker.read_ids().await;
-    proxy.plan().next = Some((1, ReceiverFault::LosingConfirms));
+    proxy.plan().faults.next = Some((1, ReceiverFault::LosingConfirms));
     let sent = events("abcab", 10);
     let outcomes = publish(&first, &sent).await;
     assert!(matches!(outcomes[0], Outcome::Failed(_)), "{outcomes:?}");
@@ -87,9 +87,9 @@ async fn a_relay_that_dies_before_the_confirmation_leaves_no_repetition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_very_first_events_are_not_repeated_either() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let first = sink(&config_via_proxy(&proxy, &broker));
-    proxy.plan().next = Some((1, ReceiverFault::LosingConfirms));
+    proxy.plan().faults.next = Some((1, ReceiverFault::LosingConfirms));
     let sent = events("abc", 1);
     fail(&first, &sent[0]).await;
     drop(first);
@@ -104,7 +104,7 @@ async fn the_very_first_events_are_not_repeated_either() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_confirmation_counts_only_with_the_last_id() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let sink = sink(&config_via_proxy(&proxy, &broker));
     confirm(&sink, &events("a", 1)).await;
     proxy.plan().forgetful = 1;
@@ -123,16 +123,16 @@ async fn a_confirmation_counts_only_with_the_last_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_bytes_of_a_lost_connection_store_nothing_twice() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let sink = sink(&config_via_proxy_first(&proxy, &broker));
     let before = events("a", 1);
     confirm(&sink, &before).await;
-    proxy.hold(true);
+    proxy.hold();
     let sent = events("abab", 2);
     let error = fail(&sink, &sent[0]).await;
     assert!(error.chain().contains("may or may not"), "{}", error.chain());
     publish_all(&sink, &sent).await;
-    proxy.hold(false);
+    proxy.release();
     let after = events("ab", 9);
     confirm(&sink, &after).await;
     assert_eq!(broker.read_ids().await, ids_of(&[before, sent, after].concat()));
@@ -142,17 +142,17 @@ async fn late_bytes_of_a_lost_connection_store_nothing_twice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_bytes_of_a_dead_relay_store_nothing_twice() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let first = sink(&config_via_proxy_first(&proxy, &broker));
     let before = events("a", 1);
     confirm(&first, &before).await;
-    proxy.hold(true);
+    proxy.hold();
     let sent = events("abab", 2);
     fail(&first, &sent[0]).await;
     drop(first);
     let second = sink(&broker.config());
     publish_all(&second, &sent).await;
-    proxy.hold(false);
+    proxy.release();
     let after = events("ab", 9);
     confirm(&second, &after).await;
     assert_eq!(broker.read_ids().await, ids_of(&[before, sent, after].concat()));
@@ -164,16 +164,16 @@ async fn late_first_bytes_of_a_dead_relay_store_nothing_twice() {
     let broker = Broker::shared().await;
     let before = events("a", 1);
     confirm(&sink(&broker.config()), &before).await;
-    let proxy = FaultProxy::start(broker.address()).await;
-    proxy.hold(true);
+    let proxy = start_proxy(&broker);
+    proxy.hold();
     let dead = sink(&config_via_proxy(&proxy, &broker).timeout(Duration::from_secs(1)));
     let sent = events("abab", 2);
     fail(&dead, &sent[0]).await;
     drop(dead);
     let second = sink(&broker.config());
     publish_all(&second, &sent).await;
-    proxy.hold(false);
-    proxy.wait_for_frames(1).await;
+    proxy.release();
+    wait::until("the held frame passes", async || !proxy.plan().frames.is_empty()).await;
     let after = events("ab", 9);
     confirm(&second, &after).await;
     assert_eq!(broker.read_ids().await, ids_of(&[before, sent, after].concat()));
@@ -199,16 +199,16 @@ async fn who_began_and_sent_nothing_reads_again_before_it_sends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_producer_that_was_overtaken_takes_no_confirmation_for_one() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let paused = sink(&config_via_proxy(&proxy, &broker).timeout(Duration::from_secs(30)));
     let before = events("a", 1);
     confirm(&paused, &before).await;
-    proxy.hold(true);
+    proxy.hold();
     let sent = events("bcb", 2);
     let successor = async {
-        proxy.wait_until_held().await;
+        proxy.wait_until_holding().await;
         confirm(&sink(&broker.config()), &sent[1..2]).await;
-        proxy.hold(false);
+        proxy.release();
     };
     let (outcomes, ()) = tokio::join!(publish(&paused, &sent), successor);
     match &outcomes[0] {
@@ -231,17 +231,10 @@ async fn a_producer_that_was_overtaken_takes_no_confirmation_for_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_beyond_the_servers_frame_max_are_read() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let before = events("ab", 1);
     confirm(&sink(&broker.config()), &before).await;
-    let channel = broker.open_channel().await;
-    channel.confirm_select(ConfirmSelectOptions::default()).await.expect("confirms");
-    let none = BasicProperties::default();
-    let options = BasicPublishOptions::default();
-    let large = vec![7; 20 << 20];
-    let sent =
-        channel.basic_publish("".into(), broker.stream.as_str().into(), options, &large, none);
-    sent.await.expect("sent").await.expect("confirmed");
+    broker.client.publish(&broker.stream, &vec![7; 20 << 20]).await.expect("confirmed");
     let behind = events("ab", 3);
     confirm(&sink(&broker.config()), &behind).await;
     let successor = sink(&config_via_proxy(&proxy, &broker));
@@ -279,7 +272,7 @@ async fn two_relays_at_once_lose_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn partitions_share_a_stream_and_each_has_a_producer() {
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let sink = sink(&config_via_proxy(&proxy, &broker));
     let partitions: Vec<PartitionId> = (0..4).map(|n| PartitionId::numbered(n, 4)).collect();
     let of_each: Vec<Vec<Record>> =
@@ -289,7 +282,7 @@ async fn partitions_share_a_stream_and_each_has_a_producer() {
     for outcomes in futures_util::future::join_all(calls).await {
         assert!(matches!(outcomes[..], [Outcome::Confirmed, Outcome::Confirmed]), "{outcomes:?}");
     }
-    assert_eq!(proxy.plan().connections, 4);
+    assert_eq!(proxy.connections().accepted, 4);
     let stored = broker.read_ids().await;
     assert_eq!(stored.len(), 8);
     for records in &of_each {
@@ -306,7 +299,7 @@ async fn a_stream_that_is_made_anew_is_not_taken_for_the_old_one() {
     let sent = events("abc", 1);
     confirm(&sink, &sent).await;
     expect_duplicates(&sink, &sent).await;
-    broker.delete().await;
+    broker.client.delete_queue(&broker.stream).await.expect("deleted");
     let error = fail(&sink, &events("a", 4)[0]).await;
     assert_eq!(error.kind(), ErrorKind::Throttled { retry_after: None }, "{}", error.chain());
     broker.make().await;
@@ -319,7 +312,7 @@ async fn a_stream_that_is_made_anew_is_not_taken_for_the_old_one() {
 async fn a_call_goes_in_as_few_frames_as_it_fits() {
     use postrider_conformance::samples::{record, sized_event};
     let broker = Broker::shared().await;
-    let proxy = FaultProxy::start(broker.address()).await;
+    let proxy = start_proxy(&broker);
     let sink = sink(&config_via_proxy(&proxy, &broker));
     let small: Vec<Record> = (0..500).map(|n| one(&format!("k{n}"), n)).collect();
     confirm(&sink, &small).await;

@@ -1,5 +1,6 @@
 //! A stream that retention has emptied: it keeps the last publishing id, but no message.
 
+use postrider_servers::fixtures::rabbitmq::to_value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -47,13 +48,12 @@ async fn store_offsets(broker: &Broker) -> bool {
 async fn a_new_producer_publishes_to_a_stream_that_retention_has_emptied() {
     let shared = Broker::shared().await;
     let broker = Broker::without_stream(shared.amqp, shared.url).await;
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
-    arguments.insert("x-stream-max-segment-size-bytes".into(), AMQPValue::LongInt(1_000));
-    arguments.insert("x-max-length-bytes".into(), AMQPValue::LongInt(5_000));
-    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
-    let channel = broker.open_channel().await;
-    channel.queue_declare(broker.stream.as_str().into(), durable, arguments).await.expect("made");
+    let arguments = [
+        ("x-queue-type", to_value("stream")),
+        ("x-stream-max-segment-size-bytes", AMQPValue::LongInt(1_000)),
+        ("x-max-length-bytes", AMQPValue::LongInt(5_000)),
+    ];
+    broker.client.declare_queue(&broker.stream, &arguments).await.expect("made");
     confirm(&sink(&broker.config()), &[one("a", 1)]).await;
     let empty = async { while store_offsets(&broker).await {} };
     tokio::time::timeout(Duration::from_secs(60), empty).await.expect("the message is removed");

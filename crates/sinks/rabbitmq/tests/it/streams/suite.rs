@@ -8,14 +8,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use postrider_conformance::sink::{ReceivedMessage, ReceiverFault, SinkHarness};
 use postrider_core::{EventId, Secret, Sink};
+use postrider_servers::fault_proxy::FaultProxy;
 use postrider_sink_rabbitmq::{RabbitMqStream, RabbitMqStreamConfig};
 
-use super::proxy::FaultProxy;
+use super::proxy::{Plan, start_proxy};
 use super::{Broker, sink};
 
 struct Harness {
     broker: Broker,
-    proxy: FaultProxy,
+    proxy: FaultProxy<Plan>,
     config: RabbitMqStreamConfig,
     sink: Arc<RabbitMqStream>,
 }
@@ -24,7 +25,7 @@ struct Harness {
 impl SinkHarness for Harness {
     async fn fresh() -> Self {
         let broker = Broker::shared().await;
-        let proxy = FaultProxy::start(broker.address()).await;
+        let proxy = start_proxy(&broker);
         let config = broker
             .config()
             .servers(vec![Secret::new(proxy.url())])
@@ -44,22 +45,22 @@ impl SinkHarness for Harness {
         matches!(fault, ReceiverFault::Unreachable | ReceiverFault::LosingConfirms)
     }
     async fn fail_next(&self, times: u32, fault: ReceiverFault) {
-        self.proxy.plan().next = Some((times, fault));
+        self.proxy.plan().faults.next = Some((times, fault));
     }
-    async fn fail_event(&self, id: EventId, _: ReceiverFault) {
-        self.proxy.plan().poisoned.insert(id);
+    async fn fail_event(&self, id: EventId, fault: ReceiverFault) {
+        self.proxy.plan().faults.poisoned.insert(id, fault);
     }
     fn can_hold(&self) -> bool {
         true
     }
     async fn hold(&self) {
-        self.proxy.hold(true);
+        self.proxy.hold();
     }
     async fn release(&self) {
-        self.proxy.hold(false);
+        self.proxy.release();
     }
     async fn is_waiting(&self) -> bool {
-        self.proxy.plan().waiting
+        self.proxy.is_holding()
     }
     fn secrets(&self) -> Vec<String> {
         vec!["hunter2-in-the-url".into()]

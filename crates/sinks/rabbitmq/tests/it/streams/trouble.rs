@@ -9,22 +9,13 @@ use std::time::Duration;
 use postrider_conformance::samples::{record, sized_event};
 use postrider_core::{ErrorKind, Outcome, Record, Secret, Sink};
 use postrider_servers::rabbitmq::{RabbitMq as Server, Tls};
-use tokio::time::Instant;
+use postrider_servers::wait::Wait;
 
 use super::{Broker, confirm, fail, ids_of, publish, publish_all, sink};
-use crate::{one, start_server};
+use crate::{one, run_blocking, start_server};
 
 async fn create_broker(server: &Server) -> Broker {
     Broker::create_on(server.url(), server.stream_url()).await
-}
-
-async fn run_blocking<T: Send + 'static>(
-    server: Server,
-    work: impl FnOnce(&mut Server) -> postrider_servers::Result<T> + Send + 'static,
-) -> Server {
-    let mut server = server;
-    let done = tokio::task::spawn_blocking(move || work(&mut server).map(|_| server)).await;
-    done.expect("no panic").expect("the server does it")
 }
 
 fn events(from: u64) -> Vec<Record> {
@@ -88,13 +79,13 @@ async fn an_alarm_is_waited_for_and_repeats_nothing() {
     let mut all = events(0);
     confirm(&sink, &all).await;
     let server = run_blocking(server, |server| server.is_short_of_disk(true)).await;
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::new("the alarm stops the sink", Duration::from_secs(30));
     let mut later = vec![one("a", 1_000)];
     let error = loop {
         // The alarm may take a moment to be heard of.
         match publish(&sink, &later).await.remove(0) {
             Outcome::Failed(error) => break error,
-            other => assert!(Instant::now() < deadline, "{other:?}"),
+            other => assert!(wait.pause_async().await.is_ok(), "{other:?}"),
         }
         all.append(&mut later);
         later.push(one("a", 1_000 + all.len() as u64));
