@@ -70,6 +70,8 @@ mod tests {
             ("retention", include_str!("store/retention.rs")),
             ("partitions", include_str!("store/partitions.rs")),
             ("documents", include_str!("store/documents.rs")),
+            ("batches", include_str!("store/batches.rs")),
+            ("inbox", include_str!("store/inbox.rs")),
         ] {
             assert_listed(store, area, source);
         }

@@ -45,14 +45,8 @@ pub(super) fn check_suites(files: &[TextFile]) -> Vec<Finding> {
     findings
 }
 
-/// What stands for a suite where not every behaviour can be had: those that can, listed by name.
-const LISTED: &[(&str, &str)] = &[("store_suite!", "listed_tests! { suite, store,")];
-
 fn has_suite_call(text: &str, suite: &str) -> bool {
-    let listed = LISTED.iter().find(|(of, _)| *of == suite).map(|(_, listed)| *listed);
-    let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-    code.into_iter()
-        .any(|line| line.contains(suite) || listed.is_some_and(|listed| line.contains(listed)))
+    text.lines().any(|line| !line.trim_start().starts_with("//") && line.contains(suite))
 }
 
 #[cfg(test)]
@@ -69,7 +63,7 @@ mod tests {
         assert_eq!(store("store_suite!(Harness);\nsource_suite!(Harness);"), 0);
         assert_eq!(
             store("listed_tests! { suite, store, Harness; a: b; }\nsource_suite!(Harness);"),
-            0
+            1
         );
         assert_eq!(store("// store_suite!(Harness);\n/// source_suite!(Harness);"), 2);
         let sink = [sample("crates/sinks/a/src/lib.rs", "")];

@@ -15,7 +15,7 @@ use crate::samples::{event, event_with_id, fresh_id, number, sized_event};
 use DocumentOperation::{Create, Delete, Replace};
 
 /// Returns whether the store keeps documents. If not, asserts that it returns `Unsupported`.
-async fn supports_documents<H: StoreHarness>(harness: &H) -> bool {
+pub(super) async fn supports_documents<H: StoreHarness>(harness: &H) -> bool {
     if harness.features().documents == Support::Yes {
         return true;
     }
@@ -27,7 +27,7 @@ async fn supports_documents<H: StoreHarness>(harness: &H) -> bool {
     false
 }
 
-fn contact(id: &str, data: &str) -> Document {
+pub(super) fn contact(id: &str, data: &str) -> Document {
     Document {
         id: id.to_owned(),
         partition_key: "p".to_owned(),
@@ -40,7 +40,7 @@ fn contact(id: &str, data: &str) -> Document {
     }
 }
 
-async fn commit<H: StoreHarness>(
+pub(super) async fn commit<H: StoreHarness>(
     harness: &H,
     operations: Vec<DocumentOperation>,
     events: Vec<NewEvent>,
@@ -49,13 +49,13 @@ async fn commit<H: StoreHarness>(
     harness.store().commit(batch).await
 }
 
-async fn save<H: StoreHarness>(harness: &H, operation: DocumentOperation) -> ETag {
+pub(super) async fn save<H: StoreHarness>(harness: &H, operation: DocumentOperation) -> ETag {
     let mut saved = commit(harness, vec![operation], vec![]).await.expect("saved");
     assert_eq!(saved.len(), 1, "one answer for one operation");
     saved.remove(0).etag
 }
 
-async fn read_document<H: StoreHarness>(harness: &H, id: &str) -> Option<Document> {
+pub(super) async fn read_document<H: StoreHarness>(harness: &H, id: &str) -> Option<Document> {
     match harness.store().read("p", id, None).await.expect("readable") {
         DocumentRead::Found(document) => Some(document),
         DocumentRead::NotFound => None,
@@ -63,7 +63,7 @@ async fn read_document<H: StoreHarness>(harness: &H, id: &str) -> Option<Documen
     }
 }
 
-async fn read_event_numbers<H: StoreHarness>(harness: &H) -> Vec<u64> {
+pub(super) async fn read_event_numbers<H: StoreHarness>(harness: &H) -> Vec<u64> {
     let records = read_all(&*harness.store(), &partition(0, 1)).await;
     records.iter().map(|record| number(&record.event)).collect()
 }
@@ -324,7 +324,7 @@ pub async fn an_expired_document_is_gone<H: StoreHarness>() {
     save(&harness, Create(contact("mortal", "2"))).await;
 }
 
-fn page_request(size: u32, continuation: Option<String>) -> PageRequest {
+pub(super) fn page_request(size: u32, continuation: Option<String>) -> PageRequest {
     PageRequest { document_type: "contact".to_owned(), size, continuation }
 }
 

@@ -1,11 +1,12 @@
-//! The store suite: the contracts of a store's feed, leases, checkpoints, dead letters and
-//! documents.
+//! The store suite: the contracts of a store's feed, leases, checkpoints, dead letters,
+//! documents and inbox.
 //!
 //! What lives here: the harness that a store provides, the macro that generates the tests, and
 //! shared steps. What does not: the behaviours (one file for each area).
 //! Invariant: appending differs by store and is hidden by the harness; all else uses the traits.
 
 pub mod append;
+pub mod batches;
 pub mod checkpoints;
 pub mod dead_letters;
 pub mod documents;
@@ -13,6 +14,7 @@ pub mod evidence;
 pub mod feed;
 pub mod fencing;
 pub mod history;
+pub mod inbox;
 pub mod later;
 pub mod leases;
 pub mod partitions;
@@ -25,10 +27,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::{
     Acquired, BatchLimit, Checkpoints, ConsumerName, DeadLetters, DocumentStore, Entry, Error,
-    EventId, Feed, HeldLease, History, Leases, NewEvent, PartitionId, Position, Record, Result,
-    Retention, Tally,
+    EventId, Feed, Handled, HeldLease, History, InboxOptions, Leases, NewEvent, PartitionId,
+    Position, Record, Result, Retention, Tally, Timestamp,
 };
 
+use self::inbox::{Delivery, HandlerError};
 use crate::samples::{WHOLE, group, relay};
 
 /// The optional features of a store.
@@ -102,8 +105,9 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
     type Transaction: Send;
 
     /// Whether the store must have what the traits leave optional: events for later, shared rates,
-    /// logs of attempts and counts of filtered events. If false, the behaviours of a capability
-    /// that the store lacks only print that they are skipped.
+    /// logs of attempts, counts of filtered events, an inbox, and the rules in [`batches`]. If
+    /// false, those rules and the behaviours of a capability that the store lacks only print that
+    /// they are skipped.
     const REQUIRES_OPTIONAL: bool = false;
 
     /// Creates an empty store with this many partitions.
@@ -138,6 +142,30 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
         Err(Error::unsupported("this harness cannot cancel; implement StoreHarness::cancel"))
     }
 
+    /// Passes a delivery to the store's inbox, with the handler that the delivery describes.
+    async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
+        let _ = delivery;
+        Err(Error::unsupported(NO_INBOX).into())
+    }
+
+    /// Notes a delivery's consumer and id within a transaction, and returns whether they are new.
+    async fn note_delivery(&self, open: &mut Self::Transaction, message: Delivery) -> Result<bool> {
+        let _ = (open, message);
+        Err(Error::unsupported(NO_INBOX))
+    }
+
+    /// Opens an inbox with these options, prunes a consumer's ids, and returns how many it deleted.
+    /// `oldest` is the time of the oldest message that the broker can deliver again.
+    async fn prune_inbox(
+        &self,
+        options: InboxOptions,
+        consumer: &ConsumerName,
+        oldest: Option<Timestamp>,
+    ) -> Result<u64> {
+        let _ = (options, consumer, oldest);
+        Err(Error::unsupported(NO_INBOX))
+    }
+
     /// Writes a row of the application's own table within the transaction.
     async fn write_row(&self, transaction: &mut Self::Transaction, id: &str, value: &str);
 
@@ -157,6 +185,9 @@ pub trait StoreHarness: Sized + Send + Sync + 'static {
     /// Raises the number of partitions.
     async fn raise_partitions(&self, count: u32) -> Result<()>;
 }
+
+const NO_INBOX: &str =
+    "this harness has no inbox; implement handle_delivery, note_delivery and prune_inbox";
 
 /// A lease that no behaviour outlives by accident: one minute.
 pub(crate) const TTL: Duration = Duration::from_secs(60);
@@ -277,11 +308,13 @@ pub(crate) async fn advance<H: StoreHarness>(
 /// postrider_conformance::store_suite!(MyHarness);
 /// ```
 ///
+/// After the harness, `behaviour = "reason"` declares one that can't apply. It counts as skipped.
+///
 /// Attributes before the harness, such as `#[ignore]`, apply to each test.
 #[macro_export]
 macro_rules! store_suite {
-    ($(#[$mark:meta])* $harness:ty) => {
-        $crate::listed_tests! { $(#[$mark])* store_suite, store, $harness;
+    ($(#[$mark:meta])* $harness:ty $(, $skipped:ident = $why:literal)* $(,)?) => {
+        $crate::listed_tests! { $(#[$mark])* store_suite, store, $harness $(, $skipped = $why)*;
             append:
                 events_are_seen_after_commit_and_not_before
                 a_rolled_back_append_leaves_nothing
@@ -413,6 +446,17 @@ macro_rules! store_suite {
                 a_foreign_continuation_is_refused
                 a_batch_above_the_limits_is_refused
                 an_expired_document_is_gone;
+            batches:
+                of_two_concurrent_changes_one_wins_with_its_event
+                a_refused_batch_names_its_cause_and_saves_nothing
+                an_etag_never_returns
+                limits_are_those_of_a_cosmos_batch
+                a_continuation_of_another_type_or_store_is_refused;
+            inbox:
+                a_handler_runs_once_per_consumer_and_a_failed_one_may_run_again
+                of_several_deliveries_at_once_one_is_handled
+                the_note_shares_the_fate_of_the_callers_transaction
+                an_id_outlives_every_redelivery;
         }
     };
 }

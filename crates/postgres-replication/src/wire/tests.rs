@@ -8,9 +8,11 @@ use std::collections::BTreeSet;
 
 use postrider_core::ErrorKind;
 use postrider_postgres_connect::error::code_of;
+use postrider_servers::on_both_versions;
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Database, Options, Server, Shutdown, Version, shared};
-use tokio::time::{Instant, sleep, timeout};
+use postrider_servers::wait::{self, Wait};
+use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls};
 
 use super::*;
@@ -18,25 +20,6 @@ use crate::pgoutput::{Message, decode};
 use crate::tuple::Value;
 
 const PATIENCE: Duration = Duration::from_secs(20);
-
-/// Lists each of the tests, functions of a version, for both versions of the server.
-macro_rules! on_both_versions {
-    ($($name:ident)*) => {
-        mod on_15 {
-            $(#[tokio::test(flavor = "multi_thread")]
-            async fn $name() {
-                super::$name(postrider_servers::postgres::Version::V15).await;
-            })*
-        }
-        mod on_18 {
-            $(#[tokio::test(flavor = "multi_thread")]
-            #[ignore = "slow"]
-            async fn $name() {
-                super::$name(postrider_servers::postgres::Version::V18).await;
-            })*
-        }
-    };
-}
 
 on_both_versions! {
     passwords_are_proven_by_scram_md5_and_clear_text
@@ -65,16 +48,13 @@ async fn connect_walsender(url: &str) -> Walsender {
 
 /// The server counts one that it refused until that has ended.
 async fn connect_with_retry(url: &str) -> Walsender {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let wait = Wait::new("a connection is free", Duration::from_secs(30));
     loop {
         match Walsender::connect(&parse_hosts(url)).await {
             Ok(walsender) => return walsender,
-            Err(error) => {
-                let in_time = Instant::now() < deadline;
-                assert!(in_time && code_of(&error) == Some("53300"), "{error:?}");
-            }
+            Err(error) => assert_eq!(code_of(&error), Some("53300"), "{error:?}"),
         }
-        sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("in time");
     }
 }
 
@@ -147,14 +127,6 @@ async fn read_confirmed_lsn(client: &Client, slot: &str) -> Option<Lsn> {
     query_value::<Option<String>>(client, &sql)
         .await
         .map(|text| Lsn::parse(&text).expect("a place"))
-}
-
-async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "{what}");
-        sleep(Duration::from_millis(5)).await;
-    }
 }
 
 fn launch_server(options: Options) -> Server {
@@ -252,7 +224,7 @@ async fn check_snapshot_boundary(version: Version, kind: SlotKind) {
     made.finish(exported.consistent).await.expect("an end");
     let left = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let permanent = i64::from(kind != SlotKind::Temporary);
-    wait_until("the slot's fate", async || query_value::<i64>(&client, &left).await == permanent)
+    wait::until("the slot's fate", async || query_value::<i64>(&client, &left).await == permanent)
         .await;
     if let SlotKind::Permanent { failover: true } = kind
         && version == Version::V18
@@ -288,7 +260,7 @@ async fn a_status_moves_the_slot_and_an_end_leaves_it_there(version: Version) {
     assert!(first > exported.consistent);
     assert_eq!(read_confirmed_lsn(&client, &slot).await, Some(exported.consistent), "no status");
     made.status(first, false).await.expect("sent");
-    wait_until("the slot moves", async || read_confirmed_lsn(&client, &slot).await == Some(first))
+    wait::until("the slot moves", async || read_confirmed_lsn(&client, &slot).await == Some(first))
         .await;
     run(&client, "INSERT INTO things VALUES (2, 'two')").await;
     let (found, second) = read_ids(&mut made, 1).await;
@@ -320,10 +292,10 @@ async fn a_slot_in_use_names_its_reader_and_lets_others_wait(version: Version) {
     assert!(error.chain().contains(&format!("PID {}", first.pid())), "{error:?}");
     first.finish(Lsn(0)).await.expect("an end");
     let begins = async || second.start(&slot, Lsn(0), &options()).await.is_ok();
-    wait_until("it is free", begins).await;
+    wait::until("it is free", begins).await;
     drop(second);
     let dropped = format!("SELECT pg_drop_replication_slot('{slot}')");
-    wait_until("it is free", async || client.batch_execute(&dropped).await.is_ok()).await;
+    wait::until("it is free", async || client.batch_execute(&dropped).await.is_ok()).await;
 }
 
 async fn a_refused_command_leaves_the_connection_ready(version: Version) {

@@ -17,6 +17,7 @@ use std::time::Duration;
 use crate::support::*;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::time::Instant;
 
@@ -74,15 +75,14 @@ async fn wait_for_read_count(fixture: &Fixture, reads: i64) {
     let session = fixture.connect().await;
     let sql = "SELECT coalesce(sum(calls), 0)::bigint FROM pg_stat_user_functions
         WHERE funcname = 'outbox_read'";
-    let give_up = Instant::now() + Duration::from_secs(60);
+    let wait = Wait::new("the reads are counted", Duration::from_secs(60));
     loop {
         let calls: i64 = session.query_one(sql, &[]).await.expect("counted").get(0);
         if calls == reads {
             return;
         }
         assert!(calls < reads, "{calls} reads instead of {reads}");
-        assert!(Instant::now() < give_up, "{calls} reads instead of {reads}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause_async().await.is_ok(), "{calls} reads instead of {reads}");
     }
 }
 

@@ -220,9 +220,7 @@ async fn a_relay_checkpoints_at_once_at_a_barrier() {
     let relay = relay.sink(SinkOptions::new(name), Arc::clone(&sink) as _).build().unwrap();
     let stop = CancellationToken::new();
     let watch = async {
-        while sink.delivered() < 3 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait_for(|| sink.delivered() >= 3).await;
         stop.cancel();
     };
     let both = async { tokio::join!(relay.run(stop.clone()), watch).0 };

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use postrider_core::*;
 use postrider_relay::{
@@ -65,12 +64,6 @@ impl TestConsumer {
             }
         };
         tokio::time::timeout(PATIENCE, find).await.expect("a refusal")
-    }
-}
-
-async fn wait_for(is_done: impl Fn() -> bool) {
-    while !is_done() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 

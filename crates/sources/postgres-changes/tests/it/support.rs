@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Server, Version};
+use postrider_servers::wait::Wait;
 use postrider_source_postgres_changes::*;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use serde_json::Value;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Longest time for anything that must come.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
@@ -35,6 +36,13 @@ pub(crate) fn texts(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
+pub(crate) async fn wait_for(is_done: impl Fn() -> bool) {
+    let wait = Wait::new("the relay gets there", PATIENCE);
+    while !is_done() {
+        wait.pause_async().await.expect("in time");
+    }
+}
+
 pub(crate) struct Session {
     pub(crate) client: tokio_postgres::Client,
     _task: JoinSet<()>,
@@ -51,12 +59,10 @@ impl Session {
     }
 
     pub(crate) async fn wait_until(&self, condition: &str) {
-        let wait = async {
-            while self.read(condition).await != "true" {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(PATIENCE, wait).await.expect(condition);
+        let wait = Wait::new(condition, PATIENCE);
+        while self.read(condition).await != "true" {
+            wait.pause_async().await.expect("in time");
+        }
     }
 }
 

@@ -116,12 +116,7 @@ async fn an_event_that_is_read_again_from_the_table_is_one_dead_letter(version: 
 
 async fn drop_slot(cluster: &Cluster) {
     let session = cluster.connect().await;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    let dropped = "SELECT pg_drop_replication_slot('postrider_outbox')";
-    while session.execute(dropped, &[]).await.is_err() {
-        assert!(tokio::time::Instant::now() < deadline, "the slot is still read");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    drop_when_free(&session, "SELECT pg_drop_replication_slot('postrider_outbox')").await;
 }
 
 /// Sent before its event is read again, it would be gone by then, and the event sent twice. And

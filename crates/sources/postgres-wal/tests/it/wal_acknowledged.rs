@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Options, Version};
+use postrider_servers::wait::Wait;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 
@@ -33,10 +34,9 @@ const CONFIRMED: &str = "SELECT (confirmed_flush_lsn - '0/0')::bigint FROM pg_re
 
 /// Waits until this LSN, or a later one, is acknowledged to the server.
 async fn wait_until_acknowledged(session: &Client, place: i64) {
-    let deadline = Instant::now() + PATIENCE;
+    let wait = Wait::new("the LSN is acknowledged", PATIENCE);
     while query_value::<i64>(session, CONFIRMED).await < place {
-        assert!(Instant::now() < deadline, "{place} was not acknowledged");
-        sleep(Duration::from_millis(10)).await;
+        assert!(wait.pause_async().await.is_ok(), "{place} was not acknowledged");
     }
 }
 

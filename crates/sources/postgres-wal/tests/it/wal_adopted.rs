@@ -108,11 +108,7 @@ async fn start_consumer(cluster: &Cluster) -> TestConsumer {
 
 async fn drop_slot(session: &Client) {
     let sql = "SELECT pg_drop_replication_slot('postrider_outboxevent')";
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    while session.execute(sql, &[]).await.is_err() {
-        assert!(tokio::time::Instant::now() < deadline, "the slot is still read");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    drop_when_free(session, sql).await;
 }
 
 /// Takes what there is until the stream flows: from then on only the log has what is deleted. A

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_servers::proxy::{Direction, Proxy};
+use postrider_servers::wait::Wait;
 use tokio::time::{Instant, sleep};
 
 use crate::support::*;
@@ -50,10 +51,9 @@ async fn append(cluster: &Cluster, number: u64) {
 async fn end_by(cluster: &Cluster, which: &str) {
     let sql = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {which}");
     let session = cluster.connect().await;
-    let deadline = Instant::now() + FLOWING;
+    let wait = Wait::new(which, FLOWING);
     while session.execute(&sql, &[]).await.expect("terminate") == 0 {
-        assert!(Instant::now() < deadline, "no session has {which}");
-        sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("in time");
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use postrider_core::*;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 use postrider_servers::proxy::Proxy;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::support::*;
@@ -178,21 +178,8 @@ async fn a_lagging_standby_is_promoted(version: Version) {
     place.append(0..2).await;
     place.recorder.confirm_until("1", PATIENCE).await;
     place.append(2..3).await;
-    let written = place.cluster.server.psql("postgres", "select pg_current_wal_insert_lsn()");
-    let replayed = format!("select pg_last_wal_replay_lsn() >= '{}'", written.expect("psql"));
-    let deadline = Instant::now() + PATIENCE;
-    while standby.psql("postgres", &replayed).expect("psql") != "t" {
-        assert!(Instant::now() < deadline, "the standby is too slow");
-        sleep(Duration::from_millis(20)).await;
-    }
-    standby.psql("postgres", "alter system set primary_conninfo = ''").expect("psql");
-    standby.psql("postgres", "select pg_reload_conf()").expect("psql");
-    while standby.psql("postgres", "select count(*) from pg_stat_wal_receiver").expect("psql")
-        != "0"
-    {
-        assert!(Instant::now() < deadline, "the standby still follows");
-        sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_standby(&place.cluster.server, &standby);
+    detach_standby(&standby);
     place.append(3..10).await;
     place.recorder.confirm_until("9", PATIENCE).await;
     place.stop().await;
@@ -246,12 +233,7 @@ async fn a_failover_slot_carries_on() {
         number += 1;
         place.recorder.consume_for(Duration::from_millis(300)).await;
     }
-    let written = place.cluster.server.psql("postgres", "select pg_current_wal_insert_lsn()");
-    let replayed = format!("select pg_last_wal_replay_lsn() >= '{}'", written.expect("psql"));
-    while standby.psql("postgres", &replayed).expect("psql") != "t" {
-        assert!(Instant::now() < deadline, "the standby is too slow");
-        sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_standby(&place.cluster.server, &standby);
     place.stop().await;
     let promoted = Arc::clone(&standby);
     run_blocking(move || promoted.promote().expect("promote")).await;

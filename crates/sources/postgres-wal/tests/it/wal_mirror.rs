@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Server, Version};
+use postrider_servers::wait::Wait;
 use postrider_source_postgres_wal::{MirrorReport, PostgresWal, WalConfig};
 use postrider_store_postgres::PostgresConfig;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::support::*;
@@ -98,15 +99,14 @@ async fn report(wal: &PostgresWal) -> MirrorReport {
 
 /// Waits until every copy has what the database has.
 pub(crate) async fn wait_until_mirrored(sink: &TestConsumer) {
-    let deadline = Instant::now() + PATIENCE;
+    let wait = Wait::new("the copies have all", PATIENCE);
     loop {
         let states = sink.wal.mirror_states();
         let behind: Vec<_> = states.into_iter().flat_map(|state| state.behind).collect();
         if behind.iter().all(|(_, behind)| behind.is_zero()) {
             return;
         }
-        assert!(Instant::now() < deadline, "{behind:?}");
-        sleep(Duration::from_millis(20)).await;
+        assert!(wait.pause_async().await.is_ok(), "{behind:?}");
     }
 }
 
@@ -281,20 +281,8 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 async fn create_detached_standby(primary: &Arc<Server>) -> Arc<Server> {
     let server = Arc::clone(primary);
     let standby = Arc::new(run_blocking(move || server.start_standby().expect("a standby")).await);
-    let written = primary.psql("postgres", "select pg_current_wal_insert_lsn()");
-    let replayed = format!("select pg_last_wal_replay_lsn() >= '{}'", written.expect("psql"));
-    let deadline = Instant::now() + PATIENCE;
-    while standby.psql("postgres", &replayed).expect("psql") != "t" {
-        assert!(Instant::now() < deadline, "the standby is too slow");
-        sleep(Duration::from_millis(20)).await;
-    }
-    standby.psql("postgres", "alter system set primary_conninfo = ''").expect("psql");
-    standby.psql("postgres", "select pg_reload_conf()").expect("psql");
-    let follows = "select count(*) from pg_stat_wal_receiver";
-    while standby.psql("postgres", follows).expect("psql") != "0" {
-        assert!(Instant::now() < deadline, "the standby still follows");
-        sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_standby(primary, &standby);
+    detach_standby(&standby);
     standby
 }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
 use postrider_servers::proxy::Proxy;
+use postrider_servers::wait::Wait;
 use postrider_source_postgres_wal::{MirrorState, MirrorTargets, PostgresWal, WalConfig};
 use postrider_store_postgres::PostgresConfig;
-use tokio::time::{Instant, sleep};
 
 use crate::support::*;
 use crate::wal_mirror::{
@@ -79,10 +79,9 @@ async fn deliver(cluster: &Cluster, sink: &mut TestConsumer, payload: &str) {
 }
 
 async fn wait_for(wal: &PostgresWal, name: &str, is_met: fn(&MirrorState) -> bool) {
-    let deadline = Instant::now() + 2 * PATIENCE;
+    let wait = Wait::new(name, 2 * PATIENCE);
     while !wal.mirror_states().iter().any(|state| state.name == name && is_met(state)) {
-        assert!(Instant::now() < deadline, "{name}: {:?}", wal.mirror_states());
-        sleep(Duration::from_millis(20)).await;
+        assert!(wait.pause_async().await.is_ok(), "{name}: {:?}", wal.mirror_states());
     }
 }
 

@@ -86,11 +86,7 @@ impl Fixture {
         self.crash();
         let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
             WHERE slot_name = 'postrider_outbox'";
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        while self.own.execute(sql, &[]).await.is_err() {
-            assert!(tokio::time::Instant::now() < deadline, "the slot is still read");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        drop_when_free(&self.own, sql).await;
     }
 
     async fn compare(&self, step: usize) {

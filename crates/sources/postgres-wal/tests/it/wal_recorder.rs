@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use postrider_core::*;
+use postrider_servers::wait::Wait;
 use postrider_source_postgres_wal::{PostgresWal, WalConfig};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::time::{Instant, sleep, timeout};
@@ -152,13 +153,12 @@ impl RecordingConsumer {
         let count = count.min(self.unconfirmed.len());
         let sink = self.sink.as_mut().expect("a process");
         let tally = Tally { published: count as u64, parked: 0 };
-        let deadline = Instant::now() + PATIENCE;
+        let wait = Wait::new("it is confirmed", PATIENCE);
         loop {
             match sink.wal.advance(&sink.lease, &sink.consumer, &position, tally).await {
                 Ok(()) => break,
                 Err(error) if error.kind() == ErrorKind::Transient => {
-                    assert!(Instant::now() < deadline, "not confirmed: {}", error.chain());
-                    sleep(Duration::from_millis(20)).await;
+                    assert!(wait.pause_async().await.is_ok(), "not confirmed: {}", error.chain());
                 }
                 // Another copy answers: the reader says so, too.
                 Err(error) if error.kind() == ErrorKind::Fenced => {
@@ -310,14 +310,13 @@ pub(crate) async fn drop_slot(session: &Client) {
         WHERE slot_name = 'postrider_outbox' AND active_pid IS NOT NULL";
     let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
         WHERE slot_name = 'postrider_outbox'";
-    let deadline = Instant::now() + PATIENCE;
+    let wait = Wait::new("the slot is dropped", PATIENCE).every(Duration::from_millis(2));
     loop {
         session.execute(end, &[]).await.expect("terminate");
         if session.execute(drop, &[]).await.is_ok() {
             return;
         }
-        assert!(Instant::now() < deadline, "the slot can't be dropped");
-        sleep(Duration::from_millis(2)).await;
+        wait.pause_async().await.expect("in time");
     }
 }
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use postrider_core::Checkpoints;
 use postrider_servers::postgres::Version;
-use tokio::time::{Instant, sleep};
+use postrider_servers::wait::Wait;
+use tokio::time::sleep;
 
 use crate::support::*;
 use crate::wal_recorder::*;
@@ -31,10 +32,9 @@ async fn a_catch_up_replaces_a_snapshot_whose_exporter_ended(version: Version) {
     let terminate = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity
         WHERE backend_type = 'walsender' AND state = 'idle in transaction'
             AND wait_event = 'ClientRead'";
-    let deadline = Instant::now() + PATIENCE;
+    let wait = Wait::new("a snapshot is exported", PATIENCE);
     while session.execute(terminate, &[]).await.expect("terminate") == 0 {
-        assert!(Instant::now() < deadline, "no snapshot is exported");
-        sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("in time");
     }
     recorder.wait_for_error(&["the snapshot was lost with its connection"], PATIENCE).await;
     recorder.confirm_until("first", PATIENCE).await;

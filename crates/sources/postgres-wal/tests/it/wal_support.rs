@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::{Database, Options, Server, Version};
+use postrider_servers::wait::Wait;
 use postrider_source_postgres_wal::{PostgresWal, WalConfig};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
@@ -15,6 +16,14 @@ pub(crate) const SLOT: &str = "postrider_outbox";
 
 /// Longest time for anything that must come.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Repeats a statement that drops a slot, because the server refuses it while the slot is read.
+pub(crate) async fn drop_when_free(session: &tokio_postgres::Client, sql: &str) {
+    let wait = Wait::new("the slot is free", PATIENCE);
+    while session.execute(sql, &[]).await.is_err() {
+        wait.pause_async().await.expect(sql);
+    }
+}
 
 pub(crate) struct Cluster {
     pub(crate) server: Arc<Server>,

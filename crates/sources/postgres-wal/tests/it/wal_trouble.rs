@@ -6,7 +6,6 @@ use std::time::Duration;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
 use postrider_source_postgres_wal::{Recover, WalConfig};
-use tokio::time::{Instant, sleep};
 
 use crate::support::*;
 use crate::wal_connection::CONTROL;
@@ -52,12 +51,7 @@ pub(crate) async fn start_streaming(
 }
 
 async fn wait_until_slot_free(session: &tokio_postgres::Client) {
-    let deadline = Instant::now() + PATIENCE;
-    let active = "SELECT count(*) FROM pg_replication_slots WHERE active";
-    while query_value::<i64>(session, active).await > 0 {
-        assert!(Instant::now() < deadline, "the slot is still read");
-        sleep(Duration::from_millis(5)).await;
-    }
+    wait_until_true(session, "SELECT count(*) = 0 FROM pg_replication_slots WHERE active").await;
 }
 
 async fn an_advanced_slot_is_reported_or_recovered_from(version: Version) {
@@ -96,12 +90,8 @@ async fn a_slot_that_is_advanced_before_the_stream_begins_is_noticed(version: Ve
     append(&cluster, 1..4).await;
     // A reader that has not asked yet: the slot was looked at, and the stream waits for it.
     recorder.ensure_running().await;
-    let looked = format!("SELECT count(*) FROM pg_stat_activity WHERE {CONTROL}");
-    let deadline = Instant::now() + PATIENCE;
-    while query_value::<i64>(&session, &looked).await == 0 {
-        assert!(Instant::now() < deadline, "the slot is not looked at");
-        sleep(Duration::from_millis(5)).await;
-    }
+    let looked = format!("SELECT count(*) > 0 FROM pg_stat_activity WHERE {CONTROL}");
+    wait_until_true(&session, &looked).await;
     session.execute("SELECT pg_switch_wal()", &[]).await.expect("switch");
     let advance = "SELECT count(pg_replication_slot_advance('postrider_outbox',
         pg_current_wal_lsn()))";

@@ -476,11 +476,11 @@ impl StoreHarness for CosmosHarness {
     }
 
     async fn write_row(&self, _: &mut Vec<NewEvent>, _: &str, _: &str) {
-        panic!("no behaviour listed here has rows")
+        panic!("the only behaviour with rows is skipped")
     }
 
     async fn read_row(&self, _: &str) -> Option<String> {
-        panic!("no behaviour listed here has rows")
+        panic!("the only behaviour with rows is skipped")
     }
 
     async fn commit(&self, open: Vec<NewEvent>) -> Result<()> {
@@ -546,85 +546,48 @@ impl SourceHarness for CosmosSource {
 
 postrider_conformance::source_suite!(CosmosSource);
 
-postrider_conformance::listed_tests! { suite, store, CosmosHarness;
-    feed:
-        an_open_transaction_holds_no_reader_back
-        an_earlier_commit_comes_first
-        only_an_empty_page_means_the_head
-        a_page_keeps_to_its_limits
-        a_position_of_another_source_is_refused
-        the_head_is_followed_by_what_is_new_only
-        an_unknown_partition_is_refused
-        each_store_has_its_own_identity;
-    leases:
-        a_lease_is_exclusive
-        one_of_many_gets_the_lease
-        an_expired_lease_is_taken_under_a_higher_epoch
-        a_holder_that_asks_again_gets_a_higher_epoch
-        a_renewed_lease_lives_on
-        an_expired_lease_that_nobody_took_is_renewed
-        a_renewal_answers_for_each_lease
-        a_released_lease_is_free_at_once
-        releasing_a_lost_lease_does_nothing
-        groups_do_not_meet
-        live_relays_are_listed_until_they_leave_or_expire
-        relays_are_listed_without_joining
-        every_lease_is_listed;
-    history:
-        a_number_is_written_once
-        entries_come_newest_first_and_by_page
-        only_the_newest_entries_are_kept
-        concurrent_records_lose_no_control
-        the_largest_entry_comes_back_whole
-        a_heartbeat_reports_no_stale_number;
-    fencing:
-        a_stale_lease_cannot_move_a_checkpoint
-        a_stale_lease_cannot_finish_a_partition
-        a_stale_lease_cannot_park
-        a_stale_lease_cannot_resolve_or_refuse
-        an_expired_lease_that_nobody_took_still_writes;
-    checkpoints:
-        a_checkpoint_is_kept_with_its_tally
-        a_checkpoint_never_moves_back
-        progress_accounts_for_every_event
-        a_removed_consumer_is_forgotten
-        a_consumer_at_work_is_not_removed
-        filtered_events_are_counted_once_and_apart;
-    dead_letters:
-        a_letter_is_kept_whole
-        parking_again_adds_nothing
-        an_unreadable_entry_is_kept_and_never_released
-        a_parked_key_is_blocked_and_others_are_not
-        letters_behind_a_parked_one_wait
-        a_requeued_letter_is_released_in_order_with_those_behind_it
-        a_page_after_a_letter_leaves_out_the_keys_up_to_it
-        a_resolved_letter_counts_as_published
-        a_letter_refused_again_is_parked_with_its_attempts
-        a_letter_refused_as_skipped_holds_nothing_back
-        a_skipped_letter_holds_nothing_back
-        a_skipped_letter_can_be_requeued
-        a_discarded_letter_counts_as_dropped
-        a_letter_above_the_checkpoint_is_not_released
-        a_page_of_released_letters_keeps_to_its_limits
-        letters_are_listed_by_filter_and_page
-        consumers_have_letters_of_their_own;
-    evidence:
-        a_log_is_kept_until_it_is_replaced_or_its_letter_leaves
-        the_largest_logs_stay_with_their_letters
-        heads_agree_with_whole_letters;
-    later:
-        a_batch_of_documents_honours_a_time_or_is_refused;
-    documents:
-        a_document_is_created_once
-        a_write_needs_the_current_version
-        a_write_needs_the_document
-        a_batch_is_saved_whole_or_not_at_all
-        events_of_a_batch_are_appended_in_order
-        an_event_id_of_a_batch_is_saved_once
-        an_empty_batch_does_nothing
-        pages_show_each_document_once_in_a_stable_order
-        a_soft_deleted_document_is_left_out_of_pages
-        a_foreign_continuation_is_refused
-        a_batch_above_the_limits_is_refused
-        an_expired_document_is_gone;
-}
+postrider_conformance::store_suite!(
+    CosmosHarness,
+    an_event_without_an_id_gets_one = "the harness bypasses the store's append",
+    the_same_id_twice_is_refused = "the harness bypasses the store's append",
+    the_same_id_twice_can_be_ignored = "the harness bypasses the store's append",
+    too_many_events_are_refused_whole = "the harness bypasses the store's append",
+    an_event_and_the_business_row_share_one_fate = "there are no rows beside documents",
+    the_largest_payload_comes_back_whole = "a document holds at most 2 MB",
+    a_late_commit_is_not_skipped = "a record has several positions",
+    concurrent_readers_agree = "a record has several positions",
+    a_replay_is_identical_from_every_record = "a record has several positions",
+    positions_are_ulids_that_grow = "positions are not ULIDs",
+    a_position_beyond_the_head_is_refused = "positions are not ULIDs",
+    a_position_that_names_nothing_is_refused = "positions are not ULIDs",
+    a_time_finds_the_records_from_then_on = "the service counts whole seconds",
+    a_quiet_partition_gives_a_position = "the service assigns keys to ranges",
+    a_key_stays_in_its_partition = "the service assigns keys to ranges",
+    consumers_have_checkpoints_of_their_own = "the service assigns keys to ranges",
+    a_stale_lease_cannot_prune = "events expire by themselves",
+    a_letter_outlives_its_event = "events expire by themselves",
+    nothing_is_pruned_without_a_consumer = "events expire by themselves",
+    nothing_is_pruned_past_the_slowest_consumer = "events expire by themselves",
+    young_events_stay = "events expire by themselves",
+    pruning_goes_by_batches = "events expire by themselves",
+    a_dry_run_deletes_nothing = "events expire by themselves",
+    a_position_below_the_horizon_is_refused_by_name = "events expire by themselves",
+    a_removed_consumer_pins_nothing = "events expire by themselves",
+    an_event_waits_for_its_time_and_holds_no_other_back = "there are no events for later",
+    due_events_move_by_time_and_then_by_append = "there are no events for later",
+    a_moved_event_is_unchanged_and_in_its_keys_partition = "there are no events for later",
+    a_cancellation_shares_the_fate_of_its_transaction = "there are no events for later",
+    a_cancelled_id_can_be_given_another_time = "there are no events for later",
+    an_id_is_unique_among_waiting_and_other_events = "there are no events for later",
+    an_open_cancellation_holds_back_only_its_key = "there are no events for later",
+    racing_moves_and_cancellations_agree = "there are no events for later",
+    reservations_follow_each_other_up_to_their_bound = "there are no shared rates",
+    an_idle_or_removed_consumer_starts_afresh = "there are no shared rates",
+    a_document_is_read_with_its_version = "the service rewrites a document's JSON",
+    a_continuation_of_another_type_or_store_is_refused = "emulated accounts share their ids",
+    a_handler_runs_once_per_consumer_and_a_failed_one_may_run_again =
+        "its inbox is part of a batch",
+    of_several_deliveries_at_once_one_is_handled = "its inbox is part of a batch",
+    the_note_shares_the_fate_of_the_callers_transaction = "its inbox is part of a batch",
+    an_id_outlives_every_redelivery = "its inbox is part of a batch",
+);

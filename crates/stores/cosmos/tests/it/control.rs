@@ -14,6 +14,7 @@ use postrider_core::{
     ErrorKind, EventType, Feed, HeldLease, History, Key, Leases, Malformed, NewDeadLetter,
     NewEvent, PartitionId, Position, Successor, Tally, Timestamp, Topic,
 };
+use postrider_servers::wait;
 use postrider_store_cosmos::CosmosStore;
 use postrider_store_cosmos::azure_data_cosmos::feed::FeedScope;
 use serde_json::Value;
@@ -134,11 +135,7 @@ async fn a_heartbeat_brings_what_a_relay_at_rest_has_to_know() {
     assert_eq!(news.relays, [relay("one"), relay("other")]);
     assert!(!news.requeued);
     // The other one says nothing more, and is missed; this one's heartbeats are enough.
-    let until = tokio::time::Instant::now() + Duration::from_secs(60);
-    while beat().await.relays != [relay("one")] {
-        assert!(tokio::time::Instant::now() < until, "the silent relay is missed");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait::until("the silent relay is missed", async || beat().await.relays == [relay("one")]).await;
     let seen = other.join(&group("g"), &relay("other"), short).await.expect("joined");
     assert_eq!(seen, [relay("one"), relay("other")]);
 
@@ -168,12 +165,10 @@ async fn a_dead_relay_is_missed_with_its_leases() {
     dead.join(&group("g"), &relay("dead"), short).await.expect("joined");
     let answer = dead.acquire(&group("g"), &partition, &relay("dead"), short).await;
     assert!(matches!(answer, Ok(Acquired::Held(_))));
-    let until = tokio::time::Instant::now() + Duration::from_secs(60);
     // It looks at leases only, as a relay does that waits for its share.
-    while !other.leases(&group("g")).await.expect("listed")[0].remaining.is_zero() {
-        assert!(tokio::time::Instant::now() < until, "the lease runs out");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let has_expired =
+        async || other.leases(&group("g")).await.expect("listed")[0].remaining.is_zero();
+    wait::until("the lease runs out", has_expired).await;
     let live = other.join(&group("g"), &relay("other"), short).await.expect("joined");
     assert_eq!(live, [relay("other")]);
 }
@@ -255,12 +250,7 @@ async fn a_rotated_key_is_used_without_a_restart() {
     let refused = store.leases(&group).await.expect_err("the old key");
     assert!(refused.chain().contains("the key or token was refused"), "{}", refused.chain());
     std::fs::write(&file, url.replace(fixture.account.key(), "c2Vjb25k")).expect("written");
-    let accepted = async {
-        while store.leases(&group).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(2 * TTL, accepted).await.expect("the new key is used");
+    wait::until("the new key is used", async || store.leases(&group).await.is_ok()).await;
 }
 
 #[tokio::test]

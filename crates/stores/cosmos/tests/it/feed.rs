@@ -12,6 +12,7 @@ use postrider_core::{
     BatchLimit, Checkpoints, Entry, ErrorKind, Feed, FeedSource, Key, PartitionId, PollInterval,
     Position, ReadOutcome, Record, Source, StartFrom, Timestamp,
 };
+use postrider_servers::wait::Wait;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -301,7 +302,7 @@ pub(crate) async fn read_to_the_end(
 ) -> (Vec<Record>, Position, Vec<postrider_core::Successor>) {
     let mut records = Vec::new();
     let mut after = after.clone();
-    let until = tokio::time::Instant::now() + Duration::from_secs(30);
+    let wait = Wait::new("the split is reported", Duration::from_secs(30));
     loop {
         let (some, at, ended) = read_from(&fixture.store, partition, &after, WHOLE).await;
         records.extend(some);
@@ -309,8 +310,7 @@ pub(crate) async fn read_to_the_end(
         if let Some(ended) = ended {
             return (records, after, ended);
         }
-        assert!(tokio::time::Instant::now() < until, "the split is never heard of");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("in time");
     }
 }
 

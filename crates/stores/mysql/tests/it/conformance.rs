@@ -7,18 +7,22 @@ use async_trait::async_trait;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use postrider_conformance::source::FeedHarness;
+use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
+use postrider_core::{
+    ConsumerName, EventId, Handled, InboxOptions, NewEvent, OnDuplicate, Result, Timestamp,
+};
 use postrider_servers::mysql::Version;
-use postrider_store_mysql::{MySqlStore, Outbox, mysql_error};
+use postrider_store_mysql::{MySqlInbox, MySqlStore, Outbox, mysql_error};
 
 use crate::support::{Account, Fixture, connect};
 
 const SERVERS: [Version; 3] = [Version::V9, Version::MariaDb, Version::V8];
 
-struct Harness<const SERVER: usize>(Fixture);
+/// The second store is the application's, which needs other privileges for its inbox.
+struct Harness<const SERVER: usize>(Fixture, MySqlStore);
 
 #[async_trait]
 impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
@@ -28,8 +32,9 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
 
     async fn fresh(partitions: u32) -> Self {
         let mut fixture = Fixture::quick(SERVERS[SERVER], partitions).await;
+        let application = fixture.store;
         fixture.store = Account::create(&fixture.database, &["relay", "documents"]).open().await;
-        Self(fixture)
+        Self(fixture, application)
     }
 
     fn store(&self) -> Arc<MySqlStore> {
@@ -66,6 +71,30 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
 
     async fn cancel(&self, tx: &mut Conn, id: EventId) -> Result<bool> {
         Outbox::new().cancel(tx, id).await
+    }
+
+    async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
+        let inbox = MySqlInbox::new(self.1.clone(), InboxOptions::default())?;
+        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
+            Box::pin(async move {
+                Outbox::new().append(tx, &[delivery.effect]).await?;
+                delivery.outcome
+            })
+        });
+        handled.await
+    }
+
+    async fn note_delivery(&self, tx: &mut Conn, delivery: Delivery) -> Result<bool> {
+        Outbox::new().first_time(tx, &delivery.consumer, delivery.id).await
+    }
+
+    async fn prune_inbox(
+        &self,
+        options: InboxOptions,
+        consumer: &ConsumerName,
+        oldest: Option<Timestamp>,
+    ) -> Result<u64> {
+        MySqlInbox::new(self.1.clone(), options)?.prune(consumer, oldest, 10).await
     }
 
     async fn write_row(&self, tx: &mut Conn, id: &str, value: &str) {

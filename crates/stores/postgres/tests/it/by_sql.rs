@@ -7,9 +7,10 @@
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use postrider_servers::postgres::{Database, Options, Version, shared};
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, schema_sql};
 use tokio_postgres::{Client, NoTls};
 
@@ -312,16 +313,14 @@ async fn a_reader_follows_the_feed_on_a_standby() {
         let read = "SELECT key FROM postrider.read_feed('outbox',
             postrider.partition_of('k', 8), postrider.position_at('outbox', now() - interval '1 h'))
             WHERE appended_at IS NOT NULL";
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let wait = Wait::new("the standby has it", Duration::from_secs(20));
         while query_column(&reader, read).await != ["k"] {
-            assert!(Instant::now() < deadline, "the standby has it");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause_async().await.expect(read);
         }
         let joined = "SELECT r.row::text FROM postrider.read_table_feed('item',
             postrider.partition_of('7', 8), NULL) AS r WHERE r.appended_at IS NOT NULL";
         while query_column(&reader, joined).await != ["{\"id\": 7}"] {
-            assert!(Instant::now() < deadline, "the standby has it");
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            wait.pause_async().await.expect(joined);
         }
         let (code, text) = expect_error(&reader, tick).await;
         assert!(code == "25006" && text.contains("primary"), "{code} {text}");

@@ -8,12 +8,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
+use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{EventId, Feed, NewEvent, OnDuplicate, PartitionId, Result};
+use postrider_core::{
+    ConsumerName, EventId, Feed, Handled, InboxOptions, NewEvent, OnDuplicate, PartitionId, Result,
+    Timestamp,
+};
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{PostgresStore, postgres_error};
+use postrider_store_postgres::{PostgresInbox, PostgresStore, postgres_error};
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::{Client, Transaction};
 
@@ -136,6 +140,34 @@ impl<const VERSION: u32> StoreHarness for PostgresHarness<VERSION> {
     async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
         let outbox = self.0.store.outbox();
         open.run(move |tx| Box::pin(async move { outbox.cancel(tx, id).await })).await
+    }
+
+    async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
+        let inbox = PostgresInbox::new(self.0.store.clone(), InboxOptions::default())?;
+        let outbox = self.0.store.outbox();
+        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
+            Box::pin(async move {
+                outbox.append(tx, &[delivery.effect]).await?;
+                delivery.outcome
+            })
+        });
+        handled.await
+    }
+
+    async fn note_delivery(&self, open: &mut OpenTransaction, delivery: Delivery) -> Result<bool> {
+        let outbox = self.0.store.outbox();
+        let Delivery { consumer, id, .. } = delivery;
+        open.run(move |tx| Box::pin(async move { outbox.first_time(tx, &consumer, id).await }))
+            .await
+    }
+
+    async fn prune_inbox(
+        &self,
+        options: InboxOptions,
+        consumer: &ConsumerName,
+        oldest: Option<Timestamp>,
+    ) -> Result<u64> {
+        PostgresInbox::new(self.0.store.clone(), options)?.prune(consumer, oldest, 10).await
     }
 
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {

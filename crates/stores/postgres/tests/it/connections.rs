@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 use postrider_core::{ErrorKind, Result};
 use postrider_servers::postgres::{Database, Options, Server, Shutdown, Version, shared};
 use postrider_servers::proxy::Proxy;
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::tokio_postgres::types::Type;
 use postrider_store_postgres::tokio_postgres::{NoTls, Transaction};
 use postrider_store_postgres::{PostgresConfig, PostgresStore, postgres_error};
+
+use crate::support::wait_for_answer;
 
 /// For what comes at once but for a busy machine.
 const SOON: Duration = Duration::from_secs(20);
@@ -54,14 +57,13 @@ async fn list_backends(store: &PostgresStore, count: usize) -> HashSet<String> {
 
 /// Polls until the SQL answers this.
 fn wait_for_value(database: &Database, sql: &str, wanted: &str) {
-    let deadline = Instant::now() + SOON;
+    let wait = Wait::new(sql, SOON);
     loop {
         let found = database.psql(sql).expect("psql");
         if found == wanted {
             return;
         }
-        assert!(Instant::now() < deadline, "{sql}: {found}, not {wanted}");
-        std::thread::sleep(Duration::from_millis(20));
+        wait.pause().unwrap_or_else(|error| panic!("{error}: {found}, not {wanted}"));
     }
 }
 
@@ -334,13 +336,8 @@ async fn of_several_hosts_the_one_that_takes_writes_is_used() {
     let primary = launch();
     let standby = primary.start_standby().expect("a standby");
     let database = primary.create_database().expect("a database");
-    let there = "select count(*) from pg_database where datname = '";
-    let deadline = Instant::now() + SOON;
-    let there = format!("{there}{}'", database.name());
-    while standby.psql("postgres", &there).expect("psql") != "1" {
-        assert!(Instant::now() < deadline, "replicated");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let there = format!("select count(*) from pg_database where datname = '{}'", database.name());
+    wait_for_answer(&standby, &there, "1");
     let hosts = |last: u16| {
         let name = database.name();
         let standby = standby.port();

@@ -13,6 +13,8 @@ use postrider_servers::postgres::{Database, Options, Server, Version, shared};
 use postrider_store_postgres::{PostgresConfig, PostgresStore, SchemaOnOpen, schema_sql};
 use tokio_postgres::{Client, NoTls};
 
+use crate::support::wait_until_true;
+
 /// A fresh outbox of one partition whose SQL was changed.
 struct Fixture {
     database: Database,
@@ -186,11 +188,9 @@ async fn run_around_paused_tick(
         let limit = BatchLimit { records: 100, bytes: 1 << 20 };
         Feed::read(&store, &partition, &Position::START, limit).await.expect("read")
     });
-    let waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
+    let waits = "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    while gate.query_one(waits, &[]).await.expect("pg_locks").get::<_, i64>(0) == 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until_true(&gate, waits).await;
     for sql in meanwhile {
         run(&a, sql).await;
     }
@@ -288,11 +288,9 @@ async fn run_around_slow_id(fixture: &Fixture) -> Vec<String> {
     run(&gate, "SELECT pg_advisory_lock(4711)").await;
     let slow = Arc::clone(&a);
     let inserting = tokio::spawn(async move { run(&slow, INSERT).await });
-    let waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
+    let waits = "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    while gate.query_one(waits, &[]).await.expect("pg_locks").get::<_, i64>(0) == 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until_true(&gate, waits).await;
     let mut after = Position::START;
     let mut seen = fixture.read(&mut after).await;
     run(&gate, "SELECT pg_advisory_unlock(4711)").await;

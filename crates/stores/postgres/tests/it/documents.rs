@@ -1,6 +1,5 @@
 //! Documents with ETags, saved together with their events.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use postrider_core::*;
@@ -10,13 +9,9 @@ use uuid::Uuid;
 use crate::support::*;
 
 on_both_versions! {
-    of_two_concurrent_changes_one_wins_with_its_event
     of_two_that_create_one_document_one_wins
-    a_batch_is_saved_whole_or_not_at_all
+    a_batch_that_has_one_event_twice_saves_nothing
     one_batch_may_do_several_things_to_one_document
-    an_etag_never_returns
-    limits_are_those_of_a_cosmos_batch
-    a_continuation_of_another_type_or_store_is_refused
     a_document_past_its_time_is_gone_for_readers_at_once
     documents_that_cannot_be_removed_keep_no_segment_full
     a_dropped_commit_leaves_no_transaction_open
@@ -63,38 +58,6 @@ async fn read_payloads(fixture: &Fixture) -> Vec<String> {
     payloads(&fixture.read_records(&p(0, 1)).await)
 }
 
-/// Two requests change one document from the same version; one wins, the other learns
-/// the current version, and the loser's event does not exist.
-async fn of_two_concurrent_changes_one_wins_with_its_event(version: Version) {
-    let fixture = Fixture::new(version, 1).await;
-    let saved = fixture.store.commit(batch(vec![create("1", "{}")], vec![])).await.expect("commit");
-    assert_eq!(saved[0].etag.as_str(), "\"0000000000000001\"");
-    let mut etag = saved[0].etag.clone();
-    let mut expected = Vec::new();
-    for _ in 0..20 {
-        let change = |data: &'static str| {
-            let operation = replace("1", data, Some(&etag));
-            fixture.store.commit(batch(vec![operation], vec![event("1", data)]))
-        };
-        let (one, two) = tokio::join!(change("1"), change("2"));
-        let (won, lost, data) = match (one, two) {
-            (Ok(won), Err(lost)) => (won, lost, "1"),
-            (Err(lost), Ok(won)) => (won, lost, "2"),
-            both => panic!("exactly one must win: {both:?}"),
-        };
-        match lost {
-            DocumentError::PreconditionFailed { id, current_etag } => {
-                assert_eq!((id.as_str(), current_etag.as_ref()), ("1", Some(&won[0].etag)));
-            }
-            other => panic!("{other:?}"),
-        }
-        assert_eq!(read_document(&fixture, "1").await.expect("there").data, data);
-        etag = won[0].etag.clone();
-        expected.push(data);
-    }
-    assert_eq!(read_payloads(&fixture).await, expected);
-}
-
 async fn of_two_that_create_one_document_one_wins(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     for round in 0..10 {
@@ -117,36 +80,17 @@ async fn of_two_that_create_one_document_one_wins(version: Version) {
     assert_eq!(read_payloads(&fixture).await.len(), 10);
 }
 
-async fn a_batch_is_saved_whole_or_not_at_all(version: Version) {
+async fn a_batch_that_has_one_event_twice_saves_nothing(version: Version) {
     let fixture = Fixture::new(version, 1).await;
-    fixture.store.commit(batch(vec![create("1", "{}")], vec![])).await.expect("commit");
-    let failing: Vec<(DocumentOperation, &str)> = vec![
-        (create("1", "again"), "Conflict"),
-        (replace("9", "", None), "NotFound"),
-        (delete("9", None), "NotFound"),
-        (delete("1", Some(&ETag::new("\"x\""))), "PreconditionFailed"),
-    ];
-    for (operation, expected) in failing {
-        let both = batch(vec![create("2", "{}"), operation], vec![event("2", "7")]);
-        let error = fixture.store.commit(both).await.expect_err("refused");
-        assert!(format!("{error:?}").starts_with(expected), "{error:?}");
+    let repeated = EventId::from_uuid(Uuid::from_u128(6));
+    let twice = vec![builder("k").id(repeated).build().expect("valid"); 2];
+    let error = fixture.store.commit(batch(vec![create("1", "{}")], twice)).await;
+    match error.expect_err("the event exists") {
+        DocumentError::Conflict { id } => assert_eq!(id, repeated.to_string()),
+        other => panic!("{other:?}"),
     }
-    let id = EventId::from_uuid(Uuid::from_u128(5));
-    let known = builder("k").id(id).build().expect("valid");
-    fixture.append(vec![known.clone()]).await;
-    let twice = builder("k").id(EventId::from_uuid(Uuid::from_u128(6))).build().expect("valid");
-    for (events, named) in [
-        (vec![event("k", "8"), known], id.to_string()),
-        (vec![twice.clone(), twice], Uuid::from_u128(6).to_string()),
-    ] {
-        let error = fixture.store.commit(batch(vec![create("2", "{}")], events)).await;
-        match error.expect_err("the event exists") {
-            DocumentError::Conflict { id } => assert_eq!(id, named),
-            other => panic!("{other:?}"),
-        }
-    }
-    assert_eq!(read_document(&fixture, "2").await, None);
-    assert_eq!(fixture.read_records(&p(0, 1)).await.len(), 1);
+    assert_eq!(read_document(&fixture, "1").await, None);
+    assert!(read_payloads(&fixture).await.is_empty());
 }
 
 /// The operations see each other's effects, in their order.
@@ -183,68 +127,6 @@ async fn one_batch_may_do_several_things_to_one_document(version: Version) {
     assert_eq!(read_document(&fixture, "1").await.expect("there"), first);
 }
 
-/// No version returns, not even after a document was deleted and created anew.
-async fn an_etag_never_returns(version: Version) {
-    let fixture = Fixture::new(version, 1).await;
-    let mut seen = HashSet::new();
-    for _ in 0..3 {
-        let saved = fixture.store.commit(batch(vec![create("1", "{}")], vec![])).await;
-        let etag = saved.expect("create")[0].etag.clone();
-        assert!(seen.insert(etag.clone()), "{etag}");
-        fixture.store.commit(batch(vec![delete("1", Some(&etag))], vec![])).await.expect("delete");
-    }
-}
-
-async fn limits_are_those_of_a_cosmos_batch(version: Version) {
-    let fixture = Fixture::new(version, 1).await;
-    let many = |operations: usize, events: usize| {
-        batch(
-            (0..operations).map(|i| create(&i.to_string(), "{}")).collect(),
-            (0..events).map(|_| event("k", "1")).collect(),
-        )
-    };
-    let error = fixture.store.commit(many(60, 41)).await.expect_err("101 parts");
-    assert!(matches!(&error, DocumentError::TooLarge(what) if what.contains("100 are allowed")));
-    fixture.store.commit(many(60, 40)).await.expect("100 parts");
-    let big = "x".repeat(2 * 1024 * 1024);
-    let error = fixture.store.commit(batch(vec![create("big", &big)], vec![])).await;
-    assert!(matches!(error, Err(DocumentError::TooLarge(_))));
-    let mut foreign = document("f", "{}");
-    foreign.partition_key = "other".into();
-    let mut brief = document("f", "{}");
-    brief.ttl_seconds = 0;
-    for wrong in [foreign, brief] {
-        let operations = vec![DocumentOperation::Create(wrong)];
-        let error = fixture.store.commit(batch(operations, vec![])).await;
-        assert!(matches!(error, Err(DocumentError::Store(e)) if e.kind() == ErrorKind::Permanent));
-    }
-    assert!(fixture.store.commit(batch(vec![], vec![])).await.expect("nothing").is_empty());
-}
-
-async fn a_continuation_of_another_type_or_store_is_refused(version: Version) {
-    let fixture = Fixture::new(version, 1).await;
-    let operations = (0..3).map(|id| create(&id.to_string(), "{}")).collect();
-    fixture.store.commit(batch(operations, vec![])).await.expect("commit");
-    let first = PageRequest { document_type: "contact".into(), size: 2, continuation: None };
-    let page = fixture.store.read_page(&first).await.expect("page");
-    let good = page.continuation.expect("there is more");
-    let with =
-        |continuation: String| PageRequest { continuation: Some(continuation), ..first.clone() };
-    let last = fixture.store.read_page(&with(good.clone())).await.expect("page");
-    assert_eq!((last.documents.len(), last.continuation), (1, None));
-    let other = Fixture::new(version, 1).await;
-    let wrong_type = PageRequest { document_type: "other".into(), ..with(good.clone()) };
-    for (store, request) in [
-        (&fixture.store, wrong_type),
-        (&other.store, with(good.clone())),
-        (&fixture.store, with("é".repeat(16))),
-        (&fixture.store, with(format!("f{}", &good[1..]))),
-    ] {
-        let error = store.read_page(&request).await.expect_err("not its own");
-        assert_eq!(error.kind(), ErrorKind::Permanent);
-    }
-}
-
 async fn a_document_past_its_time_is_gone_for_readers_at_once(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let client = fixture.connect().await;
@@ -253,6 +135,7 @@ async fn a_document_past_its_time_is_gone_for_readers_at_once(version: Version) 
     short.ttl_seconds = 10;
     let new = || batch(vec![DocumentOperation::Create(short.clone())], vec![]);
     let first = fixture.store.commit(new()).await.expect("create")[0].etag.clone();
+    assert_eq!(first.as_str(), "\"0000000000000001\"");
     assert!(read_document(&fixture, "1").await.is_some());
     client.batch_execute(age).await.expect("aged");
     assert_eq!(read_document(&fixture, "1").await, None);

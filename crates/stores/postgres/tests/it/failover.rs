@@ -19,6 +19,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
 use crate::connections::{open, query_text};
 use crate::pooler::append;
+use crate::support::{detach_standby, wait_for_standby};
 use crate::withheld::WITHHOLD;
 
 /// For what comes at once but for a busy machine.
@@ -27,17 +28,6 @@ const PORT: &str = "select current_setting('port')";
 
 fn address(server: &Server) -> std::net::SocketAddr {
     ([127, 0, 0, 1], server.port()).into()
-}
-
-/// Polls until the standby has all that the primary has written.
-fn wait_for_standby(primary: &Server, standby: &Server) {
-    let written = primary.psql("postgres", "select pg_current_wal_insert_lsn()").expect("psql");
-    let replayed = format!("select pg_last_wal_replay_lsn() >= '{written}'");
-    let deadline = Instant::now() + SOON;
-    while standby.psql("postgres", &replayed).expect("psql") != "t" {
-        assert!(Instant::now() < deadline, "the standby is too slow");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,17 +176,6 @@ async fn wait_for_lasting_error<T, F: Future<Output = Result<T>>>(
             Err(error) if error.kind() != ErrorKind::Transient => return error,
             Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
         }
-    }
-}
-
-fn detach_standby(standby: &Server) {
-    standby.psql("postgres", "alter system set primary_conninfo = ''").expect("psql");
-    standby.psql("postgres", "select pg_reload_conf()").expect("psql");
-    let deadline = Instant::now() + SOON;
-    let receives = "select count(*) from pg_stat_wal_receiver";
-    while standby.psql("postgres", receives).expect("psql") != "0" {
-        assert!(Instant::now() < deadline, "it still follows");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

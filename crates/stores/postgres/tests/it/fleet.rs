@@ -11,6 +11,7 @@ use postrider_core::{
 };
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::Version;
+use postrider_servers::wait::Wait;
 use postrider_settings::{Lookup, Place, Reader, Section, Settings};
 use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::kind::FeedKind;
@@ -164,13 +165,10 @@ async fn expect_new_mark(fixture: &Fixture, watch: &mut dyn ServerWatch) {
     }
     assert_eq!(watch.read_marks(&names).await.expect("marks"), before);
     database.psql("SELECT 1 AS n INTO t").expect("written");
-    for _ in 0..600 {
-        if watch.read_marks(&names).await.expect("marks") != before {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+    let wait = Wait::new("the mark changes", Duration::from_secs(30));
+    while watch.read_marks(&names).await.expect("marks") == before {
+        wait.pause_async().await.expect("in time");
     }
-    panic!("the mark did not change");
 }
 
 async fn a_write_changes_the_mark_and_nothing_stays_connected_to_the_member(version: Version) {

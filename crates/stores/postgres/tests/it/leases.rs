@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use postrider_core::*;
 use postrider_servers::postgres::Version;
+use postrider_servers::wait::Wait;
 use postrider_store_postgres::PostgresStore;
 use tokio_postgres::Client;
 
@@ -155,11 +156,10 @@ async fn a_take_over_waits_for_a_write_that_is_under_way(version: Version) {
         });
         let waiting = "SELECT count(*) >= 2 FROM pg_stat_activity
             WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+        let wait = Wait::new("the take-over waits", Duration::from_secs(20));
         while !query_value::<bool>(&watcher, waiting).await {
             assert!(!taking.is_finished(), "it was taken over during the write");
-            assert!(tokio::time::Instant::now() < deadline, "the take-over neither waits nor ends");
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            wait.pause_async().await.expect("in time");
         }
         session.batch_execute("COMMIT").await.expect("let go");
         taking.await.expect("it does not panic")

@@ -27,6 +27,7 @@ mod fleet;
 mod function_pages;
 mod hostile;
 mod hostile_names;
+#[cfg(feature = "sqlx")]
 mod inbox;
 mod later;
 mod leases;

@@ -9,7 +9,6 @@
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use postrider_servers::postgres::{Database, Version, shared};
 use postrider_store_postgres::{PostgresConfig, schema_sql};
@@ -17,6 +16,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, NoTls};
+
+use crate::support::wait_until_true;
 
 /// Where a reader stands, and where a record does.
 pub(super) type FeedPosition = (i64, i64);
@@ -163,16 +164,11 @@ impl Fixture {
 
     /// Waits until so many sessions of this database wait for a lock of that kind.
     async fn wait_for_lock_waiters(&self, kind: &str, count: i64) {
-        let sql = "SELECT count(*) FROM pg_stat_activity
-            WHERE datname = current_database() AND wait_event_type = 'Lock' AND wait_event = $1";
-        for _ in 0..2_000 {
-            let row = self.session.query_one(sql, &[&kind]).await.expect("readable");
-            if row.get::<_, i64>(0) >= count {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        panic!("no {count} sessions came to wait for a {kind} lock");
+        let sql = format!(
+            "SELECT count(*) >= {count} FROM pg_stat_activity WHERE datname = current_database()
+            AND wait_event_type = 'Lock' AND wait_event = '{kind}'"
+        );
+        wait_until_true(&self.session, &sql).await;
     }
 
     /// An insert that has chosen its segment and drawn its seq, and stands before the table.

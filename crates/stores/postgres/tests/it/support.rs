@@ -4,30 +4,12 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_servers::postgres::{Database, Version, shared};
+use postrider_servers::postgres::{Database, Server, Version, shared};
+use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::{Client, NoTls};
 
-/// Lists each of the tests, functions of a version, for both versions of the server.
-macro_rules! on_both_versions {
-    ($($(#[$mark:meta])* $name:ident)*) => {
-        mod on_15 {
-            $(#[tokio::test(flavor = "multi_thread")]
-            $(#[$mark])*
-            async fn $name() {
-                super::$name(postrider_servers::postgres::Version::V15).await;
-            })*
-        }
-        mod on_18 {
-            $(#[tokio::test(flavor = "multi_thread")]
-            #[ignore = "slow"]
-            async fn $name() {
-                super::$name(postrider_servers::postgres::Version::V18).await;
-            })*
-        }
-    };
-}
-pub(crate) use on_both_versions;
+pub(crate) use postrider_servers::on_both_versions;
 
 pub(crate) struct Fixture {
     pub(crate) database: Database,
@@ -120,15 +102,37 @@ where
     client.query_one(sql, &[]).await.expect("a row").get(0)
 }
 
+/// Polls until a query returns true. The pause is short, because some lock waits soon time out.
+pub(crate) async fn wait_until_true(client: &Client, sql: &str) {
+    let wait = Wait::new(sql, DEADLINE).every(Duration::from_millis(5));
+    while !query_value::<bool>(client, sql).await {
+        wait.pause_async().await.expect("in time");
+    }
+}
+
+/// Polls until a query in the server's database `postgres` returns this text.
+pub(crate) fn wait_for_answer(server: &Server, sql: &str, wanted: &str) {
+    let wait = Wait::new(sql, Duration::from_secs(30));
+    wait.until(|| server.psql("postgres", sql).map(|found| found == wanted)).expect(wanted);
+}
+
+/// Polls until the standby has all that the primary has written.
+pub(crate) fn wait_for_standby(primary: &Server, standby: &Server) {
+    let written = primary.psql("postgres", "select pg_current_wal_insert_lsn()").expect("psql");
+    wait_for_answer(standby, &format!("select pg_last_wal_replay_lsn() >= '{written}'"), "t");
+}
+
+pub(crate) fn detach_standby(standby: &Server) {
+    standby.psql("postgres", "alter system set primary_conninfo = ''").expect("psql");
+    standby.psql("postgres", "select pg_reload_conf()").expect("psql");
+    wait_for_answer(standby, "select count(*) from pg_stat_wal_receiver", "0");
+}
+
 /// Waits until a session waits for a lock of another one, so that a schedule goes on from there.
 pub(crate) async fn wait_for_lock_waiter(client: &Client) {
-    let waiting = "SELECT count(*) FROM pg_stat_activity
+    let waiting = "SELECT count(*) > 0 FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event_type = 'Lock'";
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    while query_value::<i64>(client, waiting).await == 0 {
-        assert!(tokio::time::Instant::now() < deadline, "nobody waits");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until_true(client, waiting).await;
 }
 
 pub(crate) fn record(entry: &Entry) -> &Record {

@@ -6,6 +6,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use crate::roles::{Role, grant};
 use crate::support::{
     create_database, on_both_versions, open_session, query_value, wait_for_lock_waiter,
+    wait_until_true,
 };
 
 on_both_versions! {
@@ -58,11 +59,9 @@ async fn an_upgraded_schema_equals_a_new_one_and_refuses_the_old_attacks(version
         client.batch_execute("SELECT postrider.outbox_tick(0)").await
     };
     let open_gate = async {
-        let waiting = "SELECT count(*) FROM pg_stat_activity
+        let waiting = "SELECT count(*) >= 2 FROM pg_stat_activity
             WHERE datname = current_database() AND wait_event_type = 'Lock'";
-        while query_value::<i64>(&watch, waiting).await < 2 {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
+        wait_until_true(&watch, waiting).await;
         gate.batch_execute("COMMIT").await.expect("commit");
     };
     // By a superuser, and for another outbox than the one that exists.

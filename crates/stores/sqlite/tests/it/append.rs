@@ -10,28 +10,6 @@ use uuid::Uuid;
 use crate::support::*;
 
 #[tokio::test]
-async fn an_event_has_the_fate_of_its_business_row() {
-    let fixture = Fixture::new(1).await;
-    let mut connection = fixture.connect();
-    connection.execute("CREATE TABLE business (id INTEGER)", []).expect("table");
-    let tx = connection.transaction().expect("begin");
-    tx.execute("INSERT INTO business VALUES (1)", []).expect("insert");
-    Outbox::default().append(&tx, &[event("a", "rolled back")]).expect("append");
-    tx.rollback().expect("rollback");
-    assert!(fixture.drain().await.is_empty());
-    let tx = connection.transaction().expect("begin");
-    tx.execute("INSERT INTO business VALUES (2)", []).expect("insert");
-    let ids = Outbox::default()
-        .append(&tx, &[event("a", "1"), event("b", "2"), event("a", "3")])
-        .expect("append");
-    assert!(fixture.drain().await.is_empty(), "nothing is seen before the commit");
-    tx.commit().expect("commit");
-    let records = fixture.drain().await;
-    assert_eq!(records.iter().map(|r| r.event.id()).collect::<Vec<_>>(), ids);
-    assert!(ids.iter().all(|id| id.as_uuid().get_version_num() == 7));
-}
-
-#[tokio::test]
 async fn every_part_of_an_event_comes_back_as_it_went_in() {
     let fixture = Fixture::new(4).await;
     let mut headers = Headers::new();

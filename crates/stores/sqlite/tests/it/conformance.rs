@@ -8,11 +8,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
-use postrider_store_sqlite::{SqliteStore, sqlite_error};
+use postrider_core::{
+    ConsumerName, EventId, Handled, InboxOptions, NewEvent, OnDuplicate, Result, Timestamp,
+};
+use postrider_store_sqlite::{SqliteInbox, SqliteStore, sqlite_error};
 use rusqlite::{OptionalExtension, Transaction, TransactionBehavior};
 
 use crate::support::Fixture;
@@ -135,6 +138,30 @@ impl StoreHarness for SqliteHarness {
     async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
         let outbox = self.0.store.outbox();
         open.run(move |tx| outbox.cancel(tx, id))
+    }
+
+    async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
+        let inbox = SqliteInbox::new(self.0.store.clone(), InboxOptions::default())?;
+        let outbox = self.0.store.outbox();
+        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
+            outbox.append(tx, &[delivery.effect])?;
+            delivery.outcome
+        });
+        handled.await
+    }
+
+    async fn note_delivery(&self, open: &mut OpenTransaction, delivery: Delivery) -> Result<bool> {
+        let outbox = self.0.store.outbox();
+        open.run(move |tx| outbox.first_time(tx, &delivery.consumer, delivery.id))
+    }
+
+    async fn prune_inbox(
+        &self,
+        options: InboxOptions,
+        consumer: &ConsumerName,
+        oldest: Option<Timestamp>,
+    ) -> Result<u64> {
+        SqliteInbox::new(self.0.store.clone(), options)?.prune(consumer, oldest, 10).await
     }
 
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {

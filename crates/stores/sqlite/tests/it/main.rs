@@ -10,7 +10,6 @@ mod errors;
 mod feed;
 #[cfg(feature = "kind")]
 mod fleet;
-mod inbox;
 mod later;
 mod load;
 mod plain_sql;

@@ -4,9 +4,10 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use postrider_core::*;
+use postrider_servers::wait::Wait;
 use postrider_store_sqlite::{Outbox, SqliteConfig, SqliteStore};
 
 use crate::support::{Fixture, LIMIT, TTL, consumer, event, p, payloads};
@@ -25,7 +26,7 @@ fn remove_logs(fixture: &Fixture) {
 
 /// Reads the feed until its payloads, or the error, contain `wanted`.
 async fn read_until(fixture: &Fixture, wanted: &str) {
-    let begun = Instant::now();
+    let wait = Wait::new("the feed shows it", Duration::from_secs(30));
     loop {
         let found = match Feed::read(&fixture.store, &p(0, 1), &Position::START, LIMIT).await {
             Ok(page) => payloads(&page).join(","),
@@ -34,8 +35,7 @@ async fn read_until(fixture: &Fixture, wanted: &str) {
         if found.contains(wanted) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "{wanted:?} is not in {found:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause_async().await.is_ok(), "{wanted:?} is not in {found:?}");
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use postrider_core::{
     DocumentBatch, DocumentError, DocumentOperation, DocumentStore, ErrorKind, NewEvent,
 };
+use postrider_servers::wait;
 use postrider_store_cosmos::CosmosStore;
 
 use super::fixture::{Fixture, create, delete, event, replace};
@@ -255,11 +256,8 @@ async fn a_commit_that_fails_at_any_step_has_one_fate() {
 
 /// The request that it is for is under way.
 async fn wait_for_fault(fixture: &Fixture) {
-    let until = tokio::time::Instant::now() + Duration::from_secs(60);
-    while !fixture.account.send_command("GET", "faults", "").expect("faults").contains("[]") {
-        assert!(tokio::time::Instant::now() < until, "the request is never made");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let read_faults = || fixture.account.send_command("GET", "faults", "").expect("faults");
+    wait::until("the request is made", async || read_faults().contains("[]")).await;
 }
 
 /// A commit whose process dies at any of its requests, before and after the service has it.
@@ -286,10 +284,7 @@ async fn a_commit_that_is_cut_off_at_any_step_has_one_fate() {
             }
             drop(store);
             if step == "batch" && carried_out {
-                let until = tokio::time::Instant::now() + Duration::from_secs(30);
-                while !is_saved(&fixture).await {
-                    assert!(tokio::time::Instant::now() < until, "it was carried out");
-                }
+                wait::until("it is carried out", async || is_saved(&fixture).await).await;
             }
             assert_saved_once(&fixture, &operations, &events, &fault).await;
         }

@@ -5,10 +5,11 @@
 //! Invariant: whatever a commit says, what is in the container is one change and its event, or
 //! neither.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use postrider_core::{DocumentBatch, DocumentError, DocumentRead, DocumentStore, ErrorKind};
 use postrider_servers::cosmos::Cosmos;
+use postrider_servers::wait::Wait;
 use postrider_store_cosmos::CosmosStore;
 
 use super::fixture::{CONTAINER, DATABASE, Fixture, config, create, event, replace};
@@ -37,19 +38,18 @@ async fn commits_go_on_in_the_region_that_takes_writes_now() {
     let fixture = Fixture { account, store };
     fixture.save(create("0"), vec![event("Created")]).await;
     fixture.account.write_region("West US").expect("it takes writes");
-    let deadline = Instant::now() + DEADLINE;
+    let wait = Wait::new("the other region takes writes", DEADLINE).every(PAUSE);
     let mut saved = 0;
-    while saved < 3 && Instant::now() < deadline {
+    while saved < 3 {
         match save(&fixture.store, "1").await {
             Ok(()) => saved += 1,
             Err(DocumentError::Store(error)) => {
                 assert_eq!(error.kind(), ErrorKind::Transient, "{error:?}");
-                tokio::time::sleep(PAUSE).await;
+                wait.pause_async().await.expect("in time");
             }
             Err(error) => panic!("nobody else writes: {error:?}"),
         }
     }
-    assert_eq!(saved, 3, "the other region takes writes");
     fixture.account.take_region_offline("East US").expect("it goes");
     save(&fixture.store, "2").await.expect("saved without it");
     assert_eq!(fixture.read_numbers().await, [1, 2, 3, 4, 5]);
@@ -69,12 +69,11 @@ async fn commits_go_on_when_the_region_that_took_writes_is_gone() {
     let fixture = Fixture { account, store };
     fixture.save(create("0"), vec![event("Created")]).await;
     fixture.account.take_region_offline("East US").expect("it goes");
-    let deadline = Instant::now() + DEADLINE;
+    let wait = Wait::new("the other region is asked", DEADLINE).every(PAUSE);
     while let Err(error) = save(&fixture.store, "1").await {
         let DocumentError::Store(error) = error else { panic!("nobody else writes: {error:?}") };
         assert_eq!(error.kind(), ErrorKind::Transient, "{error:?}");
-        assert!(Instant::now() < deadline, "the other region is never asked");
-        tokio::time::sleep(PAUSE).await;
+        wait.pause_async().await.expect("in time");
     }
     assert_eq!(fixture.read_numbers().await, [1, 2]);
 }

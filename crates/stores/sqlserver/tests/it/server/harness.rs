@@ -4,12 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use postrider_conformance::store::inbox::{Delivery, HandlerError};
 use postrider_conformance::store::{
     PositionTime, PruneUnit, StoreFeatures, StoreHarness, Support, WriterConcurrency,
 };
-use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
+use postrider_core::{
+    ConsumerName, EventId, Handled, InboxOptions, NewEvent, OnDuplicate, Result, Timestamp,
+};
 use postrider_store_sqlserver::{
-    SqlServerClient, SqlServerConfig, SqlServerStore, sqlserver_error,
+    SqlServerClient, SqlServerConfig, SqlServerInbox, SqlServerStore, sqlserver_error,
 };
 use uuid::Uuid;
 
@@ -139,6 +142,31 @@ impl StoreHarness for SqlServerHarness {
 
     async fn cancel(&self, open: &mut OpenTransaction, id: EventId) -> Result<bool> {
         self.store.outbox().cancel(&mut open.0, id).await
+    }
+
+    async fn handle_delivery(&self, delivery: Delivery) -> Result<Handled<u64>, HandlerError> {
+        let inbox = SqlServerInbox::new(self.store.clone(), InboxOptions::default())?;
+        let outbox = self.store.outbox();
+        let handled = inbox.handle(&delivery.consumer, delivery.id, move |tx| {
+            Box::pin(async move {
+                outbox.append(tx, &[delivery.effect]).await?;
+                delivery.outcome
+            })
+        });
+        handled.await
+    }
+
+    async fn note_delivery(&self, open: &mut OpenTransaction, delivery: Delivery) -> Result<bool> {
+        self.store.outbox().first_time(&mut open.0, &delivery.consumer, delivery.id).await
+    }
+
+    async fn prune_inbox(
+        &self,
+        options: InboxOptions,
+        consumer: &ConsumerName,
+        oldest: Option<Timestamp>,
+    ) -> Result<u64> {
+        SqlServerInbox::new(self.store.clone(), options)?.prune(consumer, oldest, 10).await
     }
 
     async fn write_row(&self, open: &mut OpenTransaction, id: &str, value: &str) {

@@ -1,12 +1,9 @@
 //! A gate in a procedure: sessions that ask for it wait there, so that a test decides who goes
 //! first. By application locks, which every server has; no test sleeps and hopes.
 
-use std::time::{Duration, Instant};
+use postrider_servers::wait::{DEADLINE, Wait};
 
 use super::fixture::Session;
-
-/// How long a session may take to come to the gate.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Statements that let a session wait at the gate, if it called [`wait_at_gate`].
 pub(crate) const GATE: &str = "
@@ -45,19 +42,18 @@ pub(crate) async fn open(session: &mut Session) {
 
 /// Returns once a session waits at the gate.
 pub(crate) async fn wait_for_arrival(session: &mut Session) {
-    let ends = Instant::now() + PATIENCE;
     let ask = "declare @granted int;
         exec @granted = sp_getapplock @Resource = N'[changefeed]/reached',
             @LockMode = 'Exclusive', @LockOwner = 'Session', @LockTimeout = 50;
         if @granted >= 0
             exec sp_releaseapplock @Resource = N'[changefeed]/reached', @LockOwner = 'Session';
         select @granted as granted;";
+    let wait = Wait::new("a session comes to the gate", DEADLINE);
     loop {
         let granted = session.run(ask).await.iter().flatten().last().and_then(|row| row.get(0));
         if granted.is_some_and(|granted: i32| granted < 0) {
             return;
         }
-        assert!(Instant::now() < ends, "nobody came to the gate");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("in time");
     }
 }

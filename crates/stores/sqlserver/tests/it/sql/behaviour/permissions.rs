@@ -1,8 +1,7 @@
 //! Scenario 15: a writer cannot read the feed or touch the state; a reader cannot write the feed
 //! directly, and moves it by the procedure alone.
 
-use std::time::{Duration, Instant};
-
+use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_store_sqlserver::SCHEMA_VERSION;
 
 use super::fixture::{START, Session, run, run_with_feed};
@@ -14,10 +13,9 @@ const PASSWORD: &str = "a-Long_enough1Password";
 /// Drops a user and its login, once the server has noticed that its connections are closed.
 async fn drop_login(session: &mut Session, user: &str) {
     session.run(&format!("drop user [{user}]")).await;
-    let ends = Instant::now() + Duration::from_secs(60);
+    let wait = Wait::new("the login is unused", DEADLINE);
     while let Err(refusal) = session.try_run(&format!("drop login [{user}]")).await {
-        assert!(Instant::now() < ends, "{refusal:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(wait.pause_async().await.is_ok(), "{refusal:?}");
     }
 }
 

@@ -2,14 +2,12 @@
 //! that go in where a scan has been, one id by two transactions, a snapshot from before a raise.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+
+use postrider_servers::wait::{DEADLINE, Wait};
 
 use super::fixture::{Fixture, START, Session, run, run_with_feed};
 use super::scenarios::check;
 use crate::sql::text::FILES;
-
-/// How long a session may take until it waits for another.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The number by which a server calls the session.
 async fn read_spid(session: &mut Session) -> i64 {
@@ -23,14 +21,13 @@ async fn wait_until_blocked(fixture: &Arc<Fixture>, spid: i64) {
         return;
     }
     let mut session = fixture.open_session().await;
-    let ends = Instant::now() + PATIENCE;
     let blocked = format!(
         "select count(*) from sys.dm_exec_requests
          where session_id = {spid} and blocking_session_id <> 0"
     );
+    let wait = Wait::new("the session waits for a lock", DEADLINE);
     while session.query_number(&blocked).await == 0 {
-        assert!(Instant::now() < ends, "the session waits for nobody");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause_async().await.expect("in time");
     }
 }
 
