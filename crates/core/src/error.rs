@@ -63,12 +63,14 @@ pub struct Error {
     context: Cow<'static, str>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     evidence: Option<Arc<Evidence>>,
+    is_over_quota: bool,
 }
 
 impl Error {
     /// Creates an error without a cause. `context` says what failed, why, and what to do.
     pub fn new(kind: ErrorKind, context: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, code: None, context: context.into(), source: None, evidence: None }
+        let context = context.into();
+        Self { kind, code: None, context, source: None, evidence: None, is_over_quota: false }
     }
 
     /// Adds the cause.
@@ -105,6 +107,21 @@ impl Error {
     /// Returns the evidence of this error, or else of the nearest cause that has some.
     pub fn evidence(&self) -> Option<&Evidence> {
         self.layers().find_map(|layer| layer.evidence.as_deref())
+    }
+
+    /// Says whether a `Throttled` error is about a quota that all of the sink's events share, and
+    /// so not about this event or its destination.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn over_quota(mut self, is_over_quota: bool) -> Self {
+        self.is_over_quota = is_over_quota && matches!(self.kind, ErrorKind::Throttled { .. });
+        self
+    }
+
+    /// Returns whether the sink as a whole sends faster than its receiver allows.
+    #[doc(hidden)]
+    pub fn is_over_quota(&self) -> bool {
+        self.is_over_quota
     }
 
     /// Returns its code and evidence as an attempt that failed at this time.

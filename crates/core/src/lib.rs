@@ -79,6 +79,8 @@ pub use retention::{Pruned, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
 pub use schema::SchemaOnOpen;
 pub use secret::Secret;
+#[doc(hidden)]
+pub use sink::CallState;
 pub use sink::{Capabilities, Chain, Outcome, Publish, Sink, by_key};
 pub use source::{ReadOutcome, Reader, Recall, Source, StartFrom, Successor};
 pub use timestamp::Timestamp;

@@ -5,7 +5,10 @@
 //! Invariant: a sink returns `Confirmed` only after the broker has acknowledged that the event is
 //! durable.
 
+use std::any::Any;
 use std::collections::HashMap;
+use std::panic::RefUnwindSafe;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -51,6 +54,17 @@ pub struct Capabilities {
 /// The default of [`Publish::sending_time`].
 const SENDING_TIME: Duration = Duration::from_secs(10);
 
+/// What a sink keeps between its calls for one partition.
+///
+/// The relay drops it as soon as it stops delivering the partition, for whatever reason. So a sink
+/// may leave events with its client library here, if dropping them keeps the library from sending.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct CallState(OnceLock<Box<dyn Any + Send + Sync>>);
+
+// `Publish` was released as unwind safe, and the value is set only once.
+impl RefUnwindSafe for CallState {}
+
 /// The events of one call to [`Sink::publish`]. Events of one key are in feed order; different keys
 /// are in any order.
 #[derive(Debug, Clone, Copy)]
@@ -58,12 +72,27 @@ pub struct Publish<'a> {
     partition: &'a PartitionId,
     records: &'a [Record],
     sending_time: Duration,
+    state: Option<&'a CallState>,
 }
 
 impl<'a> Publish<'a> {
     /// Creates a call for `records` of `partition`.
     pub fn new(partition: &'a PartitionId, records: &'a [Record]) -> Self {
-        Self { partition, records, sending_time: SENDING_TIME }
+        Self { partition, records, sending_time: SENDING_TIME, state: None }
+    }
+
+    /// Lets the sink keep something until the partition's next call.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_state(mut self, state: &'a CallState) -> Self {
+        self.state = Some(state);
+        self
+    }
+
+    /// Returns what the sink keeps for this partition, or `None` if the caller keeps nothing.
+    #[doc(hidden)]
+    pub fn state<T: Any + Default + Send + Sync>(&self) -> Option<&'a T> {
+        self.state?.0.get_or_init(|| Box::<T>::default()).downcast_ref()
     }
 
     /// Sets the [`sending_time`](Self::sending_time).

@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt};
 use postrider_core::{
-    Attempt, Clock, ConsumerName, DeadLetters, Entry, Error, EventFilter, EventId, Feed, Jitter,
-    Key, Leases, Outcome, PartitionId, Position, Publish, Reaction, Record, Result, RetryPolicy,
-    Sink, StartFrom, Successor, Timestamp, react,
+    Attempt, CallState, Clock, ConsumerName, DeadLetters, Entry, Error, EventFilter, EventId, Feed,
+    Jitter, Key, Leases, Outcome, PartitionId, Position, Publish, Reaction, Record, Result,
+    RetryPolicy, Sink, StartFrom, Successor, Timestamp, react,
 };
 
 use crate::lanes::{CallKind, Chains, Lanes, NewItem, Origin};
@@ -339,9 +339,10 @@ impl Replay {
         }
         // Consecutive rounds in which some event failed.
         let mut failed_rounds = 0u32;
+        let state = CallState::default();
         while lanes.has_ready_where(|_| true) {
             let mut waits = Vec::new();
-            for (chains, outcomes) in self.send_round(sink, partition, &mut lanes).await? {
+            for (chains, outcomes) in self.send_round(sink, partition, &state, &mut lanes).await? {
                 waits.extend(self.settle(&mut lanes, chains, outcomes, details));
             }
             if self.limit.is_some() {
@@ -377,6 +378,7 @@ impl Replay {
         &self,
         sink: &dyn Sink,
         partition: &PartitionId,
+        state: &CallState,
         lanes: &mut Lanes,
     ) -> Result<Vec<(Chains, Vec<Outcome>)>> {
         let mut calls = FuturesOrdered::new();
@@ -403,7 +405,7 @@ impl Replay {
             let mut records = Vec::new();
             let chains = lanes.take(kind, &limits, &mut records, |_| true);
             calls.push_back(async move {
-                (chains, sink.publish(Publish::new(partition, &records)).await)
+                (chains, sink.publish(Publish::new(partition, &records).with_state(state)).await)
             });
         }
         done.extend(calls.collect::<Vec<_>>().await);

@@ -15,6 +15,7 @@ use crate::limiter::RateLimiter;
 use crate::metrics::Labels;
 use crate::options::SinkOptions;
 use crate::outage::SharedOutage;
+use crate::quota::Quota;
 use crate::reserve::MemoryReserve;
 use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
@@ -32,6 +33,7 @@ pub(crate) struct SinkEntry {
     pub(crate) sink: Arc<dyn Sink>,
     pub(crate) reserve: MemoryReserve,
     pub(crate) outage: SharedOutage,
+    pub(crate) quota: Quota,
     /// Each pipeline holds a receiver.
     pub(crate) users: watch::Sender<()>,
 }
@@ -42,7 +44,8 @@ impl SinkEntry {
         let outage = SharedOutage::default();
         let users = watch::Sender::new(());
         let limiter = rules.rate.map(|rate| Arc::new(RateLimiter::new(rate, options.name.clone())));
-        Arc::new(Self { options, rules, limiter, sink, reserve, outage, users })
+        let quota = Quota::default();
+        Arc::new(Self { options, rules, limiter, sink, reserve, outage, quota, users })
     }
 
     async fn close(&self) {

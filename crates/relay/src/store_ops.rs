@@ -16,9 +16,11 @@ use postrider_core::{
     DeadLetterState, Error, ErrorKind, Evidence, FailedAttempt, HeldLease, Key, NewDeadLetter,
     Position, RelayStore, Result, Retry, Successor, Tally,
 };
+use tokio::sync::Mutex;
 
 use crate::failpoint::failpoint;
 use crate::pace::CheckpointPace;
+use crate::repeats::Repeats;
 use crate::rollback::RollbackWatch;
 use crate::status::PipelineStatus;
 use crate::window::{self, Seq};
@@ -29,7 +31,7 @@ pub(crate) const STORE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_secs(1))
         .max_requested(Duration::from_secs(4));
 /// The most dead letters in one write.
-const MAX_LETTERS: usize = 1_000;
+pub(crate) const MAX_LETTERS: usize = 1_000;
 /// While more bytes of attempts wait to be written, the sink gets no call that could add to them.
 const MAX_LOG_BYTES: usize = 256 * 1024;
 /// An attempt without its answer, roughly.
@@ -90,18 +92,26 @@ pub(crate) struct StoreWriter {
     pub(crate) status: Arc<PipelineStatus>,
 }
 
+/// What a pipeline's writes remember of the earlier ones.
+struct WriteMemory {
+    watch: RollbackWatch,
+    repeats: Mutex<Repeats>,
+}
+
 impl StoreWriter {
-    async fn write_once(&self, op: &StoreOp, watch: &RollbackWatch) -> Result<()> {
+    async fn write_once(&self, op: &StoreOp, memory: &WriteMemory) -> Result<()> {
+        let WriteMemory { watch, repeats } = memory;
         let lease = &self.lease;
         let consumer = &self.consumer;
         let check = || watch.check(&*self.store.checkpoints, consumer, lease.partition());
         match op {
             StoreOp::Park { letters, logs, .. } => {
                 failpoint!("relay::before_park");
-                self.store.dead_letters.park_with_logs(lease, consumer, letters, logs).await?;
+                let store = &self.store.dead_letters;
+                let added = store.park_with_logs(lease, consumer, letters, logs).await?;
                 failpoint!("relay::after_park");
                 watch.record_parking();
-                Ok(())
+                repeats.lock().await.record(self, letters, added).await
             }
             StoreOp::Resolve { ids } => {
                 failpoint!("relay::before_resolve");
@@ -145,13 +155,13 @@ impl StoreWriter {
     }
 
     /// Repeats a write until it is done or can't be.
-    async fn write(self, op: StoreOp, watch: Arc<RollbackWatch>) -> (StoreOp, Result<()>) {
+    async fn write(self, op: StoreOp, memory: Arc<WriteMemory>) -> (StoreOp, Result<()>) {
         let note = |error: &Error| {
             self.status.record_write_failure(self.clock.elapsed(), error.to_notice());
             Ok(())
         };
         let mut retry = self.retry("writing to the database", STORE_BACKOFF);
-        let write = || self.write_once(&op, &watch).map_err(allow_retry);
+        let write = || self.write_once(&op, &memory).map_err(allow_retry);
         let result = retry.run(&*self.clock, write, note).await;
         self.status.clear_write_failure();
         (op, result)
@@ -182,7 +192,7 @@ type PendingWrite = Pin<Box<dyn Future<Output = (StoreOp, Result<()>)> + Send>>;
 
 pub(crate) struct StoreOps {
     writer: StoreWriter,
-    watch: Arc<RollbackWatch>,
+    memory: Arc<WriteMemory>,
     queue: VecDeque<StoreOp>,
     writing: Option<PendingWrite>,
     /// When the write under way began.
@@ -221,10 +231,12 @@ fn covered_records(op: &StoreOp) -> u64 {
 }
 
 impl StoreOps {
-    pub(crate) fn new(writer: StoreWriter) -> Self {
+    /// `blocking` is the stored count of dead letters that block keys.
+    pub(crate) fn new(writer: StoreWriter, blocking: u64) -> Self {
+        let repeats = Mutex::new(Repeats::new(blocking));
         Self {
             writer,
-            watch: Arc::default(),
+            memory: Arc::new(WriteMemory { watch: RollbackWatch::default(), repeats }),
             queue: VecDeque::new(),
             writing: None,
             began: Duration::ZERO,
@@ -272,7 +284,7 @@ impl StoreOps {
     pub(crate) async fn wait_for_write(&mut self) -> (StoreOp, Result<()>) {
         if self.writing.is_none() {
             let Some(op) = self.queue.pop_front() else { return std::future::pending().await };
-            self.writing = Some(Box::pin(self.writer.clone().write(op, Arc::clone(&self.watch))));
+            self.writing = Some(Box::pin(self.writer.clone().write(op, Arc::clone(&self.memory))));
             self.began = self.writer.clock.elapsed();
         }
         let writing = self.writing.as_mut().expect("set above");

@@ -94,6 +94,7 @@ impl RelayWork {
             budget: Budget::claim(share, self.options.shared.clone()),
             reserve,
             outage: entry.outage.clone(),
+            quota: entry.quota.clone(),
             drain_timeout: self.options.drain_timeout,
             checkpoint_every: self.options.checkpoint_every,
             status,

@@ -235,7 +235,7 @@ mod tests {
         let (a, _) = lanes.take(CallKind::First, &one, &mut Vec::new(), |_| true).taken[0];
         lanes.attempts_mut(a).all = 1;
         lanes.make_wait(a);
-        assert_eq!(lanes.count_waiting(), 1);
+        assert_eq!(lanes.count_failing(), 1);
         lanes.make_ready(a);
         let taken = |lanes: &mut Lanes, kind| {
             lanes

@@ -71,8 +71,8 @@ impl Lanes {
         self.lanes.get(lane.0).is_some_and(|lane| lane.state == LaneState::Waiting)
     }
 
-    /// Counts the lanes that wait for another attempt.
-    pub(crate) fn count_waiting(&self) -> usize {
-        self.lanes.iter().filter(|(_, lane)| lane.state == LaneState::Waiting).count()
+    /// Counts the lanes whose head has failed.
+    pub(crate) fn count_failing(&self) -> usize {
+        self.lanes.iter().filter(|(_, lane)| lane.tries.all > 0).count()
     }
 }

@@ -26,6 +26,10 @@ pub(super) struct CallScheduler {
     pub(super) began_at: Duration,
     /// When a retry last succeeded, or the circuit last closed.
     pub(super) retried_at: Duration,
+    /// This partition's next turn while the sink is slowed down for a quota.
+    pub(super) turn: Option<Duration>,
+    /// When to ask for that turn again, if lanes wait for it.
+    pub(super) ask_at: Option<Duration>,
 }
 
 impl CallScheduler {
@@ -33,6 +37,7 @@ impl CallScheduler {
         self.again += usize::from(kind == CallKind::Again);
         self.last = kind;
         self.began_at = now;
+        self.turn = None;
     }
 
     /// Sets which kind of call goes next.

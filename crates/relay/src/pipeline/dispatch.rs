@@ -23,6 +23,7 @@ const SENDING_SHARE: u32 = 3;
 impl Pipeline {
     /// Starts as many calls as the sink, the circuit and the phase allow.
     pub(super) fn dispatch(&mut self, now: Duration) {
+        self.calls.ask_at = None;
         if self.phase.is_finishing() {
             // What is left belongs to the successors, whose relays may be running already.
             return;
@@ -30,7 +31,8 @@ impl Pipeline {
         while let Some(lane) = self.lanes.take_unsendable() {
             if !self.withhold_head(lane) {
                 let error = self.unsendable_error(lane);
-                self.handle_failure(lane, error, None);
+                let jitter = self.jitter();
+                self.handle_failure(lane, error, None, jitter);
             }
         }
         if self.phase.is_halting() {
@@ -56,7 +58,11 @@ impl Pipeline {
         if !self.calls.can_start(kind, most, now) || (untried_only && kind == CallKind::Again) {
             return false;
         }
-        self.start_call(kind, now)
+        if !self.lanes.has_ready(kind) {
+            return false;
+        }
+        self.calls.ask_at = self.context.quota.wait_for_turn(&mut self.calls.turn, now);
+        self.calls.ask_at.is_none() && self.start_call(kind, now)
     }
 
     /// Starts a call without asking the circuit. Returns false if no lane may go.
@@ -77,6 +83,7 @@ impl Pipeline {
         let timeout = self.context.options.publish_timeout;
         let clock = Arc::clone(&self.context.writer.clock);
         let histograms = self.histograms.clone();
+        let state = Arc::clone(&self.sink_state);
         let successes = self.outage.circuit.successes();
         let call = async move {
             let timeout_after = async {
@@ -84,6 +91,7 @@ impl Pipeline {
                 timeout
             };
             let publish = Publish::new(&partition, &records).within(timeout / SENDING_SHARE);
+            let publish = publish.with_state(&state);
             let began = clock.elapsed();
             let outcomes = publish_within(&*sink, publish, timeout_after).await;
             let took = clock.elapsed().saturating_sub(began);
@@ -130,7 +138,7 @@ impl Pipeline {
             let at = circuit.max(pace);
             (at > now && self.lanes.has_ready(kind)).then_some(at)
         };
-        at(CallKind::First).into_iter().chain(at(CallKind::Again)).min()
+        [at(CallKind::First), at(CallKind::Again), self.calls.ask_at].into_iter().flatten().min()
     }
 }
 

@@ -30,8 +30,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{
-    Backoff, Batch, Capabilities, DeadLetter, Error, ErrorKind, EventFilter, Jitter, Key, Outcome,
-    PartitionId, ReadOutcome, Result, Retry, Sink, Source, StartFrom,
+    Backoff, Batch, CallState, Capabilities, DeadLetter, Error, ErrorKind, EventFilter, Jitter,
+    Key, Outcome, PartitionId, ReadOutcome, Result, Retry, Sink, Source, StartFrom,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -47,6 +47,7 @@ use crate::log_limit::LogLimit;
 use crate::metrics::{CallHistograms, Labels};
 use crate::options::SinkOptions;
 use crate::outage::SharedOutage;
+use crate::quota::Quota;
 use crate::reading::{self, LargeEventGuard, Page, ReaderHandle, ReaderTask};
 use crate::reserve::MemoryReserve;
 use crate::shared::Budget;
@@ -85,6 +86,7 @@ pub(crate) struct PipelineContext {
     pub(crate) budget: Budget,
     pub(crate) reserve: MemoryReserve,
     pub(crate) outage: SharedOutage,
+    pub(crate) quota: Quota,
     pub(crate) drain_timeout: Duration,
     pub(crate) checkpoint_every: Duration,
     pub(crate) status: Arc<PipelineStatus>,
@@ -141,6 +143,7 @@ struct Pipeline {
     is_probe_delayed: bool,
     histograms: CallHistograms,
     publishes: JoinSet<CallResult>,
+    sink_state: Arc<CallState>,
 
     // Events that fail.
     outage: OutageState,
@@ -222,10 +225,11 @@ impl Pipeline {
             withheld: ControlFilter::default(),
             window: Window::default(),
             outage: OutageState::new(context.outage.clone()),
-            ops: StoreOps::new(context.writer.clone()),
+            ops: StoreOps::new(context.writer.clone(), blocking),
             reading: Some(reading),
             recalled,
             publishes: JoinSet::new(),
+            sink_state: Arc::default(),
             calls: CallScheduler::default(),
             histograms: CallHistograms::register(&context.labels, &context.writer.consumer),
             retries: BinaryHeap::new(),

@@ -105,7 +105,8 @@ impl OutageState {
     ) -> bool {
         let in_flight = limits.max_in_flight.saturating_mul(limits.max_batch_records);
         let confirmed = self.circuit.successes() - tries.successes_at_send;
-        tries.blame >= least || confirmed > in_flight.min(MAX_ONSET_RECORDS) as u64
+        let is_overtaken = confirmed > in_flight.min(MAX_ONSET_RECORDS) as u64;
+        (tries.blame >= least || is_overtaken) && !tries.is_excused()
     }
 }
 

@@ -44,7 +44,7 @@ impl Pipeline {
         }
         let stuck = self.lanes.take_retries(|item, tries| {
             let is_stuck = tries.all > 1 && now >= tries.retry_at + STUCK_AFTER;
-            wanted(item) && is_stuck && tries.blame >= least
+            wanted(item) && is_stuck && tries.blame >= least && !tries.is_excused()
         });
         for lane in stuck {
             self.set_aside(lane);

@@ -40,8 +40,10 @@ impl Pipeline {
         let mut outcomes = outcomes.into_iter();
         let mut failures: Vec<(LaneId, Error)> = Vec::new();
         let mut confirmed = 0u64;
+        let mut recovered = 0;
         for (lane, taken) in chains.taken {
             let before = confirmed;
+            let was_over_quota = self.lanes.attempts(lane).is_over_quota;
             if let Some(error) = self.settle_chain(lane, taken, &mut outcomes, &mut confirmed) {
                 let tries = self.lanes.attempts_mut(lane);
                 if tries.all == 0 {
@@ -49,6 +51,7 @@ impl Pipeline {
                 }
                 failures.push((lane, error));
             }
+            recovered += u32::from(was_over_quota && confirmed > before);
         }
         self.calls.record_end(kind, confirmed, failures.len(), now);
         if let Some(permits) = &self.permits
@@ -60,6 +63,7 @@ impl Pipeline {
         let began = (confirmed == 0).then_some(self.outage.circuit.successes());
         if confirmed > 0 {
             self.outage.shared.record_success(now);
+            self.context.quota.record_accepted(recovered, now);
             if self.outage.circuit.is_open() {
                 // The outage is over, so lanes need not wait for the end of a long backoff.
                 self.lanes.make_waiting_ready(|tries| !tries.asked);
@@ -78,10 +82,15 @@ impl Pipeline {
             status.record_progress(now);
             status.set_state(SinkState::Flowing);
         }
+        // Throttled events of one call wait equally long, so that they stay one batch.
+        let mut shared = None;
         for (lane, error) in failures {
+            let own = self.jitter();
+            let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
+            let jitter = if is_throttled { *shared.get_or_insert(own) } else { own };
             self.context.status.failures.fetch_add(1, Ordering::Relaxed);
             count_failures(&self.context.labels, &self.context.writer.consumer, error.kind(), 1);
-            self.handle_failure(lane, error, began);
+            self.handle_failure(lane, error, began, jitter);
         }
     }
 
@@ -150,9 +159,14 @@ impl Pipeline {
 
     /// Retries, parks or halts after a failure of a lane's head. `began` is the sink's count of
     /// successes, if no event of the call succeeded.
-    pub(super) fn handle_failure(&mut self, lane: LaneId, error: Error, began: Option<u64>) {
+    pub(super) fn handle_failure(
+        &mut self,
+        lane: LaneId,
+        error: Error,
+        began: Option<u64>,
+        jitter: Jitter,
+    ) {
         let now = self.context.writer.clock.elapsed();
-        let jitter = self.jitter();
         let policy = self.context.options.retry.clone();
         self.update_circuit(lane, &error, began, jitter, now);
         self.report_failure(lane, &error, now);
@@ -163,6 +177,7 @@ impl Pipeline {
         let successes = self.outage.circuit.successes();
         let tries = self.lanes.attempts_mut(lane);
         tries.asked = matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
+        tries.is_over_quota = error.is_over_quota();
         tries.reason = error.chain();
         tries.code = error.code();
         tries.failed_at = now;
@@ -224,6 +239,13 @@ impl Pipeline {
         jitter: Jitter,
         now: Duration,
     ) {
+        // While calls are spaced out for a quota, some refusals are expected and show no outage.
+        let names_no_wait = error.kind() == ErrorKind::Throttled { retry_after: None };
+        let is_paced =
+            error.is_over_quota() && names_no_wait && self.context.quota.record_refusal(now);
+        if is_paced && !self.outage.circuit.is_open() {
+            return;
+        }
         let key = self.lanes.key(lane).clone();
         let was_letter = self.lanes.head(lane).earlier_attempts > 0;
         let tries = self.lanes.attempts_mut(lane);
@@ -305,7 +327,7 @@ impl Pipeline {
             position = %self.lanes.head(lane).entry.position(), attempt, error = %error.chain(),
             code = error.code_id(),
             event_id = self.lanes.head(lane).entry.event().map(|event| event.id().to_string()),
-            keys_waiting = self.lanes.count_waiting() + 1,
+            keys_waiting = self.lanes.count_failing(),
             trace_id = find_trace_id(&self.lanes.head(lane).entry),
             "event delivery failed; later events of this key wait while it is retried"
         );

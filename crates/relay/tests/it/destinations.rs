@@ -5,13 +5,15 @@
 //! Invariant: times are those of a virtual clock, so that they are exact.
 
 use std::io::Write;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use postrider_conformance::samples::{event, key, number};
 use postrider_core::{Capabilities, Chain, ErrorKind, Outcome, Publish, Sink};
 use postrider_relay::{Relay, SinkState};
 use postrider_sink_memory::{Delivery, Fault, MemorySink};
+use tracing::Dispatch;
+use tracing::subscriber::NoSubscriber;
 
 use crate::fixture::{Fixture, RunningRelay, start};
 
@@ -26,6 +28,9 @@ pub(crate) struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
     pub(crate) fn capture(&self) -> tracing::subscriber::DefaultGuard {
+        // With only one subscriber, `tracing` lets a thread that has none switch a log line off.
+        static SECOND: OnceLock<Dispatch> = OnceLock::new();
+        SECOND.get_or_init(|| Dispatch::new(NoSubscriber::new()));
         let log = self.clone();
         let writer = move || log.clone();
         tracing::subscriber::set_default(

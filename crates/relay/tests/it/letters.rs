@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use postrider_conformance::samples::{event, key, sized_event};
+use postrider_conformance::samples::{event, key, number, sized_event};
 use postrider_core::{
     Capabilities, Chain, DeadLetterFilter, DeadLetters, Error, ErrorKind, NewEvent, Outcome,
     Publish, Record, Sink,
@@ -344,4 +344,33 @@ async fn a_failing_key_below_them_holds_up_no_released_letters() {
     relay.stop().await;
     assert_eq!(fixture.first_arrivals("k0"), [0, 2]);
     assert_eq!(fixture.count_duplicates(), 0);
+}
+
+/// The crash comes after an event is parked, and before the checkpoint covers the earlier ones.
+#[tokio::test(start_paused = true)]
+async fn events_that_are_read_again_do_not_follow_a_later_dead_letter_of_their_key() {
+    let fixture = Fixture::new(1);
+    // This key holds the checkpoint through both crashes.
+    fixture.sink.fail_key(key("slow"), TROUBLE);
+    fixture.append(&[event("slow", 0), event("k", 1), event("k", 2)]);
+    let relay = fixture.start_relay("a");
+    fixture.wait_for_delivered(2).await;
+    fixture.sink.fail_key(key("k"), REFUSED);
+    fixture.append(&[event("k", 3), event("k", 4)]);
+    fixture.wait_for_letters(2).await;
+    relay.kill().await;
+    let relay = fixture.start_relay("b");
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    relay.kill().await;
+    fixture.sink.heal_key(&key("slow"));
+    fixture.sink.heal_key(&key("k"));
+    fixture.append(&[event("k", 5)]);
+    let relay = fixture.start_relay("c");
+    fixture.wait_for_delivered(3).await;
+    fixture.store.requeue(&filter_by_key("k")).await.expect("requeued");
+    fixture.wait_for_letters(0).await;
+    let deliveries = fixture.sink.deliveries();
+    let own = deliveries.iter().filter(|one| one.event.key().as_str() == "k");
+    assert_eq!(Vec::from_iter(own.map(|one| number(&one.event))), [1, 2, 3, 4, 5]);
+    relay.stop().await;
 }

@@ -17,6 +17,7 @@ mod large;
 mod letters;
 mod outages;
 mod placement;
+mod quotas;
 mod readiness;
 mod replaying;
 mod restores;

@@ -183,7 +183,9 @@ impl AwsSink {
     }
 
     fn convert(&self, failure: Failure, to: &str) -> Error {
-        failure.into_error(self.target.service, to, self.unroutable)
+        // Each queue and topic has its own quota.
+        let is_shared = failure.cause() == Cause::Throttling && !self.target.is_varying();
+        failure.into_error(self.target.service, to, self.unroutable).over_quota(is_shared)
     }
 }
 

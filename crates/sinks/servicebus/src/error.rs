@@ -108,6 +108,7 @@ impl Failure {
     pub(crate) fn to_error(&self) -> Error {
         let error =
             Error::new(self.kind, format!("servicebus: {}", self.text)).with_code(self.code);
+        let error = error.over_quota(self.code == Some(codes::SERVICEBUS_THROTTLED));
         let error = self.evidence.as_deref().cloned().into_iter().fold(error, Error::with_evidence);
         match self.rejection.clone() {
             Some(cause) => error.with_source(cause),

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use http::StatusCode;
 use postrider_core::limits::BUDGET_BYTES;
 use postrider_core::{
     Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Secret, Sink,
@@ -150,6 +151,10 @@ impl Webhook {
         } else {
             let error =
                 status_error(status, response.headers(), self.clock.now(), self.standard_backoff);
+            // Each URL may have its own limit.
+            let is_shared =
+                status == StatusCode::TOO_MANY_REQUESTS && endpoint.target.is_constant();
+            let error = error.over_quota(is_shared);
             // With the signature, a reader of the evidence could repeat the request.
             let mut credentials = endpoint.credentials.clone();
             credentials.add_header(&signatures);

@@ -58,6 +58,10 @@ impl Target {
         Ok(target)
     }
 
+    pub(crate) fn is_constant(&self) -> bool {
+        self.constant.is_some()
+    }
+
     /// Checks a literal IP address. Host names are checked each time they are resolved.
     fn check_address(&self) -> Result<()> {
         match self.address() {

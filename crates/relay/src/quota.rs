@@ -1,0 +1,112 @@
+//! Spaces a sink's calls out while its receiver refuses them for a quota.
+//!
+//! Invariant: a refusal slows the sink down only if refused events get through later. So events
+//! that are always refused slow down no others.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Calls are counted for this long. Most quotas are stated per second.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The limit is this much above the accepted rate, so that the sink notices a larger quota.
+const HEADROOM: f64 = 1.1;
+/// The same in calls a second, for a small quota.
+const MIN_HEADROOM: f64 = 2.0;
+/// So many refused events must get through in a period before the sink is slowed down.
+const MIN_RECOVERED: u32 = 3;
+/// After a period without a refusal, the sink gets this much faster.
+const SPEED_UP: f64 = 1.5;
+/// After more such periods in a row, it has no limit.
+const MAX_QUIET_PERIODS: u32 = 2;
+/// A call may make up for this much lost time, because timers fire late.
+const TIMER_SLACK: Duration = Duration::from_millis(10);
+
+/// One sink's pace in all partitions of this process. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Quota(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    period: Period,
+    /// The calls a second that the receiver accepts, while the sink is slowed down.
+    accepted: Option<f64>,
+    next_call_at: Duration,
+    quiet_periods: u32,
+}
+
+#[derive(Debug, Default)]
+struct Period {
+    began_at: Duration,
+    accepted_calls: u32,
+    has_refusal: bool,
+    /// Events that were confirmed after a refusal.
+    recovered: u32,
+}
+
+impl State {
+    /// Sets the pace that the period calls for, and begins the next one.
+    fn end_period(&mut self, now: Duration) {
+        let last =
+            std::mem::replace(&mut self.period, Period { began_at: now, ..Period::default() });
+        let length = now - last.began_at;
+        let rate = f64::from(last.accepted_calls) / length.as_secs_f64();
+        let is_limited = last.has_refusal && last.recovered > 0;
+        self.quiet_periods = if is_limited { 0 } else { self.quiet_periods.saturating_add(1) };
+        self.accepted = match self.accepted {
+            _ if length >= PERIOD * 2 || self.quiet_periods > MAX_QUIET_PERIODS => None,
+            // A receiver that counts in fixed windows lets two of them fall into one period.
+            Some(before) if is_limited => Some(before.midpoint(rate)),
+            Some(before) => Some(before * SPEED_UP),
+            None => (is_limited && last.recovered >= MIN_RECOVERED).then_some(rate),
+        };
+        if self.accepted.is_none() {
+            self.next_call_at = now;
+        }
+    }
+}
+
+impl Quota {
+    /// Returns the state at `now`.
+    fn lock(&self, now: Duration) -> MutexGuard<'_, State> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if now >= state.period.began_at + PERIOD {
+            state.end_period(now);
+        }
+        state
+    }
+
+    /// Records a call in which events were confirmed, `recovered` of them after a refusal.
+    pub(crate) fn record_accepted(&self, recovered: u32, now: Duration) {
+        let period = &mut self.lock(now).period;
+        period.accepted_calls = period.accepted_calls.saturating_add(1);
+        period.recovered = period.recovered.saturating_add(recovered);
+    }
+
+    /// Records a refusal that names no wait. Returns whether the sink is slowed down already.
+    pub(crate) fn record_refusal(&self, now: Duration) -> bool {
+        let mut state = self.lock(now);
+        state.period.has_refusal = true;
+        state.accepted.is_some()
+    }
+
+    /// Returns when a partition must ask again, or `None` if it may start a call now.
+    /// `turn` keeps its place in the queue of partitions.
+    pub(crate) fn wait_for_turn(
+        &self,
+        turn: &mut Option<Duration>,
+        now: Duration,
+    ) -> Option<Duration> {
+        let mut state = self.lock(now);
+        let Some(accepted) = state.accepted else {
+            *turn = None;
+            return None;
+        };
+        let at = *turn.get_or_insert_with(|| {
+            let at = state.next_call_at.max(now.saturating_sub(TIMER_SLACK));
+            state.next_call_at =
+                at + Duration::from_secs(1).div_f64(accepted * HEADROOM + MIN_HEADROOM);
+            at
+        });
+        (at > now).then(|| at.min(state.period.began_at + PERIOD))
+    }
+}

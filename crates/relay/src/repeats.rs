@@ -1,0 +1,95 @@
+//! Removes dead letters that only repeat events which were confirmed before a crash.
+//!
+//! A crash can leave a key's dead letter beyond the checkpoint. The next relay reads the key's
+//! earlier events again, finds the key blocked, and stores them behind that dead letter. Sent from
+//! there, they would follow the key's newer events.
+//!
+//! Invariant: a dead letter is removed only if a later event of its key was stored before it. That
+//! happens only when all the key's earlier events are confirmed or stored.
+
+use std::collections::HashMap;
+
+use postrider_core::limits::WINDOW_RECORDS;
+use postrider_core::{DeadLetterId, Event, EventId, Key, NewDeadLetter, Position, Result};
+
+use crate::store_ops::{MAX_LETTERS, StoreWriter};
+
+/// The dead letters that a pipeline has written, by key and in the order of the feed.
+#[derive(Debug, Default)]
+pub(crate) struct Repeats {
+    written: HashMap<Key, Vec<Written>>,
+    /// How many more may have been read before. A crash repeats at most one window.
+    left: usize,
+}
+
+#[derive(Debug, Clone)]
+struct Written {
+    position: Position,
+    event: Option<EventId>,
+    /// Its number, once that was needed.
+    id: Option<DeadLetterId>,
+}
+
+impl Repeats {
+    /// Without dead letters at the start, there is nothing to watch.
+    pub(crate) fn new(blocking: u64) -> Self {
+        Self { written: HashMap::new(), left: if blocking > 0 { WINDOW_RECORDS } else { 0 } }
+    }
+
+    /// Records a write of which `added` letters were new. It can be repeated after an error.
+    pub(crate) async fn record(
+        &mut self,
+        writer: &StoreWriter,
+        letters: &[NewDeadLetter],
+        added: u64,
+    ) -> Result<()> {
+        if self.left == 0 {
+            self.written = HashMap::new();
+            return Ok(());
+        }
+        let mut changed: HashMap<Key, Vec<Written>> = HashMap::new();
+        for NewDeadLetter { entry, .. } in letters {
+            let Some(key) = entry.key() else { continue };
+            let position = entry.position().clone();
+            let own = Written { position, event: entry.event().map(Event::id), id: None };
+            changed.entry(key.clone()).or_default().push(own);
+        }
+        if added < letters.len() as u64 {
+            for (key, new) in &mut changed {
+                let earlier = self.written.get(key).into_iter().flatten().cloned();
+                *new = remove_repeats(writer, earlier.chain(new.drain(..)).collect()).await?;
+            }
+            self.written.extend(changed);
+        } else {
+            changed
+                .into_iter()
+                .for_each(|(key, new)| self.written.entry(key).or_default().extend(new));
+        }
+        self.left = self.left.saturating_sub(letters.len());
+        Ok(())
+    }
+}
+
+/// Takes one key's dead letters in the order of the feed, and returns those that stay.
+async fn remove_repeats(writer: &StoreWriter, letters: Vec<Written>) -> Result<Vec<Written>> {
+    let StoreWriter { store, lease, consumer, .. } = writer;
+    let mut kept: Vec<Written> = Vec::new();
+    let mut repeats = Vec::new();
+    for mut letter in letters {
+        if letter.id.is_none() {
+            let found =
+                store.dead_letters.at(consumer, lease.partition(), &letter.position).await?;
+            let own = found.filter(|found| found.entry.event().map(Event::id) == letter.event);
+            let Some(own) = own else { continue };
+            letter.id = Some(own.id);
+        }
+        while let Some(repeat) = kept.pop_if(|earlier| earlier.id > letter.id) {
+            repeats.extend(repeat.id);
+        }
+        kept.push(letter);
+    }
+    for ids in repeats.chunks(MAX_LETTERS) {
+        store.dead_letters.resolve(lease, consumer, ids).await?;
+    }
+    Ok(kept)
+}
