@@ -86,6 +86,8 @@ pub struct Deliveries {
     pub withheld: Vec<EventId>,
     /// Whether the sink itself drops repetitions, so that no event may have arrived twice.
     pub drops_repetitions: bool,
+    /// Whether every key got new events after the last fault of a relay.
+    pub ends_calmly: bool,
     /// Arrivals that no event can have been: wrong signature, unreadable line.
     pub unreadable: Vec<String>,
 }

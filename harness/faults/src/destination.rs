@@ -9,7 +9,7 @@ use crate::allowance::Incidents;
 use crate::deliveries::{Deliveries, Mark};
 use crate::fixture::CommittedEvent;
 use crate::relays::Target;
-use crate::schedule::Outage;
+use crate::schedule::{Operation, Outage};
 use crate::verdict::{Evaluation, SourceState, evaluate};
 
 /// Where a sink delivers to.
@@ -30,6 +30,19 @@ pub trait Destination {
 
     /// Begins or ends an outage, where there can be one.
     fn set_outage(&self, outage: Option<Outage>) -> Result<()>;
+
+    /// Changes a broker, if it knows this operation. Ending the outage lifts a limit.
+    fn operate(&self, _operation: Operation) -> Result<()> {
+        Ok(())
+    }
+
+    /// Holds back the next requests of the connections that are open, where there is a proxy.
+    fn hold_requests(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Lets them arrive, and gives the server time to store them.
+    fn release_requests(&self) {}
 
     /// From now on everything is taken and confirmed.
     fn heal(&self) -> Result<()> {
@@ -78,7 +91,7 @@ pub trait Destination {
 /// Counts of chains: several events of one key that were in flight together.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct ChainCounts {
-    /// The events of all chains.
+    /// The events that were in any chain.
     pub events: usize,
     /// The events of the longest.
     pub longest: usize,

@@ -148,7 +148,11 @@ fn run_faults(
     }
     runner.heal()?;
     operator.map(Operator::heal).transpose()?;
-    settle(runner)?;
+    if schedule.busy_keys {
+        runner.settle_with_late_requests(settle)?;
+    } else {
+        settle(runner)?;
+    }
     runner.close(STOP_WITHIN)
 }
 

@@ -12,7 +12,7 @@ use postrider_conformance::sink::ReceivedMessage;
 use postrider_core::EventId;
 
 use crate::allowance::{Incidents, Replacement, count_allowed_duplicates};
-use crate::deliveries::{Deliveries, Delivery};
+use crate::deliveries::{Deliveries, Delivery, DeliveryPosition};
 use crate::fixture::{CommittedEvent, Coverage};
 
 /// What the schedule's database says at the end.
@@ -126,6 +126,18 @@ fn count_forgotten(committed: &[CommittedEvent], incidents: &Incidents) -> u64 {
     lost.sum()
 }
 
+/// Counts the keys whose last stored record is not their newest event. Compaction keeps only that
+/// record, and dropping duplicates by id does not repair it.
+fn count_stale_keys(committed: &[CommittedEvent], arrived: &Deliveries) -> u64 {
+    let list_last = |messages: &mut dyn Iterator<Item = &ReceivedMessage>| {
+        HashMap::<_, _>::from_iter(messages.map(|message| (message.key.clone(), message.id)))
+    };
+    let is_stored = |one: &&Delivery| matches!(one.place, DeliveryPosition::Stored { .. });
+    let last = list_last(&mut arrived.deliveries.iter().filter(is_stored).map(|one| &one.message));
+    let newest = list_last(&mut committed.iter().map(|event| &event.message));
+    last.iter().filter(|(key, id)| newest.get(*key).is_some_and(|own| own != *id)).count() as u64
+}
+
 /// Compares what was committed with what arrived.
 pub fn evaluate(state: &SourceState, arrived: &Deliveries, incidents: &Incidents) -> Evaluation {
     let committed = &state.committed;
@@ -164,6 +176,10 @@ pub fn evaluate(state: &SourceState, arrived: &Deliveries, incidents: &Incidents
     find(verdict.inversions, "events arrived behind a later one of their key");
     find(verdict.phantom, "events arrived that were never committed");
     find(verdict.altered, "events arrived altered or unreadable");
+    // A relay that was stopped past its lease still sends what it had, whenever it goes on.
+    if arrived.ends_calmly || (incidents.pauses.is_empty() && incidents.replaced.is_none()) {
+        find(count_stale_keys(committed, arrived), "keys whose last record is not their newest");
+    }
     find(unexplained, "duplicates that no fault accounts for");
     find(
         count_forgotten(committed, incidents),

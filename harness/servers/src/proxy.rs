@@ -51,6 +51,9 @@ struct Rules {
     half_closes: u64,
     /// How often open connections lost their way to the server, to the client.
     losses: [u64; 2],
+    /// How often open connections began to hold their requests, and whether they still do.
+    holds: u64,
+    is_holding: bool,
     /// How many connections were closed by `cut_after`.
     cuts: Arc<AtomicU64>,
     /// How often something went to a client after something had gone to its server.
@@ -62,6 +65,11 @@ impl Rules {
     fn has_lost(&self, born: &Self, direction: Direction) -> bool {
         let way = direction as usize;
         self.losses[way] != born.losses[way]
+    }
+
+    /// Returns whether a connection as old as `born` holds its requests.
+    fn is_held(&self, born: &Self) -> bool {
+        self.is_holding && self.holds != born.holds
     }
 }
 
@@ -106,6 +114,8 @@ impl Proxy {
             resets: 0,
             half_closes: 0,
             losses: [0; 2],
+            holds: 0,
+            is_holding: false,
             cuts: Arc::default(),
             round_trips: Arc::default(),
         });
@@ -174,6 +184,20 @@ impl Proxy {
     /// end, as a firewall does that forgot them; new ones pass.
     pub fn lose_all(&self, direction: Direction) {
         self.rules.send_modify(|rules| rules.losses[direction as usize] += 1);
+    }
+
+    /// Holds back what the open connections send to the server, even beyond their client's end.
+    /// New connections pass.
+    pub fn hold_requests(&self) {
+        self.rules.send_modify(|rules| {
+            rules.holds += 1;
+            rules.is_holding = true;
+        });
+    }
+
+    /// Ends [`Self::hold_requests`], which delivers what was held back.
+    pub fn release_requests(&self) {
+        self.rules.send_modify(|rules| rules.is_holding = false);
     }
 
     /// Passes new connections on to another server; open ones stay where they are.
@@ -254,6 +278,9 @@ async fn pump(
                 if direction == Direction::ToClient => None,
         };
         let Some(read) = read else { return to.shutdown().await };
+        if direction == Direction::ToServer {
+            rules.wait_for(|now| !now.is_held(born)).await.map_err(io::Error::other)?;
+        }
         let delay = rules.borrow().delay;
         tokio::time::sleep(delay).await;
         let now = wait_for_flow(&mut rules, |flow| flow != Flow::Frozen).await?;

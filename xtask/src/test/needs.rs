@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use postrider_servers::{aws, kafka, python};
+use postrider_servers::{aws, python};
 
 use super::{
     azure, book, connect, excluded, last_release, packagers, programs, rusqlite, sdks, semver,
@@ -92,10 +92,8 @@ impl Need {
             Self::Mysql => servers::install_mysql(),
             Self::CosmosCrates => excluded::fetch(workspace),
             Self::Cosmos => excluded::build(workspace),
-            Self::Kafka => {
-                servers::install_from_maven(kafka::is_installed, || Ok(kafka::install()?))
-            }
-            Self::Nats => servers::install_nats(),
+            Self::Kafka => servers::install_kafka(is_full),
+            Self::Nats => servers::install_nats(is_full),
             Self::Rabbitmq => servers::install_rabbitmq(),
             Self::Redis => servers::install_redis(),
             Self::Aws => {

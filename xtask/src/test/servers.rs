@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use postrider_servers::postgres::{self, Version};
-use postrider_servers::{mysql, nats, pgbouncer, rabbitmq, redis};
+use postrider_servers::{kafka, mysql, nats, pgbouncer, rabbitmq, redis};
 
 use super::system_packages;
 use super::tools::{find_on_path, install_conda_packages, install_programs};
@@ -47,9 +47,23 @@ pub(super) fn install_mysql() -> Result<()> {
     Ok(())
 }
 
-pub(super) fn install_nats() -> Result<()> {
+/// Installs an old and a new NATS, and with `is_full` every release that the slow tests compare.
+pub(super) fn install_nats(is_full: bool) -> Result<()> {
     install_unless(nats::Version::Old.find_program().is_ok(), "nats-server")?;
-    Ok(nats::Version::New.find_program().map(drop)?)
+    nats::Version::New.find_program()?;
+    if is_full {
+        install_programs(&[(&["go"], "golang-go")])?;
+        nats::RELEASES.into_iter().try_for_each(nats::install)?;
+    }
+    Ok(())
+}
+
+/// Installs the newest Kafka, and with `is_full` every release that the slow tests compare.
+pub(super) fn install_kafka(is_full: bool) -> Result<()> {
+    let releases: &[_] = if is_full { &kafka::RELEASES } else { &[kafka::NEWEST] };
+    releases.iter().try_for_each(|release| {
+        install_from_maven(|| kafka::is_installed(release), || Ok(kafka::install(release)?))
+    })
 }
 
 pub(super) fn install_rabbitmq() -> Result<()> {

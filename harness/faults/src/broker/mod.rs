@@ -17,7 +17,7 @@ mod tap;
 mod unconfirmed;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -30,7 +30,7 @@ use crate::deliveries::{Deliveries, Delivery, DeliveryPosition, Mark};
 use crate::destination::{ChainCounts, Destination};
 use crate::fixture::CommittedEvent;
 use crate::relays::Target;
-use crate::schedule::{Outage, Schedule};
+use crate::schedule::{Operation, Outage, Schedule};
 use server::{AcceptMode, BrokerProfile, Server, StartServer};
 use tap::Tap;
 use unconfirmed::UnconfirmedTracker;
@@ -41,11 +41,15 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 /// A server that has just started holds what it says twice, with so much time between.
 const COUNTED_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
+/// Far longer than a server takes to store a request.
+const STORED_WITHIN: Duration = Duration::from_secs(1);
+
 /// Something that the server's own thread does.
 enum Job {
     Stop,
     Kill,
     TakeNothing,
+    Operate(Operation),
     Mend,
     Heal,
     /// Answers once the earlier jobs are done.
@@ -77,6 +81,10 @@ struct Shared {
     /// server that has just started may not have counted all of them.
     most: AtomicU64,
     kills: AtomicUsize,
+    is_limited: AtomicBool,
+    /// How often it was limited, and how often it grew.
+    operations: [AtomicUsize; 2],
+    releases: AtomicUsize,
     failed: Mutex<Option<anyhow::Error>>,
 }
 
@@ -133,6 +141,9 @@ impl Broker {
             tracker: Mutex::new(UnconfirmedTracker::new(profile.under_way)),
             most: AtomicU64::new(0),
             kills: AtomicUsize::new(0),
+            is_limited: AtomicBool::new(false),
+            operations: Default::default(),
+            releases: AtomicUsize::new(0),
             failed: Mutex::default(),
         });
         let (jobs, todo) = channel();
@@ -191,7 +202,8 @@ impl Destination for Broker {
 
     fn read_deliveries(&self) -> Result<Deliveries> {
         let drops_repetitions = self.profile.drops_repetitions;
-        let mut arrived = Deliveries { drops_repetitions, ..Deliveries::default() };
+        let ends_calmly = self.shared.tap.is_some();
+        let mut arrived = Deliveries { drops_repetitions, ends_calmly, ..Deliveries::default() };
         let held = lock(&self.shared.server).read_stored()?;
         for (at, message) in (0..).zip(held) {
             match message {
@@ -235,6 +247,22 @@ impl Destination for Broker {
         Ok(())
     }
 
+    fn operate(&self, operation: Operation) -> Result<()> {
+        self.post(Job::Operate(operation))
+    }
+
+    fn hold_requests(&self) -> Result<()> {
+        lock(&self.shared.tracker).begin();
+        self.shared.proxy.hold_requests();
+        Ok(())
+    }
+
+    fn release_requests(&self) {
+        self.shared.releases.fetch_add(1, Ordering::Relaxed);
+        self.shared.proxy.release_requests();
+        std::thread::sleep(STORED_WITHIN);
+    }
+
     fn heal(&self) -> Result<()> {
         self.post(Job::Heal)?;
         self.wait_for_jobs()
@@ -250,6 +278,9 @@ impl Destination for Broker {
         let chains = lock(tap).counts;
         vec![
             ("broker_kills", self.shared.kills.load(Ordering::Relaxed)),
+            ("broker_limits", self.shared.operations[0].load(Ordering::Relaxed)),
+            ("broker_growths", self.shared.operations[1].load(Ordering::Relaxed)),
+            ("late_releases", self.shared.releases.load(Ordering::Relaxed)),
             ("pipelined_events", chains.events),
             ("peak_chain", chains.longest),
             ("refused_in_mid_chain", chains.refused_midway),
@@ -301,6 +332,7 @@ impl Shared {
                     self.end(|server| server.kill()).context("kill the broker")
                 }
                 Job::TakeNothing => self.take_nothing(),
+                Job::Operate(operation) => self.operate(operation).context("change the broker"),
                 Job::Mend => self.recover(),
                 Job::Heal => self.heal(),
                 Job::Report(tell) => tell.send(()).context("report that the jobs are done"),
@@ -338,19 +370,36 @@ impl Shared {
         }
     }
 
+    fn operate(&self, operation: Operation) -> Result<()> {
+        let mut server = lock(&self.server);
+        self.operations[operation as usize].fetch_add(1, Ordering::Relaxed);
+        match operation {
+            Operation::Grow => server.grow(),
+            Operation::Limit => {
+                self.is_limited.store(true, Ordering::Relaxed);
+                lock(&self.tracker).begin_delay();
+                server.limit(true)
+            }
+        }
+    }
+
     fn recover(&self) -> Result<()> {
         let address = {
             let mut server = lock(&self.server);
             server.start_again().context("start the broker again")?;
+            if self.is_limited.swap(false, Ordering::Relaxed) {
+                server.limit(false).context("lift the broker's limit")?;
+                // A broker goes on ignoring the connections that have exceeded its quota.
+                lock(&self.tracker).begin();
+                self.proxy.reset_all();
+            }
             let usually = *lock(&self.usually);
             server.take(usually).context("let the broker take events again")?;
             if !self.drops_repetitions && lock(&self.tracker).needs_position() {
                 let count = self.wait_for_stable_count(server.as_mut())?;
                 lock(&self.tracker).settle(count);
             }
-            // After the healing, its latency would only slow down the backlog.
-            let tap = self.tap.as_ref().filter(|_| usually == AcceptMode::Small);
-            tap.map_or(server.address(), |tap| lock(tap).address())
+            self.tap.as_ref().map_or(server.address(), |tap| lock(tap).address())
         };
         self.proxy.delay(Duration::ZERO);
         self.proxy.switch_upstream(address);
@@ -376,7 +425,8 @@ impl Shared {
             std::mem::replace(&mut *lock(&self.usually), AcceptMode::All) == AcceptMode::Small;
         self.proxy.cut_after(None);
         self.recover()?;
-        if refused {
+        // Neither sink that has busy keys needs that, and their connections are held back next.
+        if refused && self.tap.is_none() {
             // A connection may learn a limit only once.
             lock(&self.tracker).begin();
             self.proxy.reset_all();

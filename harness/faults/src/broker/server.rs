@@ -69,6 +69,16 @@ pub(crate) trait Server: Send {
     /// From now on it takes this.
     fn take(&mut self, what: AcceptMode) -> Result<()>;
 
+    /// Sets or lifts a limit that an operator can set on what all clients send.
+    fn limit(&mut self, _is_limited: bool) -> Result<()> {
+        Ok(())
+    }
+
+    /// Adds partitions, if it has any.
+    fn grow(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// How many events it holds.
     fn count(&mut self) -> Result<u64>;
 

@@ -22,7 +22,7 @@ const ANSWER_DELAY: Duration = Duration::from_millis(15);
 /// Until they are healed, brokers refuse a payload above this many bytes.
 const REFUSED_BYTES: usize = 40_000;
 
-/// A line before a broker, and what went through it during the faults.
+/// A line before a broker, and what went through it.
 pub(super) struct Tap {
     line: DelayLine,
     bursts: Receiver<Vec<u8>>,
@@ -62,10 +62,13 @@ fn count_chains(bursts: &[Vec<EventId>], stored: &[&ReceivedMessage]) -> ChainCo
     let mut counts = ChainCounts::default();
     // The keys whose last burst was a chain of accepted events.
     let mut under_way = HashSet::new();
+    let mut pipelined: HashSet<EventId> = HashSet::new();
     for burst in bursts {
         let mut sizes: HashMap<&str, Vec<usize>> = HashMap::new();
+        let mut ids: HashMap<&str, Vec<EventId>> = HashMap::new();
         for message in burst.iter().filter_map(|id| by_id.get(id)) {
             sizes.entry(&message.key).or_default().push(message.payload.len());
+            ids.entry(&message.key).or_default().push(message.id);
         }
         for (key, chain) in sizes {
             // Once Kafka's client knows the limit, it ends a chain's request before a larger event.
@@ -75,12 +78,12 @@ fn count_chains(bursts: &[Vec<EventId>], stored: &[&ReceivedMessage]) -> ChainCo
             if chain.iter().all(|size| *size <= REFUSED_BYTES) {
                 under_way.insert(key);
             }
-            counts.events += chain.len();
+            pipelined.extend(&ids[key]);
             counts.longest = counts.longest.max(chain.len());
             counts.refused_midway += usize::from(middle.iter().any(|size| *size > REFUSED_BYTES));
         }
     }
-    counts
+    ChainCounts { events: pipelined.len(), ..counts }
 }
 
 #[cfg(test)]
@@ -99,7 +102,7 @@ mod tests {
             count_chains(&Vec::from_iter(bursts.iter().map(ids)), &stored.each_ref())
         };
         assert_eq!(count(&[&[0, 0, 3], &[1], &[2]]), ChainCounts::default());
-        let expected = ChainCounts { events: 5, longest: 3, refused_midway: 1 };
+        let expected = ChainCounts { events: 3, longest: 3, refused_midway: 1 };
         assert_eq!(count(&[&[0, 1, 3, 2], &[1, 2]]), expected);
         let expected = ChainCounts { events: 2, longest: 2, refused_midway: 1 };
         assert_eq!(count(&[&[0, 2], &[1], &[1]]), expected);

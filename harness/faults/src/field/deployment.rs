@@ -94,7 +94,6 @@ impl Deployment {
         rng: &mut StdRng,
     ) -> Result<Self> {
         let verifier = Verifier::new(&[Secret::new(SIGNING_KEY)])?;
-        // The tests' build of version 18 has no TLS.
         let needs_tls = cause.fault.contains(&Step::Trust { is_right: false });
         let is_older = needs_tls || cause.is_copy() && rng.random();
         let options = Options::new(if is_older { Version::V15 } else { Version::V18 });

@@ -33,6 +33,24 @@ impl Runner<'_> {
         played
     }
 
+    /// Delays the requests of all open connections while the relays work off the backlog, and then
+    /// lets them arrive behind the newest events.
+    pub(crate) fn settle_with_late_requests(
+        &mut self,
+        settle: fn(&mut Runner<'_>) -> Result<()>,
+    ) -> Result<()> {
+        self.record_takeovers()?;
+        let takeovers = self.marks.len();
+        self.destinations[0].hold_requests()?;
+        settle(self)?;
+        self.record_takeovers()?;
+        // Nothing fences the requests of a relay that has died or lost its lease.
+        if takeovers == self.marks.len() {
+            self.destinations[0].release_requests();
+        }
+        self.count_chains().map(drop)
+    }
+
     /// Waits for a new chain, and for the schedule's first refusal in the middle of one.
     fn wait_for_chain(&mut self, tick: Duration) -> Result<()> {
         let what = "a key is pipelined, and one was refused in mid-chain";

@@ -336,6 +336,10 @@ impl<'a> Runner<'a> {
                 self.schedule_action(length, Action::EndOutage);
                 Ok(())
             }
+            Fault::Operate { kind, length } => {
+                self.schedule_action(length, Action::EndOutage);
+                self.destinations[0].operate(kind)
+            }
             fault if self.fixture.mysql().is_some() => self.disturb_mysql(fault),
             fault if self.schedule.postgres.is_none() => self.disturb_file(fault),
             of_a_server => self.disturb_server(of_a_server),

@@ -22,6 +22,15 @@ pub enum Outage {
     Refused,
 }
 
+/// What an operator does to a broker in the course of ordinary work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub enum Operation {
+    /// A quota in Kafka, or a full account in NATS, for a while.
+    Limit,
+    /// Kafka's topic gets more partitions.
+    Grow,
+}
+
 /// One thing that goes wrong.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Fault {
@@ -82,6 +91,13 @@ pub enum Fault {
         /// How.
         kind: Outage,
         /// How long.
+        length: Duration,
+    },
+    /// An operator changes the broker.
+    Operate {
+        /// How.
+        kind: Operation,
+        /// How long until a limit is lifted, and until the next fault.
         length: Duration,
     },
     /// The database server ends and is started again.

@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-pub use fault::{Fault, Outage, ShutdownMode, Side, SlotFault, WireFault};
+pub use fault::{Fault, Operation, Outage, ShutdownMode, Side, SlotFault, WireFault};
 pub use http_feed::{FeedPlan, Protocol};
 pub use sink::{LARGEST, Medium, SinkProfile};
 
@@ -209,7 +209,7 @@ impl Schedule {
         schedule
     }
 
-    /// Gives all events to a few keys, lets the broker refuse the large ones, and kills it.
+    /// Gives all events to a few keys, lets the broker refuse the large ones, kills and changes it.
     pub(crate) fn make_keys_busy(&mut self) {
         let mut rng = create_rng(self.seed, self.index, "busy keys");
         self.busy_keys = true;
@@ -222,6 +222,12 @@ impl Schedule {
         let length = pick_millis(&mut rng, 100, 400);
         self.add(&mut rng, Fault::Outage { kind: Outage::ServerError, length });
         self.add(&mut rng, Fault::Requeue);
+        for kind in [Operation::Limit, Operation::Grow] {
+            if rng.random_bool(0.5) {
+                let length = pick_millis(&mut rng, 1_500, 2_500);
+                self.add(&mut rng, Fault::Operate { kind, length });
+            }
+        }
         self.steps.sort_by_key(|step| step.at);
         // More writers would starve the leases. The runner ends this one after the last fault.
         self.writers = 1;

@@ -1,5 +1,6 @@
 //! Apache Kafka, one node or three: a topic of one partition. In every other schedule events come
-//! in transactions, and only what is committed counts. Busy keys are always pipelined instead.
+//! in transactions, and only what is committed counts. Busy keys are always pipelined instead,
+//! and their topic may grow.
 //!
 //! What lives here: the topic, and reading it. What does not: outages (`broker/`), the server, and
 //! the way to it that tells relays the proxy's port (`harness/servers/src/kafka/`).
@@ -7,6 +8,7 @@
 //! nature. Node 0 stands behind the proxy, and is the one that is stopped and killed. It gets the
 //! lead back whenever it has started, so that the next fault hits the leader too.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
@@ -49,8 +51,10 @@ const QUEUED: u64 = 16;
 /// The same with busy keys, where one key's run must leave room for those of the others.
 const QUEUED_IF_BUSY: u64 = 256;
 /// Of a relay's sink: the usual one, the gapless one, and the one for events that were refused
-/// together. A schedule has too few keys for the lingering one.
+/// together.
 const PRODUCERS: u64 = 3;
+/// A quota that the writer exceeds, in bytes a second.
+const QUOTA: f64 = 50_000.0;
 /// What the proxy waits before each piece while the broker is slow.
 const SLOW: Duration = Duration::from_millis(20);
 
@@ -63,6 +67,7 @@ struct Topic {
     relays: u64,
     in_transactions: bool,
     has_busy_keys: bool,
+    has_grown: bool,
 }
 
 impl Topic {
@@ -73,10 +78,18 @@ impl Topic {
         let relays = schedule.relays as u64;
         let in_transactions = schedule.index % 2 == 1 && !schedule.busy_keys;
         for name in [TOPIC, NOTES] {
-            server.admin().create_topic(name, 1, &[])?;
+            server.admin().create_topic(name, 1, &[("message.timestamp.type", "LogAppendTime")])?;
         }
         let has_busy_keys = schedule.busy_keys;
-        let topic = Self { server, proxy, reader: None, relays, in_transactions, has_busy_keys };
+        let topic = Self {
+            server,
+            proxy,
+            reader: None,
+            relays,
+            in_transactions,
+            has_busy_keys,
+            has_grown: false,
+        };
         topic.make_first_node_leader()?;
         Ok(topic)
     }
@@ -86,6 +99,18 @@ impl Topic {
             self.server.admin().assign_partition(TOPIC, &[0, 1, 2])?;
         }
         Ok(())
+    }
+
+    /// Reads all partitions in the order of arrival. Fails if a key has moved more than once.
+    fn read_partitions(&mut self) -> Result<Vec<Result<ReceivedMessage>>> {
+        let mut records = self.open_reader()?.read_topic(TOPIC)?;
+        records.sort_by_key(|record| record.timestamp().to_millis());
+        let mut partitions = HashMap::new();
+        for record in &records {
+            let before = partitions.insert(record.key(), record.partition()).unwrap_or(PARTITION);
+            ensure!(before == PARTITION || before == record.partition(), "a key has moved back");
+        }
+        Ok(to_received(records.iter().map(decode)))
     }
 
     fn open_reader(&mut self) -> Result<&Reader> {
@@ -134,7 +159,9 @@ impl Server for Topic {
         }
         if self.has_busy_keys {
             return "timeout = \"3s\"\nconnect_timeout = \"3s\"\nlibrdkafka = \
-                    { \"queue.buffering.max.messages\" = \"256\", \"batch.size\" = \"65536\" }\n";
+                    { \"queue.buffering.max.messages\" = \"256\", \"batch.size\" = \"65536\", \
+                    \"topic.metadata.refresh.interval.ms\" = \"500\", \
+                    \"metadata.max.age.ms\" = \"900000\" }\n";
         }
         "timeout = \"3s\"\nconnect_timeout = \"3s\"\n\
          librdkafka = { \"queue.buffering.max.messages\" = \"16\", \"batch.size\" = \"65536\" }\n"
@@ -172,7 +199,19 @@ impl Server for Topic {
         Ok(self.server.admin().configure_topic(TOPIC, LIMIT, limit)?)
     }
 
+    fn limit(&mut self, is_limited: bool) -> Result<()> {
+        Ok(self.server.admin().set_quota("postrider", is_limited.then_some(QUOTA))?)
+    }
+
+    fn grow(&mut self) -> Result<()> {
+        self.has_grown = true;
+        Ok(self.server.admin().set_partitions(TOPIC, 4)?)
+    }
+
     fn count(&mut self) -> Result<u64> {
+        if self.has_grown {
+            return Ok(self.open_reader()?.count_messages(TOPIC)?);
+        }
         let Range { start, end } = self.open_reader()?.fetch_offsets(TOPIC, PARTITION)?;
         ensure!(start == 0, "the topic begins at {start}: records were deleted");
         u64::try_from(end).context("an offset is not negative")
@@ -180,6 +219,9 @@ impl Server for Topic {
 
     /// Reads what is committed.
     fn read_stored(&mut self) -> Result<Vec<Result<ReceivedMessage>>> {
+        if self.has_grown {
+            return self.read_partitions();
+        }
         let records = self.open_reader()?.read_to_end(TOPIC)?;
         let has_no_gap = (0..).zip(&records).all(|(offset, record)| record.offset() == offset);
         ensure!(self.in_transactions || has_no_gap, "a record is missing");

@@ -33,6 +33,8 @@ const FOR_EVER: Duration = Duration::from_secs(3_600);
 /// The largest message that the stream takes while it refuses: about one event in a hundred is
 /// larger.
 const SMALL_BYTES: i32 = 40_000;
+/// What an account that is nearly full still takes.
+const ROOM_BYTES: i64 = 30_000;
 /// What the proxy waits before each piece while the broker is slow.
 const SLOW: Duration = Duration::from_millis(100);
 
@@ -43,7 +45,7 @@ struct Stream {
 
 impl Stream {
     fn start() -> Result<Self> {
-        let server = Nats::start(Version::New, "").context("start NATS")?;
+        let server = Nats::start(Version::New, &format_account(-1)).context("start NATS")?;
         let stream = Self { server };
         let config = build_config(SUBJECTS, -1);
         stream
@@ -99,6 +101,14 @@ impl Server for Stream {
         Ok(())
     }
 
+    /// Leaves room for some small events, so that they could pass a large one that is refused.
+    fn limit(&mut self, is_limited: bool) -> Result<()> {
+        let used = self.ask(async |context| Ok(context.query_account().await?.storage))?;
+        let bytes = if is_limited { i64::try_from(used)? + ROOM_BYTES } else { -1 };
+        self.server.configure(&format_account(bytes))?;
+        Ok(self.server.reload()?)
+    }
+
     fn count(&mut self) -> Result<u64> {
         self.ask(async |context| Ok(fixture::count_messages(&context, STREAM).await?))
     }
@@ -108,6 +118,14 @@ impl Server for Stream {
         let context = self.ask(async |context| Ok(context))?;
         Ok(to_received(block_on(fixture::read_stream(&context, STREAM))?))
     }
+}
+
+/// Returns the settings of the only account, which may store so many bytes; -1 for any number.
+fn format_account(bytes: i64) -> String {
+    format!(
+        "no_auth_user: a\naccounts {{ A {{ jetstream {{ max_file: {bytes} }}, \
+         users: [{{ user: a, password: a }}] }} }}"
+    )
 }
 
 /// The stream's settings, with the largest message that it takes; -1 for any.

@@ -1,6 +1,7 @@
 //! Redis Cluster and Sentinel: every schedule has a failover, and in a cluster a slot migration.
 //!
-//! Invariant: relays wait for the only replica of each primary, so Redis may lose nothing.
+//! Invariant: Redis may lose nothing. A planned failover meets the sink's defaults, and a crash
+//! meets `min_replicas = 1`.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -73,15 +74,17 @@ impl Replicated {
         };
         let mut urls = Vec::from_iter(seeds.iter().map(Redis::url));
         let url = urls.remove(schedule.index as usize % urls.len());
+        let is_planned = schedule.index % 2 == 1;
+        let least = u8::from(!is_planned);
         let settings = format!(
             "kind = \"redis\"\nurl = {url:?}\nservers = {urls:?}\n{name}user = \"relay\"\n\
-             password = \"relay\"\nstream = \"{STREAM}\"\nseen_for = \"1h\"\nmin_replicas = 1\n\
-             timeout = \"1500ms\"\nconnect_timeout = \"1500ms\"\n"
+             password = \"relay\"\nstream = \"{STREAM}\"\nseen_for = \"1h\"\n\
+             min_replicas = {least}\ntimeout = \"1500ms\"\nconnect_timeout = \"1500ms\"\n"
         );
         let shared = Arc::new(Shared {
             addresses: group.servers.iter().map(Redis::address).collect(),
             group: Mutex::new(group),
-            failover: if schedule.index % 4 == 3 { Failover::Planned } else { Failover::Crash },
+            failover: if is_planned { Failover::Planned } else { Failover::Crash },
             is_healed: AtomicBool::new(false),
         });
         Box::new(Self { shared, settings, thread: RefCell::default(), faults: RefCell::default() })

@@ -61,9 +61,9 @@ impl Kafka {
     ///
     /// As [`Self::start`].
     pub fn launch(options: &Options) -> Result<Self> {
-        let archive = locate_installation().join(CLASS_ARCHIVE);
+        let archive = locate_installation(options.release).join(CLASS_ARCHIVE);
         if !archive.is_file() {
-            return Err(Error::missing("Apache Kafka"));
+            return Err(Error::missing(format!("Apache Kafka {}", options.release)));
         }
         let mut flags = vec![format!("-XX:SharedArchiveFile={}", archive.display())];
         flags.extend((!options.benchmark).then(|| QUICK_COMPILER.to_owned()));
@@ -89,7 +89,7 @@ impl Kafka {
         let mut nodes = Vec::new();
         let mut logins = None;
         for (id, listeners) in all.iter().enumerate() {
-            let node = Node::create(listeners.plain, java_flags.to_vec())?;
+            let node = Node::create(options.release, listeners.plain, java_flags.to_vec())?;
             node.prepare(&format_properties(options, &all, id), &cluster, id)?;
             if options.settings == FOR_TOKENS {
                 node.compile("TokenValidator.java", include_str!("TokenValidator.java"))?;

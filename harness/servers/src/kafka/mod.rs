@@ -19,5 +19,5 @@ pub use cluster::Kafka;
 pub use install::{install, is_installed};
 #[cfg(feature = "proxy")]
 pub use proxy::KafkaProxy;
-pub use settings::{Logins, Options, PLAIN_PASSWORD, PLAIN_USER};
+pub use settings::{Logins, NEWEST, Options, PLAIN_PASSWORD, PLAIN_USER, RELEASES};
 pub use shared::{SharedBroker, Tenant};

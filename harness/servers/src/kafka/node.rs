@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use super::settings::NEWEST;
 use crate::error::{IoContext, Result};
 use crate::folder::{Folder, Medium};
 use crate::process::Process;
@@ -31,18 +32,19 @@ pub(super) const PROPERTIES: &str = "server.properties";
 const OWN_CLASSES: &str = "own-classes";
 
 /// Returns the folder of the installation.
-pub(super) fn locate_installation() -> PathBuf {
-    programs::cache_folder("kafka")
+pub(super) fn locate_installation(release: &str) -> PathBuf {
+    let name = if release == NEWEST { "kafka".to_owned() } else { format!("kafka-{release}") };
+    programs::cache_folder(&name)
 }
 
 /// Builds the command that runs one of Kafka's main classes.
-pub(super) fn build_java_command(flags: &[String], class: &str) -> Result<Command> {
+pub(super) fn build_java_command(release: &str, flags: &[String], class: &str) -> Result<Command> {
     let mut java = Command::new(programs::find("java")?);
     java.args(["-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xms128m", "-Xmx1g"]).args(flags);
     java.arg("-Djava.net.preferIPv4Stack=true");
     // Kafka prints its whole configuration five times.
     java.arg("-Dorg.slf4j.simpleLogger.log.org.apache.kafka.common.config=warn");
-    let mut path = locate_installation().join(JARS).into_os_string();
+    let mut path = locate_installation(release).join(JARS).into_os_string();
     path.push(format!(":{OWN_CLASSES}"));
     java.arg("-cp").arg(path).arg(class);
     Ok(java)
@@ -51,6 +53,7 @@ pub(super) fn build_java_command(flags: &[String], class: &str) -> Result<Comman
 /// A node. It ends with this value.
 pub(super) struct Node {
     pub(super) address: SocketAddr,
+    release: &'static str,
     java_flags: Vec<String>,
     /// In memory if possible: on a busy disk, the controller's syncs stall every change.
     process: Process,
@@ -59,11 +62,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn create(address: SocketAddr, mut java_flags: Vec<String>) -> Result<Self> {
+    pub(super) fn create(
+        release: &'static str,
+        address: SocketAddr,
+        mut java_flags: Vec<String>,
+    ) -> Result<Self> {
         let process = Process::create("kafka", Medium::Memory)?;
         let libraries = Folder::create("kafka-libraries", Medium::Disk)?;
         java_flags.push(format!("-Djava.io.tmpdir={}", libraries.path().display()));
-        Ok(Self { address, java_flags, process, _libraries: libraries })
+        Ok(Self { address, release, java_flags, process, _libraries: libraries })
     }
 
     pub(super) fn folder(&self) -> &Path {
@@ -73,7 +80,7 @@ impl Node {
     /// Writes the configuration, and a log directory for node `id` of this cluster.
     pub(super) fn prepare(&self, properties: &str, cluster: &str, id: usize) -> Result<()> {
         let mut copy = Command::new("cp");
-        copy.arg("-R").arg(locate_installation().join(FORMATTED)).arg(self.folder());
+        copy.arg("-R").arg(locate_installation(self.release).join(FORMATTED)).arg(self.folder());
         programs::finish("cp", &mut copy)?;
         let identity = format!("version=1\ncluster.id={cluster}\nnode.id={id}\n");
         self.write("data/meta.properties", &identity)?;
@@ -84,7 +91,7 @@ impl Node {
     pub(super) fn compile(&self, name: &str, source: &str) -> Result<()> {
         self.write(name, source)?;
         // Debian's runtime has the compiler's classes, but not its program.
-        let mut javac = build_java_command(&[], "com.sun.tools.javac.Main")?;
+        let mut javac = build_java_command(self.release, &[], "com.sun.tools.javac.Main")?;
         javac.args(["-proc:none", "-d", OWN_CLASSES]);
         programs::finish("javac", javac.arg(name).current_dir(self.folder())).map(drop)
     }
@@ -98,7 +105,7 @@ impl Node {
     }
 
     fn build_command(&self) -> Result<Command> {
-        let mut command = build_java_command(&self.java_flags, "kafka.Kafka")?;
+        let mut command = build_java_command(self.release, &self.java_flags, "kafka.Kafka")?;
         command.arg(PROPERTIES);
         Ok(command)
     }

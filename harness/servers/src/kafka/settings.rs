@@ -10,6 +10,14 @@ use std::path::{Path, PathBuf};
 use crate::error::Result;
 use crate::programs::find_free_port;
 
+/// The release that most tests run against. `kafka-pom.xml` names it too.
+pub const NEWEST: &str = "4.4.0";
+/// The first and last patch of each supported minor version.
+pub const RELEASES: [&str; 11] = [
+    "3.9.0", "3.9.2", "4.0.0", "4.0.2", "4.1.0", "4.1.2", "4.2.0", "4.2.2", "4.3.0", "4.3.2",
+    NEWEST,
+];
+
 /// The one user of SASL/PLAIN. It has no rights until a test grants them.
 pub const PLAIN_USER: &str = "plain";
 /// Its password.
@@ -49,6 +57,8 @@ org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required;
 /// How a cluster is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
+    /// One of [`RELEASES`].
+    pub release: &'static str,
     /// 1 or 3. With three, topics have three replicas and `min.insync.replicas=2`.
     pub nodes: usize,
     /// Adds [listeners with logins](Logins), and checks ACLs.
@@ -61,7 +71,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { nodes: 1, logins: false, benchmark: false, settings: "" }
+        Self { release: NEWEST, nodes: 1, logins: false, benchmark: false, settings: "" }
     }
 }
 
