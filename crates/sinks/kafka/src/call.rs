@@ -3,7 +3,7 @@
 //! What lives here: one loop that hands them to the client, whose turn it is, and whose time is
 //! over. What does not: what a refusal means (`sink.rs`), and transactions (`transact.rs`).
 //! Invariant: of one key at most one event or one run is under way, and nothing is sent behind one
-//! that failed. So a key may change its producer between any two of them.
+//! that failed. Only the usual producer chooses partitions; the others repeat its last choice.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,9 +15,8 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connect::Link;
-use crate::encode::list_topics;
 use crate::error::is_batch_wide;
-use crate::inbox::{Inbox, SendResult};
+use crate::inbox::{Answer, Inbox};
 use crate::login::BatchMode;
 use crate::run::{MIN_RUN, Run};
 use crate::sink::{Call, GRACE, InFlightGuard, Kafka, QUEUE_POLL, RefusedEvent};
@@ -33,14 +32,14 @@ pub(crate) async fn send(sink: &Kafka, call: &Call<'_>) -> Vec<Outcome> {
     loop {
         let is_full = round.send_ready().await;
         refusals.extend(round.refused.drain(..).map(|refused| sink.handle_refusal(call, refused)));
-        runs.extend(round.runs.drain(..).map(|run| run.send(sink, call)));
+        runs.extend(round.runs.drain(..).map(|step| step.take(sink, call)));
         if round.sent == 0 && round.ready.is_empty() && refusals.is_empty() && runs.is_empty() {
             return std::mem::take(&mut round.outcomes);
         }
         let due = round.next_deadline().unwrap_or_else(|| Instant::now() + IDLE_WAIT);
         tokio::select! {
             biased;
-            Some(run) = runs.next() => round.settle_run(run),
+            Some((first, run)) = runs.next() => round.settle_run(first, run),
             () = round.inbox.wait() => round.handle_answers(),
             Some((place, judged)) = refusals.next() => round.settle(place, judged),
             () = sleep_until(due) => round.expire_overdue(Instant::now()),
@@ -49,11 +48,31 @@ pub(crate) async fn send(sink: &Kafka, call: &Call<'_>) -> Vec<Outcome> {
     }
 }
 
-/// Returns the lingering producer if it is ready for all topics of a call.
-fn find_lingering_link(sink: &Kafka, call: &Call<'_>) -> Option<Arc<Link>> {
-    let topics = list_topics(&call.topics).into_iter();
-    let mut usable = topics.filter(|topic| !call.topic_errors.contains_key(*topic));
-    usable.try_fold(None, |_, topic| sink.lingering.find_link(topic).map(Some))?
+/// What a key does next with a run.
+enum RunStep {
+    Send {
+        link: Arc<Link>,
+        topic: Arc<str>,
+        partition: i32,
+        places: Vec<usize>,
+    },
+    /// Waits for the run of an earlier call. `first` is the key's first event in this one.
+    Resume {
+        first: usize,
+        run: Run,
+    },
+}
+
+impl RunStep {
+    /// Returns the run, and the first event that it may have confirmed.
+    async fn take(self, sink: &Kafka, call: &Call<'_>) -> (usize, Run) {
+        match self {
+            Self::Send { link, topic, partition, places } => {
+                (places[0], Run::send(sink, call, link, (&topic, Some(partition)), &places).await)
+            }
+            Self::Resume { first, run } => (first, run.wait(sink).await),
+        }
+    }
 }
 
 struct SendRound<'a> {
@@ -65,11 +84,9 @@ struct SendRound<'a> {
     ready: VecDeque<usize>,
     /// Behind each event the next one of its key.
     next: Vec<Option<usize>>,
-    /// The length of the run that each event may begin; 0 if it must go by itself.
+    /// How many events behind each may follow it as a run.
     run_lengths: Vec<usize>,
-    /// Runs that are ready to be sent.
-    runs: Vec<Run>,
-    keys: usize,
+    runs: Vec<RunStep>,
     /// Those under way outside runs.
     waiting: Vec<Option<InFlightGuard>>,
     /// How many those are.
@@ -85,7 +102,7 @@ impl<'a> SendRound<'a> {
     fn new(sink: &'a Kafka, call: &'a Call<'a>) -> Self {
         let count = call.records.len();
         let mut next = vec![None; count];
-        let mut run_lengths = vec![1; count];
+        let mut run_lengths = vec![0; count];
         let mut is_first = vec![true; count];
         let mut later = HashMap::with_capacity_and_hasher(count, ahash::RandomState::new());
         for (place, record) in call.records.iter().enumerate().rev() {
@@ -93,28 +110,27 @@ impl<'a> SendRound<'a> {
             let Some(follower) = next[place] else { continue };
             is_first[follower] = false;
             if call.topics[place].as_ref().ok() == call.topics[follower].as_ref().ok() {
-                run_lengths[place] += run_lengths[follower];
+                run_lengths[place] = run_lengths[follower] + 1;
             }
         }
-        let ready = VecDeque::from_iter((0..count).filter(|place| is_first[*place]));
-        // An event that keeps failing comes first in each call. It must not end the producer that
-        // all runs share.
-        ready.iter().for_each(|place| run_lengths[*place] = 0);
-        let keys = ready.len();
-        let now = Instant::now();
-        let has_backlog = sink.load.add_keys(keys, now);
-        let has_busy_key = next.iter().flatten().any(|second| next[*second].is_some());
-        let is_fast = !has_busy_key && sink.load.add_to_rate(keys, now);
-        let lingering = if has_backlog || is_fast { find_lingering_link(sink, call) } else { None };
+        let mut ready = VecDeque::with_capacity(later.len());
+        let mut runs = Vec::new();
+        let mut open_runs = call.open_runs.lock();
+        for first in (0..count).filter(|place| is_first[*place]) {
+            let key = call.records[first].event.key();
+            match if open_runs.is_empty() { None } else { open_runs.remove(key) } {
+                Some(run) => runs.push(RunStep::Resume { first, run }),
+                None => ready.push_back(first),
+            }
+        }
         Self {
             sink,
             call,
-            link: lingering.unwrap_or_else(|| Arc::clone(&call.link)),
+            link: Arc::clone(&call.link),
             ready,
             next,
             run_lengths,
-            runs: Vec::new(),
-            keys,
+            runs,
             waiting: call.records.iter().map(|_| None).collect(),
             sent: 0,
             due: VecDeque::with_capacity(call.records.len()),
@@ -150,10 +166,6 @@ impl<'a> SendRound<'a> {
                 self.settle(place, Err(error.clone()));
                 continue;
             }
-            if let Some(run) = self.plan_run(place, topic) {
-                self.runs.push(run);
-                continue;
-            }
             let mut ticket = self.inbox.issue_ticket(place);
             ticket.is_urgent = self.next[place].is_some();
             let record = &self.call.records[place];
@@ -170,62 +182,71 @@ impl<'a> SendRound<'a> {
                     self.ready.push_front(place);
                     return true;
                 }
-                Err(code) => {
-                    let link = Arc::clone(&self.link);
-                    self.refused.push(RefusedEvent { place, link, code });
-                }
+                Err(code) => self.refuse(place, Arc::clone(&self.link), code, None),
             }
         }
         false
     }
 
-    /// Returns the run that begins with an event, if it is long enough and its producer is ready.
-    fn plan_run(&self, first: usize, topic: &Arc<str>) -> Option<Run> {
-        let length = self.run_lengths[first];
-        if length < MIN_RUN {
+    fn refuse(&mut self, place: usize, link: Arc<Link>, code: Code, partition: Option<i32>) {
+        self.refused.push(RefusedEvent { place, link, code, partition });
+    }
+
+    /// Returns the run that follows a confirmed event, if it is long enough and can be sent now.
+    fn plan_run(&self, confirmed: &Answer) -> Option<RunStep> {
+        let length = self.run_lengths[confirmed.place];
+        if length < MIN_RUN || !self.call.link.is_apache_kafka() {
             return None;
         }
-        let link = self.sink.gapless.find_link(topic)?;
-        let chain = std::iter::successors(Some(first), |place| self.next[*place]);
-        let places = chain.take(length).collect();
-        Some(Run { link, topic: Arc::clone(topic), places, confirmed: 0, failure: None })
+        let now = Some(Instant::now()).filter(|now| *now < self.call.until)?;
+        let topic = Arc::clone(self.call.topics[confirmed.place].as_ref().ok()?);
+        let link = self.sink.gapless.find_link(&topic, now.into_std())?;
+        let places = self.list_chain(self.next[confirmed.place]).take(length).collect();
+        Some(RunStep::Send { link, topic, partition: confirmed.partition?, places })
+    }
+
+    /// Lists an event and the later ones of its key.
+    fn list_chain(&self, first: Option<usize>) -> impl Iterator<Item = usize> {
+        std::iter::successors(first, |place| self.next[*place])
     }
 
     /// Records a run's confirmations, and lets its key go on. A refusal blames no event yet.
-    fn settle_run(&mut self, run: Run) {
-        let (confirmed, rest) = run.places.split_at(run.confirmed);
-        confirmed.iter().for_each(|place| self.outcomes[*place] = Outcome::Confirmed);
-        let next = match (rest.first(), run.failure) {
-            (None, _) => confirmed.last().and_then(|last| self.next[*last]),
-            (Some(&place), Some(code @ Code::MessageTimedOut)) => {
-                return self.refused.push(RefusedEvent { place, link: run.link, code });
+    fn settle_run(&mut self, first: usize, mut run: Run) {
+        let records = self.call.records;
+        let mut next = Some(first);
+        while let Some(place) = next.filter(|at| run.take_confirmation(records[*at].event.id())) {
+            self.outcomes[place] = Outcome::Confirmed;
+            next = self.next[place];
+        }
+        if run.is_open() || (next.is_none() && run.has_confirmation()) {
+            if let Some(place) = next {
+                self.refuse(place, Arc::clone(&run.guard.link), Code::MessageTimedOut, None);
             }
-            (Some(&place), failure) => {
-                // The event to blame may be any of the rest, and would end the next producer too.
-                let suspects = if failure.is_some_and(is_batch_wide) { rest } else { &rest[..1] };
-                suspects.iter().for_each(|place| self.run_lengths[*place] = 0);
-                Some(place)
+            self.call.open_runs.lock().insert(records[first].event.key().clone(), run);
+            return;
+        }
+        if run.find_failure().is_some_and(is_batch_wide) {
+            // The event to blame may be any of the rest, and would end the next producer too.
+            for place in Vec::from_iter(self.list_chain(next).take(run.count_unreported())) {
+                self.run_lengths[place] = 0;
             }
-        };
+        }
         self.ready.extend(next.filter(|_| Instant::now() < self.call.until));
     }
 
+    /// Handles the answers for events that have not timed out already.
     fn handle_answers(&mut self) {
-        for (place, answer) in self.inbox.take_results() {
-            self.handle_answer(place, answer);
-        }
-    }
-
-    /// Handles the answer for an event, unless that event has already timed out.
-    fn handle_answer(&mut self, place: usize, answer: SendResult) {
-        let Some(mut waiting) = self.waiting[place].take() else { return };
-        self.sent -= 1;
-        waiting.answered = true;
-        match answer {
-            Ok(()) => self.settle(place, Ok(())),
-            Err(code) => {
-                let link = Arc::clone(&waiting.link);
-                self.refused.push(RefusedEvent { place, link, code });
+        for answer @ Answer { place, result, partition } in self.inbox.take_answers() {
+            let Some(mut waiting) = self.waiting[place].take() else { continue };
+            self.sent -= 1;
+            waiting.answered = true;
+            if let Err(code) = result {
+                self.refuse(place, Arc::clone(&waiting.link), code, partition);
+            } else if let Some(run) = self.plan_run(&answer) {
+                self.outcomes[place] = Outcome::Confirmed;
+                self.runs.push(run);
+            } else {
+                self.settle(place, Ok(()));
             }
         }
     }
@@ -260,8 +281,7 @@ impl<'a> SendRound<'a> {
             let Some((_, place)) = self.due.pop_front() else { return };
             let Some(waiting) = self.waiting[place].take() else { return };
             self.sent -= 1;
-            let link = Arc::clone(&waiting.link);
-            self.refused.push(RefusedEvent { place, link, code: Code::MessageTimedOut });
+            self.refuse(place, Arc::clone(&waiting.link), Code::MessageTimedOut, None);
         }
     }
 }
@@ -269,11 +289,10 @@ impl<'a> SendRound<'a> {
 impl Drop for SendRound<'_> {
     fn drop(&mut self) {
         // Only an event without an answer retires its producer.
-        for (place, _) in self.inbox.take_results() {
+        for Answer { place, .. } in self.inbox.take_answers() {
             if let Some(waiting) = &mut self.waiting[place] {
                 waiting.answered = true;
             }
         }
-        self.sink.load.remove_keys(self.keys);
     }
 }

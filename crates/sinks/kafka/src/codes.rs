@@ -11,6 +11,9 @@ postrider_core::codes! {
             "while the other replicas lag, an event can be confirmed although only one broker has \
                 it"
             or "set min.insync.replicas=2 on the topic";
+        Optional Note KAFKA_PIPELINING "kafka.pipelining"
+            "a key advances by one event for each round trip"
+            => "spread the events over more keys, or use Apache Kafka";
         Delivery Problem KAFKA_SIZE "kafka.size" "the broker refuses events of this size"
             => "set max.message.bytes=22020096 on the topic, which fits the largest event";
         Delivery Problem KAFKA_RECORD "kafka.record" "a rule of the topic rejects these events"

@@ -84,9 +84,8 @@ pub struct KafkaConfig {
     /// TLS certificates, and whether unencrypted connections to other hosts are allowed.
     #[setting(flatten)]
     pub tls: TlsConfig,
-    /// Sends a busy key's events without a round trip for each. Turn it off for a broker that does
-    /// not check sequence numbers as Apache Kafka does. It is never used with Event Hubs or with
-    /// `record_time = "appended"`.
+    /// Sends a busy key's events without a round trip for each. It is used only with Apache Kafka,
+    /// and never with `record_time = "appended"`.
     #[setting(default = "true")]
     pub pipelining: bool,
     /// Turns on Kafka transactions, so that `read_committed` consumers see each event once. The

@@ -7,9 +7,9 @@
 //! later, when its events may have been sent by others. What is on its way already has as long for
 //! its answer as the client waits before it would send it again (`ANSWERED_WITHIN`).
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ use tokio::sync::oneshot;
 
 use crate::bearer::{Bearer, TokenKeeper};
 use crate::error::create_error;
-use crate::inbox::{SendResult, Ticket};
-use crate::login::{BatchMode, Credentials, Login, limit_batch_bytes};
+use crate::inbox::{Answer, SendResult, Ticket};
+use crate::login::{BatchMode, Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
 
 /// How long a retired producer's requests may wait for their answers. The client retries none of
@@ -49,18 +49,20 @@ pub(crate) enum ReplySender {
 }
 
 impl ReplySender {
-    fn reply(self, answer: SendResult) {
+    fn reply(self, result: SendResult, partition: Option<i32>) {
         match self {
             // Nobody may wait any more.
-            Self::Alone(waiter) => drop(waiter.send(answer)),
-            Self::OfMany(mut ticket) => ticket.result = Some(answer),
+            Self::Alone(waiter) => drop(waiter.send(result)),
+            Self::OfMany(mut ticket) => {
+                ticket.answer = ticket.answer.map(|own| Answer { result, partition, ..own });
+            }
         }
     }
 
     /// Drops the sender without sending a result.
     fn forget(&mut self) {
         if let Self::OfMany(ticket) = self {
-            ticket.result = None;
+            ticket.answer = None;
         }
     }
 }
@@ -183,8 +185,17 @@ impl ProducerContext for ClientListener {
             }
             Err((error, _)) => Err(error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown)),
         };
-        waiter.reply(answer);
+        let (Ok(record) | Err((_, record))) = result;
+        waiter.reply(answer, Some(record.partition()).filter(|partition| *partition >= 0));
     }
+}
+
+/// What the last check of a topic found.
+struct KnownTopic {
+    /// Whether no event has failed since.
+    is_current: bool,
+    /// Whether each partition had a leader, and all its replicas in sync.
+    is_healthy: bool,
 }
 
 /// A producer.
@@ -194,8 +205,10 @@ pub(crate) struct Link {
     is_retired: AtomicBool,
     /// Held while a run is enqueued, so that no purge takes only its first events.
     enqueuing: Mutex<()>,
-    has_met_brokers: AtomicBool,
-    topics: Mutex<HashSet<String>>,
+    pub(crate) mode: BatchMode,
+    /// Whether the brokers are Apache Kafka, once one has answered.
+    is_apache_kafka: OnceLock<bool>,
+    topics: Mutex<HashMap<String, KnownTopic>>,
     /// What it logs in with. `None` if its owner replaces it after every failure anyway.
     credentials: Option<Arc<Credentials>>,
 }
@@ -212,27 +225,21 @@ impl Link {
             producer,
             is_retired: AtomicBool::new(false),
             enqueuing: Mutex::default(),
-            has_met_brokers: AtomicBool::new(false),
+            mode: BatchMode::Full,
+            is_apache_kafka: OnceLock::new(),
             topics: Mutex::default(),
             credentials: None,
         })
     }
 
     /// Opens a producer without transactions, off the runtime's threads.
-    pub(crate) async fn start(
-        login: &Arc<Login>,
-        mode: BatchMode,
-        batch_bytes: Option<usize>,
-    ) -> Result<Self> {
+    pub(crate) async fn start(login: &Arc<Login>, mode: BatchMode) -> Result<Self> {
         let login = Arc::clone(login);
         let opened = tokio::task::spawn_blocking(move || {
             login.read_files()?;
             let credentials = login.load_credentials();
-            let mut config = login.producer_config(mode);
-            if let Some(bytes) = batch_bytes {
-                limit_batch_bytes(&mut config, bytes);
-            }
-            let mut link = Self::open(&config, &login)?;
+            let mut link = Self::open(&login.producer_config(mode), &login)?;
+            link.mode = mode;
             link.credentials = Some(credentials);
             Ok(link)
         });
@@ -362,32 +369,50 @@ impl Link {
 
     /// Notes that a broker answered. Returns whether it is the first time.
     pub(crate) fn mark_reachable(&self) -> bool {
-        self.producer().client().context().lock_health().all_down = false;
-        !self.has_met_brokers.swap(true, Ordering::AcqRel)
+        let client = self.producer().client();
+        client.context().lock_health().all_down = false;
+        let id = client.fetch_cluster_id(Duration::ZERO).unwrap_or_default();
+        self.is_apache_kafka.set(is_apache_kafkas_id(&id)).is_ok()
     }
 
-    /// Returns whether the topic existed at the last check.
+    /// Returns whether the brokers are known to check sequence numbers as runs need it.
+    pub(crate) fn is_apache_kafka(&self) -> bool {
+        self.is_apache_kafka.get() == Some(&true)
+    }
+
+    /// Returns whether the topic existed at the last check, and no event has failed since.
     pub(crate) fn is_known_topic(&self, topic: &str) -> bool {
-        self.lock_topics().contains(topic)
+        self.lock_topics().get(topic).is_some_and(|known| known.is_current)
+    }
+
+    pub(crate) fn is_healthy_topic(&self, topic: &str) -> bool {
+        self.lock_topics().get(topic).is_some_and(|known| known.is_healthy)
     }
 
     /// Remembers that the topic is there.
-    pub(crate) fn remember_topic(&self, topic: &str) {
+    pub(crate) fn remember_topic(&self, topic: &str, is_healthy: bool) {
         let mut topics = self.lock_topics();
         if topics.len() >= MAX_KNOWN_TOPICS {
             topics.clear();
         }
-        topics.insert(topic.to_owned());
+        topics.insert(topic.to_owned(), KnownTopic { is_current: true, is_healthy });
     }
 
-    /// Forgets the topic, so that it is checked again.
+    /// Makes the next call check the topic again.
     pub(crate) fn forget(&self, topic: &str) {
-        self.lock_topics().remove(topic);
+        if let Some(known) = self.lock_topics().get_mut(topic) {
+            known.is_current = false;
+        }
     }
 
-    fn lock_topics(&self) -> MutexGuard<'_, HashSet<String>> {
+    fn lock_topics(&self) -> MutexGuard<'_, HashMap<String, KnownTopic>> {
         self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Apache Kafka names a cluster by 16 bytes in base64. Other products have ids of their own form.
+fn is_apache_kafkas_id(id: &str) -> bool {
+    id.len() == 22 && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 impl Drop for Link {
@@ -424,9 +449,9 @@ mod tests {
         link.send_for(outgoing(), inbox.issue_ticket(0)).expect("there is a place");
         let refused = link.send_for(outgoing(), inbox.issue_ticket(1));
         assert_eq!(refused, Err(RDKafkaErrorCode::QueueFull));
-        assert!(inbox.take_results().is_empty(), "who was refused may try again");
+        assert!(inbox.take_answers().is_empty(), "who was refused may try again");
         drop(link);
         wait_for(Duration::from_secs(60), inbox.wait()).expect("a result");
-        assert!(matches!(inbox.take_results()[..], [(0, Err(_))]));
+        assert!(matches!(inbox.take_answers()[..], [Answer { result: Err(_), .. }]));
     }
 }

@@ -136,7 +136,7 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         Code::MessageTimedOut | Code::RequestTimedOut | Code::OperationTimedOut => {
             Error::throttled(format!(
                 "the topic {topic} did not confirm the event in time: a partition may lack its \
-                 leader or in-sync replicas; {UNKNOWN}"
+                 leader or in-sync replicas, or a quota may delay the sink; {UNKNOWN}"
             ))
             .with_code(codes::KAFKA_IN_SYNC)
         }

@@ -12,9 +12,19 @@ use tokio::sync::Notify;
 /// The result of sending one record: `Ok` if the broker confirmed it.
 pub(crate) type SendResult = Result<(), Code>;
 
+/// What became of one record.
+#[derive(Clone, Copy)]
+pub(crate) struct Answer {
+    /// The index that its ticket was issued for.
+    pub(crate) place: usize,
+    pub(crate) result: SendResult,
+    /// The partition that the client chose, if it came so far.
+    pub(crate) partition: Option<i32>,
+}
+
 #[derive(Default)]
 pub(crate) struct Inbox {
-    results: Mutex<Vec<(usize, SendResult)>>,
+    results: Mutex<Vec<Answer>>,
     /// Tickets that still exist.
     open: AtomicUsize,
     news: Notify,
@@ -24,8 +34,8 @@ impl Inbox {
     /// Returns the ticket for the record with this index.
     pub(crate) fn issue_ticket(self: &Arc<Self>, place: usize) -> Ticket {
         self.open.fetch_add(1, Ordering::AcqRel);
-        let result = Some(Err(Code::PurgeInflight));
-        Ticket { inbox: Arc::clone(self), place, is_urgent: false, result }
+        let answer = Some(Answer { place, result: Err(Code::PurgeInflight), partition: None });
+        Ticket { inbox: Arc::clone(self), is_urgent: false, answer }
     }
 
     /// Waits until there may be results to act on. Cancelling it loses nothing.
@@ -33,8 +43,7 @@ impl Inbox {
         self.news.notified().await;
     }
 
-    /// Takes the results so far, each with its record's index.
-    pub(crate) fn take_results(&self) -> Vec<(usize, SendResult)> {
+    pub(crate) fn take_answers(&self) -> Vec<Answer> {
         std::mem::take(&mut self.results.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -42,26 +51,25 @@ impl Inbox {
 /// Travels with a record, and reports its result when it is dropped.
 pub(crate) struct Ticket {
     inbox: Arc<Inbox>,
-    place: usize,
     /// Whether another event waits for this one's confirmation.
     pub(crate) is_urgent: bool,
     /// A failure until the client answers. `None` if the client did not take the record.
-    pub(crate) result: Option<SendResult>,
+    pub(crate) answer: Option<Answer>,
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
         let Inbox { results, open, news } = &*self.inbox;
         let was_last = || open.fetch_sub(1, Ordering::AcqRel) == 1;
-        let Some(result) = self.result else {
+        let Some(answer) = self.answer else {
             // Waking without a result would make the sender spin on a full queue.
             if was_last() && !results.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
                 news.notify_one();
             }
             return;
         };
-        results.lock().unwrap_or_else(PoisonError::into_inner).push((self.place, result));
-        if was_last() || self.is_urgent || result.is_err() {
+        results.lock().unwrap_or_else(PoisonError::into_inner).push(answer);
+        if was_last() || self.is_urgent || answer.result.is_err() {
             news.notify_one();
         }
     }
@@ -75,8 +83,8 @@ mod tests {
     #[test]
     fn the_sender_is_woken_only_when_it_can_act() {
         let inbox = Arc::new(Inbox::default());
-        let wakes = |mut ticket: Ticket, result| {
-            ticket.result = result;
+        let wakes = |mut ticket: Ticket, result: Option<SendResult>| {
+            ticket.answer = ticket.answer.zip(result).map(|(own, result)| Answer { result, ..own });
             drop(ticket);
             inbox.wait().now_or_never().is_some()
         };
@@ -87,6 +95,7 @@ mod tests {
         assert!(wakes(urgent, Some(Ok(()))));
         assert!(wakes(failed, Some(Err(Code::InvalidRecord))));
         assert!(wakes(last, None), "nothing else would announce the quiet result");
-        assert_eq!(inbox.take_results(), [(0, Ok(())), (1, Ok(())), (2, Err(Code::InvalidRecord))]);
+        let answers = Vec::from_iter(inbox.take_answers().iter().map(|it| (it.place, it.result)));
+        assert_eq!(answers, [(0, Ok(())), (1, Ok(())), (2, Err(Code::InvalidRecord))]);
     }
 }

@@ -84,7 +84,10 @@ fn fetch_topic_status_blocking(
         };
         match code {
             None => {
-                link.remember_topic(topic);
+                let mut partitions = found.into_iter().flat_map(|one| one.partitions());
+                let is_healthy = partitions
+                    .all(|one| one.leader() >= 0 && one.isr().len() >= one.replicas().len());
+                link.remember_topic(topic, is_healthy);
                 return Ok(TopicStatus::There);
             }
             // It is being made.

@@ -30,18 +30,18 @@ const MAX_RECORD_BYTES: usize = 32 << 20;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// The size of the client's queue in KiB: twice what a relay has in flight by default.
 const QUEUE_KIB: usize = 64 << 10;
-/// Both names of the time for which the client waits for more events to send with one.
-const LINGER: [&str; 2] = ["linger.ms", "queue.buffering.max.ms"];
 /// The client's default of `batch.size`.
 const BATCH_BYTES: usize = 1_000_000;
-/// What the order of a run rests on. Each setting has all its names, so that no override is left.
-const GAPLESS: [(&[&str], &str); 4] = [
-    (&["enable.gapless.guarantee"], "true"),
-    // The client goes on behind a record that ran out of time or retries, even if it is gapless.
-    (&["message.timeout.ms"], "0"),
-    (&["retries", "message.send.max.retries"], "2147483647"),
-    // A request behind one that must be sent again would make the client renumber its records.
-    (&["max.in.flight", "max.in.flight.requests.per.connection"], "1"),
+/// Keeps the client from giving an event up. Each setting has all its names, so that no override
+/// is left.
+const UNTIL_ANSWERED: [(&str, &str); 3] =
+    [("message.timeout.ms", "0"), ("retries", MAX_INT), ("message.send.max.retries", MAX_INT)];
+const MAX_INT: &str = "2147483647";
+/// A request behind one that must be sent again would make the client renumber its records.
+const GAPLESS: [(&str, &str); 3] = [
+    ("enable.gapless.guarantee", "true"),
+    ("max.in.flight", "1"),
+    ("max.in.flight.requests.per.connection", "1"),
 ];
 /// The transaction timeout is two confirmation timeouts (events and commit) plus this margin, in
 /// milliseconds: twice the time in which a call sends.
@@ -248,7 +248,7 @@ impl Login {
             ("partitioner", "murmur2_random"),
             ("message.timeout.ms", timeout.as_str()),
             ("request.timeout.ms", timeout.as_str()),
-            ("linger.ms", &batches.linger_ms().to_string()),
+            ("linger.ms", batches.linger_ms()),
             ("retry.backoff.ms", &RETRY_BACKOFF_MS.to_string()),
             ("message.max.bytes", &MAX_RECORD_BYTES.to_string()),
             ("queue.buffering.max.kbytes", &QUEUE_KIB.to_string()),
@@ -257,66 +257,54 @@ impl Login {
             client.set(name, value);
         }
         overrides::apply(&self.load_credentials().0.librdkafka, &mut client);
-        if batches == BatchMode::Alone {
-            client.set("batch.num.messages", "1");
-        }
-        if batches == BatchMode::Gapless {
-            for (names, value) in GAPLESS {
-                for name in names {
-                    client.set(*name, value);
-                }
+        let own: &[_] = match batches {
+            BatchMode::Full => return client,
+            BatchMode::Alone => &[("batch.num.messages", "1")],
+            BatchMode::Gapless { bytes } => {
+                client.set("batch.size", bytes.to_string());
+                &GAPLESS
             }
+        };
+        for (name, value) in own.iter().chain(&UNTIL_ANSWERED) {
+            client.set(*name, *value);
         }
         client
     }
 
-    /// Returns whether the settings allow a producer of this kind.
-    pub(crate) fn can_use(&self, mode: BatchMode) -> bool {
-        let config = &self.config;
-        match mode {
-            BatchMode::Full | BatchMode::Alone => true,
-            BatchMode::Lingering => !LINGER.iter().any(|it| config.librdkafka.contains_key(*it)),
-            // Brokers forget a producer by its records' time. How Event Hubs checks sequence
-            // numbers is unknown.
-            BatchMode::Gapless => {
-                config.pipelining
-                    && config.record_time == RecordTime::Sent
-                    && !config.brokers.to_ascii_lowercase().contains(".servicebus.")
-            }
-        }
+    /// Returns the client's `batch.size`.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        let own = self.config.librdkafka.get("batch.size");
+        own.and_then(|bytes| bytes.expose().trim().parse().ok()).unwrap_or(BATCH_BYTES)
+    }
+
+    /// Returns whether the settings allow runs. Brokers forget a producer by its records' time, and
+    /// how Event Hubs checks sequence numbers is unknown.
+    pub(crate) fn allows_runs(&self) -> bool {
+        self.config.pipelining
+            && self.config.record_time == RecordTime::Sent
+            && !self.config.brokers.to_ascii_lowercase().contains(".servicebus.")
     }
 }
 
 /// Which events a producer sends in one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchMode {
-    /// As many as there are.
+    /// As many as there are. This is the usual producer.
     Full,
     /// One.
     Alone,
-    /// Those that come within a short wait; for a backlog of many keys.
-    Lingering,
-    /// Runs of one key (`run.rs`). It stops at the first refusal.
-    Gapless,
+    /// Runs of one key (`run.rs`), in batches of so many bytes. It stops at the first refusal.
+    Gapless { bytes: usize },
 }
 
 impl BatchMode {
-    fn linger_ms(self) -> usize {
+    fn linger_ms(self) -> &'static str {
         match self {
-            Self::Full | Self::Alone => 0,
+            Self::Full | Self::Alone => "0",
             // About the time that it takes to enqueue a run.
-            Self::Gapless => 1,
-            // The client's thread spins while a batch is due and the one before has no answer yet.
-            // So this is longer than a busy broker takes to answer.
-            Self::Lingering => 10,
+            Self::Gapless { .. } => "1",
         }
     }
-}
-
-/// Lowers `batch.size` to `bytes`.
-pub(crate) fn limit_batch_bytes(client: &mut ClientConfig, bytes: usize) {
-    let before = client.get("batch.size").and_then(|it| it.trim().parse().ok());
-    client.set("batch.size", bytes.clamp(1, before.unwrap_or(BATCH_BYTES).max(1)).to_string());
 }
 
 /// Names the file, or passes its text if OpenSSL could not read it as it was saved.
@@ -357,7 +345,7 @@ mod tests {
 
     #[test]
     fn runs_are_sent_only_where_their_order_is_proved() {
-        let has_runs = |config| Login::new(&config).expect("valid").can_use(BatchMode::Gapless);
+        let has_runs = |config| Login::new(&config).expect("valid").allows_runs();
         let local = || KafkaConfig::new("127.0.0.1:1");
         assert!(has_runs(local()));
         assert!(!has_runs(local().pipelining(false)));
@@ -371,10 +359,11 @@ mod tests {
         for name in ["retries", "max.in.flight"] {
             config.librdkafka.insert(name.into(), Secret::new("3"));
         }
-        let client = Login::new(&config).expect("valid").producer_config(BatchMode::Gapless);
+        let mode = BatchMode::Gapless { bytes: 1_000 };
+        let client = Login::new(&config).expect("valid").producer_config(mode);
         let native = client.create_native_config().expect("valid");
-        for (names, value) in GAPLESS {
-            assert_eq!(native.get(names[0]).expect("known").trim_end_matches('\0'), value);
+        for (name, value) in GAPLESS.into_iter().chain(UNTIL_ANSWERED) {
+            assert_eq!(native.get(name).expect("known").trim_end_matches('\0'), value);
         }
     }
 

@@ -6,16 +6,18 @@
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Notice, Outcome, Publish, Result, Sink};
+use postrider_core::{Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Result, Sink};
 use postrider_transport::outcomes::fail_call;
 use tokio::time::Instant;
 
 use crate::call;
+use crate::codes;
 use crate::connect::Link;
 use crate::encode::{RenderedTopic, render_topics};
 use crate::error::start_error;
 use crate::inspect;
 use crate::login::BatchMode;
+use crate::run::OpenRuns;
 use crate::sink::{Call, Kafka};
 
 /// Events in one call of the relay: enough to hide a round trip and the linger at full rate.
@@ -69,14 +71,19 @@ impl Sink for Kafka {
             forget_failed(&link, &transactions.topic, &topics, &sent);
             return sent;
         }
-        let call = Call { link, records, topics, topic_errors, until };
+        // A caller that keeps no state cannot stop a run later, so its runs end with the call.
+        let own = OpenRuns::default();
+        let open_runs = batch.state().unwrap_or(&own);
+        let call = Call { link, records, topics, topic_errors, until, open_runs };
         call::send(self, &call).await
     }
 
     /// Checks the brokers, and the topic if it is the same for all events. Publishes nothing.
     async fn check(&self) -> Result<()> {
         for notice in self.examine().await? {
-            tracing::warn!(event = "kafka_weak_setting", code = notice.code_id(), "{notice}");
+            if notice.code.is_some_and(|code| code.level != Level::Note) {
+                tracing::warn!(event = "kafka_weak_setting", code = notice.code_id(), "{notice}");
+            }
         }
         Ok(())
     }
@@ -97,8 +104,17 @@ impl Sink for Kafka {
         if let Some(error) = self.topic_error(&link, topic.unwrap_or_default(), &found) {
             return Err(start_error(&error));
         }
-        let Some(topic) = topic else { return Ok(Vec::new()) };
-        Ok(Vec::from_iter(inspect::examine_replicas(&link, &self.login, topic).await))
+        let mut notices = Vec::new();
+        if self.transactions.is_none() && self.login.allows_runs() && !link.is_apache_kafka() {
+            notices.push(codes::KAFKA_PIPELINING.notice(
+                "Kafka: by their cluster id the brokers are not Apache Kafka, so a busy key sends \
+                 one event at a time",
+            ));
+        }
+        if let Some(topic) = topic {
+            notices.extend(inspect::examine_replicas(&link, &self.login, topic).await);
+        }
+        Ok(notices)
     }
 
     /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
@@ -110,9 +126,7 @@ impl Sink for Kafka {
             tokens.close();
         }
         let usual = join_all([self.full.close(), self.alone.close()]).await;
-        for link in
-            usual.into_iter().chain([self.lingering.close(), self.gapless.close()]).flatten()
-        {
+        for link in usual.into_iter().chain([self.gapless.close()]).flatten() {
             let ended = tokio::task::spawn_blocking(move || link.end()).await;
             ended.map_err(|error| Error::transient("close Kafka").with_source(error))?;
         }

@@ -1,20 +1,21 @@
-//! Sends a run without a round trip for each event. A run is a key's consecutive events for one
-//! topic.
+//! Sends a run: consecutive events of one key, through a producer other than the usual one.
 //!
-//! What lives here: the run, up to its first failure. What does not: finding the event to blame,
-//! for which `call.rs` sends the rest one at a time.
-//! Invariant: the broker stores a prefix of the run (proof: `docs/design/kafka-pipelining.md`).
+//! Invariant: the broker stores a prefix of a run, and the key sends nothing else until each of its
+//! events has an answer (proof: `docs/design/kafka-pipelining.md`).
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use postrider_core::{EventId, Key};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::{Instant, timeout};
 
 use crate::connect::Link;
 use crate::error::is_size;
-use crate::inbox::Inbox;
-use crate::sink::{Call, InFlightGuard, Kafka};
+use crate::inbox::{Inbox, SendResult};
+use crate::login::BatchMode;
+use crate::sink::{Call, InFlightGuard, Kafka, estimate_bytes};
 
 /// A run takes three round trips, with one request at a time in place of five. Shorter runs of
 /// many keys would be slower than sending in turn.
@@ -22,69 +23,139 @@ pub(crate) const MIN_RUN: usize = 16;
 /// How often a run without answers looks at its producer and its deadline.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
+/// The runs that have outlasted their call, by key. Dropping them stops their producers.
+#[derive(Default)]
+pub(crate) struct OpenRuns(Mutex<HashMap<Key, Run>>);
+
+impl OpenRuns {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, HashMap<Key, Run>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 pub(crate) struct Run {
-    /// A gapless producer.
-    pub(crate) link: Arc<Link>,
-    pub(crate) topic: Arc<str>,
-    /// The indexes of its events in the call.
-    pub(crate) places: Vec<usize>,
-    /// How many of the first events are confirmed.
-    pub(crate) confirmed: usize,
-    /// Why the next event is not confirmed, if it was sent.
-    pub(crate) failure: Option<Code>,
+    pub(crate) guard: InFlightGuard,
+    inbox: Arc<Inbox>,
+    /// The events that the client has taken, with the answers so far.
+    sent: Vec<(EventId, Option<SendResult>)>,
+    /// How many of the first events were reported as confirmed.
+    reported: usize,
+    /// Why the client did not take the next event.
+    pub(crate) not_taken: Option<Code>,
+    largest_bytes: usize,
 }
 
 impl Run {
-    /// Sends events until one fails, the client takes no more, or the call's time is over.
-    pub(crate) async fn send(mut self, sink: &Kafka, call: &Call<'_>) -> Self {
-        while self.failure.is_none() && Instant::now() < call.until {
-            // A broker checks a producer's sequence numbers only after it has stored one of them.
-            let end = if self.confirmed == 0 { 1 } else { self.places.len() };
-            let inbox = Arc::default();
-            let sent = self.enqueue(sink, call, end, &inbox);
-            if sent == 0 {
+    /// Sends these events of a call to one partition, until one fails or the time is over.
+    pub(crate) async fn send(
+        sink: &Kafka,
+        call: &Call<'_>,
+        link: Arc<Link>,
+        (topic, partition): (&str, Option<i32>),
+        places: &[usize],
+    ) -> Self {
+        let mut run = Self {
+            guard: InFlightGuard { link, answered: true },
+            inbox: Arc::default(),
+            sent: Vec::with_capacity(places.len()),
+            reported: 0,
+            not_taken: None,
+            largest_bytes: 0,
+        };
+        // A broker checks a producer's sequence numbers only after it has stored one of them.
+        let mut end = 1;
+        while run.enqueue(sink, call, (topic, partition), &places[run.sent.len()..end]) {
+            run = run.wait(sink).await;
+            if run.is_open() || run.find_failure().is_some() || Instant::now() >= call.until {
                 break;
             }
-            self.await_results(&inbox, sent, sink.timeout).await;
+            end = places.len();
         }
-        if self.failure.is_some_and(is_size) {
-            sink.gapless.fit_batches_to(&self.topic);
+        run
+    }
+
+    /// Returns whether the client took any of the events. None follows one that it did not take.
+    fn enqueue(
+        &mut self,
+        sink: &Kafka,
+        call: &Call<'_>,
+        (topic, partition): (&str, Option<i32>),
+        places: &[usize],
+    ) -> bool {
+        let link = &self.guard.link;
+        let Some(_no_purge) = link.delay_retirement() else { return false };
+        for record in places.iter().map(|place| &call.records[*place]) {
+            let message = sink.encoder.encode(record);
+            let mut outgoing = sink.build_record(record, topic, &message);
+            outgoing.partition = partition;
+            self.not_taken =
+                link.send_for(outgoing, self.inbox.issue_ticket(self.sent.len())).err();
+            if self.not_taken.is_some() {
+                break;
+            }
+            self.sent.push((record.event.id(), None));
+            self.largest_bytes = self.largest_bytes.max(estimate_bytes(record, &message));
+            self.guard.answered = false;
+        }
+        if self.not_taken == Some(Code::UnknownPartition) {
+            // The topic has grown, and this producer must learn of that.
+            link.forget(topic);
+        }
+        !self.guard.answered
+    }
+
+    /// Waits for all answers, but only for the sink's timeout. The producer itself has none.
+    pub(crate) async fn wait(mut self, sink: &Kafka) -> Self {
+        let link = Arc::clone(&self.guard.link);
+        let deadline = Instant::now() + sink.timeout;
+        while self.is_open() && Instant::now() < deadline {
+            if timeout(CHECK_EVERY, self.inbox.wait()).await.is_err() {
+                if link.needs_new_credentials(&sink.login) {
+                    link.retire();
+                }
+                if !link.is_up() {
+                    // After a fatal error, the client keeps for ever what it would have sent again.
+                    link.purge_queue();
+                }
+            }
+            for answer in self.inbox.take_answers() {
+                self.sent[answer.place].1 = Some(answer.result);
+            }
+            self.guard.answered = self.sent.iter().rev().all(|(_, result)| result.is_some());
+        }
+        if let (BatchMode::Gapless { bytes }, Some(code)) = (link.mode, self.find_failure()) {
+            link.retire();
+            // A record that is larger than a batch went alone, so smaller batches would not help.
+            if is_size(code) && self.largest_bytes < bytes {
+                sink.gapless.shrink_batches(bytes, Instant::now().into_std());
+            }
         }
         self
     }
 
-    /// Returns how many events the client took. None follows one that it did not take.
-    fn enqueue(&self, sink: &Kafka, call: &Call<'_>, end: usize, inbox: &Arc<Inbox>) -> usize {
-        let Some(_no_purge) = self.link.delay_retirement() else { return 0 };
-        let places = self.places[self.confirmed..end].iter().enumerate();
-        let taken = places.take_while(|(index, place)| {
-            let record = &call.records[**place];
-            let message = sink.encoder.encode(record);
-            let outgoing = sink.build_record(record, &self.topic, &message);
-            self.link.send_for(outgoing, inbox.issue_ticket(*index)).is_ok()
-        });
-        taken.count()
+    /// Returns whether the client still holds events, which it goes on sending.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.guard.answered
     }
 
-    /// Waits for all results, so that nothing is under way when the key goes on. The producer has
-    /// no time-out of its own, so the run retires it after `patience`, as after any failure.
-    async fn await_results(&mut self, inbox: &Inbox, sent: usize, patience: Duration) {
-        let mut guard = InFlightGuard { link: Arc::clone(&self.link), answered: false };
-        let mut results = vec![Err(Code::MessageTimedOut); sent];
-        let mut missing = sent;
-        let deadline = Instant::now() + patience;
-        while missing > 0 && Instant::now() < deadline {
-            if timeout(CHECK_EVERY, inbox.wait()).await.is_err() && !self.link.is_up() {
-                // After a fatal error, the client keeps for ever what it would have sent again.
-                self.link.purge_queue();
-            }
-            for (index, result) in inbox.take_results() {
-                results[index] = result;
-                missing -= 1;
-            }
-        }
-        self.confirmed += results.iter().take_while(|result| result.is_ok()).count();
-        self.failure = results.into_iter().find_map(Result::err);
-        guard.answered = self.failure.is_none();
+    pub(crate) fn find_failure(&self) -> Option<Code> {
+        self.sent.iter().find_map(|(_, result)| (*result)?.err())
+    }
+
+    /// Returns whether the next event that was not reported yet is confirmed.
+    pub(crate) fn has_confirmation(&self) -> bool {
+        matches!(self.sent.get(self.reported), Some((_, Some(Ok(())))))
+    }
+
+    /// Returns whether that confirmation is for this event. If so, it counts as reported.
+    pub(crate) fn take_confirmation(&mut self, id: EventId) -> bool {
+        let is_own = self.has_confirmation() && self.sent[self.reported].0 == id;
+        self.reported += usize::from(is_own);
+        is_own
+    }
+
+    /// Counts the events that were sent, and not reported as confirmed.
+    pub(crate) fn count_unreported(&self) -> usize {
+        self.sent.len() - self.reported
     }
 }

@@ -18,7 +18,7 @@ use postrider_encoding::{Encoder, Message, Template};
 use postrider_transport::SharedConnection;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
 use crate::config::{KafkaConfig, RecordTime};
 use crate::connect::{Link, OutgoingRecord};
@@ -27,12 +27,11 @@ use crate::error::{
     add_evidence, client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing,
     is_size, throttle_error, too_large_error, unroutable_error,
 };
-use crate::inbox::SendResult;
+use crate::gapless::Gapless;
 use crate::inspect::{self, TopicStatus};
-use crate::load::Load;
 use crate::login::{BatchMode, Login};
 use crate::missing::MissingTopics;
-use crate::standby::Standby;
+use crate::run::{OpenRuns, Run};
 use crate::transact::{PreparedEvent, Transactions};
 
 /// Topics looked for at a time.
@@ -64,11 +63,8 @@ pub struct Kafka {
     pub(crate) full: Arc<SharedConnection<Link>>,
     /// For events that were refused together with others.
     pub(crate) alone: SharedConnection<Link>,
-    /// For a backlog of many keys.
-    pub(crate) lingering: Standby,
     /// For a backlog of one key.
-    pub(crate) gapless: Standby,
-    pub(crate) load: Load,
+    pub(crate) gapless: Gapless,
     /// Held while a limit is asked for.
     asking: Mutex<()>,
     pub(crate) transactions: Option<Arc<Transactions>>,
@@ -105,9 +101,7 @@ impl Kafka {
         });
         Ok(Self {
             transactions: transactions.map(Arc::new),
-            lingering: Standby::new(&login, BatchMode::Lingering),
-            gapless: Standby::new(&login, BatchMode::Gapless),
-            load: Load::default(),
+            gapless: Gapless::new(&login),
             login,
             topic,
             notes_topic,
@@ -128,7 +122,7 @@ impl Kafka {
             tokens.ensure_token(self.login.connect_timeout()).await?;
         }
         let place = if batches == BatchMode::Alone { &self.alone } else { &self.full };
-        let open = || Link::start(&self.login, batches, None);
+        let open = || Link::start(&self.login, batches);
         let link = place.get(open).await?;
         if !link.needs_new_credentials(&self.login) {
             return Ok(link);
@@ -208,26 +202,34 @@ impl Kafka {
     }
 
     async fn resend_alone(&self, call: &Call<'_>, refused: RefusedEvent) -> Result<()> {
-        let RefusedEvent { place, link, code } = refused;
+        let RefusedEvent { place, link, code, partition } = refused;
         let (Some(record), Some(topic)) = (call.records.get(place), call.topics.get(place)) else {
             return Err(Error::transient("internal error: the event is not in this batch"));
         };
         let topic = topic.as_deref().map_err(Error::clone)?;
-        if is_missing(code) || code == Code::MessageTimedOut {
-            // The next call looks with the usual producer, whichever has failed.
-            call.link.forget(topic);
-        }
         if !is_batch_wide(code) {
-            return Err(self.explain_failure(&link, topic, code));
+            return Err(explain_failure(call, &link, topic, code));
         }
-        let message = self.encoder.encode(record);
         let link = self.ensure_link(BatchMode::Alone).await?;
-        let answer = self.answer(&link, record, topic, &message, call.until).await;
-        let Err(code) = answer else { return Ok(()) };
-        if !is_size(code) {
-            return Err(self.explain_failure(&link, topic, code));
+        // This producer has no time-out, so it gets no event for a topic that it does not know.
+        if let Some(error) =
+            self.check_topics(&link, &call.topics[place..=place]).await?.remove(topic)
+        {
+            return Err(error);
         }
-        let bytes = estimate_bytes(record, &message);
+        let run = Run::send(self, call, Arc::clone(&link), (topic, partition), &[place]).await;
+        if run.has_confirmation() {
+            return Ok(());
+        }
+        let mut code = run.find_failure().or(run.not_taken).unwrap_or(Code::PurgeQueue);
+        if run.is_open() {
+            call.open_runs.lock().insert(record.event.key().clone(), run);
+            code = Code::MessageTimedOut;
+        }
+        if !is_size(code) {
+            return Err(explain_failure(call, &link, topic, code));
+        }
+        let bytes = estimate_bytes(record, &self.encoder.encode(record));
         if let Some(limit) = self.login.find_record_limit().filter(|limit| bytes > *limit) {
             return Err(client_limit_error(bytes, limit));
         }
@@ -250,33 +252,6 @@ impl Kafka {
             value: (!is_tombstone(message)).then_some(&message.body),
             headers: build_headers(record, message),
             time_ms: self.time_ms(record),
-        }
-    }
-
-    /// Hands an event to the client and waits for the result.
-    async fn answer(
-        &self,
-        link: &Arc<Link>,
-        record: &Record,
-        topic: &str,
-        message: &Message,
-        until: Instant,
-    ) -> SendResult {
-        let answer = loop {
-            match link.send(self.build_record(record, topic, message)) {
-                Ok(answer) => break answer,
-                Err(Code::QueueFull) if Instant::now() < until => sleep(QUEUE_POLL).await,
-                Err(code) => return Err(code),
-            }
-        };
-        let mut waiting = InFlightGuard { link: Arc::clone(link), answered: false };
-        let answer = timeout(self.timeout + GRACE, answer).await;
-        waiting.answered = answer.is_ok();
-        match answer {
-            Ok(Ok(answer)) => answer,
-            // The producer has ended.
-            Ok(Err(_)) => Err(Code::PurgeInflight),
-            Err(_) => Err(Code::MessageTimedOut),
         }
     }
 
@@ -309,20 +284,23 @@ impl Kafka {
             body: (!is_tombstone(&message)).then_some(message.body),
         }
     }
+}
 
-    /// Converts a failure code into the event's error.
-    fn explain_failure(&self, link: &Link, topic: &str, code: Code) -> Error {
-        if is_missing(code) || code == Code::MessageTimedOut {
-            // The next call looks what is wrong with it.
-            link.forget(topic);
+/// Converts a failure code into the event's error.
+fn explain_failure(call: &Call<'_>, link: &Link, topic: &str, code: Code) -> Error {
+    if is_missing(code) || code == Code::MessageTimedOut {
+        // The next call looks with the usual producer what is wrong, whichever has failed.
+        call.link.forget(topic);
+        link.forget(topic);
+    }
+    // Brokers enforce a quota by delays, and the client does not report them.
+    let is_slow = code == Code::MessageTimedOut && call.link.is_healthy_topic(topic);
+    match link.fatal_code() {
+        None => delivery_error(code, topic, link.health()).over_quota(is_slow),
+        Some(denied @ Code::ClusterAuthorizationFailed) => {
+            delivery_error(denied, topic, (false, None))
         }
-        match link.fatal_code() {
-            None => delivery_error(code, topic, link.health()),
-            Some(denied @ Code::ClusterAuthorizationFailed) => {
-                delivery_error(denied, topic, (false, None))
-            }
-            Some(_) => fatal_error(link.fatal_reason().unwrap_or_default()),
-        }
+        Some(_) => fatal_error(link.fatal_reason().unwrap_or_default()),
     }
 }
 
@@ -336,6 +314,7 @@ pub(crate) struct Call<'a> {
     pub(crate) topic_errors: TopicErrors,
     /// For as long as the call may send.
     pub(crate) until: Instant,
+    pub(crate) open_runs: &'a OpenRuns,
 }
 
 /// An event that was not confirmed, by which producer, and why.
@@ -343,6 +322,8 @@ pub(crate) struct RefusedEvent {
     pub(crate) place: usize,
     pub(crate) link: Arc<Link>,
     pub(crate) code: Code,
+    /// The partition that the usual producer chose for it.
+    pub(crate) partition: Option<i32>,
 }
 
 /// Guards an event that was handed to the client. If the caller stops waiting for the answer, the
@@ -364,7 +345,7 @@ impl Drop for InFlightGuard {
 pub(crate) type TopicErrors = HashMap<Arc<str>, Error>;
 
 /// Estimates the size of an event's record in bytes.
-fn estimate_bytes(record: &Record, message: &Message) -> usize {
+pub(crate) fn estimate_bytes(record: &Record, message: &Message) -> usize {
     let own = record.event.headers().iter().map(|(name, value)| name.len() + value.len());
     let attributes = message.attributes.iter().map(|(name, value)| name.len() + value.len());
     record.event.key().as_str().len()

@@ -1,4 +1,4 @@
-//! Backlogs: runs of one key, and many keys at once.
+//! Runs: the backlog of one key.
 //!
 //! Invariant: whatever ends a run, the topic holds a prefix of the key's events.
 
@@ -8,11 +8,12 @@ use std::time::Duration;
 use postrider_conformance::samples::{key, record, sized_event};
 use postrider_conformance::sink::ReceiverFault;
 use postrider_core::{
-    ContentType, ErrorKind, EventId, EventType, NewEvent, Outcome, Record, Secret, Topic,
+    CallState, ContentType, ErrorKind, EventId, EventType, NewEvent, Outcome, Record, Secret, Sink,
+    Topic,
 };
 use postrider_servers::fault_proxy::FaultProxy;
-use postrider_servers::kafka::Tenant;
 use postrider_servers::kafka::protocol::NOT_ENOUGH_REPLICAS;
+use postrider_servers::kafka::{Kafka as Cluster, Options, RELEASES, Tenant};
 use postrider_servers::wait::Wait;
 use postrider_sink_kafka::Kafka;
 use rdkafka::message::Message;
@@ -20,9 +21,10 @@ use tokio::time::sleep;
 
 use crate::proxy::{Plan, start_proxy};
 use crate::{
-    PATIENCE, SHORT, THROTTLED, TOPIC, are_all_confirmed, assert_in_order, broker, config, confirm,
-    deliver, empty_broker, expect_first_failed, ids, make_topic, one, publish, read_records,
-    read_stored_ids, records_over_keys, sink,
+    PATIENCE, SHORT, THROTTLED, TOPIC, administer, are_all_confirmed, assert_in_order, broker,
+    config, confirm, deliver, deliver_with, empty_broker, expect_first_failed, ids, make_topic,
+    one, publish, publish_with, read_records, read_stored_ids, records_over_keys, run_blocking,
+    sink,
 };
 
 const LENGTH: u64 = 40;
@@ -41,7 +43,10 @@ struct Route {
 impl Route {
     /// Returns a sink that sends runs to a topic which refuses batches above 5,000 bytes.
     async fn start(overrides: &[(&str, &str)], timeout: Duration) -> Self {
-        let broker = empty_broker().await;
+        Self::start_on(empty_broker().await, overrides, timeout).await
+    }
+
+    async fn start_on(broker: Tenant, overrides: &[(&str, &str)], timeout: Duration) -> Self {
         make_topic(&broker, TOPIC, 2, &[("max.message.bytes", "5000")]);
         let (proxy, proxied) = start_proxy(&broker);
         let mut settings = config(&proxied).timeout(timeout);
@@ -94,9 +99,11 @@ fn assert_refused_at(outcomes: &[Outcome], place: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_key_takes_few_requests_even_if_its_topic_allows_only_small_ones() {
     let route = Route::start(&[], PATIENCE).await;
-    // The sink learns the limit from a refusal, which a short chain may never meet.
-    deliver(&route.sink, &records_over_keys(500, 1)).await;
-    route.wait_for_runs().await;
+    // Each refusal divides the batches by four, and a short chain may never meet one.
+    for _ in 0..4 {
+        deliver(&route.sink, &records_over_keys(500, 1)).await;
+        route.wait_for_runs().await;
+    }
     let events = records_over_keys(500, 1);
     route.proxy.plan().requests = 0;
     assert!(are_all_confirmed(&publish(&route.sink, &events).await));
@@ -106,7 +113,10 @@ async fn a_busy_key_takes_few_requests_even_if_its_topic_allows_only_small_ones(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_in_a_run_stops_only_its_key_and_repeats_nothing() {
-    let route = Route::start(&[PAIRS], PATIENCE).await;
+    check_refusals(&Route::start(&[PAIRS], PATIENCE).await).await;
+}
+
+async fn check_refusals(route: &Route) {
     // Place 1 is the first record that the partition gets from the gapless producer.
     for place in [1, 2, 21] {
         route.wait_for_runs().await;
@@ -199,16 +209,98 @@ async fn a_later_requests_success_confirms_nothing_of_a_failed_one() {
     assert_in_order(&read_stored_ids(&broker).await, &events);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_keep_their_order_when_a_backlog_changes_their_producer() {
-    let broker = broker().await;
-    let sink = sink(&config(&broker));
-    let calls = [2_100, 10, 2_100, 10, 2_100].map(|keys| records_over_keys(2 * keys, keys));
-    for events in &calls {
-        assert!(are_all_confirmed(&publish(&sink, events).await));
+/// Delays one request beyond the time-out, and lets it arrive behind a newer event.
+async fn check_late_request(route: &Route, unheld: usize) {
+    route.wait_for_runs().await;
+    let state = CallState::default();
+    let events = [build_chain(KEY), vec![one(KEY, LENGTH)]];
+    route.proxy.plan().unheld = unheld;
+    route.proxy.plan().most_held = Some(1);
+    route.proxy.hold();
+    for events in &events {
+        deliver_with(&route.sink, &state, events).await;
     }
-    let events = calls.concat();
-    let stored = read_stored_ids(&broker).await;
-    assert_eq!(stored.len(), events.len());
-    assert_in_order(&stored, &events);
+    assert!(route.proxy.is_holding());
+    let before = route.proxy.plan().requests;
+    route.proxy.release();
+    postrider_servers::wait::until("it is sent", async || route.proxy.plan().requests > before)
+        .await;
+    sleep(Duration::from_millis(500)).await;
+    let events = events.concat();
+    assert_eq!(route.read_arrivals(&events).await, ids(&events), "request {unheld}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_request_never_lands_behind_a_newer_event() {
+    let route = Route::start(&[PAIRS], SHORT).await;
+    // The usual producer sends the first request, and the gapless one the others.
+    for unheld in [0, 1, 5] {
+        check_late_request(&route, unheld).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_run_that_outlasts_its_call_ends_when_the_partition_is_given_up() {
+    let route = Route::start(&[PAIRS], SHORT).await;
+    let state = CallState::default();
+    let events = build_chain(KEY);
+    route.proxy.plan().faults.poisoned.insert(events[20].event.id(), ReceiverFault::Unreachable);
+    assert!(!are_all_confirmed(&publish_with(&route.sink, &state, &events).await));
+    drop(state);
+    route.wait_for_runs().await;
+    route.proxy.plan().heal();
+    sleep(SHORT).await;
+    assert_eq!(route.read_arrivals(&events[20..]).await, []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_key_moves_at_most_once_when_its_topic_grows() {
+    let broker = broker().await;
+    let (proxy, proxied) = start_proxy(&broker);
+    let sink = sink(&config(&proxied));
+    // The usual producer knows one partition, and the gapless one starts with twelve.
+    confirm(&sink, &one(KEY, 0)).await;
+    administer(&broker, |admin| admin.set_partitions(&broker.name(TOPIC), 12));
+    let route = Route { broker, proxy, sink };
+    route.wait_for_runs().await;
+    let events = [build_chain(KEY), build_chain(KEY), build_chain(KEY)];
+    for chain in &events {
+        deliver(&route.sink, chain).await;
+    }
+    // Partition 0 is read first, so a key that went back to it would be out of order.
+    assert_eq!(route.read_arrivals(&events.concat()).await, ids(&events.concat()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_product_gets_one_event_at_a_time_and_the_doctor_says_so() {
+    let broker = broker().await;
+    for is_other_product in [false, true] {
+        let (proxy, proxied) = start_proxy(&broker);
+        proxy.plan().is_other_product = is_other_product;
+        let sink = sink(&config(&proxied));
+        let notices = sink.examine().await.unwrap();
+        let codes = Vec::from_iter(notices.iter().filter_map(|notice| notice.code_id()));
+        assert_eq!(codes.contains(&"kafka.pipelining"), is_other_product);
+        for _ in 0..5 * usize::from(is_other_product) {
+            proxy.plan().requests = 0;
+            deliver(&sink, &build_chain(KEY)).await;
+            assert_eq!(proxy.plan().requests as u64, LENGTH);
+            sleep(Duration::from_millis(300)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn runs_keep_their_order_on_every_supported_release() {
+    for release in RELEASES {
+        let options = Options { release, ..Options::default() };
+        let cluster = run_blocking(move || Cluster::launch(&options).expect(release)).await;
+        eprintln!("Kafka {release}");
+        check_refusals(&Route::start_on(Tenant::join(&cluster), &[PAIRS], PATIENCE).await).await;
+        let route = Route::start_on(Tenant::join(&cluster), &[PAIRS], SHORT).await;
+        for unheld in [0, 5] {
+            check_late_request(&route, unheld).await;
+        }
+    }
 }

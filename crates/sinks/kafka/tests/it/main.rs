@@ -2,8 +2,8 @@
 //!
 //! What lives here: what the tests share. What does not: tables of one file, which are tested
 //! beside it.
-//! Invariant: every test has topics of its own, and reads what arrived from them. Only the tests of
-//! `restarts.rs` start brokers; all others share one.
+//! Invariant: every test has topics of its own, and reads what arrived from them. Only slow tests
+//! start brokers; all others share one.
 
 mod access;
 mod backlogs;
@@ -25,7 +25,9 @@ use std::time::Duration;
 
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::ReceivedMessage;
-use postrider_core::{Error, ErrorKind, EventId, Outcome, PartitionId, Publish, Record, Sink};
+use postrider_core::{
+    CallState, Error, ErrorKind, EventId, Outcome, PartitionId, Publish, Record, Sink,
+};
 use postrider_servers::fixtures::Message;
 use postrider_servers::fixtures::kafka::{Isolation, OwnedMessage, Reader, decode};
 use postrider_servers::kafka::{Admin, Tenant};
@@ -122,8 +124,14 @@ fn one(key: &str, n: u64) -> Record {
 }
 
 async fn publish(sink: &Kafka, records: &[Record]) -> Vec<Outcome> {
+    publish_with(sink, &CallState::default(), records).await
+}
+
+/// Publishes as a relay does that holds its partition for as long as `state` lives.
+async fn publish_with(sink: &Kafka, state: &CallState, records: &[Record]) -> Vec<Outcome> {
     let partition = PartitionId::numbered(0, 1);
-    let outcomes = sink.publish(Publish::new(&partition, records).within(PATIENCE)).await;
+    let call = Publish::new(&partition, records).within(PATIENCE).with_state(state);
+    let outcomes = sink.publish(call).await;
     assert_eq!(outcomes.len(), records.len());
     outcomes
 }
@@ -135,12 +143,16 @@ async fn confirm(sink: &Kafka, record: &Record) {
 
 /// Sends events again until each is acknowledged, as a relay does. Returns the failures on the way.
 async fn deliver(sink: &Kafka, records: &[Record]) -> Vec<Error> {
+    deliver_with(sink, &CallState::default(), records).await
+}
+
+async fn deliver_with(sink: &Kafka, state: &CallState, records: &[Record]) -> Vec<Error> {
     let mut pending = records.to_vec();
     let mut failures = Vec::new();
     let until = Instant::now() + PATIENCE * 2;
     while !pending.is_empty() {
         assert!(Instant::now() < until, "not delivered: {:?}", failures.last());
-        let outcomes = publish(sink, &pending).await;
+        let outcomes = publish_with(sink, state, &pending).await;
         for (record, outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
             match outcome {
                 Outcome::Confirmed | Outcome::Duplicate => continue,

@@ -39,6 +39,10 @@ pub(crate) struct Plan {
     spoiled: HashMap<u64, ReceiverFault>,
     /// So many requests pass although the proxy holds.
     pub(crate) unheld: usize,
+    /// Holds only so many requests, if it is set.
+    pub(crate) most_held: Option<usize>,
+    /// Shows clients a cluster id that Apache Kafka would not make.
+    pub(crate) is_other_product: bool,
     /// Requests with events that have arrived.
     pub(crate) requests: usize,
     /// Answers every request with events by this code of the broker.
@@ -56,6 +60,11 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    pub(crate) fn heal(&mut self) {
+        self.faults = Faults::default();
+        self.spoiled.clear();
+    }
+
     fn take_fault(&mut self, request: &[u8]) -> Option<ReceiverFault> {
         let mut hash = DefaultHasher::new();
         // A repetition has another correlation id.
@@ -92,7 +101,14 @@ impl Protocol for Plan {
             self.unheld -= 1;
             return false;
         }
-        is_selected
+        match &mut self.most_held {
+            Some(0) => false,
+            Some(most) if is_selected => {
+                *most -= 1;
+                true
+            }
+            _ => is_selected,
+        }
     }
 
     fn handle_request(&mut self, lost: &mut HashSet<i32>, frame: Vec<u8>) -> Action {
@@ -124,6 +140,11 @@ impl Protocol for Plan {
         }
         let host = if self.elsewhere { ELSEWHERE } else { HOST };
         protocol::rewrite_address(&mut frame, self.ports.0, (host, self.ports.1));
+        if self.is_other_product
+            && let Some(at) = frame.windows(6).position(|part| part == b"kafkaA")
+        {
+            frame[at] = b'.';
+        }
         Action::Pass(frame)
     }
 }
