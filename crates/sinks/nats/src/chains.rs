@@ -14,7 +14,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use crate::connect::{Link, receive_commit};
+use crate::connect::Link;
 use crate::encode::{EncodedEvent, add_batch_headers, add_previous_ids, read_message_id};
 use crate::error::RequestError;
 use crate::guard::{Guard, MIN_RUN_EVENTS, Pipelining};
@@ -64,7 +64,7 @@ impl Call<'_> {
     }
 
     async fn send_in_runs(&self, pipelining: &Pipelining, indexes: Vec<usize>) -> Vec<Settled> {
-        let mut guard = pipelining.find_guard(self.link).await;
+        let mut guard = pipelining.find_guard(self.sink, self.link).await.ok();
         let mut outcomes = Vec::with_capacity(indexes.len());
         while outcomes.len() < indexes.len()
             && outcomes.last().is_none_or(|last| is_delivered(last) && Instant::now() < self.until)
@@ -124,7 +124,7 @@ impl Call<'_> {
         let error = match (answer.unwrap_or(Err(RequestError::TimedOut)), run.guard) {
             (Ok(pending), Guard::PreviousId) => return self.receive_each(run, pending).await,
             (Ok(mut pending), Guard::AtomicBatch) => {
-                match timeout_at(self.answer_by(), receive_commit(&mut pending)).await {
+                match timeout_at(self.answer_by(), self.link.receive_commit(&mut pending)).await {
                     Ok(Ok(())) => {
                         self.link.liveness().record_answer();
                         return run.events.iter().map(|_| Outcome::Confirmed).collect();

@@ -24,6 +24,10 @@ postrider_core::codes! {
         Optional Warning NATS_DOMAIN "nats.domain"
             "events are parked while a stream in another JetStream domain is unreachable"
             or "set `domain` to the JetStream domain of the streams";
+        Optional Note NATS_PIPELINING "nats.pipelining"
+            "a key advances by one event for each round trip"
+            => "use NATS 2.12.8 or newer on every server, and set allow_atomic on a stream with \
+                replicas";
         Delivery Problem NATS_SIZE "nats.size" "the broker refuses events of this size"
             => "raise the reported limit: the stream's max_msg_size or the server's max_payload, \
                 which an account or user may lower";

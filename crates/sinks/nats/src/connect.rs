@@ -13,7 +13,7 @@ use bytes::Bytes;
 use postrider_core::{Error, Result};
 use postrider_transport::Liveness;
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -22,9 +22,9 @@ use crate::announced::AnnouncedServers;
 use crate::config::is_stream_name;
 use crate::encode::EncodedEvent;
 use crate::error::{RequestError, add_complaint};
-use crate::handshake::connect;
+use crate::handshake::{Connection, connect, try_server};
 use crate::jetstream::{ApiError, StreamInfo};
-use crate::login::Login;
+use crate::login::{Address, Login};
 use crate::session::{PendingRequest, Request, Session};
 use crate::wire::MAX_MESSAGE_BYTES;
 
@@ -41,7 +41,10 @@ pub(crate) struct Link {
     /// The JetStream domain of the settings, and that of the server.
     pub(crate) domain: Option<String>,
     pub(crate) servers_domain: Option<String>,
+    pub(crate) servers_name: String,
     pub(crate) servers_version: String,
+    /// The only stream whose acknowledgements count, if the settings name one.
+    stream: Option<String>,
     timeout: Duration,
     questions: Semaphore,
     opened: Instant,
@@ -62,7 +65,7 @@ pub(crate) struct OutgoingMessage<'a> {
 #[derive(Deserialize)]
 struct PublishAck {
     error: Option<ApiError>,
-    stream: Option<IgnoredAny>,
+    stream: Option<String>,
     seq: Option<u64>,
     /// The messages of an atomic batch.
     count: Option<usize>,
@@ -83,24 +86,29 @@ fn parse_answer(payload: &[u8]) -> Result<PublishAck, RequestError> {
     }
 }
 
-/// Waits until a whole atomic batch is stored, which the answer to its last message says.
-pub(crate) async fn receive_commit(batch: &mut [PendingRequest<'_>]) -> Result<(), RequestError> {
-    let last = batch.last_mut().expect("a batch has messages");
-    match parse_answer(&last.receive().await?)? {
-        PublishAck { seq: Some(1..), count, .. } if count == Some(batch.len()) => Ok(()),
-        _ => Err(RequestError::Malformed),
-    }
-}
-
 impl Link {
     /// Connects and logs in.
     ///
     /// # Errors
     /// `Transient`; nothing was sent.
     pub(crate) async fn open(login: &Login, announced: &Arc<AnnouncedServers>) -> Result<Self> {
-        let connection = connect(login, announced.list()).await?;
+        Ok(Self::start(connect(login, announced.list()).await?, login, announced))
+    }
+
+    /// Like [`Self::open`], at one server.
+    pub(crate) async fn open_at(
+        address: &Address,
+        login: &Login,
+        announced: &Arc<AnnouncedServers>,
+    ) -> Result<Self> {
+        Ok(Self::start(try_server(address, login).await??, login, announced))
+    }
+
+    fn start(connection: Connection, login: &Login, announced: &Arc<AnnouncedServers>) -> Self {
         let timeout = login.config.timeout;
-        Ok(Self {
+        Self {
+            stream: login.config.stream.clone(),
+            servers_name: connection.info.server_name.clone(),
             domain: login.config.domain.clone(),
             servers_domain: connection.info.domain.clone().filter(|name| is_stream_name(name)),
             servers_version: connection.info.version.clone(),
@@ -110,7 +118,7 @@ impl Link {
             questions: Semaphore::new(MAX_QUESTIONS),
             opened: Instant::now(),
             tells: AtomicBool::new(true),
-        })
+        }
     }
 
     /// Queues an event, unless it is larger than the server accepts.
@@ -147,12 +155,34 @@ impl Link {
         &self,
         pending: &mut PendingRequest<'_>,
     ) -> Result<bool, RequestError> {
-        match parse_answer(&pending.receive().await?)? {
+        match self.parse_ack(&pending.receive().await?)? {
             PublishAck { seq: Some(0), duplicate: true, .. } if self.notes_ids_early => {
                 Err(RequestError::NotStored)
             }
             PublishAck { stream: Some(_), seq: Some(_), duplicate, .. } => Ok(duplicate),
             _ => Err(RequestError::Malformed),
+        }
+    }
+
+    /// Waits until a whole atomic batch is stored, which the answer to its last message says.
+    pub(crate) async fn receive_commit(
+        &self,
+        batch: &mut [PendingRequest<'_>],
+    ) -> Result<(), RequestError> {
+        let last = batch.last_mut().expect("a batch has messages");
+        match self.parse_ack(&last.receive().await?)? {
+            PublishAck { seq: Some(1..), count, .. } if count == Some(batch.len()) => Ok(()),
+            _ => Err(RequestError::Malformed),
+        }
+    }
+
+    fn parse_ack(&self, payload: &[u8]) -> Result<PublishAck, RequestError> {
+        let ack = parse_answer(payload)?;
+        match (&self.stream, &ack.stream) {
+            (Some(named), Some(found)) if named != found => {
+                Err(RequestError::Refused(ApiError::from_other_stream()))
+            }
+            _ => Ok(ack),
         }
     }
 

@@ -3,8 +3,9 @@
 //! What lives here: which streams can do that, and how many events go together. What does not:
 //! sending (`chains.rs`).
 //! Invariant: a stream that cannot be inspected gets one event of a key at a time, and so does one
-//! on a version of NATS that is not known to honour the guard.
+//! with any server that is not known to honour the guard.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,13 +17,15 @@ use crate::config::NatsConfig;
 use crate::connect::Link;
 use crate::error::RequestError;
 use crate::jetstream::StreamInfo;
+use crate::replicas::Replicas;
+use crate::sink::Nats;
 
 /// How long a stream's settings count as current.
 const SETTINGS_HOLD: Duration = Duration::from_secs(5);
 /// The longest that events wait for those settings.
-const INSPECT_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const INSPECT_WITHIN: Duration = Duration::from_secs(2);
 /// When to ask again after silence, which delays events, or a denial, which the server logs.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// The API level of NATS 2.12, whose mirrors and sources all drop `Nats-Expected-*` headers.
 const LEVEL_2_12: u32 = 2;
 /// The fewest events that can go together.
@@ -49,14 +52,12 @@ impl Guard {
     /// Returns the versions of NATS that are known to honour it.
     fn list_safe_versions(self) -> &'static [Range<[u32; 3]>] {
         match self {
-            // The versions in between note an event's id before they check the account's storage.
-            // An event that they refuse then lets its successor pass (nats-server#7658).
-            Self::PreviousId => &[
-                [2, 9, 0]..[2, 10, 0],
-                [2, 11, 12]..[2, 12, 0],
-                [2, 12, 4]..[2, 13, 0],
-                [2, 14, 0]..[2, 16, 0],
-            ],
+            // From 2.10 on, earlier versions note an event's id before they check the account's
+            // storage. An event that they refuse then lets its successor pass (nats-server#7658).
+            // The mirrors and sources of 2.9 check the header too, and refuse their copies.
+            Self::PreviousId => {
+                &[[2, 11, 12]..[2, 12, 0], [2, 12, 4]..[2, 13, 0], [2, 14, 0]..[2, 16, 0]]
+            }
             // Earlier versions can skip a refused message, and confirm the whole batch
             // (nats-server#7607 and #8022).
             Self::AtomicBatch => &[[2, 12, 8]..[2, 13, 0], [2, 14, 0]..[2, 16, 0]],
@@ -71,49 +72,54 @@ impl Guard {
     }
 }
 
+/// A guard, or why the stream gets none.
+pub(crate) type Choice = Result<Guard, Cow<'static, str>>;
+
 /// What the sink knows about sending a key's events together to its stream.
 pub(crate) struct Pipelining {
     stream: String,
-    /// The last choice, and until when it holds.
-    choice: Mutex<Option<(Option<Guard>, Instant)>>,
+    state: Mutex<State>,
     run_events: AtomicUsize,
 }
 
+#[derive(Default)]
+struct State {
+    /// The last choice, and until when it holds.
+    choice: Option<(Choice, Instant)>,
+    replicas: Replicas,
+}
+
 impl Pipelining {
-    /// Returns `None` without `stream`. A guard's headers are stored, and another stream refuses a
-    /// copy that has them. With `stream` that is so anyway, because of `Nats-Expected-Stream`.
+    /// Returns `None` without `stream`, because only one stream's settings are inspected.
     pub(crate) fn new(config: &NatsConfig) -> Option<Self> {
         let stream = config.stream.clone().filter(|_| config.pipelining)?;
-        Some(Self { stream, choice: Mutex::new(None), run_events: MAX_RUN_EVENTS.into() })
+        Some(Self { stream, state: Mutex::default(), run_events: MAX_RUN_EVENTS.into() })
     }
 
-    pub(crate) async fn find_guard(&self, link: &Link) -> Option<Guard> {
-        let mut choice = self.choice.lock().await;
-        if let Some((guard, until)) = *choice
-            && Instant::now() < until
+    pub(crate) async fn find_guard(&self, sink: &Nats, link: &Link) -> Choice {
+        let State { choice, replicas } = &mut *self.state.lock().await;
+        if let Some((choice, until)) = choice
+            && Instant::now() < *until
+            && (choice.is_err() || replicas.are_all_up())
         {
-            return guard;
+            return choice.clone();
         }
+        let unknown = || Err("the stream cannot be inspected".into());
         let answer = timeout(INSPECT_WITHIN, link.describe_stream(&self.stream)).await;
-        let (guard, holds) = match answer.unwrap_or(Err(RequestError::TimedOut)) {
-            Ok(info) => {
-                let domains = [link.domain.as_deref(), link.servers_domain.as_deref()];
-                let guard = choose_guard(&info, domains);
-                let is_safe = |guard: &Guard| is_honoured(*guard, &info, &link.servers_version);
-                (guard.filter(is_safe), SETTINGS_HOLD)
-            }
-            Err(RequestError::Lost) => return None,
-            Err(RequestError::Denied(_) | RequestError::TimedOut) => (None, ASK_AGAIN_AFTER),
-            Err(_) => (None, SETTINGS_HOLD),
+        let (found, holds) = match answer.unwrap_or(Err(RequestError::TimedOut)) {
+            Ok(info) => (choose_safe_guard(sink, link, &info, replicas).await, SETTINGS_HOLD),
+            Err(RequestError::Lost) => return unknown(),
+            Err(RequestError::Denied(_) | RequestError::TimedOut) => (unknown(), ASK_AGAIN_AFTER),
+            Err(_) => (unknown(), SETTINGS_HOLD),
         };
-        *choice = Some((guard, Instant::now() + holds));
-        guard
+        *choice = Some((found.clone(), Instant::now() + holds));
+        found
     }
 
     /// Forgets the choice, which may rest on the silence of a connection that is gone.
     pub(crate) fn forget_guard(&self) {
-        if let Ok(mut choice) = self.choice.try_lock() {
-            *choice = None;
+        if let Ok(mut state) = self.state.try_lock() {
+            *state = State::default();
         }
     }
 
@@ -134,32 +140,51 @@ impl Pipelining {
     }
 }
 
-fn choose_guard(info: &StreamInfo, [domain, servers_domain]: [Option<&str>; 2]) -> Option<Guard> {
-    let StreamInfo { config, cluster, .. } = info;
-    // The events may go to a stream of the same name in another domain.
-    if domain.is_none() && servers_domain.is_some() {
-        return None;
-    }
-    if config.num_replicas > 1 {
-        return config.allow_atomic.then_some(Guard::AtomicBatch);
-    }
-    // A stream is replicated while it moves to another server.
-    let is_moving = cluster.as_ref().is_some_and(|cluster| !cluster.replicas.is_empty());
-    // An older mirror with replicas ignores the expected stream, but checks the expected id.
-    let is_alone = domain.is_none() && cluster.as_ref().is_none_or(|one| one.name.is_none());
-    let is_recent = config.metadata.api_level.parse().is_ok_and(|level: u32| level >= LEVEL_2_12);
-    (!is_moving && (is_alone || is_recent)).then_some(Guard::PreviousId)
-}
-
-/// Returns whether the stream's leader and the connected server both honour a guard.
-fn is_honoured(guard: Guard, info: &StreamInfo, connected_version: &str) -> bool {
-    let leaders_version = match info.config.metadata.server_version.as_str() {
+/// Chooses the guard for a stream's settings, if all servers that may have to honour it do so.
+async fn choose_safe_guard(
+    sink: &Nats,
+    link: &Link,
+    info: &StreamInfo,
+    replicas: &mut Replicas,
+) -> Choice {
+    let guard = choose_guard(info, [link.domain.as_deref(), link.servers_domain.as_deref()]);
+    let (Ok(Guard::AtomicBatch), Some(cluster)) = (&guard, &info.cluster) else {
+        *replicas = Replicas::default();
         // Before 2.11 a leader does not name its version. Such a stream gets a guard only outside
         // clusters and domains, where the connected server is its leader.
-        "" => connected_version,
-        version => version,
+        let leader = Some(&info.config.metadata.server_version).filter(|it| !it.is_empty());
+        return check_versions(guard?, leader.into_iter().chain([&link.servers_version]));
     };
-    guard.is_safe_on(leaders_version) && guard.is_safe_on(connected_version)
+    let versions = replicas.list_versions(sink, cluster).await.map_err(|name| {
+        format!("the stream's server {name:?} cannot be reached to ask for its version")
+    })?;
+    check_versions(Guard::AtomicBatch, versions.iter().chain([&link.servers_version]))
+}
+
+fn check_versions<'a>(guard: Guard, mut versions: impl Iterator<Item = &'a String>) -> Choice {
+    match versions.find(|version| !guard.is_safe_on(version)) {
+        Some(version) => Err(format!("NATS {version} is not known to keep their order").into()),
+        None => Ok(guard),
+    }
+}
+
+fn choose_guard(info: &StreamInfo, [domain, servers_domain]: [Option<&str>; 2]) -> Choice {
+    let StreamInfo { config, cluster, .. } = info;
+    // A stream is replicated while it moves to another server.
+    let is_moving = cluster.as_ref().is_some_and(|cluster| !cluster.replicas.is_empty());
+    // An older mirror with replicas checks the expected id.
+    let is_alone = domain.is_none() && cluster.as_ref().is_none_or(|one| one.name.is_none());
+    let is_recent = config.metadata.api_level.parse().is_ok_and(|level: u32| level >= LEVEL_2_12);
+    Err(Cow::Borrowed(match config.num_replicas {
+        // The events may go to a stream of the same name in another domain.
+        _ if domain.is_none() && servers_domain.is_some() => "`domain` is not set",
+        _ if config.republish.is_some() => "another stream would refuse the republished copies",
+        2.. if config.allow_atomic => return Ok(Guard::AtomicBatch),
+        2.. => "the stream has replicas, and allow_atomic is off",
+        _ if is_moving => "the stream is moving to another server",
+        _ if is_alone || is_recent => return Ok(Guard::PreviousId),
+        _ => "a cluster or domain needs NATS 2.12.4",
+    }))
 }
 
 #[cfg(test)]
@@ -193,15 +218,15 @@ mod tests {
                 "cluster": cluster,
             });
             let parsed = serde_json::from_value(info.clone()).expect("well-formed");
-            assert_eq!(choose_guard(&parsed, domains), guard, "{info} {domains:?}");
+            assert_eq!(choose_guard(&parsed, domains).ok(), guard, "{info} {domains:?}");
         }
     }
 
     #[test]
     fn a_guard_is_used_only_on_versions_that_are_known_to_honour_it() {
         for (leader, connected, by_id, as_batch) in [
-            ("", "2.9.10", true, false),
-            ("", "2.10.26", false, false),
+            ("2.9.10", "2.9.10", false, false),
+            ("2.10.26", "2.10.26", false, false),
             ("2.11.11", "2.11.11", false, false),
             ("2.11.12", "2.11.12", true, false),
             ("2.12.3", "2.12.3", false, false),
@@ -214,11 +239,9 @@ mod tests {
             ("2.14.0-RC.1", "2.14.0-RC.1", false, false),
             ("2.16.0", "2.16.0", false, false),
         ] {
-            let config = json!({ "metadata": { "_nats.ver": leader } });
-            let info = json!({ "config": config, "state": { "consumer_count": 0 } });
-            let info = serde_json::from_value(info).expect("well-formed");
+            let versions = [leader, connected].map(str::to_owned);
             let found = [Guard::PreviousId, Guard::AtomicBatch]
-                .map(|guard| is_honoured(guard, &info, connected));
+                .map(|guard| check_versions(guard, versions.iter()).is_ok());
             assert_eq!(found, [by_id, as_batch], "{leader} behind {connected}");
         }
     }

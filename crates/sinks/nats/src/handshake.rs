@@ -48,6 +48,7 @@ pub(crate) struct Connection {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ServerInfo {
+    pub(crate) server_name: String,
     pub(crate) version: String,
     tls_required: bool,
     /// The text that a login with an NKEY signs.
@@ -89,7 +90,7 @@ fn rotate(addresses: &[Address]) -> impl Iterator<Item = &Address> {
 }
 
 /// Connects to one server. The inner error is a refused login, after which no other is tried.
-async fn try_server(address: &Address, login: &Login) -> Result<Result<Connection>> {
+pub(crate) async fn try_server(address: &Address, login: &Login) -> Result<Result<Connection>> {
     match timeout(login.config.connect_timeout, log_in(address, login)).await {
         Ok(Ok(connection)) => Ok(Ok(connection)),
         // An announced address may belong to another cluster by now.

@@ -10,6 +10,8 @@ use postrider_core::Evidence;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::error::STREAM_NOT_MATCH;
+
 /// Why JetStream refused a request.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ApiError {
@@ -23,6 +25,12 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
+    /// Returns what the server would have answered to `Nats-Expected-Stream`.
+    pub(crate) fn from_other_stream() -> Self {
+        let description = Some("expected stream does not match".to_owned());
+        Self { status: 400, code: STREAM_NOT_MATCH, description }
+    }
+
     pub(crate) fn to_evidence(&self) -> Evidence {
         let status = if self.code == 0 { self.status } else { self.code };
         Evidence::new(status, self.description.as_deref().unwrap_or_default())
@@ -50,7 +58,16 @@ pub(crate) struct Cluster {
     pub(crate) name: Option<String>,
     /// The stream's servers beside its leader.
     #[serde(default)]
-    pub(crate) replicas: Vec<IgnoredAny>,
+    pub(crate) replicas: Vec<Replica>,
+    /// The leader's name; empty during an election.
+    #[serde(default)]
+    pub(crate) leader: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Replica {
+    pub(crate) name: String,
 }
 
 #[derive(Deserialize)]
@@ -63,6 +80,9 @@ pub(crate) struct StreamState {
 #[serde(default)]
 pub(crate) struct StreamConfig {
     pub(crate) name: String,
+    pub(crate) subjects: Vec<String>,
+    /// Present if the stream publishes a copy of what it stores.
+    pub(crate) republish: Option<IgnoredAny>,
     /// `limits`, `interest` or `workqueue`.
     pub(crate) retention: String,
     /// `file` or `memory`.

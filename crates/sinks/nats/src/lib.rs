@@ -21,8 +21,10 @@ mod jetstream;
 #[cfg(feature = "kind")]
 pub mod kind;
 mod login;
+mod named_stream;
 mod permits;
 mod publish;
+mod replicas;
 mod session;
 mod singles;
 mod sink;

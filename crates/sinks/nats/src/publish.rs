@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use postrider_core::{Capabilities, Chain, Error, Notice, Outcome, Publish, Result, Sink};
+use postrider_core::{Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Result, Sink};
 use postrider_transport::outcomes::{fail_call, sort_outcomes, split_singles};
 use tokio::time::{Instant, timeout};
 
@@ -49,6 +49,9 @@ impl Sink for Nats {
             Ok(link) => link,
             Err(error) => return fail_call(records, &error),
         };
+        if let Some(stream) = &self.stream {
+            stream.learn(&link, &self.subject, records).await;
+        }
         let until = Instant::now() + batch.sending_time();
         let (singles, chains) = split_singles(records);
         let permits = &Permits::new(&self.under_way);
@@ -66,7 +69,9 @@ impl Sink for Nats {
     /// events.
     async fn check(&self) -> Result<()> {
         for notice in self.examine().await? {
-            tracing::warn!(event = "nats_weak_setting", code = notice.code_id(), "{notice}");
+            if notice.code.is_some_and(|code| code.level != Level::Note) {
+                tracing::warn!(event = "nats_weak_setting", code = notice.code_id(), "{notice}");
+            }
         }
         Ok(())
     }
@@ -84,6 +89,9 @@ impl Sink for Nats {
 
     /// Sends nothing more. There is nothing to flush: each event was acknowledged on its own.
     async fn close(&self) -> Result<()> {
+        if let Some(pipelining) = &self.pipelining {
+            pipelining.forget_guard();
+        }
         if let Some(link) = self.link.close().await {
             link.liveness().retire();
         }

@@ -18,16 +18,18 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::announced::AnnouncedServers;
+use crate::codes;
 use crate::config::NatsConfig;
 use crate::connect::{Link, OutgoingMessage};
 use crate::encode::{check_subject, write_headers};
 use crate::error::{
-    RequestError, add_complaint, answer_error, is_beyond_the_stream, no_stream_error,
-    server_limit_error, stream_limit_error,
+    RequestError, STREAM_NOT_MATCH, add_complaint, answer_error, is_beyond_the_stream,
+    no_stream_error, server_limit_error, stream_limit_error,
 };
 use crate::guard::Pipelining;
 use crate::inspect;
 use crate::login::Login;
+use crate::named_stream::NamedStream;
 use crate::permits::{Permits, SHARED_PERMITS};
 
 /// Longest subject that every server takes together with the rest of its line, in bytes: a line
@@ -43,10 +45,10 @@ const MAX_SUBJECT_BYTES: usize = 3_500;
 /// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the event: it is
 /// sent again under the same `Nats-Msg-Id`, which the stream drops within its duplicate window.
 pub struct Nats {
-    login: Reloading<Login>,
+    pub(crate) login: Reloading<Login>,
     pub(crate) announced: Arc<AnnouncedServers>,
-    subject: Template,
-    stream: Option<String>,
+    pub(crate) subject: Template,
+    pub(crate) stream: Option<NamedStream>,
     pub(crate) pipelining: Option<Pipelining>,
     encoder: Encoder,
     unroutable: Unroutable,
@@ -73,7 +75,7 @@ impl Nats {
             login: Reloading::new(config.clone(), &config.tls)?,
             announced: Arc::new(AnnouncedServers::new(config)),
             subject,
-            stream: config.stream.clone(),
+            stream: config.stream.clone().map(NamedStream::new),
             pipelining: Pipelining::new(config),
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             unroutable: config.unroutable,
@@ -84,6 +86,10 @@ impl Nats {
             duplicate_window_ms: AtomicU64::new(0),
             retries_take: inspect::max_retry_duration(&config.retry, timeout),
         })
+    }
+
+    fn stream_name(&self) -> Option<&str> {
+        self.stream.as_ref().map(|stream| stream.name.as_str())
     }
 
     /// Returns the connection, and opens a new one if it is not up.
@@ -139,7 +145,8 @@ impl Nats {
             ));
         }
         let message = self.encoder.encode(record);
-        write_headers(headers, record, &message, self.stream.as_deref())?;
+        let expected = self.stream.as_ref().filter(|stream| !stream.takes(&subject));
+        write_headers(headers, record, &message, expected.map(|stream| stream.name.as_str()))?;
         if let Some(member) = &self.member {
             crate::encode::add_member_to_id(headers, member);
         }
@@ -198,7 +205,7 @@ impl Nats {
             RequestError::NoResponders => {
                 link.liveness().record_answer();
                 let parks = self.unroutable == Unroutable::Park
-                    && link.is_unroutable(subject, self.stream.as_deref()).await;
+                    && link.is_unroutable(subject, self.stream_name()).await;
                 let how = if parks { Unroutable::Park } else { Unroutable::Retry };
                 no_stream_error(subject, how)
             }
@@ -208,11 +215,18 @@ impl Nats {
             RequestError::TooLarge { .. } => self.handle_too_large(link, error).await,
             RequestError::Refused(answer) if is_beyond_the_stream(answer) => {
                 link.liveness().record_answer();
-                let limit = link.fetch_max_message_bytes(self.stream.as_deref(), subject).await;
+                let limit = link.fetch_max_message_bytes(self.stream_name(), subject).await;
                 stream_limit_error(error, limit)
             }
             RequestError::Refused(answer) => {
                 link.liveness().record_answer();
+                if let Some(stream) = &self.stream
+                    && answer.code == STREAM_NOT_MATCH
+                    && stream.takes(subject)
+                {
+                    // The subject has moved to another stream.
+                    stream.remember(Vec::new());
+                }
                 answer_error(answer, self.unroutable)
             }
             RequestError::NotStored => {
@@ -249,7 +263,7 @@ impl Nats {
     /// Inspects the configured stream, or the stream of a constant subject. Returns settings that
     /// can lose or repeat events.
     pub(crate) async fn check_stream(&self, link: &Link) -> Result<Vec<Notice>> {
-        let named = self.stream.as_deref();
+        let named = self.stream_name();
         let found = inspect::fetch_stream_info(link, named, self.subject.constant()).await?;
         let Some(info) = found else {
             let parks = self.unroutable == Unroutable::Park;
@@ -258,7 +272,19 @@ impl Nats {
         let window = info.config.duplicate_window_ns / 1_000_000;
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
         inspect::check_acks_enabled(&info.config)?;
-        Ok(inspect::list_warnings(&info, self.retries_take))
+        let mut notices = inspect::list_warnings(&info, self.retries_take);
+        if let Some(pipelining) = &self.pipelining
+            && let Err(reason) = pipelining.find_guard(self, link).await
+        {
+            let name = &info.config.name;
+            notices.push(codes::NATS_PIPELINING.notice(format!(
+                "NATS: stream {name}: a busy key sends its events one at a time, because {reason}"
+            )));
+        }
+        if let Some(stream) = &self.stream {
+            stream.remember(info.config.subjects);
+        }
+        Ok(notices)
     }
 }
 
@@ -316,7 +342,7 @@ pub(crate) type AckResult = Result<Result<bool, RequestError>, Elapsed>;
 
 impl fmt::Debug for Nats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Nats({:?}, stream {:?})", self.subject, self.stream)
+        write!(f, "Nats({:?}, stream {:?})", self.subject, self.stream_name())
     }
 }
 

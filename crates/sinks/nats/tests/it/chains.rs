@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use async_nats::jetstream::{Context, stream};
-use postrider_core::{ErrorKind, Outcome, Record};
-use postrider_servers::nats::{Nats as Server, Version};
+use postrider_core::{ErrorKind, Outcome, Record, Sink};
+use postrider_servers::nats::{Nats as Server, RELEASES, Version};
 use postrider_sink_nats::{Nats, NatsConfig};
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ use crate::deployments::{find_ports, wait_until};
 use crate::failures::sized;
 use crate::{
     STREAM, catch_all_stream, config, confirm, connect_admin, one, publish, read_stored, sink,
-    start,
+    start, start_server_with,
 };
 
 const PREVIOUS_ID: &str = "Nats-Expected-Last-Msg-Id";
@@ -110,7 +110,7 @@ async fn a_key_keeps_its_order_through_refusals_duplicates_and_other_writers() {
     for version in Version::ALL {
         let (server, context) = start(version, "").await;
         check_refusals(&server, &context, &replicate(1, false)).await;
-        assert!(count_with_header(&context, PREVIOUS_ID).await >= 4);
+        assert_eq!(count_with_header(&context, PREVIOUS_ID).await >= 4, version == Version::New);
         check_other_writers(&server, &context).await;
     }
 }
@@ -126,7 +126,7 @@ async fn events_go_together_only_to_a_named_stream_that_can_be_inspected() {
             (config(server.url()), 0),
             (configure(&server).pipelining(false), 0),
             (blind, 0),
-            (configure(&server), 8),
+            (configure(&server), if version == Version::New { 8 } else { 0 }),
         ] {
             let two_keys = Vec::from_iter((0..5).flat_map(|n| [one("a", n), one("b", n)]));
             assert_eq!(send(&sink(&config), &two_keys).await, "c".repeat(10));
@@ -138,7 +138,7 @@ async fn events_go_together_only_to_a_named_stream_that_can_be_inspected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_guard_makes_no_event_too_large() {
     for (settings, max_message_size) in [("max_payload: 2000", -1), ("", 2_000)] {
-        let (server, context) = start(Version::Old, settings).await;
+        let (server, context) = start(Version::New, settings).await;
         let limited = stream::Config { max_message_size, ..catch_all_stream() };
         context.update_stream(limited).await.expect("limited");
         let growing = || Vec::from_iter((160..200).map(|tens| sized("a", 1, tens * 10)));
@@ -214,19 +214,130 @@ async fn batches_keep_the_order_when_their_leader_is_killed() {
     assert!(count_with_header(&context, BATCH_ID).await >= 100);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
-async fn mirrors_and_sources_copy_a_chain_from_its_middle() {
-    let (server, context) = start(Version::New, "").await;
+/// Mirrors and sources copy a chain from its middle, and another stream gets what is republished.
+async fn check_copies(version: Version) {
+    let (server, context) = start(version, "").await;
     assert_eq!(send(&sink(&configure(&server)), &build_chain("a", 8)).await, "c".repeat(8));
     let origin =
         stream::Source { name: STREAM.into(), start_sequence: Some(4), ..Default::default() };
-    for copy in [
-        stream::Config { name: "M".into(), mirror: Some(origin.clone()), ..Default::default() },
-        stream::Config { name: "S".into(), sources: Some(vec![origin]), ..Default::default() },
-    ] {
-        let copy = context.create_stream(copy).await.expect("a stream");
-        let has_all = async || copy.get_info().await.is_ok_and(|info| info.state.messages == 5);
-        wait_until("the copy is complete", has_all).await;
+    let expect_copies = async |copy: stream::Config, count| {
+        let copy = context.get_or_create_stream(copy).await.expect("a stream");
+        let has_all = async || copy.get_info().await.is_ok_and(|info| info.state.messages == count);
+        wait_until(&format!("{version:?} has copied all"), has_all).await;
+    };
+    let named = |name: &str| stream::Config { name: name.into(), ..Default::default() };
+    expect_copies(stream::Config { mirror: Some(origin.clone()), ..named("M") }, 5).await;
+    expect_copies(stream::Config { sources: Some(vec![origin]), ..named("S") }, 5).await;
+    let audit = stream::Config { subjects: vec!["audit.>".into()], ..named("AUDIT") };
+    expect_copies(audit.clone(), 0).await;
+    context.delete_stream(STREAM).await.expect("deleted");
+    let mut republishing = replicate(1, false);
+    republishing["republish"] = json!({ "src": "events.>", "dest": "audit.>" });
+    assert!(apply(&context, "CREATE", &republishing).await);
+    assert_eq!(send(&sink(&configure(&server)), &build_chain("b", 8)).await, "c".repeat(8));
+    expect_copies(audit, 8).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn naming_the_stream_harms_no_copy_of_it() {
+    for version in Version::ALL {
+        check_copies(version).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subject_that_moves_to_another_stream_confirms_nothing_there() {
+    let (server, context) = start(Version::New, "").await;
+    let sink = sink(&configure(&server));
+    confirm(&sink, &one("a", 0)).await;
+    let moved = stream::Config { subjects: vec!["elsewhere".into()], ..catch_all_stream() };
+    context.update_stream(moved).await.expect("changed");
+    let other = stream::Config { name: "OTHER".into(), ..catch_all_stream() };
+    let other = context.create_stream(other).await.expect("a stream");
+    for n in 1..4 {
+        assert_eq!(send(&sink, &[one("a", n)]).await, "R");
+    }
+    assert_eq!(other.get_info().await.expect("its state").state.messages, 1, "only the first");
+}
+
+/// The account has no room for the large event, but for the small ones behind it.
+async fn check_full_account(version: Version) {
+    let account = "no_auth_user: a\naccounts { A { jetstream { max_file: 30000 }, \
+                   users: [{ user: a, password: a }] } }";
+    let server = start_server_with(version, account).await;
+    let context = connect_admin(&server.url()).await;
+    assert!(apply(&context, "CREATE", &replicate(1, false)).await);
+    let mut chain = build_chain("a", 8);
+    chain[3] = sized("a", 3, 50_000);
+    assert_eq!(send(&sink(&configure(&server)), &chain).await, "cccR----", "{version:?}");
+    assert_stored(&context, &chain[..3]).await;
+}
+
+/// Returns whether the doctor says that a busy key sends one event at a time.
+async fn is_reported_slow(sink: &Nats) -> bool {
+    let notices = sink.examine().await.expect("the stream is there");
+    notices.iter().any(|notice| notice.code_id() == Some("nats.pipelining"))
+}
+
+fn is_at_least(release: &str, least: [u32; 3]) -> bool {
+    release.split('.').map(|part| part.parse::<u32>().expect("a number")).ge(least)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn every_supported_release_keeps_the_order_with_one_replica() {
+    for release in RELEASES {
+        let version = Version::Release(release);
+        eprintln!("NATS {release}");
+        let (server, context) = start(version, "").await;
+        check_refusals(&server, &context, &replicate(1, false)).await;
+        check_other_writers(&server, &context).await;
+        let is_safe = ["2.11.12", "2.11.17"].contains(&release) || is_at_least(release, [2, 12, 4]);
+        assert_eq!(count_with_header(&context, PREVIOUS_ID).await > 0, is_safe, "{release}");
+        assert_eq!(is_reported_slow(&sink(&configure(&server))).await, !is_safe, "{release}");
+        check_full_account(version).await;
+        check_copies(version).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn every_release_with_atomic_batches_keeps_the_order_with_three_replicas() {
+    for release in RELEASES.into_iter().filter(|release| is_at_least(release, [2, 12, 0])) {
+        eprintln!("NATS {release}");
+        let mut stream = replicate(3, true);
+        let (servers, context) = start_cluster(Version::Release(release), &stream).await;
+        check_refusals(&servers[0], &context, &stream).await;
+        check_other_writers(&servers[0], &context).await;
+        let is_safe = is_at_least(release, [2, 12, 8]);
+        assert_eq!(count_with_header(&context, BATCH_ID).await > 0, is_safe, "{release}");
+        // A subject that is full must refuse the batch, and not skip the events that do not fit.
+        stream["max_msgs_per_subject"] = 5.into();
+        stream["discard_new_per_subject"] = true.into();
+        assert!(apply(&context, "UPDATE", &stream).await);
+        let chain = build_chain("limited", 8);
+        let sink = sink(&configure(&servers[0]).subject("events.{key}"));
+        assert_eq!(send(&sink, &chain).await, "cccccR--", "{release}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn the_weakest_server_of_a_cluster_decides() {
+    let (mut servers, context) =
+        start_cluster(Version::Release("2.12.8"), &replicate(3, true)).await;
+    let stream = context.get_stream(STREAM).await.expect("the stream");
+    let leader = stream.cached_info().cluster.clone().and_then(|cluster| cluster.leader);
+    let leader: usize = leader.expect("a leader")[1..].parse().expect("a node's number");
+    let context = connect_admin(&servers[leader].url()).await;
+    let running = sink(&configure(&servers[leader]));
+    assert_eq!(send(&running, &build_chain("a", 8)).await, "c".repeat(8));
+    assert_eq!(count_with_header(&context, BATCH_ID).await, 8);
+    servers[(leader + 1) % 3].change_version(Version::Release("2.12.7")).expect("it starts");
+    assert_eq!(send(&running, &build_chain("b", 8)).await, "c".repeat(8));
+    assert_eq!(count_with_header(&context, BATCH_ID).await, 8);
+    assert!(is_reported_slow(&running).await);
+    servers[(leader + 1) % 3].change_version(Version::Release("2.12.15")).expect("it starts");
+    let is_fast = async || !is_reported_slow(&sink(&configure(&servers[leader]))).await;
+    wait_until("batches are used again", is_fast).await;
 }
