@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::config::RedisConfig;
 use crate::error::{is_forbidden_key, redis_error, unroutable_error};
-use crate::inspect::{self, ServerInfo};
+use crate::inspect::{self, RoleCommand, ServerInfo};
 use crate::nodes::Nodes;
 use crate::seen::{CHECK_KEYS, Keyspace, format_slot_key};
 
@@ -79,7 +79,12 @@ async fn check_owner(
         Err(error) if is_forbidden_key(&error) => {}
         Err(error) => return Err(redis_error("call the append script", &error)),
     }
-    Ok(info.advise(!config.seen_for.is_zero()))
+    let role = timeout(config.timeout, RoleCommand::find(&mut link.connection())).await;
+    let online = role.map_err(|_| silence_error())?.map_or(0, |(_, role)| role.replicas);
+    let required = link.replicas.count_required();
+    let mut notices = info.advise(!config.seen_for.is_zero());
+    notices.extend(inspect::advise_on_replicas(online, required, config.min_replicas));
+    Ok(notices)
 }
 
 fn silence_error() -> Error {

@@ -14,7 +14,7 @@ postrider_core::codes! {
             "events wait until a node of the cluster serves their stream's slot"
             or "run redis-cli --cluster check, and finish any slot migration";
         Connect Problem REDIS_REPLICAS "redis.replicas"
-            "events wait until `min_replicas` replicas have them"
+            "events wait until enough replicas have them"
             or "start the missing replicas, or lower `min_replicas`";
         Connect Problem REDIS_KEY_TYPE "redis.key-type"
             "the sink can add events only to a Redis key of type stream"
@@ -27,6 +27,11 @@ postrider_core::codes! {
             "a power cut while Redis rewrites its append-only file loses confirmed events"
             => "run CONFIG SET no-appendfsync-on-rewrite no, and add the same setting to \
                 redis.conf";
+        Advice Warning REDIS_FAILOVER "redis.failover" "even a planned failover loses confirmed events"
+            or "grant the login +wait, and leave `wait_for_replicas` on";
+        Optional Note REDIS_MIN_REPLICAS "redis.min-replicas"
+            "a crash of the primary loses the events that a replica has missed"
+            or "set `min_replicas` to the number of replicas";
         Advice Warning REDIS_EVICTION "redis.eviction"
             "when its memory is full, Redis may evict events or the Redis keys that detect \
                 duplicates"

@@ -31,7 +31,11 @@ pub struct RedisConfig {
     pub sentinel_user: Option<String>,
     /// The password at the Sentinels. The login in `url`, `user` and `password` is the primary's.
     pub sentinel_password: Option<Secret>,
-    /// How many replicas must have an event before it is confirmed (`WAIT`).
+    /// Confirms an event only when every replica that is online has it (`WAIT`), so that a planned
+    /// failover loses nothing.
+    #[setting(default = "true")]
+    pub wait_for_replicas: bool,
+    /// How many replicas must have an event before it is confirmed, even if fewer are online.
     #[setting(default = "0", range = 0..=100)]
     pub min_replicas: u32,
     /// The stream's key, with placeholders such as `{topic}`, `{type}` and `{key}`.

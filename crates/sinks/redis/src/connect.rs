@@ -21,10 +21,11 @@ use tokio::time::timeout;
 use crate::append::AppendScript;
 use crate::codes;
 use crate::error::{
-    connect_error, error_needs_reconnect, is_too_large, redis_error, sentinel_error,
+    connect_error, error_needs_reconnect, is_forbidden, is_too_large, redis_error, sentinel_error,
 };
-use crate::inspect;
+use crate::inspect::{self, RoleCommand};
 use crate::login::Login;
+use crate::replicas::Replicas;
 use crate::replies::ReplyScanner;
 use crate::seen::Keyspace;
 
@@ -48,6 +49,7 @@ pub(crate) struct Link {
     bytes_under_way: AtomicU64,
     /// Largest text that the server takes, in bytes; 0 if it does not tell.
     max_text_bytes: AtomicUsize,
+    pub(crate) replicas: Replicas,
 }
 
 impl Link {
@@ -87,20 +89,39 @@ impl Link {
             liveness,
             bytes_under_way: AtomicU64::new(0),
             max_text_bytes: AtomicUsize::new(0),
+            replicas: Replicas::default(),
         })
     }
 
     /// Refuses a Sentinel or a replica, loads the script, and asks for shards and the size limit.
-    pub(crate) async fn prepare(mut self, append: &AppendScript) -> Result<Self> {
+    /// With `replicas`, it follows the server's replicas from now on.
+    pub(crate) async fn prepare(
+        mut self,
+        append: &AppendScript,
+        replicas: Option<Replicas>,
+    ) -> Result<Self> {
         let mut connection = self.connection();
         let is_cluster = match inspect::fetch_mode(&mut connection).await.as_deref() {
             Some("sentinel") => return Err(sentinel_error()),
             mode => mode == Some("cluster"),
         };
+        let role = RoleCommand::find(&mut connection).await;
         // One that can be written to would confirm what its primary never gets. A cluster's replica
         // redirects instead.
-        if !is_cluster && inspect::is_replica(&mut connection).await {
+        if !is_cluster && role.as_ref().is_some_and(|(_, role)| role.is_replica) {
             return Err(inspect::replica_error());
+        }
+        if let (Some(replicas), Some((command, role))) = (replicas, role) {
+            if role.is_replica {
+                replicas.forget();
+            }
+            replicas.update(&mut connection, role.replicas).await?;
+            self.attach(replicas.clone().watch(
+                self.connection(),
+                command,
+                Arc::clone(&self.liveness),
+            ));
+            self.replicas = replicas;
         }
         append.load(&mut connection).await.map_err(|error| {
             self.explain(redis_error("connect to Redis: cannot load the append script", &error))
@@ -162,9 +183,11 @@ impl Link {
         }
     }
 
-    /// Waits until `wanted` replicas have all that this connection wrote. That covers a duplicate's
-    /// first copy too, because the script writes its seen key again.
-    pub(crate) async fn wait_for_replicas(&self, wanted: u32, within: Duration) -> Result<()> {
+    /// Waits until the required replicas, and at least `least`, have all that this connection
+    /// wrote. That covers a duplicate's first copy too, because the script writes its seen key
+    /// again.
+    pub(crate) async fn wait_for_replicas(&self, least: u32, within: Duration) -> Result<()> {
+        let wanted = least.max(self.replicas.count_required());
         if wanted == 0 {
             return Ok(());
         }
@@ -173,16 +196,21 @@ impl Link {
         // Half, so that the server's count arrives before our own time-out. Zero means forever.
         wait.arg(wanted).arg(to_millis(within / 2).max(1));
         let answer = self.wait_for_answer(0, within, wait.query_async(&mut connection)).await?;
+        if answer.as_ref().is_err_and(is_forbidden) {
+            self.replicas.forget();
+        }
         let found: u32 = answer.map_err(|error| redis_error("wait for the replicas", &error))?;
         if found >= wanted {
             return Ok(());
         }
         // It may have been replaced. And each WAIT behind this one would block for as long again.
         self.liveness.mark_down();
-        let text = format!(
-            "min_replicas: only {found} of {wanted} replicas answered in time; start the missing \
-             replicas, or lower min_replicas"
-        );
+        let counts = format!("only {found} of {wanted} replicas answered in time");
+        let text = if found < least {
+            format!("min_replicas: {counts}; start the missing replicas, or lower min_replicas")
+        } else {
+            format!("{counts}; repair the slow replicas, or set wait_for_replicas = false")
+        };
         Err(Error::transient(text).with_code(codes::REDIS_REPLICAS))
     }
 

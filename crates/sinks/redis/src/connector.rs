@@ -1,5 +1,8 @@
 //! Opens connections with a password or a token, and renews the token on those that are open.
 
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+
 use postrider_core::{Error, Result};
 use postrider_transport::{AccessToken, AuthMethod, Credential, Reloading};
 use redis::aio::MultiplexedConnection;
@@ -11,7 +14,9 @@ use crate::codes;
 use crate::config::RedisConfig;
 use crate::connect::Link;
 use crate::error::{connect_timeout_error, redis_error};
+use crate::inspect::MAX_NODES;
 use crate::login::Login;
+use crate::replicas::Replicas;
 
 /// The login that all of a sink's connections share.
 pub(crate) struct Connector {
@@ -20,6 +25,8 @@ pub(crate) struct Connector {
     method: AuthMethod,
     /// The address in `url`, and then those in `servers`.
     pub(crate) seeds: Vec<NodeAddress>,
+    /// Each server's replicas. `None` without `wait_for_replicas`.
+    replicas: Option<Mutex<HashMap<NodeAddress, Replicas>>>,
 }
 
 impl Connector {
@@ -27,7 +34,17 @@ impl Connector {
         let login = Reloading::<Login>::new(config.clone(), &config.tls)?;
         let first = login.get_recent();
         let credential = Credential::new(&config.login, first.audience())?;
-        Ok(Self { login, credential, method: config.login.auth, seeds: first.seeds.clone() })
+        let seeds = first.seeds.clone();
+        let replicas = config.wait_for_replicas.then(Mutex::default);
+        Ok(Self { login, credential, method: config.login.auth, seeds, replicas })
+    }
+
+    fn find_replicas(&self, address: &NodeAddress) -> Option<Replicas> {
+        let mut all = self.replicas.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() > MAX_NODES {
+            all.clear();
+        }
+        Some(all.entry(address.clone()).or_default().clone())
     }
 
     /// Opens a connection that is ready for events.
@@ -41,7 +58,8 @@ impl Connector {
         let open = |settings| {
             let login = &login;
             let link = async move {
-                Link::connect(login, address, &settings).await?.prepare(append).await
+                let link = Link::connect(login, address, &settings).await?;
+                link.prepare(append, self.find_replicas(address)).await
             };
             async move { timeout_at(deadline, link).await.map_err(|_| connect_timeout_error())? }
         };

@@ -65,17 +65,65 @@ async fn fetch_setting(connection: &mut MultiplexedConnection, name: &str) -> Op
     found.remove(name)
 }
 
-/// Returns whether the server says that it is a replica. It asks in two ways, because a login may
-/// be allowed only one.
-pub(crate) async fn is_replica(connection: &mut MultiplexedConnection) -> bool {
-    let asked = cmd("INFO").arg("replication").query_async(connection).await;
-    let info: Option<String> = asked.ok();
-    if let Some(role) = info.and_then(|info| parse_info(&info).remove("role")) {
-        return role == REPLICA;
+/// What a server says of its part in replication.
+pub(crate) struct Role {
+    pub(crate) is_replica: bool,
+    /// A primary's replicas that are online.
+    pub(crate) replicas: u32,
+}
+
+/// A login may be allowed only one of the two commands that report a role.
+#[derive(Clone, Copy)]
+pub(crate) enum RoleCommand {
+    Info,
+    Role,
+}
+
+impl RoleCommand {
+    /// Returns the first command that the server answers, with its answer.
+    pub(crate) async fn find(connection: &mut MultiplexedConnection) -> Option<(Self, Role)> {
+        for command in [Self::Info, Self::Role] {
+            if let Some(role) = command.ask(connection).await {
+                return Some((command, role));
+            }
+        }
+        None
     }
-    let role: Option<Vec<Value>> = cmd("ROLE").query_async(connection).await.ok();
-    let role = role.and_then(|reported| reported.into_iter().next());
-    matches!(role, Some(Value::BulkString(role)) if role == REPLICA.as_bytes())
+
+    pub(crate) async fn ask(self, connection: &mut MultiplexedConnection) -> Option<Role> {
+        let (is_replica, online) = match self {
+            Self::Info => {
+                let text: String =
+                    cmd("INFO").arg("replication").query_async(connection).await.ok()?;
+                (parse_info(&text).get("role")? == REPLICA, text.matches("state=online").count())
+            }
+            Self::Role => {
+                let role: Vec<Value> = cmd("ROLE").query_async(connection).await.ok()?;
+                let name: String = redis::from_redis_value_ref(role.first()?).ok()?;
+                (name == REPLICA, role.get(2).and_then(Value::as_sequence).map_or(0, <[_]>::len))
+            }
+        };
+        let replicas = if is_replica { 0 } else { u32::try_from(online).ok()? };
+        Some(Role { is_replica, replicas })
+    }
+}
+
+/// Returns a notice if a failover can lose events. `required` replicas confirm each one now.
+pub(crate) fn advise_on_replicas(online: u32, required: u32, min_replicas: u32) -> Option<Notice> {
+    if min_replicas >= online {
+        return None;
+    }
+    Some(if required == 0 {
+        codes::REDIS_FAILOVER.notice(
+            "the sink does not wait for all replicas, so a failover can lose confirmed events; \
+             grant the login +wait, and leave wait_for_replicas on",
+        )
+    } else {
+        codes::REDIS_MIN_REPLICAS.notice(format!(
+            "while a replica is down, events are confirmed without it, and a crash of the primary \
+             can then lose them; set min_replicas = {online} to make them wait instead"
+        ))
+    })
 }
 
 /// Returns the error for a server that is a replica.

@@ -23,6 +23,7 @@ mod login;
 mod nodes;
 mod publish;
 mod redirect;
+mod replicas;
 mod replies;
 mod seen;
 mod sentinel;

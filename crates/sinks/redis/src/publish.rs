@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use postrider_core::{
-    Capabilities, Chain, Error, Notice, Outcome, Publish, Record, Result, Sink, by_key,
+    Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Record, Result, Sink, by_key,
 };
 use postrider_encoding::{Encoder, Escape, Template};
 use postrider_transport::outcomes::{fail_call, sort_outcomes};
@@ -407,7 +407,9 @@ impl Sink for Redis {
     /// lose or repeat events.
     async fn check(&self) -> Result<()> {
         self.run_check(|notice| {
-            tracing::warn!(event = "redis_weak_setting", code = notice.code_id(), "{notice}");
+            if notice.code.is_some_and(|code| code.level != Level::Note) {
+                tracing::warn!(event = "redis_weak_setting", code = notice.code_id(), "{notice}");
+            }
         })
         .await
     }

@@ -29,6 +29,8 @@ struct Primary {
     address: NodeAddress,
     /// Each failover raises it.
     epoch: u64,
+    /// Whether this Sentinel is promoting one of its replicas.
+    is_being_replaced: bool,
 }
 
 /// The Sentinels of the settings.
@@ -51,6 +53,12 @@ impl Sentinels {
             Error::transient(format!("use {address}, which Sentinel names as the primary"))
                 .with_source(error)
         })?;
+        // The new connection has counted the replicas. That count lacks one that was just promoted.
+        let again = self.find_primary().await?;
+        if again.is_being_replaced || again.address != primary.address {
+            let text = format!("Sentinel is replacing the primary {address}; events wait for that");
+            return Err(Error::transient(text).with_code(codes::REDIS_SENTINEL));
+        }
         link.attach(Arc::clone(self).watch(primary, Arc::clone(&link.liveness)));
         Ok(link)
     }
@@ -97,7 +105,8 @@ impl Sentinels {
         }
         // A Sentinel that answered says more than one that is down.
         errors.sort_by_key(|error| error.code_id() == Some(codes::NET_CONNECT.id));
-        named.into_iter().max_by_key(|primary| primary.epoch).ok_or_else(|| errors.swap_remove(0))
+        let newest = named.into_iter().max_by_key(|one| (one.epoch, one.is_being_replaced));
+        newest.ok_or_else(|| errors.swap_remove(0))
     }
 
     async fn ask_at(&self, address: &NodeAddress) -> Result<Primary> {
@@ -112,25 +121,30 @@ impl Sentinels {
         self.ask(&sentinel).await
     }
 
-    async fn fetch_epoch(&self, sentinel: &Link) -> Option<u64> {
+    async fn fetch_state(&self, sentinel: &Link) -> Option<HashMap<String, String>> {
         let mut connection = sentinel.connection();
         let mut command = redis::cmd("SENTINEL");
         command.arg("MASTER").arg(&self.name);
         let asked = command.query_async::<HashMap<String, String>>(&mut connection);
-        let fields = timeout(self.timeout, asked).await.ok()?.ok()?;
-        fields.get("config-epoch")?.parse().ok()
+        timeout(self.timeout, asked).await.ok()?.ok()
     }
 
     async fn ask(&self, sentinel: &Link) -> Result<Primary> {
         // First, so that an old address never gets a new epoch.
-        let epoch = self.fetch_epoch(sentinel).await.unwrap_or(0);
+        let state = self.fetch_state(sentinel).await.unwrap_or_default();
+        let field = |name| state.get(name).map_or("", String::as_str);
+        let epoch = field("config-epoch").parse().unwrap_or(0);
         let mut connection = sentinel.connection();
         let mut command = redis::cmd("SENTINEL");
         command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.name);
         let asked = command.query_async::<Option<(String, u16)>>(&mut connection);
         let text = match timeout(self.timeout, asked).await {
             Ok(Ok(Some((host, port)))) => {
-                return Ok(Primary { address: NodeAddress::new(host, port), epoch });
+                // The flag stays while the other replicas move, but the address is the new one then.
+                let is_being_replaced = field("flags").contains("failover_in_progress")
+                    && (field("ip"), field("port")) == (&host, &port.to_string());
+                let address = NodeAddress::new(host, port);
+                return Ok(Primary { address, epoch, is_being_replaced });
             }
             Ok(Ok(None)) => format!(
                 "sentinel_master: Sentinel monitors no primary named {:?}; SENTINEL MASTERS lists \

@@ -58,7 +58,9 @@ fn parse_call(command: &[u8]) -> Option<Vec<&[u8]>> {
 
 /// Returns the seen key of each event in a call.
 fn list_seen_keys<'a>(call: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    call.iter().copied().filter(|text| text.starts_with(b"postrider:seen:")).collect()
+    // The keys with which the sink looks for shards end with their hash tag, and not with an id.
+    let is_seen_key = |text: &&[u8]| text.starts_with(b"postrider:seen:") && !text.ends_with(b"}");
+    call.iter().copied().filter(is_seen_key).collect()
 }
 
 /// The same call, with the stream of an event replaced by one that does not exist.

@@ -1,11 +1,12 @@
 //! Finding the primary through Sentinels.
 
-use postrider_core::{ErrorKind, Secret};
+use postrider_core::{ErrorKind, Outcome, Secret, Sink};
 use postrider_servers::redis::{Failover, Group, Redis as Server, SENTINEL_MASTER};
 use postrider_servers::wait;
 
 use crate::{
-    config, confirm, connect_admin, deliver, fail, ids, one, patient_config, read_stored_ids, sink,
+    config, confirm, connect_admin, deliver, fail, ids, one, patient_config, publish,
+    read_stored_ids, sink,
 };
 
 fn monitor(server: &Server) -> String {
@@ -69,4 +70,67 @@ async fn a_failover_loses_and_repeats_nothing() {
     deliver(&sink, &events[1..]).await;
     let admin = connect_admin(&group.servers[1].url()).await;
     assert_eq!(read_stored_ids(&admin).await, ids(&events));
+}
+
+/// The old primary goes on taking writes for seconds after its replica is promoted.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_planned_failover_loses_nothing_with_the_defaults() {
+    let mut group = Group::start_sentinels("").unwrap();
+    let sink = sink(&config(group.sentinels[0].url()).sentinel_master(SENTINEL_MASTER));
+    let promoted = group.servers[1].url();
+    let mut events = vec![one("a", 0)];
+    deliver(&sink, &events).await;
+    let failover = tokio::task::spawn_blocking(move || {
+        group.fail_over(0, Failover::Planned).unwrap();
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        group
+    });
+    while !failover.is_finished() {
+        events.push(one("a", 1));
+        deliver(&sink, &events[events.len() - 1..]).await;
+    }
+    assert_eq!(read_stored_ids(&connect_admin(&promoted).await).await, ids(&events));
+}
+
+async fn start_with_replica(settings: &str) -> (Server, Server) {
+    let primary = Server::start(&format!("repl-diskless-sync-delay 0\n{settings}")).unwrap();
+    let replica = Server::start(&format!("replicaof 127.0.0.1 {}", primary.address().port()));
+    let is_online = async || primary.ask("INFO replication").unwrap().contains("state=online");
+    wait::until("the replica is online", is_online).await;
+    (primary, replica.unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_replica_that_is_gone_holds_events_up_only_for_a_while() {
+    let (primary, mut replica) = start_with_replica("").await;
+    let sink = sink(&config(primary.url()));
+    confirm(&sink, &one("a", 0)).await;
+    replica.kill().unwrap();
+    let event = one("a", 1);
+    for _ in 0..3 {
+        assert_eq!(fail(&sink, &event).await.code_id(), Some("redis.replicas"));
+    }
+    deliver(&sink, &[event]).await;
+    assert_eq!(primary.ask("XLEN orders").unwrap(), "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_doctor_says_when_a_failover_or_a_crash_can_lose_events() {
+    let rights = "~orders ~postrider:seen:* -@all +evalsha +script|load +set +xadd +role";
+    let users = format!("user hasty on >p4ss {rights}\nuser waits on >p4ss {rights} +wait");
+    let (primary, _replica) = start_with_replica(&users).await;
+    let login = |user| patient_config(primary.url()).user(user).password(Secret::new("p4ss"));
+    for (config, expected) in [
+        (login("hasty"), Some("redis.failover")),
+        (login("waits").wait_for_replicas(false), Some("redis.failover")),
+        (login("waits"), Some("redis.min-replicas")),
+        (login("waits").min_replicas(1_u32), None),
+    ] {
+        let sink = sink(&config);
+        let notices = sink.examine().await.unwrap();
+        assert_eq!(notices.first().and_then(|notice| notice.code_id()), expected);
+        assert!(matches!(publish(&sink, &[one("a", 0)]).await[..], [Outcome::Confirmed]));
+    }
 }
