@@ -75,6 +75,10 @@ impl Quota {
         state
     }
 
+    pub(crate) fn is_slowed(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).accepted.is_some()
+    }
+
     /// Records a call in which events were confirmed, `recovered` of them after a refusal.
     pub(crate) fn record_accepted(&self, recovered: u32, now: Duration) {
         let period = &mut self.lock(now).period;

@@ -41,10 +41,12 @@ impl Pipeline {
         if self.permits.is_some() { self.window.published_high() } else { self.window.high() }
     }
 
-    /// Returns until when a drain sends under a rate limit. The rest of its time is for writes.
+    /// Returns until when a drain sends under a rate limit or a quota. The rest of its time is for
+    /// writes.
     pub(super) fn last_permit_at(&self) -> Option<Duration> {
         let Phase::Draining { until, .. } = self.phase else { return None };
-        self.permits.as_ref().map(|_| until.saturating_sub(self.context.drain_timeout / 4))
+        let is_limited = self.permits.is_some() || self.context.quota.is_slowed();
+        is_limited.then(|| until.saturating_sub(self.context.drain_timeout / 4))
     }
 
     /// Advances a drain, and ends it when nothing is left to wait for.
@@ -53,6 +55,7 @@ impl Pipeline {
         let is_halted = self.phase.is_halting();
         let high = self.gaps_below();
         let is_gap = |item: &Item| matches!(item.origin, Origin::Feed(seq) if seq < high);
+        let mut is_retrying = false;
         if !is_halted && now < until {
             // A lane in backoff would leave a gap below confirmed events. So would a lane that an
             // open circuit or the rate limit blocks.
@@ -60,12 +63,19 @@ impl Pipeline {
                 self.lanes.make_ready_wait(is_gap);
             }
             for lane in self.lanes.list_waiting(is_gap) {
-                self.set_aside(lane);
+                let tries = self.lanes.attempts(lane);
+                let is_in_time =
+                    self.last_permit_at().is_some_and(|at| tries.retry_at.max(now) < at);
+                if tries.is_excused() && is_in_time && !self.outage.circuit.is_open() {
+                    is_retrying = true;
+                } else {
+                    self.set_aside(lane);
+                }
             }
         }
         let sending =
             !self.publishes.is_empty() || (!is_halted && self.lanes.has_ready_where(is_gap));
-        let busy = sending || !self.ops.is_idle() || self.window.has_prefix();
+        let busy = sending || is_retrying || !self.ops.is_idle() || self.window.has_prefix();
         if busy && now < until {
             return;
         }

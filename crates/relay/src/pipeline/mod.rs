@@ -399,8 +399,8 @@ impl Pipeline {
         }
         if self.is_waiting_for_rate() {
             next = next.min(now + REPORT_EVERY);
-            next = self.last_permit_at().filter(|at| *at > now).map_or(next, |at| next.min(at));
         }
+        next = self.last_permit_at().filter(|at| *at > now).map_or(next, |at| next.min(at));
         // While writes are under way their end wakes the loop.
         next = self.release_due_at().map_or(next, |at| next.min(at));
         next = self.next_probe_at(now).map_or(next, |at| next.min(at));

@@ -5,7 +5,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use postrider_core::{Capabilities, Chain, Error, ErrorKind, Outcome, Publish, Record, Sink};
+use postrider_core::{
+    Capabilities, Chain, Checkpoints, Error, ErrorKind, Outcome, Publish, Record, Sink,
+};
 use postrider_relay::Relay;
 use tokio::time::{Instant, sleep};
 
@@ -184,4 +186,17 @@ async fn the_sink_is_at_full_speed_soon_after_a_quota_is_lifted() {
     sleep(SECOND * 5).await;
     assert!(receiver.count_for(1).await.events >= 1_500);
     relay.kill().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_under_a_quota_leaves_no_dead_letter_and_nothing_to_repeat() {
+    let fixture = Fixture::new(4);
+    fixture.append_dealt(20_000, 500);
+    let (receiver, relay) = start_with(&fixture, Limit::Bucket(QUOTA), 10, None);
+    sleep(SECOND * 20).await;
+    relay.stop().await;
+    assert_eq!(fixture.dead_letters().await.len(), 0);
+    let progress = fixture.store.progress().await.unwrap();
+    let covered: u64 = progress.iter().map(|one| one.checkpoint.published).sum();
+    assert_eq!(covered, u64::from(receiver.counts.lock().unwrap().events));
 }
