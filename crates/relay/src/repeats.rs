@@ -13,6 +13,7 @@ use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{DeadLetterId, Event, EventId, Key, NewDeadLetter, Position, Result};
 
 use crate::store_ops::{MAX_LETTERS, StoreWriter};
+use crate::window::Seq;
 
 /// The dead letters that a pipeline has written, by key and in the order of the feed.
 #[derive(Debug, Default)]
@@ -20,10 +21,13 @@ pub(crate) struct Repeats {
     written: HashMap<Key, Vec<Written>>,
     /// How many more may have been read before. A crash repeats at most one window.
     left: usize,
+    /// The repeats that were found, each with its record's number.
+    found: Vec<(Seq, DeadLetterId)>,
 }
 
 #[derive(Debug, Clone)]
 struct Written {
+    seq: Seq,
     position: Position,
     event: Option<EventId>,
     /// Its number, once that was needed.
@@ -33,14 +37,14 @@ struct Written {
 impl Repeats {
     /// Without dead letters at the start, there is nothing to watch.
     pub(crate) fn new(blocking: u64) -> Self {
-        Self { written: HashMap::new(), left: if blocking > 0 { WINDOW_RECORDS } else { 0 } }
+        Self { left: if blocking > 0 { WINDOW_RECORDS } else { 0 }, ..Self::default() }
     }
 
     /// Records a write of which `added` letters were new. It can be repeated after an error.
     pub(crate) async fn record(
         &mut self,
         writer: &StoreWriter,
-        letters: &[NewDeadLetter],
+        (letters, seqs): (&[NewDeadLetter], &[Seq]),
         added: u64,
     ) -> Result<()> {
         if self.left == 0 {
@@ -48,16 +52,17 @@ impl Repeats {
             return Ok(());
         }
         let mut changed: HashMap<Key, Vec<Written>> = HashMap::new();
-        for NewDeadLetter { entry, .. } in letters {
+        for (NewDeadLetter { entry, .. }, &seq) in letters.iter().zip(seqs) {
             let Some(key) = entry.key() else { continue };
             let position = entry.position().clone();
-            let own = Written { position, event: entry.event().map(Event::id), id: None };
+            let own = Written { seq, position, event: entry.event().map(Event::id), id: None };
             changed.entry(key.clone()).or_default().push(own);
         }
         if added < letters.len() as u64 {
             for (key, new) in &mut changed {
                 let earlier = self.written.get(key).into_iter().flatten().cloned();
-                *new = remove_repeats(writer, earlier.chain(new.drain(..)).collect()).await?;
+                let all = earlier.chain(new.drain(..)).collect();
+                *new = find_repeats(writer, all, &mut self.found).await?;
             }
             self.written.extend(changed);
         } else {
@@ -68,13 +73,27 @@ impl Repeats {
         self.left = self.left.saturating_sub(letters.len());
         Ok(())
     }
+
+    /// Removes the repeats below a record that the checkpoint has reached, which counts them as
+    /// published. Before that, another crash would count them again.
+    pub(crate) async fn remove_below(&mut self, writer: &StoreWriter, end: Seq) -> Result<()> {
+        let covered = self.found.iter().filter(|(seq, _)| *seq < end);
+        for ids in Vec::from_iter(covered.map(|(_, id)| *id)).chunks(MAX_LETTERS) {
+            writer.store.dead_letters.resolve(&writer.lease, &writer.consumer, ids).await?;
+        }
+        self.found.retain(|(seq, _)| *seq >= end);
+        Ok(())
+    }
 }
 
 /// Takes one key's dead letters in the order of the feed, and returns those that stay.
-async fn remove_repeats(writer: &StoreWriter, letters: Vec<Written>) -> Result<Vec<Written>> {
+async fn find_repeats(
+    writer: &StoreWriter,
+    letters: Vec<Written>,
+    repeats: &mut Vec<(Seq, DeadLetterId)>,
+) -> Result<Vec<Written>> {
     let StoreWriter { store, lease, consumer, .. } = writer;
     let mut kept: Vec<Written> = Vec::new();
-    let mut repeats = Vec::new();
     for mut letter in letters {
         if letter.id.is_none() {
             let found =
@@ -84,12 +103,9 @@ async fn remove_repeats(writer: &StoreWriter, letters: Vec<Written>) -> Result<V
             letter.id = Some(own.id);
         }
         while let Some(repeat) = kept.pop_if(|earlier| earlier.id > letter.id) {
-            repeats.extend(repeat.id);
+            repeats.extend(repeat.id.map(|id| (repeat.seq, id)));
         }
         kept.push(letter);
-    }
-    for ids in repeats.chunks(MAX_LETTERS) {
-        store.dead_letters.resolve(lease, consumer, ids).await?;
     }
     Ok(kept)
 }

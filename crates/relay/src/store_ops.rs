@@ -74,6 +74,8 @@ pub(crate) enum StoreOp {
     },
     Advance {
         to: Position,
+        /// The number of the first record that it does not cover.
+        end: Seq,
         tally: Tally,
         filtered: u64,
     },
@@ -105,13 +107,13 @@ impl StoreWriter {
         let consumer = &self.consumer;
         let check = || watch.check(&*self.store.checkpoints, consumer, lease.partition());
         match op {
-            StoreOp::Park { letters, logs, .. } => {
+            StoreOp::Park { letters, logs, seqs, .. } => {
                 failpoint!("relay::before_park");
                 let store = &self.store.dead_letters;
                 let added = store.park_with_logs(lease, consumer, letters, logs).await?;
                 failpoint!("relay::after_park");
                 watch.record_parking();
-                repeats.lock().await.record(self, letters, added).await
+                repeats.lock().await.record(self, (letters, seqs), added).await
             }
             StoreOp::Resolve { ids } => {
                 failpoint!("relay::before_resolve");
@@ -137,13 +139,14 @@ impl StoreWriter {
                 };
                 self.store.dead_letters.requeue(&filter).await.map(drop)
             }
-            StoreOp::Advance { to, tally, filtered } => {
+            StoreOp::Advance { to, end, tally, filtered } => {
                 check().await?;
                 failpoint!("relay::before_checkpoint");
                 self.store
                     .checkpoints
                     .advance_filtered(lease, consumer, to, *tally, *filtered)
                     .await?;
+                repeats.lock().await.remove_below(self, *end).await?;
                 failpoint!("relay::after_checkpoint");
                 check().await
             }
@@ -268,10 +271,11 @@ impl StoreOps {
                 ids.extend(more);
             }
             (
-                Some(StoreOp::Advance { to, tally, filtered }),
-                StoreOp::Advance { to: further, tally: more, filtered: more_filtered },
+                Some(StoreOp::Advance { to, end, tally, filtered }),
+                StoreOp::Advance { to: further, end: later, tally: more, filtered: more_filtered },
             ) => {
                 *to = further;
+                *end = later;
                 tally.published += more.published;
                 tally.parked += more.parked;
                 *filtered += more_filtered;

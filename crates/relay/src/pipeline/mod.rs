@@ -380,7 +380,8 @@ impl Pipeline {
         let is_due = now >= self.checkpoint_at || last_call || many || is_awaited;
         if self.window.has_prefix() && is_due {
             let (to, tally) = self.window.take_prefix().expect("just asked");
-            self.ops.push(StoreOp::Advance { to, tally, filtered: self.window.take_filtered() });
+            let filtered = self.window.take_filtered();
+            self.ops.push(StoreOp::Advance { to, end: self.window.oldest(), tally, filtered });
             self.checkpoint_at = now + self.ops.pace.next_interval(self.context.checkpoint_every);
         }
         self.poll_released(now);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use postrider_conformance::samples::{event, key, number, sized_event};
 use postrider_core::{
-    Capabilities, Chain, DeadLetterFilter, DeadLetters, Error, ErrorKind, NewEvent, Outcome,
-    Publish, Record, Sink,
+    Capabilities, Chain, Checkpoints, DeadLetterFilter, DeadLetters, Error, ErrorKind, NewEvent,
+    Outcome, Publish, Record, Sink,
 };
 use postrider_relay::Relay;
 use postrider_sink_memory::Fault;
@@ -373,4 +373,6 @@ async fn events_that_are_read_again_do_not_follow_a_later_dead_letter_of_their_k
     let own = deliveries.iter().filter(|one| one.event.key().as_str() == "k");
     assert_eq!(Vec::from_iter(own.map(|one| number(&one.event))), [1, 2, 3, 4, 5]);
     relay.stop().await;
+    let progress = fixture.store.progress().await.expect("the memory store answers");
+    assert_eq!(progress[0].checkpoint.published, 6, "each event counts once");
 }

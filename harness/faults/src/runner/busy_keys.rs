@@ -13,7 +13,7 @@ use crate::destination::ChainCounts;
 /// Includes the start of a killed broker on a busy machine.
 const CHAIN_WITHIN: Duration = Duration::from_secs(120);
 /// A count reads all committed events, so there are this many ticks between two.
-const TICKS_PER_COUNT: usize = 20;
+const TICKS_PER_COUNT: usize = 60;
 
 impl Runner<'_> {
     /// Makes the faults one after the other, and then ends the writers.
