@@ -74,8 +74,8 @@ impl Repeats {
         Ok(())
     }
 
-    /// Removes the repeats below a record that the checkpoint has reached, which counts them as
-    /// published. Before that, another crash would count them again.
+    /// Removes the repeats below a record, just before the checkpoint moves there and releases
+    /// them. That counts them as published, so after an earlier removal a crash would count twice.
     pub(crate) async fn remove_below(&mut self, writer: &StoreWriter, end: Seq) -> Result<()> {
         let covered = self.found.iter().filter(|(seq, _)| *seq < end);
         for ids in Vec::from_iter(covered.map(|(_, id)| *id)).chunks(MAX_LETTERS) {

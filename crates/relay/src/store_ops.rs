@@ -142,11 +142,11 @@ impl StoreWriter {
             StoreOp::Advance { to, end, tally, filtered } => {
                 check().await?;
                 failpoint!("relay::before_checkpoint");
+                repeats.lock().await.remove_below(self, *end).await?;
                 self.store
                     .checkpoints
                     .advance_filtered(lease, consumer, to, *tally, *filtered)
                     .await?;
-                repeats.lock().await.remove_below(self, *end).await?;
                 failpoint!("relay::after_checkpoint");
                 check().await
             }

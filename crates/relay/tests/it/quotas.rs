@@ -44,7 +44,7 @@ struct Receiver {
 
 impl Receiver {
     fn accepts(&self, first: &Record) -> bool {
-        let (left, at) = &mut *self.left.lock().unwrap();
+        let (left, at) = &mut *self.left.lock().expect("not poisoned");
         match self.limit {
             Limit::Keys(digit) => return !first.event.key().as_str().ends_with(digit),
             Limit::Bucket(most) => {
@@ -64,9 +64,9 @@ impl Receiver {
     }
 
     async fn count_for(&self, seconds: u32) -> Counts {
-        *self.counts.lock().unwrap() = Counts::default();
+        *self.counts.lock().expect("not poisoned") = Counts::default();
         sleep(SECOND * seconds).await;
-        *self.counts.lock().unwrap()
+        *self.counts.lock().expect("not poisoned")
     }
 }
 
@@ -87,10 +87,10 @@ impl Sink for Receiver {
         let records = batch.records();
         let is_accepted = self.accepts(&records[0]);
         sleep(Duration::from_millis(10)).await;
-        let mut counts = self.counts.lock().unwrap();
+        let mut counts = self.counts.lock().expect("not poisoned");
         if is_accepted {
             counts.accepted += 1;
-            counts.events += u32::try_from(records.len()).unwrap();
+            counts.events += u32::try_from(records.len()).expect("few");
             return records.iter().map(|_| Outcome::Confirmed).collect();
         }
         counts.refused += 1;
@@ -121,7 +121,7 @@ fn start_with(
         .clock(Arc::clone(&fixture.clock))
         .sink(Fixture::sink_options(), Arc::clone(&receiver) as Arc<dyn Sink>)
         .build();
-    (receiver, start(relay.unwrap()))
+    (receiver, start(relay.expect("valid options")))
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,7 +152,7 @@ async fn a_quota_moves_no_event_to_the_dead_letters() {
             sleep(SECOND / 2).await;
             assert_eq!(fixture.dead_letters().await.len(), 0, "{retry_after:?}");
         }
-        let counts = *receiver.counts.lock().unwrap();
+        let counts = *receiver.counts.lock().expect("not poisoned");
         assert!(counts.events >= 1_000 && counts.events >= counts.accepted * 9, "{counts:?}");
         relay.kill().await;
     }
@@ -182,7 +182,7 @@ async fn the_sink_is_at_full_speed_soon_after_a_quota_is_lifted() {
     fixture.append_dealt(12_000, 500);
     let (receiver, relay) = start_with(&fixture, Limit::Window, 1, None);
     sleep(SECOND * 10).await;
-    *receiver.left.lock().unwrap() = (f64::MAX, Instant::now() + SECOND * 3_600);
+    *receiver.left.lock().expect("not poisoned") = (f64::MAX, Instant::now() + SECOND * 3_600);
     sleep(SECOND * 5).await;
     assert!(receiver.count_for(1).await.events >= 1_500);
     relay.kill().await;
@@ -198,5 +198,5 @@ async fn a_stop_under_a_quota_leaves_no_dead_letter_and_nothing_to_repeat() {
     assert_eq!(fixture.dead_letters().await.len(), 0);
     let progress = fixture.store.progress().await.unwrap();
     let covered: u64 = progress.iter().map(|one| one.checkpoint.published).sum();
-    assert_eq!(covered, u64::from(receiver.counts.lock().unwrap().events));
+    assert_eq!(covered, u64::from(receiver.counts.lock().expect("not poisoned").events));
 }

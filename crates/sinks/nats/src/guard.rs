@@ -21,7 +21,7 @@ use crate::replicas::Replicas;
 use crate::sink::Nats;
 
 /// How long a stream's settings count as current.
-const SETTINGS_HOLD: Duration = Duration::from_secs(5);
+pub(crate) const SETTINGS_HOLD: Duration = Duration::from_secs(5);
 /// The longest that events wait for those settings.
 pub(crate) const INSPECT_WITHIN: Duration = Duration::from_secs(2);
 /// When to ask again after silence, which delays events, or a denial, which the server logs.

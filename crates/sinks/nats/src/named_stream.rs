@@ -7,26 +7,38 @@
 
 use std::sync::{PoisonError, RwLock};
 
-use postrider_core::Record;
+use postrider_core::{Error, Record, Result};
 use postrider_encoding::{Escape, Template};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::connect::Link;
 use crate::error::RequestError;
-use crate::guard::{ASK_AGAIN_AFTER, INSPECT_WITHIN};
+use crate::guard::{ASK_AGAIN_AFTER, INSPECT_WITHIN, SETTINGS_HOLD};
+
+/// Some logins meet silence in place of a denial. So many failures in a row count as one.
+const MAX_FAILURES: u32 = 3;
+/// JetStream's code for a stream that does not exist.
+const STREAM_NOT_FOUND: u64 = 10_059;
 
 pub(crate) struct NamedStream {
     pub(crate) name: String,
     /// The stream's subjects, which may have wildcards.
     subjects: RwLock<Vec<String>>,
-    /// When the stream may be inspected again after silence or a denial.
-    ask_from: Mutex<Option<Instant>>,
+    inspection: Mutex<Inspection>,
+}
+
+#[derive(Default)]
+struct Inspection {
+    /// When the stream was last asked for its subjects.
+    asked_at: Option<Instant>,
+    has_answered: bool,
+    failures: u32,
 }
 
 impl NamedStream {
     pub(crate) fn new(name: String) -> Self {
-        Self { name, subjects: RwLock::default(), ask_from: Mutex::default() }
+        Self { name, subjects: RwLock::default(), inspection: Mutex::default() }
     }
 
     fn has_subject(&self, is_wanted: impl Fn(&str) -> bool) -> bool {
@@ -49,22 +61,43 @@ impl NamedStream {
         self.has_subject(covers) || records.iter().all(is_taken)
     }
 
-    /// Inspects the stream, unless it is known to take all these events.
-    pub(crate) async fn learn(&self, link: &Link, template: &Template, records: &[Record]) {
-        if self.takes_all(template, records) {
-            return;
+    /// Inspects the stream, unless it was known to take all these events a moment ago.
+    ///
+    /// # Errors
+    /// Transient, if the stream does not answer now, and the events would get the header for that.
+    pub(crate) async fn learn(
+        &self,
+        link: &Link,
+        template: &Template,
+        records: &[Record],
+    ) -> Result<()> {
+        let mut inspection = self.inspection.lock().await;
+        let is_within = |time| inspection.asked_at.is_some_and(|at| at.elapsed() < time);
+        let is_known = self.takes_all(template, records);
+        let is_denied = inspection.failures >= MAX_FAILURES;
+        if (is_known && is_within(SETTINGS_HOLD)) || (is_denied && is_within(ASK_AGAIN_AFTER)) {
+            return Ok(());
         }
-        let mut ask_from = self.ask_from.lock().await;
-        if ask_from.is_some_and(|at| Instant::now() < at) || self.takes_all(template, records) {
-            return;
-        }
-        match timeout(INSPECT_WITHIN, link.describe_stream(&self.name)).await {
-            Ok(Ok(info)) => self.remember(info.config.subjects),
-            Ok(Err(RequestError::Denied(_) | RequestError::TimedOut)) | Err(_) => {
-                *ask_from = Some(Instant::now() + ASK_AGAIN_AFTER);
+        let answer = timeout(INSPECT_WITHIN, link.describe_stream(&self.name)).await;
+        inspection.asked_at = Some(Instant::now());
+        let subjects = match answer.unwrap_or(Err(RequestError::TimedOut)) {
+            Ok(info) => info.config.subjects,
+            Err(RequestError::Refused(error)) if error.code == STREAM_NOT_FOUND => Vec::new(),
+            Err(RequestError::Denied(_)) => {
+                inspection.failures = MAX_FAILURES;
+                return Ok(());
             }
-            Ok(Err(_)) => {}
-        }
+            Err(_) if is_known => return Ok(()),
+            Err(error) => {
+                inspection.failures += u32::from(!inspection.has_answered && link.is_up());
+                let text = format!("ask the stream {} for its subjects", self.name);
+                return Err(Error::transient(text).with_source(error));
+            }
+        };
+        inspection.has_answered = true;
+        inspection.failures = 0;
+        self.remember(subjects);
+        Ok(())
     }
 
     pub(crate) fn remember(&self, subjects: Vec<String>) {

@@ -49,8 +49,10 @@ impl Sink for Nats {
             Ok(link) => link,
             Err(error) => return fail_call(records, &error),
         };
-        if let Some(stream) = &self.stream {
-            stream.learn(&link, &self.subject, records).await;
+        if let Some(stream) = &self.stream
+            && let Err(error) = stream.learn(&link, &self.subject, records).await
+        {
+            return fail_call(records, &error);
         }
         let until = Instant::now() + batch.sending_time();
         let (singles, chains) = split_singles(records);

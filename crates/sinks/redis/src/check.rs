@@ -80,10 +80,10 @@ async fn check_owner(
         Err(error) => return Err(redis_error("call the append script", &error)),
     }
     let role = timeout(config.timeout, RoleCommand::find(&mut link.connection())).await;
-    let online = role.map_err(|_| silence_error())?.map_or(0, |(_, role)| role.replicas);
+    let role = role.map_err(|_| silence_error())?.map(|(_, role)| role);
     let required = link.replicas.count_required();
     let mut notices = info.advise(!config.seen_for.is_zero());
-    notices.extend(inspect::advise_on_replicas(online, required, config.min_replicas));
+    notices.extend(inspect::advise_on_replicas(role, required, config.min_replicas));
     Ok(notices)
 }
 

@@ -27,8 +27,9 @@ postrider_core::codes! {
             "a power cut while Redis rewrites its append-only file loses confirmed events"
             => "run CONFIG SET no-appendfsync-on-rewrite no, and add the same setting to \
                 redis.conf";
-        Advice Warning REDIS_FAILOVER "redis.failover" "even a planned failover loses confirmed events"
-            or "grant the login +wait, and leave `wait_for_replicas` on";
+        Advice Warning REDIS_FAILOVER "redis.failover"
+            "even a planned failover loses confirmed events"
+            or "grant the login +role and +wait, and leave `wait_for_replicas` on";
         Optional Note REDIS_MIN_REPLICAS "redis.min-replicas"
             "a crash of the primary loses the events that a replica has missed"
             or "set `min_replicas` to the number of replicas";

@@ -2,8 +2,8 @@
 //!
 //! What lives here: making it, noticing that it is gone or silent. What does not: the login
 //! (`login.rs`) and what is sent (`publish.rs`).
-//! Invariant: a link that is no longer up never is again, and no new event is sent on it; another
-//! one is made for the next call. When its last user lets go of it, what it still holds is dropped.
+//! Invariant: no new event is sent on a link that is not up; another one is made for the next call.
+//! When its last user lets go of it, what it still holds is dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -112,10 +112,7 @@ impl Link {
             return Err(inspect::replica_error());
         }
         if let (Some(replicas), Some((command, role))) = (replicas, role) {
-            if role.is_replica {
-                replicas.forget();
-            }
-            replicas.update(&mut connection, role.replicas).await?;
+            replicas.update(&mut connection, &role).await?;
             self.attach(replicas.clone().watch(
                 self.connection(),
                 command,
@@ -205,6 +202,7 @@ impl Link {
         }
         // It may have been replaced. And each WAIT behind this one would block for as long again.
         self.liveness.mark_down();
+        self.replicas.doubt();
         let counts = format!("only {found} of {wanted} replicas answered in time");
         let text = if found < least {
             format!("min_replicas: {counts}; start the missing replicas, or lower min_replicas")
@@ -238,8 +236,9 @@ impl Link {
         self.max_text_bytes()
     }
 
+    /// Returns false while a replica is missing too, because the address may lead elsewhere now.
     pub(crate) fn is_up(&self) -> bool {
-        self.liveness.is_up()
+        self.liveness.is_up() && !self.replicas.is_missing()
     }
 
     /// Records that a call of this size is sent behind the calls in flight.

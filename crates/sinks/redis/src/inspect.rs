@@ -68,8 +68,10 @@ async fn fetch_setting(connection: &mut MultiplexedConnection, name: &str) -> Op
 /// What a server says of its part in replication.
 pub(crate) struct Role {
     pub(crate) is_replica: bool,
-    /// A primary's replicas that are online.
-    pub(crate) replicas: u32,
+    /// How many bytes a primary has written for its replicas.
+    pub(crate) offset: u64,
+    /// How many of them each replica that is online has acknowledged.
+    pub(crate) replicas: Vec<u64>,
 }
 
 /// A login may be allowed only one of the two commands that report a role.
@@ -91,26 +93,61 @@ impl RoleCommand {
     }
 
     pub(crate) async fn ask(self, connection: &mut MultiplexedConnection) -> Option<Role> {
-        let (is_replica, online) = match self {
+        match self {
             Self::Info => {
                 let text: String =
                     cmd("INFO").arg("replication").query_async(connection).await.ok()?;
-                (parse_info(&text).get("role")? == REPLICA, text.matches("state=online").count())
+                parse_replication_info(&text)
             }
-            Self::Role => {
-                let role: Vec<Value> = cmd("ROLE").query_async(connection).await.ok()?;
-                let name: String = redis::from_redis_value_ref(role.first()?).ok()?;
-                (name == REPLICA, role.get(2).and_then(Value::as_sequence).map_or(0, <[_]>::len))
-            }
-        };
-        let replicas = if is_replica { 0 } else { u32::try_from(online).ok()? };
-        Some(Role { is_replica, replicas })
+            Self::Role => parse_role(cmd("ROLE").query_async(connection).await.ok()?),
+        }
     }
 }
 
+/// A tool that only copies the data, such as `redis-cli --replica`, has no port.
+const NO_PORT: &str = "0";
+
+/// Parses lines such as `slave0:ip=10.0.0.2,port=6379,state=online,offset=14,lag=0`.
+fn parse_replication_info(text: &str) -> Option<Role> {
+    let info = parse_info(text);
+    let parse_replica = |line: &String| {
+        let fields: HashMap<_, _> = line.split(',').filter_map(|it| it.split_once('=')).collect();
+        let is_online = *fields.get("state")? == "online" && *fields.get("port")? != NO_PORT;
+        fields.get("offset").filter(|_| is_online)?.parse().ok()
+    };
+    Some(Role {
+        is_replica: info.get("role")? == REPLICA,
+        offset: info.get("master_repl_offset").and_then(|it| it.parse().ok()).unwrap_or(0),
+        replicas: info.values().filter_map(parse_replica).collect(),
+    })
+}
+
+/// Parses a primary's role, its offset, and each replica's host, port and offset.
+fn parse_role(answer: Vec<Value>) -> Option<Role> {
+    let mut parts = answer.into_iter();
+    let name: String = redis::from_redis_value(parts.next()?).ok()?;
+    let offset = parts.next().and_then(|it| redis::from_redis_value(it).ok()).unwrap_or(0);
+    let listed = parts.next().and_then(|it| it.into_sequence().ok()).unwrap_or_default();
+    let parse_replica = |one| {
+        let (_, port, offset): (String, String, u64) = redis::from_redis_value(one).ok()?;
+        (port != NO_PORT).then_some(offset)
+    };
+    let replicas = listed.into_iter().filter_map(parse_replica).collect();
+    Some(Role { is_replica: name == REPLICA, offset, replicas })
+}
+
 /// Returns a notice if a failover can lose events. `required` replicas confirm each one now.
-pub(crate) fn advise_on_replicas(online: u32, required: u32, min_replicas: u32) -> Option<Notice> {
-    if min_replicas >= online {
+pub(crate) fn advise_on_replicas(
+    role: Option<Role>,
+    required: u32,
+    min_replicas: u32,
+) -> Option<Notice> {
+    let Some(online) = role.map(|role| role.replicas.len()) else {
+        let text = "the sink cannot ask for the server's replicas, so a failover can lose \
+                    confirmed events; grant the login +role and +wait, or set min_replicas";
+        return (min_replicas == 0).then(|| codes::REDIS_FAILOVER.notice(text));
+    };
+    if min_replicas as usize >= online {
         return None;
     }
     Some(if required == 0 {

@@ -2,7 +2,7 @@
 //!
 //! A primary that loses a replica cannot tell whether that one has failed or was promoted. If it
 //! was promoted, the primary goes on taking writes for some seconds, and then discards them.
-//! Invariant: an event is confirmed only by every replica that was online within [`GRACE`].
+//! Invariant: an event is confirmed only by every replica that kept up within [`GRACE`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,11 +13,14 @@ use redis::aio::MultiplexedConnection;
 use tokio::time::{Instant, sleep};
 
 use crate::codes;
-use crate::inspect::RoleCommand;
+use crate::error::is_forbidden;
+use crate::inspect::{Role, RoleCommand};
 
 /// For how long a replica that is gone may have been promoted. Sentinels name the new primary
 /// within about four seconds.
 const GRACE: Duration = Duration::from_secs(10);
+/// A replica that lacks what was written this long ago counts as gone. It reports every second.
+const MAX_LAG: Duration = Duration::from_secs(3);
 /// How often a primary is asked for its replicas.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// How often a login that may not use `WAIT` tries again. The server logs each refusal.
@@ -34,6 +37,12 @@ struct State {
     missing_since: Option<Instant>,
     /// When the server last refused `WAIT`.
     refused_at: Option<Instant>,
+    /// The offset that a replica must have reached.
+    least_offset: u64,
+    /// The next such offset, and when the primary had it.
+    next_offset: Option<(u64, Instant)>,
+    /// Whether a replica has not answered a `WAIT` since the last update.
+    is_doubted: bool,
 }
 
 impl Replicas {
@@ -45,7 +54,33 @@ impl Replicas {
         self.lock().required
     }
 
-    /// Records how many replicas are online.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.lock().missing_since.is_some()
+    }
+
+    /// Counts the replicas that keep up with the primary.
+    fn count_current(&self, role: &Role, now: Instant) -> u32 {
+        let mut state = self.lock();
+        if let Some((offset, _)) = state.next_offset.take_if(|(_, at)| now >= *at + MAX_LAG) {
+            state.least_offset = offset;
+        }
+        // A restarted primary begins at zero.
+        if std::mem::take(&mut state.is_doubted) || role.offset < state.least_offset {
+            state.least_offset = role.offset;
+            state.next_offset = None;
+        }
+        state.next_offset.get_or_insert((role.offset, now));
+        let current = role.replicas.iter().filter(|offset| **offset >= state.least_offset);
+        u32::try_from(current.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Makes the next update count only the replicas that have everything, so that events are not
+    /// appended again for one that hangs.
+    pub(crate) fn doubt(&self) {
+        self.lock().is_doubted = true;
+    }
+
+    /// Records how many replicas keep up.
     ///
     /// # Errors
     /// Transient, while one is missing that may have been promoted.
@@ -53,7 +88,7 @@ impl Replicas {
         let mut state = self.lock();
         if online < state.required && now < *state.missing_since.get_or_insert(now) + GRACE {
             let text = format!(
-                "only {online} of {} replicas are online; events wait up to {} s, in case a \
+                "only {online} of {} replicas keep up; events wait up to {} s, in case a \
                  replica has become the primary",
                 state.required,
                 GRACE.as_secs()
@@ -69,14 +104,19 @@ impl Replicas {
     pub(crate) async fn update(
         &self,
         connection: &mut MultiplexedConnection,
-        online: u32,
+        role: &Role,
     ) -> Result<()> {
+        if role.is_replica {
+            self.forget();
+            return Ok(());
+        }
+        let online = self.count_current(role, Instant::now());
         if online > 0 && self.count_required() == 0 {
             if self.lock().refused_at.is_some_and(|at| at.elapsed() < ASK_AGAIN_AFTER) {
                 return Ok(());
             }
             let answer = redis::cmd("WAIT").arg(0).arg(1).exec_async(connection).await;
-            if answer.is_err_and(|error| error.code().is_some()) {
+            if answer.is_err_and(|error| is_forbidden(&error) || error.code() == Some("ERR")) {
                 self.lock().refused_at = Some(Instant::now());
                 return Ok(());
             }
@@ -89,7 +129,7 @@ impl Replicas {
         *self.lock() = State::default();
     }
 
-    /// Keeps the count current, and retires the connection when a replica is missing.
+    /// Keeps the count current, also while no events are sent.
     pub(crate) async fn watch(
         self,
         mut connection: MultiplexedConnection,
@@ -98,9 +138,9 @@ impl Replicas {
     ) {
         while link.is_up() {
             sleep(POLL_EVERY).await;
-            let Some(role) = command.ask(&mut connection).await else { return };
-            if self.update(&mut connection, role.replicas).await.is_err() {
-                link.retire();
+            // A busy server refuses for a while. The next call reports a missing replica.
+            if let Some(role) = command.ask(&mut connection).await {
+                let _ = self.update(&mut connection, &role).await;
             }
         }
     }

@@ -140,7 +140,7 @@ impl Sentinels {
         let asked = command.query_async::<Option<(String, u16)>>(&mut connection);
         let text = match timeout(self.timeout, asked).await {
             Ok(Ok(Some((host, port)))) => {
-                // The flag stays while the other replicas move, but the address is the new one then.
+                // The flag stays while the other replicas move, but then the address is new.
                 let is_being_replaced = field("flags").contains("failover_in_progress")
                     && (field("ip"), field("port")) == (&host, &port.to_string());
                 let address = NodeAddress::new(host, port);

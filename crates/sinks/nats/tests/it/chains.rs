@@ -251,13 +251,22 @@ async fn a_subject_that_moves_to_another_stream_confirms_nothing_there() {
     let sink = sink(&configure(&server));
     confirm(&sink, &one("a", 0)).await;
     let moved = stream::Config { subjects: vec!["elsewhere".into()], ..catch_all_stream() };
-    context.update_stream(moved).await.expect("changed");
-    let other = stream::Config { name: "OTHER".into(), ..catch_all_stream() };
-    let other = context.create_stream(other).await.expect("a stream");
+    context.update_stream(moved.clone()).await.expect("changed");
+    let second = stream::Config { name: "OTHER".into(), ..catch_all_stream() };
+    let other = context.create_stream(second.clone()).await.expect("a stream");
     for n in 1..4 {
         assert_eq!(send(&sink, &[one("a", n)]).await, "R");
     }
     assert_eq!(other.get_info().await.expect("its state").state.messages, 1, "only the first");
+    // A sink that sends nothing for some seconds learns of a move before its next event.
+    context.delete_stream("OTHER").await.expect("deleted");
+    context.update_stream(catch_all_stream()).await.expect("changed");
+    confirm(&sink, &one("a", 4)).await;
+    context.update_stream(moved).await.expect("changed");
+    let other = context.create_stream(second).await.expect("a stream");
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(send(&sink, &[one("a", 5)]).await, "R");
+    assert_eq!(other.get_info().await.expect("its state").state.messages, 0);
 }
 
 /// The account has no room for the large event, but for the small ones behind it.

@@ -94,11 +94,12 @@ async fn a_planned_failover_loses_nothing_with_the_defaults() {
 }
 
 async fn start_with_replica(settings: &str) -> (Server, Server) {
-    let primary = Server::start(&format!("repl-diskless-sync-delay 0\n{settings}")).unwrap();
+    let primary = Server::start(&format!("repl-diskless-sync-delay 0\n{settings}"));
+    let primary = primary.expect("a server");
     let replica = Server::start(&format!("replicaof 127.0.0.1 {}", primary.address().port()));
-    let is_online = async || primary.ask("INFO replication").unwrap().contains("state=online");
+    let is_online = async || primary.ask("INFO").is_ok_and(|it| it.contains("state=online"));
     wait::until("the replica is online", is_online).await;
-    (primary, replica.unwrap())
+    (primary, replica.expect("a server"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,12 +120,16 @@ async fn a_replica_that_is_gone_holds_events_up_only_for_a_while() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_doctor_says_when_a_failover_or_a_crash_can_lose_events() {
     let rights = "~orders ~postrider:seen:* -@all +evalsha +script|load +set +xadd +role";
-    let users = format!("user hasty on >p4ss {rights}\nuser waits on >p4ss {rights} +wait");
+    let users = format!(
+        "user hasty on >p4ss {rights}\nuser waits on >p4ss {rights} +wait\n\
+         user blind on >p4ss {rights} +wait -role"
+    );
     let (primary, _replica) = start_with_replica(&users).await;
     let login = |user| patient_config(primary.url()).user(user).password(Secret::new("p4ss"));
     for (config, expected) in [
         (login("hasty"), Some("redis.failover")),
         (login("waits").wait_for_replicas(false), Some("redis.failover")),
+        (login("blind"), Some("redis.failover")),
         (login("waits"), Some("redis.min-replicas")),
         (login("waits").min_replicas(1_u32), None),
     ] {
@@ -133,4 +138,17 @@ async fn the_doctor_says_when_a_failover_or_a_crash_can_lose_events() {
         assert_eq!(notices.first().and_then(|notice| notice.code_id()), expected);
         assert!(matches!(publish(&sink, &[one("a", 0)]).await[..], [Outcome::Confirmed]));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_replica_that_hangs_holds_events_up_for_a_while_and_repeats_them_once() {
+    let (primary, replica) = start_with_replica("").await;
+    let sink = sink(&config(primary.url()).seen_for(std::time::Duration::ZERO));
+    confirm(&sink, &one("a", 0)).await;
+    // A replica applies and acknowledges nothing while its clients are paused.
+    replica.ask("CLIENT PAUSE 600000 ALL").unwrap();
+    deliver(&sink, &[one("a", 1)]).await;
+    confirm(&sink, &one("a", 2)).await;
+    assert_eq!(primary.ask("XLEN orders").unwrap(), "4");
 }
