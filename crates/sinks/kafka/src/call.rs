@@ -1,7 +1,5 @@
 //! Sends the events of one `publish` call without transactions.
 //!
-//! What lives here: one loop that hands them to the client, whose turn it is, and whose time is
-//! over. What does not: what a refusal means (`sink.rs`), and transactions (`transact.rs`).
 //! Invariant: of one key at most one event or one run is under way, and nothing is sent behind one
 //! that failed. Only the usual producer chooses partitions; the others repeat its last choice.
 
@@ -9,6 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use postrider_core::{Outcome, Result};
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -28,18 +27,16 @@ const IDLE_WAIT: Duration = Duration::from_secs(60);
 pub(crate) async fn send(sink: &Kafka, call: &Call<'_>) -> Vec<Outcome> {
     let mut round = SendRound::new(sink, call);
     let mut refusals = FuturesUnordered::new();
-    let mut runs = FuturesUnordered::new();
     loop {
         let is_full = round.send_ready().await;
         refusals.extend(round.refused.drain(..).map(|refused| sink.handle_refusal(call, refused)));
-        runs.extend(round.runs.drain(..).map(|step| step.take(sink, call)));
-        if round.sent == 0 && round.ready.is_empty() && refusals.is_empty() && runs.is_empty() {
+        if round.sent + round.ready.len() + round.runs.len() + refusals.len() == 0 {
             return std::mem::take(&mut round.outcomes);
         }
         let due = round.next_deadline().unwrap_or_else(|| Instant::now() + IDLE_WAIT);
         tokio::select! {
             biased;
-            Some((first, run)) = runs.next() => round.settle_run(first, run),
+            Some((first, run)) = round.runs.next() => round.settle_run(first, run),
             () = round.inbox.wait() => round.handle_answers(),
             Some((place, judged)) = refusals.next() => round.settle(place, judged),
             () = sleep_until(due) => round.expire_overdue(Instant::now()),
@@ -48,32 +45,8 @@ pub(crate) async fn send(sink: &Kafka, call: &Call<'_>) -> Vec<Outcome> {
     }
 }
 
-/// What a key does next with a run.
-enum RunStep {
-    Send {
-        link: Arc<Link>,
-        topic: Arc<str>,
-        partition: i32,
-        places: Vec<usize>,
-    },
-    /// Waits for the run of an earlier call. `first` is the key's first event in this one.
-    Resume {
-        first: usize,
-        run: Run,
-    },
-}
-
-impl RunStep {
-    /// Returns the run, and the first event that it may have confirmed.
-    async fn take(self, sink: &Kafka, call: &Call<'_>) -> (usize, Run) {
-        match self {
-            Self::Send { link, topic, partition, places } => {
-                (places[0], Run::send(sink, call, link, (&topic, Some(partition)), &places).await)
-            }
-            Self::Resume { first, run } => (first, run.wait(sink).await),
-        }
-    }
-}
+/// Ends with a run, and the first event that it may have confirmed.
+type PendingRun<'a> = BoxFuture<'a, (usize, Run)>;
 
 struct SendRound<'a> {
     sink: &'a Kafka,
@@ -86,7 +59,7 @@ struct SendRound<'a> {
     next: Vec<Option<usize>>,
     /// How many events behind each may follow it as a run.
     run_lengths: Vec<usize>,
-    runs: Vec<RunStep>,
+    runs: FuturesUnordered<PendingRun<'a>>,
     /// Those under way outside runs.
     waiting: Vec<Option<InFlightGuard>>,
     /// How many those are.
@@ -114,12 +87,12 @@ impl<'a> SendRound<'a> {
             }
         }
         let mut ready = VecDeque::with_capacity(later.len());
-        let mut runs = Vec::new();
+        let runs = FuturesUnordered::new();
         let mut open_runs = call.open_runs.lock();
         for first in (0..count).filter(|place| is_first[*place]) {
             let key = call.records[first].event.key();
             match if open_runs.is_empty() { None } else { open_runs.remove(key) } {
-                Some(run) => runs.push(RunStep::Resume { first, run }),
+                Some(run) => runs.push(run.wait(sink).map(move |run| (first, run)).boxed()),
                 None => ready.push_back(first),
             }
         }
@@ -193,16 +166,18 @@ impl<'a> SendRound<'a> {
     }
 
     /// Returns the run that follows a confirmed event, if it is long enough and can be sent now.
-    fn plan_run(&self, confirmed: &Answer) -> Option<RunStep> {
+    fn plan_run(&self, confirmed: &Answer) -> Option<PendingRun<'a>> {
         let length = self.run_lengths[confirmed.place];
         if length < MIN_RUN || !self.call.link.is_apache_kafka() {
             return None;
         }
         let now = Some(Instant::now()).filter(|now| *now < self.call.until)?;
-        let topic = Arc::clone(self.call.topics[confirmed.place].as_ref().ok()?);
-        let link = self.sink.gapless.find_link(&topic, now.into_std())?;
-        let places = self.list_chain(self.next[confirmed.place]).take(length).collect();
-        Some(RunStep::Send { link, topic, partition: confirmed.partition?, places })
+        let Self { sink, call, .. } = *self;
+        let topic = call.topics[confirmed.place].as_ref().ok()?;
+        let link = sink.gapless.find_link(topic, now.into_std())?;
+        let places = Vec::from_iter(self.list_chain(self.next[confirmed.place]).take(length));
+        let to = (&**topic, Some(confirmed.partition?));
+        Some(Box::pin(async move { (places[0], Run::send(sink, call, link, to, &places).await) }))
     }
 
     /// Lists an event and the later ones of its key.

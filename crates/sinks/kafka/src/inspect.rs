@@ -1,7 +1,5 @@
 //! Inspects the brokers and their topics.
 //!
-//! What lives here: whether a topic is there, where the brokers are, a topic's limit. What does
-//! not: sending.
 //! Invariant: a look waits only so long, off the runtime's threads, and makes a topic only where
 //! the settings let the brokers do so.
 

@@ -1,7 +1,5 @@
 //! The brokers' addresses, the login, certificates, and the client's settings.
 //!
-//! What lives here: turning settings into what the client library takes. What does not: the
-//! producer (`connect.rs`).
 //! Invariant: no connection without TLS leaves this machine unless the settings say so; a
 //! certificate is always verified; the settings that keep events safe and in order are always set.
 
@@ -248,7 +246,8 @@ impl Login {
             ("partitioner", "murmur2_random"),
             ("message.timeout.ms", timeout.as_str()),
             ("request.timeout.ms", timeout.as_str()),
-            ("linger.ms", batches.linger_ms()),
+            // About the time that it takes to enqueue a run.
+            ("linger.ms", if matches!(batches, BatchMode::Gapless { .. }) { "1" } else { "0" }),
             ("retry.backoff.ms", &RETRY_BACKOFF_MS.to_string()),
             ("message.max.bytes", &MAX_RECORD_BYTES.to_string()),
             ("queue.buffering.max.kbytes", &QUEUE_KIB.to_string()),
@@ -295,16 +294,6 @@ pub(crate) enum BatchMode {
     Alone,
     /// Runs of one key (`run.rs`), in batches of so many bytes. It stops at the first refusal.
     Gapless { bytes: usize },
-}
-
-impl BatchMode {
-    fn linger_ms(self) -> &'static str {
-        match self {
-            Self::Full | Self::Alone => "0",
-            // About the time that it takes to enqueue a run.
-            Self::Gapless { .. } => "1",
-        }
-    }
 }
 
 /// Names the file, or passes its text if OpenSSL could not read it as it was saved.

@@ -1,7 +1,5 @@
 //! The relay's calls to the sink.
 //!
-//! What lives here: the limits of a call, and which way its events take. What does not: the sink's
-//! state and the life of one event (`sink.rs`).
 //! Invariant: a call returns one outcome for each record, in the records' order.
 
 use async_trait::async_trait;

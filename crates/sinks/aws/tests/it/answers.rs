@@ -48,6 +48,21 @@ async fn each_refusal_of_a_request_has_its_kind_and_is_not_retried() {
 }
 
 #[tokio::test]
+async fn only_throttling_of_the_one_destination_slows_the_whole_sink() {
+    for (code, name, is_over_quota) in [
+        ("RequestThrottled", "q", true),
+        ("RequestThrottled", "{topic}", false),
+        ("AccessDenied", "q", false),
+    ] {
+        let (front, _requests) = start(move |request| request.refuse(400, code, ""));
+        for open in BOTH {
+            let error = expect_failure(&open(&front, name, "")).await;
+            assert_eq!(error.is_over_quota(), is_over_quota, "{code} {name}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_missing_queue_parks_only_on_request() {
     let (front, _) = start(|request| request.refuse(400, "QueueDoesNotExist", ""));
     let sink = open_queue(&front, "q", "unroutable = 'park'");

@@ -142,6 +142,7 @@ async fn a_quota_throttles_events_and_parks_none() {
     let failures = deliver(&sink, &events[..3]).await;
     let is_throttled = failures.iter().all(|one| one.kind() == THROTTLED);
     assert!(!failures.is_empty() && is_throttled, "{failures:?}");
+    assert!(failures[0].is_over_quota(), "{failures:?}");
     administer(&broker, |admin| admin.set_quota(&client, None));
     deliver(&sink, &events[3..]).await;
     assert_in_order(&read_stored_ids(&broker).await, &events);

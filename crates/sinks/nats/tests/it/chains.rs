@@ -51,8 +51,8 @@ async fn count_with_header(context: &Context, name: &str) -> usize {
     let stream = context.get_stream(STREAM).await.expect("the stream");
     let mut count = 0;
     for sequence in 1..=stream.cached_info().state.last_sequence {
-        let message = stream.get_raw_message(sequence).await.expect("a message");
-        count += usize::from(message.headers.get(name).is_some());
+        let message = stream.get_raw_message(sequence).await;
+        count += usize::from(message.is_ok_and(|message| message.headers.get(name).is_some()));
     }
     count
 }

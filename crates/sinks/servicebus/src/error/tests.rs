@@ -64,6 +64,10 @@ fn every_row_of_the_table() {
     for condition in ["com.microsoft:server-busy", "amqp:resource-limit-exceeded"] {
         let wait = ErrorKind::Throttled { retry_after: Some(Duration::from_secs(10)) };
         assert_eq!(classify_both(condition), [wait; 2], "{condition}");
+        let name = ErrorCondition::Custom(Symbol::from(condition));
+        let error = definitions::Error::new(name, None, None);
+        let error = from_condition(&error, ErrorScope::Delivery, "send").to_error();
+        assert_eq!(error.is_over_quota(), condition.ends_with("busy"), "{condition}");
     }
 }
 

@@ -40,6 +40,7 @@ async fn statuses_become_reactions_without_the_answers_body() {
         let url = receiver.url("/?token=hunter2").replace("//127", "//u:hunter2@127");
         let error = expect_error(&config(url)).await;
         assert_eq!(error.kind(), kind, "{status}");
+        assert_eq!(error.is_over_quota(), status == 429, "{status}");
         assert!(error.to_string().contains(&status.to_string()), "{error}");
         assert_eq!(receiver.received().len(), 1, "no redirect is followed, nothing is repeated");
     }
