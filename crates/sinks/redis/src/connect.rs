@@ -202,7 +202,7 @@ impl Link {
         }
         // It may have been replaced. And each WAIT behind this one would block for as long again.
         self.liveness.mark_down();
-        self.replicas.doubt();
+        self.replicas.record_silence();
         let counts = format!("only {found} of {wanted} replicas answered in time");
         let text = if found < least {
             format!("min_replicas: {counts}; start the missing replicas, or lower min_replicas")

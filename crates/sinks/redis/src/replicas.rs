@@ -42,7 +42,7 @@ struct State {
     /// The next such offset, and when the primary had it.
     next_offset: Option<(u64, Instant)>,
     /// Whether a replica has not answered a `WAIT` since the last update.
-    is_doubted: bool,
+    was_silent: bool,
 }
 
 impl Replicas {
@@ -65,7 +65,7 @@ impl Replicas {
             state.least_offset = offset;
         }
         // A restarted primary begins at zero.
-        if std::mem::take(&mut state.is_doubted) || role.offset < state.least_offset {
+        if std::mem::take(&mut state.was_silent) || role.offset < state.least_offset {
             state.least_offset = role.offset;
             state.next_offset = None;
         }
@@ -76,8 +76,8 @@ impl Replicas {
 
     /// Makes the next update count only the replicas that have everything, so that events are not
     /// appended again for one that hangs.
-    pub(crate) fn doubt(&self) {
-        self.lock().is_doubted = true;
+    pub(crate) fn record_silence(&self) {
+        self.lock().was_silent = true;
     }
 
     /// Records how many replicas keep up.
