@@ -113,7 +113,7 @@ fn parse_replication_info(text: &str) -> Option<Role> {
     let parse_replica = |line: &String| {
         let fields: HashMap<_, _> = line.split(',').filter_map(|it| it.split_once('=')).collect();
         let is_online = *fields.get("state")? == "online" && *fields.get("port")? != NO_PORT;
-        fields.get("offset").filter(|_| is_online)?.parse().ok()
+        if is_online { fields.get("offset")?.parse().ok() } else { None }
     };
     Some(Role {
         is_replica: info.get("role")? == REPLICA,
