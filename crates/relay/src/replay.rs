@@ -388,7 +388,7 @@ impl Replay {
             let Some(kind) = kinds.find(|kind| lanes.has_ready(*kind)) else { break };
             let mut limits = sink.capabilities();
             while let Some((limiter, store)) = &self.limit {
-                let wanted = lanes.list_sendable(kind, &limits, |_| true).count().max(1);
+                let wanted = lanes.count_sendable(kind, &limits, |_| true).max(1);
                 let mut request = pin!(limiter.acquire(wanted, &**store, &*self.clock));
                 let permitted = loop {
                     tokio::select! {

@@ -65,6 +65,32 @@ impl Lanes {
         chains
     }
 
+    /// Counts the items that one call could carry, whatever their size.
+    pub(crate) fn count_sendable(
+        &self,
+        kind: CallKind,
+        limits: &Capabilities,
+        fits: impl Fn(&Item) -> bool,
+    ) -> usize {
+        let most_of_lane = if limits.chain == Chain::One { 1 } else { usize::MAX };
+        let queue = if kind == CallKind::First { &self.ready } else { &self.again };
+        let mut count = 0;
+        for &lane in queue {
+            let mut at = Some(self.lanes[lane].head);
+            for _ in 0..most_of_lane.min(limits.max_batch_records - count) {
+                match at.map(|at| &self.items[at]) {
+                    Some(item) if item.can_be_sent() && fits(item) => at = item.next,
+                    _ => break,
+                }
+                count += 1;
+            }
+            if count == limits.max_batch_records {
+                break;
+            }
+        }
+        count
+    }
+
     /// Lists the items that one call could carry, oldest first, whatever their size.
     pub(crate) fn list_sendable(
         &self,

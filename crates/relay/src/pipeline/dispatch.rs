@@ -115,7 +115,7 @@ impl Pipeline {
         };
         if permits.count(now) == 0 {
             if !permits.is_waiting()
-                && let wanted @ 1.. = self.lanes.list_sendable(kind, &limits, fits).count()
+                && let wanted @ 1.. = self.lanes.count_sendable(kind, &limits, fits)
             {
                 permits.request(wanted, &self.context.writer, now);
             }
