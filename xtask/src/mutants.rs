@@ -19,6 +19,7 @@ const VERSION: &str = "27.1.0";
 
 /// Code to mutate.
 struct Target {
+    package: &'static str,
     folder: &'static str,
     /// Patterns of files in the folder's `src`.
     files: &'static [&'static str],
@@ -28,6 +29,7 @@ struct Target {
 
 const TARGETS: [Target; 2] = [
     Target {
+        package: "postrider-relay",
         folder: "crates/relay",
         files: &["window.rs", "lanes/*.rs", "pipeline/settle.rs", "keeper.rs", "coordinator.rs"],
         rounds: [
@@ -36,6 +38,7 @@ const TARGETS: [Target; 2] = [
         ],
     },
     Target {
+        package: "postrider-source-postgres-wal",
         folder: "crates/sources/postgres-wal",
         files: &["delivery.rs"],
         rounds: [&["--cargo-arg=--lib", "--", "--run-ignored=all"], &[]],
@@ -76,7 +79,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
                 break;
             }
             let results = folder.join(format!("{number}-{round}"));
-            try_mutants(&workspace, &left, flags, &results)?;
+            let flags = [&["--package", target.package], *flags].concat();
+            try_mutants(&workspace, &left, &flags, &results)?;
             left = read_lines(&results.join("mutants.out/missed.txt"))?;
             unviable += read_lines(&results.join("mutants.out/unviable.txt"))?.len();
         }
@@ -97,8 +101,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 fn draw(workspace: &Workspace, args: &Args) -> Result<Vec<String>> {
     let mut list = workspace.cargo();
-    list.args(["mutants", "--workspace", "--list", "--colors=never"]);
-    for Target { folder, files, .. } in &TARGETS {
+    list.args(["mutants", "--list", "--colors=never"]);
+    for Target { package, folder, files, .. } in &TARGETS {
+        list.args(["--package", package]);
         list.args(files.iter().map(|file| format!("--file={folder}/src/{file}")));
     }
     let mut mutants = Vec::from_iter(read_output(&mut list)?.lines().map(str::to_owned));
@@ -112,7 +117,9 @@ fn draw(workspace: &Workspace, args: &Args) -> Result<Vec<String>> {
 fn try_mutants(workspace: &Workspace, names: &[String], flags: &[&str], to: &Path) -> Result<()> {
     fs::create_dir_all(to).context("make a folder for the results")?;
     let mut command = workspace.cargo();
-    command.args(["mutants", "--workspace", "--test-tool=nextest", "--cap-lints=true"]);
+    command.args(["mutants", "--test-tool=nextest", "--cap-lints=true"]);
+    // Tests that wait for a mutant's events take long to give up, so the first failure decides.
+    command.args(["--timeout-multiplier=3", "--cargo-test-arg=--max-fail=1:immediate"]);
     command.arg("--output").arg(to).env("CARGO_INCREMENTAL", "1").env_remove("CARGO_TARGET_DIR");
     command.args(names.iter().map(|name| format!("--re=^{}$", escape(name)))).args(flags);
     let status = command.status().context("start cargo mutants")?;
