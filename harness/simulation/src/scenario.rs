@@ -382,14 +382,16 @@ mod tests {
 
     #[test]
     fn scenarios_keep_every_guarantee() {
-        for seed in 1..=40 {
-            let outcome = run_scenario(seed);
-            assert!(
-                outcome.broken.is_none(),
-                "seed {seed}: {}",
-                outcome.broken.unwrap_or_default()
-            );
-        }
+        let seeds = Vec::from_iter(1..=40);
+        std::thread::scope(|scope| {
+            for share in seeds.chunks(5) {
+                scope.spawn(move || {
+                    for &seed in share {
+                        assert_eq!(run_scenario(seed).broken, None, "seed {seed}");
+                    }
+                });
+            }
+        });
     }
 
     #[test]

@@ -172,9 +172,10 @@ async fn read_numbers<H: StoreHarness>(harness: &H) -> Vec<u64> {
 }
 
 fn large_event(bytes: usize) -> Result<NewEvent> {
-    let bytes: Vec<u8> = (0..bytes).map(|i| (i % 251) as u8).collect();
+    let mut payload = Vec::from_iter(0..251).repeat(bytes / 251 + 1);
+    payload.truncate(bytes);
     let octets = ContentType::new("application/octet-stream").expect("a valid media type");
-    NewEvent::builder(key("large"), topic("t"), kind("E")).payload(octets, bytes).build()
+    NewEvent::builder(key("large"), topic("t"), kind("E")).payload(octets, payload).build()
 }
 
 fn topic(text: &str) -> Topic {
