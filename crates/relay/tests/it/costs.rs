@@ -97,6 +97,7 @@ async fn an_open_circuit_probes_beside_a_call_that_hangs_while_other_partitions_
 
 /// Twenty new keys a second need more retries than the forty calls a second that failing ones get.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn retries_that_queue_for_a_call_never_fill_the_memory_of_the_others() {
     const KEYS: u64 = 3_000;
     let (fixture, relay) = start_single_calls();

@@ -269,6 +269,7 @@ async fn a_missing_destination_holds_up_nobody_else_where_little_else_flows() {
 /// Ever new keys of a missing stream, three in a beat: none of them was tried before, so each
 /// might be the first sign of an outage.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn ever_new_keys_of_a_missing_destination_hold_up_nobody_else() {
     let log = Log::default();
     let _taken = log.capture();

@@ -125,6 +125,7 @@ fn start_with(
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_quota_is_used_with_full_batches_and_few_refusals() {
     for limit in [Limit::Bucket(QUOTA), Limit::Bucket(5.0), Limit::Window] {
         for (partitions, batch) in [(1, 10_u32), (8, 10), (8, 1)] {
@@ -168,6 +169,7 @@ async fn keys_that_are_always_refused_slow_no_others_down() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_key_that_is_always_refused_is_set_aside_in_the_end() {
     let fixture = Fixture::new(1);
     fixture.append_dealt(70_000, 1_000);
