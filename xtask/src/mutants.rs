@@ -56,6 +56,9 @@ pub(crate) struct Args {
     /// Try the mutants that this file lists instead, such as the survivors of an earlier run.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["count", "seed"])]
     from: Option<std::path::PathBuf>,
+    /// Leave out the slow tests and the simulation, which take minutes for each survivor.
+    #[arg(long)]
+    quick: bool,
 }
 
 /// Prints the survivors, and fails if there is one.
@@ -75,7 +78,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let is_own = |name: &&String| name.starts_with(target.folder);
         let mut left = Vec::from_iter(mutants.iter().filter(is_own).cloned());
         for (round, flags) in target.rounds.iter().enumerate() {
-            if left.is_empty() {
+            if left.is_empty() || args.quick && round > 0 {
                 break;
             }
             let results = folder.join(format!("{number}-{round}"));
