@@ -6,6 +6,10 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, NewEvent, Record, Result, Sink};
 
+/// The start of every probe's name. Eight hexadecimal digits follow. Not public API.
+#[doc(hidden)]
+pub const PROBE_PREFIX: &str = "pr_probe_";
+
 /// How a section of the probe differs from the user's.
 #[derive(Default)]
 pub struct ScratchSettings {

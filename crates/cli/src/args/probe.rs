@@ -7,10 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use postrider_adapter::PROBE_PREFIX;
 use postrider_settings::units::parse_duration;
-
-/// The start of every probe's name. Eight hexadecimal digits follow.
-pub(crate) const NAME_PREFIX: &str = "pr_probe_";
 
 /// `probe`.
 #[derive(Debug, Clone, Args)]
@@ -49,10 +47,10 @@ pub(crate) struct ProbeArgs {
 
 fn parse_name(text: &str) -> Result<String, String> {
     let is_digit = |c: char| matches!(c, '0'..='9' | 'a'..='f');
-    match text.strip_prefix(NAME_PREFIX) {
+    match text.strip_prefix(PROBE_PREFIX) {
         Some(rest) if rest.len() == 8 && rest.chars().all(is_digit) => Ok(text.to_owned()),
         _ => Err(format!(
-            "a probe's name must be {NAME_PREFIX} followed by eight hexadecimal digits"
+            "a probe's name must be {PROBE_PREFIX} followed by eight hexadecimal digits"
         )),
     }
 }

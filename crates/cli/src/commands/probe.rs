@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use postrider_adapter::PROBE_PREFIX;
 use postrider_adapter::text::{escape, escape_json};
 use postrider_doctor::probe::plan::{Plan, ProbeOptions};
 use postrider_doctor::probe::report::{Entry, Report, Verdict};
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::prepare::{block_on, load_full_config};
 use crate::args::GlobalArgs;
-use crate::args::probe::{NAME_PREFIX, ProbeArgs};
+use crate::args::probe::ProbeArgs;
 use crate::output::{Output, TextStyle};
 use crate::signals;
 
@@ -30,7 +31,7 @@ use crate::signals;
 /// When the flags do not fit the configuration, or the report can't be written.
 pub(super) fn run(global: &GlobalArgs, args: &ProbeArgs, output: Output) -> Result<ExitCode> {
     let random = uuid::Uuid::new_v4().simple().to_string();
-    let name = args.remove.clone().unwrap_or(format!("{NAME_PREFIX}{}", &random[..8]));
+    let name = args.remove.clone().unwrap_or(format!("{PROBE_PREFIX}{}", &random[..8]));
     let options = ProbeOptions {
         to: args.to.clone(),
         containers: args.container.clone().zip(args.lease_container.clone()),

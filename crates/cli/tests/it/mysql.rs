@@ -1,6 +1,6 @@
-//! `kind = "mysql"`: from the printed script to delivery, and the repair of a copy.
+//! `kind = "mysql"`: from the printed script to delivery, repair, upgrade, probe and removal.
 
-use postrider_servers::mysql::{Version, shared};
+use postrider_servers::mysql::{Database, Version, shared};
 
 use crate::harness::{Home, eventually};
 
@@ -27,4 +27,54 @@ fn the_printed_script_installs_an_outbox_that_a_relay_delivers() {
     let read = || Some(home.read_lines("out.jsonl")).filter(|all| all.lines().count() == 2);
     let all = eventually("both events", read);
     assert!(all.split_once("First").is_some_and(|(_, rest)| rest.contains("Due")), "{all}");
+}
+
+fn configure(home: &Home, database: &Database) {
+    let url = format!("jdbc:mysql://{}/{}", database.address(), database.name());
+    let source = format!("[source]\nkind = 'mysql'\nurl = '{url}'\nuser = 'root'");
+    home.write("postrider.toml", format!("{source}\n[[sink]]\nkind = 'jsonl'\npath = 'out.jsonl'"));
+}
+
+#[test]
+#[ignore = "needs: mysql"]
+fn the_printed_upgrade_keeps_the_grants() {
+    let released = include_str!("../../../../releases/b25f9ff/stores/mysql.dump");
+    let database = shared(Version::MariaDb).expect("a server");
+    let sql = |script: &str| database.sql(script).expect("the script runs");
+    database.restore(released.as_bytes()).expect("restored");
+    let name = database.name();
+    sql(&format!("CREATE USER {name}; CALL postrider_grant('writer', '{name}', '%')"));
+    let grants = || sql(&format!("SELECT routine_name FROM mysql.procs_priv WHERE db = '{name}'"));
+    let before = grants();
+    let home = Home::new();
+    configure(&home, &database);
+    assert!(home.postrider(&["status"]).expect(0).out.contains("mysql.outdated"));
+    sql(&home.postrider(&["init", "--sql", "--from-version", "1"]).expect(0).out);
+    assert!(!home.postrider(&["status"]).expect(0).out.contains("mysql.outdated"));
+    assert_eq!(grants(), before);
+}
+
+#[test]
+#[ignore = "needs: mysql"]
+fn a_probe_leaves_no_database_and_a_removal_only_the_applications_objects() {
+    let database = shared(Version::V9).expect("a server");
+    let sql = |script: &str| database.sql(script).expect("the script runs");
+    let home = Home::new();
+    configure(&home, &database);
+    home.postrider(&["probe"]).expect(0);
+    assert_eq!(sql(r"SHOW TABLES; SHOW DATABASES LIKE 'pr\_probe\_%'"), "");
+
+    home.postrider(&["init"]).expect(0);
+    sql("CREATE TABLE orders (id INT); CREATE TRIGGER placed AFTER INSERT ON orders FOR EACH ROW
+            CALL postrider_append_json(NEW.id, 't', 'T', '1');
+        INSERT INTO orders VALUES (1)");
+    let remove = ["init", "--remove", "--yes", "--force"];
+    home.postrider(&remove[..3]).expect_stderr(&["undelivered events"]);
+    home.postrider(&remove).expect_stderr(&["trigger \"placed\" depends on"]);
+    sql("DROP TRIGGER placed");
+    for _ in 0..2 {
+        home.postrider(&remove).expect(0);
+    }
+    let routines = "SELECT 1 FROM information_schema.routines WHERE routine_schema = DATABASE()";
+    assert_eq!(sql(&format!("SHOW TABLES; {routines}")), "orders");
 }

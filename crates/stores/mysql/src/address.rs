@@ -1,6 +1,6 @@
 //! Reads `url` in the forms that MySQL's drivers use.
 //!
-//! Invariant: no error repeats a part of it, and no parameter about TLS is ignored.
+//! Invariant: no error repeats a value in it, and no parameter about TLS is ignored.
 
 use percent_encoding::percent_decode_str;
 use postrider_core::{Error, Result, Secret};
@@ -26,6 +26,9 @@ pub(crate) struct Address {
 }
 
 type Pairs = Vec<(String, String)>;
+
+/// Stands among the modes for a parameter that turns off the check of the certificate.
+const UNVERIFIED: &str = "not verified";
 
 fn url_error(text: &str) -> Error {
     Error::permanent(format!("url: {text}"))
@@ -59,15 +62,14 @@ impl Address {
         if address.host.contains(',') {
             return Err(url_error("has several hosts; name only the primary, or a proxy for it"));
         }
-        if address.user.is_empty() || address.database.is_empty() {
-            return Err(url_error("needs a user and a database, as in mysql://user@host/database"));
-        }
         address.tls.check()?;
         address.verify = address.choose_tls(&modes)?;
         Ok(address)
     }
 
     fn apply(&mut self, name: &str, value: String, modes: &mut Vec<String>) -> Result<()> {
+        let is_on = matches!(simplify(&value).as_str(), "true" | "1");
+        let is_off = matches!(simplify(&value).as_str(), "false" | "0");
         match simplify(name).as_str() {
             "host" | "server" if value.starts_with('/') => self.socket = Some(value),
             "host" | "server" | "datasource" => {
@@ -89,17 +91,23 @@ impl Address {
             | "sslverifyidentity"
             | "verifyca"
             | "verifyidentity"
-                if simplify(&value) == "true" =>
+                if is_on =>
             {
-                modes.push("true".to_owned());
+                modes.push("verifyidentity".to_owned());
             }
+            "verifyservercertificate" | "sslverifycert" if is_off => modes.push(UNVERIFIED.into()),
+            "ssldisabled" if is_on || is_off => modes.extend(is_on.then(|| "disabled".to_owned())),
+            // Postrider uses TLS 1.2 or 1.3, and always prefers the newer.
+            "enabledtlsprotocols" | "enabledsslprotocolsuites" | "tlsversions" | "tlsversion"
+                if simplify(&value).contains("12") => {}
             "sslca" => _ = self.tls.ca_file.get_or_insert(value.into()),
             "sslcert" => _ = self.tls.client_certificate_file.get_or_insert(value.into()),
             "sslkey" => _ = self.tls.client_key_file.get_or_insert(value.into()),
             other if ["ssl", "tls", "cert", "verify"].iter().any(|word| other.contains(word)) => {
-                return Err(url_error(
-                    "has an unknown parameter about TLS; use ssl-mode, ssl-ca, ssl-cert or ssl-key",
-                ));
+                return Err(url_error(&format!(
+                    "Postrider cannot follow the parameter {name:?}; remove it, and use ssl-mode, \
+                     ssl-ca, ssl-cert or ssl-key"
+                )));
             }
             _ => self.ignored.push(name.escape_debug().to_string()),
         }
@@ -116,14 +124,15 @@ impl Address {
         const LEVELS: [Option<Verify>; 4] =
             [None, Some(Verify::Nothing), Some(Verify::Authority), Some(Verify::Full)];
         let default = if self.is_local() && !has_files(&self.tls) { 0 } else { 3 };
+        let required = 1 + usize::from(self.tls.ca_file.is_some());
         let mut level = None;
         for mode in modes {
             level = level.max(Some(match mode.as_str() {
+                UNVERIFIED => continue,
+                "true" | "1" if modes.iter().any(|other| other == UNVERIFIED) => required,
                 "preferred" | "prefer" => default,
                 "disabled" | "disable" | "none" | "false" | "0" => 0,
-                "required" | "require" | "trust" | "skipverify" | "acceptinvalidcerts" => {
-                    1 + usize::from(self.tls.ca_file.is_some())
-                }
+                "required" | "require" | "trust" | "skipverify" | "acceptinvalidcerts" => required,
                 "verifyca" => 2,
                 "verifyidentity"
                 | "verifyfull"
@@ -173,7 +182,10 @@ fn join_pairs(values: [String; 5], query: &str) -> Option<Pairs> {
 
 /// `mysql://…`, also as JDBC, Rails and SQLAlchemy write it.
 fn split_url(text: &str) -> Option<Pairs> {
-    let url = Url::parse(text.strip_prefix("jdbc:").unwrap_or(text)).ok()?;
+    let text = text.strip_prefix("jdbc:").unwrap_or(text);
+    // The parser takes a login only before a host, which a socket's URL does not have.
+    let url =
+        Url::parse(text).or_else(|_| Url::parse(&text.replacen("@/", "@localhost/", 1))).ok()?;
     let family = url.scheme().split('+').next()?;
     // A late `@` or `#` belongs to a password that was not encoded.
     if !["mysql", "mysql2", "mariadb", "trilogy"].contains(&family)
@@ -195,6 +207,11 @@ fn split_url(text: &str) -> Option<Pairs> {
 
 /// Go's `user:password@tcp(host:port)/database`. Its login is encoded only behind `mysql://`.
 fn split_dsn(text: &str) -> Option<Pairs> {
+    let is_local = !text.contains("://") && !text.contains(")/") && !text.contains(';');
+    let text = match text.rsplit_once("@/").filter(|_| is_local) {
+        Some((login, rest)) => &format!("{login}@tcp(127.0.0.1)/{rest}"),
+        None => text,
+    };
     let (login, rest) = text.rsplit_once("@tcp(").or_else(|| text.rsplit_once("@unix("))?;
     let login = login.strip_prefix("mysql://").map_or_else(|| Some(login.to_owned()), decode)?;
     let (user, password) = login.split_once(':').unwrap_or((&login, ""));
@@ -268,12 +285,37 @@ mod tests {
     }
 
     #[test]
+    fn a_url_may_leave_out_the_host() {
+        let found = parse("mysql+pymysql://app:pw@/shop?unix_socket=/cloudsql/p:r:i").unwrap();
+        assert_eq!(found.socket.as_deref(), Some("/cloudsql/p:r:i"));
+        let found = parse("app:pw@/shop?parseTime=true").unwrap();
+        assert_eq!([found.user, found.host, found.database], ["app", "127.0.0.1", "shop"]);
+    }
+
+    #[test]
+    fn the_switches_of_other_drivers_choose_the_mode() {
+        for (query, verify) in [
+            ("useSSL=false&verifyServerCertificate=false", None),
+            ("useSSL=true&requireSSL=true&verifyServerCertificate=false", Some(Verify::Nothing)),
+            ("sslMode=VERIFY_IDENTITY&verifyServerCertificate=false", Some(Verify::Full)),
+            ("sslMode=VERIFY_IDENTITY&enabledTLSProtocols=TLSv1.2,TLSv1.3", Some(Verify::Full)),
+            ("ssl_disabled=true", None),
+        ] {
+            let found = parse(&format!("jdbc:mysql://127.0.0.1/shop?{query}"));
+            assert_eq!(found.expect(query).verify, verify, "{query}");
+        }
+        let remote = parse("jdbc:mysql://db/shop?verifyServerCertificate=false").unwrap();
+        assert_eq!(remote.verify, Some(Verify::Full));
+        let said = parse("mysql://db/shop?tlsVersions=TLSv1.1").unwrap_err().chain();
+        assert!(said.contains("tlsVersions"), "{said}");
+    }
+
+    #[test]
     fn a_refusal_repeats_nothing() {
         for text in [
             "postgres://a:s3cret@db/s",
             "mysql://a:12/s3cret@db/s",
             "mysql://a:s3cret#@db/s",
-            "mysql://a:s3cret@db",
             "mysql://a:s3cret@one,two/s",
             "mysql://a@db/s?ssl-mode=s3cret",
             "mysql://a@db/s?ssl-crl=s3cret",

@@ -7,7 +7,8 @@ use postrider_core::store::Advice;
 use postrider_core::{Code, Level, Result};
 
 use crate::codes;
-use crate::migrate::{check_procedures, has_key_locks};
+use crate::error::find_answer;
+use crate::migrate::{Procedures, check_procedures, has_key_locks};
 use crate::store::MySqlStore;
 
 /// Unlike `SELECT @@name`, this leaves out what a server does not have.
@@ -45,8 +46,16 @@ impl MySqlStore {
         let mut session = self.connect("check the database's settings").await?;
         session.run("SELECT 1 FROM postrider_outbox, postrider_feed LIMIT 0").await?;
         let mut found = Vec::new();
-        if check_procedures(&mut session).await?.is_some() {
-            found.push((codes::MYSQL_PROCEDURES, "the procedures cannot be called".to_owned()));
+        match check_procedures(&mut session).await? {
+            Procedures::Current => {}
+            Procedures::Outdated => {
+                found.push((codes::MYSQL_OUTDATED, "the procedures have version 1".to_owned()));
+            }
+            Procedures::Failing(error) => {
+                let cause = find_answer(&error).map_or("", |answer| &answer.message);
+                let text = format!("the procedures cannot be called: {cause:?}");
+                found.push((codes::MYSQL_PROCEDURES, text));
+            }
         }
         if !has_key_locks(&mut session).await? {
             found.push((codes::MYSQL_KEY_LOCKS, "postrider_key_locks lacks rows".to_owned()));

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a call that fails appends nothing, even if it needed several statements.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,6 +19,8 @@ const ACTION: &str = "append the events";
 const STATEMENT_BYTES: usize = 1 << 20;
 /// The rows of `postrider_key_locks`.
 const SLOTS: u32 = 65_536;
+/// So many slots have about 800 keys of the largest batch.
+const SLOTS_OF_CALL: u32 = 512;
 
 /// Appends events in the caller's transaction. It holds no connection.
 #[derive(Debug, Clone, Default)]
@@ -118,12 +120,16 @@ async fn append(
     Ok(events.iter().map(Event::id).collect())
 }
 
-/// Returns the arguments that lock all keys, in the order of their slots.
+/// Returns the arguments that lock all keys. The procedure locks in the order of a hash that begins
+/// with the slot, so each call gets a range of slots, and the calls keep that order.
 fn format_keys(events: &[Event]) -> Vec<Argument> {
     let keys = events.iter().filter(|event| event.not_before().is_none()).map(Event::key);
-    let slots: BTreeMap<_, _> = keys.map(|key| (key_hash(key) % SLOTS, key.as_str())).collect();
-    let keys: Vec<Value> = slots.values().map(|key| json!({ "key": key })).collect();
-    keys.chunks(1_000).map(|chunk| Argument::from_text(Value::from(chunk))).collect()
+    let mut ranges = BTreeMap::<u32, BTreeSet<&str>>::new();
+    for key in keys {
+        ranges.entry(key_hash(key) % SLOTS / SLOTS_OF_CALL).or_default().insert(key.as_str());
+    }
+    let encode = |keys: BTreeSet<&str>| keys.iter().map(|key| json!({ "key": key })).collect();
+    ranges.into_values().map(encode).map(|keys: Value| Argument::from_text(keys)).collect()
 }
 
 fn format_due_time(event: &Event) -> Option<String> {

@@ -16,9 +16,14 @@ postrider_core::codes! {
             => "check the database's name, then CALL postrider_grant for this account as an \
                 administrator; init needs the privileges in docs/stores/mysql.md";
         Advice Problem MYSQL_PROCEDURES "mysql.procedures"
-            "appends fail without the procedures, or without the account that created them"
-            or "run postrider init as an account that keeps EXECUTE, then CALL postrider_grant \
-                again; dump with --routines";
+            "appends fail without the procedures, or without their creator and its privileges"
+            or "run postrider init as an account that keeps its privileges, then CALL \
+                postrider_grant again; dump with --routines";
+        Advice Warning MYSQL_OUTDATED "mysql.outdated"
+            "with older procedures, a cancelled append can lose its event, and a grant can create \
+             an account"
+            or "run postrider init as an administrator who may read the database mysql and grant \
+                privileges";
         Advice Problem MYSQL_BINLOG_FORMAT "mysql.binlog-format"
             "the server cannot log the relay's writes as statements"
             or "set binlog_format to ROW";
@@ -26,7 +31,7 @@ postrider_core::codes! {
             "without InnoDB, an event does not share the fate of its transaction"
             or "run ALTER TABLE with ENGINE = InnoDB";
         Advice Warning MYSQL_KEY_LOCKS "mysql.key-locks"
-            "without the rows that lock keys, a rollback can deadlock other appends"
+            "without these rows, an event for later can overtake an append of its key"
             or "run postrider init";
         Advice Warning MYSQL_DURABILITY "mysql.durability"
             "a power cut can lose commits whose events were delivered"

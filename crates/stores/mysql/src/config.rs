@@ -21,6 +21,10 @@ pub struct MySqlConfig {
     /// `mysql://user:password@host:3306/database`, or the form of JDBC, SQLAlchemy, Go or .NET.
     #[setting(required)]
     pub url: Secret,
+    /// The account's name. It overrides one in `url`.
+    pub user: Option<String>,
+    /// The database's name. It overrides one in `url`.
+    pub database: Option<String>,
     /// The account's password. It overrides one in `url`.
     pub password: Option<Secret>,
     /// The number of partitions for a new outbox. It does not change an existing outbox.
@@ -68,7 +72,20 @@ impl MySqlConfig {
 
     pub(crate) fn parse_address(&self) -> Result<Address> {
         let address = Address::parse(self.url.expose(), &self.tls)?;
-        Ok(Address { password: self.password.clone().or(address.password), ..address })
+        let user = self.user.clone().unwrap_or(address.user);
+        let database = self.database.clone().unwrap_or(address.database);
+        if user.is_empty() || database.is_empty() {
+            return Err(Error::permanent(
+                "url: needs a user and a database; write mysql://user@host/database, or set user \
+                 and database",
+            ));
+        }
+        Ok(Address {
+            user,
+            database,
+            password: self.password.clone().or(address.password),
+            ..address
+        })
     }
 
     pub(crate) fn build_credential(&self, address: &Address) -> Result<Option<Credential>> {

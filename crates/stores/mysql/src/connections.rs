@@ -112,6 +112,13 @@ impl Pool {
         }
     }
 
+    /// Returns a pool of one connection, for work without a store.
+    #[cfg(feature = "kind")]
+    pub(crate) fn single(config: &MySqlConfig) -> Result<Self> {
+        let login = Arc::new(Reloading::new(config.clone(), &config.parse_address()?.tls)?);
+        Ok(Self::new(&login, config, 1))
+    }
+
     fn lock_idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }

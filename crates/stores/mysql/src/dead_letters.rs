@@ -11,11 +11,12 @@ use postrider_core::store::{
 };
 use postrider_core::{
     AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
-    DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
+    DeadLetterId, DeadLetterState, DeadLetters, Error, HeldLease, Key, NewDeadLetter, PartitionId,
     Position, Result,
 };
 
 use crate::checkpoints::add_to_total;
+use crate::codes;
 use crate::connections::Session;
 use crate::row::{BATCH_BYTES, EVENT, NOW, join_list, values};
 use crate::store::MySqlStore;
@@ -26,6 +27,8 @@ const IS_BLOCKING: &str =
     "consumer = ? AND partition_id = ? AND state IN ('parked', 'waiting', 'requeued')";
 /// The most dead letters or keys in one statement. With their logs they stay below 4 MiB.
 const CHUNK: usize = 64;
+/// A larger payload is sent in pieces. Its dead letter is always alone in its statement.
+const PIECE_BYTES: usize = 2 << 20;
 
 /// For each key, the dead letters before its first parked one, up to the checkpoint. Leaves out
 /// malformed ones, and keys that have one up to the given number. It locks nothing.
@@ -77,10 +80,25 @@ fn to_values(letter: &NewDeadLetter, log: Option<&AttemptLog>) -> Vec<Value> {
         event.map(|event| event.event_type().as_str()),
         event.map(|event| event.content_type().as_str()),
         event.and_then(|event| encode_headers(event.headers())),
-        entry.payload().to_vec(),
+        Some(entry.payload()).filter(|all| all.len() <= PIECE_BYTES).map(|all| all.to_vec()),
         log.and_then(AttemptLog::encode),
         entry.cost_bytes(),
     ]
+}
+
+/// Puts a payload into `@postrider_payload`. It may be as large as a packet, and then no statement
+/// has room for it.
+async fn send_in_pieces(session: &mut Session<'_>, payload: &[u8]) -> Result<()> {
+    session.run("SET @postrider_payload = x''").await?;
+    for piece in payload.chunks(PIECE_BYTES) {
+        let sql = "SET @postrider_payload = CONCAT(@postrider_payload, CAST(? AS BINARY))";
+        session.execute(sql, values![piece]).await?;
+    }
+    if session.query_one("SELECT @postrider_payload IS NULL", Vec::new()).await?.read_flag(0)? {
+        let text = format!("park a large event; {}", codes::MYSQL_PACKET.remedy);
+        return Err(Error::transient(text).with_code(codes::MYSQL_PACKET));
+    }
+    Ok(())
 }
 
 /// Deletes dead letters of one consumer and partition, and adds them to a total of its checkpoint.
@@ -167,13 +185,21 @@ impl DeadLetters for MySqlStore {
     ) -> Result<u64> {
         let owner = (consumer.as_str(), lease.partition().as_str());
         let mut session = self.begin("park the dead letters").await?;
-        let row = format!("(?, ?, ?, ?, ?, ?, {NOW}, {NOW}, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)");
+        let row = format!(
+            "(?, ?, ?, ?, ?, ?, {NOW}, {NOW}, ?, ?, ?, ?, ?, ?, ?, ?,
+                IFNULL(CAST(? AS BINARY), @postrider_payload), ?, ?)"
+        );
         let mut logs = logs.iter();
         let mut added = 0;
+        let mut has_pieces = false;
         while !letters.is_empty() {
             let count = count_fitting(letters, 1 << 19, |one| one.entry.cost_bytes()).min(CHUNK);
             let mut values = Vec::new();
             for letter in &letters[..count] {
+                if letter.entry.payload().len() > PIECE_BYTES {
+                    send_in_pieces(&mut session, letter.entry.payload()).await?;
+                    has_pieces = true;
+                }
                 values.extend(values![owner.0, owner.1]);
                 values.extend(to_values(letter, logs.next()));
             }
@@ -184,6 +210,9 @@ impl DeadLetters for MySqlStore {
                 VALUES {rows}"
             );
             added += session.execute(&sql, values).await?;
+        }
+        if has_pieces {
+            session.run("SET @postrider_payload = NULL").await?;
         }
         add_to_total(&mut session, owner, "published", 0).await?;
         self.commit_fenced(session, lease).await?;

@@ -12,7 +12,7 @@ use crate::codes;
 
 pub(crate) const DUPLICATE_KEY: u16 = 1062;
 pub(crate) const NO_TABLE: u16 = 1146;
-pub(crate) const NO_DEFINER: u16 = 1449;
+pub(crate) const LOCK_TIMEOUT: u16 = 1205;
 
 fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {
     use ErrorKind::{Permanent, Transient};
@@ -21,10 +21,10 @@ fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {
         1045 | 1698 | 1130 | 1251 | 1820 | 1862 | 3118 | 4151 | 3159 => {
             (Permanent, Some(codes::NET_LOGIN))
         }
-        1044 | 1142 | 1143 | 1227 | 1370 => (Permanent, Some(codes::MYSQL_RIGHTS)),
+        1044 | 1142 | 1143 | 1227 | 1370 | 1410 => (Permanent, Some(codes::MYSQL_RIGHTS)),
         1049 => (Permanent, Some(codes::MYSQL_DATABASE)),
         NO_TABLE => (Permanent, Some(codes::SOURCE_SCHEMA)),
-        1305 | NO_DEFINER => (Permanent, Some(codes::MYSQL_PROCEDURES)),
+        1305 | 1449 => (Permanent, Some(codes::MYSQL_PROCEDURES)),
         1153 | 1301 => (Permanent, Some(codes::MYSQL_PACKET)),
         1665 => (Permanent, Some(codes::MYSQL_BINLOG_FORMAT)),
         // A failover passes through these.

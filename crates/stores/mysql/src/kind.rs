@@ -5,18 +5,20 @@
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Location, MemberRows, Migration, OpenSource, Opening, Outcome,
-    Remover, SourceAdapter, wrap_raise,
+    AbortReason, Checklist, CodeGroups, Declare, Finding, Location, MemberRows, Migration,
+    OpenSource, Opening, Outcome, ProbeRequest, Remover, ScratchSettings, SourceAdapter, Writer,
+    wrap_raise, wrap_writer,
 };
-use postrider_core::{Error, GroupName, Notice, Result, Step};
+use postrider_core::{Error, GroupName, Notice, Result, SchemaOnOpen, Step};
 use postrider_settings::{Section, Settings};
 use postrider_transport::tls::Verify;
 
-use crate::codes;
 use crate::config::MySqlConfig;
 use crate::member_query::query_members;
-use crate::migrate::{SCHEMA_VERSION, format_client_script, schema_sql};
+use crate::migrate::SCHEMA_VERSION;
+use crate::script::{Replacement, format_install, format_upgrade, schema_sql};
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
+use crate::{codes, probe};
 
 /// An outbox in MySQL or MariaDB.
 pub struct MySqlKind;
@@ -60,14 +62,18 @@ impl SourceAdapter for MySqlKind {
 
     fn format_migration(&self, section: &Section, migration: Migration<'_>) -> Result<String> {
         let heading = migration.format_heading("MySQL", SCHEMA_VERSION)?;
-        Ok(heading + &format_client_script(&MySqlConfig::read(section)))
+        let script = if migration.from == 0 {
+            format_install(&MySqlConfig::read(section))
+        } else if i64::from(migration.from) < SCHEMA_VERSION {
+            format_upgrade(Replacement { keeps_grants: true, is_atomic: false })
+        } else {
+            return Ok(heading);
+        };
+        Ok(heading + &script)
     }
 
-    fn prepare_removal(&self, _section: &Section) -> Result<Box<dyn Remover>> {
-        Err(Error::unsupported(
-            "MySQL cannot drop tables and procedures in one transaction; stop the writers and \
-             relays, then drop those whose names begin with postrider_",
-        ))
+    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
+        Ok(Box::new(MySqlConfig::read(section).on_open(SchemaOnOpen::Require)))
     }
 
     fn locate(&self, section: &Section) -> Option<Location> {
@@ -95,6 +101,7 @@ impl SourceAdapter for MySqlKind {
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {
         let config = MySqlConfig::read(opening.section).on_open(opening.schema);
         let poll = config.to_poll_interval();
+        probe::prepare(&config).await?;
         let store = MySqlStore::open(config).await?;
         let changes = store.repairs().to_vec();
         let raise = wrap_raise(&store, |store, to| async move { store.raise_partitions(to).await });
@@ -114,5 +121,33 @@ impl SourceAdapter for MySqlKind {
         // Opening has connected and logged in.
         list.finish(Step::Connect, &Outcome::Passed);
         Ok(())
+    }
+
+    fn plan_probe(&self, _: &Section, probe: &ProbeRequest<'_>) -> Result<ScratchSettings> {
+        Ok(ScratchSettings::new(&[("database", probe.name)], &[]))
+    }
+
+    fn explain_probe_refusal(&self, error: &Error) -> Option<Finding> {
+        let remedy = r"run the probe as an account with ALL PRIVILEGES ON `pr\_probe\_%`.*";
+        (error.code() == Some(codes::MYSQL_RIGHTS))
+            .then(|| Finding::new("the account may not create the probe's database", remedy))
+    }
+
+    async fn open_writer(&self, section: &Section) -> Result<Writer> {
+        let store = MySqlStore::open(MySqlConfig::read(section)).await?;
+        Ok(wrap_writer(store, |store, events, ending| async move {
+            let outbox = store.outbox();
+            let done = store.transaction(move |tx| {
+                Box::pin(async move {
+                    outbox.append(tx, &events).await?;
+                    AbortReason::end(ending)
+                })
+            });
+            AbortReason::ignore_intended(done.await)
+        }))
+    }
+
+    async fn remove_probe(&self, section: &Section, _name: &str) -> Result<()> {
+        probe::remove(&MySqlConfig::read(section)).await
     }
 }

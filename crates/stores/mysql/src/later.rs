@@ -95,7 +95,8 @@ async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> 
 }
 
 /// Inserts empty rows and then fills them, each by its primary key. `INSERT … SELECT` would hold
-/// the table's AUTO-INC lock against all appends, under MariaDB's default lock mode.
+/// the table's AUTO-INC lock against all appends, under MariaDB's default lock mode. A draft moves
+/// too, and the mover knows it by its `connection_id`.
 async fn move_locked(session: &mut Session<'_>, ids: Vec<String>) -> Result<u64> {
     if ids.is_empty() {
         return Ok(0);
@@ -113,7 +114,8 @@ async fn move_locked(session: &mut Session<'_>, ids: Vec<String>) -> Result<u64>
         "UPDATE {CHOSEN} STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY)
             ON o.number = CAST(? + (j.n - 1) * ? AS SIGNED) AND o.id = l.id
         SET o.appended_ms = {NOW}, o.`key` = l.`key`, o.topic = l.topic, o.type = l.type,
-            o.content_type = l.content_type, o.headers = l.headers, o.payload = l.payload"
+            o.content_type = l.content_type, o.headers = l.headers, o.payload = l.payload,
+            o.connection_id = l.connection_id"
     );
     let values = values![ids.as_str(), drawn.read_signed(0)?, drawn.read_signed(1)?];
     if session.execute(&sql, values).await? != count {

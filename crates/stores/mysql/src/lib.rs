@@ -1,6 +1,6 @@
 //! Outbox, feed and everything a relay keeps, in MySQL and MariaDB.
 //!
-//! What lives here: the relay's statements, and calls of the procedures in `migrations/`. What does
+//! What lives here: the relay's statements, and calls of the procedures in `routines/`. What does
 //! not: sinks, the relay, and the binlog, which it never reads.
 //! Invariant: an event gets its position after its commit, from one mover at a time (`mover.rs`).
 
@@ -19,6 +19,7 @@ mod driver;
 mod error;
 mod feed;
 mod history;
+mod idle_keys;
 mod inbox;
 #[cfg(feature = "kind")]
 pub mod kind;
@@ -29,9 +30,14 @@ mod losses;
 mod member_query;
 mod migrate;
 mod mover;
+#[cfg(feature = "kind")]
+mod probe;
 mod progress;
+#[cfg(feature = "kind")]
+mod removal;
 mod retention;
 mod row;
+mod script;
 mod state;
 mod store;
 mod tail;
@@ -41,10 +47,11 @@ pub use config::MySqlConfig;
 pub use driver::OutboxTransaction;
 pub use error::mysql_error;
 pub use inbox::MySqlInbox;
-pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use migrate::SCHEMA_VERSION;
 pub use mysql_async;
 pub use postrider_core::SchemaOnOpen;
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
+pub use script::schema_sql;
 #[cfg(feature = "sqlx")]
 pub use sqlx;
 pub use store::MySqlStore;

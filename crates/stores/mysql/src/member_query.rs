@@ -1,12 +1,9 @@
 //! Runs the operator's query for a fleet's members, in a read-only session.
 
-use std::sync::Arc;
-
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Value};
 use postrider_adapter::MemberRows;
 use postrider_core::{Error, Result};
-use postrider_transport::Reloading;
 
 use crate::config::MySqlConfig;
 use crate::connections::{Pool, timeout_error};
@@ -15,8 +12,7 @@ use crate::error::mysql_error;
 const ACTION: &str = "run the query";
 
 pub(crate) async fn query_members(config: &MySqlConfig, sql: &str) -> Result<MemberRows> {
-    let login = Arc::new(Reloading::new(config.clone(), &config.parse_address()?.tls)?);
-    let pool = Pool::new(&login, config, 1);
+    let pool = Pool::single(config)?;
     let mut session = pool.take(ACTION).await?;
     let limit = config.statement_timeout;
     // MariaDB runs only the first of the two comments, and MySQL only the second.

@@ -1,7 +1,9 @@
-//! Creates the tables and procedures, and completes a copy that lacks some.
+//! Decides which script a database needs, and runs it.
 //!
-//! Invariant: MySQL commits each definition by itself, so every statement may run again, also in
-//! several processes at once. The row of `postrider_state` comes last.
+//! Invariant: an account that cannot keep the grants never replaces procedures that work. Relays
+//! deliver from the tables of either version, so the upgrade can wait for an administrator.
+
+use std::time::Duration;
 
 use postrider_core::store::check_compatible;
 use postrider_core::{Error, Result, SchemaOnOpen};
@@ -9,31 +11,23 @@ use postrider_core::{Error, Result, SchemaOnOpen};
 use crate::codes;
 use crate::config::MySqlConfig;
 use crate::connections::Session;
-use crate::error::{NO_DEFINER, NO_TABLE, has_number};
-use crate::state::{START, format_generations, missing_state_error};
+use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
+use crate::script::{Replacement, format_install, format_upgrade, remove_delimiters};
+use crate::state::missing_state_error;
 
 /// The version of the tables that this program creates.
-pub const SCHEMA_VERSION: i64 = 1;
+pub const SCHEMA_VERSION: i64 = 2;
 
-const TABLES: &str = include_str!("../migrations/0001_outbox.sql");
-const PROCEDURES: &str = include_str!("../migrations/0001_procedures.sql");
+/// How often a script may give way to an open transaction. Appends go on during the pause.
+const ATTEMPTS: u32 = 10;
+const PAUSE: Duration = Duration::from_secs(2);
 
-/// Returns the script for the `mysql` client, which needs `DELIMITER` around procedures.
-pub(crate) fn format_client_script(config: &MySqlConfig) -> String {
-    let generations = format_generations(&[(config.partitions, START)]);
-    format!(
-        "{TABLES}\n{PROCEDURES}
-INSERT IGNORE INTO postrider_state
-    (only_row, version, compatible_from, identity, generations, horizon)
-VALUES (1, 1, 1, LOWER(HEX(RANDOM_BYTES(16))), '{generations}', UNHEX(REPEAT('00', 16)));
-"
-    )
-}
-
-/// Returns the SQL that creates the outbox, for a driver that sends several statements at once.
-pub fn schema_sql(config: &MySqlConfig) -> String {
-    let script = format_client_script(config);
-    script.replace("DELIMITER $$\n\n", "").replace("DELIMITER ;\n\n", "").replace("END$$", "END;")
+/// What a call of `postrider_check` shows.
+pub(crate) enum Procedures {
+    Current,
+    /// They work, but are those of an older version.
+    Outdated,
+    Failing(Error),
 }
 
 /// Checks or installs the tables. Returns their identity, and a sentence for each repair.
@@ -42,29 +36,91 @@ pub(crate) async fn open(
     config: &MySqlConfig,
 ) -> Result<(String, Vec<String>)> {
     // A proxy greets with a version of its own, so the server is asked.
-    check_server(session.query_one("SELECT VERSION()", Vec::new()).await?.read_text(0)?)?;
-    let mut identity = find_identity(session).await?;
+    let server = session.query_one("SELECT VERSION()", Vec::new()).await?.read_text(0)?.to_owned();
+    check_server(&server)?;
     let mut repairs = Vec::new();
-    if config.on_open == SchemaOnOpen::Migrate {
-        let failure = check_procedures(session).await?;
-        if failure.as_ref().is_some_and(|error| has_number(error, NO_DEFINER)) {
-            session.run(&format_drop_procedures()).await?;
-        }
-        if identity.is_some() && failure.is_some_and(|e| e.code() != Some(codes::MYSQL_RIGHTS)) {
-            repairs.push("created the procedures again; call postrider_grant again".to_owned());
-        }
-        if identity.is_some() && !has_key_locks(session).await? {
-            repairs.push("filled postrider_key_locks again".to_owned());
-        }
-        if identity.is_none() || !repairs.is_empty() {
-            // One call runs the whole script, so it gets the time of all its definitions.
-            let script = schema_sql(config);
-            session.patience *= script.matches("\nCREATE ").count() as u32;
-            session.run(&script).await?;
-            identity = find_identity(session).await?;
+    if config.on_open == SchemaOnOpen::Migrate && !is_complete(session).await? {
+        // Closing the session frees the lock, and forgets what a failed script has set.
+        session.retire();
+        session.patience *= 20;
+        // A cluster may refuse the lock, and the scripts also work without it.
+        let _ = session.run("DO GET_LOCK(SHA2(CONCAT('postrider ', DATABASE()), 224), 60)").await;
+        repairs = repair(session, config, server.contains("MariaDB")).await?;
+    }
+    Ok((find_identity(session).await?.ok_or_else(missing_state_error)?, repairs))
+}
+
+async fn is_complete(session: &mut Session<'_>) -> Result<bool> {
+    Ok(find_identity(session).await?.is_some()
+        && matches!(check_procedures(session).await?, Procedures::Current)
+        && has_key_locks(session).await?)
+}
+
+async fn repair(
+    session: &mut Session<'_>,
+    config: &MySqlConfig,
+    is_mariadb: bool,
+) -> Result<Vec<String>> {
+    let mut repairs = Vec::new();
+    let is_new = find_identity(session).await?.is_none();
+    let failure = match check_procedures(session).await? {
+        Procedures::Failing(error) if !is_new => Some(error),
+        _ => None,
+    };
+    if !is_new && !has_key_locks(session).await? {
+        repairs.push("filled postrider_key_locks again".to_owned());
+    }
+    if is_new || failure.is_some() || !repairs.is_empty() {
+        match run_script(session, &format_install(config)).await {
+            // An account without rights to the procedures may still deliver or keep documents.
+            Err(error) if lacks_rights(&error) && failure.as_ref().is_some_and(lacks_rights) => {
+                return Ok(vec![format!("repaired nothing; {}", codes::MYSQL_PROCEDURES.remedy)]);
+            }
+            result => result?,
         }
     }
-    Ok((identity.ok_or_else(missing_state_error)?, repairs))
+    let created = "created the procedures again; call postrider_grant again".to_owned();
+    let found = check_procedures(session).await?;
+    if matches!(found, Procedures::Current) {
+        repairs.extend(failure.map(|_| created));
+        return Ok(repairs);
+    }
+    let replacement = Replacement { keeps_grants: true, is_atomic: is_mariadb };
+    repairs.push(match (run_script(session, &format_upgrade(replacement)).await, found) {
+        (Ok(()), _) if failure.is_some() => created,
+        (Ok(()), _) => "replaced the procedures, which now run as this account".to_owned(),
+        (Err(error), Procedures::Outdated) if lacks_rights(&error) => {
+            format!("left the procedures of version 1; {}", codes::MYSQL_OUTDATED.remedy)
+        }
+        (Err(error), _) if lacks_rights(&error) => {
+            let replacement = Replacement { keeps_grants: false, ..replacement };
+            run_script(session, &format_upgrade(replacement)).await?;
+            created
+        }
+        (Err(error), _) => return Err(error),
+    });
+    match check_procedures(session).await? {
+        Procedures::Failing(error) => Err(error),
+        _ => Ok(repairs),
+    }
+}
+
+fn lacks_rights(error: &Error) -> bool {
+    error.code() == Some(codes::MYSQL_RIGHTS)
+}
+
+async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
+    let script = remove_delimiters(script);
+    for _ in 0..ATTEMPTS {
+        match session.run(&script).await {
+            Err(error) if has_number(&error, LOCK_TIMEOUT) => tokio::time::sleep(PAUSE).await,
+            result => return result.map(drop),
+        }
+    }
+    Err(Error::transient(
+        "an open transaction uses the outbox, and appends would have to wait for it; let it end, \
+         then run postrider init again",
+    ))
 }
 
 fn check_server(version: &str) -> Result<()> {
@@ -92,11 +148,14 @@ async fn find_identity(session: &mut Session<'_>) -> Result<Option<String>> {
     Ok(Some(format!("mysql:{}", row.read_text(0)?)))
 }
 
-/// Returns why the procedures cannot be called, if that will last.
-pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Option<Error>> {
-    match session.run("CALL postrider_check()").await {
+/// Fails only for a cause that may pass.
+pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Procedures> {
+    let sql = "SET @postrider_version = 1; CALL postrider_check(); SELECT @postrider_version";
+    match session.query_one(sql, Vec::new()).await {
+        Ok(row) if row.read_signed(0)? < SCHEMA_VERSION => Ok(Procedures::Outdated),
+        Ok(_) => Ok(Procedures::Current),
         Err(error) if error.is_retryable() => Err(error),
-        result => Ok(result.err()),
+        Err(error) => Ok(Procedures::Failing(error)),
     }
 }
 
@@ -104,12 +163,6 @@ pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Option
 pub(crate) async fn has_key_locks(session: &mut Session<'_>) -> Result<bool> {
     let sql = "SELECT COUNT(*) = 256 FROM postrider_key_locks WHERE slot >= 65280";
     session.query_one(sql, Vec::new()).await?.read_flag(0)
-}
-
-fn format_drop_procedures() -> String {
-    let definitions = PROCEDURES.split("CREATE PROCEDURE IF NOT EXISTS ").skip(1);
-    let names = definitions.filter_map(|text| text.split('(').next());
-    names.map(|name| format!("DROP PROCEDURE IF EXISTS {name};")).collect()
 }
 
 #[cfg(test)]

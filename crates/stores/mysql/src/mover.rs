@@ -66,7 +66,7 @@ impl MySqlStore {
         }
         let began = Instant::now();
         let session = self.connect("number the new events").await?;
-        let moved = run_round(self, session, &format_scan()).await;
+        let moved = run_round(self, session, format_scan).await;
         let left_from = moved.inspect_err(|_| *self.tail() = None)?;
         self.ring();
         Ok(is_done(*last.insert(Round { began, ended: Instant::now(), left_from })))
@@ -90,7 +90,7 @@ impl MySqlStore {
     pub async fn raise_partitions(&self, count: u32) -> Result<()> {
         self.move_all().await?;
         let mut session = self.connect("raise the number of partitions").await?;
-        let mut state = State::lock(&mut session).await?;
+        let (mut state, _) = State::lock(&mut session).await?;
         check_raise(state.count_open(), count)?;
         state.generations.push((count, state.head));
         let sql = "UPDATE postrider_state SET generations = ?";
@@ -100,46 +100,69 @@ impl MySqlStore {
 }
 
 /// The snapshot read. It bounds a time from a wrong clock, which all later positions would keep.
-fn format_scan() -> String {
+/// Its last column tells whether a row is the draft of a call that was cancelled.
+fn format_scan(version: i64) -> String {
+    let is_draft = if version < 2 {
+        "FALSE"
+    } else {
+        "IFNULL(o.connection_id, 0) >> 32 > 0
+            AND NOT (SELECT i.writer FROM postrider_ids i WHERE i.id = o.id) <=> o.connection_id"
+    };
     format!(
-        "SELECT number, LEAST(appended_ms, {NOW} + 60000), {SIZE} FROM postrider_outbox
-        ORDER BY number LIMIT ?"
+        "SELECT number, LEAST(appended_ms, {NOW} + 60000), {SIZE}, {is_draft}
+        FROM postrider_outbox o ORDER BY number LIMIT ?"
     )
+}
+
+/// Runs a statement on the chosen rows, which must all be there.
+async fn apply(session: &mut Session<'_>, sql: &str, chosen: &[String]) -> Result<()> {
+    let list = format!("[{}]", join_list(chosen));
+    if !chosen.is_empty() && session.execute(sql, values![list]).await? != chosen.len() as u64 {
+        return Err(Error::transient("somebody else deleted rows of postrider_outbox"));
+    }
+    Ok(())
 }
 
 /// Returns the first number that it had to leave.
 async fn run_round(
     store: &MySqlStore,
     mut session: Session<'_>,
-    scan: &str,
+    format_scan: impl FnOnce(i64) -> String,
 ) -> Result<Option<i64>> {
-    let state = State::lock(&mut session).await?;
-    let rows = session.query(scan, values![ROUND_EVENTS + 1]).await?;
+    let (state, version) = State::lock(&mut session).await?;
+    let rows = session.query(&format_scan(version), values![ROUND_EVENTS + 1]).await?;
     let sizes = rows.iter().take(ROUND_EVENTS).map(|row| row.read_size(2));
     let sizes = sizes.collect::<Result<Vec<_>>>()?;
     let count = count_fitting(&sizes, BATCH_BYTES, |size| *size);
     let tag = Uuid::new_v4().as_fields().0;
     let mut head = state.head;
     let mut chosen = Vec::with_capacity(count);
+    let mut drafts = Vec::new();
     for row in &rows[..count] {
-        head = build_next(head, row.read_time(1)?, tag);
-        let position = u128::from_be_bytes(head.to_bytes());
-        chosen.push(format!("[{},\"{position:032x}\"]", row.read_signed(0)?));
-    }
-    if count > 0 {
-        let chosen = format!("[{}]", join_list(chosen));
-        let open = state.count_open();
-        let copy = format!(
-            "INSERT INTO postrider_feed (position, partition_number, size, appended_ms, {EVENT})
-            SELECT UNHEX(j.position), {open} + {KEY_HASH} % {open}, {SIZE}, appended_ms, {EVENT}
-            FROM {CHOSEN}"
-        );
-        for sql in [copy, format!("DELETE o FROM {CHOSEN}")] {
-            if session.execute(&sql, values![chosen.as_str()]).await? != count as u64 {
-                return Err(Error::transient("somebody else deleted rows of postrider_outbox"));
-            }
+        let number = row.read_signed(0)?;
+        if row.read_flag(3)? {
+            drafts.push(format!("[{number}]"));
+            continue;
         }
+        head = build_next(head, row.read_time(1)?, tag);
+        chosen.push(format!("[{number},\"{:032x}\"]", u128::from_be_bytes(head.to_bytes())));
     }
+    let open = state.count_open();
+    let copy = format!(
+        "INSERT INTO postrider_feed (position, partition_number, size, appended_ms, {EVENT})
+        SELECT UNHEX(j.position), {open} + {KEY_HASH} % {open}, {SIZE}, appended_ms, {EVENT}
+        FROM {CHOSEN}"
+    );
+    apply(&mut session, &copy, &chosen).await?;
+    if !drafts.is_empty() {
+        tracing::info!(
+            event = "mysql_drafts_deleted",
+            rows = drafts.len(),
+            "deleted what a cancelled append had written; its caller got an error"
+        );
+    }
+    chosen.append(&mut drafts);
+    apply(&mut session, &format!("DELETE o FROM {CHOSEN}"), &chosen).await?;
     let bytes: usize = sizes.iter().map(|size| size + Event::OVERHEAD_BYTES).sum();
     // After any other head, a read must first check whether the one that was seen is lost.
     let has_tail = bytes <= TAIL_BYTES && store.losses().head == Some(state.head);
@@ -171,7 +194,7 @@ mod tests {
         database.sql(&format!("BEGIN; {}; COMMIT", append("halt", 0))).unwrap();
         let halt = "WHERE IF(`key` = 'halt',
             GET_LOCK(CONCAT('halt', DATABASE()), 0) + GET_LOCK(DATABASE(), 60), TRUE) ORDER BY";
-        let scan = format_scan().replace("ORDER BY", halt) + locking;
+        let scan = |version| format_scan(version).replace("ORDER BY", halt) + locking;
         let write = async {
             let halted = "SELECT 1 WHERE IS_USED_LOCK(CONCAT('halt', DATABASE()))";
             while writer.run(halted).await?.is_empty() {}
@@ -179,7 +202,7 @@ mod tests {
             writer.run(&format!("BEGIN; {second}; COMMIT; DO RELEASE_LOCK(DATABASE())")).await
         };
         let session = store.connect("move").await.unwrap();
-        tokio::try_join!(run_round(&store, session, &scan), write).unwrap();
+        tokio::try_join!(run_round(&store, session, scan), write).unwrap();
         store.move_all().await.unwrap();
         let sql = "SELECT payload + 0 FROM postrider_feed WHERE `key` = 'a' ORDER BY position";
         database.sql(sql).unwrap().split_whitespace().collect()

@@ -1,4 +1,4 @@
-//! Deletes the feed's oldest events, and frees their ids.
+//! Deletes the feed's oldest events, frees their ids, and forgets the locks of their keys.
 //!
 //! Invariant: the horizon passes a position only when every consumer has, in every partition.
 
@@ -10,6 +10,7 @@ use postrider_core::ulid::Ulid;
 use postrider_core::{HeldLease, PartitionId, Pruned, Result, Retention, RetentionPolicy};
 
 use crate::connections::Session;
+use crate::idle_keys;
 use crate::row::{BATCH_BYTES, NOW, Row, values};
 use crate::state::{START, State};
 use crate::store::MySqlStore;
@@ -70,6 +71,7 @@ impl Retention for MySqlStore {
         let mut expired = list_expired(&mut session, &state, policy, batch).await?;
         let mut more = expired.len() == batch as usize;
         let mut events = 0;
+        let mut keys = Vec::new();
         if policy.dry_run {
             while let Some((last, _)) = expired.last() {
                 events += expired.len() as u64;
@@ -83,6 +85,7 @@ impl Retention for MySqlStore {
             let sql = format!("DELETE FROM postrider_documents WHERE expires_ms <= {NOW} LIMIT ?");
             more |= session.execute(&sql, values![batch]).await? == u64::from(batch);
             if let Some(&(last, _)) = expired[..count].last() {
+                keys = idle_keys::list(&mut session, state.horizon, last).await?;
                 events = delete_between(&mut session, state.horizon, last).await?;
                 state.horizon = last;
             }
@@ -91,6 +94,7 @@ impl Retention for MySqlStore {
             Some(lease) => self.commit_fenced(session, lease).await?,
             None => session.commit().await?,
         }
+        idle_keys::forget(self, &keys).await?;
         Ok(Pruned { events, horizon: (state.horizon != START).then(|| state.horizon.into()), more })
     }
 }

@@ -64,12 +64,16 @@ impl State {
 
     /// Begins a transaction as the only mover. No writer takes this lock. The head is read by a
     /// second statement, whose snapshot has all that the mover before has committed.
-    pub(crate) async fn lock(session: &mut Session<'_>) -> Result<Self> {
+    /// Also returns the version of the tables, which cannot change under this lock.
+    pub(crate) async fn lock(session: &mut Session<'_>) -> Result<(Self, i64)> {
         session.begin().await?;
         let sql = format!(
-            "SELECT 1 FROM postrider_state FOR UPDATE; SELECT {STATE} FROM postrider_state"
+            "SELECT version FROM postrider_state FOR UPDATE; SELECT {STATE} FROM postrider_state"
         );
-        Self::from_row(session.run(&sql).await?.get(1).ok_or_else(missing_state_error)?)
+        let [version, state] = &session.run(&sql).await?[..] else {
+            return Err(missing_state_error());
+        };
+        Ok((Self::from_row(state)?, version.read_signed(0)?))
     }
 
     pub(crate) fn from_row(row: &Row) -> Result<Self> {

@@ -15,6 +15,7 @@ use crate::support::{Account, Fixture, connect};
 on_all_servers! {
     a_refused_batch_adds_nothing_and_says_why
     a_sessions_settings_change_no_event
+    text_that_the_server_would_change_is_refused_without_strict_mode
     a_writer_appends_whole_calls_and_reads_nothing
     the_inbox_handles_an_event_once
 }
@@ -34,6 +35,8 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
         ("headers", json!({ "a": 1 }), "string"),
         ("headers", json!({ "a b": "" }), "name"),
         ("headers", json!({ "a": "1", "A": "2" }), "case"),
+        ("notBefore", json!("2027-01-01T00:00:00Z"), "unknown member \"notBefore\""),
+        ("Headers", json!({}), "unknown member"),
         ("not_before", json!({}), "zone"),
         ("not_before", json!("2027-01-01T00:00:00"), "zone"),
         ("not_before", json!("2027-02-30T00:00:00Z"), "zone"),
@@ -75,6 +78,34 @@ async fn a_sessions_settings_change_no_event(version: Version) {
     let first = read[0].event().unwrap();
     assert_eq!(first.payload(), "{\"b\":1,  \"a\":2.50}");
     assert_eq!(first.id().as_uuid().get_version_num(), 7);
+}
+
+async fn text_that_the_server_would_change_is_refused_without_strict_mode(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let mut tx = fixture.begin().await;
+    tx.query_drop("SET NAMES utf8mb3, sql_mode = '', sql_safe_updates = 1").await.unwrap();
+    let batch = |key: &str| {
+        let event = json!({ "key": key, "topic": "t", "type": "T", "base64": "" });
+        format!("CALL postrider_append_many('[{event}]', NULL)")
+    };
+    for (call, name) in [
+        ("CALL postrider_append_json(x'41ff00', 't', 'T', '1')", "key"),
+        ("CALL postrider_append_json('k', 't', 'T', '\"😀\"')", "payload"),
+        ("CALL postrider_append('k', '😀', 'T', '', NULL, NULL, NULL, NULL, NULL)", "topic"),
+        (&batch("😀"), "events"),
+    ] {
+        let said = tx.query_drop(call).await.expect_err(call).to_string();
+        assert!(said.contains(&format!("{name} is not valid text")), "{said}");
+        tx.query_drop(batch("after a refusal")).await.unwrap();
+        // These warn too, but change nothing in the event.
+        tx.query_drop("INSERT INTO orders (id) VALUES (x'41ff')").await.unwrap();
+        let bytes = "CALL postrider_append('k', 't', 'T', '😀', NULL, NULL, NULL, NULL, NULL)";
+        tx.query_drop(bytes).await.unwrap();
+    }
+    tx.query_drop("CALL postrider_append_json('k', 't', 'T', '1')").await.unwrap();
+    assert_eq!(tx.get_warnings(), 0);
+    tx.query_drop("COMMIT").await.unwrap();
+    assert_eq!(fixture.read_after(&Position::START).await.len(), 9);
 }
 
 async fn a_writer_appends_whole_calls_and_reads_nothing(version: Version) {

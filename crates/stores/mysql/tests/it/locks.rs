@@ -74,7 +74,7 @@ async fn sixteen_writers_and_the_relay_never_wait_for_each_other(version: Versio
 }
 
 async fn an_open_transaction_holds_only_its_own_key(version: Version) {
-    let fixture = Fixture::quick(version, 1).await;
+    let fixture = Fixture::open(shared(version).unwrap()).await;
     let due = |key, number| later_event(fresh_id(), key, number, Timestamp::from_millis(1));
     let outbox = Outbox::new();
     let first = [event_with_id(fresh_id(), "a", 1)];

@@ -20,11 +20,14 @@ macro_rules! on_all_servers {
 }
 
 mod applications;
+mod cancelled;
 mod conformance;
 mod copies;
 #[cfg(feature = "kind")]
 mod fleet;
 mod locks;
+mod neighbours;
 mod servers;
 mod support;
 mod tail;
+mod upgrade;

@@ -32,9 +32,18 @@ impl Fixture {
 
     /// Leaves `postrider_key_locks` almost empty, because filling it takes most of an install.
     pub(crate) async fn quick(version: Version, partitions: u32) -> Self {
+        Self::edited(version, partitions, |script| script).await
+    }
+
+    /// Does the same with a changed script.
+    pub(crate) async fn edited(
+        version: Version,
+        partitions: u32,
+        edit: fn(String) -> String,
+    ) -> Self {
         let database = shared(version).unwrap();
         let config = MySqlConfig::new(database.url()).partitions(partitions);
-        let script = schema_sql(&config).replace("n < 255", "n < 0")
+        let script = edit(schema_sql(&config)).replace("n < 255", "n < 0")
             + "CREATE TABLE orders (n SERIAL PRIMARY KEY, id TEXT, value TEXT)";
         connect(&database.url()).await.query_drop(script).await.unwrap();
         let store = MySqlStore::open(config.on_open(SchemaOnOpen::Require)).await.unwrap();

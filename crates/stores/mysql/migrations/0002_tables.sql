@@ -1,0 +1,20 @@
+-- The tables that version 2 adds or changes. A new database gets them before the others.
+
+-- The row that a writer locks for a key. Retention deletes both rows with the key's last event.
+CREATE TABLE IF NOT EXISTS postrider_keys (
+    hash BINARY(8) NOT NULL PRIMARY KEY,
+    number BIGINT NOT NULL
+) ENGINE = InnoDB;
+
+CREATE TABLE IF NOT EXISTS postrider_key_rows (
+    number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+    used_ms BIGINT NOT NULL,
+    -- Lets every append change the row.
+    is_odd BOOL NOT NULL DEFAULT FALSE
+) ENGINE = InnoDB;
+
+CREATE TABLE IF NOT EXISTS postrider_ids (
+    id BINARY(16) NOT NULL PRIMARY KEY,
+    -- The connection_id of the one row that is the event. Other rows with this id are drafts.
+    writer BIGINT
+) ENGINE = InnoDB;

@@ -1,0 +1,154 @@
+//! Drops Postrider's tables and procedures, for `postrider init --remove`.
+//!
+//! Invariant: one statement drops all tables, under locks that the checks have held. The procedures
+//! follow, and a repeated removal drops any that are left.
+
+use async_trait::async_trait;
+use postrider_adapter::Remover;
+use postrider_core::{Error, Result};
+
+use crate::codes;
+use crate::config::MySqlConfig;
+use crate::connections::{Pool, Session};
+use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
+use crate::migrate::SCHEMA_VERSION;
+use crate::row::{NOW, join_list};
+use crate::script::{list_procedures, list_tables};
+use crate::state::{State, count_events};
+use crate::store::MySqlStore;
+
+const ACTION: &str = "remove Postrider's tables";
+/// The kind, name and text of the application's stored programs and views.
+const PROGRAMS: &str = "SELECT 'trigger', trigger_name, action_statement, event_object_table
+    FROM information_schema.triggers WHERE trigger_schema = DATABASE();
+    SELECT 'routine', routine_name, IFNULL(routine_definition, ''), routine_name
+    FROM information_schema.routines WHERE routine_schema = DATABASE();
+    SELECT 'view', table_name, view_definition, table_name
+    FROM information_schema.views WHERE table_schema = DATABASE();
+    SELECT 'event', event_name, event_definition, event_name
+    FROM information_schema.events WHERE event_schema = DATABASE()";
+
+fn format_drop_procedures() -> String {
+    list_procedures().map(|name| format!("DROP PROCEDURE IF EXISTS {name};\n")).collect()
+}
+
+/// Returns the tables that exist. Version 1 has fewer.
+async fn find_tables(session: &mut Session<'_>) -> Result<Vec<&'static str>> {
+    let mut found = Vec::new();
+    for table in list_tables() {
+        match session.run(&format!("SELECT 1 FROM {table} LIMIT 0")).await {
+            Err(error) if has_number(&error, NO_TABLE) => {}
+            result => found.push(result.map(|_| table)?),
+        }
+    }
+    Ok(found)
+}
+
+async fn has_rows(session: &mut Session<'_>, source: &str) -> Result<bool> {
+    Ok(!session.run(&format!("SELECT 1 FROM {source} LIMIT 1")).await?.is_empty())
+}
+
+/// Counts all events so far. Moving one to the feed does not change that.
+async fn count_appended(session: &mut Session<'_>) -> Result<i64> {
+    let numbered = count_events(State::read(session).await?.head).cast_signed();
+    let waiting = session.query_one("SELECT COUNT(*) FROM postrider_outbox", Vec::new()).await?;
+    Ok(numbered + waiting.read_signed(0)?)
+}
+
+/// The server would drop our objects without a word, and the application's would fail later.
+async fn check_dependants(session: &mut Session<'_>) -> Result<()> {
+    let ours = Vec::from_iter(list_procedures().chain(list_tables()));
+    let is_ours = |word: &str| ours.iter().any(|name| name.eq_ignore_ascii_case(word));
+    for row in session.run(PROGRAMS).await? {
+        let mut words = row.read_text(2)?.split(|c: char| !c.is_alphanumeric() && c != '_');
+        if let Some(used) = words.find(|word| is_ours(word))
+            && !is_ours(row.read_text(3)?)
+        {
+            return Err(Error::permanent(format!(
+                "{} {:?} depends on {used}; drop or change that object first",
+                row.read_text(0)?,
+                row.read_text(1)?
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn check_unused(session: &mut Session<'_>, mark: Option<i64>) -> Result<()> {
+    if has_rows(session, &format!("postrider_state WHERE version > {SCHEMA_VERSION}")).await? {
+        let text = "Postrider's tables have a newer version; install the newer program";
+        return Err(Error::permanent(text).with_code(codes::SOURCE_NEWER_SCHEMA));
+    }
+    if has_rows(session, &format!("postrider_relays WHERE expires_ms > {NOW}")).await? {
+        return Err(Error::permanent("relays are running; stop them first"));
+    }
+    for table in ["postrider_documents", "postrider_inbox"] {
+        if has_rows(session, table).await? {
+            return Err(Error::permanent(format!(
+                "table {table} holds application data; save what you need, then run DELETE FROM \
+                 {table}"
+            )));
+        }
+    }
+    let Some(mark) = mark else { return Ok(()) };
+    if count_appended(session).await? != mark {
+        return Err(Error::permanent(
+            "events were appended during the removal; stop the appends, and let a relay deliver \
+             the new events",
+        ));
+    }
+    if has_rows(session, "postrider_later").await? {
+        return Err(Error::permanent(
+            "events for later still wait in postrider_later; let a relay deliver them, or cancel \
+             them",
+        ));
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl Remover for MySqlConfig {
+    fn format_sql(&self) -> String {
+        let tables = Vec::from_iter(list_tables()).join(",\n    ");
+        format!("DROP TABLE IF EXISTS {tables};\n{}", format_drop_procedures())
+    }
+
+    async fn is_installed(&self) -> Result<bool> {
+        let pool = Pool::single(self)?;
+        let tables = find_tables(&mut pool.take(ACTION).await?).await?;
+        Ok(tables.contains(&"postrider_state"))
+    }
+
+    async fn read_mark(&self) -> Result<i64> {
+        let store = MySqlStore::open(self.clone()).await?;
+        // This deletes the drafts, which would otherwise count now but not later.
+        store.move_all().await?;
+        count_appended(&mut store.connect(ACTION).await?).await
+    }
+
+    async fn remove(&self, mark: Option<i64>) -> Result<Vec<String>> {
+        let pool = Pool::single(self)?;
+        let mut session = pool.take(ACTION).await?;
+        check_dependants(&mut session).await?;
+        let tables = find_tables(&mut session).await?;
+        if !tables.is_empty() {
+            let locks = join_list(tables.iter().map(|table| format!("{table} WRITE")));
+            match session.run(&format!("SET lock_wait_timeout = 1; LOCK TABLES {locks}")).await {
+                Err(error) if has_number(&error, LOCK_TIMEOUT) => {
+                    return Err(Error::permanent(
+                        "an open transaction uses the outbox; end it first",
+                    ));
+                }
+                result => result?,
+            };
+            if tables.contains(&"postrider_state") {
+                check_unused(&mut session, mark).await?;
+            }
+            session.run(&format!("DROP TABLE {}; UNLOCK TABLES", join_list(&tables))).await?;
+        }
+        let left = session.run(&format_drop_procedures()).await.err();
+        session.close().await;
+        let warn = |error: Error| format!("procedures are left: {}; repeat this", error.chain());
+        Ok(left.map(warn).into_iter().collect())
+    }
+}

@@ -1,0 +1,134 @@
+//! The SQL that creates the tables and procedures, or replaces the procedures.
+//!
+//! Invariant: MySQL commits each definition by itself, so every script may run again. It does not
+//! depend on its session's settings, and restores those that it changes.
+
+use crate::config::MySqlConfig;
+use crate::row::join_list;
+use crate::state::{START, format_generations};
+
+const NEW_TABLES: &str = include_str!("../migrations/0002_tables.sql");
+const TABLES: &str = include_str!("../migrations/0001_outbox.sql");
+const NOTE_GRANTS: &str = include_str!("../migrations/0002_grants.sql");
+const UPGRADE_TABLES: &str = include_str!("../migrations/0002_upgrade.sql");
+const GRANT_AGAIN: &str = include_str!("../routines/grant_again.sql");
+const PROCEDURES: &str = concat!(
+    include_str!("../routines/checks.sql"),
+    "\n",
+    include_str!("../routines/key_locks.sql"),
+    "\n",
+    include_str!("../routines/append.sql"),
+    "\n",
+    include_str!("../routines/later.sql"),
+    "\n",
+    include_str!("../routines/inbox.sql"),
+    "\n",
+    include_str!("../routines/testing.sql"),
+    "\n",
+    include_str!("../routines/rights.sql"),
+);
+/// An upgrade leaves these of version 1, because a call that is under way may still need them.
+#[cfg(feature = "kind")]
+const FORMER_PROCEDURES: [&str; 3] =
+    ["postrider_insert", "postrider_undo", "postrider_delete_inserted"];
+const CREATE_PROCEDURE: &str = "CREATE PROCEDURE IF NOT EXISTS ";
+
+/// A procedure keeps the mode and the collation under which it was created.
+const BEGIN: &str = "\
+SET @postrider_sql_mode = @@SESSION.sql_mode, @postrider_collation = @@SESSION.collation_connection,
+    @postrider_timeout = @@SESSION.lock_wait_timeout;
+SET SESSION sql_mode = CONCAT('STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION',
+    IF(VERSION() LIKE '%MariaDB%', ',NO_AUTO_CREATE_USER', ''));
+-- Appends queue behind a definition that waits for an open transaction, so it gives up soon.
+SET SESSION collation_connection = utf8mb4_bin, lock_wait_timeout = 1;
+";
+const END: &str = "\
+SET SESSION sql_mode = @postrider_sql_mode, collation_connection = @postrider_collation,
+    lock_wait_timeout = @postrider_timeout;
+";
+const FIND_WRITER: &str = "\
+SET @postrider_has_writer = EXISTS (SELECT 1 FROM information_schema.columns
+    WHERE table_schema = DATABASE() AND table_name = 'postrider_ids' AND column_name = 'writer');
+";
+
+/// How a script replaces the procedures.
+#[derive(Clone, Copy)]
+pub(crate) struct Replacement {
+    /// Whether it keeps the grants, which takes an administrator.
+    pub(crate) keeps_grants: bool,
+    /// Whether each procedure is replaced in one step, as only MariaDB can.
+    pub(crate) is_atomic: bool,
+}
+
+/// Returns the name in each definition that begins with these words.
+fn list_names(sql: &'static str, words: &'static str) -> impl Iterator<Item = &'static str> {
+    sql.split(words).skip(1).filter_map(|text| text.split(['(', ' ']).next())
+}
+
+/// Returns the procedures of every version.
+#[cfg(feature = "kind")]
+pub(crate) fn list_procedures() -> impl Iterator<Item = &'static str> {
+    let own = [PROCEDURES, GRANT_AGAIN].map(|sql| list_names(sql, CREATE_PROCEDURE));
+    own.into_iter().flatten().chain(FORMER_PROCEDURES)
+}
+
+#[cfg(feature = "kind")]
+pub(crate) fn list_tables() -> std::collections::BTreeSet<&'static str> {
+    let names = [TABLES, NEW_TABLES].map(|sql| list_names(sql, "CREATE TABLE IF NOT EXISTS "));
+    names.into_iter().flatten().collect()
+}
+
+fn fill_in_names(sql: &str) -> String {
+    let names = Vec::from_iter(list_names(PROCEDURES, CREATE_PROCEDURE));
+    let list = join_list(names.iter().map(|name| format!("\n            '{name}'")));
+    sql.replace("{names}", &list).replace("{count}", &names.len().to_string())
+}
+
+/// Returns the script that creates what is missing, for the `mysql` client.
+pub(crate) fn format_install(config: &MySqlConfig) -> String {
+    let generations = format_generations(&[(config.partitions, START)]);
+    // Under any other isolation, filling the slots would lock those that exist.
+    let isolation = "\nSET TRANSACTION ISOLATION LEVEL READ COMMITTED;\nINSERT IGNORE";
+    let tables = TABLES.replace("\nINSERT IGNORE", isolation);
+    fill_in_names(&format!(
+        "{BEGIN}\n{NEW_TABLES}\n{tables}\nDELIMITER $$\n\n{PROCEDURES}\nDELIMITER ;\n
+{FIND_WRITER}INSERT IGNORE INTO postrider_state
+    (only_row, version, compatible_from, identity, generations, horizon)
+VALUES (1, IF(@postrider_has_writer, 2, 1), 1, LOWER(HEX(RANDOM_BYTES(16))), '{generations}',
+    UNHEX(REPEAT('00', 16)));
+COMMIT;\n\n{END}"
+    ))
+}
+
+/// Returns the script that upgrades the tables and replaces every procedure, for the same client.
+pub(crate) fn format_upgrade(replacement: Replacement) -> String {
+    let mut procedures = String::new();
+    for (name, definition) in
+        list_names(PROCEDURES, CREATE_PROCEDURE).zip(PROCEDURES.split_inclusive("END$$\n"))
+    {
+        procedures += &if replacement.is_atomic {
+            definition.replace(CREATE_PROCEDURE, "CREATE OR REPLACE PROCEDURE ")
+        } else {
+            let drop = format!("DROP PROCEDURE IF EXISTS {name}$$\n{CREATE_PROCEDURE}");
+            let grant = format!("CALL postrider_grant_again(@postrider_grants, '{name}')$$\n");
+            definition.replace(CREATE_PROCEDURE, &drop) + &grant
+        };
+    }
+    let grants =
+        if replacement.keeps_grants { NOTE_GRANTS } else { "SET @postrider_grants = NULL;\n" };
+    let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;";
+    fill_in_names(&format!(
+        "{BEGIN}\n{NEW_TABLES}\n{drop}\nDELIMITER $$\n\n{GRANT_AGAIN}\nDELIMITER ;\n\n{grants}
+{FIND_WRITER}{UPGRADE_TABLES}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{drop}\n{END}"
+    ))
+}
+
+/// Makes a script fit for a driver, which sends it whole to a server that knows no `DELIMITER`.
+pub(crate) fn remove_delimiters(script: &str) -> String {
+    script.replace("DELIMITER $$\n\n", "").replace("DELIMITER ;\n\n", "").replace("$$\n", ";\n")
+}
+
+/// Returns the SQL that creates the outbox, for a driver that sends several statements at once.
+pub fn schema_sql(config: &MySqlConfig) -> String {
+    remove_delimiters(&format_install(config))
+}
