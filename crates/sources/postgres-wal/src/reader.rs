@@ -170,7 +170,9 @@ impl WalReader {
     }
 
     async fn choose_mode(&mut self) -> Result<()> {
-        let may_recover = !self.is_known || self.wal.options.recover == Recover::Auto;
+        // A catch-up that has begun was allowed then, so a restart may finish it.
+        let may_recover =
+            !self.is_known || !self.whole || self.wal.options.recover == Recover::Auto;
         let session = tokio::select! {
             biased;
             session = self.wal.hub.wait_for_session(&mut self.handle) => session?,
@@ -226,7 +228,10 @@ impl WalReader {
         }
         let wanted = self.catch_up_scope(&session);
         let is_early = wanted == CatchUpScope::Missing && session.table.lasting;
-        let resumes_from = (!session.table.lasting).then_some(session.start);
+        // Messages since a catch-up that was interrupted are only in the slot.
+        let needs_log =
+            !session.table.lasting || !self.whole && self.wal.options.messages.is_some();
+        let resumes_from = needs_log.then_some(session.start);
         let plan = CatchUpPlan { system: session.system.system, wanted, is_early, resumes_from };
         self.begin_catch_up(&gap, plan).await;
         Ok(())

@@ -8,6 +8,7 @@ use postrider_core::{Result, StartFrom};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::log::WalPosition;
 
+use crate::Recover;
 use crate::delivery::{Base, DeliveryState, DeliveryTracker};
 use crate::mirror::StartMode;
 use crate::shared::Wal;
@@ -21,7 +22,7 @@ pub(crate) struct StartPosition {
     pub(crate) is_known: bool,
     /// Whether the place is handed out first, so that it becomes durable.
     pub(crate) begins: bool,
-    /// Whether that waits for the slot, because only the log may have the events after it.
+    /// Whether that waits for the slot, because no restart could read the next events elsewhere.
     pub(crate) needs_slot: bool,
     /// What the database has.
     pub(crate) durable: Lsn,
@@ -36,8 +37,11 @@ impl Wal {
         beginning: &StartMode,
     ) -> Result<(DeliveryTracker, StartPosition)> {
         let durable = known.place.map(|place| place.lsn);
-        // Without a base it has only begun, and has missed nothing yet.
-        let is_known = known.base.is_some();
+        // Without a base it has only begun, and has missed nothing yet. With messages, only a new
+        // consumer catches up, and that has no rows.
+        let is_at_start = self.options.messages.is_some()
+            && known.recoveries.iter().map(|one| one.seq).max() == Some(i64::MIN);
+        let is_known = known.base.is_some() && !is_at_start;
         if let StartMode::Copied(copy) = beginning
             && let Some(place) = copy.place
         {
@@ -79,8 +83,9 @@ impl Wal {
             }
         };
         // From the oldest on, it begins where the snapshot is that shows it.
-        let begins = !is_known && publication.is_some();
-        let needs_slot = begins && !self.has_lasting_rows().await;
+        let begins = !is_known && !is_at_start && publication.is_some();
+        let halts = self.options.recover == Recover::Halt;
+        let needs_slot = begins && (halts || !self.has_lasting_rows().await);
         let durable = durable.unwrap_or(place.lsn);
         Ok((delivery, StartPosition { place, publication, is_known, begins, needs_slot, durable }))
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_source_postgres_wal::WalConfig;
+use postrider_source_postgres_wal::{Recover, WalConfig};
 
 use crate::support::*;
 use crate::wal_recorder::drop_slot;
@@ -14,6 +14,7 @@ on_both_versions! {
     messages_come_once_in_order_over_restarts
     messages_lost_with_a_slot_are_reported_and_not_skipped
     messages_lost_while_a_reader_runs_are_reported
+    a_crash_after_the_first_checkpoint_halts_nothing
     an_impossible_message_is_refused_and_a_strangers_is_handed_out
 }
 
@@ -65,6 +66,26 @@ async fn messages_come_once_in_order_over_restarts(version: Version) {
     sink.expect_no_events(Duration::from_millis(300)).await;
     session.batch_execute(rows).await.expect("another row");
     assert_eq!(sink.wal.progress().await.expect("readable")[0].pending, 0);
+}
+
+/// A new sink begins before its slot does, so its first checkpoint leaves a gap to close.
+async fn a_crash_after_the_first_checkpoint_halts_nothing(version: Version) {
+    let append = "SELECT postrider.append('k', 't', 'T', '1')".to_owned();
+    for (config, write) in [
+        (WalConfig::new().messages("mine"), emit("1", "")),
+        (WalConfig::new().recover(Recover::Halt), append),
+    ] {
+        let cluster = Cluster::new(version).await;
+        let start = async || {
+            TestConsumer::from(cluster.open_wal(config.clone()).await, "sink", StartFrom::Now).await
+        };
+        let mut sink = start().await;
+        let first = sink.next().await;
+        sink.confirm(&first.position, 0).await;
+        drop(sink);
+        cluster.connect().await.batch_execute(&write).await.expect("written");
+        assert_eq!(start().await.take(1).await, ["1"]);
+    }
 }
 
 async fn messages_lost_with_a_slot_are_reported_and_not_skipped(version: Version) {
