@@ -114,6 +114,15 @@ postrider_core::codes! {
         Advice Warning POSTGRES_SCHEMA_RIGHTS "postgres.schema-rights"
             "a role that can create functions in the schema can take over the outbox"
             or "revoke CREATE on the schema from that role";
+        Advice Warning POSTGRES_DEFAULT_PRIVILEGES "postgres.default-privileges"
+            "default privileges have given a role Postrider's tables or functions"
+            or "call revoke_ungranted for that role";
+        Advice Note POSTGRES_SHARED_ROLE "postgres.shared-role"
+            "an event's id belongs to the login that appended it"
+            or "call allow with shared_ids";
+        Advice Note POSTGRES_STANDBY_FEEDBACK "postgres.standby-feedback"
+            "retention waits for the queries on a standby only if it reports them"
+            or "set hot_standby_feedback = on there";
         Advice Problem ADOPTED_ROW_SECURITY "adopted.row-security"
             "the relay stops to avoid skipping rows that row-level security hides"
             or "give the view's owner BYPASSRLS, or a policy that shows all rows";

@@ -34,15 +34,16 @@ BEGIN
             IF clock_timestamp() > until THEN
                 RAISE EXCEPTION 'could not lock outbox "%": other transactions kept writing to it'
                     ' for 30 s [append.locked]', {outbox_text}
-                    USING ERRCODE = 'lock_not_available', HINT = 'Append at most 1000 keys in one'
-                        ' transaction, or look for a transaction that stays open.';
+                    USING ERRCODE = 'lock_not_available', HINT = 'Append without this call, or look'
+                        ' for a transaction that stays open.';
             END IF;
         END;
         PERFORM pg_sleep(0.025 + random() * 0.05);
     END LOOP;
     PERFORM {schema}.limit_idle_time(interval '20 seconds')
         WHERE NOT {schema}.is_allowed({outbox_text}, 'idle_writers');
-    PERFORM set_config({schema}.name_lock_setting('locks', {lock_class}), 'all', true);
+    PERFORM set_config({schema}.name_lock_setting('locks', {lock_class}),
+        'the whole outbox is locked', true);
     -- Status finds the age of another role's transaction by its id.
     PERFORM pg_current_xact_id();
 END
@@ -51,44 +52,39 @@ $body$;
 -- Locks the given keys until this transaction ends. If a transaction appends in several calls, call
 -- this first with all its keys. It locks them in a fixed order, which prevents deadlocks.
 --
--- With more than 1,000 keys in one call it locks the whole outbox instead, which is quicker. A
--- transaction may make any number of calls.
+-- A transaction may lock any number of keys, in any number of calls.
 --
 -- Errors: lock_not_available (55P03) if a key stays locked for lock_timeout (30 s if that is not
 -- set).
 CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    sorted    pg_catalog.text[];
-    may_spill boolean := {schema}.has_many_keys({lock_class});
-    key       pg_catalog.text;
-BEGIN
-    -- The usual case: all keys are free, so one look at the flag after the last one is enough.
-    -- It stops at the first key that is not, so the loop below waits with only earlier keys locked.
-    IF cardinality(keys) <= 1000 AND NOT may_spill
-        AND coalesce(current_setting({schema}.name_lock_setting('locks', {lock_class}), true), '')
-            = ''
-        AND {schema}.is_spill_flag_down({lock_class})
-    THEN
-        PERFORM FROM (SELECT hashtext(unnest(keys) COLLATE "C") ORDER BY 1 OFFSET 0) AS k (hash)
-            WHERE NOT pg_try_advisory_xact_lock({lock_class}, k.hash) LIMIT 1;
-        IF NOT FOUND AND {schema}.is_spill_flag_down({lock_class}) THEN
-            -- Counts the samples.
-            PERFORM {schema}.lock_key({lock_class}, s.key, false)
-            FROM (SELECT DISTINCT k.key FROM (SELECT unnest(keys) COLLATE "C") AS k (key)
-                WHERE hashtext(k.key) & 63 = 0) AS s;
-            RETURN;
-        END IF;
-    END IF;
-    sorted := ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k
+    sorted pg_catalog.text[] := ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k
         WHERE k IS NOT NULL GROUP BY 1 ORDER BY hashtext(k COLLATE "C"), 1);
-    IF cardinality(sorted) > 1000 THEN
-        PERFORM {schema}.{outbox_lock_all}();
+    state  pg_catalog.text :=
+        coalesce(current_setting({schema}.name_lock_setting('locks', {lock_class}), true), '');
+    before pg_catalog.text := current_setting('lock_timeout');
+    key    pg_catalog.text;
+BEGIN
+    IF ltrim(state, '.') = '' AND length(state) + cardinality(sorted) > 16 THEN
+        PERFORM {schema}.spill_key_locks({lock_class});
+        state := current_setting({schema}.name_lock_setting('locks', {lock_class}), true);
+    END IF;
+    -- The usual case of many keys: nobody held one of them, so one statement locks all rows.
+    IF starts_with(state, 'spilled;') AND NOT EXISTS (SELECT FROM unnest(sorted) AS k
+        WHERE to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')))
+    THEN
+        PERFORM set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
+        INSERT INTO {schema}.key_lock
+            SELECT hashtextextended(k.key COLLATE "C", {lock_class})
+            FROM unnest(sorted) WITH ORDINALITY AS k (key, place) GROUP BY 1 ORDER BY min(k.place)
+            ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false;
+        PERFORM set_config('lock_timeout', before, true);
         RETURN;
     END IF;
     FOREACH key IN ARRAY sorted LOOP
         IF NOT {schema}.try_lock_key({lock_class}, key) THEN
-            PERFORM {schema}.lock_key({lock_class}, key, may_spill);
+            PERFORM {schema}.lock_key({lock_class}, key, true);
         END IF;
     END LOOP;
 END

@@ -81,7 +81,7 @@ $do$;
 -- and returns only text, so it works through every driver.
 --
 -- `events` is a JSON array of objects. Each has `key`, `topic`, `type` and the payload in `base64`,
--- and may have `content_type`, `headers`, `id` and `not_before` (RFC 3339).
+-- and may have `content_type`, `headers`, `id` and `not_before` (RFC 3339), but nothing else.
 --
 -- Errors: those of `append`, with a code such as `[append.invalid]` in the message.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_append_many}(
@@ -119,6 +119,12 @@ BEGIN
                 FROM json_to_recordset(events::json) AS r (id uuid, key text, topic text, type text,
                     content_type text, headers json, base64 text, not_before text) OFFSET 0) AS e
             ) AS b;
+        SELECT k INTO rule FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
+            WHERE k <> ALL ('{key,topic,type,base64,content_type,headers,id,not_before}') LIMIT 1;
+        IF FOUND THEN
+            RAISE EXCEPTION 'an event has the unknown member %; correct or remove it',
+                to_json(left(rule, 32)) USING ERRCODE = 'invalid_parameter_value';
+        END IF;
     EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
         -- A domain's check is named by what a refusal should say.
         GET STACKED DIAGNOSTICS rule = CONSTRAINT_NAME;

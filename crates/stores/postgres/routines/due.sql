@@ -94,7 +94,7 @@ BEGIN
     IF NOT {schema}.try_lock({schema}.find_own_relation({outbox_text} || '_later_lock')) THEN
         RETURN;
     END IF;
-    -- As many keys as NAME_lock_keys takes from the server's lock table.
+    -- Each key takes an entry of the server's lock table, for a quarter of a second.
     SELECT d.* INTO due, busy_key FROM {schema}.{outbox_lock_due}(least(most, 1000), awaited) AS d;
     WITH gone AS (
         DELETE FROM {schema}.{outbox_later} AS l WHERE l.id = ANY (due) RETURNING l.*

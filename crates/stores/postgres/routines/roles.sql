@@ -19,7 +19,7 @@ LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
             AND p.oid::regprocedure::text = r.signature)
 $body$;
 
--- Remembers as ours what this role or this transaction has created here since.
+-- Remembers as ours what this role or this transaction has created here since, and closes it.
 CREATE OR REPLACE FUNCTION {schema}.note_routines(before oid[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
@@ -32,6 +32,7 @@ BEGIN
                     (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid)
                         - age(p.xmin))::text::xid8) = 'in progress' END)
         ON CONFLICT DO NOTHING;
+    PERFORM {schema}.revoke_defaults();
 END
 $body$;
 
@@ -119,6 +120,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, DELETE', 'history'),
             ('{relay}', 'SELECT, INSERT, DELETE', 'log_origin'),
             ('{relay}', 'SELECT', 'rewind'),
+            ('{relay}', 'SELECT', 'allowance'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_base'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_after'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_recovery'),

@@ -104,6 +104,31 @@ const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I,
         AND pg_has_role(r.oid, c.relowner, 'MEMBER') IS NOT true
     ORDER BY 1 LIMIT 20";
 
+/// Roles that have the default privileges on two objects for which no grant gives any.
+const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have opened the '
+        || 'outbox to role %1$I; unless it needs them, run SELECT %2$I.revoke_ungranted(%1$L)',
+        coalesce(r.rolname, 'public'), {schema_text}::text)
+    FROM (SELECT relacl, relowner FROM pg_class
+            WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'routine'
+        UNION ALL SELECT proacl, proowner FROM pg_proc
+            WHERE oid = to_regprocedure({schema_ident_text} || '.apply_grants()')) AS o (acl, owner)
+    CROSS JOIN aclexplode(o.acl) AS a LEFT JOIN pg_roles AS r ON r.oid = a.grantee
+    WHERE a.grantee <> o.owner
+        AND a.grantee IN (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl)
+    ORDER BY 1 LIMIT 20";
+
+/// Writing roles that several logins share, as with rotating passwords. Takes no lock.
+#[cfg(feature = "kind")]
+const SHARED_ROLES: &str = "SELECT format('the logins of role %I cannot cancel or repeat each '
+        || 'other''s events; if they are one application, run SELECT %I.allow(%L, ''shared_ids'')',
+        pg_get_userbyid(m.roleid), {schema_text}::text, {outbox_text}::text)
+    FROM pg_proc AS p CROSS JOIN aclexplode(p.proacl) AS a
+    JOIN pg_auth_members AS m ON m.roleid = a.grantee AND a.grantee <> p.proowner
+    JOIN pg_roles AS r ON r.oid = m.member AND r.rolcanlogin AND r.oid <> p.proowner
+    WHERE p.oid = to_regprocedure({outbox_lock_all_text} || '()') AND NOT EXISTS (
+        SELECT FROM {schema}.allowance WHERE outbox = {outbox_text} AND what = 'shared_ids')
+    GROUP BY m.roleid HAVING count(DISTINCT r.oid) > 1 ORDER BY 1 LIMIT 20";
+
 /// Has a row if the functions have PostgreSQL's default privileges again. Takes no lock.
 const OPEN_TO_ALL: &str =
     "SELECT 'PUBLIC may run the functions of the outbox''s owner, as after a '
@@ -197,7 +222,19 @@ impl PostgresStore {
         };
         let creators = self.query("check the privileges on the schema", CREATORS, &[]).await?;
         let creator = |row: &Row| Ok(codes::POSTGRES_SCHEMA_RIGHTS.notice(row.cell::<&str>(0)?));
-        rows.iter().map(sentence).chain(creators.iter().map(creator)).collect()
+        let opened = self.query("check the default privileges", OPENED_BY_DEFAULT, &[]).await?;
+        let open = |row: &Row| Ok(codes::POSTGRES_DEFAULT_PRIVILEGES.notice(row.cell::<&str>(0)?));
+        let found = rows.iter().map(sentence).chain(creators.iter().map(creator));
+        found.chain(opened.iter().map(open)).collect()
+    }
+
+    /// Returns nothing to a role that may not read the allowances, such as a reader.
+    #[cfg(feature = "kind")]
+    pub(crate) async fn list_shared_roles(&self) -> Result<Vec<Notice>> {
+        let rows = self.query("look for shared roles", SHARED_ROLES, &[]).await.unwrap_or_default();
+        rows.iter()
+            .map(|row| Ok(codes::POSTGRES_SHARED_ROLE.notice(row.cell::<&str>(0)?)))
+            .collect()
     }
 }
 

@@ -56,6 +56,20 @@ pub fn postgres_error(place: &str, error: tokio_postgres::Error) -> Error {
     driver_error_as(classify_of_application, place, error)
 }
 
+/// Converts the error of a script that creates or upgrades the tables. Running `init` is no remedy
+/// for what is missing there.
+pub(crate) fn script_error(error: tokio_postgres::Error) -> Error {
+    let classify_of_script = |code: &str| match code {
+        "3F000" | "42P01" | "42883" | "42703" => (
+            ErrorKind::Permanent,
+            "an object does not exist; if an event trigger of yours uses it, qualify its name or \
+             give that function a search_path, because Postrider's scripts run without one",
+        ),
+        _ => classify(code),
+    };
+    driver_error_as(classify_of_script, "create Postrider's tables", error)
+}
+
 /// What the caller's own transaction, or the values, have brought about. Nothing of the server's
 /// error goes along: its details repeat the row that was refused, and rows hold payloads.
 fn append_refusal(

@@ -11,6 +11,9 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 
+/// So many keys fit in one transaction's share of the server's lock table.
+const EVENTS_OF_MOVE: u64 = 50;
+
 /// Locks nothing unless an event is due.
 const MOVE: &str = "SELECT moved, wait_ms, busy_key FROM {schema}.{outbox_move_due}($1, $2)";
 
@@ -58,13 +61,19 @@ impl LaterEvents for PostgresStore {
     async fn move_due(&self, limit: u32) -> Result<Moved> {
         // Every relay makes this call regularly, and no command that only reads does.
         self.inner.upgrade.finish(&self.inner.connections, &self.inner.names).await?;
-        let (first, busy_key) = self.move_once(limit.into(), None).await?;
-        let room = u64::from(limit).saturating_sub(first.events);
-        if busy_key.is_none() || room == 0 {
-            return Ok(first);
+        let mut events = 0;
+        let mut awaited = None;
+        loop {
+            let most = EVENTS_OF_MOVE.min(u64::from(limit) - events);
+            let has_waited = awaited.is_some();
+            let (moved, busy_key) = self.move_once(most, awaited).await?;
+            events += moved.events;
+            let is_full = moved.events == most;
+            awaited = busy_key.filter(|_| !is_full && !has_waited);
+            if events >= limit.into() || !is_full && awaited.is_none() {
+                return Ok(Moved { events, ..moved });
+            }
         }
-        let (second, _) = self.move_once(room, busy_key).await?;
-        Ok(Moved { events: first.events + second.events, ..second })
     }
 
     async fn count_later(&self) -> Result<LaterCounts> {

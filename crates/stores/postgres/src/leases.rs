@@ -270,7 +270,11 @@ impl Leases for PostgresStore {
                 Renewal::Lost
             }
         };
-        let renewals = (1..).zip(leases).map(answer).collect();
+        let renewals: Vec<_> = (1..).zip(leases).map(answer).collect();
+        if renewals.contains(&Renewal::Lost) {
+            // A reset ends the leases, and deletes events that were read ahead.
+            self.inner.chunks.clear();
+        }
         let relays = row.cell::<Vec<&str>>(1)?.into_iter().map(RelayId::new);
         let history = Some(row.cell::<i64>(3)?.unsigned_abs());
         let news = News { relays: relays.collect::<Result<_>>()?, requeued: row.cell(2)?, history };

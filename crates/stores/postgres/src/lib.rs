@@ -38,6 +38,7 @@ mod repair;
 mod retention;
 mod scripts;
 mod stall;
+mod standbys;
 mod store;
 mod substitutes;
 pub mod tables;

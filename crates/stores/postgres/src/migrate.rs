@@ -16,7 +16,7 @@ use tokio_postgres::types::Type;
 
 use crate::codes;
 use crate::config::{PayloadType, PostgresConfig};
-use crate::error::failed;
+use crate::error::{failed, script_error};
 use crate::names::Names;
 use crate::repair::{self, EmptiedSchema};
 use crate::scripts::{self, BEFORE_REVOKE, VERSION};
@@ -271,7 +271,7 @@ async fn open_in(
         if !can_migrate || other.is_some() {
             return Err(outdated_error(&options, &present, other));
         }
-        tx.batch_execute(&names.fill(scripts::BEGIN)).await.map_err(failed(place))?;
+        tx.batch_execute(&names.fill(scripts::BEGIN)).await.map_err(script_error)?;
         present = read_schema_state(tx, &mut names).await?;
         check_versions(tx, &names, &present).await?;
         if let Some(emptied) = &present.emptied {
@@ -364,7 +364,7 @@ async fn apply(
     }
     if found.of_schema < to {
         let sql = scripts::upgrade_schema(names, found.of_schema, to);
-        tx.batch_execute(&sql).await.map_err(failed(place))?;
+        tx.batch_execute(&sql).await.map_err(script_error)?;
     }
     // Grants are shared, so no outbox of the schema may stay behind.
     let sql = names.fill(OUTDATED_OUTBOXES);
@@ -375,17 +375,17 @@ async fn apply(
         }
         let outbox = names.with_outbox(row.cell(0)?, PayloadType::from_column(row.cell(1)?));
         let sql = scripts::upgrade_outbox(&outbox, row.cell(2)?, to);
-        tx.batch_execute(&sql).await.map_err(failed(place))?;
+        tx.batch_execute(&sql).await.map_err(script_error)?;
     }
     if found.of_outbox == 0 && to == VERSION {
         let outbox = names.outbox().to_owned();
         names.substitutes.add_of_outbox(tx, &schema, &outbox).await?;
         let sql = scripts::create_outbox(names, partitions);
-        tx.batch_execute(&sql).await.map_err(failed(place))?;
+        tx.batch_execute(&sql).await.map_err(script_error)?;
     }
     if is_upgrade {
         tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(place))?;
     }
-    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(failed(place))?;
+    tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(script_error)?;
     Ok(to)
 }

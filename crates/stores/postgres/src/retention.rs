@@ -25,7 +25,7 @@ const FENCE: &str = "WITH fence AS MATERIALIZED (SELECT 1 AS held FROM {schema}.
         AND epoch = $4 AND NOT released)";
 const NO_FENCE: &str = "WITH fence AS MATERIALIZED (SELECT 1 AS held)";
 
-/// Takes no lock that a writer or a reader would meet.
+/// Locks only rows that nobody holds, and only briefly.
 const PRUNE: &str = "outbox_prune";
 
 /// ACCESS EXCLUSIVE on one segment that writers do not choose any more, waited for 25 ms at most.
@@ -124,7 +124,10 @@ impl Retention for PostgresStore {
         let Some(row) = row else { return Ok(pruned) };
         pruned.horizon = to_horizon(row.cell(0)?, row.cell(1)?);
         pruned.more = row.cell(2)?;
-        let segments: Vec<i32> = row.cell(3)?;
+        let mut segments: Vec<i32> = row.cell(3)?;
+        if !segments.is_empty() && !self.wait_for_standbys().await? {
+            segments.clear();
+        }
         for (number, segment) in (1..).zip(&segments) {
             pruned.events = self.empty_segment(lease, *segment).await?;
             if pruned.events > 0 {

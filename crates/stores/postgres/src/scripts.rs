@@ -48,6 +48,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (20, include_str!("../migrations/0020_change_setup.sql")),
     (20, include_str!("../migrations/0020_compatibility.sql")),
     (21, include_str!("../migrations/0021_id_horizon.sql")),
+    (21, include_str!("../migrations/0021_neighbours.sql")),
     (21, include_str!("../migrations/0021_compatibility.sql")),
 ];
 
@@ -67,6 +68,7 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/adopted_table.sql"),
     include_str!("../routines/any_table.sql"),
     include_str!("../routines/roles.sql"),
+    include_str!("../routines/default_privileges.sql"),
     include_str!("../routines/emit.sql"),
     include_str!("../routines/wal.sql"),
     include_str!("../routines/upgrade.sql"),

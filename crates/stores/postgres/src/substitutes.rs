@@ -37,7 +37,8 @@ const FUNCTIONS: &str = "\
     has_expired_documents has_lost_privileges has_many_keys has_reused_ids has_session_text \
     identify_table is_allowed is_copy_misnumbered is_emptied is_from_version_12 \
     is_spill_flag_down kind_of_type list_built_outboxes list_column_warnings list_new_rows \
-    list_orphaned_grants list_public_routines list_saved_feeds list_upgrade_notes locate_columns \
+    list_orphaned_grants list_own_objects list_public_routines list_saved_feeds \
+    list_upgrade_notes locate_columns revoke_defaults revoke_ungranted \
     lock_key lock_key_by_index lock_key_within mark_event_ids name_lock_setting needs_new_ids \
     needs_tick parse_not_before pin_names prepare_copy publish_all_columns read_row_header \
     read_system_id read_timeline record_held_parts refill_records refill_setup \

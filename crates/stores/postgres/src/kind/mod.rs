@@ -250,6 +250,8 @@ pub async fn collect_advice(
         )));
     }
     weaker.extend(store.list_weaknesses().await?);
+    weaker.extend(store.list_shared_roles().await?);
+    weaker.extend(store.list_silent_standbys().await?);
     weaker.extend(store.inner.connections.describe_withheld().map(|withheld| {
         codes::POSTGRES_WITHHELD.notice(format!(
             "{withheld}, so a relay cannot tell a restart from a restore, and returns to its \

@@ -52,20 +52,20 @@ async fn a_batch_waits_with_only_earlier_keys_locked(version: Version) {
     let watch = fixture.connect().await;
     let holder = fixture.connect().await;
     let batch = fixture.connect().await;
-    let keys = "SELECT n::text FROM generate_series(1, 100) AS n";
+    let keys = "SELECT n::text FROM generate_series(1, 16) AS n";
     let lock = |keys: &str| format!("BEGIN; SELECT postrider.outbox_lock_keys(ARRAY({keys}))");
-    let middle = lock(&format!("{keys} ORDER BY hashtext(n::text) OFFSET 40 LIMIT 1"));
+    let middle = lock(&format!("{keys} ORDER BY hashtext(n::text) OFFSET 6 LIMIT 1"));
     holder.batch_execute(&middle).await.expect("lock one");
     let held = "SELECT count(*) FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
         WHERE datname = current_database() AND locktype = 'advisory' AND granted";
     let all = lock(keys);
     let (locked, ()) = tokio::join!(batch.batch_execute(&all), async {
         wait_for_lock_waiter(&watch).await;
-        assert_eq!(query_value::<i64>(&watch, held).await, 41);
+        assert_eq!(query_value::<i64>(&watch, held).await, 7);
         holder.batch_execute("COMMIT").await.expect("commit");
     });
     locked.expect("lock all");
-    assert_eq!(query_value::<i64>(&watch, held).await, 100);
+    assert_eq!(query_value::<i64>(&watch, held).await, 16);
 }
 
 async fn a_batch_gets_distinct_ascending_ids_of_version_7(version: Version) {

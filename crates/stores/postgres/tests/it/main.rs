@@ -34,6 +34,7 @@ mod leases;
 mod locks;
 mod many_keys;
 mod moved_keys;
+mod neighbours;
 mod pooler;
 mod prepared;
 mod progress;

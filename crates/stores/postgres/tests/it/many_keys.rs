@@ -1,7 +1,14 @@
 //! A transaction may append for any number of keys, and still locks exactly those.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use postrider_core::{Retention, RetentionPolicy};
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::Outbox;
+use rand::rngs::StdRng;
+use rand::seq::index::sample;
+use rand::{RngExt, SeedableRng};
 use tokio_postgres::Client;
 
 use crate::by_sql::expect_error;
@@ -10,12 +17,21 @@ use crate::support::{Fixture, event, on_both_versions, query_value, wait_for_loc
 on_both_versions! {
     two_loads_lock_their_own_keys_and_no_others
     a_load_waits_for_a_key_that_was_locked_before_it
+    twenty_open_transactions_of_different_keys_never_wait
+    #[ignore = "slow"]
+    transactions_of_twenty_thousand_keys_never_wait
+    shared_keys_are_stored_in_the_order_of_the_commits
+    a_busy_key_leaves_no_row_versions_beside_a_load
+    retention_forgets_the_rows_that_nobody_holds
     #[ignore = "slow"]
     every_way_of_appending_keeps_the_lock_table_small
 }
 
 const OWN_LOCKS: &str =
     "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()";
+
+/// Sixteen keys and the flag.
+const SHARE: i64 = 17;
 
 fn load(prefix: &str, keys: u32) -> String {
     format!(
@@ -46,10 +62,10 @@ async fn two_loads_lock_their_own_keys_and_no_others(version: Version) {
     for (client, prefix) in [(&a, "a"), (&b, "b")] {
         run(client, "SET lock_timeout = 50; BEGIN ISOLATION LEVEL SERIALIZABLE").await;
         run(client, &load(prefix, 1_200)).await;
-        assert!(query_value::<i64>(client, OWN_LOCKS).await < 1_100);
+        assert!(query_value::<i64>(client, OWN_LOCKS).await <= SHARE);
     }
     run(&other, &format!("SET lock_timeout = 50; {}", append("free", ""))).await;
-    // The first key has an advisory lock, and the last one an entry in the index.
+    // The first key has an advisory lock, and the last one a row.
     for key in ["a1", "a1200"] {
         let in_batch = format!("SELECT postrider.outbox_lock_keys('{{free, {key}}}')");
         for sql in [append(key, ""), in_batch] {
@@ -64,12 +80,11 @@ async fn two_loads_lock_their_own_keys_and_no_others(version: Version) {
     let last = append("a1200", "last");
     tokio::join!(run(&other, &last), async {
         wait_for_lock_waiter(&watch).await;
-        // So many keys later, the holder takes the entry again while the other one waits for it.
+        // The holder locks the row again while the other one waits for it.
         run(&a, &format!("{}; {}; COMMIT", load("c", 300), append("a1200", "again"))).await;
     });
     run(&b, "COMMIT").await;
     assert_eq!(list_payloads(&watch, "a1200").await, ",again,last");
-    assert_eq!(query_value::<i64>(&watch, "SELECT count(*) FROM postrider.key_lock").await, 0);
     for client in [&a, &b, &other] {
         assert_eq!(query_value::<i64>(client, OWN_LOCKS).await, 0);
     }
@@ -88,6 +103,98 @@ async fn a_load_waits_for_a_key_that_was_locked_before_it(version: Version) {
     assert_eq!(list_payloads(&watch, "a1200").await, "1,2,");
 }
 
+fn append_batch(keys: &[String], payload: &str) -> String {
+    format!(
+        "SELECT postrider.outbox_append_many(json_agg(json_build_object('key', k, 'topic', 't',
+            'type', 'T', 'base64', encode('{payload}', 'base64')))::text)
+        FROM unnest('{{{}}}'::text[]) AS k",
+        keys.join(",")
+    )
+}
+
+/// All transactions stay open until each has appended, so any wait for a lock fails.
+async fn append_side_by_side(version: Version, most_keys: u32) {
+    let fixture = Fixture::new(version, 1).await;
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut sizes = vec![1, 1, most_keys, most_keys];
+    sizes.resize_with(20, || f64::from(most_keys).powf(rng.random()) as u32);
+    let write = async |(writer, &size): (usize, &u32)| {
+        let client = fixture.connect().await;
+        let keys = Vec::from_iter((0..size).map(|n| format!("{writer}-{n}")));
+        let sql = if writer % 2 == 0 { load(&keys[0], size) } else { append_batch(&keys, "") };
+        run(&client, &format!("SET lock_timeout = '20s'; BEGIN; {sql}")).await;
+        assert!(query_value::<i64>(&client, OWN_LOCKS).await <= SHARE, "{size} keys");
+        client
+    };
+    let clients = join_all(sizes.iter().enumerate().map(write)).await;
+    join_all(clients.iter().map(|client| run(client, "COMMIT"))).await;
+    let count: i64 = query_value(&clients[0], "SELECT count(*) FROM postrider.outbox").await;
+    assert_eq!(count, i64::from(sizes.iter().sum::<u32>()));
+}
+
+async fn twenty_open_transactions_of_different_keys_never_wait(version: Version) {
+    append_side_by_side(version, 1_200).await;
+}
+
+async fn transactions_of_twenty_thousand_keys_never_wait(version: Version) {
+    append_side_by_side(version, 20_000).await;
+}
+
+/// A transaction draws its turn while it holds its keys, so their turns are in commit order.
+async fn shared_keys_are_stored_in_the_order_of_the_commits(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let watch = fixture.connect().await;
+    run(&watch, "CREATE TABLE turn (number serial, name text)").await;
+    let write = async |writer: u64| {
+        let mut rng = StdRng::seed_from_u64(writer);
+        let client = fixture.connect().await;
+        for round in 0..15 {
+            let size = [1, 1, 3, 16, 17, 40][rng.random_range(0..6)];
+            let keys = Vec::from_iter(sample(&mut rng, 300, size).iter().map(|n| n.to_string()));
+            let name = format!("{writer}-{round}");
+            run(&client, &format!("BEGIN; {}", append_batch(&keys, &name))).await;
+            let pause = rng.random_range(0.0..0.004);
+            let turn = format!("INSERT INTO turn (name) VALUES ('{name}')");
+            run(&client, &format!("SELECT pg_sleep({pause}); {turn}; COMMIT")).await;
+        }
+    };
+    join_all((0..20).map(write)).await;
+    let swapped = "SELECT count(*) FROM (SELECT t.number,
+            lag(t.number) OVER (PARTITION BY o.key ORDER BY o.seq) AS before
+        FROM postrider.outbox AS o JOIN turn AS t ON t.name = encode(o.payload, 'escape')) AS e
+        WHERE e.before > e.number";
+    assert_eq!(query_value::<i64>(&watch, swapped).await, 0);
+    assert_eq!(query_value::<i64>(&watch, "SELECT count(*) FROM turn").await, 300);
+}
+
+/// Each dead row or entry of the index would make the key's next append slower.
+async fn a_busy_key_leaves_no_row_versions_beside_a_load(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let [bulk, busy] = [fixture.connect().await, fixture.connect().await];
+    run(&bulk, &format!("BEGIN; {}", load("a", 20))).await;
+    let repeat = "DO $$ BEGIN FOR i IN 1..1000 LOOP
+        PERFORM postrider.append('busy', 't', 'T', ''); COMMIT; END LOOP; END $$";
+    run(&busy, repeat).await;
+    let size: i64 = query_value(&busy, "SELECT pg_relation_size('postrider.key_lock')").await;
+    assert_eq!(size, 8_192);
+}
+
+async fn retention_forgets_the_rows_that_nobody_holds(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let holder = fixture.connect().await;
+    let lock = "SELECT postrider.outbox_lock_keys(array_agg(n::text))
+        FROM generate_series(1, 10100) AS n";
+    run(&holder, lock).await;
+    run(&holder, &format!("BEGIN; {lock}")).await;
+    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 1_000, dry_run: false };
+    for (end, rows) in [("SELECT", 10_100), ("COMMIT", 10_000)] {
+        run(&holder, end).await;
+        fixture.store.prune(None, &policy).await.expect("prune");
+        let count = "SELECT count(*) FROM postrider.key_lock";
+        assert_eq!(query_value::<i64>(&holder, count).await, rows);
+    }
+}
+
 async fn every_way_of_appending_keeps_the_lock_table_small(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let mut client = fixture.connect().await;
@@ -96,7 +203,7 @@ async fn every_way_of_appending_keeps_the_lock_table_small(version: Version) {
     run(&client, table).await;
     let after_lock_all = format!("SELECT postrider.outbox_lock_all(); {}", load("a", 2_000));
     for (sql, most) in
-        [("INSERT INTO t SELECT generate_series(1, 2000)", 1_100), (&after_lock_all, 0)]
+        [("INSERT INTO t SELECT generate_series(1, 2000)", SHARE), (&after_lock_all, 0)]
     {
         run(&client, &format!("BEGIN; {sql}")).await;
         assert!(query_value::<i64>(&client, OWN_LOCKS).await <= most, "{sql}");
@@ -108,7 +215,7 @@ async fn every_way_of_appending_keeps_the_lock_table_small(version: Version) {
         for part in events.chunks(size) {
             Outbox::default().append(&tx, part).await.expect("append");
         }
-        assert!(query_value::<i64>(tx.client(), OWN_LOCKS).await < 1_300, "calls of {size}");
+        assert!(query_value::<i64>(tx.client(), OWN_LOCKS).await <= SHARE, "calls of {size}");
         tx.commit().await.expect("commit");
     }
     assert_eq!(query_value::<i64>(&client, "SELECT count(*) FROM postrider.outbox").await, 8_000);

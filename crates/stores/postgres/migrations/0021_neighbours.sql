@@ -1,0 +1,15 @@
+DO $do$
+DECLARE
+    before text := current_setting('lock_timeout');
+BEGIN
+    PERFORM set_config('lock_timeout', '2s', true);
+    -- A table without an identity refuses deletes once a publication of all tables has it.
+    ALTER TABLE {schema}.allowance REPLICA IDENTITY FULL;
+    -- A vacuum that shortens the table would hold up writers, and queries on a standby.
+    ALTER TABLE {schema}.key_lock SET (vacuum_truncate = false);
+    PERFORM set_config('lock_timeout', before, true);
+EXCEPTION WHEN lock_not_available THEN
+    RAISE EXCEPTION 'a dump or another open transaction blocks the upgrade; run it again when that'
+        ' has ended' USING ERRCODE = 'lock_not_available';
+END
+$do$;

@@ -1,0 +1,89 @@
+-- Takes back what ALTER DEFAULT PRIVILEGES gives with each new object of ours.
+--
+-- Invariant: a role that has had such privileges since an earlier installation keeps them until the
+-- owner calls revoke_ungranted, because an application may depend on them.
+
+-- Our tables, sequences and functions as GRANT names them, and whether this transaction made each.
+CREATE OR REPLACE FUNCTION {schema}.list_own_objects()
+RETURNS TABLE (name text, acl aclitem[], owner oid, is_new boolean)
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT o.name, o.acl, o.owner, age(d.xmin) <= 0 FROM (
+        SELECT 'FUNCTION ' || p.oid::regprocedure, p.proacl, p.proowner, p.tableoid, p.oid
+        FROM {schema}.own_routines() AS r JOIN pg_proc AS p ON p.oid = r.oid
+        UNION ALL
+        SELECT CASE c.relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || c.oid::regclass,
+            c.relacl, c.relowner, c.tableoid, c.oid
+        FROM pg_class AS c
+        WHERE c.relnamespace = to_regnamespace({schema_ident_text}) AND c.relname IN (
+            SELECT unnest(ARRAY['adopted', 'allowance', 'change_key', 'change_setup',
+                'change_state', 'checkpoint', 'compatibility', 'dead_letter',
+                'dead_letter_number_seq', 'document', 'document_number_seq', 'document_version',
+                'feed', 'generation', 'history', 'id_mark', 'inbox', 'key_digest', 'key_lock',
+                'lease', 'log_origin', 'migration', 'relay', 'rewind', 'role_grant', 'routine',
+                'serialised', 'sink_rate', 'snapshot_request', 'table_feed', 'wal_after',
+                'wal_base', 'wal_recovery', 'wal_seal'])
+            UNION ALL
+            SELECT {schema}.find_own_relation(f.outbox || ending)
+            FROM {schema}.feed AS f, unnest(ARRAY['', '_tick', '_tick_lock', '_prune_lock'] || CASE
+                WHEN f.outbox IN (SELECT a.outbox FROM {schema}.adopted AS a)
+                    THEN ARRAY['_candidate']
+                ELSE ARRAY['_given', '_later', '_later_lock', '_later_seq', '_ring', '_segment',
+                    '_seq'] || ARRAY(SELECT '_s' || i FROM generate_series(0, 15) AS i) END)
+                AS ending)
+            -- The application's own table may have the name of an outbox that adopts it.
+            AND c.oid NOT IN (SELECT to_regclass(a.source) FROM {schema}.adopted AS a
+                WHERE to_regclass(a.source) IS NOT NULL)
+    ) AS o (name, acl, owner, catalogue, oid)
+    JOIN pg_depend AS d ON (d.classid, d.objid) = (o.catalogue, o.oid)
+        AND d.refclassid = 'pg_namespace'::regclass
+$body$;
+
+-- Runs in the transaction that has made the objects. No part has a privilege on the table `routine`
+-- or on apply_grants, so these two show who has had the defaults before.
+CREATE OR REPLACE FUNCTION {schema}.revoke_defaults() RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    statement pg_catalog.text;
+BEGIN
+    IF NOT EXISTS (SELECT FROM pg_default_acl) THEN
+        RETURN;
+    END IF;
+    FOR statement IN
+        WITH held AS (
+            SELECT DISTINCT o.name, o.is_new, a.grantee
+            FROM {schema}.list_own_objects() AS o, aclexplode(o.acl) AS a
+            WHERE a.grantee <> o.owner AND a.grantee IN (
+                SELECT (aclexplode(d.defaclacl)).grantee FROM pg_default_acl AS d
+                WHERE d.defaclrole = o.owner
+                    AND d.defaclnamespace IN (0, to_regnamespace({schema_ident_text}))))
+        SELECT format('REVOKE ALL ON %s FROM %s', h.name, CASE h.grantee
+            WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(h.grantee)) END)
+        FROM held AS h WHERE h.is_new AND h.grantee NOT IN (SELECT e.grantee FROM held AS e
+            WHERE NOT e.is_new AND e.name IN (
+                'TABLE ' || ({schema_ident_text} || '.routine')::regclass,
+                'FUNCTION ' || ({schema_ident_text} || '.apply_grants()')::regprocedure))
+    LOOP
+        EXECUTE statement;
+    END LOOP;
+END
+$body$;
+
+-- Takes from a role all privileges on Postrider's tables and functions, except those that
+-- `grant_writer` and the like gave it. Pass 'public' for PUBLIC. Call it as the schema's owner.
+CREATE OR REPLACE FUNCTION {schema}.revoke_ungranted(role text) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    name pg_catalog.text;
+BEGIN
+    FOR name IN SELECT o.name FROM {schema}.list_own_objects() AS o
+        WHERE pg_get_userbyid(o.owner) <> role
+    LOOP
+        EXECUTE format('REVOKE ALL ON %s FROM %I', name, role);
+    END LOOP;
+    FOR name IN SELECT {schema}.privileges_of(g.part) FROM {schema}.role_grant AS g
+        WHERE g.role = revoke_ungranted.role
+    LOOP
+        EXECUTE format('GRANT %s TO %I', name, role);
+    END LOOP;
+END
+$body$;

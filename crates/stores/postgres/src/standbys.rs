@@ -1,0 +1,75 @@
+//! Keeps retention from cancelling a dump or a report on a standby.
+//!
+//! A standby replays the exclusive lock that empties a segment. A query that holds the segment then
+//! stops the replay, and is cancelled. With `hot_standby_feedback`, the primary learns of it.
+//! Invariant: a segment is emptied only after every such standby has reported that it has no query
+//! from before the attempt.
+
+use std::time::Duration;
+
+use postrider_core::Result;
+use postrider_postgres_session::{Param, ReadCell, only_row};
+use tokio::time::{Instant, sleep};
+use tokio_postgres::types::Type;
+
+use crate::PostgresStore;
+
+/// A standby reports every ten seconds, unless its `wal_receiver_status_interval` says otherwise.
+const PATIENCE: Duration = Duration::from_secs(12);
+const POLL: Duration = Duration::from_millis(100);
+
+/// The connected standbys, each with the oldest transaction that its queries need, if it tells.
+/// Every role may see these columns.
+const STANDBYS: &str = "WITH standby AS (
+        SELECT r.application_name AS name, coalesce(r.backend_xmin, s.xmin) AS oldest
+        FROM pg_stat_replication AS r JOIN pg_stat_activity AS a USING (pid)
+        LEFT JOIN pg_replication_slots AS s ON s.active_pid = r.pid
+        WHERE a.datid IS NULL)";
+
+impl PostgresStore {
+    /// Returns whether no standby has a query that began before this call.
+    pub(crate) async fn wait_for_standbys(&self) -> Result<bool> {
+        let place = "look for queries on standbys";
+        // Drawing an id makes every later snapshot differ from the earlier ones.
+        let sql =
+            format!("{STANDBYS} SELECT pg_current_xact_id() FROM standby WHERE oldest IS NOT NULL");
+        if self.query(place, &sql, &[]).await?.is_empty() {
+            return Ok(true);
+        }
+        // A transaction that is open here holds back the standby's report too, but is no query.
+        let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot())::xid::text";
+        let since: String = only_row(&self.query(place, sql, &[]).await?)?.cell(0)?;
+        let params: [Param<'_>; 1] = [(&since, Type::TEXT)];
+        let sql = format!("{STANDBYS} SELECT name FROM standby WHERE age(oldest) > age($1::xid)");
+        let until = Instant::now() + PATIENCE;
+        loop {
+            let rows = self.query(place, &sql, &params).await?;
+            let Some(row) = rows.first() else { return Ok(true) };
+            if Instant::now() > until {
+                tracing::warn!(
+                    event = "retention_waits_for_standby",
+                    standby = ?row.cell::<&str>(0)?,
+                    "old events stay while a standby runs a long query or lags behind"
+                );
+                return Ok(false);
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Names the standbys whose queries the primary cannot know of.
+    #[cfg(feature = "kind")]
+    pub(crate) async fn list_silent_standbys(&self) -> Result<Vec<postrider_core::Notice>> {
+        let sql = format!(
+            "{STANDBYS} SELECT DISTINCT name FROM standby
+            WHERE oldest IS NULL AND name NOT IN ('pg_basebackup', 'pg_receivewal') LIMIT 20"
+        );
+        let describe = |row: &tokio_postgres::Row| {
+            let text = format!("standby {:?} does not report its queries", row.cell::<&str>(0)?);
+            let code = crate::codes::POSTGRES_STANDBY_FEEDBACK;
+            Ok(code
+                .notice(format!("{text}, so retention can cancel a dump there; {}", code.remedy)))
+        };
+        self.query("list the standbys", &sql, &[]).await?.iter().map(describe).collect()
+    }
+}

@@ -1,0 +1,156 @@
+//! The outbox beside what else a database has: standbys, default privileges, and other tools.
+
+use std::time::Duration;
+
+use postrider_core::{
+    Checkpoints, ConsumerName, Feed, Leases, PartitionId, Renewal, Retention, RetentionPolicy,
+    Tally,
+};
+use postrider_servers::postgres::{Options, Version};
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
+
+use crate::by_sql::{expect_error, query_column};
+use crate::retention::run;
+use crate::roles::Role;
+use crate::support::{
+    Fixture, TTL, create_database, event, on_both_versions, open_session, query_value,
+    wait_for_answer, wait_for_standby,
+};
+
+on_both_versions! {
+    default_privileges_open_nothing_in_a_new_outbox
+    privileges_from_before_stay_until_the_remedy_is_run
+    every_table_works_under_a_publication_of_all_tables
+    a_batch_with_an_unknown_member_is_refused
+}
+
+/// What the role may use in the schema `public`.
+fn list_open_objects(role: &str) -> String {
+    format!(
+        "SELECT relname::text FROM pg_class, aclexplode(relacl) AS a
+            WHERE relnamespace = 'public'::regnamespace AND a.grantee = '{role}'::regrole
+        UNION SELECT proname FROM pg_proc
+            WHERE pronamespace = 'public'::regnamespace
+                AND has_function_privilege('{role}', oid, 'EXECUTE') ORDER BY 1"
+    )
+}
+
+fn give_by_default(role: &str) -> String {
+    ["TABLES", "FUNCTIONS", "SEQUENCES"]
+        .map(|kind| format!("ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO {role};"))
+        .concat()
+}
+
+async fn default_privileges_open_nothing_in_a_new_outbox(version: Version) {
+    let database = create_database(version).await;
+    let anon = Role::new(&database, "anon");
+    let owner = open_session(&database.url()).await;
+    run(&owner, &give_by_default(&anon.name)).await;
+    run(&owner, "CREATE TABLE box (id int8, key text, topic text, type text, payload text)").await;
+    let config = PostgresConfig::new(database.url()).schema("public");
+    let store = PostgresStore::open(config.clone()).await.expect("open");
+    PostgresStore::open(config.outbox("second")).await.expect("open");
+    run(&owner, "SELECT adopt_table('box', outbox => 'adopted_box', add_columns => true)").await;
+    let mut open = query_column(&owner, &list_open_objects(&anon.name)).await;
+    // The application's own table, and the sequence of its added column.
+    open.retain(|name| !name.starts_with("box"));
+    assert_eq!(open, [""; 0]);
+    let found = store.missing_bounds().await.expect("look");
+    assert!(found.iter().all(|text| !text.contains(&anon.name)), "{found:?}");
+}
+
+async fn privileges_from_before_stay_until_the_remedy_is_run(version: Version) {
+    let fixture = Fixture::with(version, |config| config.schema("public")).await;
+    let app = Role::new(&fixture.database, "app");
+    let name = &app.name;
+    let owner = fixture.connect().await;
+    let grant = |kind| format!("GRANT ALL ON ALL {kind} IN SCHEMA public TO {name};");
+    run(&owner, &(give_by_default(name) + &["TABLES", "FUNCTIONS"].map(grant).concat())).await;
+    let config = PostgresConfig::new(fixture.database.url()).schema("public").outbox("second");
+    PostgresStore::open(config).await.expect("open");
+    run(&app.connect().await, "SELECT second_append('k', 't', 'T', '')").await;
+
+    let found = fixture.store.missing_bounds().await.expect("look");
+    let advice = found.iter().find(|text| text.contains("default privileges")).expect("advice");
+    run(&owner, &format!("SELECT grant_inbox('{name}')")).await;
+    run(&owner, advice.split_once("run ").expect("a remedy").1).await;
+    let open = query_column(&owner, &list_open_objects(name)).await;
+    assert_eq!(open, ["first_time", "inbox", "prune_inbox"]);
+}
+
+/// The empty tables that serve as locks are never changed.
+async fn every_table_works_under_a_publication_of_all_tables(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let without_identity = "SELECT relname::text FROM pg_class AS c
+        WHERE relnamespace = 'postrider'::regnamespace AND relkind = 'r' AND relpersistence = 'p'
+            AND relreplident = 'd' AND relname NOT LIKE '%_lock'
+            AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)";
+    assert_eq!(query_column(&fixture.connect().await, without_identity).await, [""; 0]);
+}
+
+async fn a_batch_with_an_unknown_member_is_refused(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let event = r#"{"key":"k","topic":"t","type":"T","base64":"""#;
+    let sql = format!(
+        r#"SELECT postrider.outbox_append_many('[{event}}}, {event},"notBefore":"2099"}}]')"#
+    );
+    let (code, text) = expect_error(&fixture.connect().await, &sql).await;
+    assert!(code == "22023" && text.contains(r#"unknown member "notBefore""#), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_event_trigger_is_not_taken_for_missing_tables() {
+    let database = create_database(Version::V15).await;
+    let trigger = "CREATE TABLE ddl_log (tag text);
+        CREATE FUNCTION log_ddl() RETURNS event_trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO ddl_log VALUES (tg_tag); END';
+        CREATE EVENT TRIGGER log_ddl ON ddl_command_end EXECUTE FUNCTION log_ddl()";
+    database.psql(trigger).expect("created");
+    let open = || PostgresStore::open(PostgresConfig::new(database.url()));
+    let said = open().await.expect_err("the trigger fails").chain();
+    assert!(said.contains("event trigger") && said.contains("ddl_log"), "{said}");
+    database.psql("ALTER FUNCTION log_ddl SET search_path = public").expect("the remedy");
+    open().await.expect("open");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_reset_a_relay_reads_no_deleted_event() {
+    let fixture = Fixture::new(Version::V15, 1).await;
+    let partition = PartitionId::numbered(0, 1);
+    let lease = fixture.acquire(&partition, "a").await;
+    fixture.append(vec![event("k", "1")]).await;
+    assert_eq!(fixture.read_records(&partition).await.len(), 1);
+    run(&fixture.connect().await, "SELECT postrider.reset_for_tests()").await;
+    assert_eq!(fixture.store.renew(&[&lease], TTL).await.expect("renew"), [Renewal::Lost]);
+    assert!(fixture.read_records(&partition).await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn retention_waits_for_a_query_on_a_standby_and_only_for_that() {
+    let options = Options::new(Version::V15).setting("hot_standby_feedback = on");
+    let primary = options.setting("wal_receiver_status_interval = 1").launch().expect("a server");
+    let standby = primary.start_standby().expect("a standby");
+    let database = primary.create_database().expect("a database");
+    let config = PostgresConfig::new(database.url()).partitions(1).tick_interval(Duration::ZERO);
+    let fixture = Fixture { store: PostgresStore::open(config).await.expect("open"), database };
+    let partition = PartitionId::numbered(0, 1);
+    fixture.append(vec![event("k", "1")]).await;
+    let head = fixture.store.head(&partition).await.expect("the head");
+    let lease = fixture.acquire(&partition, "a").await;
+    let consumer = ConsumerName::new("c").expect("valid");
+    fixture.store.advance(&lease, &consumer, &head, Tally::default()).await.expect("advance");
+    wait_for_standby(&primary, &standby);
+    let dump = open_session(&standby.url("postgres", fixture.database.name())).await;
+    run(&dump, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM postrider.outbox").await;
+    let reports = "SELECT count(coalesce(r.backend_xmin, s.xmin)) FROM pg_stat_replication AS r
+        LEFT JOIN pg_replication_slots AS s ON s.active_pid = r.pid";
+    wait_for_answer(&primary, reports, "1");
+
+    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 99, dry_run: false };
+    assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 0);
+    wait_for_standby(&primary, &standby);
+    assert_eq!(query_value::<i64>(&dump, "SELECT count(*) FROM postrider.outbox").await, 1);
+    run(&dump, "COMMIT").await;
+    assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 1);
+}
