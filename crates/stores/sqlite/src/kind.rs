@@ -137,7 +137,17 @@ impl SourceAdapter for SqliteKind {
             return Err(Error::permanent(text).with_code(codes::SOURCE_SCHEMA));
         }
         let store = SqliteStore::open(config).await?;
-        let advise = |_| std::future::ready(Ok(Advice::default()));
+        // Nothing in the file shows how applications use it, so only `init` says this.
+        let note = (opening.schema == SchemaOnOpen::Migrate).then(|| {
+            codes::SQLITE_APPLICATIONS.notice(
+                "every program that opens this file needs SQLite 3.37 or later, and must begin \
+                 each transaction that writes with BEGIN IMMEDIATE",
+            )
+        });
+        let advise = move |_| {
+            let weaker = Vec::from_iter(note.clone());
+            std::future::ready(Ok(Advice { weaker, ..Advice::default() }))
+        };
         let raise = wrap_raise(&store, |store, to| async move { store.raise_partitions(to).await });
         let poll = PollInterval::default();
         let opened = OpenSource::from_feed(store, poll, opening, SCHEMA_VERSION, advise);

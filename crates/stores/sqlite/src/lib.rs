@@ -17,6 +17,7 @@ mod documents;
 mod error;
 mod feed;
 mod file_watch;
+mod header_check;
 mod history;
 mod inbox;
 #[cfg(feature = "kind")]

@@ -5,14 +5,14 @@
 //! Invariant: migrations only ever grow, run under the write lock, and tables of a newer
 //! version are never migrated.
 
-use postrider_core::Result;
 use postrider_core::store::{check_compatible, check_current};
+use postrider_core::{Error, Result};
 use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior};
 
 use crate::clock::read_wall_ms;
 use crate::error::map_error;
 use crate::statements::prepare;
-use crate::{repair, seed};
+use crate::{codes, header_check, repair, seed};
 
 /// In order; a version is the place in this list, counted from 1.
 pub(crate) const MIGRATIONS: &[&str] = &[
@@ -20,6 +20,7 @@ pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../migrations/0002_append_by_sql.sql"),
     include_str!("../migrations/0003_history.sql"),
     include_str!("../migrations/0004_applications.sql"),
+    include_str!("../migrations/0005_checks.sql"),
 ];
 
 /// The version that this program writes and reads.
@@ -37,13 +38,15 @@ pub(crate) const VERSIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS postrider_mi
 /// Returns all SQL that [`SqliteStore::open`](crate::SqliteStore::open) runs on a new database, for
 /// review.
 pub fn schema_sql() -> String {
-    [VERSIONS_TABLE, &MIGRATIONS.join("\n"), &seed::format_trigger_sql()].join("\n")
+    let migrations = header_check::leave_out(&MIGRATIONS.join("\n"));
+    [VERSIONS_TABLE, &migrations, &seed::format_trigger_sql()].join("\n")
 }
 
 /// The recorded version. Where a copy of the schema or a DELETE has left no record, the newest
 /// object of each version tells it. Takes no lock.
 const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postrider_migration),
-    (SELECT max(CASE name WHEN 'postrider_appended' THEN 4 WHEN 'postrider_compatibility' THEN 3
+    (SELECT max(CASE name WHEN 'postrider_check_members' THEN 5 WHEN 'postrider_appended' THEN 4
+        WHEN 'postrider_compatibility' THEN 3
         WHEN 'postrider_append' THEN 2 WHEN 'postrider_inbox' THEN 1 END)
     FROM main.sqlite_schema), 0)";
 
@@ -96,11 +99,24 @@ pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Resu
     tx.commit().map_err(map_error(place))
 }
 
+/// The tables' checks count bytes, and would refuse every event in UTF-16.
+fn check_encoding(connection: &Connection) -> Result<()> {
+    let encoding = connection.pragma_query_value(None, "encoding", |row| row.get::<_, String>(0));
+    match encoding.map_err(map_error("read the file's encoding"))?.as_str() {
+        "UTF-8" => Ok(()),
+        other => {
+            let text = format!("the file's text is {other}; {}", codes::SQLITE_ENCODING.remedy);
+            Err(Error::permanent(text).with_code(codes::SQLITE_ENCODING))
+        }
+    }
+}
+
 fn apply(tx: &Transaction<'_>, found: i64) -> Result<()> {
     let place = "create Postrider's tables";
+    check_encoding(tx)?;
     tx.execute_batch(VERSIONS_TABLE).map_err(map_error(place))?;
     for (number, sql) in (1i64..).zip(MIGRATIONS).filter(|(number, _)| *number > found) {
-        tx.execute_batch(sql).map_err(map_error(place))?;
+        tx.execute_batch(&header_check::leave_out(sql)).map_err(map_error(place))?;
         let record = "INSERT INTO main.postrider_migration (version, applied_ms) VALUES (?1, ?2)";
         prepare(tx, place, record)?.execute((number, read_wall_ms()))?;
     }

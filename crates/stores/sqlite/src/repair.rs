@@ -8,10 +8,10 @@ use postrider_core::{Position, Result};
 use rusqlite::{Connection, Transaction};
 
 use crate::error::map_error;
-use crate::partitions;
 use crate::positions::is_stale;
 use crate::row_position::RowPosition;
 use crate::seed::{SEED, format_trigger_sql, has_seeding_trigger};
+use crate::{header_check, partitions};
 
 const PLACE: &str = "repair Postrider's tables";
 
@@ -23,13 +23,14 @@ const HAS_ROWS: &str = "SELECT EXISTS (SELECT 1 FROM main.postrider_state)
 
 /// Runs under the write lock. The rows are those that the migrations write.
 const RECORD_VERSIONS: &str = "INSERT OR IGNORE INTO main.postrider_migration (version, applied_ms)
-        SELECT column1, unixepoch() * 1000 FROM (VALUES (1), (2), (3), (4));
-    INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3);";
+        SELECT column1, unixepoch() * 1000 FROM (VALUES (1), (2), (3), (4), (5));
+    INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3);";
 
 /// Returns whether there is nothing to repair. Writes nothing.
 pub(crate) fn is_intact(tx: &Connection) -> Result<bool> {
     Ok(tx.query_row(HAS_ROWS, [], |row| row.get(0)).map_err(map_error(PLACE))?
         && has_seeding_trigger(tx)?
+        && !header_check::is_present(tx)?
         && list_stale_positions(tx)?.is_empty())
 }
 
@@ -44,6 +45,7 @@ pub(crate) fn repair(tx: &Transaction<'_>, partition_count: u32) -> Result<()> {
     if !has_seeding_trigger(tx)? {
         tx.execute_batch(&format_trigger_sql()).map_err(map_error(PLACE))?;
     }
+    header_check::remove(tx)?;
     let stale = list_stale_positions(tx)?;
     for position in &stale {
         forget_position(tx, *position).map_err(map_error(PLACE))?;

@@ -5,6 +5,7 @@
 use postrider_adapter::Migration;
 use postrider_core::Result;
 
+use crate::header_check;
 use crate::migrate::{MIGRATIONS, VERSION, VERSIONS_TABLE};
 use crate::seed::format_trigger_sql;
 
@@ -16,6 +17,7 @@ pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
     let mut script = migration.format_heading("SQLite", VERSION)?;
     let mut sql = VERSIONS_TABLE.to_owned();
     for (version, step) in (1..).zip(MIGRATIONS).skip(migration.from.into()) {
+        let step = header_check::leave_out(step);
         sql += &format!(
             "{step}INSERT INTO main.postrider_migration VALUES ({version}, \
              CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER));\n"

@@ -1,6 +1,7 @@
 //! The views for applications in other languages.
 
 use postrider_core::*;
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use rusqlite::Connection;
 
 use crate::support::{Fixture, TTL, consumer, event, p, payloads};
@@ -39,6 +40,7 @@ async fn a_batch_is_appended_in_order_or_refused_whole_with_a_code() {
         r#""key":"a\n""#,
         r#""key":"\ud800""#,
         r#""key":1,"at":19"#,
+        r#""key":1,"notBefore":"2099-01-01T00:00:00Z""#,
         r#""key":1,"content_type":"""#,
         r#""key":1,"headers":"x""#,
         r#""key":1,"headers":{"a":1}"#,
@@ -108,4 +110,34 @@ async fn a_batch_may_mix_ordinary_events_and_events_for_later() {
     }
     assert_eq!(list_appended(&connection), "now=00FF later=00FF");
     assert_eq!(fixture.store.move_due(10).await.unwrap().events, 1);
+}
+
+#[tokio::test]
+async fn an_upgrade_leaves_no_json_function_in_a_tables_definition() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shop.db");
+    let shop = Connection::open(&path).unwrap();
+    shop.execute_batch(include_str!("../../../../../releases/b25f9ff/stores/sqlite.dump")).unwrap();
+    let count = |sql: &str| shop.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
+    let tables = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND sql GLOB '*json_*(*'";
+    let events = "SELECT count(*) FROM postrider_outbox";
+    let before = count(events);
+    assert_eq!(count(tables), 1);
+    SqliteStore::open(SqliteConfig::new(&path)).await.unwrap();
+    assert_eq!([count(tables), count(events)], [0, before]);
+    assert_eq!(count("SELECT integrity_check = 'ok' FROM pragma_integrity_check"), 1);
+    let array = "INSERT INTO postrider_outbox
+        SELECT NULL, partition, at_ms, randomblob(16), key, topic, type, content_type, '[]', payload
+        FROM postrider_outbox";
+    assert!(shop.execute(array, []).unwrap_err().to_string().contains("JSON object"));
+}
+
+#[tokio::test]
+async fn a_file_in_utf_16_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shop.db");
+    let create = "PRAGMA encoding = 'UTF-16le'; CREATE TABLE orders (id)";
+    Connection::open(&path).unwrap().execute_batch(create).unwrap();
+    let refused = SqliteStore::open(SqliteConfig::new(&path)).await.unwrap_err();
+    assert_eq!(refused.code_id(), Some("sqlite.encoding"));
 }

@@ -1,0 +1,38 @@
+//! Keeps one check of version 1 out of the outbox's definition.
+//!
+//! With `trusted_schema = OFF`, SQLite 3.38 to 3.41 refuses a whole file in which a table's check
+//! calls a JSON function. A trigger does the same check, and concerns only those who append.
+
+use postrider_core::Result;
+use rusqlite::{Connection, Transaction};
+
+use crate::error::map_error;
+
+const PLACE: &str = "remove a check from the outbox's definition";
+const CHECK: &str = "    CHECK (headers IS NULL OR json_type(headers) = 'object')";
+
+/// Returns a migration as a new database gets it.
+pub(crate) fn leave_out(migration: &str) -> String {
+    migration.replace(CHECK, "")
+}
+
+pub(crate) fn is_present(connection: &Connection) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM main.sqlite_schema
+        WHERE name = 'postrider_outbox' AND instr(sql, ?1))";
+    connection.query_row(sql, [CHECK], |row| row.get(0)).map_err(map_error(PLACE))
+}
+
+/// Edits the stored definition, as SQLite's page on `ALTER TABLE` describes for dropping a check.
+/// Copying the table instead would lock the file for as long as that takes.
+pub(crate) fn remove(tx: &Transaction<'_>) -> Result<()> {
+    let edit = || {
+        let version: i64 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
+        tx.pragma_update(None, "writable_schema", true)?;
+        let sql = "UPDATE main.sqlite_schema SET sql = replace(sql, ?1, '')
+            WHERE type = 'table' AND name = 'postrider_outbox'";
+        tx.execute(sql, [CHECK])?;
+        tx.pragma_update(None, "schema_version", version + 1)?;
+        tx.pragma_update(None, "writable_schema", "RESET")
+    };
+    if is_present(tx)? { edit().map_err(map_error(PLACE)) } else { Ok(()) }
+}
