@@ -198,6 +198,34 @@ mod tests {
     }
 
     #[test]
+    fn a_run_of_filtered_records_takes_one_slot_and_waits_for_those_before() {
+        let mut window = Window::default();
+        let seq = window.push(position(1));
+        (2..5).for_each(|n| window.push_filtered(position(n)));
+        assert_eq!((window.len(), window.take_prefix()), (2, None));
+        window.finish(seq, RecordState::Published);
+        assert_eq!(window.take_prefix(), Some((position(4), Tally { published: 1, parked: 0 })));
+        assert_eq!(window.take_filtered(), 3);
+    }
+
+    /// A planned stop sends all records below these marks, or its successor would repeat some.
+    #[test]
+    fn each_mark_lies_just_above_the_newest_record_of_its_kind() {
+        use RecordState::{Parked, Published, Waiting};
+        let mut window = Window::default();
+        let seqs: Vec<Seq> = (0..6).map(|n| window.push(position(n))).collect();
+        for (at, state) in [(1, Published), (3, Parked), (5, Waiting)] {
+            window.finish(seqs[at], state);
+        }
+        assert_eq!([window.published_high(), window.high()], [2, 4]);
+        for (at, expected) in [(0, [true, true]), (2, [false, true]), (4, [false, false])] {
+            window.finish(seqs[at], Published);
+            assert_eq!([window.has_parked(), window.has_waiting()], expected, "{at}");
+        }
+        assert_eq!([window.published_high(), window.high()], [5, 5]);
+    }
+
+    #[test]
     fn the_end_of_a_page_counts_once_all_before_is_finished() {
         let mut window = Window::default();
         let seq = window.push(position(1));

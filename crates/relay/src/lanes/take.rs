@@ -252,6 +252,50 @@ mod tests {
         assert_eq!(counts(&lanes.take(CallKind::First, &few, &mut Vec::new(), |_| true)), [1, 1]);
     }
 
+    /// A lane that stayed in the queue would be sent while it is being set aside.
+    #[test]
+    fn a_retry_that_is_taken_leaves_the_queue_and_the_others_stay() {
+        let mut lanes = Lanes::default();
+        push(&mut lanes, "a", 0);
+        push(&mut lanes, "b", 1);
+        let sent = lanes.take(CallKind::First, &MANY, &mut Vec::new(), |_| true).taken;
+        for (lane, _) in &sent {
+            lanes.attempts_mut(*lane).all = 1;
+            lanes.make_ready(*lane);
+        }
+        assert_eq!(lanes.take_retries(|item, _| item.seq() == Some(1)), [sent[1].0]);
+        assert_eq!(lanes.take(CallKind::Again, &MANY, &mut Vec::new(), |_| true).taken, [sent[0]]);
+    }
+
+    #[test]
+    fn what_is_listed_and_counted_is_what_a_call_could_carry() {
+        let mut lanes = Lanes::default();
+        for (seq, key) in (0..).zip(["a", "a", "b", "a", "b", "a"]) {
+            push(&mut lanes, key, seq);
+        }
+        let one = Capabilities { chain: Chain::One, ..MANY };
+        for (limits, below, expected) in
+            [(MANY, 9, &[0, 1, 2, 3][..]), (MANY, 2, &[0, 1]), (one, 9, &[0, 2])]
+        {
+            let fits = |item: &Item| item.seq() < Some(below);
+            let listed = lanes.list_sendable(CallKind::First, &limits, fits);
+            assert_eq!(Vec::from_iter(listed.filter_map(Item::seq)), expected);
+            assert_eq!(lanes.count_sendable(CallKind::First, &limits, fits), expected.len());
+        }
+    }
+
+    #[test]
+    fn a_call_stays_within_its_bytes_unless_its_first_event_is_larger() {
+        for (tenths, expected) in [(5, 1), (25, 2)] {
+            let mut lanes = Lanes::default();
+            (0..4).for_each(|seq| push(&mut lanes, "a", seq));
+            let limits = Capabilities { max_batch_bytes: lanes.bytes() / 4 * tenths / 10, ..MANY };
+            let mut records = Vec::new();
+            lanes.take(CallKind::First, &limits, &mut records, |_| true);
+            assert_eq!(records.len(), expected);
+        }
+    }
+
     #[test]
     fn what_failed_is_sent_apart_from_what_did_not() {
         let mut lanes = Lanes::default();
