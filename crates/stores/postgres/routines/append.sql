@@ -59,30 +59,33 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    sorted pg_catalog.text[] := ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k
-        WHERE k IS NOT NULL GROUP BY 1 ORDER BY hashtext(k COLLATE "C"), 1);
+    hashes bigint[] := ARRAY(SELECT DISTINCT hashtextextended(k.key COLLATE "C", {lock_class})
+        FROM (SELECT unnest(keys)) AS k (key) WHERE k.key IS NOT NULL ORDER BY 1);
     state  pg_catalog.text :=
         coalesce(current_setting({schema}.name_lock_setting('locks', {lock_class}), true), '');
     before pg_catalog.text := current_setting('lock_timeout');
     key    pg_catalog.text;
+    unused pg_catalog.text;
 BEGIN
-    IF ltrim(state, '.') = '' AND length(state) + cardinality(sorted) > 16 THEN
+    IF ltrim(state, '.') = '' AND length(state) + cardinality(hashes) > 16 THEN
         PERFORM {schema}.spill_key_locks({lock_class});
         state := current_setting({schema}.name_lock_setting('locks', {lock_class}), true);
     END IF;
     -- The usual case of many keys: nobody held one of them, so one statement locks all rows.
-    IF starts_with(state, 'spilled;') AND NOT EXISTS (SELECT FROM unnest(sorted) AS k
-        WHERE to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')))
-    THEN
-        PERFORM set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
-        INSERT INTO {schema}.key_lock
-            SELECT hashtextextended(k.key COLLATE "C", {lock_class})
-            FROM unnest(sorted) WITH ORDINALITY AS k (key, place) GROUP BY 1 ORDER BY min(k.place)
-            ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false;
-        PERFORM set_config('lock_timeout', before, true);
-        RETURN;
+    IF starts_with(state, 'spilled;') THEN
+        PERFORM FROM unnest(keys) AS k WHERE state <> 'spilled; others hold '
+            AND to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')) LIMIT 1;
+        IF NOT FOUND THEN
+            unused := set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
+            INSERT INTO {schema}.key_lock SELECT unnest(hashes)
+                ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false;
+            unused := set_config('lock_timeout', before, true);
+            RETURN;
+        END IF;
     END IF;
-    FOREACH key IN ARRAY sorted LOOP
+    FOREACH key IN ARRAY ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k WHERE k IS NOT NULL
+        GROUP BY 1 ORDER BY hashtextextended(k COLLATE "C", {lock_class}))
+    LOOP
         IF NOT {schema}.try_lock_key({lock_class}, key) THEN
             PERFORM {schema}.lock_key({lock_class}, key, true);
         END IF;
@@ -157,16 +160,18 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_append_one}(
 ) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
-    IF NOT {schema}.try_lock_key({lock_class}, key) THEN
+    IF NOT {schema}.try_lock_key({lock_class}, key)
+        OR pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL
+    THEN
         PERFORM {schema}.lock_key({lock_class}, key, true);
+        IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
+            PERFORM {schema}.resume_sequences({outbox_text});
+        END IF;
     END IF;
     IF given OR NOT {schema}.is_uuid7(id) THEN
         IF NOT {schema}.{outbox_claim_one}(id, on_duplicate) THEN
             RETURN id;
         END IF;
-    END IF;
-    IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
-        PERFORM {schema}.resume_sequences({outbox_text});
     END IF;
     INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
     VALUES (id, key, topic, type, content_type, headers, payload);
@@ -326,16 +331,18 @@ BEGIN
                 ) RETURNS uuid LANGUAGE plpgsql VOLATILE SECURITY DEFINER
                 SET search_path = pg_catalog, pg_temp AS $body$
                 BEGIN
-                    IF NOT {schema}.try_lock_key({lock_class}, key) THEN
+                    IF NOT {schema}.try_lock_key({lock_class}, key)
+                        OR pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL
+                    THEN
                         PERFORM {schema}.lock_key({lock_class}, key, true);
+                        IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
+                            PERFORM {schema}.resume_sequences({outbox_text});
+                        END IF;
                     END IF;
                     IF id IS NULL THEN
                         id := {schema}.uuid7();
                     ELSIF NOT {schema}.{outbox_claim_one}(id, on_duplicate) THEN
                         RETURN id;
-                    END IF;
-                    IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
-                        PERFORM {schema}.resume_sequences({outbox_text});
                     END IF;
                     INSERT INTO {schema}.{outbox}
                         (id, key, topic, type, content_type, headers, payload)

@@ -114,16 +114,25 @@ BEGIN
                 array_agg(e.headers::text) AS headers,
                 array_agg(e.payload) AS payloads, count(e.not_before) AS later,
                 array_agg({schema}.parse_not_before(e.not_before)) AS times,
+                sum(num_nonnulls(e.id, e.key, e.topic, e.type, e.content_type, e.headers, e.base64,
+                    e.not_before)) AS members,
+                string_agg(concat(e.key, e.topic, e.type, e.content_type, e.headers, e.not_before),
+                    '') AS texts,
                 count(({payload_in})::{schema}.event_{payload}) AS checked
             FROM (SELECT r.*, decode(r.base64, 'base64') AS payload
                 FROM json_to_recordset(events::json) AS r (id uuid, key text, topic text, type text,
                     content_type text, headers json, base64 text, not_before text) OFFSET 0) AS e
             ) AS b;
-        SELECT k INTO rule FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
-            WHERE k <> ALL ('{key,topic,type,base64,content_type,headers,id,not_before}') LIMIT 1;
-        IF FOUND THEN
-            RAISE EXCEPTION 'an event has the unknown member %; correct or remove it',
-                to_json(left(rule, 32)) USING ERRCODE = 'invalid_parameter_value';
+        -- Parsing again is slow, and needless if the known members account for every colon.
+        IF octet_length(events) - octet_length(replace(events, ':', '')) <> batch.members
+            + octet_length(batch.texts) - octet_length(replace(batch.texts, ':', ''))
+        THEN
+            SELECT k INTO rule FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
+                WHERE k <> ALL ('{key,topic,type,base64,content_type,headers,id,not_before}');
+            IF FOUND THEN
+                RAISE EXCEPTION 'an event has the unknown member %; correct or remove it',
+                    to_json(left(rule, 32)) USING ERRCODE = 'invalid_parameter_value';
+            END IF;
         END IF;
     EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
         -- A domain's check is named by what a refusal should say.

@@ -29,21 +29,20 @@ LANGUAGE sql VOLATILE
 RETURN CASE WHEN pg_try_advisory_lock({schema}.spill_flag(class))
     THEN pg_advisory_unlock({schema}.spill_flag(class)) ELSE false END;
 
--- Whether this transaction may take no further advisory lock. Each state but the dots is that long.
+-- Whether the key that was just counted is one too many. Each other state is longer than 16 dots.
 CREATE OR REPLACE FUNCTION {schema}.has_many_keys(class integer) RETURNS boolean
 LANGUAGE sql VOLATILE
-RETURN octet_length(current_setting({schema}.name_lock_setting('locks', class), true)) >= 16
+RETURN octet_length(current_setting({schema}.name_lock_setting('locks', class), true)) > 16
     IS TRUE;
 
--- The usual case of lock_key, as one expression. After false, call lock_key.
+-- Counts a key, and handles the usual case of lock_key in one expression. After false, call that.
 CREATE OR REPLACE FUNCTION {schema}.try_lock_key(class integer, key text) RETURNS boolean
 LANGUAGE sql VOLATILE
-RETURN CASE WHEN {schema}.has_many_keys(class) THEN false
-    WHEN NOT pg_try_advisory_xact_lock(class, hashtext(key COLLATE "C")) THEN false
-    WHEN {schema}.is_spill_flag_down(class)
-        THEN set_config({schema}.name_lock_setting('locks', class), coalesce(
-            current_setting({schema}.name_lock_setting('locks', class), true), '') || '.', true)
-            IS NOT NULL
+RETURN CASE WHEN octet_length(set_config({schema}.name_lock_setting('locks', class),
+        coalesce(current_setting({schema}.name_lock_setting('locks', class), true), '') || '.',
+        true)) > 16 THEN false
+    WHEN pg_try_advisory_xact_lock(class, hashtext(key COLLATE "C"))
+        THEN {schema}.is_spill_flag_down(class)
     ELSE false END;
 
 -- Raises the flag, and then notes the locks of others. It never waits: if the flag cannot be had,
@@ -82,7 +81,7 @@ BEGIN
 END
 $body$;
 
--- Locks a key. Only calls that an upgrade has overtaken pass false for `may_spill`.
+-- Locks a key that try_lock_key has counted. Only older callers pass false for `may_spill`.
 CREATE OR REPLACE FUNCTION {schema}.lock_key(class integer, key text, may_spill boolean)
 RETURNS void LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -90,7 +89,10 @@ DECLARE
     setting pg_catalog.text := {schema}.name_lock_setting('locks', class);
     state   pg_catalog.text := coalesce(current_setting(setting, true), '');
 BEGIN
-    IF may_spill AND {schema}.has_many_keys(class) AND right(state, 1) = '.' THEN
+    IF NOT starts_with(state, '.') THEN
+        -- Only advisory locks are counted.
+        state := set_config(setting, rtrim(state, '.'), true);
+    ELSIF may_spill AND {schema}.has_many_keys(class) THEN
         PERFORM {schema}.spill_key_locks(class);
         state := current_setting(setting);
     END IF;
@@ -106,7 +108,6 @@ BEGIN
         IF NOT {schema}.is_spill_flag_down(class) THEN
             PERFORM {schema}.lock_key_by_index(class, key);
         END IF;
-        state := set_config(setting, state || '.', true);
     END IF;
 END
 $body$;

@@ -54,7 +54,12 @@ async fn a_batch_waits_with_only_earlier_keys_locked(version: Version) {
     let batch = fixture.connect().await;
     let keys = "SELECT n::text FROM generate_series(1, 16) AS n";
     let lock = |keys: &str| format!("BEGIN; SELECT postrider.outbox_lock_keys(ARRAY({keys}))");
-    let middle = lock(&format!("{keys} ORDER BY hashtext(n::text) OFFSET 6 LIMIT 1"));
+    let class = "SELECT classid::int4 FROM pg_locks WHERE pid = pg_backend_pid() AND objsubid = 2";
+    holder.batch_execute(&lock("SELECT 'any'")).await.expect("lock one");
+    let class: i32 = query_value(&holder, class).await;
+    holder.batch_execute("COMMIT").await.expect("commit");
+    let order = format!("ORDER BY hashtextextended(n::text, {class})");
+    let middle = lock(&format!("{keys} {order} OFFSET 6 LIMIT 1"));
     holder.batch_execute(&middle).await.expect("lock one");
     let held = "SELECT count(*) FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
         WHERE datname = current_database() AND locktype = 'advisory' AND granted";
