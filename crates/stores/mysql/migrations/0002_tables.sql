@@ -1,13 +1,8 @@
 -- The tables that version 2 adds or changes. A new database gets them before the others.
 
--- The row that a writer locks for a key. Retention deletes both rows with the key's last event.
+-- A writer locks its key's row until it commits. Retention deletes it with the key's last event.
 CREATE TABLE IF NOT EXISTS postrider_keys (
     hash BINARY(8) NOT NULL PRIMARY KEY,
-    number BIGINT NOT NULL
-) ENGINE = InnoDB;
-
-CREATE TABLE IF NOT EXISTS postrider_key_rows (
-    number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     used_ms BIGINT NOT NULL,
     -- Lets every append change the row.
     is_odd BOOL NOT NULL DEFAULT FALSE

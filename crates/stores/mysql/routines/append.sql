@@ -28,12 +28,13 @@ BEGIN
     /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
     SELECT MAX(connection_id), MAX(not_before_ms) < 0 INTO v_writer, v_is_left
     FROM postrider_later WHERE id = p_id LOCK IN SHARE MODE;
-    IF v_writer >> 32 > 0 AND NOT (v_writer BETWEEN p_first AND p_writer
-        AND v_writer & 4294967295 = p_writer & 4294967295)
-    THEN
+    IF v_writer >> 32 > 0 AND v_writer & 4294967295 <> p_writer & 4294967295 THEN
         /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         SELECT COUNT(*) = 0 INTO v_is_left FROM postrider_ids WHERE id = p_id AND writer = v_writer
         LOCK IN SHARE MODE;
+    ELSEIF v_writer >> 32 > 0 AND v_writer NOT BETWEEN p_first AND p_writer THEN
+        -- The snapshot has all claims of this connection, and reading it locks no gap.
+        SELECT COUNT(*) = 0 INTO v_is_left FROM postrider_ids WHERE id = p_id AND writer = v_writer;
     END IF;
     IF v_is_left THEN
         /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
@@ -42,8 +43,8 @@ BEGIN
 END$$
 
 -- Checks one event and inserts its draft. Its number in the outbox is drawn under its key's lock,
--- so a key's numbers are in the order of the commits. p_row becomes [id, writer, number], with the
--- number 0 for a draft for later. It is NULL if an event with this id waits already.
+-- so a key's numbers are in the order of the commits. p_row becomes [id, place in the call,
+-- number], with the number 0 for later. It is NULL if an event with this id waits already.
 CREATE PROCEDURE IF NOT EXISTS postrider_insert_draft(
     p_first BIGINT, p_writer BIGINT, p_is_locked BOOL,
     p_key LONGTEXT CHARSET utf8mb4, p_topic LONGTEXT CHARSET utf8mb4,
@@ -95,7 +96,8 @@ BEGIN
             (connection_id, appended_ms, id, `key`, topic, type, content_type, headers, payload)
         VALUES (p_writer, v_now, v_id, p_key, p_topic, p_type, p_content_type, p_headers,
             p_payload);
-        SET p_row = CONCAT('["', HEX(v_id), '",', p_writer, ',', LAST_INSERT_ID(), ']');
+        SET p_row = CONCAT('["', HEX(v_id), '",', p_writer - p_first >> 32, ',',
+            LAST_INSERT_ID(), ']');
     ELSE
         CALL postrider_parse_time(p_not_before, v_due);
         WHILE p_row IS NULL AND v_failures < 2 DO
@@ -110,7 +112,7 @@ BEGIN
                 VALUES (p_writer, v_due, CONV(HEX(LEFT(v_hash, 2)), 16, 10),
                     LENGTH(p_payload) + IFNULL(LENGTH(p_headers), 0), v_id, p_key, p_topic, p_type,
                     p_content_type, p_headers, p_payload);
-                SET p_row = CONCAT('["', HEX(v_id), '",', p_writer, ',0]');
+                SET p_row = CONCAT('["', HEX(v_id), '",', p_writer - p_first >> 32, ',0]');
             END;
         END WHILE;
         IF p_row IS NULL THEN
@@ -131,29 +133,18 @@ BEGIN
     END IF;
 END$$
 
--- Deletes these rows, or with 'ignore' only the drafts among them, because older relays would
--- deliver them. Returns the first id that is not claimed. A rollback would be simpler, but under
--- REPEATABLE READ it locks a gap against all other appends.
-CREATE PROCEDURE IF NOT EXISTS postrider_delete_drafts(
-    p_rows LONGTEXT CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4, OUT p_id BINARY(16))
+-- Deletes the drafts of these rows, because older relays would deliver them. A rollback would be
+-- simpler, but under REPEATABLE READ it locks a gap against all other appends.
+CREATE PROCEDURE IF NOT EXISTS postrider_delete_drafts(p_rows LONGTEXT CHARSET utf8mb4)
 BEGIN
     DECLARE v_id BINARY(16);
-    DECLARE v_writer, v_number, v_claims BIGINT;
-    DECLARE v_rows CURSOR FOR SELECT UNHEX(r.id), r.writer, r.number FROM JSON_TABLE(p_rows, '$[*]'
-        COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', writer BIGINT PATH '$[1]',
-            number BIGINT PATH '$[2]')) r;
+    DECLARE v_number BIGINT;
+    DECLARE v_rows CURSOR FOR SELECT UNHEX(r.id), r.number FROM JSON_TABLE(p_rows, '$[*]'
+        COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', number BIGINT PATH '$[2]')) r;
     DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
     OPEN v_rows;
-    each_row: LOOP
-        FETCH v_rows INTO v_id, v_writer, v_number;
-        SELECT COUNT(*) INTO v_claims FROM postrider_ids WHERE id = v_id AND writer = v_writer;
-        IF v_claims = 0 THEN
-            SET p_id = IFNULL(p_id, v_id);
-        ELSEIF p_on_duplicate <=> 'ignore' THEN
-            ITERATE each_row;
-        ELSE
-            DELETE FROM postrider_ids WHERE id = v_id;
-        END IF;
+    LOOP
+        FETCH v_rows INTO v_id, v_number;
         IF v_number = 0 THEN
             DELETE l FROM postrider_later l FORCE INDEX (PRIMARY) WHERE id = v_id;
         ELSE
@@ -162,13 +153,27 @@ BEGIN
     END LOOP;
 END$$
 
--- Follows a claim that has met ids which were appended before.
+-- Follows a batch's claim that has met ids which were appended before.
 CREATE PROCEDURE IF NOT EXISTS postrider_settle_duplicates(
-    p_rows LONGTEXT CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4)
+    p_first BIGINT, p_rows LONGTEXT CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4)
 BEGIN
-    DECLARE v_id BINARY(16);
-    CALL postrider_delete_drafts(p_rows, p_on_duplicate, v_id);
-    CALL postrider_refuse_duplicate(v_id, p_on_duplicate);
+    DECLARE v_lost LONGTEXT CHARSET utf8mb4;
+    /*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
+    SELECT JSON_ARRAYAGG(JSON_ARRAY(r.id, r.place, r.number)) INTO v_lost
+    FROM JSON_TABLE(p_rows, '$[*]' COLUMNS (id CHAR(32) CHARSET utf8mb4 PATH '$[0]',
+        place BIGINT PATH '$[1]', number BIGINT PATH '$[2]')) r
+    WHERE NOT (SELECT i.writer FROM postrider_ids i WHERE i.id = UNHEX(r.id))
+        <=> p_first + (r.place << 32);
+    IF NOT p_on_duplicate <=> 'ignore' THEN
+        /*M! SET STATEMENT sql_safe_updates = 0 FOR */
+        DELETE i FROM JSON_TABLE(p_rows, '$[*]'
+            COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', place BIGINT PATH '$[1]')) r
+        STRAIGHT_JOIN postrider_ids i FORCE INDEX (PRIMARY) ON i.id = UNHEX(r.id)
+        WHERE i.writer = p_first + (r.place << 32);
+    END IF;
+    CALL postrider_delete_drafts(IF(p_on_duplicate <=> 'ignore', v_lost, p_rows));
+    CALL postrider_refuse_duplicate(UNHEX(JSON_UNQUOTE(JSON_EXTRACT(v_lost, '$[0][0]'))),
+        p_on_duplicate);
 END$$
 
 -- Appends one event. The arguments after the payload may be NULL.
@@ -179,8 +184,9 @@ CREATE PROCEDURE IF NOT EXISTS postrider_append(
     p_on_duplicate LONGTEXT CHARSET utf8mb4, p_not_before LONGTEXT CHARSET utf8mb4)
 BEGIN
     GET DIAGNOSTICS @postrider_warnings = NUMBER;
-    GET DIAGNOSTICS CONDITION @postrider_warnings @postrider_warning = MESSAGE_TEXT;
-    IF @postrider_warnings > 0 THEN
+    GET DIAGNOSTICS CONDITION @postrider_warnings
+        @postrider_errno = MYSQL_ERRNO, @postrider_warning = MESSAGE_TEXT;
+    IF @postrider_warnings > 0 AND @postrider_errno = 1366 AND @@error_count = 0 THEN
         CALL postrider_check_conversion(@postrider_warning);
     END IF;
     BEGIN
@@ -191,8 +197,10 @@ BEGIN
             p_content_type, p_headers, p_id, p_on_duplicate, p_not_before, v_row);
         IF v_row IS NOT NULL THEN
             BEGIN
-                DECLARE EXIT HANDLER FOR 1062
-                    CALL postrider_settle_duplicates(CONCAT('[', v_row, ']'), p_on_duplicate);
+                DECLARE EXIT HANDLER FOR 1062 BEGIN
+                    CALL postrider_delete_drafts(CONCAT('[', v_row, ']'));
+                    CALL postrider_refuse_duplicate(UNHEX(SUBSTRING(v_row, 3, 32)), p_on_duplicate);
+                END;
                 /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
                 INSERT INTO postrider_ids (id, writer)
                 VALUES (UNHEX(SUBSTRING(v_row, 3, 32)), v_writer);
@@ -206,8 +214,9 @@ CREATE PROCEDURE IF NOT EXISTS postrider_append_json(
     p_type LONGTEXT CHARSET utf8mb4, p_payload LONGTEXT CHARSET utf8mb4)
 BEGIN
     GET DIAGNOSTICS @postrider_warnings = NUMBER;
-    GET DIAGNOSTICS CONDITION @postrider_warnings @postrider_warning = MESSAGE_TEXT;
-    IF @postrider_warnings > 0 THEN
+    GET DIAGNOSTICS CONDITION @postrider_warnings
+        @postrider_errno = MYSQL_ERRNO, @postrider_warning = MESSAGE_TEXT;
+    IF @postrider_warnings > 0 AND @postrider_errno = 1366 AND @@error_count = 0 THEN
         CALL postrider_check_conversion(@postrider_warning);
     END IF;
     IF JSON_VALID(p_payload) IS NOT TRUE THEN
@@ -231,7 +240,6 @@ BEGIN
     DECLARE v_row VARCHAR(96) CHARSET utf8mb4;
     DECLARE v_payload LONGBLOB;
     DECLARE v_at INT DEFAULT 0;
-    DECLARE v_unused BINARY(16);
     -- Optional fields are read as JSON, because a text column turns an array into NULL.
     DECLARE v_events CURSOR FOR
         SELECT JSON_KEYS(e.whole), e.k, e.topic, e.type, e.base64, e.content_type, e.headers, e.id,
@@ -249,7 +257,7 @@ BEGIN
             DECLARE EXIT HANDLER FOR 1305 BEGIN END;
             RELEASE SAVEPOINT postrider_call;
             CALL postrider_delete_drafts(
-                CONCAT('[', SUBSTRING(CONCAT(v_rows, v_new_rows), 2), ']'), NULL, v_unused);
+                CONCAT('[', SUBSTRING(CONCAT(v_rows, v_new_rows), 2), ']'));
         END;
         RESIGNAL;
     END;
@@ -294,8 +302,9 @@ CREATE PROCEDURE IF NOT EXISTS postrider_append_many(
     p_events LONGTEXT CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4)
 BEGIN
     GET DIAGNOSTICS @postrider_warnings = NUMBER;
-    GET DIAGNOSTICS CONDITION @postrider_warnings @postrider_warning = MESSAGE_TEXT;
-    IF @postrider_warnings > 0 THEN
+    GET DIAGNOSTICS CONDITION @postrider_warnings
+        @postrider_errno = MYSQL_ERRNO, @postrider_warning = MESSAGE_TEXT;
+    IF @postrider_warnings > 0 AND @postrider_errno = 1366 AND @@error_count = 0 THEN
         CALL postrider_check_conversion(@postrider_warning);
     END IF;
     BEGIN
@@ -316,11 +325,11 @@ BEGIN
         -- A failed insert of several rows would lock a gap.
         /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
         INSERT IGNORE INTO postrider_ids (id, writer)
-        SELECT UNHEX(r.id), r.writer FROM JSON_TABLE(v_rows, '$[*]'
-            COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', writer BIGINT PATH '$[1]')) r
+        SELECT UNHEX(r.id), v_first + (r.place << 32) FROM JSON_TABLE(v_rows, '$[*]'
+            COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', place BIGINT PATH '$[1]')) r
         ORDER BY 1, 2;
         IF ROW_COUNT() < JSON_LENGTH(v_rows) THEN
-            CALL postrider_settle_duplicates(v_rows, p_on_duplicate);
+            CALL postrider_settle_duplicates(v_first, v_rows, p_on_duplicate);
         END IF;
         SELECT v_ids AS result;
     END;

@@ -26,10 +26,12 @@ END$$
 
 -- Without strict mode, the server cuts or replaces text that it cannot convert into an argument,
 -- and only warns. A procedure must fetch that warning before it does anything else.
+-- MariaDB may still show one about a column of an earlier statement, which names its table.
 CREATE PROCEDURE IF NOT EXISTS postrider_check_conversion(p_warning BLOB)
 BEGIN
     DECLARE v_name TEXT CHARSET utf8mb4 DEFAULT REGEXP_SUBSTR(CONVERT(p_warning USING latin1),
-        '(?<=[`'']p_)(key|topic|type|payload|content_type|headers|events)(?=[`''])');
+        CONCAT('(?<=''p_|``[.]`p_)(key|topic|type|payload|content_type|headers|events)',
+            '(?=[`''])'));
     IF v_name <> '' THEN
         CALL postrider_refuse(CONCAT(v_name,
             ' is not valid text; connect with utf8mb4, and pass a binary key as HEX(key)'),

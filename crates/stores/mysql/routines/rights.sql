@@ -11,8 +11,7 @@ BEGIN
         WHEN 'inbox' THEN 'X first_time,X prune_inbox,'
         WHEN 'documents' THEN 'W documents,X append,X append_many,X lock_keys,'
         WHEN 'relay' THEN CONCAT('W state,W outbox,W feed,W later,W ids,W key_locks,W leases,',
-            'W keys,W key_rows,W relays,W rates,W checkpoints,W dead_letters,W history,',
-            'E documents,') END);
+            'W keys,W relays,W rates,W checkpoints,W dead_letters,W history,E documents,') END);
     IF v_rights IS NULL OR p_user IS NULL OR p_host IS NULL THEN
         SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT =
             'postrider: pass writer, inbox, documents or relay, then a user and its host';
@@ -35,8 +34,7 @@ END$$
 CREATE PROCEDURE IF NOT EXISTS postrider_check()
 BEGIN
     DECLARE v_statements TEXT CHARSET utf8mb4 DEFAULT CONCAT(
-        'SELECT slot FROM postrider_key_locks;UPDATE postrider_key_rows SET used_ms = 0;',
-        'INSERT INTO postrider_key_rows SELECT * FROM postrider_key_rows;',
+        'SELECT slot FROM postrider_key_locks;UPDATE postrider_keys SET used_ms = 0;',
         'INSERT INTO postrider_keys SELECT * FROM postrider_keys;',
         'INSERT INTO postrider_ids SELECT id, writer FROM postrider_ids;DELETE FROM postrider_ids;',
         'INSERT INTO postrider_later SELECT * FROM postrider_later;DELETE FROM postrider_later;',

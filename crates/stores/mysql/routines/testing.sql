@@ -48,8 +48,6 @@ BEGIN
     DELETE FROM postrider_feed;
     SET v_count = v_count + ROW_COUNT();
     DELETE FROM postrider_ids;
-    DELETE FROM postrider_keys;
-    DELETE FROM postrider_key_rows;
     -- A running relay loses its leases, and reads its checkpoints again.
     UPDATE postrider_leases SET epoch = epoch + 1;
     UPDATE postrider_checkpoints SET position = (SELECT horizon FROM postrider_state);

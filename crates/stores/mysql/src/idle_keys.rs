@@ -1,4 +1,4 @@
-//! Deletes the rows that lock a key, once retention has deleted the key's last event.
+//! Deletes the row that locks a key, once retention has deleted the key's last event.
 //!
 //! Invariant: it waits for no writer, and holds a key only for a transaction of a few statements.
 
@@ -6,16 +6,16 @@ use postrider_core::Result;
 use postrider_core::ulid::Ulid;
 
 use crate::connections::Session;
-use crate::row::{join_list, values};
+use crate::row::{Row, join_list, values};
 use crate::store::MySqlStore;
 
 /// The most keys of one transaction.
 const CHUNK: usize = 500;
 
+#[derive(PartialEq)]
 pub(crate) struct IdleKey {
     /// In hexadecimal.
     hash: String,
-    number: i64,
     used_ms: i64,
 }
 
@@ -29,17 +29,14 @@ pub(crate) async fn list(
     if version.read_signed(0)? < 2 {
         return Ok(Vec::new());
     }
-    let sql = "SELECT DISTINCT HEX(k.hash), r.number, r.used_ms
-        FROM postrider_feed f FORCE INDEX (PRIMARY)
+    let sql = "SELECT DISTINCT HEX(k.hash), k.used_ms FROM postrider_feed f FORCE INDEX (PRIMARY)
         STRAIGHT_JOIN postrider_keys k ON k.hash = UNHEX(SUBSTRING(SHA2(f.`key`, 256), 5, 16))
-        STRAIGHT_JOIN postrider_key_rows r ON r.number = k.number
-        WHERE f.position > ? AND f.position <= ? AND r.used_ms <= f.appended_ms";
-    let mut keys = Vec::new();
-    for row in session.query(sql, values![after.to_bytes(), last.to_bytes()]).await? {
-        let hash = row.read_text(0)?.to_owned();
-        keys.push(IdleKey { hash, number: row.read_signed(1)?, used_ms: row.read_signed(2)? });
-    }
-    Ok(keys)
+        WHERE f.position > ? AND f.position <= ? AND k.used_ms <= f.appended_ms";
+    session.query(sql, values![after.to_bytes(), last.to_bytes()]).await?.iter().map(read).collect()
+}
+
+fn read(row: &Row) -> Result<IdleKey> {
+    Ok(IdleKey { hash: row.read_text(0)?.to_owned(), used_ms: row.read_signed(1)? })
 }
 
 /// Passes over the keys that a writer holds, or has used meanwhile.
@@ -48,19 +45,15 @@ pub(crate) async fn forget(store: &MySqlStore, keys: &[IdleKey]) -> Result<()> {
         let mut session = store.begin("delete the locks of idle keys").await?;
         let hashes = join_list(keys.iter().map(|key| format!("x'{}'", key.hash)));
         let sql = format!(
-            "SELECT k.number, r.used_ms FROM postrider_keys k FORCE INDEX (PRIMARY)
-            STRAIGHT_JOIN postrider_key_rows r FORCE INDEX (PRIMARY) ON r.number = k.number
-            WHERE k.hash IN ({hashes}) FOR UPDATE SKIP LOCKED"
+            "SELECT HEX(hash), used_ms FROM postrider_keys FORCE INDEX (PRIMARY)
+            WHERE hash IN ({hashes}) FOR UPDATE SKIP LOCKED"
         );
-        let rows = session.run(&sql).await?;
-        let locked = rows.iter().map(|row| Ok((row.read_signed(0)?, row.read_signed(1)?)));
-        let locked = locked.collect::<Result<Vec<_>>>()?;
-        let idle = keys.iter().filter(|key| locked.contains(&(key.number, key.used_ms)));
+        let locked = session.run(&sql).await?.iter().map(read).collect::<Result<Vec<_>>>()?;
+        let idle = keys.iter().filter(|key| locked.contains(key));
         let idle = format!("[{}]", join_list(idle.map(|key| format!("{:?}", key.hash))));
-        let sql = "DELETE k, r
+        let sql = "DELETE k
             FROM JSON_TABLE(?, '$[*]' COLUMNS (hash CHAR(16) CHARSET ascii PATH '$')) j
-            STRAIGHT_JOIN postrider_keys k FORCE INDEX (PRIMARY) ON k.hash = UNHEX(j.hash)
-            STRAIGHT_JOIN postrider_key_rows r FORCE INDEX (PRIMARY) ON r.number = k.number";
+            STRAIGHT_JOIN postrider_keys k FORCE INDEX (PRIMARY) ON k.hash = UNHEX(j.hash)";
         session.execute(sql, values![idle]).await?;
         session.commit().await?;
     }

@@ -9,6 +9,7 @@ use crate::state::{START, format_generations};
 
 const NEW_TABLES: &str = include_str!("../migrations/0002_tables.sql");
 const TABLES: &str = include_str!("../migrations/0001_outbox.sql");
+const FENCES: &str = include_str!("../migrations/0002_fences.sql");
 const NOTE_GRANTS: &str = include_str!("../migrations/0002_grants.sql");
 const UPGRADE_TABLES: &str = include_str!("../migrations/0002_upgrade.sql");
 const GRANT_AGAIN: &str = include_str!("../routines/grant_again.sql");
@@ -91,7 +92,8 @@ pub(crate) fn format_install(config: &MySqlConfig) -> String {
     let isolation = "\nSET TRANSACTION ISOLATION LEVEL READ COMMITTED;\nINSERT IGNORE";
     let tables = TABLES.replace("\nINSERT IGNORE", isolation);
     fill_in_names(&format!(
-        "{BEGIN}\n{NEW_TABLES}\n{tables}\nDELIMITER $$\n\n{PROCEDURES}\nDELIMITER ;\n
+        "{BEGIN}\n{NEW_TABLES}\n{tables}\nCOMMIT;\n{FENCES}
+DELIMITER $$\n\n{PROCEDURES}\nDELIMITER ;\n
 {FIND_WRITER}INSERT IGNORE INTO postrider_state
     (only_row, version, compatible_from, identity, generations, horizon)
 VALUES (1, IF(@postrider_has_writer, 2, 1), 1, LOWER(HEX(RANDOM_BYTES(16))), '{generations}',
@@ -109,8 +111,15 @@ pub(crate) fn format_upgrade(replacement: Replacement) -> String {
         procedures += &if replacement.is_atomic {
             definition.replace(CREATE_PROCEDURE, "CREATE OR REPLACE PROCEDURE ")
         } else {
-            let drop = format!("DROP PROCEDURE IF EXISTS {name}$$\n{CREATE_PROCEDURE}");
-            let grant = format!("CALL postrider_grant_again(@postrider_grants, '{name}')$$\n");
+            // A caller that misses the procedure locks its name, and giving up would leave it gone.
+            let drop = format!(
+                "DROP PROCEDURE IF EXISTS {name}$$
+SET SESSION lock_wait_timeout = 300$$\n{CREATE_PROCEDURE}"
+            );
+            let grant = format!(
+                "CALL postrider_grant_again(@postrider_grants, '{name}')$$
+SET SESSION lock_wait_timeout = 1$$\n"
+            );
             definition.replace(CREATE_PROCEDURE, &drop) + &grant
         };
     }
@@ -119,7 +128,8 @@ pub(crate) fn format_upgrade(replacement: Replacement) -> String {
     let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;";
     fill_in_names(&format!(
         "{BEGIN}\n{NEW_TABLES}\n{drop}\nDELIMITER $$\n\n{GRANT_AGAIN}\nDELIMITER ;\n\n{grants}
-{FIND_WRITER}{UPGRADE_TABLES}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{drop}\n{END}"
+{FIND_WRITER}{UPGRADE_TABLES}\n{FENCES}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{drop}
+SET @postrider_grants = NULL;\n{END}"
     ))
 }
 

@@ -102,10 +102,17 @@ async fn text_that_the_server_would_change_is_refused_without_strict_mode(versio
         let bytes = "CALL postrider_append('k', 't', 'T', '😀', NULL, NULL, NULL, NULL, NULL)";
         tx.query_drop(bytes).await.unwrap();
     }
-    tx.query_drop("CALL postrider_append_json('k', 't', 'T', '1')").await.unwrap();
-    assert_eq!(tx.get_warnings(), 0);
+    // MariaDB still shows these messages to the next call.
+    for earlier in [
+        "CREATE TEMPORARY TABLE t (p_key TEXT CHARSET utf8mb4) SELECT x'41ff' AS p_key",
+        "SET sql_mode = 'STRICT_ALL_TABLES'; CALL postrider_append_json(x'41ff', 't', 'T', '1')",
+    ] {
+        let _ = async { tx.query_iter(earlier).await?.drop_result().await }.await;
+        tx.query_drop("CALL postrider_append_json('k', 't', 'T', '1')").await.unwrap();
+        assert_eq!(tx.get_warnings(), 0);
+    }
     tx.query_drop("COMMIT").await.unwrap();
-    assert_eq!(fixture.read_after(&Position::START).await.len(), 9);
+    assert_eq!(fixture.read_after(&Position::START).await.len(), 10);
 }
 
 async fn a_writer_appends_whole_calls_and_reads_nothing(version: Version) {

@@ -23,6 +23,8 @@ on_all_servers! {
     #[ignore = "slow"]
     transactions_of_twenty_thousand_keys_never_wait
     shared_keys_are_delivered_in_the_order_of_the_commits
+    an_append_does_not_fix_the_snapshot
+    a_new_key_that_is_rolled_back_holds_up_no_other
     retention_forgets_only_the_keys_that_are_idle
     the_script_runs_again_beside_an_open_append_whatever_the_session
     #[ignore = "slow"]
@@ -33,13 +35,18 @@ on_all_servers! {
 
 /// All transactions stay open until each has appended, so any wait for a lock fails.
 async fn append_side_by_side(version: Version, most_keys: u32) {
+    append_with_isolation(version, most_keys, "REPEATABLE READ", false).await;
+    append_with_isolation(version, most_keys, "READ COMMITTED", true).await;
+}
+
+/// With `has_rows`, every other key has its row, so new rows split pages that hold locked ones.
+async fn append_with_isolation(version: Version, most_keys: u32, isolation: &str, has_rows: bool) {
     let fixture = Fixture::open(shared(version).unwrap()).await;
     let mut rng = StdRng::seed_from_u64(1);
     let mut sizes = vec![1, most_keys];
     sizes.resize_with(20, || f64::from(most_keys).powf(rng.random()) as u32);
-    // Every other key has its row already, so new rows split the pages that hold locked ones.
     let mut total: u32 = sizes.iter().sum();
-    for (writer, size) in sizes.iter().enumerate() {
+    for (writer, size) in sizes.iter().enumerate().filter(|_| has_rows) {
         let events =
             Vec::from_iter((0..size / 2).map(|n| event(&format!("{writer}-{}", 2 * n), 0)));
         fixture.append(&events).await;
@@ -47,6 +54,8 @@ async fn append_side_by_side(version: Version, most_keys: u32) {
     }
     let write = async |(writer, &size): (usize, &u32)| {
         let mut tx = fixture.begin().await;
+        let begin = format!("COMMIT; SET TRANSACTION ISOLATION LEVEL {isolation}; BEGIN");
+        tx.query_drop(begin).await.unwrap();
         let events = Vec::from_iter((0..size).map(|n| event(&format!("{writer}-{n}"), 0)));
         for part in events.chunks(if writer % 2 == 0 { 1 } else { usize::MAX }) {
             Outbox::new().append(&mut tx, part).await.unwrap();
@@ -96,6 +105,33 @@ async fn shared_keys_are_delivered_in_the_order_of_the_commits(version: Version)
     assert_eq!(delivered, turns);
 }
 
+async fn an_append_does_not_fix_the_snapshot(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let mut tx = fixture.begin().await;
+    for events in [&[event("a", 1)][..], &[event("a", 2), event("b", 3)]] {
+        Outbox::new().append(&mut tx, events).await.unwrap();
+    }
+    fixture.sql("INSERT INTO orders (id) VALUES ('later')");
+    assert_eq!(tx.query_first("SELECT COUNT(*) FROM orders").await.unwrap(), Some(1));
+}
+
+async fn a_new_key_that_is_rolled_back_holds_up_no_other(version: Version) {
+    let fixture = Fixture::open(shared(version).unwrap()).await;
+    let [mut first, mut waiter] = [fixture.begin().await, fixture.begin().await];
+    let new = [event("new", 1)];
+    Outbox::new().append(&mut first, &new).await.unwrap();
+    waiter.query_drop("SET innodb_lock_wait_timeout = 60").await.unwrap();
+    let roll_back = async {
+        let waits = "SELECT 1 FROM information_schema.processlist
+            WHERE db = DATABASE() AND info LIKE '%INTO postrider_keys%' AND id <> CONNECTION_ID()";
+        while first.query_first::<u8, _>(waits).await.unwrap().is_none() {}
+        first.query_drop("ROLLBACK").await.unwrap();
+    };
+    let outbox = Outbox::new();
+    tokio::join!(outbox.append(&mut waiter, &new), roll_back).0.unwrap();
+    fixture.append(&[event("other", 2)]).await;
+}
+
 async fn retention_forgets_only_the_keys_that_are_idle(version: Version) {
     let fixture = Fixture::quick(version, 1).await;
     let store = &fixture.store;
@@ -109,7 +145,7 @@ async fn retention_forgets_only_the_keys_that_are_idle(version: Version) {
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 99, dry_run: false };
     assert_eq!(store.prune(Some(&lease), &policy).await.unwrap().events, 3);
     open.query_drop("COMMIT").await.unwrap();
-    assert_eq!(fixture.sql("SELECT COUNT(*) FROM postrider_keys"), "2");
+    assert_eq!(fixture.sql("SELECT COUNT(*) FROM postrider_keys WHERE used_ms > 0"), "2");
 }
 
 async fn the_script_runs_again_beside_an_open_append_whatever_the_session(version: Version) {
