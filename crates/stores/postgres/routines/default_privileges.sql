@@ -4,10 +4,11 @@
 -- owner calls revoke_ungranted, because an application may depend on them.
 
 -- Our tables, sequences and functions as GRANT names them, and whether this transaction made each.
-CREATE OR REPLACE FUNCTION {schema}.list_own_objects()
+CREATE OR REPLACE FUNCTION {schema}.list_own_objects(routines_before oid[] DEFAULT '{}')
 RETURNS TABLE (name text, acl aclitem[], owner oid, is_new boolean)
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
-    SELECT o.name, o.acl, o.owner, age(d.xmin) <= 0 FROM (
+    -- Replacing a function writes its dependency again, and granting writes a relation's row.
+    SELECT o.name, o.acl, o.owner, age(d.xmin) <= 0 AND o.oid <> ALL (routines_before) FROM (
         SELECT 'FUNCTION ' || p.oid::regprocedure, p.proacl, p.proowner, p.tableoid, p.oid
         FROM {schema}.own_routines() AS r JOIN pg_proc AS p ON p.oid = r.oid
         UNION ALL
@@ -40,7 +41,7 @@ $body$;
 
 -- Runs in the transaction that has made the objects. No part has a privilege on the table `routine`
 -- or on apply_grants, so these two show who has had the defaults before.
-CREATE OR REPLACE FUNCTION {schema}.revoke_defaults() RETURNS void
+CREATE OR REPLACE FUNCTION {schema}.revoke_defaults(routines_before oid[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
     statement pg_catalog.text;
@@ -51,7 +52,7 @@ BEGIN
     FOR statement IN
         WITH held AS (
             SELECT DISTINCT o.name, o.is_new, a.grantee
-            FROM {schema}.list_own_objects() AS o, aclexplode(o.acl) AS a
+            FROM {schema}.list_own_objects(routines_before) AS o, aclexplode(o.acl) AS a
             WHERE a.grantee <> o.owner AND a.grantee IN (
                 SELECT (aclexplode(d.defaclacl)).grantee FROM pg_default_acl AS d
                 WHERE d.defaclrole = o.owner

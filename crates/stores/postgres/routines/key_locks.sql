@@ -89,7 +89,8 @@ DECLARE
     setting pg_catalog.text := {schema}.name_lock_setting('locks', class);
     state   pg_catalog.text := coalesce(current_setting(setting, true), '');
 BEGIN
-    IF NOT starts_with(state, '.') THEN
+    -- A transaction that was open during the upgrade to version 21 may have 'spilled' or 'all'.
+    IF NOT starts_with(state, '.') AND NOT starts_with(state, 'spilled.') THEN
         -- Only advisory locks are counted.
         state := set_config(setting, rtrim(state, '.'), true);
     ELSIF may_spill AND {schema}.has_many_keys(class) THEN
@@ -101,7 +102,7 @@ BEGIN
             PERFORM {schema}.wait_for_key(class, lock);
         END IF;
         PERFORM {schema}.lock_key_by_index(class, key);
-    ELSIF state <> 'the whole outbox is locked' THEN
+    ELSIF state NOT IN ('the whole outbox is locked', 'all') THEN
         IF NOT pg_try_advisory_xact_lock(class, lock) THEN
             PERFORM {schema}.wait_for_key(class, lock);
         END IF;

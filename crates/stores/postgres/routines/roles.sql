@@ -32,7 +32,7 @@ BEGIN
                     (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid)
                         - age(p.xmin))::text::xid8) = 'in progress' END)
         ON CONFLICT DO NOTHING;
-    PERFORM {schema}.revoke_defaults();
+    PERFORM {schema}.revoke_defaults(before);
 END
 $body$;
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_postgres_session::{Param, ReadCell, only_row};
+use postrider_postgres_session::{Param, ReadCell};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::types::Type;
 
@@ -30,17 +30,17 @@ impl PostgresStore {
     /// Returns whether no standby has a query that began before this call.
     pub(crate) async fn wait_for_standbys(&self) -> Result<bool> {
         let place = "look for queries on standbys";
-        // Drawing an id makes every later snapshot differ from the earlier ones.
-        let sql =
-            format!("{STANDBYS} SELECT pg_current_xact_id() FROM standby WHERE oldest IS NOT NULL");
-        if self.query(place, &sql, &[]).await?.is_empty() {
+        // A standby's report passes this id only when all queries from before have ended.
+        let sql = format!(
+            "{STANDBYS} SELECT pg_current_xact_id()::xid::text FROM standby
+            WHERE oldest IS NOT NULL"
+        );
+        let rows = self.query(place, &sql, &[]).await?;
+        let Some(drawn) = rows.first().map(|row| row.cell::<&str>(0)).transpose()? else {
             return Ok(true);
-        }
-        // A transaction that is open here holds back the standby's report too, but is no query.
-        let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot())::xid::text";
-        let since: String = only_row(&self.query(place, sql, &[]).await?)?.cell(0)?;
-        let params: [Param<'_>; 1] = [(&since, Type::TEXT)];
-        let sql = format!("{STANDBYS} SELECT name FROM standby WHERE age(oldest) > age($1::xid)");
+        };
+        let params: [Param<'_>; 1] = [(&drawn, Type::TEXT)];
+        let sql = format!("{STANDBYS} SELECT name FROM standby WHERE age(oldest) >= age($1::xid)");
         let until = Instant::now() + PATIENCE;
         loop {
             let rows = self.query(place, &sql, &params).await?;
@@ -49,7 +49,7 @@ impl PostgresStore {
                 tracing::warn!(
                     event = "retention_waits_for_standby",
                     standby = ?row.cell::<&str>(0)?,
-                    "old events stay while a standby runs a long query or lags behind"
+                    "old events stay while a standby lags, or a long transaction is open"
                 );
                 return Ok(false);
             }

@@ -20,6 +20,7 @@ use crate::support::{
 on_both_versions! {
     default_privileges_open_nothing_in_a_new_outbox
     privileges_from_before_stay_until_the_remedy_is_run
+    an_upgrade_takes_nothing_from_a_role_with_default_privileges
     every_table_works_under_a_publication_of_all_tables
     a_batch_with_an_unknown_member_is_refused
 }
@@ -76,6 +77,21 @@ async fn privileges_from_before_stay_until_the_remedy_is_run(version: Version) {
     run(&owner, advice.split_once("run ").expect("a remedy").1).await;
     let open = query_column(&owner, &list_open_objects(name)).await;
     assert_eq!(open, ["first_time", "inbox", "prune_inbox"]);
+}
+
+async fn an_upgrade_takes_nothing_from_a_role_with_default_privileges(version: Version) {
+    let fixture = Fixture::with(version, |config| config.schema("public")).await;
+    let app = Role::new(&fixture.database, "app");
+    let name = &app.name;
+    let owner = fixture.connect().await;
+    run(&owner, &format!("SELECT grant_writer('{name}'); {}", give_by_default(name))).await;
+    run(&owner, &format!("GRANT SELECT ON checkpoint TO {name}")).await;
+    let before = query_column(&owner, &list_open_objects(name)).await;
+    run(&owner, "UPDATE migration SET version = 20; DELETE FROM compatibility WHERE version > 20")
+        .await;
+    let config = PostgresConfig::new(fixture.database.url()).schema("public");
+    PostgresStore::open(config).await.expect("upgraded");
+    assert_eq!(query_column(&owner, &list_open_objects(name)).await, before);
 }
 
 /// The empty tables that serve as locks are never changed.
