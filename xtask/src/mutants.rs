@@ -3,6 +3,7 @@
 //! It changes the code that decides whether an event is lost or reordered, one place at a time. A
 //! mutant that the quick tests miss meets the slow ones too. CI does not run this.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
@@ -72,6 +73,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Some(file) => read_lines(file)?,
         None => draw(&workspace, args)?,
     };
+    fs::create_dir_all(&folder).context("make a folder for the results")?;
+    fs::write(folder.join("sample.txt"), mutants.join("\n")).context("write the sample")?;
     let mut survivors = Vec::new();
     let mut unviable = 0;
     for (number, target) in TARGETS.iter().enumerate() {
@@ -84,8 +87,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             let results = folder.join(format!("{number}-{round}"));
             let flags = [&["--package", target.package], *flags].concat();
             try_mutants(&workspace, &left, &flags, &results)?;
-            left = read_lines(&results.join("mutants.out/missed.txt"))?;
-            unviable += read_lines(&results.join("mutants.out/unviable.txt"))?.len();
+            unviable += select(&left, &results, "unviable")?.len();
+            left = select(&left, &results, "missed")?;
         }
         survivors.extend(left);
     }
@@ -124,16 +127,25 @@ fn try_mutants(workspace: &Workspace, names: &[String], flags: &[&str], to: &Pat
     // Tests that wait for a mutant's events take long to give up, so the first failure decides.
     command.args(["--timeout-multiplier=3", "--cargo-test-arg=--max-fail=1:immediate"]);
     command.arg("--output").arg(to).env("CARGO_INCREMENTAL", "1").env_remove("CARGO_TARGET_DIR");
-    command.args(names.iter().map(|name| format!("--re=^{}$", escape(name)))).args(flags);
-    let status = command.status().context("start cargo mutants")?;
+    command.args(names.iter().map(|name| format!("--re=^{}$", escape(name))));
+    // `--re` does not apply to mutants that delete a field, so their files are left out.
+    let files = BTreeSet::from_iter(names.iter().filter_map(|name| name.split(':').next()));
+    command.args(files.iter().map(|file| format!("--file={file}")));
+    let status = command.args(flags).status().context("start cargo mutants")?;
     // It ends with 2 if a mutant survived, and with 3 if a test hung.
     ensure!(matches!(status.code(), Some(0 | 2 | 3)), "cargo mutants failed; see {}", to.display());
-    let results = ["caught", "missed", "timeout", "unviable"].map(|outcome| {
-        read_lines(&to.join(format!("mutants.out/{outcome}.txt"))).map(|lines| lines.len())
-    });
-    let tried = results.into_iter().sum::<Result<usize>>()?;
+    let outcomes = ["caught", "missed", "timeout", "unviable"];
+    let tried = outcomes.iter().map(|outcome| Ok(select(names, to, outcome)?.len()));
+    let tried = tried.sum::<Result<usize>>()?;
     ensure!(tried == names.len(), "{tried} of {} mutants exist in today's code", names.len());
     Ok(())
+}
+
+/// Returns those of `names` that have had this outcome.
+fn select(names: &[String], results: &Path, outcome: &str) -> Result<Vec<String>> {
+    let mut found = read_lines(&results.join(format!("mutants.out/{outcome}.txt")))?;
+    found.retain(|name| names.contains(name));
+    Ok(found)
 }
 
 fn read_lines(file: &Path) -> Result<Vec<String>> {
