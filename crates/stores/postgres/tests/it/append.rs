@@ -22,7 +22,7 @@ on_both_versions! {
     an_open_append_of_the_same_id_is_waited_for
     keys_are_locked_until_the_end_and_only_those
     a_deadlock_of_keys_is_transient
-    more_than_a_thousand_keys_take_one_lock
+    a_batch_of_many_keys_holds_up_its_own_keys_only
     a_transaction_in_the_wrong_state_is_reported
     too_many_events_are_refused_before_any_io
     large_batches_go_in_parts
@@ -173,7 +173,7 @@ async fn a_deadlock_of_keys_is_transient(version: Version) {
     assert!(error.to_string().contains("retry the whole transaction"), "{error}");
 }
 
-async fn more_than_a_thousand_keys_take_one_lock(version: Version) {
+async fn a_batch_of_many_keys_holds_up_its_own_keys_only(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let mut first = fixture.connect().await;
     let mut second = fixture.connect().await;
@@ -181,19 +181,18 @@ async fn more_than_a_thousand_keys_take_one_lock(version: Version) {
     let outbox = Outbox::default();
     let locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    let many = |n: usize| (0..n).map(|n| event(&format!("k{n}"), "x")).collect::<Vec<_>>();
+    let many: Vec<_> = (0..1_500).map(|n| event(&format!("k{n}"), "x")).collect();
     let tx = first.transaction().await.expect("begin");
-    outbox.append(&tx, &many(990)).await.expect("append");
-    assert!(query_value::<i64>(&watch, locks).await > 900, "one for each key");
-    tx.rollback().await.expect("roll back");
-    let tx = first.transaction().await.expect("begin");
-    outbox.append(&tx, &many(1_500)).await.expect("append");
-    assert_eq!(query_value::<i64>(&watch, locks).await, 0);
-    // Nobody else appends meanwhile, not even under another key; readers don't notice.
-    assert!(fixture.read_records(&p(0, 1)).await.is_empty());
+    outbox.append(&tx, &many).await.expect("append");
+    // 64 is a transaction's share of the lock table, by the default of max_locks_per_transaction.
+    assert!(query_value::<i64>(&watch, locks).await < 64);
+    let other = second.transaction().await.expect("begin");
+    other.batch_execute("SET LOCAL lock_timeout = '5s'").await.expect("set");
+    outbox.append(&other, &[event("another", "early")]).await.expect("it does not wait");
+    other.commit().await.expect("commit");
     let waits = async {
         let tx = second.transaction().await.expect("begin");
-        outbox.append(&tx, &[event("another", "late")]).await.expect("append");
+        outbox.append(&tx, &[event("k1499", "late")]).await.expect("append");
         tx.commit().await.expect("commit");
     };
     let ends = async {
@@ -202,8 +201,8 @@ async fn more_than_a_thousand_keys_take_one_lock(version: Version) {
     };
     tokio::join!(waits, ends);
     let records = fixture.read_records(&p(0, 1)).await;
-    assert_eq!(records.len(), 1_501);
-    assert_eq!(payloads(&records[1_500..]), ["late"]);
+    assert_eq!(records.len(), 1_502);
+    assert_eq!(payloads(&records[1_501..]), ["late"]);
 }
 
 async fn a_transaction_in_the_wrong_state_is_reported(version: Version) {
@@ -420,19 +419,23 @@ async fn calls_that_lock_many_keys_never_wait_in_a_circle() {
     tokio::time::timeout(Duration::from_secs(60), all).await.expect("in time");
 }
 
-/// More keys than the server has room for lock the whole outbox; whoever waits for that must not
-/// hold up the others, who would queue behind.
+/// Whoever waits to lock the whole outbox must not hold up the others, who would queue behind.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bulk_that_waits_for_an_open_transaction_holds_up_nobody_else() {
     let fixture = Fixture::new(Version::V15, 4).await;
     let open = fixture.connect().await;
     let append = "SELECT postrider.append('open', 't', 'T', 'x'::text)";
     open.batch_execute(&format!("BEGIN; {append}")).await.expect("appended");
-    let store = fixture.store.clone();
+    let url = fixture.database.url();
     let outbox = fixture.store.outbox();
     let bulk: Vec<_> = (0..1_500).map(|n| event(&format!("k{n}"), "x")).collect();
     let bulk = tokio::spawn(async move {
-        store.transaction(move |tx| Box::pin(async move { outbox.append(tx, &bulk).await })).await
+        let mut client = open_session(&url).await;
+        let tx = client.transaction().await.expect("begin");
+        tx.batch_execute("SELECT postrider.outbox_lock_all()").await.expect("locked");
+        let ids = outbox.append(&tx, &bulk).await;
+        tx.commit().await.expect("commit");
+        ids
     });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
         AND state = 'active' AND wait_event IN ('relation', 'PgSleep')";
