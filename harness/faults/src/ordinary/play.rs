@@ -35,6 +35,7 @@ const ADVICE: &[&str] = &[
     "config.file-mode",
     "mysql.durability",
     "postgres.timeouts",
+    "sqlite.applications",
     "wal.keep-size",
 ];
 /// The codes with which `/readyz` says that a relay is still starting.
