@@ -2,7 +2,8 @@
 
 -- A writer locks its key's row until it commits. Retention deletes it with the key's last event.
 CREATE TABLE IF NOT EXISTS postrider_keys (
-    hash BINARY(8) NOT NULL PRIMARY KEY,
+    -- Eight bytes for a key, and the first seven of them for its spacer.
+    hash VARBINARY(8) NOT NULL PRIMARY KEY,
     used_ms BIGINT NOT NULL,
     -- Lets every append change the row.
     is_odd BOOL NOT NULL DEFAULT FALSE
@@ -12,4 +13,13 @@ CREATE TABLE IF NOT EXISTS postrider_ids (
     id BINARY(16) NOT NULL PRIMARY KEY,
     -- The connection_id of the one row that is the event. Other rows with this id are drafts.
     writer BIGINT
+) ENGINE = InnoDB;
+
+CREATE TABLE IF NOT EXISTS postrider_relays (
+    group_name VARBINARY(255) NOT NULL,
+    relay_id VARBINARY(255) NOT NULL,
+    expires_ms BIGINT NOT NULL,
+    -- An expiry that lies further ahead shows that the clock was set back.
+    ttl_ms BIGINT,
+    PRIMARY KEY (group_name, relay_id)
 ) ENGINE = InnoDB;

@@ -14,6 +14,13 @@ BEGIN
     /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
     INSERT INTO postrider_keys (hash, used_ms) VALUES (p_hash, p_now)
     ON DUPLICATE KEY UPDATE used_ms = p_now, is_odd = NOT is_odd;
+    -- When a page splits at a locked row, InnoDB also locks the gap before that row. A spacer
+    -- sorts just before it and is never locked again, so no other key falls into that gap.
+    IF ROW_COUNT() = 1 THEN
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
+        INSERT INTO postrider_keys (hash, used_ms) VALUES (LEFT(p_hash, 7), 0)
+        ON DUPLICATE KEY UPDATE used_ms = 0;
+    END IF;
 END$$
 
 -- Locks the keys of [{"key": "a"}, ...] in a fixed order, so two callers can't deadlock. It leaves

@@ -1,4 +1,4 @@
-//! Deletes the row that locks a key, once retention has deleted the key's last event.
+//! Deletes a key's lock row and its spacer, once retention has deleted the key's last event.
 //!
 //! Invariant: it waits for no writer, and holds a key only for a transaction of a few statements.
 
@@ -11,6 +11,8 @@ use crate::store::MySqlStore;
 
 /// The most keys of one transaction.
 const CHUNK: usize = 500;
+/// A spacer has the first seven bytes of its key's hash.
+const SPACER_DIGITS: usize = 14;
 
 #[derive(PartialEq)]
 pub(crate) struct IdleKey {
@@ -50,7 +52,8 @@ pub(crate) async fn forget(store: &MySqlStore, keys: &[IdleKey]) -> Result<()> {
         );
         let locked = session.run(&sql).await?.iter().map(read).collect::<Result<Vec<_>>>()?;
         let idle = keys.iter().filter(|key| locked.contains(key));
-        let idle = format!("[{}]", join_list(idle.map(|key| format!("{:?}", key.hash))));
+        let rows = idle.flat_map(|key| [Some(&key.hash[..]), key.hash.get(..SPACER_DIGITS)]);
+        let idle = format!("[{}]", join_list(rows.flatten().map(|hash| format!("{hash:?}"))));
         let sql = "DELETE k
             FROM JSON_TABLE(?, '$[*]' COLUMNS (hash CHAR(16) CHARSET ascii PATH '$')) j
             STRAIGHT_JOIN postrider_keys k FORCE INDEX (PRIMARY) ON k.hash = UNHEX(j.hash)";
