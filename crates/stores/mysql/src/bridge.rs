@@ -10,6 +10,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::FutureExt;
 use mysql_async::{Conn, OptsBuilder};
@@ -19,7 +20,7 @@ use postrider_transport::{
     AnswerLimit, Filter, FilterHandle, MAX_LOGIN_BYTES, Stream, connect_tcp, describe_violation,
     network_error,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
@@ -38,13 +39,33 @@ const SSL_REQUEST_BYTES: usize = 32;
 /// The longest real login has four answers.
 const MAX_LOGIN_ANSWERS: usize = 8;
 const BUFFER_BYTES: usize = 64 << 10;
+/// The packet `COM_QUIT`.
+const QUIT: [u8; 5] = [1, 0, 0, 0, 1];
 
 /// A connection that is logged in. Dropping it closes it, and the server rolls back.
 pub(crate) struct Connection {
     pub(crate) driver: Conn,
     pub(crate) limit: AnswerLimit,
     pub(crate) filter: FilterHandle,
+    /// Whether no statement is under way.
+    pub(crate) is_idle: Arc<AtomicBool>,
     bridge: JoinSet<()>,
+}
+
+/// The socket to the server. It ends an idle session in order even when the runtime shuts down,
+/// because the server would log an aborted connection otherwise.
+struct ServerSocket<S: AsyncWrite + Unpin> {
+    stream: S,
+    is_idle: Arc<AtomicBool>,
+}
+
+impl<S: AsyncWrite + Unpin> Drop for ServerSocket<S> {
+    fn drop(&mut self) {
+        if self.is_idle.load(Ordering::Acquire) {
+            let quit = async { self.stream.write_all(&QUIT).await.and(self.stream.flush().await) };
+            let _ = quit.now_or_never();
+        }
+    }
 }
 
 impl Connection {
@@ -77,23 +98,19 @@ impl Connection {
         };
         let (driver, (mut client, server)) = tokio::try_join!(login, carry)?;
         let limit = AnswerLimit::default();
-        let (mut server, filter) = Filter::new(server, PacketScanner::new(limit.clone()));
+        let (stream, filter) = Filter::new(server, PacketScanner::new(limit.clone()));
         filter.finish_login();
+        let is_idle = Arc::default();
+        let mut server = ServerSocket { stream, is_idle: Arc::clone(&is_idle) };
         let mut bridge = JoinSet::new();
         bridge.spawn(async move {
+            let server = &mut server;
             // The driver reports a failure, when it finds its socket closed.
             let size = BUFFER_BYTES;
-            let _ = copy_bidirectional_with_sizes(&mut client, &mut server, size, size).await;
+            let _ =
+                copy_bidirectional_with_sizes(&mut client, &mut server.stream, size, size).await;
         });
-        Ok(Self { driver, limit, filter, bridge })
-    }
-
-    /// Ends the session in order, so that the server logs no aborted connection.
-    #[cfg(feature = "kind")]
-    pub(crate) async fn close(mut self) {
-        if self.driver.disconnect().await.is_ok() {
-            self.bridge.join_next().await;
-        }
+        Ok(Self { driver, limit, filter, is_idle, bridge })
     }
 
     /// Returns whether the bridge has ended, as it does with the runtime that opened it.

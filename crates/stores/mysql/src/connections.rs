@@ -3,6 +3,7 @@
 //! Invariant: a connection returns to its pool only if its last statement succeeded and no
 //! transaction is open. Any other is closed, so a dropped call is rolled back.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -125,6 +126,7 @@ impl Pool {
 
     async fn take_idle(&self) -> Option<Connection> {
         let (mut connection, since) = self.lock_idle().pop()?;
+        connection.is_idle.store(false, Ordering::Release);
         let is_alive = !connection.is_closed()
             && (since.elapsed() < TRUSTED_FOR
                 || matches!(timeout(TRUSTED_FOR, connection.driver.ping()).await, Ok(Ok(()))));
@@ -188,13 +190,6 @@ impl Session<'_> {
     /// Closes the connection after this session, unless a transaction's end follows.
     pub(crate) fn retire(&mut self) {
         self.is_reusable = false;
-    }
-
-    #[cfg(feature = "kind")]
-    pub(crate) async fn close(mut self) {
-        if let Some(connection) = self.connection.take() {
-            let _ = timeout(TRUSTED_FOR, connection.close()).await;
-        }
     }
 
     /// Overrides every default of the server that our statements depend on. Under READ COMMITTED
@@ -277,8 +272,14 @@ impl Session<'_> {
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        let kept = self.connection.take().filter(|_| self.is_clean && self.is_reusable);
-        self.pool.lock_idle().extend(kept.map(|connection| (connection, Instant::now())));
+        if self.is_clean
+            && let Some(connection) = self.connection.take()
+        {
+            connection.is_idle.store(true, Ordering::Release);
+            if self.is_reusable {
+                self.pool.lock_idle().push((connection, Instant::now()));
+            }
+        }
     }
 }
 

@@ -25,7 +25,6 @@ pub(crate) async fn query_members(config: &MySqlConfig, sql: &str) -> Result<Mem
     session.run(&bounds).await?;
     let rows = tokio::time::timeout(limit, read_rows(session.driver(), sql)).await;
     let rows = rows.map_err(|_| timeout_error(ACTION, "statement_timeout"))??;
-    session.close().await;
     Ok(rows)
 }
 

@@ -27,7 +27,6 @@ async fn change(config: &MySqlConfig, name: &str, wanted: Option<bool>) -> Resul
         let verb = if exists { "DROP" } else { "CREATE" };
         session.run(&format!("{verb} DATABASE `{name}`")).await?;
     }
-    session.close().await;
     Ok(exists)
 }
 

@@ -147,7 +147,6 @@ impl Remover for MySqlConfig {
             session.run(&format!("DROP TABLE {}; UNLOCK TABLES", join_list(&tables))).await?;
         }
         let left = session.run(&format_drop_procedures()).await.err();
-        session.close().await;
         let warn = |error: Error| format!("procedures are left: {}; repeat this", error.chain());
         Ok(left.map(warn).into_iter().collect())
     }
