@@ -208,9 +208,9 @@ fn split_url(text: &str) -> Option<Pairs> {
 /// Go's `user:password@tcp(host:port)/database`. Its login is encoded only behind `mysql://`.
 fn split_dsn(text: &str) -> Option<Pairs> {
     let is_local = !text.contains("://") && !text.contains(")/") && !text.contains(';');
-    let text = match text.rsplit_once("@/").filter(|_| is_local) {
-        Some((login, rest)) => &format!("{login}@tcp(127.0.0.1)/{rest}"),
-        None => text,
+    let text = match text.rsplit_once("@/") {
+        Some((login, rest)) if is_local => &format!("{login}@tcp(127.0.0.1)/{rest}"),
+        _ => text,
     };
     let (login, rest) = text.rsplit_once("@tcp(").or_else(|| text.rsplit_once("@unix("))?;
     let login = login.strip_prefix("mysql://").map_or_else(|| Some(login.to_owned()), decode)?;

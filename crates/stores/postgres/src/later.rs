@@ -69,7 +69,7 @@ impl LaterEvents for PostgresStore {
             let (moved, busy_key) = self.move_once(most, awaited).await?;
             events += moved.events;
             let is_full = moved.events == most;
-            awaited = busy_key.filter(|_| !is_full && !has_waited);
+            awaited = if is_full || has_waited { None } else { busy_key };
             if events >= limit.into() || !is_full && awaited.is_none() {
                 return Ok(Moved { events, ..moved });
             }
