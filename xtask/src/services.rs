@@ -36,7 +36,7 @@ pub(crate) enum Command {
         /// Start Apache Kafka as well, which takes a few seconds.
         #[arg(long)]
         kafka: bool,
-        /// Start MySQL 8.0 as well as MySQL 9 and MariaDB.
+        /// Start MySQL 8.0 and the other installed versions, as well as MySQL 9 and MariaDB.
         #[arg(long)]
         mysql_8: bool,
         /// The command and its arguments, after `--`.
@@ -58,6 +58,7 @@ pub(crate) struct Wanted {
     pub postgres: bool,
     /// MySQL 9 and MariaDB.
     pub mysql: bool,
+    /// The other versions of both, where they are installed.
     pub mysql_8: bool,
     pub rabbitmq: bool,
     pub kafka: bool,
@@ -69,7 +70,11 @@ impl SharedServers {
         let starting = wanted.rabbitmq.then(|| std::thread::spawn(rabbitmq::SharedServer::start));
         let postgres = wanted.postgres.then(postgres::SharedServers::start).transpose()?;
         let mut versions = mysql::Version::ALL.to_vec();
-        versions.retain(|it| if *it == mysql::Version::V8 { wanted.mysql_8 } else { wanted.mysql });
+        versions.retain(|version| match version {
+            mysql::Version::V9 | mysql::Version::MariaDb => wanted.mysql,
+            mysql::Version::V8 => wanted.mysql_8,
+            other => wanted.mysql_8 && other.is_installed(),
+        });
         let mysql = mysql::SharedServers::start(&versions)?;
         let kafka = wanted.kafka.then(kafka::SharedBroker::start).transpose()?;
         let started = starting

@@ -42,6 +42,7 @@ pub mod receiver;
 pub mod redis;
 pub mod relay;
 pub mod servicebus_sdk;
+pub mod sqlite;
 #[cfg(feature = "tokens")]
 pub mod tokens;
 pub mod tsql_parser;

@@ -10,6 +10,7 @@ mod connect;
 mod contacts;
 pub(crate) mod excluded;
 pub(crate) mod last_release;
+mod mariadb_11;
 mod marks;
 mod needs;
 mod network;

@@ -33,6 +33,9 @@ pub(super) enum Need {
     Node,
     Postgres,
     Mysql,
+    /// Debian 13's MariaDB, which only a Debian system can get.
+    Mariadb11,
+    OldestSqlite,
     /// The crates of the Cosmos DB emulator.
     CosmosCrates,
     /// That emulator.
@@ -77,7 +80,7 @@ impl Need {
 
     /// Returns whether the machine either has it or not, so that CI may lack it too.
     fn is_feature_of_machine(self) -> bool {
-        matches!(self, Self::Mount | Self::Systemd)
+        matches!(self, Self::Mariadb11 | Self::Mount | Self::Systemd)
     }
 
     fn meet(self, workspace: &Workspace, is_full: bool) -> Result<()> {
@@ -89,7 +92,9 @@ impl Need {
             Self::Python => tools::install_python_packages(&python::folder(), python::REQUIREMENTS),
             Self::Node => sdks::install(),
             Self::Postgres => servers::install_postgres(),
-            Self::Mysql => servers::install_mysql(),
+            Self::Mysql => servers::install_mysql(is_full),
+            Self::Mariadb11 => super::mariadb_11::install(),
+            Self::OldestSqlite => servers::install_oldest_sqlite(),
             Self::CosmosCrates => excluded::fetch(workspace),
             Self::Cosmos => excluded::build(workspace),
             Self::Kafka => servers::install_kafka(is_full),

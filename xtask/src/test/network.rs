@@ -15,10 +15,12 @@ use crate::workspace::Workspace;
 /// Set inside the namespace, to what the set-up found outside it.
 const SETUP: &str = "POSTRIDER_XTASK_SETUP";
 /// These name servers that the user started, which the namespace would hide.
-const OWN_SERVERS: [&str; 8] = [
+const OWN_SERVERS: [&str; 10] = [
     "POSTRIDER_TEST_KAFKA",
     "POSTRIDER_TEST_MARIADB",
+    "POSTRIDER_TEST_MARIADB_11",
     "POSTRIDER_TEST_MYSQL_8",
+    "POSTRIDER_TEST_MYSQL_8_4",
     "POSTRIDER_TEST_MYSQL_9",
     "POSTRIDER_TEST_POSTGRES_15",
     "POSTRIDER_TEST_POSTGRES_18",

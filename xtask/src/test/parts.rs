@@ -63,8 +63,11 @@ pub(super) const PARTS: &[Part] = &[
             "store-postgres",
         ])
     },
-    Part::new("mysql", &[Tools, Mysql], Others::Binary(&["mysql"], Mysql))
-        .with_packages(&["store-mysql"]),
+    Part {
+        extras_of_slow_tests: &[Mariadb11],
+        ..Part::new("mysql", &[Tools, Mysql], Others::Binary(&["mysql"], Mysql))
+            .with_packages(&["store-mysql"])
+    },
     Part::new("sqlserver", &[Tools, Python], Others::Nothing).with_packages(&["store-sqlserver"]),
     Part::new(
         "cosmos",
@@ -100,7 +103,7 @@ pub(super) const PARTS: &[Part] = &[
             Tools, Python, Node, Postgres, Mysql, Cosmos, Kafka, Nats, Rabbitmq, Redis, Aws,
             Releases, Mount, Systemd,
         ],
-        extras_of_slow_tests: &[Browser, Go, Prometheus],
+        extras_of_slow_tests: &[Browser, Go, OldestSqlite, Prometheus],
         ..Part::new("system", &[Compilers], Others::Everything)
     },
 ];

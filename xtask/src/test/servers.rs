@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use postrider_servers::postgres::{self, Version};
-use postrider_servers::{kafka, mysql, nats, pgbouncer, rabbitmq, redis};
+use postrider_servers::{kafka, mysql, nats, pgbouncer, rabbitmq, redis, sqlite};
 
 use super::system_packages;
 use super::tools::{find_on_path, install_conda_packages, install_programs};
@@ -32,9 +32,11 @@ pub(super) fn install_postgres() -> Result<()> {
     system_packages::install(&missing)
 }
 
-/// Installs MariaDB, and each version of MySQL, which Debian lacks.
-pub(super) fn install_mysql() -> Result<()> {
-    for version in mysql::Version::ALL.into_iter().filter(|version| !version.is_installed()) {
+/// Installs the system's MariaDB, and each version of MySQL, which Debian lacks.
+pub(super) fn install_mysql(is_full: bool) -> Result<()> {
+    let mut versions = vec![mysql::Version::V8, mysql::Version::V9, mysql::Version::MariaDb];
+    versions.extend(is_full.then_some(mysql::Version::V84));
+    for version in versions.into_iter().filter(|version| !version.is_installed()) {
         let Some((release, folder)) = version.conda_release() else {
             system_packages::install(&["mariadb-server-core", "mariadb-client"])?;
             continue;
@@ -44,6 +46,16 @@ pub(super) fn install_mysql() -> Result<()> {
         let is_usable = version.is_installed() || mysql::is_stand_in();
         ensure!(is_usable, "MySQL {release} could not be installed with micromamba");
     }
+    Ok(())
+}
+
+/// Installs the oldest SQLite with which an application can use the file.
+pub(super) fn install_oldest_sqlite() -> Result<()> {
+    let folder = sqlite::locate_oldest();
+    if !folder.join("bin/sqlite3").is_file() {
+        install_conda_packages(&folder, &[format!("sqlite={}", sqlite::OLDEST)]);
+    }
+    ensure!(folder.join("bin/sqlite3").is_file(), "SQLite could not be installed with micromamba");
     Ok(())
 }
 

@@ -216,7 +216,7 @@ mod tests {
     #[tokio::test]
     #[ignore = "slow"]
     async fn a_slowed_scan_breaks_the_order_only_with_skip_locked() {
-        for version in Version::ALL {
+        for version in [Version::V8, Version::V9, Version::MariaDb] {
             assert_eq!(race_slowed_scan(version, "").await, "12");
             assert_eq!(race_slowed_scan(version, " FOR UPDATE SKIP LOCKED").await, "21");
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use postrider_servers::mysql::{Database, Server, Version};
+use postrider_servers::mysql::{Database, Server};
 use postrider_store_mysql::Outbox;
 use postrider_store_mysql::mysql_async::prelude::Queryable;
 use postrider_store_mysql::mysql_async::{Conn, TxOpts};
@@ -132,7 +132,7 @@ fn count_all_waits(database: &Database) -> Result<u64> {
 
 /// Counts how often a writer is seen to wait for a connection that is no writer.
 async fn sample_waits(database: &Database, writers: &[u32], length: Duration) -> Result<u64> {
-    let is_mariadb = database.version() == Version::MariaDb;
+    let is_mariadb = database.version().is_mariadb();
     let (sql, pause) = if is_mariadb { WAITS_IN_MARIADB } else { WAITS_IN_MYSQL };
     let mut session = connect(database).await?;
     let began = Instant::now();

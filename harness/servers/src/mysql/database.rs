@@ -108,7 +108,7 @@ impl Database {
     pub fn dump(&self, flags: &[&str]) -> Result<Vec<u8>> {
         let mut all = vec!["--single-transaction", "--routines"];
         // A server refuses a dump that names transactions which it has executed.
-        all.extend((self.version() != Version::MariaDb).then_some("--set-gtid-purged=OFF"));
+        all.extend((!self.version().is_mariadb()).then_some("--set-gtid-purged=OFF"));
         all.extend(flags);
         all.push(&self.name);
         self.server.run_client("mysqldump", &all, &[])

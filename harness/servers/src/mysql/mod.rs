@@ -15,4 +15,4 @@ pub use database::Database;
 pub use options::Options;
 pub use server::Server;
 pub use shared::{SharedServers, shared};
-pub use version::{Version, is_stand_in};
+pub use version::{Version, is_stand_in, locate_mariadb_11};

@@ -63,7 +63,7 @@ impl Options {
 
     pub(super) fn list_flags(&self) -> Vec<&str> {
         let mut flags = FLAGS.to_vec();
-        if self.version != Version::MariaDb {
+        if !self.version.is_mariadb() {
             flags.extend(FLAGS_OF_MYSQL);
         }
         if !self.is_durable {

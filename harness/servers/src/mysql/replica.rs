@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use super::database::HOME;
 use super::server::{PATIENCE, Server};
-use super::version::Version;
 use crate::error::{Error, Result};
 
 impl Server {
@@ -16,7 +15,7 @@ impl Server {
     pub fn launch_replica(&self) -> Result<Self> {
         let options = self.options.clone();
         let port = self.address().port();
-        let (options, follow) = if self.version() == Version::MariaDb {
+        let (options, follow) = if self.version().is_mariadb() {
             let follow = format!(
                 "CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {port},
                  MASTER_USER = 'root', MASTER_CONNECT_RETRY = 1, MASTER_USE_GTID = slave_pos"
@@ -44,7 +43,7 @@ impl Server {
     ///
     /// If that takes two minutes; the text has the replica's log.
     pub fn catch_up(&self, primary: &Self) -> Result<()> {
-        let (variable, wait) = if self.version() == Version::MariaDb {
+        let (variable, wait) = if self.version().is_mariadb() {
             ("gtid_binlog_pos", "MASTER_GTID_WAIT")
         } else {
             ("gtid_executed", "WAIT_FOR_EXECUTED_GTID_SET")

@@ -130,7 +130,7 @@ impl Server {
 
     /// MariaDB has no setting that also keeps `root` from writing.
     pub(super) fn read_only_setting(&self) -> &'static str {
-        if self.version() == Version::MariaDb { "read_only" } else { "super_read_only" }
+        if self.version().is_mariadb() { "read_only" } else { "super_read_only" }
     }
 
     /// Shuts it down in order.

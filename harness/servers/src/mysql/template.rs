@@ -44,8 +44,8 @@ pub(super) fn create_data(version: Version, folder: &Path) -> Result<()> {
 }
 
 fn initialise(version: Version, folder: &Path) -> Result<()> {
-    if version == Version::MariaDb {
-        let mut command = build_command(&programs::find("mariadb-install-db")?, folder);
+    if version.is_mariadb() {
+        let mut command = build_command(&version.find_program("mysql-install-db")?, folder);
         command.args(["--auth-root-authentication-method=normal", "--skip-name-resolve"]);
         return programs::finish("mariadb-install-db", command.arg("--skip-test-db")).map(drop);
     }

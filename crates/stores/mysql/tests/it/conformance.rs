@@ -19,7 +19,8 @@ use postrider_store_mysql::{MySqlInbox, MySqlStore, Outbox, mysql_error};
 
 use crate::support::{Account, Fixture, connect};
 
-const SERVERS: [Version; 3] = [Version::V9, Version::MariaDb, Version::V8];
+const SERVERS: [Version; 5] =
+    [Version::V9, Version::MariaDb, Version::V8, Version::V84, Version::MariaDb11];
 
 /// The second store is the application's, which needs other privileges for its inbox.
 struct Harness<const SERVER: usize>(Fixture, MySqlStore);
@@ -134,4 +135,14 @@ mod mariadb {
 mod on_8 {
     use super::*;
     postrider_conformance::store_suite! { #[ignore = "slow"] Harness<2> }
+}
+
+mod on_8_4 {
+    use super::*;
+    postrider_conformance::store_suite! { #[ignore = "slow"] Harness<3> }
+}
+
+mod mariadb_11 {
+    use super::*;
+    postrider_conformance::store_suite! { #[ignore = "slow, needs: mariadb11"] Harness<4> }
 }

@@ -35,8 +35,9 @@ on_all_servers! {
 
 /// All transactions stay open until each has appended, so any wait for a lock fails.
 async fn append_side_by_side(version: Version, most_keys: u32) {
-    append_with_isolation(version, most_keys, "REPEATABLE READ", false).await;
-    append_with_isolation(version, most_keys, "READ COMMITTED", true).await;
+    for has_rows in [false, true] {
+        append_with_isolation(version, most_keys, "REPEATABLE READ", has_rows).await;
+    }
 }
 
 /// With `has_rows`, every other key has its row, so new rows split pages that hold locked ones.
@@ -46,11 +47,12 @@ async fn append_with_isolation(version: Version, most_keys: u32, isolation: &str
     let mut sizes = vec![1, most_keys];
     sizes.resize_with(20, || f64::from(most_keys).powf(rng.random()) as u32);
     let mut total: u32 = sizes.iter().sum();
-    for (writer, size) in sizes.iter().enumerate().filter(|_| has_rows) {
-        let events =
-            Vec::from_iter((0..size / 2).map(|n| event(&format!("{writer}-{}", 2 * n), 0)));
-        fixture.append(&events).await;
-        total += size / 2;
+    if has_rows {
+        for (writer, size) in sizes.iter().enumerate() {
+            let events = (0..size / 2).map(|n| event(&format!("{writer}-{}", 2 * n), 0));
+            fixture.append(&Vec::from_iter(events)).await;
+            total += size / 2;
+        }
     }
     let write = async |(writer, &size): (usize, &u32)| {
         let mut tx = fixture.begin().await;
@@ -70,6 +72,7 @@ async fn append_with_isolation(version: Version, most_keys: u32, isolation: &str
 
 async fn twenty_open_transactions_of_different_keys_never_wait(version: Version) {
     append_side_by_side(version, 1_000).await;
+    append_with_isolation(version, 1_000, "READ COMMITTED", true).await;
 }
 
 async fn transactions_of_twenty_thousand_keys_never_wait(version: Version) {
@@ -145,7 +148,8 @@ async fn retention_forgets_only_the_keys_that_are_idle(version: Version) {
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 99, dry_run: false };
     assert_eq!(store.prune(Some(&lease), &policy).await.unwrap().events, 3);
     open.query_drop("COMMIT").await.unwrap();
-    assert_eq!(fixture.sql("SELECT COUNT(*) FROM postrider_keys WHERE used_ms > 0"), "2");
+    let rows = "SELECT SUM(used_ms > 0), SUM(LENGTH(hash) = 7) FROM postrider_keys";
+    assert_eq!(fixture.sql(rows), "2|2");
 }
 
 async fn the_script_runs_again_beside_an_open_append_whatever_the_session(version: Version) {
@@ -161,7 +165,7 @@ async fn the_script_runs_again_beside_an_open_append_whatever_the_session(versio
     let mut other = fixture.begin().await;
     let again = async { other.query_iter(script).await?.drop_result().await }.await;
     // MySQL locks a procedure's name for each transaction that has called it.
-    let waits = fixture.database.version() != Version::MariaDb;
+    let waits = !fixture.database.version().is_mariadb();
     assert_eq!(again.is_err_and(|error| error.to_string().contains("1205")), waits);
 }
 

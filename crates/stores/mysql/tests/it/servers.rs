@@ -91,7 +91,7 @@ async fn unusual_defaults_are_overridden_or_named(version: Version) {
     let advice = fixture.store.read_advice().await.unwrap();
     let codes = advice.attention.iter().chain(&advice.weaker).filter_map(|one| one.code_id());
     let expected = "mysql.engine mysql.binlog-format mysql.key-locks mysql.durability mysql.packet";
-    let binlog = if version == Version::MariaDb { "" } else { " mysql.durability" };
+    let binlog = if version.is_mariadb() { "" } else { " mysql.durability" };
     assert_eq!(Vec::from_iter(codes).join(" "), [expected, binlog].concat());
 }
 

@@ -1,5 +1,6 @@
 //! The views for applications in other languages.
 
+use postrider_conformance::samples::WHOLE;
 use postrider_core::*;
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use rusqlite::Connection;
@@ -140,4 +141,25 @@ async fn a_file_in_utf_16_is_refused() {
     Connection::open(&path).unwrap().execute_batch(create).unwrap();
     let refused = SqliteStore::open(SqliteConfig::new(&path)).await.unwrap_err();
     assert_eq!(refused.code_id(), Some("sqlite.encoding"));
+}
+
+#[tokio::test]
+#[ignore = "slow, needs: oldest-sqlite"]
+async fn an_application_with_the_oldest_library_appends_in_every_way() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shop.db");
+    let store = SqliteStore::open(SqliteConfig::new(&path).partitions(1)).await.unwrap();
+    let script = r#"PRAGMA trusted_schema = OFF; BEGIN IMMEDIATE; CREATE TABLE orders (id);
+        INSERT INTO postrider_append (key, topic, type, headers, payload)
+            VALUES ('k', 't', 'T', '{"a":"b"}', 'one');
+        INSERT INTO postrider_append_many VALUES (
+            '[{"key":"k","topic":"t","type":"T","at":0,"length":3}]',
+            CAST('sixteen id bytestwo' AS BLOB), 'fail');
+        COMMIT; PRAGMA integrity_check"#;
+    let program = postrider_servers::sqlite::locate_oldest().join("bin/sqlite3");
+    let output = std::process::Command::new(program).arg(&path).arg(script).output().unwrap();
+    assert_eq!(output.stdout, b"ok\n", "{output:?}");
+    let page = Feed::read(&store, &p(0, 1), &Position::START, WHOLE).await.unwrap();
+    let found = page.entries.iter().map(|entry| entry.event().unwrap().payload().to_vec());
+    assert_eq!(Vec::from_iter(found), [b"one", b"two"]);
 }
