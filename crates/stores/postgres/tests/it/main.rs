@@ -14,6 +14,7 @@ mod applications;
 mod audit;
 mod batches;
 mod by_sql;
+mod cancelled;
 mod conformance;
 mod connections;
 mod copies;
