@@ -54,6 +54,23 @@ fn stop(relay: RunningProcess) {
 
 #[test]
 #[ignore = "needs: postgres"]
+fn a_dead_relays_lease_ends_after_its_time_when_the_clock_is_set_back() {
+    let (database, home) = with_outbox(Version::V15);
+    let sql = |sql: &str| database.psql(sql).expect("done");
+    let other = Home::new();
+    other.write("postrider.toml", home.read_lines("postrider.toml"));
+    let [dead, survivor] = [other.start(&["run"]), home.start(&["run"])];
+    let holders = "select count(distinct holder) from postrider.lease where not released";
+    eventually("both relays hold leases", || (sql(holders).trim() == "2").then_some(()));
+    drop(dead);
+    sql("update postrider.lease set expires_at = expires_at + interval '1 hour';
+        update postrider.relay set expires_at = expires_at + interval '1 hour'");
+    eventually("the survivor holds them all", || (sql(holders).trim() == "1").then_some(()));
+    stop(survivor);
+}
+
+#[test]
+#[ignore = "needs: postgres"]
 fn a_relay_waits_while_its_login_is_refused() {
     let server = Options::new(Version::V15).launch().expect("a server");
     let database = server.create_database().expect("a database");

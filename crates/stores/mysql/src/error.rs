@@ -10,6 +10,7 @@ use postrider_transport::{list_causes, network_error};
 
 use crate::codes;
 
+pub(crate) const NO_COLUMN: u16 = 1054;
 pub(crate) const DUPLICATE_KEY: u16 = 1062;
 pub(crate) const NO_TABLE: u16 = 1146;
 pub(crate) const LOCK_TIMEOUT: u16 = 1205;

@@ -14,6 +14,7 @@ use postrider_core::{
 };
 
 use crate::connections::Session;
+use crate::error::{NO_COLUMN, has_number};
 use crate::row::{NOW, NOW_US, Row, values};
 use crate::store::MySqlStore;
 
@@ -48,6 +49,23 @@ async fn read_returned(session: &mut Session<'_>, sql: &str, values: Vec<Value>)
         Some(number) => Ok(number),
         None => session.query_one(sql, values).await?.read_count(0),
     }
+}
+
+/// Finds the relays whose expiry shows that the clock was set back, and lets them and their leases
+/// expire after their time to live. It locks rows only if there is such a relay.
+async fn cut_expiries(session: &mut Session<'_>, group: &GroupName) -> Result<()> {
+    let is_ahead = format!("r.group_name = ? AND r.expires_ms > {NOW} + r.ttl_ms");
+    let sql = format!("SELECT 1 FROM postrider_relays r WHERE {is_ahead}");
+    if session.query(&sql, values![group.as_str()]).await?.is_empty() {
+        return Ok(());
+    }
+    let sql = format!(
+        "UPDATE postrider_relays r
+        LEFT JOIN postrider_leases l ON l.group_name = r.group_name AND l.holder = r.relay_id
+        SET r.expires_ms = {NOW} + r.ttl_ms, l.expires_ms = LEAST(l.expires_ms, {NOW} + r.ttl_ms)
+        WHERE {is_ahead}"
+    );
+    session.execute(&sql, values![group.as_str()]).await.map(drop)
 }
 
 impl MySqlStore {
@@ -103,13 +121,18 @@ impl Leases for MySqlStore {
         ttl: Duration,
     ) -> Result<Vec<RelayId>> {
         let mut session = self.connect("join the group").await?;
-        let sql = format!(
-            "INSERT INTO postrider_relays (group_name, relay_id, expires_ms)
-            VALUES (?, ?, {NOW} + ?) ON DUPLICATE KEY UPDATE expires_ms = {NOW} + ?"
-        );
         let ttl = to_i64(ttl.as_millis());
+        let times = match cut_expiries(&mut session, group).await {
+            // The tables of version 1 do not record a relay's time to live.
+            Err(error) if has_number(&error, NO_COLUMN) => format!("expires_ms = {NOW} + {ttl}"),
+            result => result.map(|()| format!("expires_ms = {NOW} + {ttl}, ttl_ms = {ttl}"))?,
+        };
+        let sql = format!(
+            "INSERT INTO postrider_relays SET group_name = ?, relay_id = ?, {times}
+            ON DUPLICATE KEY UPDATE {times}"
+        );
         // An update counts as two rows. Each newcomer clears away those who have crashed.
-        if session.execute(&sql, values![group.as_str(), relay.as_str(), ttl, ttl]).await? == 1 {
+        if session.execute(&sql, values![group.as_str(), relay.as_str()]).await? == 1 {
             session.run(&format!("DELETE FROM postrider_relays WHERE expires_ms < {NOW}")).await?;
         }
         drop(session);

@@ -7,6 +7,8 @@ BEGIN
     ALTER TABLE {schema}.allowance REPLICA IDENTITY FULL;
     -- A vacuum that shortens the table would hold up writers, and queries on a standby.
     ALTER TABLE {schema}.key_lock SET (vacuum_truncate = false);
+    -- An expiry that lies further ahead than this shows that the clock was set back.
+    ALTER TABLE {schema}.relay ADD COLUMN IF NOT EXISTS ttl_ms float8;
     PERFORM set_config('lock_timeout', before, true);
 EXCEPTION WHEN lock_not_available THEN
     RAISE EXCEPTION 'a dump or another open transaction blocks the upgrade; run it again when that'

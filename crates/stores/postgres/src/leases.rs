@@ -73,7 +73,7 @@ const RENEW: &str = "WITH asked AS (
         RETURNING l.group_name, l.partition, l.holder, l.epoch),
     alive AS (
         UPDATE {schema}.relay AS r
-        SET expires_at = clock_timestamp() + $5 * interval '1 millisecond'
+        SET expires_at = clock_timestamp() + $5 * interval '1 millisecond', ttl_ms = $5
         FROM (SELECT DISTINCT group_name, holder FROM renewed) AS h
         WHERE r.outbox = {outbox_text} AND r.group_name = h.group_name AND r.relay = h.holder)
     SELECT ARRAY(SELECT a.place FROM asked AS a
@@ -89,14 +89,31 @@ const RENEW: &str = "WITH asked AS (
 
 /// Writes only when less than half of the relay's time is left: a relay that renews leases keeps
 /// its row alive by that. Whoever writes also removes the rows that have run out.
-const JOIN: &str = "WITH due AS MATERIALIZED (
-        SELECT 1 AS due WHERE NOT EXISTS (SELECT FROM {schema}.relay
-            WHERE outbox = {outbox_text} AND group_name = $1 AND relay = $2
+///
+/// A relay is `ahead` if the clock was set back since its last renewal. It and its leases then get
+/// their time to live from now, or a dead relay would keep them until the clock has caught up.
+const JOIN: &str = "WITH ahead AS MATERIALIZED (
+        SELECT relay, clock_timestamp() + ttl_ms * interval '1 millisecond' AS until
+        FROM {schema}.relay WHERE outbox = {outbox_text} AND group_name = $1
+            AND expires_at > clock_timestamp() + ttl_ms * interval '1 millisecond'),
+    cut_relays AS (
+        UPDATE {schema}.relay AS r SET expires_at = a.until FROM ahead AS a
+        WHERE r.outbox = {outbox_text} AND r.group_name = $1 AND r.relay = a.relay
+            AND r.relay <> $2),
+    cut_leases AS (
+        UPDATE {schema}.lease AS l SET expires_at = a.until FROM ahead AS a
+        WHERE l.outbox = {outbox_text} AND l.group_name = $1 AND l.holder = a.relay
+            AND l.expires_at > a.until),
+    due AS MATERIALIZED (
+        SELECT 1 AS due WHERE $2 IN (SELECT relay FROM ahead) OR NOT EXISTS (
+            SELECT FROM {schema}.relay
+            WHERE outbox = {outbox_text} AND group_name = $1 AND relay = $2 AND ttl_ms = $3
                 AND expires_at > clock_timestamp() + $3 / 2 * interval '1 millisecond')),
     joined AS (
-        INSERT INTO {schema}.relay (outbox, group_name, relay, expires_at)
-        SELECT {outbox_text}, $1, $2, clock_timestamp() + $3 * interval '1 millisecond' FROM due
-        ON CONFLICT (outbox, group_name, relay) DO UPDATE SET expires_at = excluded.expires_at),
+        INSERT INTO {schema}.relay (outbox, group_name, relay, expires_at, ttl_ms)
+        SELECT {outbox_text}, $1, $2, clock_timestamp() + $3 * interval '1 millisecond', $3 FROM due
+        ON CONFLICT (outbox, group_name, relay) DO UPDATE
+            SET expires_at = excluded.expires_at, ttl_ms = excluded.ttl_ms),
     gone AS (
         DELETE FROM {schema}.relay USING due
         WHERE outbox = {outbox_text} AND group_name = $1 AND relay <> $2

@@ -20,4 +20,7 @@ BEGIN
         AND NOT (member.key = 'base64' AND member.value = '');
 END;
 
+-- An expiry that lies further ahead than this shows that the clock was set back.
+ALTER TABLE postrider_relay ADD COLUMN ttl_ms INTEGER;
+
 INSERT INTO postrider_compatibility VALUES (5, 3);

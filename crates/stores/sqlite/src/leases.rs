@@ -46,6 +46,17 @@ struct LeaseRow {
     boot_id: String,
 }
 
+/// Where leases use the wall clock, it can be set back. A relay whose expiry shows that, and its
+/// leases, then get their time to live from now.
+const CUT_EXPIRIES: [&str; 2] = [
+    "UPDATE main.postrider_lease AS l SET expires_ms = min(l.expires_ms, ?2 + r.ttl_ms)
+        FROM main.postrider_relay AS r
+        WHERE r.group_name = ?1 AND r.expires_ms > ?2 + r.ttl_ms
+            AND l.group_name = ?1 AND l.holder = r.relay",
+    "UPDATE main.postrider_relay SET expires_ms = ?2 + ttl_ms
+        WHERE group_name = ?1 AND expires_ms > ?2 + ttl_ms",
+];
+
 const COLUMNS: &str = "partition, holder, epoch, released, expires_ms, boot_id";
 
 impl LeaseRow {
@@ -151,12 +162,13 @@ impl Leases for SqliteStore {
             let sql = "DELETE FROM main.postrider_relay
                 WHERE group_name = ?1 AND (expires_ms <= ?2 OR boot_id <> ?3)";
             prepare(tx, place, sql)?.execute((group.as_str(), time.now_ms, &*time.boot_id))?;
+            for sql in CUT_EXPIRIES {
+                prepare(tx, place, sql)?.execute((group.as_str(), time.now_ms))?;
+            }
             let expires_ms = time.now_ms.saturating_add(to_ms(ttl));
-            let sql = "INSERT INTO main.postrider_relay (group_name, relay, expires_ms, boot_id)
-                VALUES (?1, ?2, ?3, ?4)
-                ON CONFLICT (group_name, relay) DO UPDATE
-                    SET expires_ms = excluded.expires_ms, boot_id = excluded.boot_id";
-            let values = (group.as_str(), relay.as_str(), expires_ms, &*time.boot_id);
+            let sql = "INSERT OR REPLACE INTO main.postrider_relay
+                (group_name, relay, expires_ms, boot_id, ttl_ms) VALUES (?1, ?2, ?3, ?4, ?5)";
+            let values = (group.as_str(), relay.as_str(), expires_ms, &*time.boot_id, to_ms(ttl));
             prepare(tx, place, sql)?.execute(values)?;
             let sql = "SELECT relay FROM main.postrider_relay WHERE group_name = ?1 ORDER BY relay";
             let rows = prepare(tx, place, sql)?

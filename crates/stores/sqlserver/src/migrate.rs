@@ -16,16 +16,17 @@ use crate::names::SchemaName;
 use crate::row::{get_number, get_uuid};
 use crate::sql;
 
-/// In order: feeds on any table, what a relay needs, and what applications call. Each has the
-/// version that last changed it.
-const SCRIPTS: [(i64, &str); 3] = [
+/// In order: feeds on any table, what a relay needs, what applications call, and further checks.
+/// Each has the version that last changed it.
+const SCRIPTS: [(i64, &str); 4] = [
     (5, include_str!("../migrations/0001_changefeed.sql")),
     (5, include_str!("../migrations/0002_relay.sql")),
     (6, include_str!("../migrations/0003_applications.sql")),
+    (7, include_str!("../migrations/0004_checks.sql")),
 ];
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = 6;
+pub const SCHEMA_VERSION: i64 = 7;
 /// The last version whose writers insert into the outbox themselves.
 const LAST_WITH_INSERTS: i64 = 2;
 

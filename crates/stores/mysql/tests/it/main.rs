@@ -7,6 +7,8 @@ macro_rules! on_all_servers {
         on_all_servers!(@mysql V9 $($(#[$mark])* $name)*);
         on_all_servers!(@mariadb MariaDb $(#[ignore = "slow"] $name)*);
         on_all_servers!(@on_8 V8 $(#[ignore = "slow"] $name)*);
+        on_all_servers!(@on_8_4 V84 $(#[ignore = "slow"] $name)*);
+        on_all_servers!(@mariadb_11 MariaDb11 $(#[ignore = "slow, needs: mariadb11"] $name)*);
     };
     (@$module:ident $version:ident $($(#[$mark:meta])* $name:ident)*) => {
         mod $module {
@@ -28,6 +30,7 @@ mod fleet;
 mod locks;
 mod neighbours;
 mod servers;
+mod sessions;
 mod support;
 mod tail;
 mod upgrade;

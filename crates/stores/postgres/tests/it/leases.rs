@@ -13,6 +13,7 @@ use tokio_postgres::Client;
 use crate::support::*;
 
 on_both_versions! {
+    joining_shortens_only_a_lease_from_before_the_clock_was_set_back
     no_write_slips_past_a_take_over_that_is_under_way
     a_take_over_waits_for_a_write_that_is_under_way
     a_renewal_does_not_wait_for_pruning
@@ -317,4 +318,23 @@ async fn a_heartbeat_tells_who_lives_and_whether_anything_was_requeued(version: 
     assert_eq!(beat().await, (vec![me.clone()], false));
     store.requeue(&DeadLetterFilter::default()).await.expect("requeued");
     assert_eq!(beat().await, (vec![me], true));
+}
+
+async fn joining_shortens_only_a_lease_from_before_the_clock_was_set_back(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let store = &fixture.store;
+    store.join(&group(), &relay_id("one"), TTL).await.expect("join");
+    fixture.acquire(&p(0, 1), "one").await;
+    let join_and_look = async |name| {
+        store.join(&group(), &relay_id(name), TTL / 10).await.expect("join");
+        store.leases(&group()).await.expect("list")[0].remaining
+    };
+    assert!(join_and_look("two").await > TTL / 2);
+    let step = ["lease", "relay"]
+        .map(|table| format!("UPDATE postrider.{table} SET expires_at = expires_at + '1 day';"));
+    // The holder's own name may come back after a restart.
+    for name in ["two", "one"] {
+        fixture.connect().await.batch_execute(&step.concat()).await.expect("update");
+        assert!((TTL / 2..=TTL).contains(&join_and_look(name).await), "{name}");
+    }
 }

@@ -79,6 +79,26 @@ async fn leases_do_not_follow_the_wall_clock() {
     }
 }
 
+/// Other systems than Linux have only the wall clock for leases.
+#[tokio::test]
+async fn a_lease_ends_after_its_time_when_its_clock_is_set_back() {
+    let fixture = Fixture::new(1).await;
+    let store = &fixture.store;
+    store.join(&group(), &relay_id("one"), TTL).await.expect("join");
+    fixture.acquire_lease(&p(0, 1), "one").await;
+    let join_and_look = async || {
+        store.join(&group(), &relay_id("two"), TTL / 10).await.expect("join");
+        store.leases(&group()).await.expect("list")[0].remaining
+    };
+    assert!(join_and_look().await > TTL / 2);
+    let step = ["lease", "relay"]
+        .map(|table| format!("UPDATE postrider_{table} SET expires_ms = expires_ms + 3600000;"));
+    fixture.connect().execute_batch(&step.concat()).expect("update");
+    assert!((TTL / 2..=TTL).contains(&join_and_look().await));
+    fixture.clock.advance(TTL + Duration::from_millis(1));
+    assert_eq!(store.relays(&group()).await.expect("list"), []);
+}
+
 /// After a reboot the counter starts again: a lease of another boot has expired, whatever it says.
 #[tokio::test]
 async fn a_lease_of_another_boot_has_expired() {

@@ -239,6 +239,7 @@ fn collect_tables() -> BTreeMap<String, Vec<String>> {
         ("feed", "positions"),
         ("checkpoint", "filtered"),
         ("dead_letter", "attempt_log"),
+        ("relay", "ttl_ms"),
     ] {
         let columns: &mut Vec<String> = tables.get_mut(table).expect(table);
         columns.push(column.to_owned());

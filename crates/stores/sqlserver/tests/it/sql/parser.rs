@@ -64,10 +64,10 @@ fn every_function_that_is_made_for_one_engine_parses() {
 }
 
 #[test]
-fn what_the_third_file_runs_by_exec_parses() {
-    let mut texts = find_literals(FILES[2].1);
+fn what_the_later_files_run_by_exec_parses() {
+    let mut texts = [FILES[2].1, FILES[3].1].map(find_literals).concat();
     texts.retain(|text| text.starts_with("alter table") || text.starts_with("create "));
-    assert_eq!(texts.len(), 4);
+    assert_eq!(texts.len(), 5);
     assert_all_parse("run by exec", texts);
 }
 

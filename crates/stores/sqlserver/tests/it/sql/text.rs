@@ -4,10 +4,11 @@
 use sha2::{Digest, Sha256};
 
 /// Every file of `migrations/`, in order.
-pub(crate) const FILES: [(&str, &str); 3] = [
+pub(crate) const FILES: [(&str, &str); 4] = [
     ("0001_changefeed.sql", include_str!("../../../migrations/0001_changefeed.sql")),
     ("0002_relay.sql", include_str!("../../../migrations/0002_relay.sql")),
     ("0003_applications.sql", include_str!("../../../migrations/0003_applications.sql")),
+    ("0004_checks.sql", include_str!("../../../migrations/0004_checks.sql")),
 ];
 
 /// The guide's pages that have SQL, in the order in which their blocks run.

@@ -14,8 +14,9 @@ async fn call(session: &mut Session, procedure: &str) -> String {
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn a_transaction_appends_text_lists_its_events_and_handles_an_id_once() {
     run(|fixture| async move {
-        fixture.migrate(FILES[1].1).await;
-        fixture.migrate(FILES[2].1).await;
+        for (_, file) in &FILES[1..] {
+            fixture.migrate(file).await;
+        }
         if fixture.is_babelfish() {
             return;
         }
@@ -38,5 +39,8 @@ fn a_transaction_appends_text_lists_its_events_and_handles_an_id_once() {
         assert_eq!(call(session, "prune_inbox N'c', N'0', N'5'").await, "1");
         let refusal = session.expect_refusal(&format!("exec changefeed.{twice}"), 77201).await;
         assert!(format!("{refusal:?}").contains("[append.duplicate]"), "{refusal:?}");
+        let misspelt = r#"begin transaction; exec changefeed.append_many N'[{"notBefore":1}]'"#;
+        let refusal = fixture.open_session().await.expect_refusal(misspelt, 77102).await;
+        assert!(format!("{refusal:?}").contains("notBefore"), "{refusal:?}");
     });
 }
