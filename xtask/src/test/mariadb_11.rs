@@ -39,13 +39,18 @@ fn download(work: &Path) -> Result<()> {
     list.args(["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"]);
     let mirrors = String::from_utf8(list.output().context("run apt-get")?.stdout)?;
     let mirror = mirrors.lines().next().context("MariaDB 11 needs Debian, and `apt-get update`")?;
-    fs::write(work.join("sources"), format!("deb [signed-by={KEYRING}] {mirror} trixie main"))?;
+    fs::write(
+        work.join("sources.list"),
+        format!("deb [signed-by={KEYRING}] {mirror} trixie main"),
+    )?;
     fs::write(work.join("status"), "")?;
-    fs::create_dir_all(work.join("archives/partial"))?;
+    for folder in ["archives", "lists"] {
+        fs::create_dir_all(work.join(folder).join("partial"))?;
+    }
     let options = [
-        ("Dir::Etc::SourceList", "sources"),
+        ("Dir::Etc::SourceList", "sources.list"),
         ("Dir::Etc::SourceParts", "none"),
-        ("Dir::State::Lists", ""),
+        ("Dir::State::Lists", "lists"),
         ("Dir::State::status", "status"),
         ("Dir::Cache", ""),
     ];
