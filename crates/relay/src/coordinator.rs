@@ -254,11 +254,8 @@ impl Coordinator {
         let leases = self.store.leases.leases(&self.options.group).await?;
         let mut free = self.list_free(&leases);
         let may_join = self.joined_at.is_none_or(|at| now >= at + JOIN_AT_MOST_EVERY);
-        // The relay that left them may be gone, and then this relay's share has grown.
-        let are_unwanted = !free.is_empty() && self.find_wanted(&free).is_none();
-        // The clock may have been set back, and then joining shortens the lease.
-        let is_any_too_long = leases.iter().any(|lease| lease.remaining > self.options.lease_ttl);
-        if may_join && (are_unwanted || is_any_too_long) {
+        if !free.is_empty() && self.find_wanted(&free).is_none() && may_join {
+            // The relay that left them may be gone, and then this relay's share has grown.
             self.join(now).await?;
             free = self.list_free(&leases);
         }

@@ -59,7 +59,8 @@ const ACQUIRE: &str = "WITH taken AS (
 
 /// All leases of one relay in one statement. Locks their rows, and the relay's own, which stays
 /// alive with them; a relay that has left the list is not put back on it. Each lease is compared
-/// again once its row's lock is there. What else it tells is read as of its beginning.
+/// again once its row's lock is there. What else it tells is read as of its beginning. It lists no
+/// relay after the clock was set back, so that the caller runs [`JOIN`].
 const RENEW: &str = "WITH asked AS (
         SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::bigint[])
             WITH ORDINALITY AS a (group_name, partition, holder, epoch, place)),
@@ -81,6 +82,9 @@ const RENEW: &str = "WITH asked AS (
         ARRAY(SELECT r.relay FROM {schema}.relay AS r
             WHERE r.outbox = {outbox_text} AND r.group_name = $6
                 AND (r.expires_at > clock_timestamp() OR r.relay IN (SELECT holder FROM renewed))
+                AND NOT EXISTS (SELECT FROM {schema}.relay AS a
+                    WHERE a.outbox = {outbox_text} AND a.group_name = $6
+                        AND a.expires_at > clock_timestamp() + a.ttl_ms * interval '1 millisecond')
             ORDER BY r.relay),
         EXISTS (SELECT FROM {schema}.dead_letter AS d
             WHERE d.outbox = {outbox_text} AND d.state = 'requeued'),

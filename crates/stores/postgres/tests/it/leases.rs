@@ -324,7 +324,7 @@ async fn joining_shortens_only_a_lease_from_before_the_clock_was_set_back(versio
     let fixture = Fixture::new(version, 1).await;
     let store = &fixture.store;
     store.join(&group(), &relay_id("one"), TTL).await.expect("join");
-    fixture.acquire(&p(0, 1), "one").await;
+    let lease = fixture.acquire(&p(0, 1), "one").await;
     let join_and_look = async |name| {
         store.join(&group(), &relay_id(name), TTL / 10).await.expect("join");
         store.leases(&group()).await.expect("list")[0].remaining
@@ -337,4 +337,12 @@ async fn joining_shortens_only_a_lease_from_before_the_clock_was_set_back(versio
         fixture.connect().await.batch_execute(&step.concat()).await.expect("update");
         assert!((TTL / 2..=TTL).contains(&join_and_look(name).await), "{name}");
     }
+    // A holder only sends heartbeats, and joins when one does not list it.
+    let is_listed = async || {
+        let news = store.heartbeat(&group(), &[&lease], TTL).await.expect("renew").news;
+        news.expect("news").relays.contains(lease.holder())
+    };
+    assert!(is_listed().await);
+    fixture.connect().await.batch_execute(&step.concat()).await.expect("update");
+    assert!(!is_listed().await);
 }

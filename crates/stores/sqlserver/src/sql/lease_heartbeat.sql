@@ -34,7 +34,11 @@ from @held as h
 join [changefeed].[lease] as l on h.group_name = l.group_name and h.[partition] = l.[partition]
     and h.holder = l.holder and h.epoch = l.epoch
 where l.released = 0;
-select relay from [changefeed].[relay] where group_name = @P3 and expires_at > @now order by relay;
+-- After the clock was set back it lists none, so that the caller joins and shortens their times.
+select relay from [changefeed].[relay] where group_name = @P3 and expires_at > @now
+    and not exists (select 1 from [changefeed].[relay] as a
+        where a.group_name = @P3 and a.expires_at > dateadd(millisecond, 2 * a.ttl_ms, @now))
+order by relay;
 select case when exists (select 1 from [changefeed].[dead_letter] where state = 'requeued')
     then 1 else 0 end as requeued,
     (select isnull(max(number), 0) from [changefeed].[history]) as history;
