@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_postgres_session::{Param, ReadCell};
+use postrider_postgres_session::{Param, ReadCell, only_row};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::types::Type;
 
@@ -27,8 +27,18 @@ const STANDBYS: &str = "WITH standby AS (
         WHERE a.datid IS NULL)";
 
 impl PostgresStore {
+    /// A service may withhold the function behind `pg_stat_replication`. Retention must still work.
+    async fn can_see_standbys(&self) -> Result<bool> {
+        let sql =
+            "SELECT has_function_privilege('pg_catalog.pg_stat_get_wal_senders()', 'EXECUTE')";
+        only_row(&self.query("check the right to list standbys", sql, &[]).await?)?.cell(0)
+    }
+
     /// Returns whether no standby has a query that began before this call.
     pub(crate) async fn wait_for_standbys(&self) -> Result<bool> {
+        if !self.can_see_standbys().await? {
+            return Ok(true);
+        }
         let place = "look for queries on standbys";
         // A standby's report passes this id only when all queries from before have ended.
         let sql = format!(
@@ -60,6 +70,9 @@ impl PostgresStore {
     /// Names the standbys whose queries the primary cannot know of.
     #[cfg(feature = "kind")]
     pub(crate) async fn list_silent_standbys(&self) -> Result<Vec<postrider_core::Notice>> {
+        if !self.can_see_standbys().await? {
+            return Ok(Vec::new());
+        }
         let sql = format!(
             "{STANDBYS} SELECT DISTINCT name FROM standby
             WHERE oldest IS NULL AND name NOT IN ('pg_basebackup', 'pg_receivewal') LIMIT 20"
