@@ -164,7 +164,7 @@ fn postgresql_reaches_service_bus_and_a_failed_step_is_named() {
     server.psql("postgres", &format!("CREATE ROLE weak LOGIN PASSWORD '{SECRET}'")).expect("made");
     let weak = format!("kind = 'postgres-feed'\nurl = '{}'", server.url("weak", "postgres"));
     configure(&home, &weak, &[&sink]);
-    expect_failure(&probe(&home, &to, 1), "outbox", "the outbox's owner");
+    expect_failure(&probe(&home, &to, 1), "outbox", "needs CREATE on the database");
 
     assert_eq!(server.psql("postgres", STATE).expect("read"), before);
     assert_eq!(bus.entity("orders").counts().messages, 0);
