@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::{Role, find_role};
+use crate::params::{Input, Param, Params};
 
 /// How long `/readyz` of `postrider serve` waits for the database.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -83,6 +84,13 @@ pub async fn bind(config: &AdminConfig) -> Result<Option<Listener>> {
     Ok(Some(Listener { socket: listener, handshake, options: build_options(config), url }))
 }
 
+/// The parameters of `/readyz`. A single route has only the first.
+const READINESS: [Param; 3] = [
+    Param::new("format", "", Input::Choice(&["json", "text"]), ""),
+    Param::new("member", "", Input::Text, ""),
+    Param::new("route", "", Input::Text, ""),
+];
+
 struct Admin {
     /// Changes at a reload.
     config: watch::Receiver<Arc<Config>>,
@@ -132,7 +140,15 @@ fn ask_for_token(text: &'static str) -> Response {
     (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
 }
 
-async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
+fn read_query(uri: &Uri, known: &[Param]) -> Result<Params, (StatusCode, String)> {
+    let params = Params::from_form(uri.query().unwrap_or_default().as_bytes(), known);
+    params.map_err(|refusal| (StatusCode::BAD_REQUEST, format!("{refusal}\n")))
+}
+
+async fn render(State(admin): State<Arc<Admin>>, uri: Uri, headers: HeaderMap) -> Response {
+    if let Err(refusal) = read_query(&uri, &[]) {
+        return refusal.into_response();
+    }
     let config = admin.config.borrow().clone();
     if !config.admin.keys.public_metrics && find_role(&config.admin, &headers) < Role::Viewer {
         let text = "send the value of [admin] viewer_token as a bearer token, or set \
@@ -166,9 +182,13 @@ async fn answer_readiness(
     // Local users need no token, and a web page whose name points at loopback looks like one.
     let may_be_other_site = unknown_host.is_some() && !config.admin.has_tokens();
     let is_viewer = !may_be_other_site && find_role(&config.admin, &headers) >= Role::Viewer;
-    let find = |key: &str| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(key));
+    let is_fleet = matches!(admin.readiness, Readiness::Fleet(_));
+    let params = match read_query(&uri, &READINESS[..if is_fleet { 3 } else { 1 }]) {
+        Ok(params) => params,
+        Err(refusal) => return refusal.into_response(),
+    };
     let mut reasons = match &admin.readiness {
-        Readiness::Fleet(fleet) => match find("member=").or(find("route=")) {
+        Readiness::Fleet(fleet) => match params.get("member").or(params.get("route")) {
             None => fleet.list_reasons(),
             // The answer would show which tenants exist.
             Some(_) if !is_viewer => {
@@ -194,7 +214,7 @@ async fn answer_readiness(
         reasons.clear();
     }
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    if find("format=") == Some("json") {
+    if params.get("format") == Some("json") {
         let reasons = reasons.iter().map(|Reason { code, effect, sink, text, .. }| {
             let sink = sink.as_ref().map(ToString::to_string);
             json!({ "code": code.id, "effect": effect.id, "sink": sink, "text": text })

@@ -3,7 +3,7 @@
 //! What lives here: reading and checking them. What does not: what they mean.
 //! Invariant: an unknown name is refused, because a mistyped filter would select everything.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use postrider_core::{Clock, StartFrom, Timestamp};
@@ -11,6 +11,8 @@ use postrider_host::config::parse_start;
 use postrider_host::error::Usage;
 use postrider_relay::SystemClock;
 use postrider_settings::{find_choice, parse_switch};
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::Value as Json;
 use url::form_urlencoded;
 
@@ -83,15 +85,18 @@ impl Params {
     /// Reads a query or a form. A field that is left blank counts as absent.
     pub(crate) fn from_form(form: &[u8], known: &[Param]) -> Result<Self, Usage> {
         let mut params = Self::default();
-        for (name, value) in form_urlencoded::parse(form).filter(|(_, value)| !value.is_empty()) {
-            params.push(find_param(known, &name)?, value.into_owned())?;
+        for (name, value) in form_urlencoded::parse(form) {
+            let param = find_param(known, &name)?;
+            if !value.is_empty() {
+                params.push(param, value.into_owned())?;
+            }
         }
         Ok(params)
     }
 
     /// Reads a JSON object. An empty value is refused: it is usually a script's unset variable.
     pub(crate) fn from_json(body: &[u8], known: &[Param]) -> Result<Self, Usage> {
-        let Ok(Json::Object(object)) = serde_json::from_slice(body) else {
+        let Ok(Members(object)) = serde_json::from_slice(body) else {
             return Err(Usage("the body is not a JSON object".to_owned()));
         };
         let mut params = Self::default();
@@ -188,10 +193,35 @@ impl Params {
     }
 }
 
+/// The members of a JSON object. Unlike a map, it keeps both of a name that is given twice.
+struct Members(Vec<(String, Json)>);
+
+impl<'de> Deserialize<'de> for Members {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for Members {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(member) = map.next_entry()? {
+            self.0.push(member);
+        }
+        Ok(self)
+    }
+}
+
 fn find_param<'a>(known: &'a [Param], name: &str) -> Result<&'a Param, Usage> {
     known.iter().find(|param| param.name == name).ok_or_else(|| {
         let names: Vec<_> = known.iter().map(|param| param.name).collect();
-        Usage(format!("there is no parameter {name:?}; known: {}", names.join(", ")))
+        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        Usage(format!("there is no parameter {name:?}; known: {known}"))
     })
 }
 

@@ -79,6 +79,7 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
     if !is_post && head.method != Method::GET && head.method != Method::HEAD {
         return refuse(StatusCode::METHOD_NOT_ALLOWED, "use GET or POST");
     }
+    check_places(head, body)?;
     match (path, is_post) {
         ("/login", true) => return sign_in(call, head, body),
         ("/logout", true) => return Ok(set_session(head, "", Duration::ZERO, "/")),
@@ -105,19 +106,37 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
     dispatch(call, path, head, body).await
 }
 
+/// Refuses parameters where no route reads them. Ignoring `dryRun` or a filter would do harm.
+fn check_places(head: &Parts, body: &[u8]) -> Result<()> {
+    let has_query = head.uri.query().is_some_and(|query| !query.is_empty());
+    if head.method == Method::POST && has_query {
+        let text = "a POST takes no query; put all parameters into the body";
+        return refuse(StatusCode::BAD_REQUEST, text);
+    }
+    // Some clients send an empty object with every request.
+    if head.method != Method::POST && !matches!(body.trim_ascii(), b"" | b"{}") {
+        let text = "a GET takes no body; put all parameters into the query";
+        return refuse(StatusCode::BAD_REQUEST, text);
+    }
+    Ok(())
+}
+
 /// Finds the page or the change at a path of one console.
 async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Result<Response> {
     let is_post = head.method == Method::POST;
+    let query = head.uri.query().unwrap_or_default().as_bytes();
     let path = match path.strip_prefix(API) {
-        Some("/openapi.json") if call.is_for_fleet() => {
-            return Ok(answer_json(&describe_api([&members::PAGE].into_iter(), &[])));
+        Some("/openapi.json") => {
+            Params::from_form(query, &[])?;
+            if call.is_for_fleet() {
+                return Ok(answer_json(&describe_api([&members::PAGE].into_iter(), &[])));
+            }
+            return Ok(answer_json(&describe_api(list_pages(), CHANGES)));
         }
-        Some("/openapi.json") => return Ok(answer_json(&describe_api(list_pages(), CHANGES))),
         Some(path) if call.is_api => path,
         _ if path == "/" => "/overview",
         _ => path,
     };
-    let query = head.uri.query().unwrap_or_default().as_bytes();
     match (find_page(call, path), CHANGES.iter().find(|change| change.path == path)) {
         (None, _) if call.is_for_fleet() => {
             let text = "there is nothing at this address; for one route or member, put \

@@ -1,15 +1,34 @@
 //! The parameters of a request.
 //!
 //! What lives here: decoding them. What does not: their meaning in each protocol (`routes/`).
-//! Invariant: names ignore case, and unknown names are ignored, because the protocols may grow.
+//! Invariant: names ignore case. Unknown ones are ignored, because the protocols may grow, unless
+//! they resemble a filter.
 
 use postrider_core::limits::MAX_PARTITIONS;
+use postrider_settings::nearest;
 
 use crate::problem::{ApiResult, Problem};
 
 /// The most parameters besides ZeroEventHub's cursors. A stream keeps them in memory.
 const MAX_PARAMETERS: usize = 128;
 const MAX_WITH_CURSORS: usize = MAX_PARAMETERS + MAX_PARTITIONS as usize;
+
+const FILTERS: [&str; 14] = [
+    "topic",
+    "type",
+    "key",
+    "key-prefix",
+    "event-types",
+    "skip-event-types",
+    "include-topic",
+    "exclude-topic",
+    "include-type",
+    "exclude-type",
+    "include-key",
+    "exclude-key",
+    "include-header",
+    "exclude-header",
+];
 
 /// The parameters in their order, with names in lower case.
 pub(crate) struct Query(Vec<(String, String)>);
@@ -27,6 +46,22 @@ impl Query {
             "the request has too many parameters; send at most 128 besides cursors",
         );
         (self.0.len() <= most).then_some(()).ok_or(problem)
+    }
+
+    /// Refuses a misspelt filter, without which the reader would get events that it does not want.
+    pub(crate) fn check_spelling(&self) -> ApiResult<()> {
+        // Any two short names are only a few letters apart.
+        let resembles = |name: &str| match name.len() {
+            ..5 => FILTERS.contains(&name.trim_end_matches('s')),
+            _ => nearest(name, FILTERS).is_some(),
+        };
+        if self.iter().any(|(name, _)| !FILTERS.contains(&name) && resembles(name)) {
+            return Err(Problem::bad_parameter(
+                "a parameter resembles a filter; write topic, type, key, key-prefix, or include- \
+                 or exclude- with topic, type, key or header",
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {

@@ -84,6 +84,7 @@ async fn dispatch(
         && !is_version_2
         && (has("cursor") || query.get("n").is_some());
     query.check_length(is_version_1)?;
+    query.check_spelling()?;
     let headers = head.headers;
     let arrived = Instant::now();
     let call = Arc::new(Call { state, reader, query, headers, arrived, _open: open });

@@ -52,7 +52,7 @@ async fn a_token_sees_only_its_scope_whatever_it_asks_for() {
         "event-types=placed;",
         "skip-event-types=none",
         "include-topic=*&include-key=*",
-        "topics=salaries&scope=all&reader=all",
+        "subject=salaries&scope=all&reader=all",
     ];
     let refused = [
         "topic=salaries",

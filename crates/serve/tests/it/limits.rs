@@ -136,3 +136,15 @@ async fn huge_forged_and_foreign_cursors_are_named_and_never_reach_the_store() {
     assert_eq!(unknown.problem(), "404 no_partition");
     assert_eq!(server.feed.reads.load(std::sync::atomic::Ordering::SeqCst), reads);
 }
+
+#[tokio::test]
+async fn a_misspelt_filter_is_refused_and_another_unknown_parameter_is_not() {
+    let store = Store::sqlite().await;
+    let server = Server::start(&store, open_config()).await;
+    let client = server.client(None);
+    for name in ["types", "keys", "include_type", "exclude-topics", "keyprefix"] {
+        let reply = client.get(&format!("/cloudevents?{name}=a")).await;
+        assert_eq!(reply.problem(), "400 bad_parameter", "{name}");
+    }
+    assert_eq!(client.get("/cloudevents?type=a&_=1&api-version=2").await.status, 200);
+}

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, VIEWER};
+use super::fixture::{Fixture, OPERATOR, VIEWER};
 use crate::harness::eventually;
 
 /// Checks a value against the part of JSON Schema that the document uses.
@@ -87,6 +87,17 @@ fn a_drop_never_takes_more_than_was_meant() {
         (200, json!({"all": true, "dryRun": true})),
     ] {
         assert_eq!(fixture.post("dead-letters/drop", body.clone()).0, status, "{body}");
+    }
+    for (request, body) in [
+        ("POST /api/v1/dead-letters/drop?dryRun=true", r#"{"all": true}"#),
+        ("POST /api/v1/dead-letters/drop", r#"{"all": true, "dryRun": true, "dryRun": false}"#),
+        ("GET /api/v1/dead-letters", r#"{"key": "a"}"#),
+        ("GET /api/v1/dead-letters?kye=", ""),
+        ("GET /api/v1/openapi.json?version=2", ""),
+        ("GET /readyz?member=a", ""),
+        ("GET /metrics?name=a", ""),
+    ] {
+        assert_eq!(fixture.call(OPERATOR, request, body).0, 400, "{request}");
     }
     assert_eq!(fixture.get("dead-letters")["total"], 2);
     assert!(fixture.post("dead-letters/skip", json!({"key": "a"})).1["undo"].is_string());
