@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::{ActiveControl, ConsumerName, History, HistoryRow, PartitionId, Result};
+use postrider_settings::Section;
 
 /// Where a source's outbox is. Equal locations are the same outbox. No field holds a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -93,4 +94,39 @@ impl History for NewestEntry {
             |(number, text): (i64, String)| HistoryRow { number: number.unsigned_abs(), at, text };
         Ok(self.0.clone().map(convert).into_iter().collect())
     }
+}
+
+/// A replication slot that nobody reads.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct IdleSlot {
+    /// Its name.
+    pub name: String,
+    /// The database that it reads.
+    pub database: String,
+    /// Says how much log it keeps, and how to drop it.
+    pub description: String,
+}
+
+/// What the commands for many members ask of a database server.
+#[doc(hidden)]
+#[async_trait]
+pub trait ServerAdministration: Send + Sync {
+    /// Returns the settings with another user, and without the former user's password.
+    fn replace_user(&self, section: &Section, user: &str) -> Result<Section>;
+
+    /// Gives the login of `relay` a relay's rights, and `writer` those of an application.
+    async fn grant(&self, owner: &Section, relay: &Section, writer: Option<&str>) -> Result<()>;
+
+    /// Returns the idle slots of the whole server.
+    async fn list_idle_slots(&self, section: &Section) -> Result<Vec<IdleSlot>>;
+
+    /// Returns who holds the lease of this group and partition in another database of the server,
+    /// for each outbox in the configured schema.
+    async fn list_holders(
+        &self,
+        section: &Section,
+        database: &str,
+        lease: (&str, &str),
+    ) -> Result<Vec<String>>;
 }

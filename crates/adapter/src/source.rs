@@ -12,7 +12,7 @@ use postrider_settings::Section;
 
 use crate::checklist::{Checklist, Finding};
 use crate::endpoint::TlsEndpoint;
-use crate::fleet::{Location, WorkFinder};
+use crate::fleet::{Location, ServerAdministration, WorkFinder};
 use crate::kind::Adapter;
 use crate::member_rows::MemberRows;
 use crate::migration::Migration;
@@ -107,6 +107,12 @@ pub trait SourceAdapter: Adapter {
     /// Returns how to check a sleeping member for work; `None` if it must stay awake.
     fn prepare_sleep(&self, _: &Section) -> Result<Option<Arc<dyn WorkFinder>>> {
         Ok(None)
+    }
+
+    /// Returns what commands can do for the members on its server, if anything.
+    #[doc(hidden)]
+    fn administration(&self) -> Option<&'static dyn ServerAdministration> {
+        None
     }
 
     /// Checks that a database of this kind can answer [`query_members`](Self::query_members).

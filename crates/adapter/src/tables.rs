@@ -2,7 +2,7 @@
 //!
 //! What lives here: what can be asked of such a source, and the answers. What does not: its slots
 //! (`log.rs`), and any database.
-//! Invariant: only `replace`, `store` and `request_snapshot` change what the database holds.
+//! Invariant: only `replace`, `store`, `approve` and `request_snapshot` write to the database.
 
 use async_trait::async_trait;
 use postrider_core::{ConsumerName, Notice, Result};
@@ -22,6 +22,13 @@ pub trait Tables: Send + Sync {
 
     /// Stores entries that the running relay can't take, so that it waits if its own are laxer.
     async fn store(&self, section: &Section) -> Result<()>;
+
+    /// Publishes and approves what a relay holds back for a person. It first gives `name` a
+    /// sentence about each table.
+    #[doc(hidden)]
+    async fn approve(&self, _name: &(dyn Fn(String) + Sync)) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns whether the relay's entries are those of the last `init` or `reload`.
     async fn has_stored_entries(&self) -> Result<bool>;

@@ -118,6 +118,9 @@ crate::codes! {
         Optional Warning CONFIG_SPACES "config.spaces"
             "a space or line end around a secret counts as part of it"
             or "remove it, unless it belongs to the secret";
+        Optional Warning CONFIG_PATTERN "config.pattern"
+            "a filter that matches nothing leaves out events for good"
+            or "correct the pattern, whose only wildcard is *; then replay what was left out";
         Optional Note CONFIG_IGNORED "config.ignored"
             "a parameter that only concerns another driver has no effect"
             or "remove the parameter, unless an application shares the address";

@@ -95,7 +95,7 @@ pub enum Renewal {
 /// What an idle relay needs to know besides its leases. A heartbeat returns it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct News {
-    /// The group's live relays, as [`Leases::join`] lists them.
+    /// The group's live relays, as [`Leases::join`] lists them. A relay that is missing joins.
     pub relays: Vec<RelayId>,
     /// Whether any consumer has a `Requeued` dead letter.
     pub requeued: bool,
@@ -131,6 +131,8 @@ pub struct LeaseInfo {
 pub trait Leases: Send + Sync {
     /// Marks `relay` as alive for another `ttl`. Returns all live relays of the group, including
     /// `relay`, in a stable order. Relays use this list to share partitions evenly.
+    ///
+    /// A store whose clock was set back shortens the times of relays and leases here.
     async fn join(&self, group: &GroupName, relay: &RelayId, ttl: Duration)
     -> Result<Vec<RelayId>>;
 

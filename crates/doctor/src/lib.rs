@@ -57,11 +57,19 @@ pub async fn examine_shared(
         checklists.push(of_template);
     }
     checklists.push(process::examine_process(deployment.configs(), fleet.map(|it| &it.settings)));
-    let control = fleet.and_then(|fleet| fleet.control.as_ref());
-    if let Some(control) = control.filter(|_| scope.sink.is_none()) {
+    if let Some(fleet) = fleet
+        && let Some(control) = &fleet.control
+        && scope.sink.is_none()
+    {
         let mut checklist = Checklist::new("control database", &[]);
         match run_bounded(control.source.open(SchemaOnOpen::Require)).await {
-            Ok(_) => checklist.record(codes::SOURCE_OPEN, None),
+            Ok(opened) => {
+                checklist.record(codes::SOURCE_OPEN, None);
+                let examine = relays::examine_fleet_relays(&mut checklist, &opened, fleet);
+                if let Err(error) = run_bounded(examine).await {
+                    checklist.skip(codes::RELAYS_VERSIONS, &error.chain());
+                }
+            }
             Err(error) => checklist.record_error(codes::SOURCE_OPEN, &error),
         }
         checklists.push(checklist);

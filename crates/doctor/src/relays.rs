@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use postrider_adapter::{Checklist, Finding, OpenSource};
 use postrider_core::{Code, ConsumerName, RelayId, Result, codes};
-use postrider_host::config::{Config, Listen, USUAL};
+use postrider_host::config::{Config, FleetTemplate, Listen, USUAL};
 use postrider_host::control::read_host_name;
 use postrider_host::reload::find_setup;
+use postrider_relay::Placement;
 use serde_json::{Value as Json, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -58,6 +59,18 @@ pub(crate) async fn examine_relays(
     if live.iter().any(|relay| relay.as_str().starts_with(&host)) {
         examine_readiness(checklist, config, refusals).await;
     }
+    Ok(())
+}
+
+/// Compares the files of a fleet's relays, which meet in its control database.
+pub(crate) async fn examine_fleet_relays(
+    checklist: &mut Checklist,
+    control: &OpenSource,
+    fleet: &FleetTemplate,
+) -> Result<()> {
+    let group = Placement::name_group(&fleet.template.group, fleet.settings.slots)?;
+    let live = control.store.leases.relays(&group).await?;
+    compare_setups(checklist, &read_setups(control, &live).await?, &fleet.template);
     Ok(())
 }
 

@@ -10,7 +10,8 @@ use postrider_adapter::{Checklist, Examination, OpenSource, run_bounded};
 use postrider_core::{Error, Result, SchemaOnOpen, Step, codes};
 use postrider_host::config::Config;
 use postrider_host::error::find_code;
-use postrider_host::progress::Progress;
+use postrider_host::owner;
+use postrider_host::progress::{Progress, describe_idle_filters};
 use postrider_relay::SystemClock;
 use postrider_transport::tls::Verify;
 
@@ -37,6 +38,9 @@ pub(crate) async fn examine_source(
     let Some(opened) = checklist.record_step(Step::Open, codes::SOURCE_OPEN, opened) else {
         return checklist;
     };
+    if let Err(error) = run_bounded(owner::check(&opened, config)).await {
+        checklist.record_error(codes::SOURCE_OPEN, &error);
+    }
     // The source has verified its server. A handshake that fails here is listed as not run.
     let endpoints = adapter.list_tls_endpoints(section);
     let _ = examine_servers(&mut checklist, section, &endpoints, Verify::Nothing).await;
@@ -76,6 +80,8 @@ async fn examine_progress(
     let flatten = |error| Error::transient(format!("{error:#}")).with_code(find_code(&error));
     let progress = Progress::read(opened, config.group.clone()).await.map_err(flatten)?;
     checklist.record_notices(codes::SOURCE_HEALTH, &progress.list_warnings(config, &[]));
+    let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
+    checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
     if progress.consumers.is_empty() {
         checklist.downgrade_to_note(
             codes::RELAYS_RUNNING,

@@ -44,7 +44,9 @@ use postrider_core::Clock;
 use postrider_relay::SystemClock;
 use tokio_util::sync::CancellationToken;
 
+use crate::progress::describe_idle_filters;
 use crate::running::RunningRelay;
+use crate::start::log_notice;
 
 /// How often the database is asked for lag; counting a long backlog is not free.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
@@ -58,11 +60,13 @@ pub(crate) async fn watch_progress(watched: RunningRelay, stop: CancellationToke
     let mut shown = Gauges::new();
     let mut log_shown = Gauges::new();
     let mut unaccounted = 0;
+    let mut idle_filters = 0;
     while stop.run_until_cancelled(interval.tick()).await.is_some() {
         if let Some(log) = &watched.opened.log {
             record_mirror(&watched, &**log);
         }
         known = record_progress(&watched, known, &mut shown).await;
+        idle_filters = log_idle_filters(&watched, idle_filters);
         if let Some(log) = watched.opened.log.as_ref().filter(|_| known) {
             log_known = record_log(&watched, &**log, log_known, &mut log_shown).await;
         }
@@ -70,6 +74,16 @@ pub(crate) async fn watch_progress(watched: RunningRelay, stop: CancellationToke
             unaccounted = record_unaccounted(&watched, &**rows, unaccounted).await;
         }
     }
+}
+
+/// Logs the filters that have passed nothing, if there are more than before. Returns their number.
+fn log_idle_filters(watched: &RunningRelay, before: usize) -> usize {
+    let progress = watched.progress.borrow();
+    let notices = describe_idle_filters(&progress.rows, &progress.filtered);
+    if notices.len() > before {
+        notices.iter().for_each(log_notice);
+    }
+    notices.len()
 }
 
 /// Updates the consumers' gauges, and returns whether the database answered. `known` is the

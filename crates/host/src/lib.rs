@@ -8,10 +8,14 @@ pub mod build;
 pub mod config;
 pub mod control;
 pub mod error;
+#[doc(hidden)]
+pub mod first_checkpoints;
 pub mod fleet;
 mod gauges;
 mod handle;
 mod local_metrics;
+#[doc(hidden)]
+pub mod owner;
 pub mod partitions;
 pub mod progress;
 pub mod reload;
@@ -28,4 +32,4 @@ pub use gauges::to_f64;
 pub use handle::{Reason, RouteHandle};
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
-pub use start::{Observer, RouteOptions, build_relay, open, open_with};
+pub use start::{Observer, RouteOptions, build_relay, open, open_unchecked, open_with};

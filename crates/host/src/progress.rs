@@ -28,6 +28,9 @@ const STALE_AFTER: Duration = Duration::from_secs(60);
 /// After this long the consumer is probably dead, and its pending events are kept for ever.
 const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// A filter that has left out this many events, and passed none, is probably mistyped.
+const MANY_FILTERED: u64 = 1_000;
+
 /// One consumer's totals over all partitions.
 #[derive(Default)]
 pub struct Total {
@@ -92,6 +95,29 @@ pub(crate) fn describe_unknown_consumers(
             ))
         })
         .collect()
+}
+
+/// Describes each consumer whose filter has passed nothing of many events. That may be meant, so it
+/// is advice and no warning.
+#[doc(hidden)]
+pub fn describe_idle_filters(
+    progress: &[ConsumerProgress],
+    filtered: &BTreeMap<ConsumerName, u64>,
+) -> Vec<Notice> {
+    let totals = sum_by_consumer(progress);
+    let idle = totals.iter().filter_map(|(name, total)| {
+        let count = *filtered.get(*name)?;
+        let has_passed = total.published + total.parked + total.dropped > 0;
+        (count >= MANY_FILTERED && !has_passed).then(|| {
+            codes::CONFIG_PATTERN.notice(format!(
+                "the filter of {:?} has left out all {count} events so far; if that is not \
+                 meant, {}",
+                name.as_str(),
+                codes::CONFIG_PATTERN.remedy
+            ))
+        })
+    });
+    idle.collect()
 }
 
 /// A role from before events for later may lack the right, and must still get the other figures.

@@ -29,7 +29,7 @@ pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
 pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
 /// A database that hangs must not keep the next reload waiting.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Long enough that a reload usually follows an edit before the relay warns of it.
 const WATCH_FILE_EVERY: Duration = Duration::from_secs(15);
@@ -39,6 +39,12 @@ pub fn find_setup(entry: &HistoryEntry) -> Option<&str> {
     let action = &entry.action;
     let is_of_relay = [STARTED, RELOADED, RELOADED_PARTLY].contains(&action.verb.as_str());
     action.detail.split(';').next().filter(|_| is_of_relay)
+}
+
+/// Returns what [`find_setup`] reads.
+pub(crate) fn describe_setup(config: &Config) -> String {
+    let fingerprint = config.compute_fingerprint();
+    format!("version {}, configuration {fingerprint}", crate::build::describe_version())
 }
 
 /// Everything that a reload changes.
@@ -58,7 +64,8 @@ impl Reloader {
         let group = self.config.borrow().group.clone();
         let mut controls = self.running.status.watch_controls();
         if !self.options.is_member {
-            self.record(STARTED, self.describe_setup(), String::new()).await;
+            let setup = describe_setup(&self.config.borrow());
+            self.record(STARTED, setup, String::new()).await;
         }
         loop {
             let is_new = |all: &Arc<[ActiveControl]>| {
@@ -138,7 +145,7 @@ impl Reloader {
             took = ?began.elapsed(),
             "configuration reloaded"
         );
-        let detail = format!("{}; {changes}", self.describe_setup());
+        let detail = format!("{}; {changes}", describe_setup(&self.config.borrow()));
         left_out.extend(report_restart(&restart));
         if left_out.is_empty() {
             return Ok((RELOADED, detail + &warnings));
@@ -206,11 +213,6 @@ impl Reloader {
         let gone = names.filter(|name| sinks.iter().all(|(options, _)| options.name != **name));
         changes.extend(gone.map(|name| format!("sink {name} removed")));
         (sinks, changes)
-    }
-
-    fn describe_setup(&self) -> String {
-        let fingerprint = self.config.borrow().compute_fingerprint();
-        format!("version {}, configuration {fingerprint}", crate::build::describe_version())
     }
 
     async fn record(&self, verb: &str, detail: String, reason: String) {

@@ -17,6 +17,7 @@ use crate::config::{Config, OpenSink};
 use crate::control::read_host_name;
 use crate::error::{NotReady, Usage, find_code};
 use crate::local_metrics::LocalMetrics;
+use crate::owner;
 use crate::progress::describe_unknown_consumers;
 
 /// A sink's check may take this long before it is reported.
@@ -40,6 +41,8 @@ pub struct RouteOptions {
     pub(crate) shared: Option<Shared>,
     /// A fleet's member starts at each wake, so its start is neither logged nor recorded.
     pub(crate) is_member: bool,
+    /// Whether another member of the list has its address.
+    pub(crate) is_contested: bool,
     pub(crate) metrics: Option<Arc<LocalMetrics>>,
 }
 
@@ -83,11 +86,25 @@ pub async fn open(config: &Config) -> Result<OpenSource> {
     open_with(config, SchemaOnOpen::Require).await
 }
 
-/// Opens the source.
+/// Opens the source. A route or member is refused an outbox that belongs to another.
 ///
 /// # Errors
 /// Marked as not ready.
 pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
+    let opened = open_unchecked(config, schema).await?;
+    if config.route().is_some() {
+        let checked = owner::check(&opened, config).await;
+        checked.with_context(|| NotReady(format!("use {}", opened.shown)))?;
+    }
+    Ok(opened)
+}
+
+/// Opens the source, whoever owns it.
+///
+/// # Errors
+/// Marked as not ready.
+#[doc(hidden)]
+pub async fn open_unchecked(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
     let source = &config.source;
     let shown = source.adapter.describe(&source.section);
     source.open(schema).await.with_context(|| NotReady(format!("open {shown}")))
@@ -130,7 +147,13 @@ pub(crate) async fn log_start(config: &Config, opened: &OpenSource, relay: &Rela
 /// Opens the source and checks that a relay can read it.
 pub(crate) async fn open_source(config: &Config, options: &RouteOptions) -> Result<OpenSource> {
     let schema = if options.init { SchemaOnOpen::Migrate } else { SchemaOnOpen::Require };
-    let opened = open_with(config, schema).await?;
+    if options.init {
+        owner::check_before_init(config).await?;
+    }
+    let opened = open_unchecked(config, schema).await?;
+    if !config.sinks.is_empty() {
+        owner::claim(&opened, config, options.is_contested).await?;
+    }
     if let Some(log) = &opened.log {
         log.check_ready().await.with_context(|| NotReady(format!("read {}", opened.shown)))?;
     }

@@ -16,7 +16,7 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSess
 
 use crate::dialects::{normalise, translate};
 use crate::environment::{Environment, list_defaults, read_variable};
-use crate::syntax::{Pairs, invalid_parameter, parse_pairs, split_port};
+use crate::syntax::{Pairs, find_value, invalid_parameter, parse_pairs, split_port};
 use crate::tls::TlsMode;
 
 const PORT: u16 = 5432;
@@ -154,6 +154,40 @@ impl Address {
         }
         words.finish(url.clone(), environment)
     }
+}
+
+/// Returns a connection string for the same database as another user, without a password.
+///
+/// # Errors
+/// Those of [`Address::parse`].
+#[doc(hidden)]
+pub fn replace_user(text: &str, user: &str) -> Result<String> {
+    let mut pairs = translate(&parse_pairs(text)?, &mut Vec::new())?;
+    if find_value(&pairs, "dbname").is_none() {
+        // The database has the user's name by default.
+        let name = find_value(&pairs, "user").map(str::to_owned);
+        pairs.extend(name.map(|name| ("dbname".to_owned(), name)));
+    }
+    pairs.retain(|(key, _)| key != "user" && key != "password");
+    pairs.push(("user".to_owned(), user.to_owned()));
+    Ok(format_pairs(&pairs))
+}
+
+/// Returns a connection string for another database of the same server.
+///
+/// # Errors
+/// Those of [`Address::parse`].
+#[doc(hidden)]
+pub fn replace_database(text: &str, database: &str) -> Result<String> {
+    let mut pairs = translate(&parse_pairs(text)?, &mut Vec::new())?;
+    pairs.retain(|(key, _)| key != "dbname");
+    pairs.push(("dbname".to_owned(), database.to_owned()));
+    Ok(format_pairs(&pairs))
+}
+
+fn format_pairs(pairs: &Pairs) -> String {
+    let quote = |value: &str| value.replace('\\', "\\\\").replace('\'', "\\'");
+    Vec::from_iter(pairs.iter().map(|(key, value)| format!("{key}='{}'", quote(value)))).join(" ")
 }
 
 impl AddressParams {

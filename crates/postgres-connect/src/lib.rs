@@ -20,7 +20,7 @@ mod text_settings;
 mod tls;
 mod token;
 
-pub use address::{Address, Place};
+pub use address::{Address, Place, replace_database, replace_user};
 pub use channel::Channel;
 pub use client::{ClientTask, log_in};
 pub use hosts::{Host, Hosts};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    Acquired, Backoff, Clock, Error, GroupName, HeldLease, Key, Notice, PartitionId, RelayId,
-    RelayStore, Renewal, Result, Retry, key_hash,
+    Acquired, Backoff, Clock, Control, Error, GroupName, HeldLease, Key, Notice, PartitionId,
+    RelayId, RelayStore, Renewal, Result, Retry, key_hash,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +44,9 @@ pub struct Slots {
     pub is_drained: bool,
     /// Why the last call to the control database failed, if it did.
     pub problem: Option<Notice>,
+    /// The number of the latest request to reload in the control database.
+    #[doc(hidden)]
+    pub reload_request: Option<u64>,
 }
 
 impl Slots {
@@ -82,6 +85,7 @@ impl Placement {
                 relays: Vec::new(),
                 is_drained: false,
                 problem: None,
+                reload_request: None,
             }),
         })
     }
@@ -192,6 +196,10 @@ impl<'a> SlotHolder<'a> {
                 new.held = self.held.keys().filter_map(|id| Some(id.to_numbers()?.0)).collect();
                 new.is_drained = find_drain(&self.controls.get(), &options.relay).is_some();
             }
+            let reload = Control::Reload { group: options.group.clone() };
+            let controls = self.controls.get();
+            new.reload_request =
+                controls.iter().find(|one| one.control == reload).map(|one| one.number);
             if new.held != known.held {
                 tracing::info!(
                     event = "slots_changed",

@@ -214,6 +214,16 @@ pub(crate) struct InitArgs {
     pub(crate) tables: bool,
     #[command(flatten)]
     pub(crate) removal: remove::RemoveArgs,
+    /// For PostgreSQL: log in as this role, then grant a relay's rights to the configured login.
+    /// Its password comes from PGPASSWORD or .pgpass
+    #[arg(long, value_name = "ROLE", conflicts_with_all = ["sql", "tables", "remove"])]
+    pub(crate) owner: Option<String>,
+    /// With --owner: also let this role append; {member} stands for each route's or member's name
+    #[arg(long, value_name = "ROLE", requires = "owner")]
+    pub(crate) writer: Option<String>,
+    /// Give an outbox that belongs to another route or member to this one, with its pending events
+    #[arg(long, conflicts_with_all = ["sql", "tables", "remove"], help_heading = fleet::HEADING)]
+    pub(crate) take_over: bool,
     /// Exit with code 0 even if some routes or members fail, as long as one is ready
     #[arg(long, help_heading = fleet::HEADING)]
     pub(crate) allow_failures: bool,

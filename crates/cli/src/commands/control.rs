@@ -17,11 +17,12 @@ use postrider_host::error::SourceContext;
 use postrider_host::open;
 use postrider_host::reload::{RELOADED, format_request_reason};
 use postrider_relay::RETENTION_LEASE;
+use postrider_settings::Lookup;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::dead_letters::confirm;
-use super::prepare::{block_on, find_control, load_selected, require_single};
+use super::prepare::{block_on, find_control, load_file, load_selected, require_single};
 use crate::args::GlobalArgs;
 use crate::args::control::{ControlCommand, PartitionsCommand};
 use crate::output::{Cell, Output, TextStyle};
@@ -46,10 +47,18 @@ pub(super) fn run(
         command,
         ControlCommand::Drain { .. }
             | ControlCommand::Resume { relay: Some(_), .. }
+            | ControlCommand::Reload { .. }
             | ControlCommand::History { .. }
     );
     let control = find_control(&deployment)?.filter(|_| is_about_relays);
     let config = control.map_or_else(|| require_single(deployment), Ok)?;
+    // The file is the same for all members, so a reload for one of them reaches every relay too.
+    let is_reload = matches!(command, ControlCommand::Reload { .. });
+    let of_fleet = if is_reload && config.member().is_some() && config.file.is_file() {
+        find_control(&load_file(&config.file, None, Requirement::Source, Lookup::Resolve)?)?
+    } else {
+        None
+    };
     block_on(async {
         let opened = open(&config).await?;
         let by =
@@ -76,6 +85,11 @@ pub(super) fn run(
             }
             ControlCommand::Partitions(command) => change_partitions(by, command, output).await?,
             ControlCommand::Reload { wait, why } => {
+                if let Some(control) = &of_fleet {
+                    let opened = open(control).await?;
+                    let reason = why.reason.as_deref();
+                    Operator::from_local_user(&opened, control, reason).request_reload().await?;
+                }
                 return reload(&by(why.reason), wait.timeout, output).await;
             }
             ControlCommand::History { limit } => print_history(&by(None), limit, output).await?,

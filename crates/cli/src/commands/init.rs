@@ -10,13 +10,14 @@ use anyhow::Result;
 use postrider_adapter::text::escape;
 use postrider_core::Notice;
 use postrider_host::config::{Config, Deployment, Requirement};
-use postrider_host::error::SourceContext;
+use postrider_host::error::{SourceContext, Usage};
 use postrider_host::partitions::list_open;
 use serde_json::json;
 
 use super::advice::{add_advice, print_advice};
 use super::fleet;
-use super::prepare::{block_on, load_full_config, load_selected, migrate};
+use super::migrate::migrate;
+use super::prepare::{block_on, load_full_config, load_selected};
 use super::script::format_script;
 use crate::args::{GlobalArgs, InitArgs};
 use crate::output::{Output, TextStyle};
@@ -31,12 +32,16 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
     }
     let config = match load_selected(global, Requirement::Source)? {
         Deployment::Single(config) => config,
+        _ if args.take_over => {
+            let text = "--take-over moves one outbox at a time; add --member or --route";
+            return Err(Usage(text.to_owned()).into());
+        }
         several => return fleet::init::run(&several, global, args, output),
     };
     let section = &config.source.section;
     let refused = list_refused_sinks(global, &config);
     block_on(async {
-        let opened = migrate(&config).await?;
+        let opened = migrate(&config, args, args.writer.as_deref()).await?;
         let partitions = list_open(&opened).await;
         let partitions = partitions.source_context("list partitions")?.len();
         let mut advice = opened.collect_advice().await;

@@ -17,6 +17,7 @@ mod explain;
 mod fleet;
 mod init;
 mod log_status;
+mod migrate;
 mod prepare;
 mod probe;
 mod prune;

@@ -11,11 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use postrider_adapter::OpenSource;
-use postrider_core::SchemaOnOpen;
 use postrider_host::config::{self as configuration, Config, Deployment, Requirement};
-use postrider_host::error::{SourceContext, Usage};
-use postrider_host::open_with;
+use postrider_host::error::Usage;
 use postrider_kinds::{FILE_KIND, KINDS};
 use postrider_relay::Placement;
 use postrider_settings::Lookup;
@@ -132,19 +129,6 @@ pub(super) fn load_source_config(global: &GlobalArgs) -> Result<Config> {
 /// As [`load_selected`] and [`require_single`].
 pub(super) fn load_full_config(global: &GlobalArgs) -> Result<Config> {
     require_single(load_selected(global, Requirement::SourceAndSinks)?)
-}
-
-/// Opens the source for `init`, which creates, upgrades and repairs it.
-///
-/// # Errors
-/// When the database can't be opened or changed.
-pub(super) async fn migrate(config: &Config) -> Result<OpenSource> {
-    let opened = open_with(config, SchemaOnOpen::Migrate).await?;
-    // Not in `run --init`: a restart alone must not accept missed changes.
-    if let Some(log) = &opened.log {
-        log.repair_copy().await.source_context("repair the copy")?;
-    }
-    Ok(opened)
 }
 
 /// Runs a command that lasts until a signal, with the configured logs and traces.

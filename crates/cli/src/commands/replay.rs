@@ -14,6 +14,7 @@ use postrider_host::config::{Config, SinkConfig};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
+use postrider_host::owner;
 use postrider_host::replay::{Range, warn_of_dropping};
 use postrider_relay::ReplayDetails;
 use serde_json::json;
@@ -39,6 +40,7 @@ pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Res
     let (_, sink) = found.expect("the name was chosen among these sinks");
     block_on(async {
         let opened = open(&config).await?;
+        owner::check(&opened, &config).await?;
         let mut replay = range.prepare(&opened, chosen, args.new_ids).await?;
         replay.sink = (!args.dry_run).then(|| Arc::clone(&sink));
         let remedy = "to deliver them all the same, use --new-ids";

@@ -19,7 +19,7 @@ use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::list_open;
-use postrider_host::progress::Progress;
+use postrider_host::progress::{Progress, describe_idle_filters};
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
@@ -84,6 +84,8 @@ async fn read_status(
     warnings.extend(snapshot.describe_unread(&opened, config).await);
     let mut advice = opened.collect_advice().await;
     advice.weaker.extend(config.list_weak_settings());
+    let Progress { consumers, filtered, .. } = &snapshot.progress;
+    advice.weaker.extend(describe_idle_filters(consumers, filtered));
     advice.attention = [warnings, advice.attention].concat();
     Ok((opened, snapshot, advice))
 }

@@ -59,6 +59,32 @@ fn rules_that_can_only_be_a_mistake_are_refused_at_their_line() {
 }
 
 #[test]
+fn a_pattern_in_another_notation_gets_a_warning() {
+    let home = Home::new();
+    let is_reported = |rules: &str| {
+        home.write("postrider.toml", format!("{FILE}{rules}"));
+        let done = home.postrider(&["config", "check", "--json"]).expect(0);
+        done.out.contains("config.pattern")
+    };
+    for pattern in ["order.* ", "a.* b", "a.*;b", r"order\..*", "order.%", "order.pa?d"] {
+        assert!(is_reported(&format!("include_types = ['{pattern}']")), "{pattern}");
+    }
+    assert!(!is_reported("include_types = 'order.*, Paid-2'\ninclude_headers = ['a = b c']"));
+}
+
+#[test]
+fn a_filter_that_has_passed_nothing_of_many_events_is_reported_until_one_passes() {
+    let home = Home::with_outbox();
+    home.write("postrider.toml", format!("{FILE}from = 'oldest'\ninclude_types = ['Payed']"));
+    home.append(&[("a", "Paid"); 1_000]);
+    let _relay = home.start(&["run"]);
+    let is_reported = || home.postrider(&["status", "--json"]).out.contains("config.pattern");
+    eventually("it is reported", || is_reported().then_some(()));
+    home.append(&[("a", "Payed")]);
+    eventually("it is not", || (!is_reported()).then_some(()));
+}
+
+#[test]
 fn a_variable_with_one_underscore_is_reported_without_its_value() {
     let home = Home::with_outbox();
     home.write("postrider.toml", FILE);

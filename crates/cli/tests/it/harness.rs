@@ -315,6 +315,7 @@ pub(crate) const CLOSE: &str = "connection: close\r\n";
 #[derive(Debug, Clone)]
 pub(crate) struct Delivery {
     pub(crate) id: String,
+    pub(crate) path: String,
     pub(crate) body: String,
 }
 
@@ -347,7 +348,7 @@ impl Receiver {
             if part.is_some_and(|part| body.contains(&part)) {
                 return connection.answer(status, CLOSE, &answer);
             }
-            got.lock().expect("not poisoned").push(Delivery { id, body });
+            got.lock().expect("not poisoned").push(Delivery { id, path: request.target, body });
             connection.answer(204, CLOSE, b"")
         });
         // Tests keep only the address, so it listens until their process ends.

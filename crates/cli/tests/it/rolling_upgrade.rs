@@ -250,7 +250,7 @@ impl Fixture {
         let mut last = HashMap::new();
         let mut renamed = HashSet::new();
         let [mut duplicates, mut altered, mut reordered] = [0; 3];
-        for Delivery { id, body } in self.receiver.accepted() {
+        for Delivery { id, body, .. } in self.receiver.accepted() {
             let is_right = |given: &Option<Uuid>| given.is_none_or(|it| it.to_string() == id);
             altered += usize::from(!appended.get(&body).is_some_and(is_right));
             if let Some(first) = ids.get(&body) {

@@ -11,7 +11,7 @@ use postrider_adapter::{Advice, Checklist, Outcome};
 use postrider_core::{ActiveControl, Key, codes};
 use postrider_host::Reason;
 use postrider_host::control::split_pause;
-use postrider_host::progress::Progress;
+use postrider_host::progress::{Progress, describe_idle_filters};
 
 use crate::call::Call;
 use crate::html::{
@@ -135,6 +135,7 @@ pub(super) fn list_findings(
     if let Some(progress) = progress {
         let failing: Vec<_> = reasons.iter().filter_map(|one| one.sink.clone()).collect();
         problems.extend(progress.list_warnings(&call.config, &failing));
+        problems.extend(describe_idle_filters(&progress.consumers, &progress.filtered));
     }
     let is_shown = |id| id == codes::CONTROLS_PAUSED.id || seen.contains(&(&None, id));
     problems.retain(|notice| !notice.code_id().is_some_and(is_shown));

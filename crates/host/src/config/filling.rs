@@ -3,6 +3,8 @@
 //! Invariant: values come in after `env:`, `file:` and `${NAME}` were looked up, so they stay text.
 //! Only the name of a variable or a file is completed before.
 
+use std::collections::BTreeSet;
+
 use postrider_core::Secret;
 use postrider_settings::{Key, Lookup, Place, Problem, Section, Shape, Value, resolve_reference};
 use toml::de::DeValue;
@@ -41,11 +43,13 @@ pub(super) struct Filler<'a> {
     pub(super) varying: Vec<&'static str>,
     /// Whether a label stood where a sample may be refused, as in a host or a secret.
     pub(super) needs_member: bool,
+    /// The names of the labels that stood in a secret or a command, in lower case.
+    pub(super) secret_labels: BTreeSet<String>,
 }
 
 impl<'a> Filler<'a> {
     pub(super) fn new(member: Option<&'a Member>) -> Self {
-        Self { member, varying: Vec::new(), needs_member: false }
+        Self { member, varying: Vec::new(), needs_member: false, secret_labels: BTreeSet::new() }
     }
 
     /// Completes references such as `file:secrets/{member}`.
@@ -148,6 +152,13 @@ impl<'a> Filler<'a> {
                 }
             };
             self.varying.push(key.name);
+            let is_secret =
+                matches!(key.shape, Shape::Secret | Shape::Secrets | Shape::SecretTable);
+            if let Part::Label(name) = part
+                && (is_secret || key.name == "token_command")
+            {
+                self.secret_labels.insert(name.to_ascii_lowercase());
+            }
             let is_in_path = filled.split_once("://").is_some_and(|(_, rest)| rest.contains('/'));
             self.needs_member |=
                 matches!(part, Part::Label(_)) && !is_in_path && !NAMING_KEYS.contains(&key.name);

@@ -30,6 +30,8 @@ pub(super) const SOURCE_KEYS: [&str; 10] = [
 ];
 /// Stands in place of a file in the problems of a row.
 pub(super) const QUERY: &str = "fleet.query";
+/// Stands in place of a label that may be a secret.
+pub(crate) const HIDDEN: &str = "<hidden>";
 /// A name becomes part of producers' names, which brokers limit.
 const MAX_NAME_BYTES: usize = 64;
 /// For all values of a member: several long URLs, and 80 MiB at most for 10,000 members.
@@ -83,14 +85,15 @@ impl Member {
         &self.name
     }
 
-    /// Returns its labels for display. A value that may be a secret reads `<hidden>`.
+    /// Returns its labels. A value that looks like a secret reads `<hidden>`, but only the template
+    /// knows which of the others fill in a secret.
     pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
         self.values.iter().filter_map(|value| {
             let name = value.key.strip_prefix("labels.")?;
             let text = value.text.expose();
             let is_hidden =
                 is_secret_name(name) || text.contains(['@', '=']) || text.contains("://");
-            Some((name, if is_hidden { "<hidden>" } else { text }))
+            Some((name, if is_hidden { HIDDEN } else { text }))
         })
     }
 

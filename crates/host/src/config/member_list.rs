@@ -1,7 +1,7 @@
 //! The members of a fleet, from one reading of the list to the next.
 //!
-//! Invariant: a member leaves only when a whole list lacks it, when it moves to another member's
-//! outbox, or when a new template refuses it. An entry that turns bad leaves its member as it was.
+//! Invariant: a member runs only with the values that its entry has now. So an entry that turns bad
+//! stops its member, whose former destination may be one that was withdrawn.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -31,10 +31,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct MemberList {
     /// Those that can run. An unchanged one keeps its `Arc`.
     pub members: BTreeMap<String, Arc<Member>>,
-    /// What is wrong with the other entries. A name in both runs with its last good values.
+    /// What is wrong with the other entries.
     pub refused: BTreeMap<String, Notice>,
+    /// Those that are refused for sharing an address. Each may run if it owns that outbox already.
+    pub(crate) contested: BTreeMap<String, (Arc<Member>, u64)>,
     /// A hash of where each member's outbox is.
     pub(crate) outboxes: BTreeMap<String, u64>,
+    /// Refused names whose file had values before. Empty, it would get the template's.
+    emptied: BTreeSet<String>,
     /// The template that `members` were checked against.
     template: Weak<FleetTemplate>,
     /// Keeps a folder that hangs from taking a new thread at each attempt.
@@ -50,9 +54,14 @@ impl MemberList {
         let new = self.read(fleet, |old, fleet, entries| old.apply(fleet, entries)).await?;
         let has_changed = new.members != self.members
             || new.refused != self.refused
+            || new.contested != self.contested
             || new.outboxes != self.outboxes;
         *self = new;
         Ok(has_changed)
+    }
+
+    pub(crate) fn count_entries(&self) -> usize {
+        self.members.len() + self.refused.len()
     }
 
     /// Checks a reloaded template against the members, before it replaces the running one.
@@ -114,7 +123,10 @@ impl MemberList {
             (None, Some(folder)) => folder,
             (None, None) => return Err(Error::permanent("the list's reference was not looked up")),
         };
-        let had_values = |name: &str| self.members.get(name).is_some_and(|old| old.has_values());
+        let had_values = |name: &str| match self.members.get(name) {
+            Some(old) => old.has_values(),
+            None => self.emptied.contains(name),
+        };
         let first = read_folder(folder, &keys, &had_values)?;
         let good = first.values().flatten();
         // A command reads only once, and should not wait.
@@ -154,16 +166,17 @@ impl MemberList {
                     }
                 }
             };
-            let accepted = match entry.map(Arc::new).and_then(check) {
-                Ok(accepted) => Some(accepted),
-                Err(problems) => {
-                    new.refused.insert(name.clone(), summarize_problems(&problems));
-                    old.and_then(|old| check(Arc::clone(old)).ok())
+            match entry.map(Arc::new).and_then(check) {
+                Ok((member, outbox)) => {
+                    new.outboxes.extend(outbox.map(|outbox| (name.clone(), outbox)));
+                    new.members.insert(name, member);
                 }
-            };
-            if let Some((member, outbox)) = accepted {
-                new.outboxes.extend(outbox.map(|outbox| (name.clone(), outbox)));
-                new.members.insert(name, member);
+                Err(problems) => {
+                    if old.is_some_and(|old| old.has_values()) || self.emptied.contains(&name) {
+                        new.emptied.insert(name.clone());
+                    }
+                    new.refused.insert(name, summarize_problems(&problems));
+                }
             }
         }
         if is_same_template {
@@ -212,7 +225,8 @@ impl MemberList {
             for name in names.iter().filter(|name| before.get(*name) != Some(outbox)) {
                 let Some(other) = names.iter().find(|other| *other != name) else { continue };
                 let text = describe_duplicate(name, other);
-                self.members.remove(name);
+                let member = self.members.remove(name);
+                self.contested.extend(member.map(|member| (name.clone(), (member, *outbox))));
                 self.outboxes.remove(name);
                 self.refused.insert(name.clone(), FLEET_SAME_DATABASE.notice(text));
             }

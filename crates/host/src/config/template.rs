@@ -3,11 +3,13 @@
 //! Invariant: a member passes every rule that a single route does, because the same parser reads
 //! the same text for it. So nothing but the text is kept for a member that sleeps.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use postrider_adapter::fleet_codes::FLEET_START;
 use postrider_adapter::{Kinds, SourceAdapter, describe_if_public};
-use postrider_core::codes;
+use postrider_core::{Notice, StartFrom, codes};
 use postrider_settings::{Lookup, Problem, Problems, Reader, Section, Settings, has_reference};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -35,6 +37,8 @@ pub struct FleetTemplate {
     pub control: Option<Config>,
     /// Set when a secret has led a member away from the outbox that the list knows.
     pub(crate) has_moved_member: Arc<AtomicBool>,
+    /// In lower case.
+    secret_labels: BTreeSet<String>,
     text: Arc<str>,
     requirement: Requirement,
     lookup: Lookup,
@@ -74,14 +78,17 @@ impl FleetTemplate {
             reader.problems.extend(refusal.map(|text| section.refuse("query", text)));
         }
         let template = collect_problems(input.parse_route(rest, Role::Template), &mut reader);
-        template.iter().for_each(|template| check_sample(template.clone(), &mut reader));
+        let secret_labels = template.clone().map(|sample| check_sample(sample, &mut reader));
         reader.check()?;
+        let mut template = template.expect("it is only missing after a problem was reported");
+        template.weak.extend(describe_start(&template));
         Ok(Self {
             settings: FleetConfig::read(&section),
             section,
-            template: template.expect("it is only missing after a problem was reported"),
+            template,
             control,
             has_moved_member: Arc::default(),
+            secret_labels: secret_labels.unwrap_or_default(),
             text: input.text.into(),
             requirement: input.requirement,
             lookup: input.lookup,
@@ -167,6 +174,11 @@ impl FleetTemplate {
         own.check().err().unwrap_or(problems)
     }
 
+    /// Returns whether the label fills in a secret setting, such as a password or a URL.
+    pub(crate) fn is_secret_label(&self, name: &str) -> bool {
+        self.secret_labels.contains(&name.to_ascii_lowercase())
+    }
+
     /// Returns the keys of the source that a member may set.
     pub(super) fn list_member_keys(&self) -> Vec<&'static str> {
         let names = self.template.source.adapter.keys().into_iter().map(|key| key.name);
@@ -176,7 +188,7 @@ impl FleetTemplate {
     /// Builds those sinks that a sample member can stand in for.
     pub(super) fn check_sinks(&self) -> Result<(), Problems> {
         let mut sample = self.template.clone();
-        sample.sinks.retain_mut(|sink| fill_sample(&mut sink.chosen.section, &mut Vec::new()));
+        sample.sinks.retain_mut(|sink| fill_sample(&mut sink.chosen.section, &mut Vec::new()).0);
         sample.build_sinks().map(drop)
     }
 
@@ -250,17 +262,27 @@ fn parse_control<'a>(
     Some(config)
 }
 
-/// Reports the placeholders that no member could fill in.
-fn check_sample(mut sample: Config, reader: &mut Reader<'_>) {
-    // The source's own rules wait for a member, which may bring its own address or password.
-    fill_sample(&mut sample.source.section, &mut reader.problems);
-    for sink in &mut sample.sinks {
-        fill_sample(&mut sink.chosen.section, &mut reader.problems);
-    }
+/// Says when a member's sink starts, if that is "now".
+fn describe_start(template: &Config) -> Option<Notice> {
+    let sink = template.sinks.iter().find(|sink| sink.options.from == StartFrom::Now)?;
+    template.source.adapter.has_outbox().then(|| {
+        FLEET_START.notice(format!(
+            "{}.from: \"now\" is each member's init, or without one its first run; {}",
+            sink.chosen.section.name, FLEET_START.remedy
+        ))
+    })
 }
 
-/// Returns whether the section is now as a member would have it.
-fn fill_sample(section: &mut Section, problems: &mut Vec<Problem>) -> bool {
+/// Reports the placeholders that no member could fill in. Returns the labels that are secrets.
+fn check_sample(mut sample: Config, reader: &mut Reader<'_>) -> BTreeSet<String> {
+    let sinks = sample.sinks.iter_mut().map(|sink| &mut sink.chosen.section);
+    // The source's own rules wait for a member, which may bring its own address or password.
+    let sections = [&mut sample.source.section].into_iter().chain(sinks);
+    sections.flat_map(|section| fill_sample(section, &mut reader.problems).1).collect()
+}
+
+/// Returns whether the section is now as a member would have it, and the labels in its secrets.
+fn fill_sample(section: &mut Section, problems: &mut Vec<Problem>) -> (bool, BTreeSet<String>) {
     let mut filler = Filler::new(None);
     let failed = filler.fill_section(section);
     let is_whole = failed.is_empty() && section.unresolved.is_empty();
@@ -269,5 +291,5 @@ fn fill_sample(section: &mut Section, problems: &mut Vec<Problem>) -> bool {
         problems
             .push(section.refuse("name", "is the same for all members; remove the placeholder"));
     }
-    is_whole && !filler.needs_member
+    (is_whole && !filler.needs_member, filler.secret_labels)
 }

@@ -199,7 +199,7 @@ async fn a_bad_file_is_reported_at_its_own_line_and_hurts_no_other() {
 }
 
 #[tokio::test]
-async fn only_a_whole_and_good_list_changes_a_member() {
+async fn an_unreadable_list_changes_no_member_and_a_bad_entry_stops_its_own() {
     let home = Home::new();
     let fleet = home.load_fleet(FLEET);
     for name in ["broken", "changed", "commented", "emptied", "removed"] {
@@ -218,7 +218,7 @@ async fn only_a_whole_and_good_list_changes_a_member() {
     home.write("members/emptied.toml", "");
     std::fs::remove_file(home.path("members/removed.toml")).expect("removed");
     assert!(list.refresh(&fleet).await.expect("readable"));
-    assert_eq!(list_names(&list), ["broken", "changed", "commented", "emptied"]);
+    assert_eq!(list_names(&list), ["changed", "commented"]);
     assert_eq!(Vec::from_iter(list.refused.keys()), ["broken", "emptied"]);
     for (name, member) in &list.members {
         assert_eq!(Arc::ptr_eq(member, &before[name]), name != "changed", "{name}");

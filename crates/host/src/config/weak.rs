@@ -11,6 +11,8 @@ use postrider_core::{Notice, Secret, codes};
 use postrider_settings::{Key, Section, Shape, Value, has_reference};
 use toml::de::{DeTable, DeValue};
 
+use super::rules::is_rule_key;
+
 /// Keys that are weak when they are `true`, each with the risk and the remedy.
 const SWITCHES: [(&str, &str); 4] = [
     ("open", "anybody who reaches the listener can read all events; give each reader a token"),
@@ -58,6 +60,7 @@ pub(super) fn find_in_section(
                 texts.dedup();
                 texts.extend(inspect_spaces(section, key));
             }
+            Shape::Texts if is_rule_key(key.name) => texts.extend(inspect_patterns(section, key)),
             _ => {}
         }
         let place = format!("{}.{}: ", section.name, key.name);
@@ -107,6 +110,21 @@ fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
             "the value starts or ends with a space or a line end, which counts as part of it; \
              remove that, unless it belongs to the secret",
         )
+    })
+}
+
+/// Finds a pattern with a character that is special in another notation. It can't be refused,
+/// because a topic, type or key may really have it.
+fn inspect_patterns(section: &Section, key: &Key) -> Option<Notice> {
+    // A header's item has spaces around its `=`, and its values are free text.
+    let is_header = key.name.ends_with("_headers");
+    let is_special = |c: &char| "\\%?;()[]$+".contains(*c) || (c.is_whitespace() && !is_header);
+    (1..).zip(section.find::<Vec<String>>(key.name)?).find_map(|(number, pattern)| {
+        let found = pattern.replace("[*]", "").chars().find(is_special)?;
+        Some(codes::CONFIG_PATTERN.notice(format!(
+            "item {number} has {found:?}, which matches only itself; the only wildcard is '*', and \
+             each pattern needs its own item"
+        )))
     })
 }
 

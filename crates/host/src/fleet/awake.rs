@@ -85,6 +85,9 @@ impl Awake {
         let before = std::mem::replace(&mut self.published, published);
         row.shown.published += published.saturating_sub(before);
         let (progress, log) = progress?;
+        if let Some(log) = &log {
+            row.slots = list_slots(log);
+        }
         show_progress(&mut row.shown, &progress, &snapshot.sinks);
         let faults = status.list_faults();
         let lasting = faults.iter().find(|fault| fault.lasted >= REPORT_AFTER);
@@ -137,6 +140,12 @@ fn find_unread_log(
     let is_behind = own.lag_bytes >= Some(LONG_LOG_BYTES)
         || progress.rows.iter().any(|row| row.consumer == sink.name && row.pending > 0);
     (is_behind && sink.calls + sink.outstanding + sink.pauses == 0).then(|| hash(&own.place))
+}
+
+fn list_slots(log: &LogStatus) -> Vec<String> {
+    let own = log.consumers.iter().filter_map(|one| Some(one.slot.as_ref()?.name.clone()));
+    let own = Vec::from_iter(own);
+    if own.is_empty() { vec![log.slot.clone()] } else { own }
 }
 
 fn hash(value: impl Hash) -> u64 {

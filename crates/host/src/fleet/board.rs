@@ -115,6 +115,8 @@ pub(super) struct Row {
     pub(super) refusal: Option<Notice>,
     /// What went wrong when it ran.
     pub(super) failure: Option<Notice>,
+    /// The replication slots that its relay last read.
+    pub(super) slots: Vec<String>,
     /// Set while its relay runs and is not stopping.
     pub(super) route: Option<RouteHandle>,
     /// Each visit to its running relay holds a clone.
@@ -147,6 +149,18 @@ impl Row {
         }
     }
 
+    /// Logs that it has left the list, and names the replication slots that stay behind.
+    pub(super) fn report_removal(&self) {
+        let member = self.shown.name.as_str();
+        let slots = (!self.slots.is_empty()).then(|| self.slots.join(", "));
+        tracing::warn!(
+            event = "member_removed",
+            member,
+            slots,
+            "the member has left the list; its events wait, and its replication slots stay"
+        );
+    }
+
     /// Forgets what is another relay's to report now.
     pub(super) fn show_elsewhere(&mut self) {
         self.failure = None;
@@ -162,8 +176,7 @@ impl Row {
     }
 
     pub(super) fn take_snapshot(&self) -> MemberSnapshot {
-        let labels = self.spec.iter().filter_map(Spec::member).flat_map(|member| member.labels());
-        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let labels = self.spec.as_ref().map(Spec::list_labels).unwrap_or_default();
         MemberSnapshot { labels, ..self.shown.clone() }
     }
 }
@@ -172,6 +185,7 @@ impl Row {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Concern {
     List,
+    Shrunk,
     OpeningControl,
     Placement,
     TooManyServers,

@@ -1,11 +1,12 @@
 //! What the tasks of a fleet share, and their messages to the supervisor.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use postrider_adapter::{ActivityMark, FoundWork};
 use postrider_core::Notice;
 use postrider_relay::Slots;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::board::Board;
@@ -33,10 +34,22 @@ pub(super) enum Message {
     Released(Id),
 }
 
+/// How the last reload ended, as the history has it.
+#[derive(Clone)]
+pub(super) struct Reloaded {
+    /// The entry of the control database that asked for it, or 0.
+    pub(super) request: u64,
+    pub(super) verb: &'static str,
+    pub(super) detail: String,
+}
+
 pub(super) struct Context {
     pub(super) limits: Limits,
     pub(super) board: Mutex<Board>,
     pub(super) reload: Notify,
+    /// The entry of the control database that the next reload answers, or 0.
+    pub(super) reload_request: AtomicU64,
+    pub(super) reloaded: watch::Sender<Option<Reloaded>>,
     /// The supervisor waits for nothing else, so messages do not pile up.
     pub(super) messages: mpsc::UnboundedSender<Message>,
 }

@@ -13,6 +13,7 @@ use super::context::Look;
 use super::metrics::{Gauges, retain_lasting};
 use super::schedule::{Finding, Limits, Server};
 use super::spec::{SourceSection, Spec, is_process_key};
+use super::waits::Waits;
 use crate::error::to_notice;
 use crate::local_metrics::LocalMetrics;
 use crate::reload::find_request;
@@ -42,6 +43,7 @@ pub(super) struct LocalMember {
     /// The dead letters and the newest entry of the history at the last look.
     seen: Option<(u64, u64)>,
     reload_request: Option<u64>,
+    waits: Waits,
 }
 
 fn list_values(source: &SourceSection) -> Vec<Value> {
@@ -71,6 +73,7 @@ impl LocalMember {
             has_tables: false,
             seen: None,
             reload_request: None,
+            waits: Waits::default(),
         })
     }
 
@@ -93,10 +96,11 @@ impl LocalMember {
         let (_, restart) = route.config.borrow().merge(new);
         let can_reload = fits
             && self.spec.member() == spec.member()
-            && self.spec.outbox() == spec.outbox()
+            && self.spec.address() == spec.address()
             && route.started.borrow().is_ok()
             && restart.iter().all(|key| is_process_key(key));
         if can_reload {
+            self.waits.clear();
             route.request_reload();
             self.spec = spec.clone();
         }
@@ -170,12 +174,13 @@ impl LocalMember {
             // A member that waited for its database would keep connections from others.
             wait: !is_member,
             is_member,
+            is_contested: self.spec.address().is_contested,
             metrics: Some(Arc::clone(&metrics)),
             ..options.clone()
         };
         let route =
             Route::new(self.spec.configure()?, options).map_err(|error| to_notice(&error))?;
-        let (awake, run) = Awake::start(route.with_observer(observer), metrics);
+        let (awake, run) = Awake::start(route.with_observer(self.waits.add_to(observer)), metrics);
         self.awake = Some(awake);
         Ok(run)
     }

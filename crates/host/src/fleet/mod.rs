@@ -6,16 +6,19 @@
 mod awake;
 mod board;
 mod context;
+mod control;
 mod handle;
 mod member;
 mod metrics;
 mod roster;
 mod schedule;
 mod servers;
+mod size;
 mod spec;
 mod supervisor;
 #[cfg(test)]
 mod tests;
+mod waits;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -23,25 +26,24 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use postrider_adapter::Kinds;
-use postrider_core::Notice;
-use postrider_relay::{Placement, RelayOptions, Shared, SystemClock};
+use postrider_relay::Shared;
 use postrider_settings::Lookup;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::config::{Config, Deployment, Requirement, load_deployment};
+use crate::config::{Deployment, Requirement, load_deployment};
 use crate::error::Usage;
-use crate::start::{Observer, RouteOptions, generate_relay_id, wait_for_source};
-use board::{Board, Concern};
+use crate::start::{Observer, RouteOptions};
+use board::Board;
 pub use board::{FleetSummary, MemberSnapshot, MemberState};
 use context::{Context, Message};
 pub use handle::{FleetHandle, Visit};
 use roster::Follower;
 use schedule::Limits;
+pub use size::describe_empty_list;
 use supervisor::Supervisor;
 
 /// Routes neither sleep nor take turns.
@@ -97,6 +99,10 @@ impl Fleet {
                 (limits, settings.budget)
             }
         };
+        if matches!(file, Deployment::Fleet(_)) {
+            // A member builds its logins again at each wake.
+            postrider_transport::Credential::share_tokens();
+        }
         file.check_sinks()?;
         options.shared = Some(Shared::new(budget));
         let mut process = file.process().clone();
@@ -107,7 +113,14 @@ impl Fleet {
             ..Board::default()
         });
         let (messages, inbox) = mpsc::unbounded_channel();
-        let context = Arc::new(Context { limits, board, reload: Notify::new(), messages });
+        let context = Arc::new(Context {
+            limits,
+            board,
+            reload: Notify::new(),
+            reload_request: 0.into(),
+            reloaded: watch::Sender::new(None),
+            messages,
+        });
         let process = watch::Sender::new(Arc::new(process));
         let follower = Follower { context, first: file, process, options, observer: Arc::new(()) };
         Ok(Self { follower, inbox })
@@ -143,7 +156,7 @@ impl Fleet {
         if let Deployment::Fleet(fleet) = &self.follower.first
             && let Some(control) = &fleet.control
         {
-            let place = self.place(control.clone(), fleet.settings.slots, stop.clone())?;
+            let place = control::join(&self.follower, fleet, control.clone(), stop.clone())?;
             placing.spawn(place.instrument(tracing::error_span!("control")));
         }
         let (supervisor, _following) = self.start();
@@ -165,36 +178,5 @@ impl Fleet {
         let mut following = JoinSet::new();
         following.spawn(self.follower.run());
         (supervisor, following)
-    }
-
-    /// Returns the future that holds this relay's slots, and reports each change of them.
-    fn place(
-        &self,
-        control: Config,
-        count: u32,
-        stop: CancellationToken,
-    ) -> Result<BoxFuture<'static, ()>> {
-        let mut relay = RelayOptions::new(control.group.clone(), generate_relay_id()?);
-        relay.lease_ttl = control.relay.lease_ttl;
-        let placement = Placement::new(&relay, count, Arc::new(SystemClock))?;
-        let mut slots = placement.subscribe();
-        let context = Arc::clone(&self.follower.context);
-        let options = self.follower.options.clone();
-        // It must come before the first list, or this relay would take every member.
-        context.send(Message::Placed(slots.borrow_and_update().clone()));
-        Ok(Box::pin(async move {
-            let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
-            let report =
-                |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
-            let open = wait_for_source(&control, &options, &report).map(|opened| {
-                show(None);
-                opened.store
-            });
-            tokio::join!(placement.run(open, stop), async {
-                while slots.changed().await.is_ok() {
-                    context.send(Message::Placed(slots.borrow_and_update().clone()));
-                }
-            });
-        }))
     }
 }

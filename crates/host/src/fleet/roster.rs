@@ -3,6 +3,7 @@
 //! Invariant: a file or a list that cannot be read changes nothing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -10,10 +11,13 @@ use postrider_settings::Lookup;
 use tokio::sync::watch;
 
 use super::board::Concern;
-use super::context::{Context, Message};
-use super::spec::{Roster, Spec, is_process_key};
+use super::context::{Context, Message, Reloaded};
+use super::size::RecentSize;
+use super::spec::{Address, Roster, Spec, is_process_key};
 use crate::config::{Config, Deployment, MemberList, Requirement, load_deployment};
-use crate::reload::{log_reload_failure, report_restart};
+use crate::reload::{
+    RELOAD_FAILED, RELOADED, RELOADED_PARTLY, describe_setup, log_reload_failure, report_restart,
+};
 use crate::start::{Observer, RouteOptions, log_notice};
 
 /// The keys of `[fleet]` that a reload applies.
@@ -39,12 +43,18 @@ impl Follower {
         let mut list = MemberList::default();
         let mut is_listed = !matches!(file, Deployment::Fleet(_));
         let mut is_news = true;
+        let mut size = RecentSize::default();
+        let began = tokio::time::Instant::now();
         loop {
             let mut wait = Duration::MAX;
             if let Deployment::Fleet(fleet) = &file {
                 let read = list.refresh(fleet).await;
                 is_listed |= read.is_ok();
                 is_news |= matches!(read, Ok(true));
+                if read.is_ok() {
+                    let problem = size.judge(list.count_entries(), began.elapsed());
+                    self.context.board().set_problem(Concern::Shrunk, problem);
+                }
                 let problem = read.err().map(|error| error.to_notice());
                 self.context.board().set_problem(Concern::List, problem);
                 wait = fleet.settings.refresh_every;
@@ -53,13 +63,25 @@ impl Follower {
                 self.context.send(Message::Listed(build_roster(&file, &list)));
             }
             if tokio::time::timeout(wait, self.context.reload.notified()).await.is_ok() {
-                let reloaded = self.reload(&mut file, &list).await;
-                is_news |= reloaded.inspect_err(log_reload_failure).is_ok();
+                let request = self.context.reload_request.swap(0, Ordering::AcqRel);
+                let result = self.reload(&mut file, &list).await.inspect_err(log_reload_failure);
+                if result.is_ok() {
+                    is_news = true;
+                    size = RecentSize::default();
+                }
+                let setup = describe_setup(file.process());
+                let (verb, detail) = match result {
+                    Ok(None) => (RELOADED, setup),
+                    Ok(Some(restart)) => (RELOADED_PARTLY, format!("{setup}; {restart}")),
+                    Err(error) => (RELOAD_FAILED, format!("{error:#}")),
+                };
+                self.context.reloaded.send_replace(Some(Reloaded { request, verb, detail }));
             }
         }
     }
 
-    async fn reload(&self, file: &mut Deployment, list: &MemberList) -> Result<()> {
+    /// Returns what is left for a restart, as a sentence.
+    async fn reload(&self, file: &mut Deployment, list: &MemberList) -> Result<Option<String>> {
         let began = tokio::time::Instant::now();
         let old = self.process.borrow().clone();
         let path = old.file.clone();
@@ -95,17 +117,21 @@ impl Follower {
         };
         let took = began.elapsed();
         tracing::info!(event = "config_reloaded", changes, ?took, "configuration reloaded");
-        report_restart(&restart);
-        Ok(())
+        Ok(report_restart(&restart))
     }
 }
 
 fn build_roster(file: &Deployment, list: &MemberList) -> Roster {
     let mut roster = Roster { refused: list.refused.clone(), ..Roster::default() };
     if let Deployment::Fleet(fleet) = file {
-        for (name, member) in &list.members {
-            let outbox = list.outboxes.get(name).copied();
-            let spec = Spec::Member(Arc::clone(fleet), Arc::clone(member), outbox);
+        let own = list.members.iter().map(|(name, member)| {
+            (name, member, Address { hash: list.outboxes.get(name).copied(), is_contested: false })
+        });
+        let contested = list.contested.iter().map(|(name, (member, hash))| {
+            (name, member, Address { hash: Some(*hash), is_contested: true })
+        });
+        for (name, member, address) in own.chain(contested) {
+            let spec = Spec::Member(Arc::clone(fleet), Arc::clone(member), address);
             roster.specs.insert(name.clone(), spec);
         }
     } else {

@@ -8,23 +8,37 @@ use postrider_adapter::{SourceAdapter, fleet_codes};
 use postrider_core::Notice;
 
 use super::schedule::{Limits, Server};
-use crate::config::{AdapterSection, Config, FleetTemplate, Member, summarize_problems};
+use crate::config::{AdapterSection, Config, FleetTemplate, HIDDEN, Member, summarize_problems};
 
 pub(super) type SourceSection = AdapterSection<dyn SourceAdapter>;
 
 #[derive(Clone)]
 pub(super) enum Spec {
     Route(Arc<Config>),
-    /// With the outbox that the list has found to be its own.
-    Member(Arc<FleetTemplate>, Arc<Member>, Option<u64>),
+    Member(Arc<FleetTemplate>, Arc<Member>, Address),
+}
+
+/// What the list has found of a member's address.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Address {
+    /// Equal for members that spell one outbox alike.
+    pub(super) hash: Option<u64>,
+    /// Whether the list refuses it, because another member has it too.
+    pub(super) is_contested: bool,
 }
 
 /// All routes or members, by name.
 #[derive(Default)]
 pub(super) struct Roster {
     pub(super) specs: BTreeMap<String, Spec>,
-    /// Invalid entries. One that was valid before also has a spec.
+    /// Invalid entries. One whose address is contested also has a spec.
     pub(super) refused: BTreeMap<String, Notice>,
+}
+
+impl Roster {
+    pub(super) fn has_entry(&self, name: &str) -> bool {
+        self.specs.contains_key(name) || self.refused.contains_key(name)
+    }
 }
 
 impl Spec {
@@ -52,7 +66,7 @@ impl Spec {
 
     /// A rewritten secret may name the outbox of another member, which only the list can tell.
     fn check_outbox(&self, fleet: &FleetTemplate, source: &SourceSection) -> Result<(), Notice> {
-        if source.identify() == self.outbox() {
+        if source.identify() == self.address().hash {
             return Ok(());
         }
         fleet.has_moved_member.store(true, Ordering::Relaxed);
@@ -60,11 +74,21 @@ impl Spec {
         Err(fleet_codes::FLEET_MEMBER.notice(text))
     }
 
-    pub(super) fn outbox(&self) -> Option<u64> {
+    pub(super) fn address(&self) -> Address {
         match self {
-            Self::Route(_) => None,
-            Self::Member(.., outbox) => *outbox,
+            Self::Route(_) => Address::default(),
+            Self::Member(.., address) => *address,
         }
+    }
+
+    /// Returns a member's labels for display.
+    pub(super) fn list_labels(&self) -> BTreeMap<String, String> {
+        let Self::Member(fleet, member, _) = self else { return BTreeMap::new() };
+        let show = |(name, value): (&str, &str)| {
+            let value = if fleet.is_secret_label(name) { HIDDEN } else { value };
+            (name.to_owned(), value.to_owned())
+        };
+        member.labels().map(show).collect()
     }
 
     /// Returns the settings that do not depend on the member: `[relay]` and the sinks' names.
@@ -85,7 +109,7 @@ impl Spec {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         std::ptr::eq(self.template(), other.template())
             && self.member() == other.member()
-            && self.outbox() == other.outbox()
+            && self.address() == other.address()
     }
 
     /// Returns its server, and how many connections its relay takes of the limits.

@@ -206,8 +206,13 @@ impl Supervisor {
         }
         for (member, spec) in &new.specs {
             let Some(old) = self.roster.specs.get(member) else { continue };
-            if old.member() != spec.member() || old.outbox() != spec.outbox() {
+            if old.member() != spec.member() || old.address() != spec.address() {
                 tracing::info!(event = "member_changed", member, "the member has new values");
+            }
+        }
+        for (name, row) in &board.rows {
+            if self.roster.has_entry(name) && !new.has_entry(name) {
+                row.report_removal();
             }
         }
         for name in new.specs.keys().chain(new.refused.keys()) {
@@ -215,9 +220,6 @@ impl Supervisor {
             row.shown.name.clone_from(name);
             row.spec = new.specs.get(name).cloned();
             row.refusal = new.refused.get(name).cloned();
-            if let Some(refusal) = row.refusal.as_mut().filter(|_| row.spec.is_some()) {
-                refusal.text += ". It runs with its previous values until its relay is replaced";
-            }
         }
         self.unreconciled.extend(board.rows.keys().cloned());
         self.roster = new;
@@ -239,7 +241,7 @@ impl Supervisor {
         }
         let admitted = spec.map(|spec| self.admit(&name, spec));
         let mut board = self.context.board();
-        if !self.roster.specs.contains_key(&name) && !self.roster.refused.contains_key(&name) {
+        if !self.roster.has_entry(&name) {
             board.rows.remove(&name);
         }
         let Some(row) = board.rows.get_mut(&name) else { return };

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use postrider_adapter::{
     Checklist, CodeGroups, Declare, Examination, FileContent, Finding, Location, Log, LogConsumer,
     LogMirror, LogStatus, Migration, MirrorConsumer, MirrorState, OpenSource, Opening,
-    ProbeRequest, Remover, ScratchSettings, SourceAdapter, TlsEndpoint, Writer, describe_if_public,
-    examine_file, run_bounded,
+    ProbeRequest, Remover, ScratchSettings, ServerAdministration, SourceAdapter, TlsEndpoint,
+    Writer, describe_if_public, examine_file, run_bounded,
 };
 use postrider_core::{
     ConsumerName, Error, GroupName, Notice, RelayStore, Result, SchemaOnOpen, StartFrom, Step,
@@ -163,6 +163,10 @@ impl SourceAdapter for WalKind {
 
     fn locate(&self, section: &Section) -> Option<Location> {
         FeedKind.locate(section)
+    }
+
+    fn administration(&self) -> Option<&'static dyn ServerAdministration> {
+        FeedKind.administration()
     }
 
     fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {

@@ -3,6 +3,7 @@
 //! Invariant: one fetch runs at a time, and at most one starts in a second. A failed fetch never
 //! takes a valid token away.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -29,6 +30,9 @@ const MAX_AGE: Duration = Duration::from_secs(12 * 3_600);
 /// How often `next_token` looks at the cache, and how far it backs off while there is no token.
 const POLL: Duration = Duration::from_millis(250);
 const SLOWEST_POLL: Duration = Duration::from_secs(10);
+
+/// The credentials of the process by their settings, once [`Credential::share_tokens`] was called.
+static SHARED: Mutex<Option<HashMap<String, Credential>>> = Mutex::new(None);
 
 /// The source of a login's tokens. Clones share one cache.
 #[derive(Clone)]
@@ -76,7 +80,26 @@ impl Credential {
         }
         // A file is cheap to read, and its writer may revoke the old token at any time.
         let max_age = if config.auth == AuthMethod::TokenFile { FETCH_GAP } else { MAX_AGE };
-        Ok(Some(Self::from_source(build_source(config, audience)?, max_age)))
+        let secret = config.client_secret.as_ref().map(|secret| (secret.file(), secret.expose()));
+        let settings = format!("{config:?} {audience:?} {secret:?}");
+        let new = Self::from_source(build_source(config, audience)?, max_age);
+        let mut shared = lock(&SHARED);
+        let Some(shared) = shared.as_mut() else { return Ok(Some(new)) };
+        if !shared.contains_key(&settings) && shared.len() == shared.capacity() {
+            shared.retain(|_, one| one.is_needed());
+        }
+        Ok(Some(shared.entry(settings).or_insert(new).clone()))
+    }
+
+    /// From now on, credentials with equal settings share their token, which outlives them.
+    #[doc(hidden)]
+    pub fn share_tokens() {
+        lock(&SHARED).get_or_insert_default();
+    }
+
+    /// Returns whether a clone is in use, or its token need not be renewed yet.
+    fn is_needed(&self) -> bool {
+        Arc::strong_count(&self.task) > 1 || lock(&self.cache.state).renew_at > Some(Instant::now())
     }
 
     fn from_source(source: Source, max_age: Duration) -> Self {

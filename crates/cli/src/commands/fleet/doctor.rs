@@ -97,6 +97,9 @@ pub(crate) async fn run(
     match Members::list(deployment).await {
         Err(error) => shared.add_error("fleet", FLEET_LIST, &to_notice(&error)),
         Ok(members) => {
+            for why in members.list_problems(args.visit.timeout.unwrap_or(TIMEOUT)).await {
+                shared.add_error("fleet", FLEET_LIST, &why);
+            }
             let bar = output.start_progress("databases examined");
             let examine = async |config: &Config| Ok(examine_member(config, problems, scope).await);
             let add = |name: &str, result: Result<Vec<Checklist>, Notice>| {

@@ -18,7 +18,8 @@ use serde_json::{Value as Json, json};
 use super::members::{Members, run_within};
 use crate::args::{GlobalArgs, InitArgs};
 use crate::commands::advice::{add_advice, print_advice};
-use crate::commands::prepare::{block_on, find_control, migrate};
+use crate::commands::migrate::migrate;
+use crate::commands::prepare::{block_on, find_control};
 use crate::output::{Output, TextStyle};
 
 /// An upgrade may have to wait for a lock, or build an index.
@@ -53,7 +54,8 @@ pub(crate) fn run(
     block_on(async {
         let control = find_control(deployment)?;
         let timeout = args.visit.timeout.unwrap_or(TIMEOUT);
-        let control = control.as_ref().map(|config| run_within(timeout, prepare(config)));
+        let control =
+            control.as_ref().map(|config| run_within(timeout, prepare(config, args, None)));
         let control = OptionFuture::from(control).await;
         control.iter().for_each(|result| show_progress(CONTROL, result));
         let members = Members::list(deployment).await?;
@@ -63,7 +65,8 @@ pub(crate) fn run(
             show_progress(&format!("[{}/{total}] {name}", results.len() + 1), &result);
             results.insert(name.to_owned(), result);
         };
-        members.visit(&args.visit, TIMEOUT, prepare, report).await;
+        let work = async |config: &Config| prepare(config, args, args.writer.as_deref()).await;
+        members.visit(&args.visit, TIMEOUT, work, report).await;
 
         let ready = results.values().filter(|result| result.is_ok()).count();
         let warnings = deployment.list_former_keys();
@@ -95,8 +98,8 @@ pub(crate) fn run(
     })
 }
 
-async fn prepare(config: &Config) -> Result<Prepared> {
-    let opened = migrate(config).await?;
+async fn prepare(config: &Config, args: &InitArgs, writer: Option<&str>) -> Result<Prepared> {
+    let opened = migrate(config, args, writer).await?;
     let advice = opened.collect_advice().await;
     Ok(Prepared { changes: opened.changes, advice })
 }

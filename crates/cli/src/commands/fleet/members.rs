@@ -16,8 +16,10 @@ use postrider_host::config::{
     Config, Deployment, FleetConfig, FleetTemplate, Member, MemberList, summarize_problems,
 };
 use postrider_host::error::{NotReady, find_code};
+use postrider_host::fleet::describe_empty_list;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::left_slots::find_left_slots;
 use crate::args::VisitArgs;
 
 /// How many members a table shows without `--all`.
@@ -71,6 +73,15 @@ impl<'a> Members<'a> {
     pub(super) fn describe_count(&self) -> String {
         let count = self.entries.len();
         format!("{count} {}{}", self.noun, if count == 1 { "" } else { "s" })
+    }
+
+    /// Returns what is wrong with the list as a whole.
+    pub(super) async fn list_problems(&self, timeout: Duration) -> Vec<Notice> {
+        let mut problems = Vec::from_iter(describe_empty_list(self.entries.len()));
+        let members = self.entries.values().filter_map(|entry| entry.configure().ok());
+        let is_listed = |name: &str| self.entries.contains_key(name);
+        problems.extend(find_left_slots(members, is_listed, timeout).await);
+        problems
     }
 
     /// Does `work` for each, and gives each result to `report` as soon as it is there.

@@ -5,5 +5,6 @@
 pub(super) mod check;
 pub(super) mod doctor;
 pub(super) mod init;
+mod left_slots;
 mod members;
 pub(super) mod status;

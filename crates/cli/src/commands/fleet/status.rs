@@ -113,9 +113,11 @@ pub(crate) fn run(
             }
             _ => None,
         };
-        let mut document = sum_up(&members, &all, warning.is_some());
+        let mut warnings = members.list_problems(timeout).await;
+        warnings.extend(warning);
+        let mut document = sum_up(&members, &all, warnings.len());
         document["relays"] = json!(relays.and_then(Result::ok));
-        Ok(add_advice(document, warning.as_slice(), &[]))
+        Ok(add_advice(document, &warnings, &[]))
     })?;
     if output.json {
         output.print_json(&document)?;
@@ -138,12 +140,13 @@ async fn read_relays(control: &Config) -> Result<Vec<Json>> {
     Ok(described.collect())
 }
 
-fn sum_up(members: &Members<'_>, all: &[(String, MemberStatus)], has_warning: bool) -> Json {
+fn sum_up(members: &Members<'_>, all: &[(String, MemberStatus)], warnings: usize) -> Json {
     let each = || all.iter().map(|(_, one)| one);
     let sum = |figure: fn(&MemberStatus) -> Option<u64>| each().filter_map(figure).sum::<u64>();
     let troubled = each().filter(|one| !one.warnings.is_empty()).count();
     let summary = match troubled {
-        0 if has_warning => "1 problem to look at.".to_owned(),
+        0 if warnings == 1 => "1 problem to look at.".to_owned(),
+        0 if warnings > 1 => format!("{warnings} problems to look at."),
         0 => format!("No {} needs attention.", members.noun),
         _ => format!("{troubled} of {} to look at.", members.describe_count()),
     };
@@ -152,7 +155,7 @@ fn sum_up(members: &Members<'_>, all: &[(String, MemberStatus)], has_warning: bo
     });
     json!({
         "summary": summary,
-        "needsAttention": troubled > 0 || has_warning,
+        "needsAttention": troubled > 0 || warnings > 0,
         "total": all.len(),
         "states": states,
         "published": sum(|one| one.published),

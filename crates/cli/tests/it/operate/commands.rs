@@ -152,17 +152,3 @@ fn routes_share_one_listener_and_one_needs_no_secret_of_another() {
     std::fs::remove_file(home.path("billing")).expect("removed");
     home.postrider(&["pause", "--route", "orders"]).expect(0);
 }
-
-#[test]
-fn the_log_names_a_changed_member_and_one_that_keeps_its_previous_values() {
-    let fleet = Tenants::new(2, "");
-    let relay = fleet.start();
-    relay.wait_for_state("asleep", 2);
-    fleet.home.write("members/t01.toml", "[labels]\nregion = 'asia'");
-    assert!(relay.process.wait_for_line("member_changed").contains("t01"));
-
-    fleet.home.write("members/t00.toml", "[labels");
-    assert!(relay.process.wait_for_line("runs with its previous values").contains("t00"));
-    fleet.append("t00", "Placed");
-    fleet.wait_for_deliveries(1);
-}

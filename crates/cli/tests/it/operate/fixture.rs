@@ -52,6 +52,18 @@ impl Tenants {
         append(&self.home.path(&format!("{member}.db")), &[(event_type, event_type)]);
     }
 
+    /// Replaces a part of the main file.
+    pub(crate) fn edit(&self, old: &str, new: &str) {
+        let config = std::fs::read_to_string(self.home.path("postrider.toml")).expect("a file");
+        assert!(config.contains(old), "{config}");
+        self.home.write("postrider.toml", config.replace(old, new));
+    }
+
+    /// Returns the path of each request that the receiver has accepted.
+    pub(crate) fn list_paths(&self) -> Vec<String> {
+        self.receiver.accepted().into_iter().map(|delivery| delivery.path).collect()
+    }
+
     /// Adds a member whose file is no database.
     pub(crate) fn add_damaged(&self, member: &str) {
         self.home.write(&format!("{member}.db"), "not a database; ".repeat(100));

@@ -3,4 +3,9 @@
 mod commands;
 pub(crate) mod fixture;
 mod fleet;
+mod list;
 mod listener;
+mod owner;
+mod secrets;
+mod servers;
+mod waking;

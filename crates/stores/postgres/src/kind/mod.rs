@@ -3,9 +3,11 @@
 //! Invariant: the URL is never shown, because it may hold a password.
 
 mod activity;
+mod administration;
 mod checks;
 mod hints;
 mod member_query;
+mod shared_session;
 mod sleep;
 mod tool_script;
 
@@ -17,7 +19,8 @@ use postrider_adapter::text::escape;
 use postrider_adapter::{
     AbortReason, Advice, Checklist, CodeGroups, Declare, Examination, Finding, Location,
     MemberRows, Migration, OpenSource, Opening, ProbeRequest, Remover, RowCounter, ScratchSettings,
-    SourceAdapter, TlsEndpoint, WorkFinder, Writer, describe_if_public, wrap_raise, wrap_writer,
+    ServerAdministration, SourceAdapter, TlsEndpoint, WorkFinder, Writer, describe_if_public,
+    wrap_raise, wrap_writer,
 };
 use postrider_core::{Error, GroupName, Notice, PollInterval, Position, Result};
 use postrider_postgres_session::{
@@ -82,6 +85,10 @@ impl SourceAdapter for FeedKind {
 
     fn check_member_query(&self) -> Result<(), &'static str> {
         Ok(())
+    }
+
+    fn administration(&self) -> Option<&'static dyn ServerAdministration> {
+        Some(&administration::Administration)
     }
 
     async fn query_members(&self, section: &Section, sql: &str) -> Result<MemberRows> {

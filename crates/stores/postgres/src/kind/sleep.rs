@@ -16,6 +16,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use super::activity::StatisticsWatch;
+use super::shared_session::SharedSession;
 use crate::PostgresConfig;
 use crate::error::failed;
 use crate::names::Names;
@@ -43,6 +44,7 @@ pub fn locate_outbox(config: &PostgresConfig) -> Option<Location> {
 
 pub(super) struct FeedWorkFinder {
     connector: Arc<LightConnector>,
+    session: Arc<SharedSession>,
     sql: String,
     /// Set if a pooler's sessions have another isolation level than READ COMMITTED.
     needs_begin: AtomicBool,
@@ -51,8 +53,13 @@ pub(super) struct FeedWorkFinder {
 impl FeedWorkFinder {
     pub(super) fn new(config: &PostgresConfig) -> Result<Self> {
         let names = Names::new(&config.schema, &config.outbox, config.payload);
+        let places = config.address()?.places;
+        let user = places.first().and_then(|place| place.config.get_user()).map(str::to_owned);
+        let location = locate_outbox(config);
+        let login = location.map(|Location { server, database, .. }| (server, database, user));
         Ok(Self {
             connector: Arc::new(LightConnector::new(config)?),
+            session: login.map(SharedSession::find).unwrap_or_default(),
             sql: format!("SELECT {IS_PRIMARY}, {}", names.fill(FIND_WORK)),
             needs_begin: AtomicBool::new(false),
         })
@@ -63,8 +70,7 @@ impl FeedWorkFinder {
             let needs_begin = self.needs_begin.load(Ordering::Relaxed);
             let begin = needs_begin.then_some("BEGIN ISOLATION LEVEL READ COMMITTED");
             let query = LightQuery { begin, sql: &self.sql, params };
-            let (session, answer) = self.connector.open(None, query).await?;
-            session.close().await;
+            let answer = self.session.query(&self.connector, query).await?;
             let code = answer.as_ref().err().and_then(tokio_postgres::Error::code);
             if needs_begin || code != Some(&SqlState::INVALID_TRANSACTION_STATE) {
                 return Ok(answer);

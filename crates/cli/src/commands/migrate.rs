@@ -1,0 +1,68 @@
+//! What `init` does to one database: tables, repairs, its owner's name, and grants.
+
+use std::io::Write;
+
+use anyhow::Result;
+use postrider_adapter::OpenSource;
+use postrider_adapter::text::escape;
+use postrider_core::SchemaOnOpen;
+use postrider_host::config::Config;
+use postrider_host::control::Operator;
+use postrider_host::error::{SourceContext, Usage};
+use postrider_host::{first_checkpoints, open_unchecked, owner};
+
+use crate::args::InitArgs;
+
+/// Opens the source, and creates, upgrades and repairs it. `writer` is the role that appends.
+///
+/// # Errors
+/// When the database can't be opened or changed, or belongs to another route or member.
+pub(super) async fn migrate(
+    config: &Config,
+    args: &InitArgs,
+    writer: Option<&str>,
+) -> Result<OpenSource> {
+    let Some(role) = &args.owner else { return migrate_as_configured(config, args).await };
+    let server = config.source.adapter.administration().ok_or_else(|| {
+        let kind = config.source.kind;
+        Usage(format!(
+            "--owner does not support kind = {kind:?}; put that login into a second file"
+        ))
+    })?;
+    let relay = &config.source.section;
+    let mut as_owner = config.clone();
+    as_owner.source.section = server.replace_user(relay, role)?;
+    let opened = migrate_as_configured(&as_owner, args).await?;
+    let name = config.route().unwrap_or_default();
+    let writer = writer.map(|role| role.replace("{member}", name));
+    let granted = server.grant(&as_owner.source.section, relay, writer.as_deref()).await;
+    granted.source_context("grant rights")?;
+    Ok(opened)
+}
+
+async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenSource> {
+    if !args.take_over {
+        owner::check_before_init(config).await?;
+    }
+    let mut opened = open_unchecked(config, SchemaOnOpen::Migrate).await?;
+    if args.take_over {
+        let former = owner::take_over(&Operator::from_local_user(&opened, config, None)).await?;
+        opened.changes.extend(former.map(|name| format!("took the outbox over from {name}")));
+    }
+    if config.route().is_some() {
+        owner::claim(&opened, config, false).await?;
+    }
+    // Not in `run --init`: a restart alone must approve nothing, and accept no missed changes.
+    if let Some(tables) = &opened.tables {
+        let prefix = config.route().map(|name| format!("{name}: ")).unwrap_or_default();
+        let name = |text: String| {
+            drop(writeln!(std::io::stderr(), "{}", escape(&(prefix.clone() + &text))))
+        };
+        tables.approve(&name).await.source_context("publish the tables")?;
+    }
+    if let Some(log) = &opened.log {
+        log.repair_copy().await.source_context("repair the copy")?;
+    }
+    first_checkpoints::write(&opened, config).await.source_context("mark the sinks' start")?;
+    Ok(opened)
+}

@@ -1,0 +1,62 @@
+//! Fixes the moment that `from = "now"` means for a fleet's member.
+//!
+//! A relay may wake a new member long after its first events, which it would then leave out.
+
+use std::time::Duration;
+
+use postrider_adapter::OpenSource;
+use postrider_core::{Acquired, BatchLimit, ReadOutcome, RelayId, Result, StartFrom, Tally};
+
+use crate::config::Config;
+
+const HOLDER: &str = "postrider init";
+/// Long enough for one read, which may have to create a replication slot.
+const LEASE_TTL: Duration = Duration::from_secs(30);
+const SLOT_TIMEOUT: Duration = Duration::from_secs(3);
+const ONE_EVENT: BatchLimit = BatchLimit { records: 1, bytes: 1 };
+
+/// Gives each sink that starts "now" its checkpoints, where it has none and no relay is at work.
+///
+/// # Errors
+/// The source's.
+pub async fn write(opened: &OpenSource, config: &Config) -> Result<()> {
+    if config.member().is_none() || !config.source.adapter.has_outbox() {
+        return Ok(());
+    }
+    let store = &opened.store;
+    let holder = RelayId::new(HOLDER)?;
+    for sink in config.sinks.iter().filter(|sink| sink.options.from == StartFrom::Now) {
+        let name = &sink.options.name;
+        for partition in opened.source.partitions(name).await? {
+            if store.checkpoints.checkpoint(name, &partition).await?.is_some() {
+                continue;
+            }
+            let answer =
+                store.leases.acquire(&config.group, &partition, &holder, LEASE_TTL).await?;
+            let Acquired::Held(lease) = answer else { continue };
+            let begin = async {
+                // A relay may have begun between the first look and the lease.
+                if store.checkpoints.checkpoint(name, &partition).await?.is_some() {
+                    return Ok(());
+                }
+                let mut reader = opened.source.open(name, &partition, StartFrom::Now).await?;
+                let ReadOutcome::Batch(start) = reader.next(ONE_EVENT).await? else {
+                    return Ok(());
+                };
+                if start.entries.is_empty() {
+                    store
+                        .checkpoints
+                        .advance(&lease, name, &start.position, Tally::default())
+                        .await?;
+                }
+                if opened.log.is_some() {
+                    // A checkpoint without its slot would be reported as a lost slot.
+                    let _ = tokio::time::timeout(SLOT_TIMEOUT, reader.next(ONE_EVENT)).await;
+                }
+                Ok(())
+            };
+            begin.await.and(store.leases.release(&lease).await)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! A relay's part in the control database: its slots, requests to reload, and what it runs.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use anyhow::Result;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use postrider_core::{Action, GroupName, History, Notice, RelayId};
+use postrider_relay::{Placement, RelayOptions, Slots, SystemClock};
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::board::Concern;
+use super::context::{Context, Message, Reloaded};
+use super::roster::Follower;
+use crate::config::{Config, FleetTemplate};
+use crate::reload::{RECORD_TIMEOUT, STARTED, describe_setup, find_request, format_request_reason};
+use crate::start::{generate_relay_id, wait_for_source};
+
+/// Returns the future that holds this relay's slots until `stop`, and reports each change of them.
+pub(super) fn join(
+    follower: &Follower,
+    fleet: &FleetTemplate,
+    control: Config,
+    stop: CancellationToken,
+) -> Result<BoxFuture<'static, ()>> {
+    let mut options = RelayOptions::new(control.group.clone(), generate_relay_id()?);
+    options.lease_ttl = control.relay.lease_ttl;
+    let placement = Placement::new(&options, fleet.settings.slots, Arc::new(SystemClock))?;
+    let context = Arc::clone(&follower.context);
+    let answers = Answers {
+        context: Arc::clone(&context),
+        group: Placement::name_group(&control.group, fleet.settings.slots)?,
+        relay: options.relay,
+        slots: placement.subscribe(),
+    };
+    let setup = describe_setup(&fleet.template);
+    let route = follower.options.clone();
+    let mut slots = placement.subscribe();
+    // It must come before the first list, or this relay would take every member.
+    context.send(Message::Placed(slots.borrow_and_update().clone()));
+    Ok(Box::pin(async move {
+        let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
+        let report = |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
+        let (sender, history) = oneshot::channel();
+        let open = wait_for_source(&control, &route, &report).then(async |opened| {
+            show(None);
+            // If this read fails, an old request causes one needless reload.
+            let latest = opened.store.history.latest().await.unwrap_or_default();
+            let _ = sender.send((Arc::clone(&opened.store.history), latest.1));
+            opened.store
+        });
+        let follow = async {
+            while slots.changed().await.is_ok() {
+                context.send(Message::Placed(slots.borrow_and_update().clone()));
+            }
+        };
+        let answer = async {
+            let Ok((history, controls)) = history.await else { return };
+            let handled = find_request(&controls, &answers.group);
+            answers.run(&*history, setup, handled).await;
+        };
+        tokio::join!(placement.run(open, stop.clone()), follow, stop.run_until_cancelled(answer));
+    }))
+}
+
+/// Passes requests to reload on, and records how each reload has ended.
+struct Answers {
+    context: Arc<Context>,
+    group: GroupName,
+    relay: RelayId,
+    slots: watch::Receiver<Slots>,
+}
+
+impl Answers {
+    async fn run(
+        mut self,
+        history: &(dyn History + 'static),
+        setup: String,
+        mut handled: Option<u64>,
+    ) {
+        let mut reloaded = self.context.reloaded.subscribe();
+        // A reload while the control database was away has outdated the first entry.
+        reloaded.mark_changed();
+        self.record(history, STARTED, setup, String::new()).await;
+        loop {
+            tokio::select! {
+                Ok(()) = self.slots.changed() => {
+                    let request = self.slots.borrow_and_update().reload_request;
+                    if let Some(number) = request.filter(|number| Some(*number) != handled) {
+                        handled = request;
+                        self.context.reload_request.store(number, Ordering::Release);
+                        self.context.reload.notify_one();
+                    }
+                }
+                Ok(()) = reloaded.changed() => {
+                    let last = reloaded.borrow_and_update().clone();
+                    let Some(Reloaded { request, verb, detail }) = last else { continue };
+                    let reason = (request != 0).then(|| format_request_reason(request));
+                    self.record(history, verb, detail, reason.unwrap_or_default()).await;
+                }
+                else => return,
+            }
+        }
+    }
+
+    async fn record(
+        &self,
+        history: &(dyn History + 'static),
+        verb: &str,
+        detail: String,
+        reason: String,
+    ) {
+        let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
+        // The placement reports a database that does not answer.
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, history.record(action, &|_| false, &[])).await;
+    }
+}

@@ -1,0 +1,116 @@
+//! Keeps a wait that a sink asked for, such as `Retry-After`, from one run of a member to the next.
+//!
+//! Invariant: a wait applies only to a later run. Within its own run, the relay obeys it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use async_trait::async_trait;
+use postrider_core::{
+    Capabilities, Code, Error, ErrorKind, MAX_RETRY_AFTER, Outcome, Publish, Result, Sink,
+};
+use tokio::time::Instant;
+
+use crate::start::Observer;
+
+#[derive(Clone)]
+struct Wait {
+    until: Instant,
+    cause: Error,
+}
+
+/// The wait of each of a member's sinks that has confirmed nothing since it asked for one.
+#[derive(Clone, Default)]
+pub(super) struct Waits(Arc<Mutex<HashMap<String, Wait>>>);
+
+impl Waits {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Wait>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets them, because the sinks may have other destinations now.
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    /// Returns an observer under which the sinks of a run record and obey these waits.
+    pub(super) fn add_to(&self, observer: Arc<dyn Observer>) -> Arc<dyn Observer> {
+        Arc::new(WaitingObserver { inner: observer, waits: self.clone() })
+    }
+}
+
+struct WaitingObserver {
+    inner: Arc<dyn Observer>,
+    waits: Waits,
+}
+
+impl Observer for WaitingObserver {
+    fn trace_sink(&self, name: &str, kind: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
+        Arc::new(WaitingSink {
+            inner: self.inner.trace_sink(name, kind, sink),
+            earlier: self.waits.lock().get(name).cloned(),
+            name: name.to_owned(),
+            waits: self.waits.clone(),
+        })
+    }
+
+    fn set_level(&self, level: &str) {
+        self.inner.set_level(level);
+    }
+}
+
+struct WaitingSink {
+    inner: Arc<dyn Sink>,
+    /// The wait of an earlier run.
+    earlier: Option<Wait>,
+    name: String,
+    waits: Waits,
+}
+
+impl WaitingSink {
+    fn record(&self, outcome: &Outcome) {
+        match outcome {
+            Outcome::Confirmed | Outcome::Duplicate => drop(self.waits.lock().remove(&self.name)),
+            Outcome::Failed(cause) => {
+                if let ErrorKind::Throttled { retry_after: Some(time) } = cause.kind() {
+                    let until = Instant::now() + time.min(MAX_RETRY_AFTER);
+                    self.waits
+                        .lock()
+                        .insert(self.name.clone(), Wait { until, cause: cause.clone() });
+                }
+            }
+            Outcome::HeldBack => {}
+        }
+    }
+}
+
+#[async_trait]
+impl Sink for WaitingSink {
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
+    }
+
+    fn size_code(&self) -> Option<&'static Code> {
+        self.inner.size_code()
+    }
+
+    async fn publish(&self, call: Publish<'_>) -> Vec<Outcome> {
+        let now = Instant::now();
+        if let Some(Wait { until, cause }) = self.earlier.as_ref().filter(|wait| wait.until > now) {
+            let kind = ErrorKind::Throttled { retry_after: Some(*until - now) };
+            let error = Error::new(kind, cause.chain()).with_code(cause.code());
+            return call.records().iter().map(|_| Outcome::Failed(error.clone())).collect();
+        }
+        let outcomes = self.inner.publish(call).await;
+        outcomes.iter().for_each(|outcome| self.record(outcome));
+        outcomes
+    }
+
+    async fn check(&self) -> Result<()> {
+        self.inner.check().await
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.inner.close().await
+    }
+}

@@ -1,0 +1,155 @@
+//! Records which route or member an outbox serves, and refuses every other.
+//!
+//! The record is the last holder of a lease that nobody renews. So every store keeps it, and grants
+//! it to one of two that ask at once. A file without routes or members records nothing.
+//! Invariant: a recorded owner changes only by [`take_over`].
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use postrider_adapter::OpenSource;
+use postrider_adapter::fleet_codes::{FLEET_OWNER, FLEET_SAME_DATABASE};
+use postrider_core::{Acquired, Error, GroupName, HeldLease, PartitionId, RelayId, SchemaOnOpen};
+use sha2::{Digest, Sha256};
+
+use crate::config::Config;
+use crate::control::Operator;
+use crate::error::{NotReady, SourceContext, Usage};
+
+const GROUP: &str = "postrider/owners";
+/// The holder after a file without a name has taken the outbox over. No route can have this name.
+pub const NOBODY: &str = "(nobody)";
+/// Outlasts the time between another process's read of the record and its own claim.
+const CLAIM_TTL: Duration = Duration::from_secs(60);
+
+/// Returns the group and the partition of the lease whose holder is the owner.
+pub fn name_lease(config: &Config) -> (&'static str, String) {
+    // A partition's name may be shorter than a group's.
+    let hash = Sha256::digest(config.group.as_str());
+    (GROUP, hash[..8].iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// The record of one group of relays in one outbox.
+struct Record<'a> {
+    opened: &'a OpenSource,
+    group: GroupName,
+    partition: PartitionId,
+}
+
+impl<'a> Record<'a> {
+    fn locate(opened: &'a OpenSource, config: &Config) -> Result<Self, Error> {
+        let (group, partition) = name_lease(config);
+        Ok(Self { opened, group: GroupName::new(group)?, partition: PartitionId::new(partition)? })
+    }
+
+    async fn read(&self) -> Result<Option<HeldLease>, Error> {
+        let leases = self.opened.store.leases.leases(&self.group).await?;
+        let own = leases.into_iter().find(|lease| lease.partition == self.partition);
+        Ok(own.map(|own| {
+            HeldLease::granted(self.group.clone(), own.partition, own.holder, own.epoch)
+        }))
+    }
+
+    async fn read_owner(&self) -> Result<Option<String>, Error> {
+        let holder = self.read().await?.map(|lease| lease.holder().to_string());
+        Ok(holder.filter(|holder| holder != NOBODY))
+    }
+
+    /// Returns the owner afterwards, which is another if that one has just claimed the outbox.
+    async fn write(&self, name: &str) -> Result<String, Error> {
+        let leases = &self.opened.store.leases;
+        match leases.acquire(&self.group, &self.partition, &RelayId::new(name)?, CLAIM_TTL).await? {
+            Acquired::Busy { holder, .. } => return Ok(holder.to_string()),
+            Acquired::Held(lease) if name == NOBODY => leases.release(&lease).await?,
+            Acquired::Held(_) => {}
+        }
+        Ok(name.to_owned())
+    }
+}
+
+fn compare(owner: Option<String>, config: &Config) -> Result<(), Error> {
+    let Some(owner) = owner.filter(|owner| Some(owner.as_str()) != config.route()) else {
+        return Ok(());
+    };
+    let flag = if config.member().is_some() { "member" } else { "route" };
+    let selection = config.route().map(|name| format!(" --{flag} {name}")).unwrap_or_default();
+    Err(Error::permanent(format!(
+        "this outbox belongs to the route or member {owner}; correct the address. If it is a \
+         copy, or {owner} is stopped and its events should go to this configuration's sinks, run \
+         postrider init --take-over{selection}"
+    ))
+    .with_code(FLEET_OWNER))
+}
+
+/// Refuses the outbox if it belongs to another name.
+///
+/// # Errors
+/// That refusal, or the store's error. A role that may not read the leases passes, because it
+/// can't deliver either.
+pub async fn check(opened: &OpenSource, config: &Config) -> Result<(), Error> {
+    match Record::locate(opened, config)?.read_owner().await {
+        Err(error) if !error.is_retryable() => Ok(()),
+        owner => compare(owner?, config),
+    }
+}
+
+/// Does that before an `init` that would replace the owner's captured tables with this file's.
+/// The `init` of an outbox makes the same changes for any file, so a later check is enough there.
+///
+/// # Errors
+/// That refusal. A database that can't be opened yet is left to `init`.
+pub async fn check_before_init(config: &Config) -> Result<()> {
+    if config.source.adapter.has_outbox() {
+        return Ok(());
+    }
+    let Ok(opened) = config.source.open(SchemaOnOpen::Require).await else { return Ok(()) };
+    check(&opened, config).await.with_context(|| NotReady(format!("use {}", opened.shown)))
+}
+
+/// Like [`check`], but an outbox without an owner becomes this route's or member's.
+///
+/// # Errors
+/// As [`check`]. With `is_contested`, another entry has the same address, and a guess between the
+/// two is refused.
+pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> Result<()> {
+    let claim = async {
+        let record = Record::locate(opened, config)?;
+        let owner = match (record.read_owner().await?, config.route()) {
+            (None, Some(_)) if is_contested => {
+                let text =
+                    format!("another member has this outbox; {}", FLEET_SAME_DATABASE.remedy);
+                return Err(Error::permanent(text).with_code(FLEET_SAME_DATABASE));
+            }
+            (None, Some(name)) => Some(record.write(name).await?),
+            (owner, _) => owner,
+        };
+        compare(owner, config)
+    };
+    claim.await.with_context(|| NotReady(format!("use {}", opened.shown)))
+}
+
+/// Gives the outbox to the operator's route or member. Returns its former owner, if that differs.
+///
+/// # Errors
+/// While a relay runs on it, because that would go on with the former owner's sinks.
+pub async fn take_over(operator: &Operator<'_>) -> Result<Option<String>> {
+    let Operator { opened, config, .. } = operator;
+    let record = Record::locate(opened, config)?;
+    let name = config.route().unwrap_or(NOBODY);
+    let former = record.read().await.source_context("read the outbox's owner")?;
+    let Some(former) = former.filter(|lease| ![name, NOBODY].contains(&lease.holder().as_str()))
+    else {
+        return Ok(None);
+    };
+    let owner = former.holder().to_string();
+    let leases = &opened.store.leases;
+    if !leases.relays(&config.group).await.source_context("list the relays")?.is_empty() {
+        let text =
+            format!("a relay still delivers this outbox for {owner}; stop it, and try again");
+        return Err(Usage(text).into());
+    }
+    leases.release(&former).await.source_context("release the outbox")?;
+    record.write(name).await.source_context("record the outbox's owner")?;
+    operator.record_done("take over", format!("from {owner} to {name}")).await;
+    Ok(Some(owner))
+}

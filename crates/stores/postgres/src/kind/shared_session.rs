@@ -1,0 +1,81 @@
+//! Lets the members of one database check for work on one connection.
+//!
+//! A write to that database makes all of them look at once. Each hands the session to the next.
+//! Invariant: the session is open only while a look runs or waits for it.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock, PoisonError, Weak};
+use std::time::Duration;
+
+use postrider_core::Result;
+use postrider_postgres_session::{Answer, LightConnector, LightQuery, LightSession};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+/// After this long, a look takes its own connection, because one that hangs may be before it.
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
+
+/// The server, the database and the user.
+type Login = (String, String, Option<String>);
+
+static ALL: LazyLock<std::sync::Mutex<HashMap<Login, Weak<SharedSession>>>> =
+    LazyLock::new(Default::default);
+
+#[derive(Default)]
+pub(super) struct SharedSession {
+    session: Mutex<Option<LightSession>>,
+    looks: AtomicUsize,
+}
+
+/// Counts one look. The last one drops a session that was left for a look that was cancelled.
+struct Look<'a>(&'a SharedSession);
+
+impl Drop for Look<'_> {
+    fn drop(&mut self) {
+        if self.0.looks.fetch_sub(1, Ordering::AcqRel) == 1
+            && let Ok(mut session) = self.0.session.try_lock()
+        {
+            *session = None;
+        }
+    }
+}
+
+impl SharedSession {
+    pub(super) fn find(login: Login) -> Arc<Self> {
+        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = all.get(&login).and_then(Weak::upgrade) {
+            return known;
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, one| one.strong_count() > 0);
+        }
+        let new = Arc::default();
+        all.insert(login, Arc::downgrade(&new));
+        new
+    }
+
+    pub(super) async fn query(
+        &self,
+        own: &LightConnector,
+        query: LightQuery<'_>,
+    ) -> Result<Answer> {
+        self.looks.fetch_add(1, Ordering::AcqRel);
+        let _look = Look(self);
+        let mut turn = timeout(LONGEST_WAIT, self.session.lock()).await.ok();
+        let (session, answer) = match turn.as_mut().and_then(|left| left.take()) {
+            Some(session) => {
+                let answer = session.query(query).await?;
+                (session, answer)
+            }
+            None => own.open(None, query).await?,
+        };
+        match &mut turn {
+            Some(left) if answer.is_ok() && self.looks.load(Ordering::Acquire) > 1 => {
+                **left = Some(session);
+            }
+            _ => session.close().await,
+        }
+        Ok(answer)
+    }
+}
