@@ -137,6 +137,7 @@ pub(crate) const DESCRIBE: &str = concat!(
 const MEMBERS: &str = concat!(
     "SELECT json_build_object('id', m.oid::bigint, 'name', s.nspname || '.' || m.relname,
         'root', n.nspname || '.' || c.relname, 'names', ARRAY[s.nspname, m.relname],
+        'has_deletes', p.pubdelete,
         'membership', concat_ws(':', p.oid, p.xmin, r.oid, r.xmin),
         'definition', left(encode(sha256(convert_to(concat_ws(' ', s.nspname, m.relname,
             m.relreplident, ARRAY(SELECT a.xmin::text FROM pg_attribute AS a
@@ -312,6 +313,7 @@ pub(crate) struct PublishedTable {
     pub(crate) root: String,
     /// The schema and the table.
     pub(crate) names: [String; 2],
+    pub(crate) has_deletes: bool,
     pub(crate) membership: String,
     pub(crate) definition: String,
     pub(crate) partitions: String,

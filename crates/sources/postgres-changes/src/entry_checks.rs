@@ -21,7 +21,7 @@ use crate::edition::Edition;
 use crate::matching::{find_entry, is_excluded};
 use crate::privacy::fold;
 use crate::rules::is_like;
-use crate::stored_rules::{self, Loaded, ProtectedColumns, StoredRules};
+use crate::stored_rules::{self, ProtectedColumns, StoredRules};
 use crate::{codes, history};
 
 /// All tables outside the system's schemas and Postrider's own (`$1`). It locks none.
@@ -50,15 +50,23 @@ const MIN_MISSPELT_BYTES: usize = 5;
 const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
 
 #[derive(Deserialize)]
-struct TableColumns {
-    id: u32,
-    name: String,
+pub(crate) struct TableColumns {
+    pub(crate) id: u32,
+    pub(crate) name: String,
     /// Set for a partition.
     root: Option<String>,
-    columns: Vec<String>,
-    numbers: Vec<i16>,
+    pub(crate) columns: Vec<String>,
+    pub(crate) numbers: Vec<i16>,
     /// The columns that can be part of its key.
     key: Vec<String>,
+}
+
+pub(crate) async fn list_tables(
+    connections: &Connections,
+    names: &Names,
+) -> Result<Vec<TableColumns>> {
+    let params = [(&names.schema() as _, Type::TEXT)];
+    connections.query("list the columns", TABLES, &params).await?.iter().map(parse_row).collect()
 }
 
 /// What the checks have found, if they refuse nothing.
@@ -81,15 +89,7 @@ pub(crate) struct EntryCheck<'a> {
 impl EntryCheck<'_> {
     /// Checks the entries, and returns the statements that store them, unless they are stored.
     pub(crate) async fn plan_store(&self) -> Result<Vec<String>> {
-        let mut stored = None;
-        if history::has_records(self.connections, self.names).await? {
-            match stored_rules::load(self.connections, self.names, "").await {
-                Ok(Loaded::Changed(found)) => stored = found,
-                Err(error) if error.is_retryable() => return Err(error),
-                // An unreadable row is replaced.
-                Ok(Loaded::Unchanged) | Err(_) => {}
-            }
-        }
+        let stored = stored_rules::find(self.connections, self.names).await?;
         let mut protected = self.run(stored.as_ref(), &BTreeSet::new()).await?.protected;
         protected.ever = stored.as_ref().map(|old| old.protected.ever.clone()).unwrap_or_default();
         for entry in &self.rules.0 {
@@ -97,7 +97,7 @@ impl EntryCheck<'_> {
                 protected.ever.entry(entry.name.clone()).or_default().insert(column.clone());
             }
         }
-        let rules = stored_rules::describe_rules(self.rules, &self.exclude);
+        let rules = stored_rules::describe_rules(self.rules, &self.exclude, self.config.strict);
         if stored.is_some_and(|stored| stored.rules == rules && stored.protected == protected) {
             return Ok(Vec::new());
         }
@@ -118,9 +118,7 @@ impl EntryCheck<'_> {
         if self.exclude.is_empty() && !self.rules.0.iter().any(TableConfig::is_protective) {
             return Ok(checked);
         }
-        let params = [(&self.names.schema() as _, Type::TEXT)];
-        let rows = self.connections.query("list the columns", TABLES, &params).await?;
-        let tables = rows.iter().map(parse_row).collect::<Result<Vec<TableColumns>>>()?;
+        let tables = list_tables(self.connections, self.names).await?;
         let rows = self.connections.query("identify the server", SYSTEM, &[]).await?;
         let system = only_row(&rows)?.cell::<i64>(0)?.cast_unsigned();
         checked.protected.system = system;

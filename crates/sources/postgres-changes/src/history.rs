@@ -1,4 +1,5 @@
-//! What is known of a published table beyond its name: its parents, and its former membership.
+//! What is known of a published table beyond its name: its parents, its former membership, its
+//! past, and what was approved of it.
 //!
 //! What lives here: reading and storing that. What does not: choosing an entry (`matching.rs`).
 //! Invariant: a parent is stored no later than its child is published, and is kept while a slot
@@ -6,14 +7,16 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use postrider_core::Result;
+use postrider_core::{Error, Result};
 use postrider_postgres_session::{Connections, Param, ReadCell, only_row, quote_literal};
 use postrider_store_postgres::tables::Names;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio_postgres::types::Type;
 
+use crate::approval::Approvals;
 use crate::catalog::parse_row;
+use crate::past::{Column, Past};
 
 /// Names the database in which an `oid` has its meaning.
 macro_rules! here {
@@ -36,17 +39,23 @@ const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
     FROM up JOIN pg_class AS k ON k.oid = up.parent
     JOIN pg_namespace AS n ON n.oid = k.relnamespace";
 
-/// The records of the tables `$1`. After a dump, a record belongs to the table of its name.
+/// The records of the tables `$1`. After a dump, a record belongs to the table of its name, and
+/// comes with that table's columns, whose numbers may be others.
 const RECORDS: &str = concat!(
-    "SELECT * FROM (SELECT s.state::text, CASE WHEN s.state ->> 'place' = ",
+    "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
+            json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
+        FROM pg_attribute WHERE attrelid = r.id AND attnum > 0 AND NOT attisdropped) END
+    FROM (SELECT s.state::text, s.kind, h.is_here,
+            CASE WHEN h.is_here THEN s.relation ELSE (SELECT c.oid FROM pg_class AS c
+                JOIN pg_namespace AS n ON n.oid = c.relnamespace
+                WHERE c.relname = (s.state ->> 'table')::name
+                    AND n.nspname = (s.state ->> 'schema')::name) END AS id
+        FROM {schema}.change_setup AS s, LATERAL (SELECT s.state ->> 'place' = ",
     here!(),
-    " THEN s.relation ELSE (SELECT c.oid FROM pg_class AS c
-            JOIN pg_namespace AS n ON n.oid = c.relnamespace
-            WHERE c.relname = (s.state ->> 'table')::name
-                AND n.nspname = (s.state ->> 'schema')::name) END AS id
-        FROM {schema}.change_setup AS s
-        WHERE s.outbox = {outbox_text} AND s.kind IN ('parents', 'member')) AS r
-    WHERE r.id IN (SELECT unnest($1::oid[]))"
+    ") AS h (is_here)
+        WHERE s.outbox = {outbox_text}
+            AND s.kind IN ('parents', 'member', 'past', 'approved')) AS r
+    WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here"
 );
 
 /// Stores the record `g.state` of kind `g.kind` for table `g.id`. It locks only that row.
@@ -72,7 +81,7 @@ const STORE: [&str; 2] = [
 const PRUNE: &str = concat!(
     "WITH gone AS (SELECT s.kind, s.relation, (s.state ->> 'gone_at')::pg_lsn AS at
         FROM {schema}.change_setup AS s
-        WHERE s.outbox = {outbox_text} AND s.kind IN ('parents', 'member')
+        WHERE s.outbox = {outbox_text} AND s.kind IN ('parents', 'member', 'past', 'approved')
             AND NOT EXISTS (SELECT FROM pg_class WHERE oid = s.relation)
             AND s.state ->> 'place' = ",
     here!(),
@@ -98,6 +107,9 @@ pub(crate) struct TableHistory {
     /// Whether `parents` has a name that is not stored yet.
     pub(crate) has_new_parent: bool,
     pub(crate) member: Option<MemberRecord>,
+    pub(crate) past: Past,
+    /// What a person has approved of it in this database.
+    pub(crate) approvals: Approvals,
 }
 
 /// How `init` has published a table.
@@ -148,6 +160,26 @@ fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Valu
     format!("{} (VALUES ({table}::oid, '{kind}', {state})) {tail}", names.fill(head))
 }
 
+/// Stores a record of this kind for each of the tables that still exists.
+pub(crate) async fn store(
+    connections: &Connections,
+    names: &Names,
+    kind: &str,
+    records: &[(u32, impl Serialize + Sync)],
+) -> Result<()> {
+    if records.is_empty() {
+        return Ok(());
+    }
+    let ids = Vec::from_iter(records.iter().map(|(id, _)| *id));
+    let states = Vec::from_iter(records.iter().map(|(_, record)| json!(record).to_string()));
+    let [head, tail] = STORE;
+    let rows = "(SELECT unnest($1::oid[]), $2::text, unnest($3::text[]))";
+    let sql = format!("{} {rows} {tail}", names.fill(head));
+    let params: [Param<'_>; 3] =
+        [(&ids, Type::OID_ARRAY), (&kind, Type::TEXT), (&states, Type::TEXT_ARRAY)];
+    connections.query("store the tables' records", &sql, &params).await.map(drop)
+}
+
 /// Returns whether the records can be read. Before the first `init` there are none.
 pub(crate) async fn has_records(connections: &Connections, names: &Names) -> Result<bool> {
     can_read(connections, names, "change_setup").await
@@ -181,9 +213,19 @@ pub(crate) async fn read(
     if let Some(sql) = names.map(|names| names.fill(RECORDS)) {
         for row in connections.query("read the tables' history", &sql, &params).await? {
             let history = all.entry(row.cell(1)?).or_default();
-            match parse_row(&row)? {
-                Record { parents: Some(parents), .. } => history.parents.extend(parents),
-                Record { member, .. } => history.member = Some(member),
+            let restored = row.cell::<Option<&str>>(3)?.map(serde_json::from_str).transpose();
+            let restored: Option<Vec<Column>> = restored
+                .map_err(|error| Error::corrupt("the columns can't be read").with_source(error))?;
+            match (row.cell(2)?, restored) {
+                ("past", None) => history.past = parse_row(&row)?,
+                ("past", Some(columns)) => history.past = parse_row::<Past>(&row)?.carry(&columns),
+                ("approved", None) => history.approvals = parse_row(&row)?,
+                // A restore may have changed anything, so a person has to look again.
+                ("approved", Some(_)) => {}
+                _ => match parse_row(&row)? {
+                    Record { parents: Some(parents), .. } => history.parents.extend(parents),
+                    Record { member, .. } => history.member = Some(member),
+                },
             }
         }
     }

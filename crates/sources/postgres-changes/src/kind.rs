@@ -9,9 +9,9 @@ use async_trait::async_trait;
 use postrider_adapter::text::format_duration;
 use postrider_adapter::{
     Checklist, CodeGroups, Declare, Estimate, Examination, Location, Log, LogConsumer, LogStatus,
-    Migration, OpenSource, Opening, PlannedTable, ProbeRequest, Remover, ScratchSettings, SinkSlot,
-    Snapshot, SnapshotScope, SourceAdapter, TABLE_KEY, TableHealth, TablePlan, Tables, TlsEndpoint,
-    rank_state, run_bounded,
+    Migration, OpenSource, Opening, PlannedTable, ProbeRequest, Remover, ScratchSettings,
+    ServerAdministration, SinkSlot, Snapshot, SnapshotScope, SourceAdapter, TABLE_KEY, TableHealth,
+    TablePlan, Tables, TlsEndpoint, rank_state, run_bounded,
 };
 use postrider_core::{Code, Error, GroupName, Notice, Result, SchemaOnOpen, StartFrom, Step};
 use postrider_postgres_session::{Param, ReadCell, only_row};
@@ -165,6 +165,10 @@ impl SourceAdapter for ChangesKind {
         locate_outbox(&ChangesSource::read(section).database)
     }
 
+    fn administration(&self) -> Option<&'static dyn ServerAdministration> {
+        FeedKind.administration()
+    }
+
     fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
         FeedKind.list_member_defaults()
     }
@@ -179,7 +183,7 @@ impl SourceAdapter for ChangesKind {
         let store = PostgresStore::open(database.on_open(opening.schema)).await?;
         let source = PostgresChanges::new(store.clone(), config.clone())?;
         if opening.schema == SchemaOnOpen::Migrate {
-            source.prepare().await?;
+            source.prepare_unattended().await?;
         }
         let watch =
             Arc::new(ChangesMonitor { source: source.clone(), config, head: Mutex::default() });
@@ -404,6 +408,10 @@ impl Tables for ChangesMonitor {
         let next = PostgresChanges::new(self.source.store().clone(), changes)?;
         next.replace_tables(tables).await?;
         self.source.has_stored_tables().await.map(drop)
+    }
+
+    async fn approve(&self, name: &(dyn Fn(String) + Sync)) -> Result<()> {
+        self.source.approve(name).await
     }
 
     async fn has_stored_entries(&self) -> Result<bool> {

@@ -4,6 +4,7 @@
 //! letters, which are the store's.
 //! Invariant: whoever applies the events of each key in their order ends with the table's rows.
 
+mod approval;
 mod blocked;
 mod capture;
 mod catalog;
@@ -20,7 +21,9 @@ mod former_columns;
 mod former_relays;
 mod guard;
 mod heap;
+mod held_back;
 mod history;
+mod init;
 mod key_advice;
 mod key_form;
 mod keys;
@@ -32,6 +35,7 @@ mod member;
 mod modes;
 mod names;
 mod output;
+mod past;
 mod privacy;
 mod publication;
 mod reader;

@@ -84,6 +84,38 @@ pub(crate) fn find_entry<'a, 'p>(
     Some(entry)
 }
 
+fn has_exact_entry(rules: &TableConfigs, names: &[&str]) -> bool {
+    rules.0.iter().any(|rule| names.contains(&rule.name.as_str()))
+}
+
+/// Returns a former name under which a table is excluded, unless an entry has one of its `names`.
+pub(crate) fn find_former_exclusion<'f>(
+    (rules, exclude): (&TableConfigs, &[String]),
+    names: &[&str],
+    former: impl IntoIterator<Item = &'f String>,
+) -> Option<&'f String> {
+    let is_excluded = |name: &&String| exclude.iter().any(|pattern| is_like(pattern, name));
+    if has_exact_entry(rules, names) { None } else { former.into_iter().find(is_excluded) }
+}
+
+/// Adds the protection of a table's former names, unless an entry has one of its present `names`.
+pub(crate) fn keep_protection<'a, 'f>(
+    mut entry: Cow<'a, TableConfig>,
+    rules: &TableConfigs,
+    names: &[&str],
+    former: impl IntoIterator<Item = &'f String>,
+) -> Cow<'a, TableConfig> {
+    if has_exact_entry(rules, names) {
+        return entry;
+    }
+    for other in former.into_iter().filter_map(|name| rules.find(&[name])) {
+        if entry.find_excess(other, &[]).is_some() {
+            add_protection(entry.to_mut(), other);
+        }
+    }
+    entry
+}
+
 fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
     // As in a pattern, a column that it names need not exist.
     "*.*".clone_into(&mut entry.name);

@@ -27,13 +27,10 @@ use crate::key_advice::{KeyAdvice, Partitions};
 use crate::member::{self, PresentMember, Transition, WantedMember, can_publish};
 use crate::remedy::advise_full_identity;
 use crate::row_key::has_old_rows;
-use crate::script::{self, Script};
+use crate::script::Script;
 use crate::selection::{self, ChosenTable, UncapturedKind, UncapturedTable};
 use crate::shared::SharedState;
 use crate::{codes, filter};
-
-/// How often `init` makes its plan if tables change meanwhile.
-const ATTEMPTS: usize = 3;
 
 /// For each of the publications `$1`: whether it exists, its comment, and whether it has our
 /// options. The first one has updates and deletes. `$2` is `publish_via_partition_root`.
@@ -147,7 +144,7 @@ pub(crate) struct Selection {
     /// What is missing or unfit. A table that is published already stays so.
     refused: Vec<UncapturedTable>,
     /// The published tables that the settings no longer ask for.
-    unwanted: Vec<u32>,
+    pub(crate) unwanted: Vec<u32>,
     present: HashMap<u32, Vec<PresentMember>>,
     publications: Vec<PublicationInfo>,
     version: i32,
@@ -531,19 +528,32 @@ impl<'a> PublicationSetup<'a> {
         Ok(script)
     }
 
-    /// Returns what `init` runs. The entries are stored no later than any table is published.
-    async fn build_init(&self, rules: &TableConfigs) -> Result<(Selection, Script)> {
+    /// Checks the entries, and returns the statements that store them.
+    pub(crate) async fn plan_store(&self, rules: &TableConfigs) -> Result<Vec<String>> {
         let Self { connections, names, config, .. } = *self;
         let exclude = Arc::clone(&self.exclude);
-        let store = EntryCheck { connections, names, config, rules, exclude }.plan_store().await?;
-        let selection = self.select(rules, Scope::All).await?.check()?;
-        let mut script = self.build_script(&selection).await?;
-        script.setup.extend(store.into_iter().chain(selection.edition.format_store(names)));
-        Ok((selection, script))
+        EntryCheck { connections, names, config, rules, exclude }.plan_store().await
+    }
+
+    pub(crate) async fn select_for_init(&self, rules: &TableConfigs) -> Result<Selection> {
+        self.select(rules, Scope::All).await?.check()
+    }
+
+    /// Returns what `init` runs. The entries are stored no later than any table is published.
+    pub(crate) async fn build_init(
+        &self,
+        store: Vec<String>,
+        selection: &Selection,
+    ) -> Result<Script> {
+        let mut script = self.build_script(selection).await?;
+        script.setup.extend(store.into_iter().chain(selection.edition.format_store(self.names)));
+        Ok(script)
     }
 
     pub(crate) async fn plan(&self, rules: &TableConfigs) -> Result<Plan> {
-        let (selection, script) = self.build_init(rules).await?;
+        let store = self.plan_store(rules).await?;
+        let selection = self.select_for_init(rules).await?;
+        let script = self.build_init(store, &selection).await?;
         let statements = script.list_statements();
         let Selection { matched, refused, .. } = selection;
         let ids: Vec<u32> = matched.iter().map(|one| one.facts.id).collect();
@@ -559,18 +569,6 @@ impl<'a> PublicationSetup<'a> {
             });
         let skipped = refused.into_iter().map(|one| one.problem).collect();
         Ok(Plan { statements, tables: tables.collect(), skipped })
-    }
-
-    /// Runs the plan. After a failure, what was committed stays, and another run does the rest.
-    pub(crate) async fn apply(&self, rules: &TableConfigs) -> Result<()> {
-        let mut attempt = 1;
-        loop {
-            let (_, script) = self.build_init(rules).await?;
-            match script.run(self.connections).await {
-                Err(error) if script::is_outdated(&error) && attempt < ATTEMPTS => attempt += 1,
-                done => return done.map_err(script::explain),
-            }
-        }
     }
 }
 

@@ -13,6 +13,7 @@ use postrider_postgres_session::{ReadCell, only_row};
 use postrider_source_postgres_wal::SlotStatus;
 use tokio_postgres::types::Type;
 
+use crate::approval::{self, Approval};
 use crate::blocked::{self, BlockedTable};
 use crate::publication::{self, PublicationSetup, Scope};
 use crate::selection::{UncapturedKind, UncapturedTable};
@@ -288,6 +289,11 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<(
     for matched in selection.matched {
         let facts = &matched.facts;
         let prefix = format!("table {:?}: ", facts.name());
+        if shared.is_strict() && facts.publication.is_some() {
+            let new = Approval::new(&matched).list_new(&matched.chosen.history.approvals);
+            let refusal = (!new.is_empty()).then(|| approval::refuse(&facts.name(), &new));
+            advice.attention.extend(refusal.map(|error| error.to_notice()));
+        }
         advice.weaker.extend(rights::advise(facts, &matched.chosen.rule, &matched.key));
         advice.weaker.extend(matched.notes.into_iter().map(|note| note.prefixed(&prefix)));
     }

@@ -18,6 +18,7 @@ use crate::config::TableConfigs;
 use crate::entry_checks::EntryCheck;
 use crate::guard::RuleView;
 use crate::matching::check_partitions;
+use crate::past;
 use crate::publication::check_new_filters;
 use crate::shared::{Progress, SharedState, lock};
 use crate::stored_rules::{self, Loaded, StoredRules, describe_rules};
@@ -55,7 +56,7 @@ impl SharedState {
             Arc::ptr_eq(&view.own, &own) && address(&view.stored) == address(&stored)
         });
         let view = same.unwrap_or_else(|| {
-            let rules = describe_rules(&own, &self.exclude());
+            let rules = describe_rules(&own, &self.exclude(), self.config.strict);
             let is_current = stored.as_ref().is_none_or(|stored| stored.rules == rules);
             RuleView { own, stored, is_current }
         });
@@ -73,6 +74,12 @@ impl SharedState {
         drop(book);
         readers.iter().for_each(|reader| reader.guard.judge(&view));
         view
+    }
+
+    /// Returns whether this file or the stored entries ask for strict mode.
+    pub(crate) fn is_strict(&self) -> bool {
+        let stored = lock(&self.book).view.as_ref().and_then(|view| view.stored.clone());
+        self.config.strict || stored.is_some_and(|stored| stored.is_strict())
     }
 
     fn list_readers(&self) -> Vec<Arc<Progress>> {
@@ -113,6 +120,8 @@ impl SharedState {
         while lock(&self.book).is_pending {
             let rules = self.rules();
             let statements = self.check_entries(&rules).plan_store().await?.join(";\n");
+            past::record(self.store.connections(), self.store.names(), &rules, &self.exclude())
+                .await?;
             let stored = self.store.connections().transaction("store the entries", move |tx| {
                 Box::pin(async move {
                     tx.batch_execute(&statements).await.map_err(failed("store the entries"))
@@ -147,6 +156,7 @@ impl SharedState {
             let publications = self.config.list_publications();
             check_partitions(self.store.connections(), &publications, &tables, &exclude).await?;
         }
+        past::record(self.store.connections(), self.store.names(), &tables, &exclude).await?;
         self.set_rules(Arc::new(tables), exclude, true);
         if let Err(error) = self.sync_rules().await {
             self.set_rules(former, former_exclude, false);

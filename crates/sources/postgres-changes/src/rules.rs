@@ -56,6 +56,11 @@ impl ChangesConfig {
                  table_events",
             ));
         }
+        if self.strict && self.partition_name == PartitionName::Leaf {
+            return Err(Error::permanent(
+                "strict: not supported with partition_name = \"leaf\"; remove one of the two",
+            ));
+        }
         if let Some(problem) = self.find_ignored_mode() {
             return Err(Error::permanent(problem));
         }

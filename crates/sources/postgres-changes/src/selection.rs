@@ -17,13 +17,15 @@ use crate::codes;
 use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
 use crate::edition::Edition;
 use crate::history::{self, TableHistory};
-use crate::matching::{describe_excluded_partition, find_entry, is_excluded};
+use crate::matching::{
+    describe_excluded_partition, find_entry, find_former_exclusion, is_excluded, keep_protection,
+};
 use crate::names::fill_topic;
 use crate::topics::{TableTopic, TopicOwners};
 
-/// What an entry can match: not the system's tables, nor Postrider's own (`$1`). The first two
-/// booleans say whether this role, and whether the owner of publication `$2`, may publish it. The
-/// third says whether it is published.
+/// What an entry can match: not the system's tables, Postrider's own (`$1`), or the work tables of
+/// pg_repack, which hold whole rows. The first two booleans say whether this role, and whether the
+/// owner of publication `$2`, may publish it. The third says whether it is published.
 const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind::text,
         CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END,
         pg_has_role(c.relowner, 'USAGE') AND coalesce(pg_has_role(p.pubowner, 'USAGE'), true),
@@ -35,6 +37,8 @@ const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind
     LEFT JOIN pg_publication AS p ON p.pubname = $2
     WHERE c.relkind IN ('r', 'p', 'f', 'm', 'v') AND c.relpersistence <> 't'
         AND n.nspname NOT IN ('pg_catalog', 'information_schema', $1)
+        AND NOT (n.nspname = 'repack'
+            AND EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_repack'))
     ORDER BY 2";
 
 /// Why changes of a table are not sent.
@@ -165,8 +169,13 @@ pub(crate) async fn choose(
         let Some(rule) = own.or_else(|| find(false)) else { continue };
         let is_exact = exact().any(|name| *name == table.name);
         let is_excluded = is_excluded(exclude, &[&table.name], &history);
+        let former = find_former_exclusion((rules, exclude), &[&table.name], &history.past.names);
         let problem = match &*table.kind {
             _ if is_excluded => "`exclude` matches its parent; remove the entry or that pattern",
+            _ if let Some(former) = former => &format!(
+                "it was excluded as {former:?}; to send it, add a [[source.table]] with its \
+                 exact name"
+            ),
             _ if is_held_back => {
                 "it inherits from a captured table, but in edition 1 it needs a [[source.table]] \
                  of its own; add one, or set edition = 2 to send all such tables"
@@ -177,7 +186,8 @@ pub(crate) async fn choose(
             _ => {
                 let can_publish = table.can_publish;
                 let is_owned = can_publish || table.can_owner_publish;
-                let rule = rule.into_owned();
+                let rule =
+                    keep_protection(rule, rules, &[&table.name], &history.past.names).into_owned();
                 let one = ChosenTable { rule, is_exact, history, can_publish, is_owned };
                 chosen.insert(table.id, one);
                 continue;

@@ -32,14 +32,14 @@ use tokio_postgres::types::Type;
 use crate::config::{ChangesConfig, TableConfigs};
 use crate::edition::Edition;
 use crate::guard::Guard;
+use crate::init::{self, Actor};
 use crate::output::Output;
-use crate::publication::{self, PublicationSetup};
 use crate::reader::ChangesReader;
 use crate::report::{self, ChangesReport};
 use crate::request::{self, SnapshotRequest};
 use crate::shared::{Progress, SharedState, lock};
 use crate::type_cache::TypeCache;
-use crate::{capture, checkpoints, codes, keys, session};
+use crate::{capture, checkpoints, codes, keys, publication, session};
 
 const CAN_KEEP: &str = "SELECT bool_and(has_table_privilege(c.oid, p))
     FROM pg_class AS c, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS p
@@ -159,16 +159,27 @@ impl PostgresChanges {
     /// change, a few at a time. The role must own them and needs CREATE on the database. Writers
     /// don't wait for it.
     ///
+    /// It also approves every table and column that the entries match, as `postrider init` does.
+    ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the
     /// database can't be reached.
     pub fn prepare(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async {
-            let rules = self.shared.rules();
-            PublicationSetup::new(&self.shared).apply(&rules).await?;
-            self.shared.record_stored(&rules);
-            Ok(())
-        })
+        self.approve(&drop)
+    }
+
+    /// Does what [`prepare`](Self::prepare) does, and first names what it approves.
+    #[doc(hidden)]
+    pub fn approve<'a>(&'a self, name: &'a (dyn Fn(String) + Sync)) -> BoxFuture<'a, Result<()>> {
+        Box::pin(init::run(&self.shared, Actor::Person(name)))
+    }
+
+    /// Does what [`prepare`](Self::prepare) does, but approves nothing. Call it at each start.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn prepare_unattended(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(init::run(&self.shared, Actor::Relay))
     }
 
     /// Lets the sinks go on in a copy of the database, which lacks their slots. Each such sink gets

@@ -24,6 +24,12 @@ pub(crate) struct TableState {
     pub(crate) first_name: String,
     /// Changes whenever the publication may have left changes out. `None` while it is not followed.
     pub(crate) membership: Option<String>,
+    /// Whether its publication sends no deletes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_deletes: bool,
+    /// Whether the consumer may have rows whose delete was not published.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) needs_truncate: bool,
     /// Change with the table's definition, and with its partitions.
     pub(crate) definition: String,
     pub(crate) partitions: String,

@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio_postgres::types::Type;
 
-use crate::codes;
 use crate::config::{TableConfig, TableConfigs};
-use crate::matching::find_entry;
+use crate::matching::{find_entry, find_former_exclusion, keep_protection};
 use crate::rules::{OPERATIONS, is_like};
+use crate::{codes, history};
 
 /// The row's version, and its text unless the version is `$1`. It locks no row.
 const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.state::text END
@@ -78,18 +78,29 @@ pub(crate) struct TableNames {
     pub(crate) parents: Vec<String>,
     /// The partitioned tables above it.
     pub(crate) levels: Vec<String>,
+    /// Those under which it, or a table above it, was protected.
+    pub(crate) former: Vec<String>,
     pub(crate) is_first_edition: bool,
 }
 
 impl TableNames {
     pub(crate) fn find<'a>(&self, rules: &'a TableConfigs) -> Option<Cow<'a, TableConfig>> {
         let own = self.own.each_ref().map(String::as_str);
-        find_entry(rules, &own, &self.parents, self.is_first_edition)
+        let entry = find_entry(rules, &own, &self.parents, self.is_first_edition)?;
+        Some(keep_protection(entry, rules, &own[..2], &self.former))
     }
 
-    fn is_excluded(&self, exclude: &[String]) -> bool {
+    /// Returns its entry, unless it is excluded under a present or a former name.
+    pub(crate) fn find_unless_excluded<'a>(
+        &self,
+        rules: &'a TableConfigs,
+        exclude: &[String],
+    ) -> Option<Cow<'a, TableConfig>> {
+        let own = self.own.each_ref().map(String::as_str);
         let mut all = self.own[..2].iter().chain(&self.parents).chain(&self.levels);
-        all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+        let is_excluded = all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+            || find_former_exclusion((rules, exclude), &own, &self.former).is_some();
+        if is_excluded { None } else { self.find(rules) }
     }
 }
 
@@ -144,7 +155,7 @@ fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
 
 /// Returns what is stored and compared. Defaults are left out, so that a later version with more
 /// keys gives the same.
-pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String]) -> Value {
+pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_strict: bool) -> Value {
     let defaults = describe_entry(&TableConfig::new(""));
     let describe = |entry| {
         let mut keys = describe_entry(entry);
@@ -153,7 +164,12 @@ pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String]) -> Value
         }
         keys
     };
-    json!({ "tables": Vec::from_iter(tables.0.iter().map(describe)), "exclude": exclude })
+    let tables = Vec::from_iter(tables.0.iter().map(describe));
+    let mut rules = json!({ "tables": tables, "exclude": exclude });
+    if is_strict {
+        rules["strict"] = true.into();
+    }
+    rules
 }
 
 /// Returns the statements that store the entries. They need one transaction.
@@ -190,6 +206,19 @@ pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) 
     Ok(Loaded::Changed(Some(stored)))
 }
 
+/// Returns the stored entries, if there are any that can be read.
+pub(crate) async fn find(connections: &Connections, names: &Names) -> Result<Option<StoredRules>> {
+    if !history::has_records(connections, names).await? {
+        return Ok(None);
+    }
+    match load(connections, names, "").await {
+        Ok(Loaded::Changed(found)) => Ok(found),
+        Err(error) if error.is_retryable() => Err(error),
+        // An unreadable row is replaced.
+        Ok(Loaded::Unchanged) | Err(_) => Ok(None),
+    }
+}
+
 impl StoredRules {
     fn parse(revision: String, text: &str) -> serde_json::Result<Self> {
         let StoredForm { rules, protected } = serde_json::from_str(text)?;
@@ -197,6 +226,10 @@ impl StoredRules {
         let tables = entries.iter().map(parse_entry).collect::<serde_json::Result<_>>()?;
         let exclude = Vec::deserialize(&rules["exclude"])?;
         Ok(Self { revision, rules, protected, tables: TableConfigs(tables), exclude })
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.rules["strict"] == true
     }
 
     /// Names something that `own` sends of a table with these names, and the stored entries don't.
@@ -207,15 +240,14 @@ impl StoredRules {
         key: &[String],
     ) -> Option<String> {
         // A child's filter joins those of its parents, so each is hashed before that.
-        let all = || names.own.iter().chain(&names.parents);
+        let all = || names.own.iter().chain(&names.parents).chain(&names.former);
         let matching = own.0.iter().filter(|entry| all().any(|name| entry.is_match(name)));
         let mut own = TableConfigs(matching.cloned().collect());
         for entry in &mut own.0 {
             entry.filter = entry.filter.as_deref().map(hash_filter);
         }
         let own = names.find(&own)?;
-        let Some(stored) = names.find(&self.tables).filter(|_| !names.is_excluded(&self.exclude))
-        else {
+        let Some(stored) = names.find_unless_excluded(&self.tables, &self.exclude) else {
             return Some("its rows".to_owned());
         };
         let is_extra = |word: &&&str| own.has_operation(word) && !stored.has_operation(word);
@@ -263,7 +295,7 @@ mod tests {
         let entry = TableConfig::new("a.*").filter("token = 'xyz'").operations(texts("insert"));
         let entry = entry.columns(texts("c")).hide(texts("d")).hash(texts("c"));
         let tables = TableConfigs(vec![entry.clone()]);
-        let rules = describe_rules(&tables, &texts("a.tmp*"));
+        let rules = describe_rules(&tables, &texts("a.tmp*"), false);
         let text =
             json!({ "rules": rules, "protected": { "system": 1, "tables": {} } }).to_string();
         assert!(!text.contains("xyz") && !text.contains("topic"), "{text}");

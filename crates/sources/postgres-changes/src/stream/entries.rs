@@ -64,6 +64,7 @@ impl Stream<'_> {
             ],
             parents: history.parents.iter().cloned().chain(renamed).collect(),
             levels: history.levels.iter().cloned().collect(),
+            former: history.past.names.iter().cloned().collect(),
             is_first_edition: self.edition.is_first(),
         };
         let schema = self.states.get(&id).and_then(|state| state.schema.as_ref());
@@ -76,6 +77,9 @@ impl Stream<'_> {
         let mut schema = self.states.get(&id).and_then(|state| state.schema.clone());
         let stored = lock(&self.shared.book).view.as_ref().and_then(|view| view.stored.clone());
         let mut protected = BTreeSet::new();
+        if !history.past.protected.is_empty() {
+            schema.get_or_insert_default().numbers.extend(history.past.protected.iter().cloned());
+        }
         if let Some(stored) = stored {
             let numbers = stored.list_protected(self.system.system, id);
             if !numbers.is_empty() {
@@ -150,6 +154,60 @@ impl Stream<'_> {
             table.schema.name
         ))
         .with_code(codes::TABLES_ENTRY))
+    }
+
+    /// Leaves out of a table what strict mode has not approved, for a change at position `at`.
+    /// Returns `None` if that is its key.
+    ///
+    /// # Errors
+    /// `Permanent` if the table has a column now that a person has yet to approve.
+    pub(super) async fn keep_approved(
+        &self,
+        table: Table,
+        (relation, at): (&Relation, u64),
+        now: Option<&TableInfo>,
+        past: &TablePast,
+    ) -> Result<Option<Table>> {
+        // An approval that is seconds old must count, so it is not taken from the last look.
+        let approvals = self.load_history(table.id).await?.approvals;
+        let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
+        let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
+        let logged = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
+        let mut columns = approvals.select(&wanted, (&logged, at), now.map(Into::into).as_ref())?;
+        if columns.len() == wanted.len() {
+            return Ok(Some(table));
+        }
+        tracing::warn!(
+            event = "changes_columns_unapproved",
+            sink = %self.pages.output.consumer, table = table.schema.name,
+            "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
+        );
+        let has_key = table.schema.key.iter().all(|name| columns.contains(name));
+        if now.is_some() && (!has_key || columns.len() < approvals.count_columns()) {
+            *lock(&self.incomplete).entry(table.id).or_default() |= !has_key;
+        }
+        if !has_key || columns.is_empty() {
+            return Ok(None);
+        }
+        // A protected key must not become a listed column, which could no longer be hidden.
+        columns.retain(|name| !table.schema.inherited.contains(name));
+        columns.push(String::new());
+        let rule = table.rule.columns(columns);
+        Table::build((&self.shared, &self.edition), relation, now, &rule, past).await.map(Some)
+    }
+
+    /// Reads the tables again whose changes have lost a value to strict mode.
+    pub(super) fn read_incomplete(&mut self) {
+        let tables = std::mem::take(&mut *lock(&self.incomplete));
+        for (id, has_lost_changes) in tables {
+            let Some(state) = self.states.get_mut(&id) else { continue };
+            state.needs_truncate |= has_lost_changes;
+            state.mark_stale("strict mode has left values out of its changes");
+            if self.shared.config.snapshot != SnapshotMode::Never {
+                self.restart_snapshot(id, false);
+            }
+            self.save(id);
+        }
     }
 
     /// Allows rows to be encoded by `table`, and records that they are.

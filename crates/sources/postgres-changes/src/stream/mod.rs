@@ -22,8 +22,8 @@ mod tables;
 mod weak_keys;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -92,9 +92,9 @@ struct RelationState {
     /// Built at its first change. The inner `None` means that no entry matches.
     table: Option<Option<Arc<Table>>>,
     is_schema_sent: bool,
-    /// Set if a column has a composite type: where the log ended before the types were read. The
-    /// log does not announce a change of such a type, so a later commit needs a new look.
-    types_until: Option<Lsn>,
+    /// Where the log ended before the table was built, if a later commit needs a new look. The log
+    /// announces neither a change of a composite type nor an approval.
+    valid_until: Option<Lsn>,
     /// Compiled at its first change, if its entry has one.
     filter: Option<Box<RowFilter>>,
 }
@@ -131,6 +131,9 @@ pub(crate) struct Stream<'a> {
     poll_at: Instant,
     watch: FootprintWatch,
     taken_requests: HashSet<Uuid>,
+    /// The tables of which strict mode has just left out values that a snapshot would send, each
+    /// with whether it left out whole changes.
+    incomplete: Mutex<HashMap<u32, bool>>,
     snapshots: SnapshotScheduler,
     /// The JSON of the change in hand.
     buffer: Vec<u8>,
@@ -169,6 +172,7 @@ impl<'a> Stream<'a> {
             poll_at: Instant::now(),
             watch: FootprintWatch::default(),
             taken_requests: HashSet::new(),
+            incomplete: Mutex::default(),
             snapshots: SnapshotScheduler::new(),
             buffer: Vec::new(),
             shared,

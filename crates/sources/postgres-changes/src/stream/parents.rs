@@ -14,7 +14,6 @@ use super::Stream;
 use crate::catalog::PublishedTable;
 use crate::config::TableConfig;
 use crate::history::{self, TableHistory};
-use crate::matching::is_excluded;
 use crate::shared::lock;
 
 impl Stream<'_> {
@@ -25,10 +24,8 @@ impl Stream<'_> {
         names: [&str; 2],
         history: &TableHistory,
     ) -> Option<Cow<'_, TableConfig>> {
-        if is_excluded(&self.shared.exclude(), &names, history) {
-            return None;
-        }
-        self.describe_use(id, names, history).names.find(&self.rules)
+        let names = self.describe_use(id, names, history).names;
+        names.find_unless_excluded(&self.rules, &self.shared.exclude())
     }
 
     /// Returns the name under which the last `init` or `reload` found the table protected.
@@ -42,8 +39,12 @@ impl Stream<'_> {
     pub(super) async fn find_history(&self, id: u32) -> Result<TableHistory> {
         match self.histories.get(&id) {
             Some(history) => Ok(history.clone()),
-            None => Ok(self.load_histories(&[id]).await?.remove(&id).unwrap_or_default()),
+            None => self.load_history(id).await,
         }
+    }
+
+    pub(super) async fn load_history(&self, id: u32) -> Result<TableHistory> {
+        Ok(self.load_histories(&[id]).await?.remove(&id).unwrap_or_default())
     }
 
     async fn load_histories(&self, ids: &[u32]) -> Result<HashMap<u32, TableHistory>> {
@@ -61,7 +62,9 @@ impl Stream<'_> {
                 let sql = history.format_parents(store.names(), &id.to_string());
                 store.connections().query("store a table's parents", &sql, &[]).await?;
             }
-            if self.histories.get(id).is_some_and(|known| known.parents != history.parents) {
+            if self.histories.get(id).is_some_and(|known| {
+                known.parents != history.parents || known.past.names != history.past.names
+            }) {
                 self.snapshots.discard_chunk(*id);
                 self.described.entry(*id).and_modify(|described| {
                     (described.table, described.is_schema_sent) = (None, false);

@@ -270,6 +270,15 @@ impl Stream<'_> {
         Ok(())
     }
 
+    /// Returns whether only a truncate can remove the rows whose delete was never published.
+    fn needs_truncate(&self, table: &Table) -> bool {
+        let state = self.states.get(&table.id).filter(|state| state.needs_truncate);
+        state.and_then(|state| state.jobs.first()).is_some_and(|job| job.filter.is_none())
+            && table.has_key()
+            && !table.rule.find_deletes
+            && table.rule.has_operation(Op::Truncate.as_str())
+    }
+
     /// Sends what comes before the rows of the table's first job.
     pub(super) async fn begin_job(&mut self, table: &Table, at_us: i64) -> Result<()> {
         let origin = EventOrigin::new(None, at_us, self.reached);
@@ -281,6 +290,14 @@ impl Stream<'_> {
             self.pages.wait_at_barrier().await?;
         }
         self.send_schema(table, stamp(self.find_next_place())).await?;
+        if self.needs_truncate(table) {
+            self.wait_for_table(&table.schema).await?;
+            let stamp = stamp(self.find_next_place());
+            let entry =
+                self.encoder.encode_row(table, Op::Truncate, RowChange::default(), stamp)?;
+            self.pages.push(entry, stamp.place);
+            self.wait_for_table(&table.schema).await?;
+        }
         let place = self.find_next_place();
         let job = self.states.get_mut(&table.id).and_then(|state| state.jobs.first_mut());
         let Some(job) = job else { return Ok(()) };
@@ -340,6 +357,7 @@ impl Stream<'_> {
         let op = job.filter.is_none().then_some(Op::SnapshotEnd);
         if job.filter.is_none() && !job.is_outdated {
             state.stale.clear();
+            state.needs_truncate = false;
         }
         state.jobs.remove(0);
         self.snapshots.paces.remove(&table.id);

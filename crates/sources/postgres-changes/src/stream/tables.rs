@@ -21,7 +21,9 @@ use super::{ChangePart, RelationState, Stream, describe_stray_message};
 use crate::catalog::{self, PublishedTable, TableInfo};
 use crate::config::SnapshotMode;
 use crate::envelope::{EventOrigin, EventStamp};
+use crate::history::TableHistory;
 use crate::shared::StateUpdate;
+use crate::shared::lock;
 use crate::state::{TableSchema, TableState};
 use crate::table::{Op, Table};
 use crate::{codes, footprint, keys, publication};
@@ -45,7 +47,7 @@ impl Stream<'_> {
                 relation,
                 table: None,
                 is_schema_sent: false,
-                types_until: None,
+                valid_until: None,
                 filter: None,
             },
         );
@@ -53,7 +55,7 @@ impl Stream<'_> {
 
     pub(super) fn find_built(&self, id: u32) -> Result<Option<Option<Arc<Table>>>> {
         let described = self.described.get(&id).ok_or_else(describe_stray_message)?;
-        let is_current = described.types_until.is_none_or(|until| self.reached < until);
+        let is_current = described.valid_until.is_none_or(|until| self.reached < until);
         Ok(described.table.clone().filter(|_| is_current))
     }
 
@@ -61,20 +63,35 @@ impl Stream<'_> {
         self.described.get(&id).is_some_and(|described| described.is_schema_sent)
     }
 
-    /// Applies the settings to a description; `None` if no entry matches.
+    /// Applies the settings to the catalog's description of a table; `None` if no entry matches.
     pub(super) async fn build_table(
         &self,
         relation: &Relation,
         now: Option<&TableInfo>,
     ) -> Result<Option<Arc<Table>>> {
-        let name = format!("{}.{}", relation.namespace, relation.name);
         let history = self.find_history(relation.id).await?;
+        self.build_table_at((relation, u64::MAX), now, &history).await
+    }
+
+    /// Does the same for the description that the log has at position `at`.
+    async fn build_table_at(
+        &self,
+        (relation, at): (&Relation, u64),
+        now: Option<&TableInfo>,
+        history: &TableHistory,
+    ) -> Result<Option<Arc<Table>>> {
+        let name = format!("{}.{}", relation.namespace, relation.name);
         let names = [&*name, now.map_or("", |facts| &facts.root)];
-        let Some(rule) = self.find_rule(relation.id, names, &history) else { return Ok(None) };
-        let past = self.find_past(relation.id, names, &history);
-        let table =
+        let Some(rule) = self.find_rule(relation.id, names, history) else { return Ok(None) };
+        let past = self.find_past(relation.id, names, history);
+        let mut table =
             Table::build((&self.shared, &self.edition), relation, now, &rule, &past).await?;
-        self.admit(&table, relation, now, &history).await?;
+        if self.shared.is_strict() {
+            let approved = Box::pin(self.keep_approved(table, (relation, at), now, &past)).await?;
+            let Some(approved) = approved else { return Ok(None) };
+            table = approved;
+        }
+        self.admit(&table, relation, now, history).await?;
         Ok(Some(Arc::new(table)))
     }
 
@@ -82,7 +99,10 @@ impl Stream<'_> {
         let end = self.check_visibility().await?;
         let now = self.shared.describe(&[id]).await?;
         let described = self.described.get(&id).ok_or_else(describe_stray_message)?;
-        let table = self.build_table(&described.relation, now.first()).await?;
+        // A description that follows a rename must not meet a past from before it.
+        let history = self.load_history(id).await?;
+        let at = self.transaction.as_ref().map_or(self.reached, |open| open.commit);
+        let table = self.build_table_at((&described.relation, at.0), now.first(), &history).await?;
         if table.is_none() && now.first().is_none_or(|facts| facts.publication.is_none()) {
             tracing::warn!(
                 event = "changes_table_skipped",
@@ -90,11 +110,15 @@ impl Stream<'_> {
                 "skipping changes: the table matches no [[source.table]] and is no longer published"
             );
         }
+        // The log may not describe the table again after the approval that completes it.
+        let is_incomplete = lock(&self.incomplete).contains_key(&id);
+        self.read_incomplete();
         let mut columns =
             table.iter().filter(|table| !table.is_debezium).flat_map(|table| &table.columns);
-        let types_until = columns.any(|column| column.kind.has_attributes()).then_some(end);
+        let may_change = is_incomplete || columns.any(|column| column.kind.has_attributes());
+        let valid_until = may_change.then_some(end);
         self.described.entry(id).and_modify(|described| {
-            (described.table, described.types_until) = (Some(table.clone()), types_until);
+            (described.table, described.valid_until) = (Some(table.clone()), valid_until);
         });
         Ok(table)
     }
@@ -269,6 +293,9 @@ impl Stream<'_> {
         if !is_new && !has_other_partitions && state.definition == member.definition {
             return;
         }
+        // The log has none of the deletes from before this, and a snapshot alone removes no row.
+        state.needs_truncate |= state.lacks_deletes && member.has_deletes;
+        state.lacks_deletes = !member.has_deletes;
         let needs_snapshot = if is_new {
             tracing::info!(
                 event = "changes_table_added",

@@ -1,0 +1,87 @@
+//! Strict mode sends only what a person has approved, and loses nothing while it waits.
+
+mod migrations;
+
+use postrider_source_postgres_changes::*;
+
+use crate::support::*;
+
+const PERSON: &str = "CREATE TABLE person (id int PRIMARY KEY, name text, password text);
+    INSERT INTO person VALUES (1, 'Ada', 'hunter2')";
+
+fn configure_strictly() -> ChangesConfig {
+    configure([TableConfig::new("public.*").hide(texts(&["password"]))]).strict(true)
+}
+
+#[tokio::test]
+async fn a_new_column_waits_for_a_person_and_then_arrives() {
+    let fixture = Fixture::new(PERSON).await;
+    let mut consumer = fixture.start(configure_strictly()).await;
+    consumer.take(1).await;
+    fixture.sql.run("ALTER TABLE person ADD city text; UPDATE person SET city = 'Oslo'").await;
+    let error = consumer.find_error().await;
+    assert_eq!(error.code_id(), Some("tables.unapproved"));
+    assert!(consumer.list_attention().await.concat().contains("\"city\""));
+
+    // Neither a restart nor a file without strict mode approves it.
+    let lax = fixture.open(configure_strictly().strict(false)).await;
+    lax.prepare_unattended().await.unwrap();
+    consumer.source.prepare_unattended().await.unwrap();
+    consumer.source.replace_tables(configure_strictly().tables).await.unwrap();
+    consumer.kill();
+    assert_eq!(consumer.find_error().await.code_id(), Some("tables.unapproved"));
+
+    consumer.source.prepare().await.unwrap();
+    consumer.kill();
+    let event = consumer.take(1).await.remove(0);
+    assert_eq!((&event["op"], &event["after"]["city"]), (&"update".into(), &"Oslo".into()));
+}
+
+#[tokio::test]
+async fn a_new_table_holds_up_no_other_and_gets_a_snapshot_when_it_is_approved() {
+    let fixture = Fixture::new(PERSON).await;
+    let mut consumer = fixture.start(configure_strictly()).await;
+    consumer.take(1).await;
+    fixture.sql.run("CREATE TABLE note (id int PRIMARY KEY); INSERT INTO note VALUES (7)").await;
+    consumer.source.prepare_unattended().await.unwrap();
+    fixture.sql.run("ALTER TABLE person DROP password; UPDATE person SET name = 'Grace'").await;
+    assert_eq!(consumer.take(1).await[0]["after"]["name"], "Grace");
+    assert!(consumer.list_attention().await.concat().contains("public.note"));
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(consumer.take(1).await[0]["after"]["id"], 7);
+}
+
+#[tokio::test]
+async fn a_delete_from_before_the_rename_of_the_key_arrives() {
+    let fixture = Fixture::new(PERSON).await;
+    let mut consumer = fixture.start(configure_strictly()).await;
+    consumer.take(1).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("DELETE FROM person; ALTER TABLE person RENAME id TO person_id").await;
+    consumer.source.prepare().await.unwrap();
+    consumer.kill();
+    assert_eq!(consumer.take(1).await[0]["op"], "delete");
+}
+
+#[tokio::test]
+async fn a_column_that_replaces_an_unapproved_one_gets_only_its_own_values() {
+    let fixture = Fixture::new(PERSON).await;
+    let mut consumer = fixture.start(configure_strictly()).await;
+    consumer.take(1).await;
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    fixture.sql.run("ALTER TABLE person ADD city text; UPDATE person SET city = 'PRIVATE'").await;
+    let replace = "ALTER TABLE person DROP city, ADD city text; UPDATE person SET city = 'Oslo'";
+    fixture.sql.run(replace).await;
+    consumer.source.prepare().await.unwrap();
+    let mut take_until = async |op: &str, city: &str| loop {
+        let event = consumer.take(1).await.remove(0);
+        assert!(!event.to_string().contains("PRIVATE"), "{event}");
+        if event["op"] == op && event["after"]["city"] == city {
+            break;
+        }
+    };
+    take_until("read", "Oslo").await;
+    fixture.sql.run("UPDATE person SET city = 'Rome'").await;
+    take_until("update", "Rome").await;
+}
