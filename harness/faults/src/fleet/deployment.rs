@@ -1,21 +1,22 @@
 //! A fleet's servers, relays and list of members, and what each step does to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use postrider_servers::postgres::{Options, Server};
 use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::Signal;
 
+use super::list::{List, Mistake};
 use super::plan::{CONTROL, LEASE_TTL, MEMBERS, NEWCOMERS, Plan, RELAYS, Step};
 use crate::destination::Destination;
 use crate::play::SETTLE_WITHIN;
 use crate::proxies::Proxies;
-use crate::relays::{Relay, RelaySource, STOP_WITHIN, Setup, Target};
+use crate::relays::{Relay, RelaySource, STOP_WITHIN, Setup, Target, build_command};
 use crate::routing::session::Address;
 
 const USER: &str = "postgres";
@@ -29,6 +30,7 @@ const SOURCE_SETTINGS: &str = "kind = 'postgres-feed'\npartitions = 2\ntick_inte
 /// The slow poll is so rare that it does not hide a lost wake-up.
 const FLEET_SETTINGS: &str = "slots = 32\nrefresh_every = '1s'\nsleep_after = '2s'\n\
     poll_every = '1d'\nmax_backoff = '2s'\n";
+const REPORT_WITHIN: Duration = Duration::from_secs(30);
 const FEW_CONNECTIONS: &str = "max_server_connections = 8\nturn = '2s'\n";
 
 pub(super) struct Deployment<'a> {
@@ -39,7 +41,7 @@ pub(super) struct Deployment<'a> {
     /// Between each relay and the control database.
     proxies: Proxies,
     servers: Vec<Server>,
-    listed: BTreeSet<usize>,
+    list: List,
     setup: Setup,
     plan: &'a Plan,
 }
@@ -71,10 +73,15 @@ impl<'a> Deployment<'a> {
         }
         let source = RelaySource { settings: settings.collect(), from: "" };
         let setup = Setup::new(binary, folder, source, targets, LEASE_TTL);
-        let listed = (0..MEMBERS - NEWCOMERS).collect();
+        let list = List { listed: (0..MEMBERS - NEWCOMERS).collect(), mistakes: Vec::new() };
         let (relays, stopping, starts) = Default::default();
-        let mut new = Self { relays, stopping, starts, proxies, servers, listed, setup, plan };
+        let mut new = Self { relays, stopping, starts, proxies, servers, list, setup, plan };
         (0..CONTROL).try_for_each(|server| new.create_members(server))?;
+        if let [(_, Target::Sink(settings))] = &mut new.setup.targets[..] {
+            // The receiver takes only keys that begin with the path.
+            *settings = settings.replacen("/\"\n", "/{member}/\"\n", 1);
+            ensure!(settings.contains("{member}"), "the receiver's URL has changed its form");
+        }
         Ok(new)
     }
 
@@ -102,6 +109,10 @@ impl<'a> Deployment<'a> {
 
     pub(super) fn start(&mut self) -> Result<()> {
         self.write_list()?;
+        let file = self.setup.folder.join("init.toml");
+        std::fs::write(&file, self.setup.format_config(0, 0))?;
+        let init = build_command(&self.setup.binary, &file, "init").output()?;
+        ensure!(init.status.success(), "init failed: {}", String::from_utf8_lossy(&init.stderr));
         (0..RELAYS).try_for_each(|relay| self.apply(Step::StartRelay(relay)))?;
         self.wait_for_relays()
     }
@@ -127,6 +138,33 @@ impl<'a> Deployment<'a> {
             wait.pause()?;
         }
         Ok(())
+    }
+
+    pub(super) fn list_mistakes(&self) -> Vec<Mistake> {
+        self.list.mistakes.clone()
+    }
+
+    /// Waits until a running relay has logged each member that a mistake stops, or the empty list.
+    pub(super) fn wait_for_reports(&mut self) -> Result<()> {
+        let stopped = self.list.mistakes.iter().flat_map(|mistake| mistake.list_stopped());
+        let mut reports = Vec::from_iter(stopped.map(|n| format!("member=\"m{n}\"")));
+        if self.list.list_rows().is_empty() {
+            reports = vec!["fleet.shrunk".to_owned()];
+        }
+        let what = format!("the log reports {reports:?}");
+        let wait = Wait::new(&what, REPORT_WITHIN).every(Duration::from_millis(200));
+        loop {
+            for relay in self.relays.values() {
+                let log = relay.read_log()?;
+                let problems = Vec::from_iter(log.lines().filter(|line| line.contains("\"fleet.")));
+                reports.retain(|report| !problems.iter().any(|line| line.contains(report)));
+            }
+            if reports.is_empty() {
+                return Ok(());
+            }
+            self.check_relays()?;
+            wait.pause()?;
+        }
     }
 
     fn check_relays(&mut self) -> Result<()> {
@@ -160,11 +198,19 @@ impl<'a> Deployment<'a> {
             Step::CutOffControl(side, how) => self.proxies.disturb(side, how),
             Step::ReconnectControl(side, how) => self.proxies.restore(side, how),
             Step::RemoveMember(member) => {
-                self.listed.remove(&member);
+                self.list.listed.remove(&member);
                 self.write_list()?;
             }
             Step::AddMember(member) => {
-                self.listed.insert(member);
+                self.list.listed.insert(member);
+                self.write_list()?;
+            }
+            Step::EditWrongly(mistake) => {
+                self.list.mistakes.push(mistake);
+                self.write_list()?;
+            }
+            Step::CorrectList => {
+                self.list.mistakes.clear();
                 self.write_list()?;
             }
         }
@@ -173,29 +219,32 @@ impl<'a> Deployment<'a> {
 
     /// A control database that is down gets the list at its next start.
     fn write_list(&self) -> Result<()> {
+        let rows = self.list.list_rows();
         if !self.plan.has_query {
-            return (0..MEMBERS).try_for_each(|member| self.write_file(member));
+            return (0..MEMBERS).try_for_each(|member| self.write_file(member, &rows));
         }
         if self.servers[CONTROL].pid().is_some() {
-            let rows = self.listed.iter().map(|n| format!("('m{n}', '{}')", self.url(*n)));
-            let rows = Vec::from_iter(rows).join(", ");
-            let sql = format!("DELETE FROM member; INSERT INTO member VALUES {rows}");
+            let inserts = rows.iter().map(|(n, database)| {
+                let url = database.map_or("NULL".to_owned(), |own| format!("'{}'", self.url(own)));
+                format!("INSERT INTO member VALUES ('m{n}', {url});")
+            });
+            let sql = format!("DELETE FROM member; {}", String::from_iter(inserts));
             self.servers[CONTROL].psql(FIRST_DATABASE, &sql)?;
         }
         Ok(())
     }
 
-    fn write_file(&self, member: usize) -> Result<()> {
+    fn write_file(&self, member: usize, rows: &BTreeMap<usize, Option<usize>>) -> Result<()> {
         let file = self.setup.folder.join(format!("members/m{member}.toml"));
-        let is_listed = self.listed.contains(&member);
-        if is_listed && !file.exists() {
-            let draft = file.with_extension("new");
-            std::fs::write(&draft, format!("[source]\nurl = '{}'\n", self.url(member)))?;
-            std::fs::rename(draft, file)?;
-        } else if !is_listed && file.exists() {
-            std::fs::remove_file(file)?;
+        let format_url = |database| format!("[source]\nurl = '{}'\n", self.url(database));
+        let text = rows.get(&member).map(|database| database.map(format_url).unwrap_or_default());
+        if text == std::fs::read_to_string(&file).ok() {
+            return Ok(());
         }
-        Ok(())
+        let Some(text) = text else { return Ok(std::fs::remove_file(file)?) };
+        let draft = file.with_extension("new");
+        std::fs::write(&draft, text)?;
+        Ok(std::fs::rename(draft, file)?)
     }
 
     fn url(&self, member: usize) -> String {

@@ -12,13 +12,15 @@ use crate::allowance::Incidents;
 use crate::deliveries::{Deliveries, Delivery, DeliveryPosition, Mark};
 use crate::fixture::{CommittedEvent, Coverage, Takeover};
 use crate::routing::session::Session;
+use crate::sinks::webhook::MISDIRECTED;
 use crate::verdict::{self, Evaluation, SourceState};
 
 type Counts = BTreeMap<&'static str, usize>;
 
 pub(super) fn evaluate(writers: &[Writer], arrived: &Deliveries) -> Result<(Evaluation, Counts)> {
     let mut total = Evaluation { findings: arrived.unreadable.clone(), ..Evaluation::default() };
-    let mut counts = Counts::new();
+    let misdirected = arrived.unreadable.iter().filter(|text| text.starts_with(MISDIRECTED));
+    let mut counts = Counts::from([(MISDIRECTED, misdirected.count())]);
     for writer in writers {
         let mut session = writer.address.connect()?;
         let mut own = Deliveries::default();

@@ -1,9 +1,10 @@
 -- What each member's database records for the verdict.
 
--- Whether no relay holds a lease here.
+-- Whether no relay holds a lease here. The other group only records the outbox's owner.
 CREATE FUNCTION fault_is_asleep() RETURNS boolean LANGUAGE sql AS $$
     SELECT NOT EXISTS (
-        SELECT FROM postrider.lease WHERE NOT released AND expires_at > clock_timestamp())
+        SELECT FROM postrider.lease
+        WHERE group_name <> 'postrider/owners' AND NOT released AND expires_at > clock_timestamp())
 $$;
 
 CREATE TABLE fault_commit (n bigint, was_asleep boolean DEFAULT fault_is_asleep());

@@ -5,6 +5,7 @@
 
 mod deployment;
 mod judge;
+mod list;
 mod plan;
 mod writer;
 
@@ -16,8 +17,9 @@ use postrider_core::Clock;
 use postrider_relay::SystemClock;
 
 use self::deployment::Deployment;
+use self::list::Mistake;
 pub(crate) use self::plan::THEMES;
-use self::plan::{MEMBERS, Plan};
+use self::plan::{MEMBERS, Plan, Step};
 use self::writer::Writer;
 use crate::deliveries::Delivery;
 use crate::destination::Destination;
@@ -40,6 +42,7 @@ pub(crate) fn run_schedule(
     let mut writers = Vec::from_iter((0..MEMBERS).map(create_writer));
     let mut history = String::new();
     let acted = write_under_faults(&mut deployment, &plan, &mut writers, &mut history)
+        .and_then(|()| correct_after_reports(&mut deployment, &mut writers))
         .and_then(|()| settle(&mut deployment, &*receiver, &mut writers));
     deployment.prepare_verdict()?;
     let (evaluation, counts) = judge::evaluate(&writers, &receiver.read_deliveries()?)?;
@@ -70,6 +73,18 @@ fn write_under_faults(
             deployment.apply(*step).with_context(|| format!("{step:?}"))
         })
     })
+}
+
+/// Gives each wrongly listed member events, and waits for the reports. Then empties the list too.
+fn correct_after_reports(deployment: &mut Deployment<'_>, writers: &mut [Writer]) -> Result<()> {
+    for member in deployment.list_mistakes().into_iter().flat_map(Mistake::list_stopped) {
+        writers[member].write_once()?;
+    }
+    deployment.wait_for_reports()?;
+    deployment.apply(Step::EditWrongly(Mistake::Emptied))?;
+    writers[0].write_once()?;
+    deployment.wait_for_reports()?;
+    deployment.apply(Step::CorrectList)
 }
 
 /// Waits until every member has delivered everything and sleeps, wakes some again, and stops.

@@ -1,7 +1,8 @@
 //! What happens to a fleet, and when.
 //!
 //! Invariant: every schedule kills a relay and a server, takes the control database away, and
-//! changes the members. Every fault has a later step that ends it.
+//! changes the members. Every fault has a later step that ends it, except the mistakes in the list,
+//! which last until a relay has reported them.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use postrider_servers::postgres::Version;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::list::Mistake;
 use crate::schedule::{Side, WireFault, create_rng};
 
 pub(super) const MEMBERS: usize = 40;
@@ -42,6 +44,8 @@ pub(super) enum Step {
     ReconnectControl(Side, WireFault),
     RemoveMember(usize),
     AddMember(usize),
+    EditWrongly(Mistake),
+    CorrectList,
 }
 
 #[derive(Debug)]
@@ -69,12 +73,13 @@ impl Plan {
         for member in MEMBERS - NEWCOMERS..MEMBERS {
             steps.push((rng.random_range(0..WRITING_MS), Step::AddMember(member)));
         }
+        let mistakes = pick_mistakes(&mut rng, &mut steps);
         steps.sort_by_key(|(at, _)| *at);
         Self {
             version: if index % 4 < 2 { Version::V15 } else { Version::V18 },
             has_query: index % 2 == 1,
             has_few_connections: index % 3 == 2,
-            faults: faults.len(),
+            faults: faults.len() + mistakes,
             steps: steps.into_iter().map(|(at, step)| (Duration::from_millis(at), step)).collect(),
         }
     }
@@ -104,4 +109,22 @@ fn pick_faults(rng: &mut StdRng) -> Vec<(Step, Step, Range<u64>)> {
         faults.push((Step::RemoveMember(member), Step::AddMember(member), 1_000..4_000));
     }
     faults
+}
+
+/// Adds the steps of the mistakes, for members that no other fault removes. Returns their number.
+fn pick_mistakes(rng: &mut StdRng, steps: &mut Vec<(u64, Step)>) -> usize {
+    let [from, to, first, second, null] = [(3, 0..2), (4, 0..4), (5, 0..4), (6, 0..4), (3, 2..4)]
+        .map(|(offset, rows)| offset + 7 * rng.random_range::<usize, _>(rows));
+    let copied_at = rng.random_range(0..WRITING_MS / 2);
+    // While the original is away, only the outbox itself knows that the copy is not its owner.
+    let away_at = copied_at + rng.random_range(0..3_000);
+    steps.extend([
+        (copied_at, Step::EditWrongly(Mistake::Copied { from, to })),
+        (away_at, Step::RemoveMember(from)),
+        (away_at + rng.random_range(2_000..6_000), Step::AddMember(from)),
+    ]);
+    for mistake in [Mistake::Swapped(first, second), Mistake::Null(null)] {
+        steps.push((rng.random_range(0..WRITING_MS), Step::EditWrongly(mistake)));
+    }
+    steps.iter().filter(|(_, step)| matches!(step, Step::EditWrongly(_))).count()
 }

@@ -30,6 +30,8 @@ pub const KIND: SinkKind = SinkKind {
     start: Start::Own(|schedule, _| Ok(Box::new(Receiver::start_for(schedule)?))),
 };
 
+/// Begins the finding for an event whose key does not begin with the path of its request.
+pub(crate) const MISDIRECTED: &str = "misdirected";
 /// Signs and verifies in every schedule: 32 bytes of no secrecy at all.
 const SIGNING_KEY: &str = "whsec_ZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzISE=";
 /// A moved clock signs with its own time.
@@ -178,6 +180,9 @@ fn take(shared: &Shared, request: &Request, begun: u64) -> Option<(EventId, Answ
         }
     };
     let id = message.id;
+    if !format!("/{}", message.key).starts_with(&request.target) {
+        state.arrived.unreadable.push(format!("{MISDIRECTED}: {id} came to {}", request.target));
+    }
     state.requests.push((id, SystemClock.now()));
     let answer = state.answers.choose(*id.as_uuid());
     if answer.is_accepted() {
