@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use postrider_core::Record;
 use postrider_encoding::{
-    CLOUD_EVENTS_PREFIX, Encoder, custom_headers, escape_header_name, trace_headers,
+    CLOUD_EVENTS_PREFIX, Encoder, custom_headers, escape_header_name, format_rfc3339, trace_headers,
 };
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -74,6 +74,10 @@ impl EntryEncoder {
         }
         for (name, value) in custom_headers(event) {
             add(&escape_header_name(name, &RESERVED), value);
+        }
+        // The time must not move another attribute into the packed ones, where filters miss it.
+        if all.len() != MAX_ATTRIBUTES {
+            all.push(("postrider-time".to_owned(), format_rfc3339(record.appended_at)));
         }
         all.sort_by_key(|(name, _)| !self.first_attributes.contains(name));
         Entry {

@@ -7,11 +7,11 @@
 
 use bytes::Bytes;
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{Message, encode_header_value, write_http_headers};
+use postrider_encoding::{Message, encode_header_value, format_rfc3339, write_http_headers};
 use uuid::Uuid;
 
 /// Room for the headers of a usual event, in bytes.
-const USUAL_HEADER_BYTES: usize = 256;
+const USUAL_HEADER_BYTES: usize = 320;
 /// The header that the stream uses to detect duplicates.
 const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The header that names the stream that must store the message.
@@ -103,6 +103,7 @@ pub(crate) fn write_headers(
         insert(EXPECTED_STREAM, stream)?;
     }
     write_http_headers(&record.event, message, &mut insert)?;
+    insert("postrider-time", &format_rfc3339(record.appended_at))?;
     // Unlike the binding for HTTP, the one for NATS (3.1.3.1) treats it as any other attribute.
     if !message.attributes.is_empty() {
         insert("ce-datacontenttype", &encode_header_value(&message.content_type))?;

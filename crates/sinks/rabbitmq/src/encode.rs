@@ -8,10 +8,14 @@
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{Message, custom_headers, escape_header_name, trace_headers};
+use postrider_encoding::{
+    Message, custom_headers, escape_header_name, format_rfc3339, trace_headers,
+};
 
 pub(crate) const TOPIC: &str = "postrider-topic";
 pub(crate) const KEY: &str = "postrider-key";
+/// The property `timestamp` has only whole seconds.
+pub(crate) const TIME: &str = "postrider-time";
 /// The broker would treat these headers as extra routing keys, and refuse text values.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 /// Headers that the broker writes, and that it or a consumer relies on.
@@ -63,6 +67,7 @@ pub(crate) fn build_properties(
     }
     headers.insert(TOPIC, event.topic().as_str())?;
     headers.insert(KEY, event.key().as_str())?;
+    headers.insert(TIME, &format_rfc3339(record.appended_at))?;
     if headers.bytes > frame_max {
         return Err(Error::permanent(format!(
             "the event's headers need up to {} bytes, but a frame holds only {frame_max} \
@@ -171,6 +176,7 @@ mod tests {
             ("Tenant", Some("50 % \"é\"")),
             ("postrider-topic", Some("orders")),
             ("postrider-key", Some("Zoë 42")),
+            ("postrider-time", Some("2023-01-02T15:04:05.678Z")),
             ("traceparent", Some(SPAN)),
             ("tracestate", Some("vendor=1")),
             ("cc", Some("queue")),

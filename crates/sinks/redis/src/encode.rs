@@ -6,7 +6,9 @@
 
 use bytes::Bytes;
 use postrider_core::Record;
-use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message, custom_headers, trace_headers};
+use postrider_encoding::{
+    CLOUD_EVENTS_PREFIX, Message, custom_headers, format_rfc3339, trace_headers,
+};
 
 /// Prefix of the fields that carry an event's own headers.
 const EVENT_HEADER_PREFIX: &str = "header-";
@@ -14,7 +16,7 @@ const EVENT_HEADER_PREFIX: &str = "header-";
 /// Returns an entry's field names and values, alternating.
 pub(crate) fn encode_fields(record: &Record, message: Message) -> Vec<Bytes> {
     let event = &record.event;
-    let mut fields = Vec::with_capacity(2 * (8 + event.headers().iter().len()));
+    let mut fields = Vec::with_capacity(2 * (9 + event.headers().iter().len()));
     let mut field = |name: &str, value: Bytes| {
         fields.push(Bytes::copy_from_slice(name.as_bytes()));
         fields.push(value);
@@ -35,5 +37,7 @@ pub(crate) fn encode_fields(record: &Record, message: Message) -> Vec<Bytes> {
     for (attribute, value) in message.attributes {
         field(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value.into());
     }
+    // It comes last, so that a reader that counts fields finds the others in their places.
+    field("time", format_rfc3339(record.appended_at).into());
     fields
 }

@@ -10,7 +10,7 @@ use fe2o3_amqp::types::messaging::{
 };
 use fe2o3_amqp::types::primitives::{SimpleValue, Symbol, Timestamp as AmqpTimestamp, Value};
 use postrider_core::{Error, Record, Result, TRACEPARENT, TRACESTATE};
-use postrider_encoding::{Encoder, escape_header_name};
+use postrider_encoding::{Encoder, escape_header_name, format_rfc3339};
 use sha2::{Digest, Sha256};
 
 use crate::config::LongKeys;
@@ -22,6 +22,8 @@ pub const TOPIC_PROPERTY: &str = "postrider-topic";
 pub const KEY_PROPERTY: &str = "postrider-key";
 /// Application property with the event's id, where the message id is its hash.
 const ID_PROPERTY: &str = "postrider-id";
+/// Application property with the time of the append.
+const TIME_PROPERTY: &str = "postrider-time";
 /// Annotation with the partition key.
 const PARTITION_KEY: &str = "x-opt-partition-key";
 /// Annotation with the time before which receivers do not get the message.
@@ -78,6 +80,7 @@ impl MessageEncoder {
             }
         }
         application.insert(TOPIC_PROPERTY.to_owned(), text(event.topic().as_str()));
+        application.insert(TIME_PROPERTY.to_owned(), text(format_rfc3339(record.appended_at)));
         if session != event.key().as_str() {
             application.insert(KEY_PROPERTY.to_owned(), text(event.key().as_str()));
         }
@@ -244,6 +247,7 @@ pub(crate) mod tests {
         for (name, value) in [
             ("Tenant", "50 % \"é\""),
             ("postrider-topic", "orders"),
+            ("postrider-time", "2023-01-02T15:04:05.678Z"),
             ("postrider-header-postrider-topic", "forged"),
             ("traceparent", span),
             ("tracestate", "vendor=1"),
@@ -252,7 +256,7 @@ pub(crate) mod tests {
             assert_eq!(property(&plain, name).as_deref(), Some(value), "{name}");
         }
         assert_eq!(property(&plain, KEY_PROPERTY), None);
-        assert_eq!(plain.application_properties.expect("set").len(), 6);
+        assert_eq!(plain.application_properties.expect("set").len(), 7);
     }
 
     #[test]

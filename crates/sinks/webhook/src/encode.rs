@@ -10,13 +10,19 @@ use std::fmt::Write;
 
 use bytes::BytesMut;
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, InvalidHeaderValue};
-use postrider_core::{Error, Record, Result, Secret, TRACEPARENT, TRACESTATE};
-use postrider_encoding::{CLOUD_EVENTS_PREFIX, Message, write_http_headers};
+use postrider_core::{Error, Event, Record, Result, Secret, TRACEPARENT, TRACESTATE};
+use postrider_encoding::{
+    CLOUD_EVENTS_PREFIX, Message, encode_header_value, format_rfc3339, write_http_headers,
+};
 
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
 
-/// Four describe the event, three sign it, and HTTP adds the length and the host.
-const OWN_HEADERS: usize = 9;
+/// Five describe the event, three sign it, and HTTP adds the length and the host.
+const OWN_HEADERS: usize = 10;
+/// Repeats the event's headers that web servers drop.
+const COPIES_HEADER: &str = "postrider-headers";
+/// A longer copy could make a server refuse a request that it would otherwise accept.
+const MAX_COPIES_BYTES: usize = 2_048;
 /// Room for the values of a usual request.
 const USUAL_VALUE_BYTES: usize = 384;
 /// The longer kind, ed25519, with its version and a space.
@@ -60,6 +66,18 @@ pub(crate) fn build_fixed_headers(headers: &BTreeMap<String, Secret>) -> Result<
     Ok(map)
 }
 
+/// Returns, as a percent-encoded JSON object, the headers whose names have other characters than
+/// letters, digits and hyphens. nginx, gunicorn and Django drop such names in silence.
+fn copy_unusual_headers(event: &Event) -> Option<String> {
+    let is_usual = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    let unusual = BTreeMap::from_iter(event.headers().iter().filter(|(name, _)| !is_usual(name)));
+    if unusual.is_empty() {
+        return None;
+    }
+    let json = serde_json::to_string(&unusual).expect("a map of texts serialises");
+    Some(encode_header_value(&json).into_owned()).filter(|text| text.len() <= MAX_COPIES_BYTES)
+}
+
 /// The headers of one request. Their values share a buffer, which saves an allocation for each.
 pub(crate) struct RequestHeaders {
     pub(crate) map: HeaderMap,
@@ -79,6 +97,10 @@ impl RequestHeaders {
         write!(headers.values, "{}", message.body.len()).expect("memory takes every write");
         headers.insert_written(CONTENT_LENGTH).expect("digits are ASCII");
         write_http_headers(&record.event, message, &mut |name, value| headers.insert(name, value))?;
+        headers.insert("postrider-time", &format_rfc3339(record.appended_at))?;
+        if let Some(copies) = copy_unusual_headers(&record.event) {
+            headers.insert(COPIES_HEADER, &copies)?;
+        }
         Ok(headers)
     }
 
@@ -117,6 +139,7 @@ impl RequestHeaders {
             "postrider-topic" => const { HeaderName::from_static("postrider-topic") },
             "postrider-key" => const { HeaderName::from_static("postrider-key") },
             "postrider-type" => const { HeaderName::from_static("postrider-type") },
+            "postrider-time" => const { HeaderName::from_static("postrider-time") },
             SIGNATURE_HEADER => const { HeaderName::from_static(SIGNATURE_HEADER) },
             TIMESTAMP_HEADER => const { HeaderName::from_static(TIMESTAMP_HEADER) },
             WEBHOOK_ID_HEADER => const { HeaderName::from_static(WEBHOOK_ID_HEADER) },
@@ -134,7 +157,30 @@ impl RequestHeaders {
 
 #[cfg(test)]
 mod tests {
+    use postrider_core::{EventId, EventType, Headers, Key, NewEvent, Topic};
+
     use super::*;
+
+    #[test]
+    fn only_headers_that_servers_drop_are_copied_and_only_while_the_copy_is_short() {
+        let copy = |pairs: &[(&str, &str)]| {
+            let mut headers = Headers::new();
+            for (name, value) in pairs {
+                headers.insert(*name, *value).expect("valid");
+            }
+            let event = NewEvent::builder(
+                Key::new("k").expect("valid"),
+                Topic::new("t").expect("valid"),
+                EventType::new("T").expect("valid"),
+            );
+            let event = event.headers(headers).build().expect("valid");
+            copy_unusual_headers(&event.identified(|| EventId::from_uuid(Default::default())))
+        };
+        assert_eq!(copy(&[("Region-1", "eu")]), None);
+        let copied = copy(&[("region", "eu"), ("tenant_id", "é"), ("a.b", "")]);
+        assert_eq!(copied.as_deref(), Some("{%22a.b%22:%22%22,%22tenant_id%22:%22%C3%A9%22}"));
+        assert_eq!(copy(&[("tenant_id", &"x".repeat(MAX_COPIES_BYTES))]), None);
+    }
 
     #[test]
     fn fixed_headers_are_checked_and_their_values_never_shown() {

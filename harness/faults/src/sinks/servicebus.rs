@@ -184,6 +184,7 @@ fn decode_message(received: RawMessage) -> Result<ReceivedMessage> {
     let mut properties = received.properties;
     let topic = properties.remove(TOPIC_PROPERTY).context("a message has no topic")?;
     properties.remove(DIAGNOSTIC_ID);
+    properties.remove("postrider-time");
     let mut headers: Vec<(String, String)> =
         properties.into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
     headers.sort();

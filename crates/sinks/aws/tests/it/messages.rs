@@ -52,6 +52,17 @@ async fn a_standard_queue_gets_no_deduplication_id_and_a_group_only_on_request()
 }
 
 #[tokio::test]
+async fn the_time_pushes_no_header_into_the_packed_attributes() {
+    let headers = ["a", "b", "c", "d", "e"].map(|name| (name, "v"));
+    for (count, has_time) in [(4, true), (5, false)] {
+        let entry = capture("q", "", &build_record("k", b"x", &headers[..count])).await;
+        let attributes = entry["MessageAttributes"].as_object().unwrap();
+        assert!(headers[..count].iter().all(|(name, _)| attributes.contains_key(*name)));
+        assert_eq!(attributes.contains_key("postrider-time"), has_time);
+    }
+}
+
+#[tokio::test]
 async fn a_first_attribute_is_not_packed() {
     let entry = capture("q", "first_attributes = ['h63']", &list_awkward_records()[0]).await;
     assert_eq!(entry["MessageAttributes"]["h63"]["StringValue"], "v");

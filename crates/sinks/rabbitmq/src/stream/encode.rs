@@ -7,10 +7,12 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postrider_core::Record;
-use postrider_encoding::{Message, custom_headers, escape_header_name, trace_headers};
+use postrider_encoding::{
+    Message, custom_headers, escape_header_name, format_rfc3339, trace_headers,
+};
 
 use super::message_id::{DESCRIBED, LIST, PROPERTIES, SMALL_ULONG, STRING};
-use crate::encode::{BROKER_HEADERS, KEY, TOPIC};
+use crate::encode::{BROKER_HEADERS, KEY, TIME, TOPIC};
 
 /// Application property with the event's type, which is the message's subject as well: readers over
 /// AMQP 0-9-1 don't get a subject.
@@ -80,6 +82,7 @@ fn collect_properties(record: &Record, message: &Message, prefix: &str) -> Vec<(
     put(TOPIC, event.topic().as_str());
     put(KEY, event.key().as_str());
     put(TYPE, event.event_type().as_str());
+    put(TIME, &format_rfc3339(record.appended_at));
     all
 }
 

@@ -38,6 +38,7 @@ async fn a_message_carries_body_and_attributes_unchanged() {
         [
             ("Diagnostic-Id", &text(span)),
             ("Tenant", &text("50 % \"é\"")),
+            ("postrider-time", &text("2023-01-02T15:04:05.678Z")),
             ("postrider-topic", &text("orders")),
             ("traceparent", &text(span)),
             ("tracestate", &text("vendor=1")),

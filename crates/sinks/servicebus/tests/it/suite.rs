@@ -22,7 +22,7 @@ struct Harness {
 }
 
 /// What the sink adds beside the event's own headers; the trace's are headers of the event.
-const OWN: [&str; 3] = [TOPIC_PROPERTY, KEY_PROPERTY, "Diagnostic-Id"];
+const OWN: [&str; 4] = [TOPIC_PROPERTY, KEY_PROPERTY, "postrider-time", "Diagnostic-Id"];
 
 fn to_delivered(message: StoredMessage) -> ReceivedMessage {
     let text = |value: &PropertyValue| match value {
