@@ -22,7 +22,18 @@ postrider_core::codes! {
             => "roll back, and let the event be delivered again";
         Optional Problem INBOX_TRANSACTION "inbox.transaction"
             "an event would count as handled even if its handler fails"
-            => "ask the inbox inside the handler's transaction";
+            => "ask the inbox inside the handler's transaction; a call that handles an event once \
+                begins its own, and the handler must not end it";
+        Optional Problem MESSAGE_INVALID "message.invalid"
+            "a message lacks the fields that the relay sends, or they are damaged"
+            => "use the decoder of the broker that it came from, and pass all of its headers";
+        Optional Problem READER_REFUSED "reader.refused"
+            "the HTTP feed refused a reader's request, and a retry would not help"
+            => "correct the URL or the token; a consumer's saved cursor fits only one feed";
+        Optional Problem READER_GONE "reader.gone"
+            "events after a reader's cursor were deleted, or the feed's database was restored"
+            => "recover what the consumer missed, then let the reader restart when its cursor is \
+                gone";
         Optional Problem RESET_REFUSED "reset.refused"
             "a reset deletes undelivered events, so it runs only on test databases"
             => "run the tests on a database with a name such as shop_test";

@@ -83,6 +83,21 @@ pub trait SourceAdapter: Adapter {
         self.format_schema_sql(section)
     }
 
+    /// Returns the script that creates only the inbox. Not public API.
+    #[doc(hidden)]
+    fn format_inbox_script(&self, _section: &Section) -> Result<String> {
+        Err(postrider_core::Error::unsupported(
+            "this kind of source has no script for an inbox; name your database with --database",
+        ))
+    }
+
+    /// Rewrites a script for drivers, if it has lines that only the database's own client
+    /// understands. Not public API.
+    #[doc(hidden)]
+    fn rewrite_for_drivers(&self, _script: &str) -> Option<String> {
+        None
+    }
+
     /// Returns how `init --remove` removes the outbox. An error says how to do it by hand.
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>>;
 

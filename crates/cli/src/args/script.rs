@@ -12,9 +12,12 @@ pub(crate) struct ScriptArgs {
     /// With --sql: print only the upgrade from this schema version
     #[arg(long, value_name = "N")]
     pub(crate) from_version: Option<u16>,
-    /// With --sql: print a first install as plain statements; on PostgreSQL they end in COMMIT
-    #[arg(long, conflicts_with = "from_version")]
+    /// With --sql: print plain statements; MySQL's drivers need them, PostgreSQL's end in COMMIT
+    #[arg(long)]
     pub(crate) plain: bool,
+    /// With --sql: print only the inbox, for a service that receives events and sends none
+    #[arg(long, conflicts_with = "from_version")]
+    pub(crate) inbox: bool,
 }
 
 /// The databases that have SQL.

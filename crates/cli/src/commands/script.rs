@@ -20,13 +20,23 @@ pub(super) fn format_script(global: &GlobalArgs, args: &ScriptArgs) -> Result<St
     let config = choose_config(global, args.database)?;
     let source = &config.source;
     let from = args.from_version.unwrap_or(0);
-    let plan = if from == 0 { block_on(make_plan(&config))? } else { None };
-    if args.plain {
+    let is_first_install = from == 0 && !args.inbox;
+    let plan = if is_first_install { block_on(make_plan(&config))? } else { None };
+    if args.plain && is_first_install {
         let schema = source.adapter.format_schema_sql(&source.section)?;
         return Ok(schema + &plan.map(|plan| plan.format_sql()).unwrap_or_default());
     }
-    let statements = &plan.map(|plan| plan.statements).unwrap_or_default();
-    Ok(source.adapter.format_migration(&source.section, Migration { from, statements })?)
+    let script = if args.inbox {
+        source.adapter.format_inbox_script(&source.section)?
+    } else {
+        let statements = &plan.map(|plan| plan.statements).unwrap_or_default();
+        source.adapter.format_migration(&source.section, Migration { from, statements })?
+    };
+    if !args.plain {
+        return Ok(script);
+    }
+    let text = "only MySQL has a plain form of this script; leave out --plain";
+    Ok(source.adapter.rewrite_for_drivers(&script).ok_or_else(|| Usage(text.to_owned()))?)
 }
 
 fn choose_config(global: &GlobalArgs, database: Option<Database>) -> Result<Config> {

@@ -33,6 +33,8 @@ mod harness;
 #[cfg(feature = "postgres")]
 mod health;
 #[cfg(feature = "postgres")]
+mod init_inbox;
+#[cfg(feature = "postgres")]
 mod init_sql;
 mod input;
 #[cfg(feature = "webhook")]

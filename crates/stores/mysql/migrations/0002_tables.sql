@@ -23,3 +23,9 @@ CREATE TABLE IF NOT EXISTS postrider_relays (
     ttl_ms BIGINT,
     PRIMARY KEY (group_name, relay_id)
 ) ENGINE = InnoDB;
+
+-- Where each consumer is in the HTTP feed that it reads.
+CREATE TABLE IF NOT EXISTS postrider_inbox_cursor (
+    consumer VARBINARY(255) NOT NULL PRIMARY KEY,
+    feed_cursor MEDIUMBLOB NOT NULL
+) ENGINE = InnoDB;

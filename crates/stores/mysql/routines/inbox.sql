@@ -58,3 +58,30 @@ BEGIN
     END IF;
     SELECT CAST(v_count AS CHAR CHARSET utf8mb4) AS result;
 END$$
+
+-- Returns the cursor that a consumer has saved for the HTTP feed, or an empty text.
+CREATE PROCEDURE IF NOT EXISTS postrider_read_inbox_cursor(p_consumer LONGTEXT CHARSET utf8mb4)
+BEGIN
+    SELECT IFNULL(MAX(CONVERT(feed_cursor USING utf8mb4)), '') AS result
+    FROM postrider_inbox_cursor WHERE consumer = CAST(p_consumer AS BINARY);
+END$$
+
+-- Saves a consumer's cursor, unless another reader has moved it from p_previous. Returns whether it
+-- did. Other readers wait until the caller's transaction ends.
+CREATE PROCEDURE IF NOT EXISTS postrider_save_inbox_cursor(p_consumer LONGTEXT CHARSET utf8mb4,
+    p_next LONGTEXT CHARSET utf8mb4, p_previous LONGTEXT CHARSET utf8mb4)
+BEGIN
+    DECLARE v_is_unmoved BOOL;
+    CALL postrider_check_text('consumer', p_consumer, 255, 'inbox.invalid');
+    CALL postrider_require_transaction('inbox.transaction');
+    /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
+    INSERT INTO postrider_inbox_cursor (consumer, feed_cursor) VALUES (p_consumer, p_previous)
+    ON DUPLICATE KEY UPDATE consumer = consumer;
+    /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
+    SELECT feed_cursor = CAST(p_previous AS BINARY) INTO v_is_unmoved
+    FROM postrider_inbox_cursor WHERE consumer = CAST(p_consumer AS BINARY) FOR UPDATE;
+    /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
+    UPDATE postrider_inbox_cursor SET feed_cursor = p_next
+    WHERE consumer = CAST(p_consumer AS BINARY) AND v_is_unmoved;
+    SELECT IF(v_is_unmoved, 'true', 'false') AS result;
+END$$

@@ -8,7 +8,7 @@ BEGIN
     DECLARE v_rights, v_right TEXT CHARSET utf8mb4;
     SET v_rights = CONCAT('R state,R key_locks,X check,', CASE p_role
         WHEN 'writer' THEN 'X append,X append_json,X append_many,X lock_keys,X cancel,X appended,'
-        WHEN 'inbox' THEN 'X first_time,X prune_inbox,'
+        WHEN 'inbox' THEN 'X first_time,X prune_inbox,X read_inbox_cursor,X save_inbox_cursor,'
         WHEN 'documents' THEN 'W documents,X append,X append_many,X lock_keys,'
         WHEN 'relay' THEN CONCAT('W state,W outbox,W feed,W later,W ids,W key_locks,W leases,',
             'W keys,W relays,W rates,W checkpoints,W dead_letters,W history,E documents,') END);

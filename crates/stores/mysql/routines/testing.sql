@@ -53,5 +53,6 @@ BEGIN
     UPDATE postrider_checkpoints SET position = (SELECT horizon FROM postrider_state);
     DELETE FROM postrider_dead_letters;
     DELETE FROM postrider_inbox;
+    DELETE FROM postrider_inbox_cursor;
     SELECT CAST(v_count AS CHAR CHARSET utf8mb4) AS result;
 END$$

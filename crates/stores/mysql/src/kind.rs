@@ -16,7 +16,9 @@ use postrider_transport::tls::Verify;
 use crate::config::MySqlConfig;
 use crate::member_query::query_members;
 use crate::migrate::SCHEMA_VERSION;
-use crate::script::{Replacement, format_install, format_upgrade, schema_sql};
+use crate::script::{
+    Replacement, format_inbox_script, format_install, format_upgrade, mark_statements,
+};
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 use crate::{codes, probe};
 
@@ -57,7 +59,8 @@ impl SourceAdapter for MySqlKind {
     }
 
     fn format_schema_sql(&self, section: &Section) -> Result<String> {
-        Ok(schema_sql(&MySqlConfig::read(section)))
+        let script = self.format_migration(section, Migration { from: 0, statements: &[] })?;
+        Ok(mark_statements(&script))
     }
 
     fn format_migration(&self, section: &Section, migration: Migration<'_>) -> Result<String> {
@@ -70,6 +73,14 @@ impl SourceAdapter for MySqlKind {
             return Ok(heading);
         };
         Ok(heading + &script)
+    }
+
+    fn format_inbox_script(&self, _section: &Section) -> Result<String> {
+        Ok(format_inbox_script())
+    }
+
+    fn rewrite_for_drivers(&self, script: &str) -> Option<String> {
+        Some(mark_statements(script))
     }
 
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {

@@ -138,6 +138,50 @@ pub(crate) fn remove_delimiters(script: &str) -> String {
     script.replace("DELIMITER $$\n\n", "").replace("DELIMITER ;\n\n", "").replace("$$\n", ";\n")
 }
 
+/// Returns the script that creates only the inbox, for the `mysql` client.
+#[cfg(feature = "kind")]
+pub(crate) fn format_inbox_script() -> String {
+    let find = |sql: &'static str, start: String, end: &str| {
+        let rest = &sql[sql.find(&start).expect("the scripts define this name")..];
+        rest.split_inclusive(end).next().unwrap_or_default()
+    };
+    let tables = [(TABLES, "inbox"), (NEW_TABLES, "inbox_cursor")].map(|(sql, name)| {
+        find(sql, format!("CREATE TABLE IF NOT EXISTS postrider_{name} ("), ";\n")
+    });
+    let names = "refuse require_transaction check_text parse_id first_time prune_inbox \
+        read_inbox_cursor save_inbox_cursor";
+    let procedures = names
+        .split(' ')
+        .map(|name| find(PROCEDURES, format!("{CREATE_PROCEDURE}postrider_{name}("), "END$$\n"));
+    format!(
+        "-- Postrider's inbox on MySQL. A later `postrider init` keeps its rows.
+{BEGIN}\n{}\nDELIMITER $$\n\n{}\nDELIMITER ;\n\n{END}",
+        tables.join("\n"),
+        Vec::from_iter(procedures).join("\n")
+    )
+}
+
+/// Like [`remove_delimiters`], and marks where a driver that takes one statement at a time must
+/// split the script. The mark is Drizzle's, behind the sign that makes it a comment.
+#[cfg(feature = "kind")]
+pub(crate) fn mark_statements(script: &str) -> String {
+    let mut delimiter = ";";
+    let mut marked = String::new();
+    let mut has_ended = false;
+    for line in script.lines().filter(|line| !line.is_empty()) {
+        if let Some(next) = line.strip_prefix("DELIMITER ") {
+            delimiter = next;
+            continue;
+        }
+        if has_ended {
+            marked += "#--> statement-breakpoint\n";
+        }
+        has_ended = line.ends_with(delimiter) && !line.trim_start().starts_with("--");
+        marked.extend([&line.replace("$$", ";"), "\n"]);
+    }
+    marked
+}
+
 /// Returns the SQL that creates the outbox, for a driver that sends several statements at once.
 pub fn schema_sql(config: &MySqlConfig) -> String {
     remove_delimiters(&format_install(config))

@@ -102,6 +102,9 @@ BEGIN
         {schema}.serialised, {schema}.table_feed, {schema}.wal_after, {schema}.wal_base,
         {schema}.wal_recovery, {schema}.wal_seal, {schema}.change_state, {schema}.change_key,
         {schema}.snapshot_request;
+    IF to_regclass({schema_ident_text} || '.inbox_cursor_of_a_consumer') IS NOT NULL THEN
+        DROP TABLE {schema}.inbox_cursor;
+    END IF;
     DROP SEQUENCE {schema}.document_version;
     DROP TYPE {schema}.feed_row;
     DROP DOMAIN {schema}.event_bytea, {schema}.event_content_type, {schema}.event_headers,

@@ -19,9 +19,9 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             SELECT unnest(ARRAY['adopted', 'allowance', 'change_key', 'change_setup',
                 'change_state', 'checkpoint', 'compatibility', 'dead_letter',
                 'dead_letter_number_seq', 'document', 'document_number_seq', 'document_version',
-                'feed', 'generation', 'history', 'id_mark', 'inbox', 'key_digest', 'key_lock',
-                'lease', 'log_origin', 'migration', 'relay', 'rewind', 'role_grant', 'routine',
-                'serialised', 'sink_rate', 'snapshot_request', 'table_feed', 'wal_after',
+                'feed', 'generation', 'history', 'id_mark', 'inbox', 'inbox_cursor', 'key_digest',
+                'key_lock', 'lease', 'log_origin', 'migration', 'relay', 'rewind', 'role_grant',
+                'routine', 'serialised', 'sink_rate', 'snapshot_request', 'table_feed', 'wal_after',
                 'wal_base', 'wal_recovery', 'wal_seal'])
             UNION ALL
             SELECT {schema}.find_own_relation(f.outbox || ending)

@@ -50,3 +50,24 @@ BEGIN
     RETURN deleted;
 END
 $body$;
+
+-- Returns the cursor that `consumer` has saved for the HTTP feed, or an empty text.
+CREATE OR REPLACE FUNCTION {schema}.read_inbox_cursor(consumer text) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN coalesce((SELECT c.feed_cursor FROM {schema}.inbox_cursor AS c
+        WHERE c.consumer = read_inbox_cursor.consumer), '');
+END
+$body$;
+
+-- Saves the cursor of `consumer`, unless another reader has moved it from `previous`. Returns
+-- whether it did. Call it first in the handler's transaction, so that other readers wait for that.
+CREATE OR REPLACE FUNCTION {schema}.save_inbox_cursor(consumer text, next text, previous text)
+RETURNS boolean LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    INSERT INTO {schema}.inbox_cursor AS c VALUES (consumer, save_inbox_cursor.next)
+        ON CONFLICT ON CONSTRAINT inbox_cursor_of_a_consumer
+        DO UPDATE SET feed_cursor = excluded.feed_cursor WHERE c.feed_cursor = previous;
+    RETURN FOUND;
+END
+$body$;

@@ -36,6 +36,7 @@ BEGIN
     END LOOP;
     DELETE FROM {schema}.dead_letter;
     DELETE FROM {schema}.inbox;
+    DELETE FROM {schema}.inbox_cursor;
     -- A running relay loses its leases, and with them the events that it has read.
     UPDATE {schema}.lease SET epoch = epoch + 1;
     RETURN total;

@@ -47,7 +47,8 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'lock_feed', 'next_ulid', 'ulid_plus', 'ulid_text', 'ulid_of_text', 'ulid_time',
             'position_text', 'position_bits', 'partition_of', 'check_settings', 'setting_ms',
             'append_json', 'appended', 'append_at', 'append_json_at', 'cancel']
-        WHEN 'inbox' THEN ARRAY['first_time', 'prune_inbox']
+        WHEN 'inbox' THEN ARRAY['first_time', 'prune_inbox', 'read_inbox_cursor',
+            'save_inbox_cursor']
         WHEN 'reader' THEN ARRAY['tick', 'head', 'position_at', 'read_feed', 'partitions',
             'outboxes', 'successors', 'generation_of', 'known_outbox', 'position_halves',
             'position_bits', 'position_text', 'payload_text', 'partition_of', 'adopted_warnings',
@@ -131,7 +132,8 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'snapshot_request'),
             ('{documents}', 'SELECT, INSERT, UPDATE, DELETE', 'document'),
             ('{documents}', 'USAGE, SELECT', 'document_version'),
-            ('{inbox}', 'SELECT, INSERT, DELETE', 'inbox')
+            ('{inbox}', 'SELECT, INSERT, DELETE', 'inbox'),
+            ('{inbox}', 'SELECT, INSERT, UPDATE, DELETE', 'inbox_cursor')
     ) AS g (parts, privilege, name)
     JOIN pg_class AS c ON c.relnamespace = to_regnamespace({schema_ident_text})
         AND c.relname = g.name AND c.relkind IN ('r', 'p', 'v', 'S')
@@ -249,7 +251,7 @@ $body$;
 -- - `grant_reader`: read the feeds.
 -- - `grant_relay`: read the feeds, keep leases, checkpoints and dead letters, and run retention.
 -- - `grant_documents`: read and write the table `document`.
--- - `grant_inbox`: call `first_time` and `prune_inbox`, and use the table `inbox`.
+-- - `grant_inbox`: use the tables `inbox` and `inbox_cursor`, and call their functions.
 --
 -- `revoke_writer(role)`, `revoke_emitter(role)` and so on take a grant back. The role keeps the
 -- privileges that its other grants need. `revoke_writer` also takes `grant_inserter` back.

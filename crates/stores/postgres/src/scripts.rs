@@ -17,9 +17,17 @@ pub(crate) const BEFORE_REVOKE: i32 = 13;
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = VERSION as i64;
 
+const FIRST_TABLES: &str = include_str!("../migrations/0001_schema.sql");
+const CURSOR_TABLE: &str = include_str!("../migrations/0021_inbox_cursor.sql");
+const INBOX_ROUTINES: &str = include_str!("../routines/inbox.sql");
+
+/// Is true until the inbox is complete. `init --sql --inbox` makes it before all other tables.
+pub(crate) const IS_INBOX_DUE: &str =
+    "to_regclass({schema_ident_text} || '.inbox_cursor_of_a_consumer') IS NULL";
+
 /// What all outboxes of a schema share. Each file runs when an upgrade passes its version.
 const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
-    (1, include_str!("../migrations/0001_schema.sql")),
+    (1, FIRST_TABLES),
     (2, include_str!("../migrations/0002_feed_row.sql")),
     (3, include_str!("../migrations/0003_serialised.sql")),
     (4, include_str!("../migrations/0004_adopted.sql")),
@@ -49,6 +57,8 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (20, include_str!("../migrations/0020_compatibility.sql")),
     (21, include_str!("../migrations/0021_id_horizon.sql")),
     (21, include_str!("../migrations/0021_neighbours.sql")),
+    (21, include_str!("../migrations/0021_keep_inbox.sql")),
+    (21, CURSOR_TABLE),
     (21, include_str!("../migrations/0021_compatibility.sql")),
 ];
 
@@ -77,7 +87,7 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/moved_keys.sql"),
     include_str!("../routines/setup.sql"),
     include_str!("../routines/repair.sql"),
-    include_str!("../routines/inbox.sql"),
+    INBOX_ROUTINES,
     include_str!("../routines/sleep.sql"),
     include_str!("../routines/reset.sql"),
 ];
@@ -142,11 +152,31 @@ pub(crate) fn upgrade_schema(names: &Names, from: i32, to: i32) -> String {
     let mut steps = vec![include_str!("../routines/values.sql")];
     steps.extend(select_between(SCHEMA_MIGRATIONS, from, to));
     steps.extend(SCHEMA_ROUTINES);
-    let shared = run_as_owner("'migration'", &steps);
+    let mut shared = run_as_owner("'migration'", &steps);
+    // CREATE INDEX IF NOT EXISTS would lock an inbox that is in use.
+    for table in [find_inbox_table(), CURSOR_TABLE] {
+        let guarded = format!("DO $do$ BEGIN IF {IS_INBOX_DUE} THEN\n{table}END IF; END $do$;\n");
+        shared = shared.replace(table, &guarded);
+    }
     names.fill(&format!(
         "{shared}INSERT INTO {{schema}}.migration (part, version) VALUES ('', {to});
 DO $do$ BEGIN PERFORM {{schema}}.renew_adopted(); END $do$;\n"
     ))
+}
+
+/// Returns the statements of the first migration that create the inbox.
+fn find_inbox_table() -> &'static str {
+    let start = FIRST_TABLES.find("CREATE TABLE {schema}.inbox (").expect("the file is frozen");
+    let length = FIRST_TABLES[start..].find("\n\n").expect("the file is frozen");
+    &FIRST_TABLES[start..=start + length]
+}
+
+/// Returns the statements that create the inbox alone. They replace nothing.
+#[cfg(feature = "kind")]
+pub(crate) fn create_inbox() -> String {
+    let routines = INBOX_ROUTINES.replace("CREATE OR REPLACE ", "CREATE ");
+    let table = find_inbox_table();
+    format!("CREATE SCHEMA IF NOT EXISTS {{schema}};\n{table}{CURSOR_TABLE}\n{routines}")
 }
 
 /// Returns the SQL that registers and creates an outbox.

@@ -23,4 +23,16 @@ END;
 -- An expiry that lies further ahead than this shows that the clock was set back.
 ALTER TABLE postrider_relay ADD COLUMN ttl_ms INTEGER;
 
+-- Where each consumer is in the HTTP feed that it reads.
+CREATE TABLE postrider_inbox_cursor (
+    consumer    TEXT NOT NULL PRIMARY KEY,
+    feed_cursor TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- If the view's other trigger refuses the reset, that undoes this one too.
+CREATE TRIGGER postrider_delete_cursors INSTEAD OF INSERT ON postrider_reset_for_tests
+BEGIN
+    DELETE FROM postrider_inbox_cursor;
+END;
+
 INSERT INTO postrider_compatibility VALUES (5, 3);

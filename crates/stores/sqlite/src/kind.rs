@@ -91,6 +91,10 @@ impl SourceAdapter for SqliteKind {
         format_tool_script(migration)
     }
 
+    fn format_inbox_script(&self, _section: &Section) -> Result<String> {
+        crate::tool_script::format_inbox_script()
+    }
+
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         Ok(Box::new(read_config(section)?.on_open(SchemaOnOpen::Require)))
     }

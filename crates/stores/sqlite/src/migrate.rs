@@ -38,8 +38,14 @@ pub(crate) const VERSIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS postrider_mi
 /// Returns all SQL that [`SqliteStore::open`](crate::SqliteStore::open) runs on a new database, for
 /// review.
 pub fn schema_sql() -> String {
-    let migrations = header_check::leave_out(&MIGRATIONS.join("\n"));
-    [VERSIONS_TABLE, &migrations, &seed::format_trigger_sql()].join("\n")
+    [VERSIONS_TABLE, &adapt(&MIGRATIONS.join("\n")), &seed::format_trigger_sql()].join("\n")
+}
+
+/// Returns a migration as it runs today. `init --sql --inbox` may have made the inbox before.
+pub(crate) fn adapt(migration: &str) -> String {
+    header_check::leave_out(migration)
+        .replace("CREATE TABLE postrider_inbox", "CREATE TABLE IF NOT EXISTS postrider_inbox")
+        .replace("CREATE INDEX postrider_inbox", "CREATE INDEX IF NOT EXISTS postrider_inbox")
 }
 
 /// The recorded version. Where a copy of the schema or a DELETE has left no record, the newest
@@ -116,7 +122,7 @@ fn apply(tx: &Transaction<'_>, found: i64) -> Result<()> {
     check_encoding(tx)?;
     tx.execute_batch(VERSIONS_TABLE).map_err(map_error(place))?;
     for (number, sql) in (1i64..).zip(MIGRATIONS).filter(|(number, _)| *number > found) {
-        tx.execute_batch(&header_check::leave_out(sql)).map_err(map_error(place))?;
+        tx.execute_batch(&adapt(sql)).map_err(map_error(place))?;
         let record = "INSERT INTO main.postrider_migration (version, applied_ms) VALUES (?1, ?2)";
         prepare(tx, place, record)?.execute((number, read_wall_ms()))?;
     }

@@ -5,8 +5,7 @@
 use postrider_adapter::Migration;
 use postrider_core::Result;
 
-use crate::header_check;
-use crate::migrate::{MIGRATIONS, VERSION, VERSIONS_TABLE};
+use crate::migrate::{MIGRATIONS, VERSION, VERSIONS_TABLE, adapt};
 use crate::seed::format_trigger_sql;
 
 /// Most drivers take one statement at a time. This is Drizzle's separator, and a comment.
@@ -17,7 +16,7 @@ pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
     let mut script = migration.format_heading("SQLite", VERSION)?;
     let mut sql = VERSIONS_TABLE.to_owned();
     for (version, step) in (1..).zip(MIGRATIONS).skip(migration.from.into()) {
-        let step = header_check::leave_out(step);
+        let step = adapt(step);
         sql += &format!(
             "{step}INSERT INTO main.postrider_migration VALUES ({version}, \
              CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER));\n"
@@ -34,4 +33,12 @@ pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
         script += line;
     }
     Ok(script)
+}
+
+/// Returns the script that `init --sql --inbox` prints.
+pub(crate) fn format_inbox_script() -> Result<String> {
+    let whole = format_tool_script(Migration { from: 0, statements: &[] })?;
+    let statements = whole.split(SEPARATOR).filter(|one| one.contains("EXISTS postrider_inbox"));
+    let heading = "-- Postrider's inbox on SQLite. A later `postrider init` keeps its rows.\n";
+    Ok(heading.to_owned() + &Vec::from_iter(statements).join(SEPARATOR))
 }

@@ -93,6 +93,10 @@ impl SourceAdapter for SqlServerKind {
         format_tool_script(&SqlServerConfig::read(section), migration)
     }
 
+    fn format_inbox_script(&self, section: &Section) -> Result<String> {
+        Ok(crate::tool_script::format_inbox_script(&SqlServerConfig::read(section)))
+    }
+
     fn prepare_removal(&self, _section: &Section) -> Result<Box<dyn Remover>> {
         Err(Error::unsupported(
             "Postrider can't remove its schema from SQL Server; stop the relays and drop the \

@@ -65,6 +65,17 @@ pub(crate) fn format_tool_script(
     Ok(format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}{partitions}"))
 }
 
+/// Returns the script that `init --sql --inbox` prints.
+pub(crate) fn format_inbox_script(config: &SqlServerConfig) -> String {
+    let heading = "-- Postrider's inbox on SQL Server. A later `postrider init` keeps its rows.\n";
+    let newest = include_str!("../migrations/0004_checks.sql");
+    let [start, end] = ["-- Where each consumer is", "-- The rest of this file"]
+        .map(|comment| newest.find(comment).expect("the migration has this comment"));
+    let scripts = [include_str!("sql/inbox_alone.sql"), &newest[start..end]].join("\n");
+    let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
+    format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

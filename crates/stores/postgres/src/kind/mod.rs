@@ -66,6 +66,10 @@ impl SourceAdapter for FeedKind {
         format_tool_script(&PostgresConfig::read(section), migration)
     }
 
+    fn format_inbox_script(&self, section: &Section) -> Result<String> {
+        Ok(tool_script::format_inbox_script(&PostgresConfig::read(section)))
+    }
+
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         Ok(Box::new(Removal::new(&PostgresConfig::read(section), "", "")))
     }

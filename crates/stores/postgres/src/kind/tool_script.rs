@@ -88,6 +88,20 @@ pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> 
     Ok(script + "END\n$postrider$;\n")
 }
 
+/// Returns the script that `init --sql --inbox` prints.
+pub(crate) fn format_inbox_script(config: &PostgresConfig) -> String {
+    let names = Names::new(&config.schema, &config.outbox, config.payload);
+    let run = |sql: &str| format_execute(&names.fill(sql));
+    format!(
+        "-- Postrider's inbox on PostgreSQL. A later `postrider init` keeps its rows.
+{}{};\n{} INTO is_due;\nIF is_due THEN\n{};\nEND IF;\n{RESTORE_SETTINGS}END\n$postrider$;\n",
+        OPENING.replace(" For a review, print it with --plain.", ""),
+        run(scripts::CHECK_OWNERS),
+        run(&format!("SELECT {}", scripts::IS_INBOX_DUE)),
+        run(&scripts::create_inbox()),
+    )
+}
+
 /// Returns the PL/pgSQL that runs `sql`, also after a checkout has turned line ends into CR LF.
 fn format_execute(sql: &str) -> String {
     format!(

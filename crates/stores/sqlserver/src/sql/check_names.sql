@@ -11,7 +11,10 @@ declare @taken nvarchar(128) = (select min(o.name) from sys.objects as o
                 and col_length(N'[changefeed].[sink_rate]', N'until_us') is null
             or o.name in (N'check_event', N'rethrow_with_code', N'append_at', N'cancel',
                 N'try_lock_name', N'move_first', N'move_due', N'append_many', N'append_json',
-                N'appended', N'first_time', N'prune_inbox', N'reset_for_tests')));
+                N'appended', N'reset_for_tests')
+            -- The script for the inbox alone makes these together with the table of cursors.
+            or o.name in (N'first_time', N'prune_inbox')
+                and col_length(N'[changefeed].[inbox_cursor]', N'feed_cursor') is null));
 if @has_version_6 = 0 and @taken is not null
 begin
     declare @message nvarchar(400) = N'changefeed: this version needs the name ' + @taken
