@@ -170,9 +170,11 @@ pub(crate) fn is_product_source(file: &TextFile) -> bool {
     folder.is_some_and(is_product) && !is_test
 }
 
-/// Returns whether this path is part of a frozen release, which no later rule may change.
+/// Returns whether no rule may change this file: it is part of a frozen release, or a package's
+/// copy of what `init --sql` prints.
 pub(crate) fn is_frozen(path: &str) -> bool {
     path.strip_prefix("releases/").is_some_and(|rest| rest.contains('/'))
+        || path.starts_with("clients/") && path.ends_with(".sql")
 }
 
 /// Returns the folder for the cargo commands that xtask installs.

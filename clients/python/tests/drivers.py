@@ -17,14 +17,19 @@ class Open(NamedTuple):
     execute: Callable[[str], Any]
     begin: Callable[[], Any]
     savepoint: Callable[[], Any]
+    pool: Any = None
 
 
-def wrap_plain(connection: Any, save: str = "SAVEPOINT s", undo: str = "ROLLBACK TO s") -> Open:
+def wrap_plain(
+    connection: Any, save: str = "SAVEPOINT s", undo: str = "ROLLBACK TO s", start: str = ""
+) -> Open:
     execute = connection.cursor().execute
 
     @contextmanager
     def begin() -> Iterator[None]:
         try:
+            if start:
+                execute(start)
             yield
             connection.commit()
         finally:
@@ -44,9 +49,7 @@ def wrap_plain(connection: Any, save: str = "SAVEPOINT s", undo: str = "ROLLBACK
 
 async def open_sqlite3(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
     connection = stack.enter_context(closing(sqlite3.connect(db["path"], 30, isolation_level=None)))
-    if not autocommit:
-        connection.execute("BEGIN IMMEDIATE")
-    return wrap_plain(connection)
+    return wrap_plain(connection, start="BEGIN IMMEDIATE")
 
 
 async def open_psycopg2(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
@@ -130,7 +133,7 @@ async def open_asyncpg(db: Json, autocommit: bool, stack: AsyncExitStack) -> Ope
         asyncpg.create_pool(db["url"], min_size=1, max_size=1, ssl=False)
     )
     tx = await stack.enter_async_context(pool.acquire())
-    return Open(tx, tx.execute, tx.transaction, tx.transaction)
+    return Open(tx, tx.execute, tx.transaction, tx.transaction, pool)
 
 
 def describe_engine(db: Json, autocommit: bool, postgres: str, mysql: str) -> Json:
@@ -138,7 +141,8 @@ def describe_engine(db: Json, autocommit: bool, postgres: str, mysql: str) -> Js
 
     options = {"poolclass": NullPool} | ({"isolation_level": "AUTOCOMMIT"} if autocommit else {})
     if db["kind"] == "sqlite":
-        return options | {"url": f"sqlite:///{db['path']}?timeout=30"}
+        scheme = "sqlite+aiosqlite" if postgres == "asyncpg" else "sqlite"
+        return options | {"url": f"{scheme}:///{db['path']}?timeout=30"}
     scheme = f"postgresql+{postgres}" if db["kind"] == "postgres" else "mssql+pymssql"
     if db["kind"] == "mysql":
         scheme = f"{db['server']}+{mysql}"
@@ -147,15 +151,12 @@ def describe_engine(db: Json, autocommit: bool, postgres: str, mysql: str) -> Js
 
 
 async def open_sqlalchemy(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
-    from sqlalchemy import create_engine, event, orm, text
+    from sqlalchemy import create_engine, orm, text
 
     mysql = "mysqlconnector" if db.get("server") == "mysql" else "pymysql"
     engine = create_engine(**describe_engine(db, autocommit, "psycopg", mysql))
-    if db["kind"] == "sqlite" and not autocommit:
-        # sqlite3 sends no BEGIN before a savepoint.
-        event.listen(engine, "begin", lambda tx: tx.exec_driver_sql("BEGIN IMMEDIATE"))
     tx = stack.enter_context(orm.Session(engine))
-    return Open(tx, lambda sql: tx.execute(text(sql)), tx.begin, tx.begin_nested)
+    return Open(tx, lambda sql: tx.execute(text(sql)), tx.begin, tx.begin_nested, engine)
 
 
 async def open_sqlalchemy_async(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
@@ -164,7 +165,7 @@ async def open_sqlalchemy_async(db: Json, autocommit: bool, stack: AsyncExitStac
 
     engine = create_async_engine(**describe_engine(db, autocommit, "asyncpg", "aiomysql"))
     tx = await stack.enter_async_context(AsyncSession(engine))
-    return Open(tx, lambda sql: tx.execute(text(sql)), tx.begin, tx.begin_nested)
+    return Open(tx, lambda sql: tx.execute(text(sql)), tx.begin, tx.begin_nested, engine)
 
 
 async def open_django(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open:
@@ -186,7 +187,11 @@ async def open_django(db: Json, autocommit: bool, stack: AsyncExitStack) -> Open
             import pymysql
 
             pymysql.install_as_MySQLdb()
-    connections["default"] = ConnectionHandler({"default": database})["default"]
+    handler = ConnectionHandler({"default": database, "second": dict(database)})
+    if autocommit:
+        stack.callback(handler["second"].close)
+        return Open(handler["second"], None, None, None)
+    connections["default"] = handler["default"]
     stack.callback(connection.close)
     return Open(connection, connection.cursor().execute, transaction.atomic, transaction.atomic)
 

@@ -6,7 +6,7 @@ export PIP_NO_INDEX=1 PIP_FIND_LINKS="$CACHE/wheels" PIP_PYTHON="$PWD/venv/bin/p
 python -c "import postrider.aio, postrider.cosmos" # No driver is installed yet.
 pip install --no-compile django 'psycopg[binary]'
 
-mv project/urls.py shop/migrations/0002_postrider.py .
+mv project/urls.py .
 rmdir project
 django-admin startproject project .
 touch shop/__init__.py
@@ -25,7 +25,7 @@ class Shipment(models.Model):
 END
 python manage.py makemigrations shop
 
-mv 0002_postrider.py shop/migrations
+cat settings.py >> project/settings.py
 mv postrider.toml later.toml # The reader has none yet.
 . ./migrate.sh
 python manage.py test shop.tests.OrderTest

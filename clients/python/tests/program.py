@@ -19,7 +19,7 @@ import postrider
 import psycopg
 from drivers import OPENERS, Json, Open
 from opentelemetry import context, propagate
-from postrider import Event, Message, Outbox, aio, cosmos
+from postrider import Event, Message, Outbox, _calls, aio, cosmos
 
 # Each transaction has a thread and a loop of its own, so a blocking driver blocks nobody.
 os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"] = "1"
@@ -48,11 +48,27 @@ def show(value: UUID | Message) -> object:
         return str(value)
     shown = {name: getattr(value, name) for name in ("id", "key", "topic", "type", "headers")}
     shown["notBefore"] = value.not_before and value.not_before.isoformat()
+    shown["time"] = value.time and value.time.isoformat()
     return shown | {"contentType": value.content_type, "base64": b64encode(value.payload).decode()}
 
 
+def choose_api(request: Json) -> Any:
+    return aio if "async" in request["driver"] or request["driver"] == "aiomysql" else postrider
+
+
+def make_message(id: str) -> Message:
+    return Message(UUID(id), "k", "t", "T", "", {}, b"")
+
+
+async def settle(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
 def call(request: Json, db: Open, step: Json) -> Any:
-    api = aio if "async" in request["driver"] or request["driver"] == "aiomysql" else postrider
+    api = choose_api(request)
+    db = db._replace(
+        tx={"pool": db.pool, "second": request.get("second")}.get(step.get("on"), db.tx)
+    )
     outbox = Outbox(request.get("schema", "postrider"), request.get("outbox", "outbox"))
     options = {"ignore_duplicates": step.get("ignore", False), "outbox": outbox}
     match step["do"]:
@@ -64,6 +80,8 @@ def call(request: Json, db: Open, step: Json) -> Any:
             return api.cancel(db.tx, step["id"], outbox=outbox)
         case "firstTime":
             return api.first_time(db.tx, step["consumer"], step["id"], outbox=outbox)
+        case "handleOnce":
+            return api.Inbox(db.tx, step["consumer"]).handle_once(make_message(step["id"]), print)
         case "pruneInbox":
             age = timedelta(seconds=step["seconds"])
             return api.prune_inbox(db.tx, step["consumer"], age, outbox=outbox)
@@ -86,24 +104,69 @@ async def play(request: Json, db: Open, block: Json, scope: Any) -> list[Any]:
                 stack.enter_context(scope)
             for step in block["steps"]:
                 try:
-                    result = call(request, db, step)
-                    result = await result if inspect.isawaitable(result) else result
-                except postrider.Error as error:
+                    result = await settle(call(request, db, step))
+                except Exception as error:
                     if not step.get("catch"):
                         raise
-                    result = error.code
+                    result = getattr(error, "code", None)
                 results.append(None if step["do"] == "sql" else result)
             if block["end"] == "rollback":
                 raise Rollback
     return results
 
 
+async def use_inbox(request: Json, db: Open) -> list[Any]:
+    once, seen = request["once"], []
+
+    async def handle_async(_tx: object, event: Message) -> None:
+        await play(request, db, request | {"end": "commit"}, nullcontext())
+        if request["end"] == "rollback" or event.type == "Stop":
+            raise Rollback
+        seen.append(event.id)
+
+    def handle(tx: object, event: Message) -> None:
+        with suppress(StopIteration):  # With a blocking driver, it ends without a pause.
+            handle_async(tx, event).send(None)
+
+    api = choose_api(request)
+    inbox = api.Inbox(db.tx, once["consumer"], outbox=Outbox(request.get("schema", "postrider")))
+    handler = handle_async if api is aio else handle
+    if not (feed := once.get("feed")):
+        return [await settle(inbox.handle_once(make_message(once["id"]), handler))]
+    options = {"token": feed["token"], "restart_when_gone": feed["restart"]}
+    with suppress(Rollback):
+        await settle(inbox.read_feed(feed["url"], handler, **options))
+    return seen
+
+
 async def transact(request: Json) -> list[Any]:
     context.attach(propagate.extract(request))
     autocommit = request["end"] == "none"
     async with AsyncExitStack() as stack:
-        db = await OPENERS[request["driver"]](request["db"], autocommit, stack)
-        return await play(request, db, request, nullcontext() if autocommit else db.begin())
+        opener = OPENERS[request["driver"]]
+        db = await opener(request["db"], autocommit, stack)
+        if "once" in request:
+            return await use_inbox(request, db)
+        if any(step.get("on") == "second" for step in request["steps"]):
+            request["second"] = (await opener(request["db"], True, stack)).tx
+        results = await play(request, db, request, nullcontext() if autocommit else db.begin())
+        await play(request, db, {"steps": request.get("after", []), "end": ""}, nullcontext())
+        return results
+
+
+def decode(request: Json) -> Message:
+    id, key, kind, media = map(request.get, ("id", "key", "type", "contentType"))
+    headers, body = request.get("headers"), b64decode(request["base64"])
+    return {
+        "webhook": lambda: postrider.from_webhook(request["keys"], headers, body),
+        "kafka": lambda: postrider.from_kafka(key, headers, body),
+        "servicebus": lambda: postrider.from_service_bus(id, key, kind, media, headers, body),
+        "rabbitmq": lambda: postrider.from_rabbitmq(id, kind, media, headers, body),
+        "nats": lambda: postrider.from_nats(headers, body),
+        "redis": lambda: postrider.from_redis(headers | {"payload": body}),
+        "sqs": lambda: postrider.from_sqs(headers, body.decode()),
+        "feed": lambda: postrider.from_feed(body),
+    }[request["transport"]]()
 
 
 def record_tsql(outbox: Outbox) -> list[str]:
@@ -117,7 +180,11 @@ def record_tsql(outbox: Outbox) -> list[str]:
     postrider.prune_inbox(tx, "c", timedelta(), outbox=outbox)
     postrider.appended(tx, outbox=outbox)
     postrider.reset(tx, outbox=outbox)
-    return [sent.args[0] for sent in cursor.execute.call_args_list]
+    cursors = [
+        _calls.render(one.sql["mssql"], outbox, "format")
+        for one in (_calls.ReadCursor, _calls.SaveCursor)
+    ]
+    return [sent.args[0] for sent in cursor.execute.call_args_list] + cursors
 
 
 def bench(request: Json) -> list[list[int]]:
@@ -142,6 +209,11 @@ def answer(request: Json) -> list[Any]:
         case "verify":
             body = b64decode(request["base64"])
             return [postrider.verify_webhook(request["keys"], request["headers"], body)]
+        case "decode":
+            return [decode(request)]
+        case "sign":
+            headers, body = postrider.sign_webhook(request["keys"][0], read_event(request["event"]))
+            return [{"headers": headers, "base64": b64encode(body).decode()}]
         case "cosmos":
             return cosmos.documents(list(map(read_event, request["events"])), request["lastSeq"])
         case "tsql":

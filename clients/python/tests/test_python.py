@@ -17,9 +17,10 @@ from uuid import UUID
 
 import postrider
 import psycopg
+import pydantic
 import sqlalchemy.orm
 from opentelemetry import context, propagate
-from postrider import Error, Event, Outbox, aio, cosmos
+from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosmos
 
 URL = os.environ["DATABASE_URL"]
 ID = UUID(int=0xAB)
@@ -53,6 +54,45 @@ class Package(TestCase):
         self.assertEqual((saved.key, saved.topic), (str(ID), "orders"))
         self.assertEqual(saved.headers, {"tenant": "7"})
         self.assertEqual(saved.json(), {"id": str(ID), "day": "2026-01-02", "total": "19.90"})
+
+    def test_models_enums_and_an_encoder_make_the_payload(self) -> None:
+        state = Enum("State", {"PAID": "paid"})
+        model = pydantic.create_model("Paid", state=(state, pydantic.Field(alias="orderState")))
+        paid = EventType("orders", "OrderPaid", model.model_validate_json)
+        events = [paid(1, model(orderState=state.PAID)), Event(1, "t", "T", [state.PAID])]
+        events.append(Event(1, "t", "T", {2}, encoder=lambda one: str(sorted(one))))
+        postrider.append_all(self.tx, events)
+        saved = postrider.appended(self.tx)
+        self.assertEqual([one.json() for one in saved], [{"orderState": "paid"}, ["paid"], [2]])
+        self.assertEqual(paid.read(saved[0]), events[0].payload)
+        with self.assertRaisesRegex(Error, "message.invalid"):
+            paid.read(saved[1])
+
+    def test_a_session_is_flushed_first_unless_it_is_flushing(self) -> None:
+        class Base(sqlalchemy.orm.DeclarativeBase):
+            pass
+
+        class Row(Base):
+            __tablename__ = "flushed"
+            id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+
+        with sqlalchemy.orm.Session(self.engine) as session:
+            Base.metadata.create_all(session.connection())
+            sqlalchemy.event.listen(
+                session, "after_flush", lambda *_: postrider.append(session, EVENT)
+            )
+            session.add(Row(id=1))
+            last = postrider.append(session, EVENT)
+            self.assertEqual([one.id == last for one in postrider.appended(session)], [False, True])
+
+    def test_an_engine_is_an_inbox_and_a_handler_that_never_ran_does_not_count(self) -> None:
+        async def forget_to_await(*_: object) -> None:
+            pass
+
+        event, inbox = Message(ID, "k", "t", "T", "", {}, b""), Inbox(self.engine, "engine")
+        with self.assertRaisesRegex(TypeError, "aio.Inbox"):
+            inbox.handle_once(event, forget_to_await)
+        self.assertEqual([inbox.handle_once(event, lambda *_: None) for _ in "12"], [True, False])
 
     def test_a_value_without_encoding_is_named_and_the_transaction_goes_on(self) -> None:
         events = [Event(key, "t", "T", {}) for key in (None, True, 1.5, "\ud800")]

@@ -11,14 +11,26 @@ from uuid import UUID
 
 from . import _calls
 from ._calls import DEFAULT, Outbox
+from ._decode import (
+    from_feed,
+    from_kafka,
+    from_nats,
+    from_rabbitmq,
+    from_redis,
+    from_service_bus,
+    from_sqs,
+)
 from ._drivers import Transaction, run
 from ._errors import Error
-from ._events import Event, Message
-from ._webhook import verify_webhook
+from ._events import Event, EventType, Message
+from ._inbox import Inbox
+from ._webhook import from_webhook, sign_webhook, verify_webhook
 
 __all__ = [
     "Error",
     "Event",
+    "EventType",
+    "Inbox",
     "Message",
     "Outbox",
     "Transaction",
@@ -27,8 +39,17 @@ __all__ = [
     "appended",
     "cancel",
     "first_time",
+    "from_feed",
+    "from_kafka",
+    "from_nats",
+    "from_rabbitmq",
+    "from_redis",
+    "from_service_bus",
+    "from_sqs",
+    "from_webhook",
     "prune_inbox",
     "reset",
+    "sign_webhook",
     "verify_webhook",
 ]
 

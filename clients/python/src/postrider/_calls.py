@@ -172,6 +172,46 @@ class PruneInbox(Call[int]):
         return int(result)
 
 
+class ReadCursor(Call[str]):
+    sql = _for_each(
+        postgresql='SELECT "{0}".read_inbox_cursor(?) AS result',
+        mssql="exec [{0}].[read_inbox_cursor] ?",
+        mysql="CALL postrider_read_inbox_cursor(?)",
+        sqlite="SELECT coalesce(max(feed_cursor), '') AS result FROM postrider_inbox_cursor"
+        " WHERE consumer = ?",
+    )
+
+    def __init__(self, consumer: str) -> None:
+        self.consumer = consumer
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return (self.consumer,)
+
+    def read(self, result: str) -> str:
+        return result
+
+
+class SaveCursor(Call[bool]):
+    """Returns False if another reader has moved the cursor."""
+
+    sql = _for_each(
+        postgresql='SELECT CAST("{0}".save_inbox_cursor(?, ?, ?) AS text) AS result',
+        mssql="exec [{0}].[save_inbox_cursor] ?, ?, ?",
+        mysql="CALL postrider_save_inbox_cursor(?, ?, ?)",
+        sqlite="INSERT INTO postrider_inbox_cursor VALUES (?, ?) ON CONFLICT DO UPDATE"
+        " SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ?",
+    )
+
+    def __init__(self, consumer: str, cursor: str, previous: str) -> None:
+        self.parameters = consumer, cursor, previous
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return self.parameters
+
+    def read(self, result: str) -> bool:
+        return result in ("true", "1")
+
+
 class Appended(Call[list[Message]]):
     sql = _for_each(
         postgresql="SELECT CAST(coalesce(json_agg(e), '[]') AS text) AS result FROM (SELECT id,"

@@ -1,5 +1,6 @@
 """Runs a call on the caller's connection. Drivers are recognised by name, and never imported."""
 
+import sys
 from collections.abc import Callable
 from contextlib import closing
 from functools import lru_cache
@@ -30,7 +31,7 @@ AsyncTransaction = _Executes | _Commits
 
 
 # The database and the `paramstyle` of each plain driver.
-_PLAIN = {
+PLAIN = {
     "psycopg": ("postgresql", "format"),
     "psycopg2": ("postgresql", "format"),
     "sqlite3": ("sqlite", "qmark"),
@@ -41,9 +42,9 @@ _PLAIN = {
 
 
 @lru_cache(maxsize=256)
-def _recognise(kind: type, is_async: bool) -> str:
+def recognise(kind: type, is_async: bool) -> str:
     packages = (base.__module__.partition(".")[0] for base in kind.__mro__)
-    driver = next((p for p in packages if p in (*_PLAIN, "asyncpg", "django", "sqlalchemy")), None)
+    driver = next((p for p in packages if p in (*PLAIN, "asyncpg", "django", "sqlalchemy")), None)
     commit = getattr(kind, "commit", None)
     # Django's and asyncpg's connections may be proxies.
     if not driver or not (commit or driver in ("asyncpg", "django")):
@@ -95,16 +96,45 @@ def _fetch(cursor: Any, database: str) -> object:
     return value
 
 
+def _flush(session: Any) -> Any:
+    """Returns the session's connection.
+
+    Rows must be locked before the event's key, as in transactions where a query has flushed them.
+    """
+    session = session() if callable(session) else session
+    if session.autoflush and not session._flushing:
+        session.flush()
+    return session.connection()
+
+
+def _skip_release(_tx: object, _cursor: object, sql: str, values: object, *_: object) -> object:
+    return ("SELECT 1" if sql.startswith("RELEASE SAVEPOINT sa_savepoint_") else sql), values
+
+
+def _keep_savepoints(tx: Any) -> None:
+    """sqlite3 sends no BEGIN before a savepoint, and releasing the outermost one then commits.
+
+    A savepoint that stays ends with its transaction.
+    """
+    if not getattr(tx, "_postrider_keeps_savepoints", False):
+        tx._postrider_keeps_savepoints = True
+        sys.modules["sqlalchemy.event"].listen(
+            tx, "before_cursor_execute", _skip_release, retval=True
+        )
+
+
 def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
-    driver = _recognise(tx.__class__, False)
+    driver = recognise(tx.__class__, False)
     if driver == "sqlalchemy":
-        tx = tx if hasattr(tx, "exec_driver_sql") else tx.connection()
+        tx = tx if hasattr(tx, "exec_driver_sql") else _flush(tx)
         if not tx.in_transaction():
             tx.begin()  # As the statement would. On SQLite, an event handler may send the BEGIN.
         database = tx.dialect.name
         pooled = tx.connection
         raw = pooled.driver_connection if database == "sqlite" else pooled.dbapi_connection
         is_outside = _commits_each_statement(raw, database)
+        if database == "sqlite" and tx.in_nested_transaction():
+            _keep_savepoints(tx)
         statement = _prepare(call, outbox, database, tx.dialect.paramstyle, is_outside)
         result = tx.exec_driver_sql(*statement, execution_options={"no_parameters": True})
         if tx.dialect.driver == "mysqlconnector" and not tx.dialect.is_async:  # Others drain it.
@@ -113,9 +143,13 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
         return result.scalar_one() if result.returns_rows else result.rowcount
     if driver == "django":
         database = tx.vendor
-        statement = _prepare(call, outbox, database, "format", tx.get_autocommit())
+        # Django does not notice when an error makes SQLite roll back.
+        is_outside = tx.get_autocommit() or (
+            database == "sqlite" and _commits_each_statement(tx.connection, database)
+        )
+        statement = _prepare(call, outbox, database, "format", is_outside)
     else:
-        database, style = _PLAIN[driver]
+        database, style = PLAIN[driver]
         statement = _prepare(call, outbox, database, style, _commits_each_statement(tx, database))
     if driver == "psycopg":
         return tx.cursor(row_factory=_first_column).execute(*statement).fetchone()
@@ -127,15 +161,15 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
 
 
 async def _execute_async(tx: Any, outbox: Outbox, call: Call[T]) -> object:
-    driver = _recognise(tx.__class__, True)
+    driver = recognise(tx.__class__, True)
     if driver == "sqlalchemy":
-        tx = tx if hasattr(tx, "run_sync") else await tx.connection()
+        tx = tx() if callable(tx) else tx
         return await tx.run_sync(_execute, outbox, call)
     if driver == "asyncpg":
         is_outside = not (hasattr(tx, "is_in_transaction") and tx.is_in_transaction())
         sql, *rest = _prepare(call, outbox, "postgresql", "numeric_dollar", is_outside)
         return await tx.fetchval(sql, *(rest[0] if rest else ()))
-    database, style = _PLAIN[driver]
+    database, style = PLAIN[driver]
     statement = _prepare(call, outbox, database, style, _commits_each_statement(tx, database))
     if database in MYSQL:
         async with await tx.cursor() as cursor:

@@ -9,6 +9,9 @@ from ._calls import DEFAULT, Outbox
 from ._drivers import AsyncTransaction as AsyncTransaction
 from ._drivers import run_async
 from ._events import Event, Message
+from ._inbox import AsyncInbox
+
+Inbox = AsyncInbox
 
 
 async def append(

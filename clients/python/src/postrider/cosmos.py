@@ -9,7 +9,7 @@ from typing import Any
 from uuid import uuid4
 
 from ._errors import Error
-from ._events import Event, encode, to_json
+from ._events import Event, encode
 
 __all__ = ["documents"]
 
@@ -31,7 +31,7 @@ def documents(
         document.update(contentType=fields["content_type"], ttl=ttl, seq=last_seq + at + 1)
         if "headers" in fields:
             document["headers"] = [list(pair) for pair in fields["headers"].items()]
-        made.append(document | _encode_payload(payload))
+        made.append(document | _encode_payload(event, payload))
     _require(len({one["partitionKey"] for one in made}) <= 1, "a batch must have only one key")
     return made
 
@@ -55,15 +55,16 @@ def _check(place: str, fields: dict[str, Any], payload: bytes) -> None:
     _require(len(payload) <= 2**21, f"{place}: a batch may have 2 MiB; send a reference instead")
 
 
-def _encode_payload(payload: bytes) -> dict[str, object]:
+def _encode_payload(event: Event, payload: bytes) -> dict[str, object]:
     try:
         text = payload.decode()
     except UnicodeDecodeError:
         return {"data": None, "dataBase64": b64encode(payload).decode()}
-    with suppress(ValueError, RecursionError):
-        if isinstance(data := json.loads(text), dict) and _is_kept(data, 64):
-            to_json(data).encode()  # Fails for a lone surrogate, which the relay cannot read.
-            return {"data": data}
+    # The service rewrites JSON, so bytes that the caller chose are stored as text.
+    if not (event.encoder or isinstance(event.payload, bytes | bytearray | memoryview)):
+        with suppress(RecursionError):
+            if isinstance(data := json.loads(text), dict) and _is_kept(data, 64):
+                return {"data": data}
     return {"data": None, "dataText": text}
 
 

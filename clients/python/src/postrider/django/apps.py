@@ -1,0 +1,8 @@
+"""Names the app."""
+
+from django.apps import AppConfig
+
+
+class PostriderConfig(AppConfig):
+    name = "postrider.django"
+    label = "postrider"
