@@ -1,6 +1,6 @@
 import { isUtf8 } from "node:buffer";
 import { randomUUID } from "node:crypto";
-import { encodeEvent, type OutboxEvent, refuse } from "./event.js";
+import { encodeEvent, type OutboxEvent, refuse, viewBytes } from "./event.js";
 
 type Json = string | number | boolean | null | Json[] | { [name: string]: Json };
 
@@ -29,7 +29,10 @@ export function cosmosDocuments(
   if (events.length > 99) refuse("a batch holds at most 99 events beside their entity; split it");
   if (!Number.isSafeInteger(lastSeq) || lastSeq < 0) refuse("lastSeq must be 0 or more");
   if (!Number.isInteger(ttl) || (ttl < 1 && ttl !== -1)) refuse("ttlSeconds must be over 0, or -1");
-  return events.map(encodeEvent).map((event, at, [first]) => {
+  const encoded = events.map((event) => encodeEvent(event));
+  return encoded.map((event, at, [first]) => {
+    // The service rewrites JSON, so bytes that the caller chose are stored as text.
+    const isJson = !viewBytes(events[at]?.payload) && event.content_type.includes("json");
     checkLimits(event);
     if (event.not_before) refuse("Cosmos DB cannot delay an event; remove notBefore");
     if (event.key !== first?.key) refuse("the events of a batch must have one key; split it");
@@ -41,7 +44,7 @@ export function cosmosDocuments(
       topic: event.topic,
       contentType: event.content_type,
       headers: Object.entries(event.headers),
-      ...encodePayload(event.payload, event.content_type),
+      ...encodePayload(event.payload, isJson),
       ttl,
       seq: lastSeq + at + 1,
     };
@@ -65,16 +68,11 @@ function checkLimits(event: ReturnType<typeof encodeEvent>): void {
   }
 }
 
-function encodePayload(payload: Buffer, contentType: string): Record<string, Json> {
+function encodePayload(payload: Buffer, isJson: boolean): Record<string, Json> {
   if (!isUtf8(payload)) return { data: null, dataBase64: payload.toString("base64") };
   const dataText = payload.toString();
-  try {
-    const data = contentType.includes("json") && dataText[0] === "{" && JSON.parse(dataText);
-    if (data && canStore(data, 64)) return { data };
-  } catch {
-    // Invalid JSON stays text.
-  }
-  return { data: null, dataText };
+  const data = isJson && dataText[0] === "{" && JSON.parse(dataText);
+  return data && canStore(data, 64) ? { data } : { data: null, dataText };
 }
 
 /** The service rounds large numbers. The relay cannot read deep values or reserved names. */

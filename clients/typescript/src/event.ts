@@ -1,4 +1,4 @@
-import { isDate } from "node:util/types";
+import { isBoxedPrimitive, isDate } from "node:util/types";
 import { type ErrorCode, PostriderError } from "./error.js";
 import { traceHeaders } from "./trace.js";
 
@@ -26,13 +26,44 @@ export interface StoredEvent {
   topic: string;
   type: string;
   contentType: string;
+  /** A received event has the names in lower case. */
   headers: Record<string, string>;
   payload: Uint8Array;
+  /** Set for a received event: when it was appended. */
+  time?: Date;
   /** Set by `appended`, for an event that waits. */
   notBefore?: Date;
   /** Parses the payload. It does not check that the value is a `T`. */
   json<T = unknown>(): T;
 }
+
+/** Ties a topic and a name to a payload's type. `parse` may check it, as a schema's does. */
+export class EventType<Payload> {
+  constructor(
+    readonly topic: string,
+    readonly name: string,
+    private readonly parse: (json: unknown) => Payload = (json) => json as Payload,
+  ) {}
+
+  /** Returns an event to append. */
+  create(key: OutboxEvent["key"], payload: Payload): OutboxEvent<Payload> {
+    return { key, topic: this.topic, type: this.name, payload };
+  }
+
+  /** Returns whether the event has this topic and name. */
+  matches(event: StoredEvent): boolean {
+    return event.topic === this.topic && event.type === this.name;
+  }
+
+  /** Decodes the payload of an event that matches. */
+  read(event: StoredEvent): Payload {
+    if (this.matches(event)) return this.parse(event.json());
+    throw new PostriderError("message.invalid", `the event is no ${this.name}; ask matches first`);
+  }
+}
+
+/** Returns the JSON of a payload that is not bytes. */
+export type Encoder = (payload: unknown) => string;
 
 export function toStored(event: Omit<StoredEvent, "json">): StoredEvent {
   return { ...event, json: () => JSON.parse(new TextDecoder().decode(event.payload)) };
@@ -47,22 +78,44 @@ export function parseId(id: string, code: ErrorCode): string {
   throw new PostriderError(code, "id is not a UUID; write it as 8-4-4-4-12 hex digits");
 }
 
-function viewBytes(value: unknown): Buffer | undefined {
+export function viewBytes(value: unknown): Buffer | undefined {
   if (ArrayBuffer.isView(value))
     return Buffer.from(value.buffer, value.byteOffset, value.byteLength);
   return value instanceof ArrayBuffer ? Buffer.from(value) : undefined;
 }
 
-/** As a number, a BigInt would lose digits in most readers of JSON. */
-function spellBigInt(_key: string, value: unknown): unknown {
+/** Returns whether JSON would write `null` or `{}` for the value, and so lose what it holds. */
+function isLost(value: unknown): boolean {
+  if (typeof value === "number") return !Number.isFinite(value);
+  if (typeof value !== "object" || value === null || Array.isArray(value)) return false;
+  if ("then" in value && typeof value.then === "function") return true;
+  if (value instanceof Map || value instanceof Set) return true;
+  if (Object.keys(value).length > 0 || isBoxedPrimitive(value)) return false;
+  const inherited = Object.getOwnPropertyDescriptors(Object.getPrototypeOf(value) ?? {});
+  const hasGetter = Object.entries(inherited).some(
+    ([name, one]) => one.get && name !== "__proto__",
+  );
+  return hasGetter || Object.prototype.toString.call(value) !== "[object Object]";
+}
+
+function checkValue(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  if (isLost(value) || (value === null && isDate(this[name]))) {
+    const kind = typeof value === "number" ? value : Object(this[name]).constructor?.name;
+    throw new TypeError(
+      `JSON would lose the ${kind} in "${name || "payload"}"; convert or await it`,
+    );
+  }
+  // As a number, a BigInt would lose digits in most readers of JSON.
   return typeof value === "bigint" ? value.toString() : value;
 }
 
-function serialise(payload: unknown): Buffer {
+function serialise(payload: unknown, encode?: Encoder): Buffer {
   try {
-    return Buffer.from(JSON.stringify(payload, spellBigInt));
+    const text = encode ? encode(payload) : JSON.stringify(payload, checkValue);
+    if (typeof text !== "string") throw new TypeError(`it is ${typeof payload}`);
+    return Buffer.from(text);
   } catch (cause) {
-    refuse("payload has no JSON form; it must be defined, and have no cycle", cause);
+    refuse(`payload has no JSON form: ${(cause as Error).message}`, cause);
   }
 }
 
@@ -79,7 +132,7 @@ function formatTime(time: unknown): string {
 }
 
 /** Turns an event into text and bytes, and adds the trace context. Checks no limit. */
-export function encodeEvent(event: OutboxEvent) {
+export function encodeEvent(event: OutboxEvent, encode?: Encoder) {
   const { key, id } = event;
   const given = Object.entries(event.headers ?? {});
   for (const [name, value] of given) checkText(`header ${name}`, value);
@@ -94,6 +147,6 @@ export function encodeEvent(event: OutboxEvent) {
     content_type: event.contentType ?? `application/${bytes ? "octet-stream" : "json"}`,
     headers: { ...(isTraced ? {} : traceHeaders()), ...event.headers },
     not_before: event.notBefore == null ? undefined : formatTime(event.notBefore),
-    payload: bytes ?? serialise(event.payload),
+    payload: bytes ?? serialise(event.payload, encode),
   };
 }

@@ -1,15 +1,17 @@
 import { randomUUID } from "node:crypto";
-import type { Driver, Parameter, Result, Transaction } from "./drivers.js";
-import { findDriver, isSynchronous } from "./drivers.js";
-import { PostriderError, rethrow } from "./error.js";
-import { encodeEvent, type OutboxEvent, parseId, type StoredEvent, toStored } from "./event.js";
-import { type Statements, writeStatements } from "./statements.js";
+import type { Driver, Transaction } from "./drivers.js";
+import { PostriderError } from "./error.js";
+import type { Encoder, OutboxEvent, StoredEvent } from "./event.js";
+import { encodeEvent, parseId, toStored } from "./event.js";
+import { type Call, createRunner, type Runner, readBoolean } from "./run.js";
 
 export interface OutboxOptions {
   /** Postrider's schema on PostgreSQL and SQL Server. Default: `postrider`. */
   schema?: string | undefined;
   /** The outbox's name on PostgreSQL. Default: `outbox`. */
   name?: string | undefined;
+  /** Returns the JSON of a payload that is not bytes, in place of `JSON.stringify`. */
+  encode?: Encoder | undefined;
 }
 
 export interface AppendOptions {
@@ -17,49 +19,46 @@ export interface AppendOptions {
   onDuplicate?: "fail" | "ignore" | undefined;
 }
 
-/** A statement, if one is needed, and how to read the column `result` of its rows. */
-type Call<T> = { sql?: keyof Statements; values?: Parameter[]; read(results: string[]): T };
 type Listed = StoredEvent & { content_type: string; hex: string; not_before?: string | null };
 
 /** Names an outbox. It has no connection: each call runs in the transaction that you pass. */
 export class Outbox {
-  readonly #write: (driver: Driver) => Statements;
-  readonly #statements: Record<string, Statements> = {};
+  readonly #run: Runner;
+  readonly #encode: Encoder | undefined;
 
-  constructor({ schema = "postrider", name = "outbox" }: OutboxOptions = {}) {
-    this.#write = (driver) => writeStatements(driver, schema, name);
+  constructor({ schema = "postrider", name = "outbox", encode }: OutboxOptions = {}) {
+    this.#run = createRunner(schema, name);
+    this.#encode = encode;
   }
 
   /** Appends an event, and returns its id. It is delivered only if `tx` commits. */
   append<Tx extends Transaction>(tx: Tx, event: OutboxEvent, options?: AppendOptions) {
     return this.#run(tx, (driver) => {
-      const { sql, values, read } = planAppend(driver, [event], options);
-      return { sql, values, read: (results) => read(results).join() };
+      const call = planAppend(driver, [event], this.#encode, options);
+      return { ...call, read: (results) => call.read(results).join() };
     });
   }
 
   /** Appends all events or none, in one statement. Returns their ids in the same order. */
   appendAll<Tx extends Transaction>(tx: Tx, all: Iterable<OutboxEvent>, options?: AppendOptions) {
-    return this.#run(tx, (driver) => planAppend(driver, [...all], options));
+    return this.#run(tx, (driver) => planAppend(driver, [...all], this.#encode, options));
   }
 
   /** Removes an event that waits for its time. False if none with this id still waits. */
   cancel<Tx extends Transaction>(tx: Tx, id: string) {
     return this.#run(tx, (driver) => {
-      checkOpen(driver, "append");
       const uuid = parseId(id, "append.invalid");
       const values = [driver.dialect === "sqlite" ? toBytes(uuid) : uuid];
-      return { sql: "cancel", values, read: ([result]) => result === "true" };
+      return { sql: "cancel", values, guard: "append", read: readBoolean };
     });
   }
 
   /** Records that `consumer` handles the event `id` in `tx`. Returns false if it already has. */
   firstTime<Tx extends Transaction>(tx: Tx, consumer: string, id: string) {
     return this.#run(tx, (driver) => {
-      checkOpen(driver, "inbox");
       const uuid = parseId(id, "inbox.invalid");
       const values = [checkConsumer(consumer), driver.dialect === "sqlite" ? toBytes(uuid) : uuid];
-      return { sql: "firstTime", values, read: ([result]) => result === "true" };
+      return { sql: "firstTime", values, guard: "inbox", read: readBoolean };
     });
   }
 
@@ -97,35 +96,21 @@ export class Outbox {
   reset<Tx extends Transaction>(tx: Tx) {
     return this.#run(tx, () => ({ sql: "reset", read() {} }));
   }
-
-  #run<Tx extends Transaction, T>(tx: Tx, plan: (driver: Driver) => Call<T>): Result<Tx, T> {
-    const run = () => {
-      const driver = findDriver(tx);
-      const { sql, values = [], read } = plan(driver);
-      if (!sql) return read([]);
-      const style = driver.isPositional ? `${driver.dialect}?` : driver.dialect;
-      this.#statements[style] ??= this.#write(driver);
-      const finish = (answer: unknown) =>
-        read(driver.dialect === "mysql" ? [readFirstValue(answer)] : readResults(answer));
-      try {
-        const answer = driver.run(this.#statements[style][sql], values);
-        return isSynchronous(tx) ? finish(answer) : Promise.resolve(answer).then(finish, rethrow);
-      } catch (error) {
-        rethrow(error);
-      }
-    };
-    return (isSynchronous(tx) ? run() : new Promise((resolve) => resolve(run()))) as Result<Tx, T>;
-  }
 }
 
 /** The outbox with the default names. */
 export const outbox = new Outbox();
 
-function planAppend(driver: Driver, all: OutboxEvent[], options?: AppendOptions): Call<string[]> {
-  checkOpen(driver, "append");
-  if (all.length === 0) return { read: () => [] };
+function planAppend(
+  driver: Driver,
+  all: OutboxEvent[],
+  encode?: Encoder,
+  options?: AppendOptions,
+): Call<string[]> {
+  const guard = "append";
+  if (all.length === 0) return { guard, read: () => [] };
   const onDuplicate = options?.onDuplicate ?? "fail";
-  const events = all.map(encodeEvent);
+  const events = all.map((event) => encodeEvent(event, encode));
   if (driver.dialect !== "sqlite") {
     const rows = events.map(
       ({ id, key, topic, type, content_type, headers, not_before, payload }) => {
@@ -144,7 +129,7 @@ function planAppend(driver: Driver, all: OutboxEvent[], options?: AppendOptions)
     );
     const json = JSON.stringify(rows);
     const values = [driver.dialect === "mysql" ? toAscii(json) : json, onDuplicate];
-    return { sql: "append", values, read: (results) => results.join().split(",") };
+    return { sql: "append", values, guard, read: (results) => results.join().split(",") };
   }
   // SQLite can neither decode base 64 nor return ids, so both go into one blob.
   const parts: Buffer[] = [];
@@ -156,21 +141,7 @@ function planAppend(driver: Driver, all: OutboxEvent[], options?: AppendOptions)
     return { ...event, id, at, length: payload.length };
   });
   const values = [JSON.stringify(rows), Buffer.concat(parts), onDuplicate];
-  return { sql: "append", values, read: () => rows.map(({ id }) => id) };
-}
-
-function readResults(answer: unknown): string[] {
-  const rows = Array.isArray(answer) ? answer : ((answer as { rows?: object[] })?.rows ?? []);
-  // By position, because an application may have its driver rename columns.
-  return rows.map((row) => String(Object.values(row)[0]));
-}
-
-/** Each driver nests the one value of a CALL differently, but always puts it first. */
-function readFirstValue(answer: unknown): string {
-  if (answer instanceof Uint8Array) return Buffer.from(answer).toString();
-  if (typeof answer === "string") return answer;
-  if (answer && typeof answer === "object") return readFirstValue(Object.values(answer)[0]);
-  throw new TypeError("the driver returned no text for a CALL; it must return the rows");
+  return { sql: "append", values, guard, read: () => rows.map(({ id }) => id) };
 }
 
 /** ASCII survives a connection in latin1 or utf8mb3. */
@@ -181,16 +152,11 @@ function toAscii(json: string): string {
   );
 }
 
-function toBytes(hex: string): Buffer {
+export function toBytes(hex: string): Buffer {
   return Buffer.from(hex.replaceAll("-", ""), "hex");
 }
 
-function checkOpen(driver: Driver, area: "append" | "inbox"): void {
-  const message = "no transaction is open; pass the transaction that saves your own changes";
-  if (!driver.isOpen) throw new PostriderError(`${area}.transaction`, message);
-}
-
-function checkConsumer(consumer: string): string {
+export function checkConsumer(consumer: string): string {
   if (consumer && Buffer.byteLength(consumer) <= 255) return consumer;
   throw new PostriderError("inbox.invalid", "consumer must have 1 to 255 bytes");
 }

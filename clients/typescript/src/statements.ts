@@ -1,9 +1,9 @@
 import type { Driver } from "./drivers.js";
 
 export type Statements = Record<
-  "append" | "cancel" | "firstTime" | "prune" | "appended" | "reset",
+  "append" | "cancel" | "firstTime" | "prune" | "readCursor" | "saveCursor" | "appended" | "reset",
   string
->;
+> & { isRecorded?: string };
 
 const NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 const SQLITE: Statements = {
@@ -14,6 +14,10 @@ const SQLITE: Statements = {
   prune: `DELETE FROM postrider_inbox WHERE (consumer, id) IN (
     SELECT consumer, id FROM postrider_inbox WHERE consumer = ? AND seen_ms <= ${NOW_MS} - 1000 * ?
     ORDER BY seen_ms LIMIT CAST(? AS INTEGER)) RETURNING '' AS result`,
+  isRecorded: "SELECT 'true' AS result FROM postrider_inbox WHERE consumer = ? AND id = ?",
+  readCursor: "SELECT feed_cursor AS result FROM postrider_inbox_cursor WHERE consumer = ?",
+  saveCursor: `INSERT INTO postrider_inbox_cursor VALUES (?, ?) ON CONFLICT DO UPDATE
+    SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ? RETURNING 'true' AS result`,
   appended: "SELECT result FROM postrider_appended",
   reset: `INSERT INTO postrider_reset_for_tests (file)
     SELECT file FROM pragma_database_list WHERE name = 'main'`,
@@ -23,6 +27,8 @@ const MYSQL: Statements = {
   cancel: "CALL postrider_cancel(?)",
   firstTime: "CALL postrider_first_time(?, ?)",
   prune: "CALL postrider_prune_inbox(?, ?, ?)",
+  readCursor: "CALL postrider_read_inbox_cursor(?)",
+  saveCursor: "CALL postrider_save_inbox_cursor(?, ?, ?)",
   appended: "CALL postrider_appended()",
   reset: "CALL postrider_reset_for_tests()",
 };
@@ -31,8 +37,9 @@ const MYSQL: Statements = {
 export function writeStatements(driver: Driver, schema: string, outbox: string): Statements {
   if (driver.dialect === "sqlite") return SQLITE;
   if (driver.dialect === "mysql") return MYSQL;
-  const mark = driver.dialect === "postgres" ? "$" : "@P";
-  const [a, b, c] = [1, 2, 3].map((number) => (driver.isPositional ? "?" : mark + number));
+  const [a, b, c] = (
+    driver.marks ?? (driver.dialect === "postgres" ? "$1 $2 $3" : "@P1 @P2 @P3")
+  ).split(" ");
   if (driver.dialect === "sqlserver") {
     const exec = `exec [${schema.replaceAll("]", "]]")}]`;
     return {
@@ -40,6 +47,8 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
       cancel: `${exec}.[cancel] ${a}`,
       firstTime: `${exec}.[first_time] ${a}, ${b}`,
       prune: `${exec}.[prune_inbox] ${a}, ${b}, ${c}`,
+      readCursor: `${exec}.[read_inbox_cursor] ${a}`,
+      saveCursor: `${exec}.[save_inbox_cursor] ${a}, ${b}, ${c}`,
       appended: `${exec}.[appended]`,
       reset: `${exec}.[reset_for_tests]`,
     };
@@ -51,6 +60,8 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
     cancel: `SELECT ${own("cancel")}(${a}::text)::text AS result`,
     firstTime: `SELECT ${home}.first_time(${a}, ${b})::text AS result`,
     prune: `SELECT ${home}.prune_inbox(${a}, ${b}::text::interval, ${c}::text::int)::text AS result`,
+    readCursor: `SELECT ${home}.read_inbox_cursor(${a}) AS result`,
+    saveCursor: `SELECT ${home}.save_inbox_cursor(${a}, ${b}, ${c})::text AS result`,
     appended: `SELECT coalesce(json_agg(e), '[]')::text AS result FROM (SELECT id, key, topic, type,
       not_before, content_type, headers, encode(payload, 'hex') AS hex FROM ${own("appended")}()) AS e`,
     reset: `SELECT ${home}.reset_for_tests()::text AS result`,

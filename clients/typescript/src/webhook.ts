@@ -1,6 +1,8 @@
+import { createHmac, randomUUID } from "node:crypto";
 import { Webhook } from "standardwebhooks";
+import { readHttp, unwrap } from "./decode.js";
 import { PostriderError } from "./error.js";
-import { parseId, type StoredEvent, toStored } from "./event.js";
+import { encodeEvent, type OutboxEvent, type StoredEvent } from "./event.js";
 
 /** The headers of a Node.js request or a Fetch API request. */
 export type WebhookHeaders =
@@ -12,6 +14,15 @@ export type WebhookHeaders =
  *
  * @throws PostriderError `webhook.signature` for any other request. Answer it with 401.
  */
+export function fromWebhook(
+  keys: string | readonly string[],
+  headers: WebhookHeaders,
+  rawBody: Uint8Array | string,
+): StoredEvent {
+  return unwrap(verifyWebhook(keys, headers, rawBody));
+}
+
+/** Like `fromWebhook`, but a structured CloudEvent stays in the payload. */
 export function verifyWebhook(
   keys: string | readonly string[],
   headers: WebhookHeaders,
@@ -31,7 +42,8 @@ export function verifyWebhook(
   for (const webhook of secrets.map((key) => new Webhook(key))) {
     try {
       webhook.verify(payload, all, { jsonParse: false });
-      return readEvent(all, payload);
+      // It refuses a dot in the id, which would move the border between the signed parts.
+      return readHttp(all["webhook-id"], new Map(Object.entries(all)), payload);
     } catch (error) {
       cause = error;
     }
@@ -40,21 +52,30 @@ export function verifyWebhook(
   throw new PostriderError("webhook.signature", message, cause);
 }
 
-function readEvent(all: Record<string, string>, payload: Uint8Array): StoredEvent {
-  const decode = (name: string) => decodeURIComponent(all[name] ?? "");
-  const headers = Object.entries(all).flatMap(([name, value]) => {
-    if (name === "traceparent" || name === "tracestate") return [[name, value]];
-    const own = /^postrider-header-(.+)/.exec(name)?.[1];
-    return own ? [[own, decode(name)]] : [];
-  });
-  return toStored({
-    // A dot in the id would move the border between the signed parts.
-    id: parseId(all["webhook-id"] ?? "", "webhook.signature"),
-    key: decode("postrider-key"),
-    topic: decode("postrider-topic"),
-    type: decode("postrider-type"),
-    contentType: all["content-type"] ?? "",
-    headers: Object.fromEntries(headers),
+/** For tests: returns the headers and the body with which the relay would send the event. */
+export function signWebhook(secret: string, event: OutboxEvent) {
+  const {
+    id = randomUUID(),
+    key,
+    topic,
+    type,
+    content_type,
+    headers,
     payload,
-  });
+  } = encodeEvent(event);
+  const now = new Date();
+  const seconds = String(Math.floor(now.getTime() / 1000));
+  const hmac = createHmac("sha256", Buffer.from(secret.replace(/^whsec_/, ""), "base64"));
+  const own = Object.entries(headers).map(([name, text]) => [`header-${name}`, text] as const);
+  const fields = { key, topic, type, time: now.toISOString(), headers: JSON.stringify(headers) };
+  const all: Record<string, string> = {
+    "content-type": content_type,
+    "webhook-id": id,
+    "webhook-timestamp": seconds,
+    "webhook-signature": `v1,${hmac.update(`${id}.${seconds}.`).update(payload).digest("base64")}`,
+  };
+  for (const [name, text] of [...Object.entries(fields), ...own]) {
+    all[`postrider-${name}`] = encodeURIComponent(text);
+  }
+  return { headers: all, body: new Uint8Array(payload) };
 }

@@ -1,10 +1,14 @@
 // Opens each driver as an application would. No cast here: the compiler checks that each driver's
 // own transaction type is accepted.
 
+import { createRequire } from "node:module";
 import type { PrismaClient } from "generated-postgres";
 import type { Knex } from "knex";
+import type { Kysely } from "kysely";
 import type { TransactionSql } from "postgres";
-import type { Transaction } from "../src/index.js";
+import type { EntityManager } from "typeorm";
+import type { Database as Pool, StoredEvent, Transaction, TransactionOf } from "../src/index.js";
+import { type FeedOptions, Inbox } from "../src/index.js";
 
 export interface Database {
   kind: "postgres" | "mysql" | "sqlite" | "sqlserver";
@@ -18,13 +22,21 @@ export interface Scope {
   sql(text: string): unknown;
   nest(work: (scope: Scope) => Promise<void>): Promise<unknown>;
 }
-type Open = (db: Database) => Promise<Scope & { close(): unknown }>;
+type Work = (scope: Scope, event: StoredEvent) => Promise<void>;
+export interface Opened extends Scope {
+  /** The pool that the connection `tx` came from, if `tx` is not the pool itself. */
+  pool?: Transaction;
+  inbox(consumer: string): ReturnType<ReturnType<typeof openInbox>>;
+  close(): unknown;
+}
+type Open = (db: Database) => Promise<Opened>;
 type RawPrisma = Pick<PrismaClient, "$queryRawUnsafe" | "$executeRawUnsafe">;
 interface AnyPrisma extends RawPrisma {
   $transaction(work: (tx: AnyPrisma) => Promise<void>, options: object): Promise<unknown>;
 }
 
 const TIMEOUT_MS = 120_000;
+const transactionOptions = { maxWait: TIMEOUT_MS, timeout: TIMEOUT_MS };
 const SAVEPOINT = ["SAVEPOINT s", "RELEASE SAVEPOINT s", "ROLLBACK TO s"] as const;
 const SAVE_TRANSACTION = ["SAVE TRANSACTION s", "SELECT 1", "ROLLBACK TRANSACTION s"] as const;
 
@@ -48,12 +60,70 @@ function nestBySql(
   return { tx, sql, nest };
 }
 
+const BEGIN = ["BEGIN", "COMMIT", "ROLLBACK"] as const;
+
+function openInbox<Db extends Pool>(db: Db, wrap: (tx: TransactionOf<Db>) => Scope) {
+  return (consumer: string) => {
+    const inbox = new Inbox(db, consumer);
+    return {
+      handleOnce: (event: StoredEvent, work: Work) =>
+        inbox.handleOnce(event, (tx) => work(wrap(tx), event)),
+      readFeed: (url: string, work: Work, options: FeedOptions) =>
+        inbox.readFeed(url, (tx, event) => work(wrap(tx), event), options),
+    };
+  };
+}
+
 export const drivers: Record<string, Open> = {
   async pg({ url }) {
-    const client = new (await import("pg")).Client(url);
+    const pool = new (await import("pg")).Pool({ connectionString: url });
+    const client = await pool.connect();
+    const scope = nestBySql(client, (text) => client.query(text), BEGIN);
+    const inbox = openInbox(pool, (tx) => nestBySql(tx, (text) => tx.query(text)));
+    return { ...scope, pool, inbox, close: () => [client.release(), pool.end()][1] };
+  },
+
+  async "pg-8.16"({ url }) {
+    const old: typeof import("pg") = createRequire(import.meta.url)("old-pg");
+    const client = new old.Client(url);
     await client.connect();
-    const scope = nestBySql(client, (text) => client.query(text), ["BEGIN", "COMMIT", "ROLLBACK"]);
-    return { ...scope, close: () => client.end() };
+    const scope = nestBySql(client, (text) => client.query(text), BEGIN);
+    return { ...scope, inbox: openInbox(client, () => scope), close: () => client.end() };
+  },
+
+  async kysely({ kind, url, path }) {
+    const kysely = await import("kysely");
+    const dialects = {
+      postgres: async () =>
+        new kysely.PostgresDialect({
+          pool: new (await import("pg")).Pool({ connectionString: url }),
+        }),
+      mysql: async () =>
+        new kysely.MysqlDialect({ pool: (await import("mysql2")).createPool(url) as never }),
+      sqlite: async () =>
+        new kysely.SqliteDialect({ database: new (await import("better-sqlite3")).default(path) }),
+      sqlserver: () => Promise.reject(new Error("not tested")),
+    };
+    const db = new kysely.Kysely<object>({ dialect: await dialects[kind]() });
+    const wrap = (tx: Kysely<object>) => nestBySql(tx, (text) => kysely.sql.raw(text).execute(tx));
+    const nest: Scope["nest"] = (work) => db.transaction().execute((tx) => work(wrap(tx)));
+    return { ...wrap(db), nest, inbox: openInbox(db, wrap), close: () => db.destroy() };
+  },
+
+  async typeorm({ kind, url, path }) {
+    const db = await new (await import("typeorm")).DataSource(
+      kind === "sqlite"
+        ? { type: "better-sqlite3", database: path }
+        : kind === "mysql"
+          ? { type: kind, url }
+          : { type: "postgres", url },
+    ).initialize();
+    const wrap = (tx: EntityManager): Scope => ({
+      tx,
+      sql: (text) => tx.query(text),
+      nest: (work) => tx.transaction((inner) => work(wrap(inner))),
+    });
+    return { ...wrap(db.manager), pool: db, inbox: openInbox(db, wrap), close: () => db.destroy() };
   },
 
   async "postgres.js"({ url }) {
@@ -67,14 +137,17 @@ export const drivers: Record<string, Open> = {
       tx: pool,
       sql: (text) => pool.unsafe(text),
       nest: (work) => pool.begin((tx) => work(wrap(tx))),
+      inbox: openInbox(pool, wrap),
       close: () => pool.end(),
     };
   },
 
   async mysql2({ url }) {
-    const tx = await (await import("mysql2/promise")).createConnection(url);
-    const scope = nestBySql(tx, (text) => tx.query(text), ["BEGIN", "COMMIT", "ROLLBACK"]);
-    return { ...scope, close: () => tx.end() };
+    const pool = (await import("mysql2/promise")).createPool(url);
+    const tx = await pool.getConnection();
+    const scope = nestBySql(tx, (text) => tx.query(text), BEGIN);
+    const inbox = openInbox(pool, (tx) => nestBySql(tx, (text) => tx.query(text)));
+    return { ...scope, pool, inbox, close: () => [tx.release(), pool.end()][1] };
   },
 
   async "mysql2-callbacks"({ url: uri }) {
@@ -82,7 +155,8 @@ export const drivers: Record<string, Open> = {
     const tx = (await import("mysql2")).createConnection(options);
     const sql = (text: string) => tx.promise().query(text);
     await sql("SET sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES'");
-    return { ...nestBySql(tx, sql, ["BEGIN", "COMMIT", "ROLLBACK"]), close: () => tx.end() };
+    const scope = nestBySql(tx, sql, BEGIN);
+    return { ...scope, inbox: openInbox(tx, () => scope), close: () => tx.end() };
   },
 
   async drizzle({ kind, url }) {
@@ -93,20 +167,19 @@ export const drivers: Record<string, Open> = {
       sql: (text) => tx.execute(text),
       nest: (work) => tx.transaction((inner) => work(wrap(inner))),
     });
-    return { ...wrap(db), close: () => db.$client.end() };
+    return { ...wrap(db), inbox: openInbox(db, wrap), close: () => db.$client.end() };
   },
 
   async prisma({ kind, url, path }) {
     const prisma = await (kind === "sqlite"
       ? openPrismaOnSqlite(path)
       : (kind === "mysql" ? openPrismaOnMysql : openPrisma)(url));
-    const patience = { maxWait: TIMEOUT_MS, timeout: TIMEOUT_MS };
     const wrap = (tx: AnyPrisma): Scope => ({
       tx,
       sql: (text) => tx.$executeRawUnsafe(text),
-      nest: (work) => tx.$transaction((inner) => work(wrap(inner)), patience),
+      nest: (work) => tx.$transaction((inner) => work(wrap(inner)), transactionOptions),
     });
-    return { ...wrap(prisma), close: () => prisma.$disconnect() };
+    return { ...wrap(prisma), inbox: openInbox(prisma, wrap), close: () => prisma.$disconnect() };
   },
 
   async knex({ kind, url, path }) {
@@ -120,13 +193,13 @@ export const drivers: Record<string, Open> = {
       sql: (text) => tx.raw(text),
       nest: (work) => tx.transaction((inner) => work(wrap(inner))),
     });
-    return { ...wrap(db), close: () => db.destroy() };
+    return { ...wrap(db), inbox: openInbox(db, wrap), close: () => db.destroy() };
   },
 
   async "better-sqlite3"({ path }) {
     const db = new (await import("better-sqlite3")).default(path, { timeout: TIMEOUT_MS });
     const scope = nestBySql(db, (text) => db.exec(text), ["BEGIN IMMEDIATE", "COMMIT", "ROLLBACK"]);
-    return { ...scope, close: () => db.close() };
+    return { ...scope, inbox: openInbox(db, () => scope), close: () => db.close() };
   },
 
   async mssql({ url }) {
@@ -142,27 +215,31 @@ export const drivers: Record<string, Open> = {
       }
       await tx.commit();
     };
-    return { tx: pool, sql: (text) => pool.batch(text), nest, close: () => pool.close() };
+    const inbox = openInbox(pool, (tx) => nestBySql(tx, (text) => tx.request().batch(text)));
+    return { tx: pool, sql: (text) => pool.batch(text), nest, inbox, close: () => pool.close() };
   },
 };
 
 export async function openPrisma(connectionString: string) {
   const { PrismaClient } = await import("generated-postgres");
   const { PrismaPg } = await import("@prisma/adapter-pg");
-  return new PrismaClient({ adapter: new PrismaPg({ connectionString }) });
+  return new PrismaClient({ transactionOptions, adapter: new PrismaPg({ connectionString }) });
 }
 
 async function openPrismaOnSqlite(url: string) {
   const { PrismaClient } = await import("generated-sqlite");
   const { PrismaBetterSqlite3 } = await import("@prisma/adapter-better-sqlite3");
-  return new PrismaClient({ adapter: new PrismaBetterSqlite3({ url, timeout: TIMEOUT_MS }) });
+  return new PrismaClient({
+    transactionOptions,
+    adapter: new PrismaBetterSqlite3({ url, timeout: TIMEOUT_MS }),
+  });
 }
 
 async function openPrismaOnMysql(url: string) {
   const { PrismaClient } = await import("generated-mysql");
   const { PrismaMariaDb } = await import("@prisma/adapter-mariadb");
   const options = `connectionLimit=1&connectTimeout=${TIMEOUT_MS}&acquireTimeout=${TIMEOUT_MS}`;
-  return new PrismaClient({ adapter: new PrismaMariaDb(`${url}?${options}`) });
+  return new PrismaClient({ transactionOptions, adapter: new PrismaMariaDb(`${url}?${options}`) });
 }
 
 async function openDrizzleOnMysql(url: string) {
@@ -172,5 +249,5 @@ async function openDrizzleOnMysql(url: string) {
     sql: (text) => tx.execute(text),
     nest: (work) => tx.transaction((inner) => work(wrap(inner))),
   });
-  return { ...wrap(db), close: () => db.$client.end() };
+  return { ...wrap(db), inbox: openInbox(db, wrap), close: () => db.$client.end() };
 }

@@ -6,8 +6,10 @@ import { context, trace } from "@opentelemetry/api";
 import { AsyncLocalStorageContextManager } from "@opentelemetry/context-async-hooks";
 import pg from "pg";
 import type { OutboxEvent, StoredEvent } from "../src/index.js";
+import * as api from "../src/index.js";
 import { cosmosDocuments, Outbox, outbox, PostriderError, verifyWebhook } from "../src/index.js";
-import { type Database, drivers, type Scope } from "./drivers.mjs";
+import { writeStatements } from "../src/statements.js";
+import { type Database, drivers, type Opened, type Scope } from "./drivers.mjs";
 
 type Given = Omit<OutboxEvent, "payload" | "notBefore"> & {
   notBefore?: string;
@@ -15,15 +17,16 @@ type Given = Omit<OutboxEvent, "payload" | "notBefore"> & {
   base64?: string;
 };
 type Block = { steps: Step[]; end: "commit" | "rollback" | "none" };
-type Step =
+type Step = { on?: "pool" | "second"; catch?: boolean } & (
   | { do: "append"; event: Given; ignore?: boolean }
-  | { do: "appendAll"; events: Given[]; ignore?: boolean; catch?: boolean }
+  | { do: "appendAll"; events: Given[]; ignore?: boolean }
   | ({ do: "savepoint" } & Block)
   | { do: "cancel"; id: string }
   | { do: "sql"; text: string }
-  | { do: "firstTime"; consumer: string; id: string }
+  | { do: "firstTime" | "handleOnce"; consumer: string; id: string }
   | { do: "pruneInbox"; consumer: string; seconds: number }
-  | { do: "appended" | "reset" };
+  | { do: "appended" | "reset" }
+);
 interface Work extends Block {
   op: "transaction";
   driver: string;
@@ -32,9 +35,26 @@ interface Work extends Block {
   outbox?: string;
   traceparent?: string;
   copies?: number;
+  after?: Step[];
+  once?: { consumer: string; id: string; feed?: { url: string; token: string; restart: boolean } };
 }
+interface Raw {
+  op: "decode";
+  transport: string;
+  keys: string[];
+  headers: Record<string, string>;
+  base64: string;
+  id: string;
+  key: string;
+  type: string;
+  contentType: string;
+}
+/** The outbox, and what a step may pass in place of its transaction. */
+type Context = { outbox: Outbox; pool: api.Transaction; second?: api.Transaction };
 type Request =
   | Work
+  | Raw
+  | { op: "sign"; keys: [string]; event: Given }
   | { op: "verify"; keys: string[]; headers: Record<string, string>; base64: string }
   | { op: "cosmos"; events: Given[]; lastSeq: number }
   | { op: "tsql"; schema: string }
@@ -58,22 +78,43 @@ function readCode(error: unknown): string {
   return error instanceof PostriderError ? error.code : "other";
 }
 
-async function runStep(outbox: Outbox, scope: Scope, step: Step): Promise<unknown> {
+const decoders: Record<string, (raw: Raw, body: Buffer) => StoredEvent> = {
+  webhook: ({ keys, headers }, body) => api.fromWebhook(keys, headers, body),
+  kafka: (raw, value) => api.fromKafka({ ...raw, value }),
+  servicebus: ({ id: messageId, key: sessionId, type: subject, contentType, headers }, body) =>
+    api.fromServiceBus({
+      messageId,
+      sessionId,
+      subject,
+      contentType,
+      applicationProperties: headers,
+      body,
+    }),
+  rabbitmq: (raw, body) => api.fromRabbitMQ({ ...raw, messageId: raw.id }, body),
+  nats: ({ headers }, body) => api.fromNats(headers, body),
+  redis: ({ headers }, payload) => api.fromRedis({ ...headers, payload }),
+  sqs: ({ headers }, body) => api.fromSqs(headers, body.toString()),
+  feed: (_, body) => api.fromFeed(body.toString()),
+};
+
+async function runStep(all: Context, own: Scope, step: Step): Promise<unknown> {
+  const { outbox } = all;
+  const scope = { ...own, tx: (step.on && all[step.on]) ?? own.tx };
   const onDuplicate = "ignore" in step && step.ignore ? "ignore" : "fail";
   switch (step.do) {
     case "append":
       return outbox.append(scope.tx, toEvent(step.event), { onDuplicate });
     case "appendAll":
-      try {
-        return await outbox.appendAll(scope.tx, step.events.map(toEvent), { onDuplicate });
-      } catch (error) {
-        if (step.catch) return readCode(error);
-        throw error;
-      }
+      return outbox.appendAll(scope.tx, step.events.map(toEvent), { onDuplicate });
+    case "handleOnce":
+      return new api.Inbox(scope.tx, step.consumer).handleOnce(
+        { id: step.id } as StoredEvent,
+        () => {},
+      );
     case "cancel":
       return outbox.cancel(scope.tx, step.id);
     case "savepoint":
-      return runBlock(outbox, scope, step);
+      return runBlock(all, scope, step);
     case "sql":
       await scope.sql(step.text);
       return null;
@@ -88,16 +129,48 @@ async function runStep(outbox: Outbox, scope: Scope, step: Step): Promise<unknow
   }
 }
 
-async function runBlock(outbox: Outbox, outer: Scope, { steps, end }: Block) {
+async function runSteps(all: Context, scope: Scope, steps: Step[]) {
   const results: unknown[] = [];
+  for (const step of steps) {
+    const result = runStep(all, scope, step);
+    results.push(await (step.catch ? result.catch(readCode) : result));
+  }
+  return results;
+}
+
+function ignoreRollback(error: unknown) {
+  if (error !== ROLLBACK) throw error;
+}
+
+async function runBlock(
+  all: Context,
+  outer: Scope,
+  { steps, end, after = [] }: Block & { after?: Step[] },
+) {
+  let results: unknown[] = [];
+  let ended = outer;
   const work = async (scope: Scope) => {
-    for (const step of steps) results.push(await runStep(outbox, scope, step));
+    ended = scope;
+    results = await runSteps(all, scope, steps);
     if (end === "rollback") throw ROLLBACK;
   };
-  await (end === "none" ? work(outer) : outer.nest(work)).catch((error) => {
-    if (error !== ROLLBACK) throw error;
-  });
+  await (end === "none" ? work(outer) : outer.nest(work)).catch(ignoreRollback);
+  await runSteps(all, ended, after);
   return results;
+}
+
+async function useInbox(all: Context, opened: Opened, work: Work, once: NonNullable<Work["once"]>) {
+  const seen: string[] = [];
+  const handle = async (scope: Scope, event: StoredEvent) => {
+    await runSteps(all, scope, work.steps);
+    if (work.end === "rollback" || event.type === "Stop") throw ROLLBACK;
+    seen.push(event.id);
+  };
+  const inbox = opened.inbox(once.consumer);
+  if (!once.feed) return [await inbox.handleOnce({ id: once.id } as StoredEvent, handle)];
+  const { url, token, restart: restartWhenGone } = once.feed;
+  await inbox.readFeed(url, handle, { token, restartWhenGone }).catch(ignoreRollback);
+  return seen;
 }
 
 async function runWork(work: Work) {
@@ -110,7 +183,12 @@ async function runWork(work: Work) {
     traceFlags: Number(flags),
   });
   const outbox = new Outbox({ schema: work.schema, name: work.outbox });
-  return context.with(span, () => runBlock(outbox, scope, work)).finally(scope.close);
+  const needsSecond = work.steps.some((step) => step.on === "second");
+  const second = needsSecond ? await drivers[work.driver]?.(work.db) : undefined;
+  const all = { outbox, pool: scope.pool ?? scope.tx, second: second?.tx };
+  const run = () =>
+    work.once ? useInbox(all, scope, work, work.once) : runBlock(all, scope, work);
+  return context.with(span, run).finally(() => Promise.all([scope.close(), second?.close()]));
 }
 
 async function runCopies(work: Work) {
@@ -136,7 +214,8 @@ async function recordTsql(schema: string) {
   await outbox.pruneInbox(tx, "a");
   await outbox.appended(tx);
   await outbox.reset(tx);
-  return sent;
+  const { readCursor, saveCursor } = writeStatements({ dialect: "sqlserver" } as never, schema, "");
+  return [...sent, readCursor, saveCursor];
 }
 
 async function bench(url: string, event: OutboxEvent, count: number) {
@@ -183,6 +262,14 @@ async function answer(request: Request): Promise<unknown[]> {
       return [
         toSeen(verifyWebhook(request.keys, request.headers, Buffer.from(request.base64, "base64"))),
       ];
+    case "decode": {
+      const event = decoders[request.transport]?.(request, Buffer.from(request.base64, "base64"));
+      return [event && toSeen(event)];
+    }
+    case "sign": {
+      const { headers, body } = api.signWebhook(request.keys[0], toEvent(request.event));
+      return [{ headers, base64: Buffer.from(body).toString("base64") }];
+    }
     case "cosmos":
       return cosmosDocuments(request.events.map(toEvent), request.lastSeq);
     case "tsql":

@@ -9,7 +9,8 @@ import Sqlite from "better-sqlite3";
 import mssql from "mssql";
 import pg from "pg";
 import { Webhook } from "standardwebhooks";
-import { type CustomTransaction, cosmosDocuments, outbox, verifyWebhook } from "../src/index.js";
+import type { CustomTransaction } from "../src/index.js";
+import { cosmosDocuments, EventType, Inbox, Outbox, outbox, verifyWebhook } from "../src/index.js";
 import { openPrisma } from "./drivers.mjs";
 
 const url = process.env.DATABASE_URL ?? assert.fail("set DATABASE_URL");
@@ -52,6 +53,54 @@ test("a BigInt key and a view of a larger buffer keep their values", needsSqlite
   outbox.append(db, { ...event, key: 2n ** 63n, payload: Uint8Array.of(1, 2, 3).subarray(1, 2) });
   const seen = outbox.appended(db).map(({ key, payload }) => [key, ...payload]);
   assert.deepEqual(seen, [["9223372036854775808", 2]]);
+});
+
+test("what JSON would lose is refused, unless an encoder takes it", async () => {
+  class Private {
+    #total = 1;
+    get total() {
+      return this.#total;
+    }
+  }
+  const tx: CustomTransaction = { dialect: "mysql", queryRows: async (_, values) => [values] };
+  const lost = [new Map(), new Set([1]), Promise.resolve(1), new Error("a"), /a/, new Private()];
+  for (const value of [...lost, Number.NaN, new Date(Number.NaN)]) {
+    for (const payload of [value, { value }]) {
+      await assert.rejects(outbox.append(tx, { ...event, payload }), { code: "append.invalid" });
+    }
+  }
+  await outbox.append(tx, {
+    ...event,
+    payload: [{}, Object.create(null), new (class {})(), new Date()],
+  });
+  const sets = new Outbox({ encode: (payload) => JSON.stringify([...(payload as Set<number>)]) });
+  const sent = await sets.append(tx, new EventType<Set<number>>("t", "T").create(1, new Set([7])));
+  assert.equal(atob(JSON.parse(sent)[0].base64), "[7]");
+});
+
+test("an append that is queued behind a rollback is refused", async (t) => {
+  const client = new pg.Client(url);
+  await client.connect();
+  t.after(() => client.end());
+  await client.query("BEGIN");
+  const ended = client.query("ROLLBACK");
+  await assert.rejects(outbox.append(client, event), { code: "append.transaction" });
+  await ended;
+});
+
+test("concurrent handlers on one connection take turns", async (t) => {
+  const client = new pg.Client(url);
+  await client.connect();
+  t.after(() => client.end());
+  const inbox = new Inbox(client, "turns");
+  const received = { id: randomUUID() } as Parameters<typeof inbox.handleOnce>[0];
+  const calls = [() => assert.fail("first"), () => {}].map((one) =>
+    inbox.handleOnce(received, one),
+  );
+  assert.deepEqual(await Promise.all(calls.map((call) => call.catch(() => "failed"))), [
+    "failed",
+    true,
+  ]);
 });
 
 test("only a valid Date is a time", async () => {

@@ -1,0 +1,31 @@
+// `python3 -m clients.kit generate` writes this file.
+
+/** Postrider's tables on MySQL and SQLite, for Prisma's `tables.external`. */
+export const tableNames: string[] = [
+  "postrider_checkpoint",
+  "postrider_checkpoints",
+  "postrider_compatibility",
+  "postrider_dead_letter",
+  "postrider_dead_letters",
+  "postrider_document",
+  "postrider_documents",
+  "postrider_feed",
+  "postrider_history",
+  "postrider_ids",
+  "postrider_inbox",
+  "postrider_inbox_cursor",
+  "postrider_key_locks",
+  "postrider_keys",
+  "postrider_later",
+  "postrider_lease",
+  "postrider_leases",
+  "postrider_migration",
+  "postrider_outbox",
+  "postrider_partition",
+  "postrider_rate",
+  "postrider_rates",
+  "postrider_relay",
+  "postrider_relays",
+  "postrider_sha256",
+  "postrider_state",
+];
