@@ -12,6 +12,9 @@ import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.transaction.support.TransactionTemplate;
 import postrider.Event;
+import postrider.EventType;
+import postrider.Inbox;
+import postrider.Message;
 import postrider.Outbox;
 import postrider.PostriderException;
 import postrider.SpringOutbox;
@@ -24,8 +27,9 @@ final class Shop {
       "jdbc:postgresql://" + env.get("PGHOST") + ":" + env.get("PGPORT") + "/"
           + env.get("PGDATABASE"), env.get("PGUSER"), env.get("PGPASSWORD"));
   final JdbcTemplate jdbc = new JdbcTemplate(dataSource);
-  final TransactionTemplate transactions =
-      new TransactionTemplate(new DataSourceTransactionManager(dataSource));
+  final DataSourceTransactionManager transactionManager =
+      new DataSourceTransactionManager(dataSource);
+  final TransactionTemplate transactions = new TransactionTemplate(transactionManager);
 
   public static void main(String[] args) throws Exception {
     var shop = new Shop();
@@ -41,6 +45,8 @@ final class Shop {
       try (exchange) {
         byte[] body = exchange.getRequestBody().readAllBytes();
         exchange.sendResponseHeaders(shop.receive(exchange.getRequestHeaders(), body), -1);
+      } catch (SQLException error) {
+        throw new IllegalStateException(error);
       }
     });
     server.start();

@@ -34,9 +34,10 @@ public record Event(UUID id, String key, String topic, String type, String conte
     this(id, key, topic, type, contentType, headers, payload, null);
   }
 
-  /** Creates an event from JSON text, which is sent as it is. */
+  /** Creates an event from JSON text, which is sent as it is. For objects, see EventType. */
   public static Event json(String key, String topic, String type, String json) {
-    return new Event(null, key, topic, type, "application/json", Map.of(), json.getBytes(UTF_8));
+    byte[] payload = EventJson.checkSurrogates(json).getBytes(UTF_8);
+    return new Event(null, key, topic, type, "application/json", Map.of(), payload);
   }
 
   /** Creates an event with an integer key from JSON text. */

@@ -5,10 +5,8 @@ import java.nio.ByteBuffer;
 import java.time.Instant;
 import java.time.format.DateTimeFormatter;
 import java.time.format.DateTimeFormatterBuilder;
-import java.util.ArrayList;
 import java.util.Base64;
 import java.util.HexFormat;
-import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
@@ -25,6 +23,10 @@ final class EventJson {
   static String encode(List<Event> events, ByteArrayOutputStream blob) {
     var json = new StringBuilder(512).append('[');
     for (Event event : events) {
+      if ("application/json".equals(event.contentType()) && !Json.looksValid(event.text())) {
+        throw new PostriderException("append.invalid",
+            "the payload is not JSON; encode it with an EventType, or set its content type");
+      }
       write(json.append(json.length() == 1 ? "{" : ",{"), "key", event.key());
       write(json, "topic", event.topic());
       write(json, "type", event.type());
@@ -72,10 +74,18 @@ final class EventJson {
     quote(quote(json, name).append(':'), value).append(',');
   }
 
+  /** Encoding would replace half of a pair with a question mark. */
+  static String checkSurrogates(String text) {
+    if (text.codePoints().anyMatch(point -> Character.getType(point) == Character.SURROGATE)) {
+      throw new PostriderException("append.invalid", "a text has half of a surrogate pair");
+    }
+    return text;
+  }
+
   // Writes ASCII only, because drivers can be set to send varchar (SQL Server) or latin1 (MySQL).
   private static StringBuilder quote(StringBuilder json, String text) {
     json.append('"');
-    for (char c : text.toCharArray()) {
+    for (char c : checkSurrogates(text).toCharArray()) {
       if (c < ' ' || c > '~' || c == '"' || c == '\\') {
         json.append("\\u").append(HexFormat.of().toHexDigits(c));
       } else {
@@ -85,49 +95,14 @@ final class EventJson {
     return json.append('"');
   }
 
-  /** Decodes the database's list of events. Its values are strings, nulls and the headers. */
+  /** Decodes the database's list of events. */
   static List<Event> decode(String json) {
-    List<Event> events = new ArrayList<>();
-    Map<String, String> row = new LinkedHashMap<>();
-    Map<String, String> headers = new LinkedHashMap<>();
-    String name = null;
-    for (int at = 0, depth = 0; at < json.length(); at++) {
-      char c = json.charAt(at);
-      if (c == '"') {
-        var text = new StringBuilder();
-        at = unquote(json, at + 1, text);
-        if (name == null) {
-          name = text.toString();
-        } else {
-          (depth == 1 ? row : headers).put(name, text.toString());
-        }
-      } else if (c == '{' || c == ',') {
-        depth += c == '{' ? 1 : 0;
-        name = null;
-      } else if (c == '}' && --depth == 0) {
-        byte[] payload = HexFormat.of().parseHex(row.get("hex"));
-        Instant due = row.containsKey("not_before") ? Instant.parse(row.get("not_before")) : null;
-        events.add(new Event(UUID.fromString(row.get("id")), row.get("key"), row.get("topic"),
-            row.get("type"), row.get("content_type"), headers, payload, due));
-        row.clear();
-        headers.clear();
-      }
-    }
-    return List.copyOf(events);
-  }
-
-  /** Reads a string into {@code text}, and returns the index of its closing quote. */
-  private static int unquote(String json, int at, StringBuilder text) {
-    for (; json.charAt(at) != '"'; at++) {
-      if (json.charAt(at) != '\\') {
-        text.append(json.charAt(at));
-      } else if (json.charAt(++at) == 'u') {
-        text.append((char) HexFormat.fromHexDigits(json, at + 1, at + 5));
-        at += 4;
-      } else {
-        text.append("\"\\/\b\f\n\r\t".charAt("\"\\/bfnrt".indexOf(json.charAt(at))));
-      }
-    }
-    return at;
+    return Json.split(json).stream().map(text -> {
+      var row = Json.readTexts(text, "headers");
+      Instant due = row.containsKey("not_before") ? Instant.parse(row.get("not_before")) : null;
+      return new Event(UUID.fromString(row.get("id")), row.get("key"), row.get("topic"),
+          row.get("type"), row.get("content_type"), Json.readTexts(row.get("headers"), null),
+          HexFormat.of().parseHex(row.get("hex")), due);
+    }).toList();
   }
 }

@@ -106,6 +106,14 @@ public final class Outbox {
     run(tx, findStatements(tx).reset());
   }
 
+  String readCursor(Connection tx, String consumer) throws SQLException {
+    return run(tx, findStatements(tx).readCursor(), checkConsumer(consumer));
+  }
+
+  boolean saveCursor(Connection tx, String consumer, String next, String old) throws SQLException {
+    return run(tx, findStatements(tx).saveCursor(), consumer, next, old).matches("true|1");
+  }
+
   private Statements findStatements(Connection tx) throws SQLException {
     String product = tx.getMetaData().getDatabaseProductName();
     return switch (product) {
@@ -142,9 +150,23 @@ public final class Outbox {
     }
   }
 
-  private static void checkOpen(Connection tx, String code) throws SQLException {
-    if (tx.getAutoCommit()) {
-      throw new PostriderException(code, "no transaction is open; call setAutoCommit(false) first");
+  private void checkOpen(Connection tx, String code) throws SQLException {
+    if (tx.getAutoCommit() || findStatements(tx) == Statements.SQLITE && canBegin(tx)) {
+      throw new PostriderException(code,
+          "no transaction is open; pass the connection of the one that saves your own changes");
+    }
+  }
+
+  // After some errors SQLite rolls back, unseen by its driver. It refuses BEGIN in a transaction.
+  private static boolean canBegin(Connection tx) throws SQLException {
+    try (var statement = tx.createStatement()) {
+      try {
+        statement.execute("BEGIN");
+      } catch (SQLException isOpen) {
+        return false;
+      }
+      statement.execute("ROLLBACK");
+      return true;
     }
   }
 

@@ -6,7 +6,9 @@ import java.util.List;
 import java.util.UUID;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /**
  * An outbox that joins Spring's current transaction. It needs spring-jdbc. All its exceptions are
@@ -34,19 +36,19 @@ public final class SpringOutbox {
 
   /** See {@link Outbox#appendAll}. */
   public List<UUID> appendAll(List<Event> events) {
-    checkOpen("append.transaction");
+    SpringGuard.checkOpen(jdbc.getDataSource(), "append.transaction");
     return jdbc.execute((Connection tx) -> outbox.appendAll(tx, events));
   }
 
   /** See {@link Outbox#cancel}. */
   public boolean cancel(UUID id) {
-    checkOpen("append.transaction");
+    SpringGuard.checkOpen(jdbc.getDataSource(), "append.transaction");
     return jdbc.execute((Connection tx) -> outbox.cancel(tx, id));
   }
 
   /** See {@link Outbox#firstTime}. */
   public boolean firstTime(String consumer, UUID id) {
-    checkOpen("inbox.transaction");
+    SpringGuard.checkOpen(jdbc.getDataSource(), "inbox.transaction");
     return jdbc.execute((Connection tx) -> outbox.firstTime(tx, consumer, id));
   }
 
@@ -68,10 +70,18 @@ public final class SpringOutbox {
     });
   }
 
-  // A pool without auto-commit passes the check of Outbox, and nobody would commit the event.
-  private static void checkOpen(String code) {
-    if (!TransactionSynchronizationManager.isActualTransactionActive()) {
-      throw new PostriderException(code, "no transaction is open; add @Transactional");
-    }
+  /** Returns a consumer's inbox. Each handler runs in a new transaction of this manager. */
+  public Inbox inbox(String consumer, PlatformTransactionManager manager) {
+    var template = new TransactionTemplate(manager);
+    template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+    return new Inbox(new Inbox.Transactions() {
+      @Override
+      public <T> T run(Inbox.Work<T> work) {
+        return template.execute(status -> {
+          SpringGuard.checkOpen(jdbc.getDataSource(), "inbox.transaction");
+          return jdbc.execute((Connection tx) -> work.run(tx));
+        });
+      }
+    }, consumer, outbox, Duration.ofDays(14));
   }
 }

@@ -1,8 +1,8 @@
 package postrider;
 
 /** The SQL for one database. */
-record Statements(
-    String append, String cancel, String firstTime, String prune, String appended, String reset) {
+record Statements(String append, String cancel, String firstTime, String prune, String readCursor,
+    String saveCursor, String appended, String reset) {
   private static final String NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 
   static final Statements SQLITE = new Statements(
@@ -13,6 +13,9 @@ record Statements(
       "DELETE FROM postrider_inbox WHERE (consumer, id) IN (SELECT consumer, id"
           + " FROM postrider_inbox WHERE consumer = ? AND seen_ms <= " + NOW_MS + " - 1000 * ?"
           + " ORDER BY seen_ms LIMIT CAST(? AS INTEGER))",
+      "SELECT coalesce(max(feed_cursor), '') FROM postrider_inbox_cursor WHERE consumer = ?",
+      "INSERT INTO postrider_inbox_cursor VALUES (?, ?)"
+          + " ON CONFLICT DO UPDATE SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ?",
       "SELECT result FROM postrider_appended",
       "INSERT INTO postrider_reset_for_tests (file)"
           + " SELECT file FROM pragma_database_list WHERE name = 'main'");
@@ -20,6 +23,7 @@ record Statements(
   static final Statements MYSQL = new Statements(
       "CALL postrider_append_many(?, ?)", "CALL postrider_cancel(?)",
       "CALL postrider_first_time(?, ?)", "CALL postrider_prune_inbox(?, ?, ?)",
+      "CALL postrider_read_inbox_cursor(?)", "CALL postrider_save_inbox_cursor(?, ?, ?)",
       "CALL postrider_appended()", "CALL postrider_reset_for_tests()");
 
   static Statements postgres(String schema, String outbox) {
@@ -29,6 +33,8 @@ record Statements(
         "SELECT " + home + quote(outbox + "_cancel") + "(?::text)::text",
         "SELECT " + home + "first_time(?, ?)::text",
         "SELECT " + home + "prune_inbox(?, ?::text::interval, ?::text::int)",
+        "SELECT " + home + "read_inbox_cursor(?)",
+        "SELECT " + home + "save_inbox_cursor(?, ?, ?)::text",
         "SELECT coalesce(json_agg(e), '[]') FROM (SELECT id, key, topic, type, content_type,"
             + " headers, not_before, encode(payload, 'hex') AS hex"
             + " FROM " + home + quote(outbox + "_appended") + "()) AS e",
@@ -39,7 +45,8 @@ record Statements(
     String exec = "exec [" + schema.replace("]", "]]") + "].";
     return new Statements(
         exec + "[append_many] ?, ?", exec + "[cancel] ?", exec + "[first_time] ?, ?",
-        exec + "[prune_inbox] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]");
+        exec + "[prune_inbox] ?, ?, ?", exec + "[read_inbox_cursor] ?",
+        exec + "[save_inbox_cursor] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]");
   }
 
   private static String quote(String name) {

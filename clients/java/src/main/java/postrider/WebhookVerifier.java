@@ -2,9 +2,10 @@ package postrider;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
-import java.net.URLDecoder;
+import java.net.URLEncoder;
 import java.security.GeneralSecurityException;
 import java.security.MessageDigest;
+import java.time.DateTimeException;
 import java.time.Instant;
 import java.util.Arrays;
 import java.util.Base64;
@@ -21,7 +22,6 @@ import javax.crypto.spec.SecretKeySpec;
  * standard's Java library takes the body as a string, so it would refuse binary payloads.
  */
 public final class WebhookVerifier {
-  private static final String HEADER_PREFIX = "postrider-header-";
   private static final int TOLERANCE_SECONDS = 300;
   private final List<SecretKeySpec> keys;
 
@@ -41,7 +41,37 @@ public final class WebhookVerifier {
    *
    * @throws PostriderException {@code webhook.signature} for any other request; answer 401
    */
+  public Message receive(Map<String, List<String>> headers, byte[] rawBody) {
+    return check(headers, rawBody).unwrap();
+  }
+
+  /** Like {@link #receive}, but without the time, and a structured CloudEvent stays closed. */
   public Event verify(Map<String, List<String>> headers, byte[] rawBody) {
+    Message event = check(headers, rawBody);
+    return new Event(event.id(), event.key(), event.topic(), event.type(), event.contentType(),
+        event.headers(), event.payload());
+  }
+
+  /** For tests: returns the headers with which the relay would send the event's payload. */
+  public Map<String, List<String>> sign(Event event) {
+    String id = (event.id() == null ? UUID.randomUUID() : event.id()).toString();
+    Instant now = Instant.now();
+    var fields = new HashMap<>(Map.of(
+        "key", event.key(), "topic", event.topic(), "type", event.type(), "time", now.toString()));
+    event.headers().forEach((name, value) -> fields.put("header-" + name, value));
+    Map<String, List<String>> all = new HashMap<>();
+    fields.forEach((name, value) ->
+        all.put("postrider-" + name, List.of(URLEncoder.encode(value, UTF_8).replace("+", "%20"))));
+    String signature = computeSignature(keys.get(0), id + "." + now.getEpochSecond() + ".", event.payload());
+    all.putAll(Map.of("content-type", List.of(event.contentType()), "webhook-id", List.of(id),
+        "webhook-timestamp", List.of(Long.toString(now.getEpochSecond())),
+        "webhook-signature", List.of(signature)));
+    return all;
+  }
+
+  // Spring passes null for an empty body.
+  private Message check(Map<String, List<String>> headers, byte[] body) {
+    byte[] rawBody = body == null ? new byte[0] : body;
     Map<String, String> all = new HashMap<>();
     headers.forEach((name, list) -> all.put(name.toLowerCase(Locale.ROOT), String.join(" ", list)));
     String message = "the request has no valid signature; check the key, clock and raw body";
@@ -52,42 +82,28 @@ public final class WebhookVerifier {
       String signatures = all.getOrDefault("webhook-signature", "");
       if (time >= now - TOLERANCE_SECONDS && time <= now + TOLERANCE_SECONDS && keys.stream()
           .anyMatch(key -> isSigned(key, id + "." + time + ".", rawBody, signatures))) {
-        return readEvent(UUID.fromString(id), all, rawBody);
+        return Message.readHttp("webhook-id", all, rawBody);
       }
-    } catch (IllegalArgumentException malformed) {
+    } catch (IllegalArgumentException | IndexOutOfBoundsException | DateTimeException malformed) {
       throw new PostriderException("webhook.signature", message, malformed);
     }
     throw new PostriderException("webhook.signature", message);
   }
 
   private static boolean isSigned(SecretKeySpec key, String prefix, byte[] body, String given) {
+    byte[] expected = computeSignature(key, prefix, body).getBytes(UTF_8);
+    return Arrays.stream(given.split(" "))
+        .anyMatch(one -> MessageDigest.isEqual(expected, one.getBytes(UTF_8)));
+  }
+
+  private static String computeSignature(SecretKeySpec key, String prefix, byte[] body) {
     try {
       Mac mac = Mac.getInstance(key.getAlgorithm());
       mac.init(key);
       mac.update(prefix.getBytes(UTF_8));
-      String expected = "v1," + Base64.getEncoder().encodeToString(mac.doFinal(body));
-      return Arrays.stream(given.split(" "))
-          .anyMatch(one -> MessageDigest.isEqual(expected.getBytes(UTF_8), one.getBytes(UTF_8)));
+      return "v1," + Base64.getEncoder().encodeToString(mac.doFinal(body));
     } catch (GeneralSecurityException error) {
       throw new IllegalStateException("every Java platform has HmacSHA256", error);
     }
-  }
-
-  private static Event readEvent(UUID id, Map<String, String> all, byte[] body) {
-    Map<String, String> own = new HashMap<>();
-    all.forEach((name, value) -> {
-      if (name.startsWith(HEADER_PREFIX)) {
-        own.put(name.substring(HEADER_PREFIX.length()), decode(all, name));
-      } else if (name.equals("traceparent") || name.equals("tracestate")) {
-        own.put(name, value);
-      }
-    });
-    return new Event(id, decode(all, "postrider-key"), decode(all, "postrider-topic"),
-        decode(all, "postrider-type"), all.getOrDefault("content-type", ""), own, body);
-  }
-
-  // URLDecoder is made for forms, where a plus is a space.
-  private static String decode(Map<String, String> all, String name) {
-    return URLDecoder.decode(all.getOrDefault(name, "").replace("+", "%2B"), UTF_8);
   }
 }

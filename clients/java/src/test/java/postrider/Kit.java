@@ -58,6 +58,8 @@ final class Kit {
     return switch (request.op()) {
       case "transaction" -> runCopies(request);
       case "verify" -> List.of(verify(request));
+      case "decode" -> List.of(decode(request));
+      case "sign" -> List.of(sign(request));
       case "tsql" ->
           GSON.toJsonTree(Statements.sqlServer(request.schema())).getAsJsonObject()
               .asMap().values().toArray();
@@ -70,9 +72,7 @@ final class Kit {
     var steps = new Steps(request.db().open(), new Outbox(
         requireNonNullElse(request.schema(), "postrider"),
         requireNonNullElse(request.outbox(), "outbox")));
-    Callable<List<Object>> work = () -> request.driver().equals("spring")
-        ? steps.runWithSpring(request.steps(), request.end())
-        : steps.runWithJdbc(request.steps(), request.end());
+    Callable<List<Object>> work = () -> steps.run(request);
     if (request.traceparent() != null) {
       String[] parts = request.traceparent().split("-");
       var span = SpanContext.create(
@@ -89,11 +89,43 @@ final class Kit {
     return results;
   }
 
-  private static Event verify(Request request) {
+  private static Map<String, List<String>> listHeaders(Request request) {
     Map<String, List<String>> headers = new HashMap<>();
     request.headers().forEach((name, value) -> headers.put(name, List.of(value)));
+    return headers;
+  }
+
+  private static Event verify(Request request) {
     byte[] body = Base64.getDecoder().decode(request.base64());
-    return new WebhookVerifier(request.keys()).verify(headers, body);
+    return new WebhookVerifier(request.keys()).verify(listHeaders(request), body);
+  }
+
+  private static Object sign(Request request) {
+    Event event = request.event().toEvent();
+    Map<String, String> headers = new HashMap<>();
+    new WebhookVerifier(request.keys()).sign(event)
+        .forEach((name, values) -> headers.put(name, values.get(0)));
+    return Map.of("headers", headers, "base64", event.payload());
+  }
+
+  private static Message decode(Request raw) {
+    byte[] body = Base64.getDecoder().decode(raw.base64());
+    var all = raw.headers();
+    return switch (raw.transport()) {
+      case "webhook" -> new WebhookVerifier(raw.keys()).receive(listHeaders(raw), body);
+      case "kafka" -> Message.fromKafka(raw.key(), all, body);
+      case "servicebus" ->
+          Message.fromServiceBus(raw.id(), raw.key(), raw.type(), raw.contentType(), all, body);
+      case "rabbitmq" -> Message.fromRabbitMq(raw.id(), raw.type(), raw.contentType(), all, body);
+      case "nats" -> Message.fromNats(listHeaders(raw), body);
+      case "redis" -> {
+        Map<String, Object> fields = new HashMap<>(all);
+        fields.put("payload", body);
+        yield Message.fromRedis(fields);
+      }
+      case "sqs" -> Message.fromSqs(all, new String(body, UTF_8));
+      default -> Message.fromFeed(new String(body, UTF_8));
+    };
   }
 
   private static long[][] bench(Request request) throws SQLException {

@@ -1,15 +1,29 @@
 package postrider;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.Assert.assertEquals;
 import static org.junit.Assert.assertThrows;
 
 import com.standardwebhooks.Webhook;
 import java.time.Instant;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import javax.sql.DataSource;
 import org.junit.Test;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.context.annotation.AnnotationConfigApplicationContext;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.datasource.SingleConnectionDataSource;
+import org.springframework.jdbc.datasource.TransactionAwareDataSourceProxy;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /** What is special to Java. The kit has the behaviour that all packages share. */
 public class PackageTest {
@@ -24,6 +38,68 @@ public class PackageTest {
       var error = assertThrows(PostriderException.class, () -> outbox.append(EVENT));
       assertEquals("append.transaction", error.code());
     }
+  }
+
+  @Test
+  public void springRefusesOnlyWhatNobodyWillCommit() {
+    var source = new DriverManagerDataSource("jdbc:sqlite::memory:");
+    var outbox = new SpringOutbox(new TransactionAwareDataSourceProxy(source));
+    var second = new DriverManagerDataSource("jdbc:sqlite::memory:");
+    var template = new TransactionTemplate(new DataSourceTransactionManager(source));
+    template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+    List<Object> accepted = new ArrayList<>();
+    template.executeWithoutResult(status -> {
+      new JdbcTemplate(second).execute("SELECT 1");
+      assertThrows(PostriderException.class, () -> SpringGuard.checkOpen(second, "borrowed"));
+      TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+        @Override
+        public void beforeCommit(boolean isReadOnly) {
+          accepted.add(outbox.appendAll(List.of()));
+        }
+
+        @Override
+        public void afterCommit() {
+          accepted.add(template.execute(own -> outbox.appendAll(List.of())));
+        }
+      });
+    });
+    assertEquals(2, accepted.size());
+  }
+
+  @Test
+  public void bootMakesTheBeanOnlyForOneDataSource() {
+    for (int sources = 0; sources < 3; sources++) {
+      try (var context = new AnnotationConfigApplicationContext()) {
+        for (int at = 0; at < sources; at++) {
+          context.registerBean("source" + at, DataSource.class, () -> new DriverManagerDataSource());
+        }
+        context.register(Application.class);
+        context.refresh();
+        assertEquals(sources == 1 ? 1 : 0, context.getBeansOfType(SpringOutbox.class).size());
+      }
+    }
+  }
+
+  @Configuration
+  @EnableAutoConfiguration
+  static class Application {}
+
+  record Order(int id) {}
+
+  @Test
+  public void anObjectBecomesJsonAndItsToStringIsRefused() {
+    var placed = new EventType<>("orders", "Placed", Order.class);
+    Event event = placed.create(1, new Order(1));
+    assertEquals("{\"id\":1}", event.text());
+    byte[] newer = "{\"id\":1,\"added\":2}".getBytes(UTF_8);
+    assertEquals(new Order(1),
+        placed.read(new Message(ID, "1", "orders", "Placed", null, "", Map.of(), newer)));
+    for (String text : List.of(new Order(1).toString(), "{id=1}", "\"\ud83d\"")) {
+      assertThrows(PostriderException.class,
+          () -> EventJson.encode(List.of(Event.json(1, "t", "T", text)), null));
+    }
+    var empty = new EventType<>("t", "T", Object.class);
+    assertThrows(PostriderException.class, () -> empty.create(1, new Object()));
   }
 
   @Test

@@ -14,11 +14,16 @@ import org.springframework.jdbc.datasource.DriverManagerDataSource;
 /** A request of clients/kit. Each operation fills only its own fields. */
 record Request(String op, String driver, Database db, String end, List<Step> steps, String schema,
     String outbox, String traceparent, int copies, String[] keys, Map<String, String> headers,
-    String base64, Given event, int count) {
+    String base64, Given event, int count, List<Step> after, Once once, String transport, String id,
+    String key, String type, String contentType) {
+
+  record Once(String consumer, UUID id, Address feed) {}
+
+  record Address(String url, String token, boolean restart) {}
 
   record Step(@SerializedName("do") String action, Given event, List<Given> events, boolean ignore,
       @SerializedName("catch") boolean isCaught, List<Step> steps, String end, String text,
-      String consumer, String id, long seconds) {}
+      String consumer, String id, long seconds, String on) {}
 
   record Database(String kind, String server,
       String host, int port, String user, String password, String name, String path) {

@@ -1,14 +1,19 @@
 package postrider;
 
+import java.net.URI;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 import postrider.Request.Given;
 import postrider.Request.Step;
@@ -19,7 +24,64 @@ record Steps(DataSource source, Outbox outbox) {
     Object run(Step step, Outbox chosen) throws E;
   }
 
-  List<Object> runWithJdbc(List<Step> steps, String end) throws SQLException {
+  /** Stands for a pool without auto-commit, on which nothing commits unless Spring does. */
+  private static final class ManualSource extends DelegatingDataSource {
+    ManualSource(DataSource target) {
+      super(target);
+    }
+
+    @Override
+    public Connection getConnection() throws SQLException {
+      Connection connection = super.getConnection();
+      connection.setAutoCommit(false);
+      return connection;
+    }
+  }
+
+  private static final class Stop extends RuntimeException {
+    private static final long serialVersionUID = 1;
+  }
+
+  List<Object> run(Request request) throws SQLException, InterruptedException {
+    boolean isSpring = request.driver().equals("spring");
+    if (request.once() != null) {
+      return useInbox(request, isSpring);
+    }
+    return isSpring
+        ? new Steps(request.after() == null ? source : new ManualSource(source), outbox)
+            .runWithSpring(request.steps(), request.end(), request.after())
+        : runWithJdbc(request.steps(), request.end());
+  }
+
+  private List<Object> useInbox(Request request, boolean isSpring)
+      throws SQLException, InterruptedException {
+    var once = request.once();
+    var manager = new DataSourceTransactionManager(source);
+    Inbox inbox = isSpring ? new SpringOutbox(source, outbox).inbox(once.consumer(), manager)
+        : new Inbox(source, once.consumer()).withOutbox(outbox);
+    List<Object> seen = new ArrayList<>();
+    Inbox.Handler handler = (tx, event) -> {
+      runEach(request.steps(), (step, one) -> isSpring
+          ? runSpringStep(step, one) : runJdbcStep(tx, step, one));
+      if (request.end().equals("rollback") || event.type().equals("Stop")) {
+        throw new Stop();
+      }
+      seen.add(event.id());
+    };
+    if (once.feed() == null) {
+      var event = new Message(once.id(), "k", "t", "T", null, "", Map.of(), new byte[0]);
+      return List.of(inbox.handleOnce(event, handler));
+    }
+    var feed = new Feed(URI.create(once.feed().url()), once.feed().token(), once.feed().restart());
+    try {
+      inbox.readFeed(feed, handler);
+    } catch (Stop stop) {
+      return seen;
+    }
+    throw new IllegalStateException("the reader ended by itself");
+  }
+
+  private List<Object> runWithJdbc(List<Step> steps, String end) throws SQLException {
     try (var tx = source.getConnection()) {
       tx.setAutoCommit(end.equals("none"));
       var results = runEach(steps, (step, chosen) -> runJdbcStep(tx, step, chosen));
@@ -32,16 +94,39 @@ record Steps(DataSource source, Outbox outbox) {
     }
   }
 
-  List<Object> runWithSpring(List<Step> steps, String end) {
+  private List<Object> runWithSpring(List<Step> steps, String end, List<Step> after) {
     var template = new TransactionTemplate(new DataSourceTransactionManager(source));
     template.setPropagationBehavior(end.equals("none")
         ? TransactionDefinition.PROPAGATION_NEVER : TransactionDefinition.PROPAGATION_NESTED);
-    return template.execute(status -> {
+    // Spring only logs what afterCompletion throws.
+    List<RuntimeException> refusals = new ArrayList<>();
+    List<Object> results = template.execute(status -> {
+      if (after != null) {
+        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+          @Override
+          public void afterCommit() {
+            afterCompletion(STATUS_COMMITTED);
+          }
+
+          @Override
+          public void afterCompletion(int outcome) {
+            try {
+              runEach(after, Steps.this::runSpringStep);
+            } catch (PostriderException refusal) {
+              refusals.add(refusal);
+            }
+          }
+        });
+      }
       if (end.equals("rollback")) {
         status.setRollbackOnly();
       }
-      return runEach(steps, (step, one) -> runSpringStep(step, new SpringOutbox(source, one)));
+      return runEach(steps, this::runSpringStep);
     });
+    if (refusals.size() == (end.equals("commit") ? 2 : 1)) {
+      throw refusals.get(0);
+    }
+    return results;
   }
 
   private <E extends Exception> List<Object> runEach(List<Step> steps, Action<E> action) throws E {
@@ -49,17 +134,22 @@ record Steps(DataSource source, Outbox outbox) {
     for (Step step : steps) {
       try {
         results.add(action.run(step, step.ignore() ? outbox.ignoringDuplicates() : outbox));
-      } catch (PostriderException error) {
+      } catch (Exception error) {
         if (!step.isCaught()) {
           throw error;
         }
-        results.add(error.code());
+        results.add(error instanceof PostriderException ours ? ours.code() : null);
       }
     }
     return results;
   }
 
   private Object runJdbcStep(Connection tx, Step step, Outbox chosen) throws SQLException {
+    if (step.on() != null && !tx.getAutoCommit()) {
+      try (var second = source.getConnection()) {
+        return runJdbcStep(second, step, chosen);
+      }
+    }
     switch (step.action()) {
       case "append":
         return chosen.append(tx, step.event().toEvent());
@@ -93,7 +183,8 @@ record Steps(DataSource source, Outbox outbox) {
     }
   }
 
-  private Object runSpringStep(Step step, SpringOutbox chosen) {
+  private Object runSpringStep(Step step, Outbox one) {
+    var chosen = new SpringOutbox(step.on() == null ? source : new ManualSource(source), one);
     switch (step.action()) {
       case "append":
         return chosen.append(step.event().toEvent());
@@ -114,7 +205,7 @@ record Steps(DataSource source, Outbox outbox) {
         new JdbcTemplate(source).execute(step.text());
         return null;
       case "savepoint":
-        return runWithSpring(step.steps(), step.end());
+        return runWithSpring(step.steps(), step.end(), null);
       default:
         throw new IllegalArgumentException(step.action());
     }
