@@ -10,12 +10,16 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 	"unicode/utf16"
 	"unicode/utf8"
 )
+
+const timeLayout = "2006-01-02T15:04:05.000Z"
 
 // Event is an event to append. Events of one key are delivered in order.
 type Event struct {
@@ -73,7 +77,7 @@ func (tx *Tx) AppendAll(ctx context.Context, events []Event) ([]string, error) {
 	rows := make([]row, len(events))
 	var blob []byte
 	for i, event := range events {
-		r, payload, err := encode(event, trace)
+		r, payload, err := encode(event, trace, tx.encoder)
 		if err != nil {
 			return nil, refuse(ErrInvalid, "events[%d]: %w", i, err)
 		}
@@ -104,7 +108,7 @@ func (tx *Tx) AppendAll(ctx context.Context, events []Event) ([]string, error) {
 	if tx.database == sqlite {
 		args = append(args, blob)
 	}
-	result, err := tx.run(ctx, appendMany, args...)
+	result, err := tx.runInside(ctx, ErrTransaction, appendMany, args...)
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +124,7 @@ func (tx *Tx) Cancel(ctx context.Context, id string) (bool, error) {
 	if err != nil {
 		return false, &Error{ErrInvalid, err}
 	}
-	result, err := tx.run(ctx, cancel, arg)
+	result, err := tx.runInside(ctx, ErrTransaction, cancel, arg)
 	if err != nil {
 		return false, err
 	}
@@ -142,7 +146,7 @@ func toASCII(text []byte) []byte {
 	return escaped
 }
 
-func encode(e Event, trace map[string]string) (r row, payload []byte, err error) {
+func encode(e Event, trace map[string]string, encoder func(any) ([]byte, error)) (r row, payload []byte, err error) {
 	// json.Marshal would replace invalid bytes, and two keys could become one.
 	isText := utf8.ValidString(e.Key) && utf8.ValidString(e.Topic) &&
 		utf8.ValidString(e.Type) && utf8.ValidString(e.ContentType)
@@ -160,7 +164,7 @@ func encode(e Event, trace map[string]string) (r row, payload []byte, err error)
 	r = row{ID: e.ID, Key: e.Key, Topic: e.Topic, Type: e.Type, Headers: e.Headers}
 	if !e.NotBefore.IsZero() {
 		// Rounded up, so that no event is early.
-		r.NotBefore = e.NotBefore.Add(time.Millisecond - 1).UTC().Format("2006-01-02T15:04:05.000Z")
+		r.NotBefore = e.NotBefore.Add(time.Millisecond - 1).UTC().Format(timeLayout)
 	}
 	if len(trace) > 0 {
 		maps.Copy(trace, e.Headers)
@@ -171,8 +175,24 @@ func encode(e Event, trace map[string]string) (r row, payload []byte, err error)
 		return r, payload, nil
 	}
 	r.ContentType = cmp.Or(e.ContentType, "application/json")
-	payload, err = json.Marshal(e.Payload)
+	if encoder == nil {
+		encoder = marshal
+	}
+	payload, err = encoder(e.Payload)
 	return r, payload, err
+}
+
+// marshal refuses a struct of which json.Marshal would write nothing, such as an error.
+func marshal(payload any) ([]byte, error) {
+	text, err := json.Marshal(payload)
+	if _, hasOwn := payload.(json.Marshaler); hasOwn || string(text) != "{}" {
+		return text, err
+	}
+	if value := reflect.Indirect(reflect.ValueOf(payload)); value.Kind() == reflect.Struct && !value.IsZero() &&
+		!slices.ContainsFunc(reflect.VisibleFields(value.Type()), reflect.StructField.IsExported) {
+		return nil, fmt.Errorf("%T has no exported field, so its JSON would be {}", payload)
+	}
+	return text, nil
 }
 
 // chooseID returns the given id, or a random one of version 4.

@@ -18,6 +18,9 @@ const (
 	ErrInboxInvalid     Code = "inbox.invalid"
 	ErrInboxLocked      Code = "inbox.locked"
 	ErrInboxTransaction Code = "inbox.transaction"
+	ErrMessageInvalid   Code = "message.invalid"
+	ErrReaderGone       Code = "reader.gone"
+	ErrReaderRefused    Code = "reader.refused"
 	ErrResetRefused     Code = "reset.refused"
 	ErrSignature        Code = "webhook.signature"
 )

@@ -16,7 +16,7 @@ func (tx *Tx) FirstTime(ctx context.Context, consumer, id string) (bool, error) 
 	if err != nil {
 		return false, &Error{ErrInboxInvalid, err}
 	}
-	result, err := tx.run(ctx, firstTime, consumer, arg)
+	result, err := tx.runInside(ctx, ErrInboxTransaction, firstTime, consumer, arg)
 	if err != nil {
 		return false, err
 	}

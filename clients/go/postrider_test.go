@@ -26,6 +26,7 @@ func TestOnlyATransactionIsAccepted(t *testing.T) {
 func TestAnEventWithoutEncodingIsNamedAndNeverSent(t *testing.T) {
 	for _, event := range []Event{
 		{Key: "\xff"}, {Headers: map[string]string{"a": "\xff"}}, {Payload: make(chan int)}, {ID: "42"},
+		{Payload: errors.New("only private fields")}, {Payload: struct{ total int }{1}},
 	} {
 		_, err := failWith(errors.New("sent")).AppendAll(context.Background(), []Event{{}, event})
 		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "events[1]") {
@@ -47,7 +48,7 @@ func TestAnErrorKeepsItsCauseAndOthersAreUnchanged(t *testing.T) {
 
 func TestTheTraceLeavesTheCallersHeadersAlone(t *testing.T) {
 	own := map[string]string{"TraceState": "own"}
-	r, _, _ := encode(Event{Headers: own}, map[string]string{"traceparent": "p", "tracestate": "s"})
+	r, _, _ := encode(Event{Headers: own}, map[string]string{"traceparent": "p", "tracestate": "s"}, nil)
 	if len(own) != 1 || !maps.Equal(r.Headers, map[string]string{"traceparent": "p", "TraceState": "own"}) {
 		t.Error(own, r.Headers)
 	}

@@ -47,6 +47,19 @@ var (
 			SELECT consumer, id FROM postrider_inbox
 			WHERE consumer = ? AND seen_ms <= ` + nowMs + ` - 1000 * ? ORDER BY seen_ms LIMIT 10000)`,
 	}
+	readCursor = statement{
+		postgres:  `SELECT "%[1]s".read_inbox_cursor($1)`,
+		sqlServer: `exec [%[1]s].[read_inbox_cursor] @p1`,
+		mysql:     `CALL postrider_read_inbox_cursor(?)`,
+		sqlite:    `SELECT coalesce(max(feed_cursor), '') FROM postrider_inbox_cursor WHERE consumer = ?`,
+	}
+	saveCursor = statement{
+		postgres:  `SELECT CAST("%[1]s".save_inbox_cursor($1, $2, $3) AS text)`,
+		sqlServer: `exec [%[1]s].[save_inbox_cursor] @p1, @p2, @p3`,
+		mysql:     `CALL postrider_save_inbox_cursor(?, ?, ?)`,
+		sqlite: `INSERT INTO postrider_inbox_cursor VALUES (?, ?)
+			ON CONFLICT DO UPDATE SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ?`,
+	}
 	appended = statement{
 		postgres: `SELECT CAST(coalesce(json_agg(e), '[]') AS text) FROM (
 			SELECT id, key, topic, type, content_type, headers, not_before, encode(payload, 'hex') AS hex

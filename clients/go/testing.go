@@ -27,7 +27,7 @@ func (tx *Tx) Appended(ctx context.Context) ([]Message, error) {
 		if err != nil {
 			return nil, err
 		}
-		messages[i] = Message{r.ID, r.Key, r.Topic, r.Type, r.ContentType, r.Headers, payload, r.NotBefore}
+		messages[i] = Message{r.ID, r.Key, r.Topic, r.Type, r.ContentType, r.Headers, payload, r.NotBefore, time.Time{}}
 	}
 	return messages, nil
 }

@@ -16,6 +16,7 @@ type Tx struct {
 	schema, outbox   string
 	ignoreDuplicates bool
 	trace            func(context.Context, map[string]string)
+	encoder          func(any) ([]byte, error)
 }
 
 // Row is a result of pgx.
@@ -27,7 +28,8 @@ type PgxTx[R Row] interface {
 	Commit(ctx context.Context) error
 }
 
-// SQLTx is a *sql.Tx, or a type that embeds one. A *sql.DB does not compile.
+// SQLTx is a *sql.Tx, or a type that passes SQL and arguments to one unchanged. Bun's transaction
+// does not, so pass its field Tx. A *sql.DB does not compile.
 type SQLTx interface {
 	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
 	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
@@ -71,6 +73,11 @@ func WithTrace(inject func(ctx context.Context, headers map[string]string)) Opti
 	return func(tx *Tx) { tx.trace = inject }
 }
 
+// WithEncoder makes the JSON of payloads that are not bytes, in place of json.Marshal.
+func WithEncoder(encode func(payload any) ([]byte, error)) Option {
+	return func(tx *Tx) { tx.encoder = encode }
+}
+
 func newTx(db database, options []Option, query func(context.Context, string, ...any) (string, error)) *Tx {
 	tx := &Tx{database: db, query: query, schema: "postrider", outbox: "outbox"}
 	for _, option := range options {
@@ -105,4 +112,16 @@ func (tx *Tx) run(ctx context.Context, s statement, args ...any) (string, error)
 		return "", translate(err)
 	}
 	return result, nil
+}
+
+// runInside is like run, and fails with the code if the transaction has ended. After some errors
+// SQLite rolls back, and commits each later statement. It refuses BEGIN only within a transaction.
+func (tx *Tx) runInside(ctx context.Context, code Code, s statement, args ...any) (string, error) {
+	if tx.database == sqlite {
+		if _, err := tx.query(ctx, "BEGIN"); err == nil {
+			_, _ = tx.query(context.WithoutCancel(ctx), "ROLLBACK")
+			return "", refuse(code, "an earlier error has ended the transaction; begin a new one")
+		}
+	}
+	return tx.run(ctx, s, args...)
 }

@@ -1,29 +1,26 @@
 package postrider
 
 import (
+	"encoding/json"
 	"errors"
 	"net/http"
 	"net/url"
+	"strconv"
 	"strings"
 	"time"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
-// Message is an event as it was saved or received.
-type Message struct {
-	ID, Key, Topic, Type, ContentType string
-
-	Headers map[string]string
-	Payload []byte
-	// NotBefore is set by [Tx.Appended], for an event that waits.
-	NotBefore time.Time
-}
-
 var errKeys = errors.New("postrider: pass the sink's signing_keys, which are whsec_ and base 64")
 
-// VerifyWebhook returns the request's event if one of the keys signed it within five minutes.
+// FromWebhook returns the request's event if one of the keys signed it within five minutes.
 // Pass the raw body. The signature covers the id, the time and the body, but no other header.
+func FromWebhook(header http.Header, body []byte, keys ...string) (Message, error) {
+	return unwrap(VerifyWebhook(header, body, keys...))
+}
+
+// VerifyWebhook is like [FromWebhook], but a structured CloudEvent stays in the payload.
 func VerifyWebhook(header http.Header, body []byte, keys ...string) (Message, error) {
 	refusal := errKeys
 	for _, key := range keys {
@@ -32,30 +29,39 @@ func VerifyWebhook(header http.Header, body []byte, keys ...string) (Message, er
 			return Message{}, errKeys
 		}
 		if err = verifier.Verify(body, header); err == nil {
-			return readMessage(header, body), nil
+			m, err := readHTTP(header.Get("webhook-id"), readTexts(header), body)
+			if err != nil {
+				return check(m, err)
+			}
+			return m, nil
 		}
 		refusal = refuse(ErrSignature, "%w; check the key and both clocks", err)
 	}
 	return Message{}, refusal
 }
 
-func readMessage(header http.Header, body []byte) Message {
-	decode := func(name string) string {
-		if text, err := url.PathUnescape(header.Get(name)); err == nil {
-			return text
-		}
-		return header.Get(name)
+// SignWebhook returns the header and the body with which the relay would send the event, for tests.
+func SignWebhook(key string, event Event) (http.Header, []byte, error) {
+	r, body, encodeErr := encode(event, nil, nil)
+	id, idErr := chooseID(event.ID)
+	signer, keyErr := standardwebhooks.NewWebhook(key)
+	if err := errors.Join(encodeErr, idErr, keyErr); err != nil {
+		return nil, nil, err
 	}
-	own := map[string]string{}
-	for name := range header {
-		if short, isOwn := strings.CutPrefix(strings.ToLower(name), "postrider-header-"); isOwn {
-			own[short] = decode(name)
-		} else if short == "traceparent" || short == "tracestate" {
-			own[short] = header.Get(name)
-		}
+	now, header := time.Now(), http.Header{}
+	copies, _ := json.Marshal(r.Headers)
+	fields := texts{"key": r.Key, "topic": r.Topic, "type": r.Type, "headers": string(copies)}
+	fields["time"] = now.UTC().Format(timeLayout)
+	for name, value := range r.Headers {
+		fields["header-"+name] = value
 	}
-	return Message{
-		ID: header.Get("webhook-id"), Key: decode("postrider-key"), Topic: decode("postrider-topic"),
-		Type: decode("postrider-type"), ContentType: header.Get("content-type"), Headers: own, Payload: body,
+	for name, value := range fields {
+		header.Set("postrider-"+name, url.PathEscape(value))
 	}
+	signature, err := signer.Sign(formatID(id), now, body)
+	header.Set("content-type", r.ContentType)
+	header.Set("webhook-id", formatID(id))
+	header.Set("webhook-timestamp", strconv.FormatInt(now.Unix(), 10))
+	header.Set("webhook-signature", signature)
+	return header, body, err
 }

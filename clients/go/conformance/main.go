@@ -35,15 +35,26 @@ type step struct {
 	Seconds                     int
 }
 
+type once struct {
+	Consumer, ID string
+	Feed         *struct {
+		URL, Token string
+		Restart    bool
+	}
+}
+
 type request struct {
 	step
 	Op, Driver, Schema, Outbox, Traceparent string
 
-	DB            struct{ Kind, URL, Path, DSN string }
-	Copies, Count int
-	Keys          []string
-	Headers       map[string]string
-	Base64        []byte
+	DB                                struct{ Kind, URL, Path, DSN string }
+	Copies, Count                     int
+	After                             []step
+	Once                              *once
+	Transport, Key, Type, ContentType string
+	Keys                              []string
+	Headers                           map[string]string
+	Base64                            []byte
 }
 
 func (e event) build() postrider.Event {
@@ -65,7 +76,7 @@ func show(messages ...postrider.Message) []any {
 			due = m.NotBefore
 		}
 		shown = append(shown, map[string]any{
-			"id": m.ID, "key": m.Key, "topic": m.Topic, "type": m.Type, "notBefore": due,
+			"id": m.ID, "key": m.Key, "topic": m.Topic, "type": m.Type, "notBefore": due, "time": m.Time,
 			"contentType": m.ContentType, "headers": m.Headers, "base64": m.Payload,
 		})
 	}
@@ -80,15 +91,46 @@ func codeOf(err error) postrider.Code {
 	return "other"
 }
 
+func decode(r request) (postrider.Message, error) {
+	header, values := http.Header{}, map[string]any{}
+	for name, value := range r.Headers {
+		header.Set(name, value)
+		values[name] = value
+	}
+	switch r.Transport {
+	case "webhook":
+		return postrider.FromWebhook(header, r.Base64, r.Keys...)
+	case "kafka":
+		return postrider.FromKafka([]byte(r.Key), r.Headers, r.Base64)
+	case "servicebus":
+		return postrider.FromServiceBus(r.ID, &r.Key, &r.Type, &r.ContentType, values, r.Base64)
+	case "rabbitmq":
+		return postrider.FromRabbitMQ(r.ID, r.Type, r.ContentType, values, r.Base64)
+	case "nats":
+		return postrider.FromNATS(header, r.Base64)
+	case "redis":
+		values["payload"] = r.Base64
+		return postrider.FromRedis(values)
+	case "sqs":
+		return postrider.FromSQS(r.Headers, string(r.Base64))
+	case "feed":
+		return postrider.FromFeed(r.Base64)
+	}
+	return postrider.VerifyWebhook(header, r.Base64, r.Keys...)
+}
+
 func answer(ctx context.Context, r request) (any, error) {
 	switch r.Op {
-	case "verify":
-		header := http.Header{}
-		for name, value := range r.Headers {
-			header.Set(name, value)
-		}
-		message, err := postrider.VerifyWebhook(header, r.Base64, r.Keys...)
+	case "verify", "decode":
+		message, err := decode(r)
 		return show(message), err
+	case "sign":
+		header, body, err := postrider.SignWebhook(r.Keys[0], r.Event.build())
+		headers := map[string]string{}
+		for name := range header {
+			headers[name] = header.Get(name)
+		}
+		return []any{map[string]any{"headers": headers, "base64": body}}, err
 	case "tsql":
 		return recordTSQL(ctx, r.Schema)
 	case "bench":

@@ -28,7 +28,7 @@ pgx=github.com/jackc/pgx/v5
 add_imports main.go context net/http os $pgx $pgx/pgxpool
 add_imports orders.go context strconv postrider $pgx
 add_imports orders_test.go os testing postrider $pgx
-add_imports receive.go io net/http os postrider $pgx $pgx/pgxpool
+add_imports receive.go context io net/http os postrider $pgx $pgx/pgxpool
 go test -count=1 -vet=off .
 go build .
 ./shop place

@@ -38,23 +38,29 @@ func transact(ctx context.Context, r request) ([]any, error) {
 		return nil, err
 	}
 	defer func() { _ = db.Close() }()
+	open := func(tx *sql.Tx) session {
+		return session{
+			request: r,
+			wrap:    func(options ...postrider.Option) *postrider.Tx { return wrap(tx, options...) },
+			exec:    func(sql string) error { _, err := tx.ExecContext(ctx, sql); return err },
+		}
+	}
+	if r.Once != nil {
+		return useInbox(ctx, r, postrider.NewSQL(db, wrap, postrider.WithSchema(r.Schema)), open)
+	}
 	tx, err := db.BeginTx(ctx, nil)
 	if err != nil {
 		return nil, err
 	}
-	results, err := session{
-		request: r,
-		wrap:    func(options ...postrider.Option) *postrider.Tx { return wrap(tx, options...) },
-		exec:    func(sql string) error { _, err := tx.ExecContext(ctx, sql); return err },
-	}.play(ctx, r.Steps)
-	if err != nil || r.End == "rollback" {
-		return results, errors.Join(err, tx.Rollback())
-	}
-	return results, tx.Commit()
+	return open(tx).finish(ctx, tx.Commit, tx.Rollback)
+}
+
+func connectPgx(ctx context.Context, r request) (*pgx.Conn, error) {
+	return pgx.Connect(ctx, r.DB.URL+"?sslmode=disable")
 }
 
 func beginPgx(ctx context.Context, r request) (pgx.Tx, error) {
-	conn, err := pgx.Connect(ctx, r.DB.URL+"?sslmode=disable")
+	conn, err := connectPgx(ctx, r)
 	if err != nil {
 		return nil, err
 	}
@@ -62,20 +68,60 @@ func beginPgx(ctx context.Context, r request) (pgx.Tx, error) {
 }
 
 func transactPgx(ctx context.Context, r request) ([]any, error) {
-	tx, err := beginPgx(ctx, r)
+	conn, err := connectPgx(ctx, r)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { _ = tx.Conn().Close(ctx) }()
-	results, err := session{
-		request: r,
-		wrap:    func(options ...postrider.Option) *postrider.Tx { return postrider.Pgx(tx, options...) },
-		exec:    func(sql string) error { _, err := tx.Exec(ctx, sql); return err },
-	}.play(ctx, r.Steps)
-	if err != nil || r.End == "rollback" {
-		return results, errors.Join(err, tx.Rollback(ctx))
+	defer func() { _ = conn.Close(ctx) }()
+	open := func(tx pgx.Tx) session {
+		return session{
+			request: r,
+			wrap:    func(options ...postrider.Option) *postrider.Tx { return postrider.Pgx(tx, options...) },
+			exec:    func(sql string) error { _, err := tx.Exec(ctx, sql); return err },
+		}
 	}
-	return results, tx.Commit(ctx)
+	if r.Once != nil {
+		return useInbox(ctx, r, postrider.NewPgx(conn), open)
+	}
+	tx, err := conn.Begin(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return open(tx).finish(ctx, func() error { return tx.Commit(ctx) }, func() error { return tx.Rollback(ctx) })
+}
+
+var errStop = errors.New("the handler fails")
+
+func useInbox[T any](ctx context.Context, r request, client *postrider.Client[T], open func(T) session) ([]any, error) {
+	var seen []any
+	handle := func(ctx context.Context, tx T, event postrider.Message) error {
+		if _, err := open(tx).play(ctx, r.Steps); err != nil || r.End == "rollback" || event.Type == "Stop" {
+			return errors.Join(err, errStop)
+		}
+		seen = append(seen, event.ID)
+		return nil
+	}
+	inbox, feed := client.Inbox(r.Once.Consumer), r.Once.Feed
+	if feed == nil {
+		isNew, err := inbox.HandleOnce(ctx, postrider.Message{ID: r.Once.ID}, handle)
+		return []any{isNew}, err
+	}
+	err := inbox.ReadFeed(ctx, postrider.Feed{URL: feed.URL, Token: feed.Token, RestartWhenGone: feed.Restart}, handle)
+	if errors.Is(err, errStop) {
+		return seen, nil
+	}
+	return nil, err
+}
+
+func (s session) finish(ctx context.Context, commit, rollback func() error) ([]any, error) {
+	results, err := s.play(ctx, s.Steps)
+	if err != nil || s.End == "rollback" {
+		commit = rollback
+	}
+	if err = errors.Join(err, commit()); err == nil {
+		_, err = s.play(ctx, s.After)
+	}
+	return results, err
 }
 
 func (s session) play(ctx context.Context, steps []step) ([]any, error) {

@@ -3,6 +3,10 @@ package main
 import (
 	"context"
 	"database/sql"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
 
 	"postrider"
 )
@@ -36,5 +40,10 @@ func recordTSQL(ctx context.Context, schema string) ([]string, error) {
 	_, _ = tx.PruneInbox(ctx, "c", 0)
 	_, _ = tx.Appended(ctx)
 	_ = tx.Reset(ctx)
-	return r.sent, nil
+	// A reader sends its statements only after answers, so these are read from the source.
+	source, err := os.ReadFile("statements.go")
+	for _, found := range regexp.MustCompile("`(exec .*_cursor.*)`").FindAllStringSubmatch(string(source), -1) {
+		r.sent = append(r.sent, fmt.Sprintf(found[1], strings.ReplaceAll(schema, "]", "]]")))
+	}
+	return r.sent, err
 }
