@@ -45,7 +45,8 @@ public static class CosmosOutbox
             ["topic"] = CheckText("topic", one.Topic, 1, 255),
             ["contentType"] = CheckText("content type", contentType, 1, 255),
             ["headers"] = headers,
-            ["data"] = isText && contentType.Contains("json") ? ParseObject(payload) : null,
+            // The service rewrites JSON, so bytes that the caller chose are stored as text.
+            ["data"] = !one.HasBytes && contentType.Contains("json") ? ParseObject(payload) : null,
             ["ttl"] = ttl,
             ["seq"] = seq,
         };
@@ -70,7 +71,8 @@ public static class CosmosOutbox
     // The service rounds numbers to doubles, and the relay cannot read reserved names.
     private static bool CanStore(JsonElement value) => value.ValueKind switch
     {
-        JsonValueKind.Number => value.TryGetDouble(out var number) && Math.Abs(number) < 1L << 53,
+        JsonValueKind.Number => value.TryGetDouble(out var number) && Math.Abs(number) < 1L << 53
+            && (!value.TryGetDecimal(out var exact) || JsonSerializer.SerializeToElement(number).GetDecimal() == exact),
         JsonValueKind.String => value.GetString() is not null,
         JsonValueKind.Array => value.EnumerateArray().All(CanStore),
         JsonValueKind.Object => value.EnumerateObject().All(member =>

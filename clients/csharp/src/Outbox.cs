@@ -7,7 +7,7 @@ using System.Text.Json;
 namespace Postrider;
 
 /// <summary>Names an outbox. It is immutable: each call runs in the transaction that you pass.</summary>
-public sealed record Outbox
+public sealed record Outbox : IOutbox
 {
     /// <summary>The outbox with the default settings.</summary>
     public static Outbox Default { get; } = new();
@@ -27,48 +27,38 @@ public sealed record Outbox
     /// <summary>Needed only if the connection's type does not show the database, as with a profiler's.</summary>
     public SqlDialect? Dialect { get; init; }
 
-    /// <summary>Appends an event, and returns its id. It is delivered only if the transaction commits.</summary>
+    /// <inheritdoc/>
     public async Task<Guid> AppendAsync(
         DbTransaction transaction, OutboxEvent outboxEvent, CancellationToken cancellationToken = default) =>
-        (await AppendAllAsync(transaction, [outboxEvent], cancellationToken).ConfigureAwait(false))[0];
+        (await AppendAll(transaction, [outboxEvent], true, cancellationToken).ConfigureAwait(false))[0];
 
-    /// <summary>Appends all events or none, in one statement. Returns their ids in the same order.</summary>
-    public async Task<IReadOnlyList<Guid>> AppendAllAsync(
-        DbTransaction transaction, IEnumerable<OutboxEvent> events, CancellationToken cancellationToken = default)
-    {
-        var session = new Session(this, transaction, "append.transaction");
-        // SQLite can neither return ids nor decode base 64, so both go into one blob.
-        var blob = session.IsSqlite ? new ArrayBufferWriter<byte>() : null;
-        var all = (blob is null ? events : events.Select(one => one with { Id = one.Id ?? Guid.NewGuid() })).ToArray();
-        if (all.Length == 0) return [];
-        var json = Encode(all, blob);
-        var onDuplicate = IgnoreDuplicates ? "ignore" : "fail";
-        object[] values = blob is null ? [json, onDuplicate] : [json, blob.WrittenMemory.ToArray(), onDuplicate];
-        var ids = await session.RunAsync(session.Sql.Append, values, cancellationToken).ConfigureAwait(false);
-        return blob is null
-            ? Array.ConvertAll(ids.Split(','), Guid.Parse)
-            : Array.ConvertAll(all, one => one.Id!.Value);
-    }
+    /// <inheritdoc/>
+    public Task<IReadOnlyList<Guid>> AppendAllAsync(
+        DbTransaction transaction, IEnumerable<OutboxEvent> events, CancellationToken cancellationToken = default) =>
+        AppendAll(transaction, events, true, cancellationToken);
 
-    /// <summary>Removes an event that waits for its time. False if none with this id still waits.</summary>
-    public async Task<bool> CancelAsync(
-        DbTransaction transaction, Guid id, CancellationToken cancellationToken = default)
-    {
-        var session = new Session(this, transaction, "append.transaction");
-        object[] values = [session.IsSqlite ? id.ToByteArray(bigEndian: true) : id.ToString()];
-        var result = await session.RunAsync(session.Sql.Cancel, values, cancellationToken).ConfigureAwait(false);
-        return result is "true" or "1";
-    }
+    /// <inheritdoc/>
+    public Task<bool> CancelAsync(DbTransaction transaction, Guid id, CancellationToken cancellationToken = default) =>
+        Cancel(transaction, id, true, cancellationToken);
 
-    /// <summary>Records that a consumer handles an event in this transaction. False if it already has.</summary>
-    public async Task<bool> FirstTimeAsync(
-        DbTransaction transaction, string consumer, Guid id, CancellationToken cancellationToken = default)
-    {
-        var session = new Session(this, transaction, "inbox.transaction");
-        object[] values = [CheckConsumer(consumer), session.IsSqlite ? id.ToByteArray(bigEndian: true) : id.ToString()];
-        var result = await session.RunAsync(session.Sql.FirstTime, values, cancellationToken).ConfigureAwait(false);
-        return result is "true" or "1";
-    }
+    /// <inheritdoc/>
+    public Task<bool> FirstTimeAsync(
+        DbTransaction transaction, string consumer, Guid id, CancellationToken cancellationToken = default) =>
+        FirstTime(transaction, consumer, id, true, cancellationToken);
+
+    /// <inheritdoc/>
+    public Guid Append(DbTransaction transaction, OutboxEvent outboxEvent) => AppendAll(transaction, [outboxEvent])[0];
+
+    /// <inheritdoc/>
+    public IReadOnlyList<Guid> AppendAll(DbTransaction transaction, IEnumerable<OutboxEvent> events) =>
+        AppendAll(transaction, events, false, default).GetAwaiter().GetResult();
+
+    /// <inheritdoc/>
+    public bool Cancel(DbTransaction transaction, Guid id) => Cancel(transaction, id, false, default).GetAwaiter().GetResult();
+
+    /// <inheritdoc/>
+    public bool FirstTime(DbTransaction transaction, string consumer, Guid id) =>
+        FirstTime(transaction, consumer, id, false, default).GetAwaiter().GetResult();
 
     /// <summary>Forgets up to <paramref name="limit"/> old ids of a consumer, and returns how many.</summary>
     public async Task<int> PruneInboxAsync(
@@ -100,6 +90,37 @@ public sealed record Outbox
     {
         var session = new Session(this, transaction, "append.transaction");
         await session.RunAsync(session.Sql.Reset, [], cancellationToken).ConfigureAwait(false);
+    }
+
+    private async Task<IReadOnlyList<Guid>> AppendAll(
+        DbTransaction transaction, IEnumerable<OutboxEvent> events, bool isAsync, CancellationToken token)
+    {
+        var session = new Session(this, transaction, "append.transaction", isAsync);
+        // SQLite can neither return ids nor decode base 64, so both go into one blob.
+        var blob = session.IsSqlite ? new ArrayBufferWriter<byte>() : null;
+        var all = (blob is null ? events : events.Select(one => one with { Id = one.Id ?? Guid.NewGuid() })).ToArray();
+        if (all.Length == 0) return [];
+        var json = Encode(all, blob);
+        var onDuplicate = IgnoreDuplicates ? "ignore" : "fail";
+        object[] values = blob is null ? [json, onDuplicate] : [json, blob.WrittenMemory.ToArray(), onDuplicate];
+        var ids = await session.RunAsync(session.Sql.Append, values, token).ConfigureAwait(false);
+        return blob is null
+            ? Array.ConvertAll(ids.Split(','), Guid.Parse)
+            : Array.ConvertAll(all, one => one.Id!.Value);
+    }
+
+    private async Task<bool> Cancel(DbTransaction transaction, Guid id, bool isAsync, CancellationToken token)
+    {
+        var session = new Session(this, transaction, "append.transaction", isAsync);
+        object[] values = [session.IsSqlite ? id.ToByteArray(bigEndian: true) : id.ToString()];
+        return await session.RunAsync(session.Sql.Cancel, values, token).ConfigureAwait(false) is "true" or "1";
+    }
+
+    private async Task<bool> FirstTime(DbTransaction transaction, string consumer, Guid id, bool isAsync, CancellationToken token)
+    {
+        var session = new Session(this, transaction, "inbox.transaction", isAsync);
+        object[] values = [CheckConsumer(consumer), session.IsSqlite ? id.ToByteArray(bigEndian: true) : id.ToString()];
+        return await session.RunAsync(session.Sql.FirstTime, values, token).ConfigureAwait(false) is "true" or "1";
     }
 
     private string Encode(OutboxEvent[] events, ArrayBufferWriter<byte>? blob)
@@ -162,7 +183,7 @@ public sealed record Outbox
         };
     }
 
-    private static string CheckConsumer(string consumer) => Encoding.UTF8.GetByteCount(consumer) is >= 1 and <= 255
+    internal static string CheckConsumer(string consumer) => Encoding.UTF8.GetByteCount(consumer) is >= 1 and <= 255
         ? consumer
         : throw new PostriderException("inbox.invalid", "The consumer must have 1 to 255 bytes.");
 }

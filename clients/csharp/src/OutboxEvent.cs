@@ -2,6 +2,7 @@ using System.Diagnostics;
 using System.Globalization;
 using System.Text.Json;
 using System.Text.Json.Serialization;
+using System.Text.RegularExpressions;
 
 namespace Postrider;
 
@@ -13,6 +14,7 @@ namespace Postrider;
 public sealed record OutboxEvent(string Key, string Topic, string Type, object? Payload)
 {
     internal static readonly JsonSerializerOptions WebJson = new(JsonSerializerDefaults.Web);
+    private static readonly Regex HalfPair = new(@"[\uD800-\uDBFF](?![\uDC00-\uDFFF])|(?<![\uD800-\uDBFF])[\uDC00-\uDFFF]");
 
     /// <summary>Creates an event whose key is an integer.</summary>
     public OutboxEvent(long key, string topic, string type, object? payload)
@@ -44,8 +46,15 @@ public sealed record OutboxEvent(string Key, string Topic, string Type, object? 
         ? throw new PostriderException("append.invalid", "The time has no zone. Set it with DateTime.SpecifyKind.")
         : WithNotBefore(new DateTimeOffset(time.ToUniversalTime()));
 
+    internal bool HasBytes => Payload is byte[] or ReadOnlyMemory<byte> or Memory<byte> or ArraySegment<byte>;
+
     internal (byte[] Bytes, string ContentType) EncodePayload(JsonSerializerOptions? options)
     {
+        // Encoding would replace half of a surrogate pair, and two keys could become one.
+        if (new[] { Key, Topic, Type }.Concat(Headers?.Values ?? []).Any(text => HalfPair.IsMatch(text ?? "")))
+        {
+            throw new PostriderException("append.invalid", "A text has half of a surrogate pair. Remove it.");
+        }
         var bytes = Payload switch
         {
             ReadOnlyMemory<byte> memory => memory.ToArray(),
@@ -54,8 +63,24 @@ public sealed record OutboxEvent(string Key, string Topic, string Type, object? 
             _ => Payload as byte[],
         };
         return bytes is null
-            ? (JsonSerializer.SerializeToUtf8Bytes(Payload, options ?? WebJson), ContentType ?? "application/json")
+            ? (Serialize(options ?? WebJson), ContentType ?? "application/json")
             : (bytes, ContentType ?? "application/octet-stream");
+    }
+
+    private byte[] Serialize(JsonSerializerOptions options)
+    {
+        try
+        {
+            if (Payload is Task) throw new JsonException("It is a Task. Await it.");
+            var json = JsonSerializer.SerializeToUtf8Bytes(Payload, options);
+            return json is [(byte)'{', (byte)'}'] && !options.IncludeFields && Payload!.GetType().GetFields().Any(one => !one.IsStatic)
+                ? throw new JsonException("It has only fields, as a tuple does. Use a record, or set IncludeFields.")
+                : json;
+        }
+        catch (Exception error) when (error is JsonException or ArgumentException or NotSupportedException)
+        {
+            throw new PostriderException("append.invalid", $"The payload has no JSON form. {error.Message}", error);
+        }
     }
 
     internal IReadOnlyDictionary<string, string>? AddTrace()

@@ -8,22 +8,27 @@ namespace Postrider;
 /// <summary>Runs statements in the caller's transaction, in the way that its provider needs.</summary>
 internal sealed class Session
 {
+    private const string Closed = "No transaction is open. Pass the transaction that saves your own changes.";
     private static readonly ConcurrentDictionary<(SqlDialect, bool, string, string), Statements> Cache = new();
-    private readonly DbTransaction _transaction;
+    private readonly DbTransaction? _transaction;
+    private readonly bool _isAsync;
     private readonly DbConnection _connection;
     private readonly SqlDialect _dialect;
     private readonly bool _isOdbc;
 
-    public Session(Outbox outbox, DbTransaction transaction, string codeIfClosed)
+    /// <summary>Unless <paramref name="isAsync"/> is set, each task is complete when it is returned.</summary>
+    public Session(Outbox outbox, DbTransaction transaction, string codeIfClosed, bool isAsync = true)
     {
-        _transaction = transaction;
-        _connection = FindConnection(transaction) ?? throw new PostriderException(
-            codeIfClosed, "No transaction is open. Pass the transaction that saves your own changes.");
-        _isOdbc = _connection.GetType().Name == "OdbcConnection";
+        (transaction as ScopeTransaction)?.Enlist(codeIfClosed);
+        _transaction = transaction is ScopeTransaction ? null : transaction;
+        _isAsync = isAsync;
+        _connection = FindConnection(transaction) ?? throw new PostriderException(codeIfClosed, Closed);
+        _isOdbc = _connection.GetType().Name.EndsWith("OdbcConnection", StringComparison.Ordinal);
         _dialect = outbox.Dialect ?? DetectDialect();
         Sql = Cache.GetOrAdd(
             (_dialect, _isOdbc, outbox.Schema, outbox.Name),
             key => Statements.Write(key.Item1, key.Item2, key.Item3, key.Item4));
+        if (IsSqlite && CanBegin()) throw new PostriderException(codeIfClosed, Closed);
     }
 
     public Statements Sql { get; }
@@ -47,15 +52,16 @@ internal sealed class Session
         }
         try
         {
-            if (IsSqlite && sql != Sql.Appended)
+            if (IsSqlite && !sql.StartsWith("SELECT", StringComparison.Ordinal))
             {
-                var changed = await command.ExecuteNonQueryAsync(token).ConfigureAwait(false);
+                var changed = _isAsync ? await command.ExecuteNonQueryAsync(token).ConfigureAwait(false) : command.ExecuteNonQuery();
                 return changed.ToString(CultureInfo.InvariantCulture);
             }
             // Read to the end, so that an error after the first row is not lost.
-            using var reader = await command.ExecuteReaderAsync(token).ConfigureAwait(false);
-            var result = await reader.ReadAsync(token).ConfigureAwait(false) ? reader.GetString(0) : null;
-            while (await reader.NextResultAsync(token).ConfigureAwait(false)) { }
+            using var reader = _isAsync ? await command.ExecuteReaderAsync(token).ConfigureAwait(false) : command.ExecuteReader();
+            var hasRow = _isAsync ? await reader.ReadAsync(token).ConfigureAwait(false) : reader.Read();
+            var result = hasRow ? reader.GetString(0) : null;
+            while (_isAsync ? await reader.NextResultAsync(token).ConfigureAwait(false) : reader.NextResult()) { }
             return result ?? throw new InvalidOperationException($"The database returned no row for: {sql}");
         }
         catch (DbException error)
@@ -63,6 +69,25 @@ internal sealed class Session
         {
             throw new PostriderException(code.Groups[1].Value, error.Message, error);
         }
+    }
+
+    // After some errors SQLite rolls back, unseen by its provider. It refuses BEGIN in a transaction.
+    private bool CanBegin()
+    {
+        using var command = _connection.CreateCommand();
+        command.Transaction = _transaction;
+        command.CommandText = "BEGIN";
+        try
+        {
+            command.ExecuteNonQuery();
+        }
+        catch (DbException)
+        {
+            return false;
+        }
+        command.CommandText = "ROLLBACK";
+        command.ExecuteNonQuery();
+        return true;
     }
 
     private static DbConnection? FindConnection(DbTransaction? transaction)

@@ -14,7 +14,8 @@ public enum SqlDialect
 }
 
 internal sealed record Statements(
-    string Append, string Cancel, string FirstTime, string Prune, string Appended, string Reset)
+    string Append, string Cancel, string FirstTime, string Prune, string ReadCursor, string SaveCursor,
+    string Appended, string Reset)
 {
     private const string NowMs = "(julianday('now') - 2440587.5) * 86400000";
 
@@ -30,6 +31,8 @@ internal sealed record Statements(
                 $"SELECT {home}.{Quote(outbox + "_cancel")}({a}::text)::text",
                 $"SELECT {home}.first_time({a}, {b})::text",
                 $"SELECT {home}.prune_inbox({a}, {b}::text::interval, {c}::text::int)::text",
+                $"SELECT {home}.read_inbox_cursor({a})",
+                $"SELECT {home}.save_inbox_cursor({a}, {b}, {c})::text",
                 "SELECT coalesce(json_agg(e), '[]')::text FROM (SELECT id, key, topic, type, content_type, headers, "
                     + $"not_before, encode(payload, 'hex') AS hex FROM {home}.{Quote(outbox + "_appended")}()) AS e",
                 $"SELECT {home}.reset_for_tests()::text"),
@@ -38,6 +41,8 @@ internal sealed record Statements(
                 $"{exec}.[cancel] {a}",
                 $"{exec}.[first_time] {a}, {b}",
                 $"{exec}.[prune_inbox] {a}, {b}, {c}",
+                $"{exec}.[read_inbox_cursor] {a}",
+                $"{exec}.[save_inbox_cursor] {a}, {b}, {c}",
                 $"{exec}.[appended]",
                 $"{exec}.[reset_for_tests]"),
             SqlDialect.Sqlite => new(
@@ -48,6 +53,9 @@ internal sealed record Statements(
                 "DELETE FROM postrider_inbox WHERE (consumer, id) IN (SELECT consumer, id FROM postrider_inbox "
                     + $"WHERE consumer = {a} AND seen_ms <= {NowMs} - 1000 * {b} "
                     + $"ORDER BY seen_ms LIMIT CAST({c} AS INTEGER))",
+                $"SELECT coalesce(max(feed_cursor), '') FROM postrider_inbox_cursor WHERE consumer = {a}",
+                $"INSERT INTO postrider_inbox_cursor VALUES ({a}, {b}) "
+                    + $"ON CONFLICT DO UPDATE SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = {c}",
                 "SELECT result FROM postrider_appended",
                 "INSERT INTO postrider_reset_for_tests (file) "
                     + "SELECT file FROM pragma_database_list WHERE name = 'main'"),
@@ -56,6 +64,8 @@ internal sealed record Statements(
                 $"CALL postrider_cancel({a})",
                 $"CALL postrider_first_time({a}, {b})",
                 $"CALL postrider_prune_inbox({a}, {b}, {c})",
+                $"CALL postrider_read_inbox_cursor({a})",
+                $"CALL postrider_save_inbox_cursor({a}, {b}, {c})",
                 "CALL postrider_appended()",
                 "CALL postrider_reset_for_tests()"),
             _ => throw new ArgumentOutOfRangeException(nameof(dialect)),

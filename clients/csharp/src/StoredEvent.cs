@@ -10,6 +10,9 @@ public sealed record StoredEvent(
     /// <summary>Set by <see cref="Outbox.AppendedAsync"/>, for an event that waits.</summary>
     public DateTimeOffset? NotBefore { get; init; }
 
+    /// <summary>Set for a received event: when it was appended.</summary>
+    public DateTimeOffset? Time { get; init; }
+
     /// <summary>Deserialises the payload, by default with ASP.NET Core's conventions.</summary>
     public T? ReadJson<T>(JsonSerializerOptions? options = null) =>
         JsonSerializer.Deserialize<T>(Payload.Span, options ?? OutboxEvent.WebJson);

@@ -1,6 +1,7 @@
 using System.Globalization;
 using System.Security.Cryptography;
 using System.Text;
+using System.Text.Json;
 
 namespace Postrider;
 
@@ -8,7 +9,6 @@ namespace Postrider;
 public sealed class WebhookVerifier
 {
     private const string KeyPrefix = "whsec_";
-    private const string HeaderPrefix = "postrider-header-";
     private const int ToleranceSeconds = 300;
     private readonly byte[][] _keys;
 
@@ -20,6 +20,31 @@ public sealed class WebhookVerifier
             && Convert.FromBase64String(key[KeyPrefix.Length..]) is { Length: >= 24 } bytes
                 ? bytes
                 : throw new ArgumentException("A key must be whsec_ and at least 24 bytes in base 64.", nameof(keys)))];
+    }
+
+    /// <summary>Like <see cref="VerifyAsync"/>, and also opens a structured CloudEvent.</summary>
+    public async Task<StoredEvent> ReceiveAsync<T>(
+        IEnumerable<KeyValuePair<string, T>> headers, Stream body, CancellationToken cancellationToken = default) =>
+        Received.Unwrap(await VerifyAsync(headers, body, cancellationToken).ConfigureAwait(false));
+
+    /// <summary>For tests: returns the content with which the relay would send the event. It has all headers.</summary>
+    public HttpContent Sign(OutboxEvent outboxEvent, JsonSerializerOptions? jsonOptions = null)
+    {
+        var (payload, contentType) = outboxEvent.EncodePayload(jsonOptions);
+        var id = outboxEvent.Id ?? Guid.NewGuid();
+        var now = DateTimeOffset.UtcNow;
+        var content = new ByteArrayContent(payload);
+        void Add(string name, string value) => content.Headers.Add($"postrider-{name}", Uri.EscapeDataString(value));
+        Add("key", outboxEvent.Key);
+        Add("topic", outboxEvent.Topic);
+        Add("type", outboxEvent.Type);
+        Add("time", $"{now:O}");
+        foreach (var (name, value) in outboxEvent.Headers?.AsEnumerable() ?? []) Add($"header-{name}", value);
+        content.Headers.TryAddWithoutValidation("content-type", contentType);
+        content.Headers.Add("webhook-id", $"{id}");
+        content.Headers.Add("webhook-timestamp", $"{now.ToUnixTimeSeconds()}");
+        content.Headers.Add("webhook-signature", ComputeSignature(_keys[0], $"{id}.{now.ToUnixTimeSeconds()}.", payload));
+        return content;
     }
 
     /// <summary>Reads the raw body to its end, and calls <see cref="Verify"/>.</summary>
@@ -37,26 +62,18 @@ public sealed class WebhookVerifier
     public StoredEvent Verify<T>(IEnumerable<KeyValuePair<string, T>> headers, ReadOnlyMemory<byte> body)
     {
         var all = new Dictionary<string, string>();
-        var own = new Dictionary<string, string>(StringComparer.OrdinalIgnoreCase);
-        foreach (var header in headers)
+        foreach (var (name, value) in headers)
         {
-            var name = header.Key.ToLowerInvariant();
-            all[name] = header.Value is IEnumerable<string> values ? string.Join(' ', values) : $"{header.Value}";
-            if (name is "traceparent" or "tracestate") own[name] = all[name];
-            if (name.StartsWith(HeaderPrefix, StringComparison.Ordinal))
-            {
-                own[name[HeaderPrefix.Length..]] = Uri.UnescapeDataString(all[name]);
-            }
+            all[name.ToLowerInvariant()] = value is IEnumerable<string> values ? string.Join(' ', values) : $"{value}";
         }
         string Read(string name) => all.GetValueOrDefault(name, "");
-        string Decode(string name) => Uri.UnescapeDataString(Read($"postrider-{name}"));
         var time = Read("webhook-timestamp");
-        if (Guid.TryParseExact(Read("webhook-id"), "D", out var id)
+        if (Guid.TryParseExact(Read("webhook-id"), "D", out _)
             && long.TryParse(time, NumberStyles.None, CultureInfo.InvariantCulture, out var seconds)
             && Math.Abs(DateTimeOffset.UtcNow.ToUnixTimeSeconds() - seconds) <= ToleranceSeconds
             && _keys.Any(key => IsSigned(key, $"{Read("webhook-id")}.{time}.", body.Span, Read("webhook-signature"))))
         {
-            return new(id, Decode("key"), Decode("topic"), Decode("type"), Read("content-type"), own, body);
+            return Received.ReadHttp("webhook-id", all, body);
         }
         throw new PostriderException(
             "webhook.signature", "The request has no valid signature. Check the key, the clock and the raw body.");
@@ -64,11 +81,16 @@ public sealed class WebhookVerifier
 
     private static bool IsSigned(byte[] key, string prefix, ReadOnlySpan<byte> body, string signatures)
     {
+        var expected = Encoding.UTF8.GetBytes(ComputeSignature(key, prefix, body));
+        return signatures.Split(' ')
+            .Any(given => CryptographicOperations.FixedTimeEquals(Encoding.UTF8.GetBytes(given), expected));
+    }
+
+    private static string ComputeSignature(byte[] key, string prefix, ReadOnlySpan<byte> body)
+    {
         using var hmac = IncrementalHash.CreateHMAC(HashAlgorithmName.SHA256, key);
         hmac.AppendData(Encoding.UTF8.GetBytes(prefix));
         hmac.AppendData(body);
-        var expected = Encoding.UTF8.GetBytes($"v1,{Convert.ToBase64String(hmac.GetHashAndReset())}");
-        return signatures.Split(' ')
-            .Any(given => CryptographicOperations.FixedTimeEquals(Encoding.UTF8.GetBytes(given), expected));
+        return $"v1,{Convert.ToBase64String(hmac.GetHashAndReset())}";
     }
 }

@@ -3,11 +3,17 @@
 using System.Data.Common;
 using System.Diagnostics;
 using System.Reflection;
+using System.Text;
 using System.Text.Json;
 using System.Text.Json.Nodes;
 using Postrider;
 using Postrider.Kit;
 
+if (args is ["test"])
+{
+    await PackageTests.RunAsync(new Uri(Environment.GetEnvironmentVariable("DATABASE_URL")!));
+    return;
+}
 var json = new JsonSerializerOptions(JsonSerializerDefaults.Web) { MaxDepth = 512 };
 using var input = new StreamReader(Console.OpenStandardInput());
 while (input.ReadLine() is { } line)
@@ -29,6 +35,8 @@ async Task<IEnumerable<object?>> AnswerAsync(JsonNode request) => (string?)reque
     "transaction" => await RunCopiesAsync(request),
     "verify" => [ToSeen(new WebhookVerifier(request["keys"].Deserialize<string[]>()!).Verify(
         request["headers"].Deserialize<Dictionary<string, string>>()!, request["base64"].Deserialize<byte[]>()))],
+    "decode" => [ToSeen(await DecodeAsync(request))],
+    "sign" => [await SignAsync(request)],
     "cosmos" => CosmosOutbox.CreateDocuments(ToEvents(request), (long)request["lastSeq"]!, jsonOptions: json)
         .Select(document => JsonSerializer.Deserialize<JsonNode>(document, json)),
     "tsql" => await Recorder.RecordAsync((string)request["schema"]!),
@@ -53,13 +61,69 @@ async Task<List<object?>> RunAsync(JsonNode request)
         Name = (string?)request["outbox"] ?? Outbox.Default.Name,
         JsonOptions = json,
     };
+    if (request["once"] is { } once) return await UseInboxAsync(outbox, request, once);
     await using var connection = Connect(request["db"]!);
     await using var tx = await connection.BeginTransactionAsync();
     // The API takes no connection, so the nearest mistake is a transaction that has ended.
     if ((string?)request["end"] == "none") await tx.CommitAsync();
     var results = await RunStepsAsync(outbox, tx, request);
     if ((string?)request["end"] == "commit") await tx.CommitAsync();
+    if ((string?)request["end"] == "rollback") await tx.RollbackAsync();
+    await RunStepsAsync(outbox, tx, new JsonObject { ["steps"] = request["after"]?.DeepClone() ?? new JsonArray() });
     return results;
+}
+
+static async Task<List<object?>> UseInboxAsync(Outbox outbox, JsonNode request, JsonNode once)
+{
+    var seen = new List<object?>();
+    async Task HandleAsync(DbTransaction tx, StoredEvent received)
+    {
+        await RunStepsAsync(outbox, tx, request);
+        if ((string?)request["end"] == "rollback" || received.Type == "Stop") throw new OperationCanceledException();
+        seen.Add(received.Id);
+    }
+    var inbox = new Inbox(FindSource(request["db"]!), (string)once["consumer"]!) { Outbox = outbox };
+    if (once["feed"] is not { } feed)
+    {
+        var received = new StoredEvent((Guid)once["id"]!, "k", "t", "T", "", new Dictionary<string, string>(), default);
+        return [await inbox.HandleOnceAsync(received, HandleAsync)];
+    }
+    try
+    {
+        await inbox.ReadFeedAsync(
+            new((string)feed["url"]!, (string?)feed["token"]) { RestartWhenGone = (bool)feed["restart"]! }, HandleAsync);
+    }
+    catch (OperationCanceledException)
+    {
+        // The handler has ended the reader.
+    }
+    return seen;
+}
+
+static async Task<StoredEvent> DecodeAsync(JsonNode raw)
+{
+    string Read(string name) => (string)raw[name]!;
+    var headers = raw["headers"].Deserialize<Dictionary<string, string>>()!;
+    var body = raw["base64"].Deserialize<byte[]>()!;
+    return Read("transport") switch
+    {
+        "webhook" => await new WebhookVerifier(raw["keys"].Deserialize<string[]>()!).ReceiveAsync(headers, new MemoryStream(body)),
+        "kafka" => Received.FromKafka(Read("key"), headers, body),
+        "servicebus" => Received.FromServiceBus(Read("id"), Read("key"), Read("type"), Read("contentType"), headers, body),
+        "rabbitmq" => Received.FromRabbitMQ(Read("id"), Read("type"), Read("contentType"), headers, body),
+        "nats" => Received.FromNats(headers, body),
+        "redis" => Received.FromRedis(
+            headers.Select(one => (one.Key, Encoding.UTF8.GetBytes(one.Value))).Append(("payload", body)).ToDictionary()),
+        "sqs" => Received.FromSqs(headers, Encoding.UTF8.GetString(body)),
+        _ => Received.FromFeed(Encoding.UTF8.GetString(body)),
+    };
+}
+
+static async Task<object> SignAsync(JsonNode request)
+{
+    using var content = new WebhookVerifier(request["keys"].Deserialize<string[]>()!).Sign(ToEvent(request["event"]!));
+    var headers = content.Headers.ToDictionary(one => one.Key, one => one.Value.First());
+    return new { Headers = headers, Base64 = await content.ReadAsByteArrayAsync() };
 }
 
 static Activity StartSpan(string traceparent)
@@ -71,7 +135,9 @@ static Activity StartSpan(string traceparent)
     return span;
 }
 
-static DbConnection Connect(JsonNode db) => ((string?)db["kind"] switch
+static DbConnection Connect(JsonNode db) => FindSource(db).OpenConnection();
+
+static DbDataSource FindSource(JsonNode db) => (string?)db["kind"] switch
 {
     "postgres" => Providers.OpenPostgres(name => db[name == "database" ? "name" : name]?.ToString()),
     "mysql" => Providers.Odbc.CreateDataSource(
@@ -79,7 +145,7 @@ static DbConnection Connect(JsonNode db) => ((string?)db["kind"] switch
         + $"Uid={db["user"]};Pwd={db["password"]};Charset=utf8mb4"),
     "sqlite" => Providers.Odbc.CreateDataSource($"Driver=SQLite3;Database={db["path"]};Timeout=30000;JournalMode=WAL"),
     _ => Providers.SqlClient.CreateDataSource((string)db["url"]!),
-}).OpenConnection();
+};
 
 static async Task<List<object?>> RunStepsAsync(Outbox outbox, DbTransaction tx, JsonNode block)
 {
@@ -89,11 +155,12 @@ static async Task<List<object?>> RunStepsAsync(Outbox outbox, DbTransaction tx, 
         try
         {
             var chosen = outbox with { IgnoreDuplicates = (bool?)step!["ignore"] ?? false };
-            results.Add(await RunStepAsync(chosen, tx, step));
+            // Without a transaction of its own, a second connection can only claim to be in a scope.
+            results.Add(await RunStepAsync(chosen, step["on"] is null ? tx : tx.Connection!.InScope(), step));
         }
-        catch (PostriderException error) when ((bool?)step!["catch"] == true)
+        catch (Exception error) when ((bool?)step!["catch"] == true)
         {
-            results.Add(error.Code);
+            results.Add((error as PostriderException)?.Code);
         }
     }
     return results;
@@ -107,7 +174,8 @@ static async Task<object?> RunStepAsync(Outbox outbox, DbTransaction tx, JsonNod
         case "append":
             return await outbox.AppendAsync(tx, ToEvent(step["event"]!));
         case "appendAll":
-            return await outbox.AppendAllAsync(tx, ToEvents(step));
+            // The batches test the synchronous calls.
+            return outbox.AppendAll(tx, ToEvents(step));
         case "cancel":
             return await outbox.CancelAsync(tx, ParseId(step["id"]!, "append.invalid"));
         case "firstTime":
@@ -197,4 +265,4 @@ static OutboxEvent ToEvent(JsonNode given)
 }
 
 static object ToSeen(StoredEvent one) =>
-    new { one.Id, one.Key, one.Topic, one.Type, one.ContentType, one.Headers, one.NotBefore, Base64 = one.Payload };
+    new { one.Id, one.Key, one.Topic, one.Type, one.ContentType, one.Headers, one.NotBefore, one.Time, Base64 = one.Payload };

@@ -34,7 +34,8 @@ internal sealed class Recorder : DbConnection
         await Answer("0", () => outbox.PruneInboxAsync(tx, "a", TimeSpan.Zero));
         await Answer("[]", () => outbox.AppendedAsync(tx));
         await Answer("0", () => outbox.ResetAsync(tx));
-        return recorder._sent;
+        var sql = Statements.Write(SqlDialect.SqlServer, false, schema, "");
+        return [.. recorder._sent, sql.ReadCursor, sql.SaveCursor];
     }
 
     public override void Open() { }

@@ -1,0 +1,125 @@
+using System.Data;
+using System.Data.Common;
+using System.Diagnostics.CodeAnalysis;
+using System.Text.Json;
+using System.Transactions;
+
+namespace Postrider.Kit;
+
+/// <summary>What is special to C#. The kit has the behaviour that all packages share.</summary>
+internal static class PackageTests
+{
+    private static readonly EventType<Order> Placed = new("orders");
+
+    public static async Task RunAsync(Uri url)
+    {
+        var login = url.UserInfo.Split(':');
+        var parts = new Dictionary<string, string?>
+        {
+            ["host"] = url.Host, ["port"] = $"{url.Port}", ["database"] = url.AbsolutePath[1..], ["user"] = login[0], ["password"] = login[1],
+        };
+        var database = Providers.OpenPostgres(parts.GetValueOrDefault);
+        Func<DbDataSource, Task>[] tests = [AScopeDecidesTheEventsFate, WhatJsonWouldLoseIsRefused, ADecimalStaysExactOnCosmos];
+        foreach (var test in tests) await test(database);
+        Console.WriteLine($"test result: ok. {tests.Length} passed; 0 failed; 0 ignored");
+    }
+
+    private static async Task AScopeDecidesTheEventsFate(DbDataSource database)
+    {
+        var outbox = new Outbox { Dialect = SqlDialect.Postgres };
+        using var connection = new EnlistingOdbcConnection(await database.OpenConnectionAsync());
+        foreach (var completes in new[] { false, true })
+        {
+            using var scope = new TransactionScope(TransactionScopeAsyncFlowOption.Enabled);
+            await outbox.AppendAsync(connection.InScope(), Placed.Create(1, new(1)));
+            outbox.Append(connection.InScope(), Placed.Create(1, new(2)));
+            if (completes) scope.Complete();
+        }
+        ExpectRefusal("append.transaction", () => outbox.Append(connection.InScope(), Placed.Create(1, new(3))));
+        using var count = database.CreateCommand("SELECT count(*) FROM postrider.outbox WHERE type = 'Order'");
+        Expect(2L, await count.ExecuteScalarAsync());
+    }
+
+    private static async Task WhatJsonWouldLoseIsRefused(DbDataSource database)
+    {
+        using var connection = await database.OpenConnectionAsync();
+        using var tx = await connection.BeginTransactionAsync();
+        var cycle = new List<object>();
+        cycle.Add(cycle);
+        foreach (var payload in new object[] { cycle, double.NaN, (1, 2), Task.FromResult(1) })
+        {
+            ExpectRefusal("append.invalid", () => Outbox.Default.Append(tx, new(1, "t", "T", payload)));
+        }
+        ExpectRefusal("append.invalid", () => Outbox.Default.Append(tx, new("\ud83d", "t", "T", 1)));
+        Outbox.Default.AppendAll(tx, [Placed.Create(Guid.Empty, new(4)), new(1, "t", "T", new { })]);
+        Expect(new Order(4), Placed.Read((await Outbox.Default.AppendedAsync(tx))[0]));
+    }
+
+    private static Task ADecimalStaysExactOnCosmos(DbDataSource _)
+    {
+        foreach (var (amount, isText) in new[] { (19.9m, false), (1234567890.123456789m, true) })
+        {
+            using var document = JsonDocument.Parse(CosmosOutbox.CreateDocuments([new(1, "t", "T", new { amount })], 0)[0]);
+            Expect(isText, document.RootElement.TryGetProperty("dataText", out var _));
+        }
+        return Task.CompletedTask;
+    }
+
+    private static void Expect(object? wanted, object? found)
+    {
+        if (!Equals(wanted, found)) throw new InvalidOperationException($"Expected {wanted}, found {found}.");
+    }
+
+    private static void ExpectRefusal(string code, Action call)
+    {
+        try
+        {
+            call();
+            Expect(code, "no error");
+        }
+        catch (PostriderException error)
+        {
+            Expect(code, error.Code);
+        }
+    }
+
+    private sealed record Order(int Id);
+
+    /// <summary>Enlists as Npgsql and SqlClient do. ODBC cannot on Linux.</summary>
+    private sealed class EnlistingOdbcConnection(DbConnection real) : DbConnection, IEnlistmentNotification
+    {
+        private Transaction? _enlisted;
+
+        [AllowNull]
+        public override string ConnectionString { get; set; } = "";
+        public override string Database => "";
+        public override string DataSource => "";
+        public override string ServerVersion => "";
+        public override ConnectionState State => real.State;
+
+        public override void EnlistTransaction(Transaction? transaction)
+        {
+            if (transaction == _enlisted) return;
+            _enlisted = transaction;
+            transaction!.EnlistVolatile(this, EnlistmentOptions.None);
+            Send("BEGIN");
+        }
+
+        public void Prepare(PreparingEnlistment preparingEnlistment) => preparingEnlistment.Prepared();
+        public void Commit(Enlistment enlistment) => Send("COMMIT");
+        public void Rollback(Enlistment enlistment) => Send("ROLLBACK");
+        public void InDoubt(Enlistment enlistment) => Send("ROLLBACK");
+        public override void Open() { }
+        public override void Close() => real.Close();
+        public override void ChangeDatabase(string databaseName) { }
+        protected override DbTransaction BeginDbTransaction(System.Data.IsolationLevel isolationLevel) => throw new NotSupportedException();
+        protected override DbCommand CreateDbCommand() => real.CreateCommand();
+
+        private void Send(string sql)
+        {
+            using var command = real.CreateCommand();
+            command.CommandText = sql;
+            command.ExecuteNonQuery();
+        }
+    }
+}
