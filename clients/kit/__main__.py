@@ -10,6 +10,8 @@ from pathlib import Path
 
 from . import bench
 from .cases import read_cases
+from .decoders import Recording
+from .generated import check_generated, generate
 from .language import Language
 from .pages import check_page, check_readme_sql
 from .processes import ROOT, interrupt, run
@@ -24,7 +26,8 @@ def parse_arguments() -> argparse.Namespace:
     emulator = target / "cosmos-emulator/debug/postrider-cosmos-emulator"
     parser = argparse.ArgumentParser(prog="python3 -m clients.kit")
     parser.add_argument(
-        "command", choices=["debian", "install", "lint", "test", "pack", "page", "bench"]
+        "command",
+        choices=["debian", "install", "lint", "test", "pack", "page", "bench", "generate"],
     )
     parser.add_argument("languages", nargs="*", default=names, help=", ".join(names))
     parser.add_argument("--binary", type=Path, default=target / "debug/postrider", help="the relay")
@@ -102,9 +105,21 @@ def main() -> bool:
                 if report.wants("sql/readme"):
                     with report.case("sql/readme"):
                         check_readme_sql(servers)
-                cases = read_cases()
-                for_each(Suite(report, servers, cases, arguments.emulator, arguments.full).run)
+                if report.wants("sql/generated"):
+                    with report.case("sql/generated"):
+                        check_generated(arguments.binary)
+                suite = Suite(
+                    report,
+                    servers,
+                    read_cases(),
+                    arguments.emulator,
+                    arguments.full,
+                    Recording(servers),
+                )
+                for_each(suite.run)
             print(report.summarise())
+        case "generate":
+            generate(arguments.binary)
         case "pack":
             arguments.out.mkdir(parents=True, exist_ok=True)
             for_each(lambda one: print(one.pack(arguments.out)), 1)

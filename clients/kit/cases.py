@@ -26,7 +26,11 @@ class Case:
     large: bool = False
 
     def list_events(self) -> list[Json]:
-        return [event for one in self.transaction for event in _walk(one["steps"])]
+        return [
+            event
+            for one in self.transaction
+            for event in _walk(one["steps"] + one.get("after", []))
+        ]
 
 
 def list_step_events(step: Json) -> list[Json]:
@@ -42,7 +46,7 @@ def _walk(steps: list[Json]) -> Iterator[Json]:
 def _expand(value: Any) -> Any:
     match value:
         case {"repeat": text, "times": times}:
-            return text * times + value.get("then", "")
+            return text * times + _expand(value.get("then", ""))
         case {"named": count}:
             return {"h" * value.get("width", 1) + str(at): "v" for at in range(count)}
         case {"count": count, "keys": keys}:

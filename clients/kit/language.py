@@ -29,6 +29,9 @@ class Driver:
     quick: bool = False
     lacks: list[str] = field(default_factory=list)
 
+    def has(self, ability: str, dialect: str) -> bool:
+        return not {ability, f"{dialect}: {ability}"} & set(self.lacks)
+
 
 @dataclass
 class Program:
@@ -68,12 +71,16 @@ class Language:
     cosmos: bool = False
     full_only: bool = False
     handled: str = ""
+    consumers: list[str] = field(default_factory=list)
 
     @staticmethod
     def read(name: str) -> "Language":
         table = tomllib.loads((ROOT / "clients" / name / "kit.toml").read_text())
         lacks = table.pop("lacks", [])
-        drivers = [Driver(**driver, lacks=lacks) for driver in table.pop("driver", [])]
+        drivers = [
+            Driver(**one | {"lacks": lacks + one.get("lacks", [])})
+            for one in table.pop("driver", [])
+        ]
         return Language(name, drivers=drivers, **table)
 
     @property

@@ -24,7 +24,7 @@ def check_tsql(program: Program, folder: Path) -> None:
     ]
     script = "\ngo\n".join(statements)
     names = ("append_many", "cancel", "first_time", "prune_inbox", "appended", "reset_for_tests")
-    for name in names:
+    for name in (*names, "read_inbox_cursor", "save_inbox_cursor"):
         if name not in script:
             raise Failure(f"no statement calls {name}:\n{script}")
     (folder / "sent.sql").write_text(script)
@@ -59,6 +59,8 @@ def check_cosmos(
         for event, document in zip(events, documents[-1], strict=True):
             last[event["key"]] += 1
             expect("seq and ttl", [document["seq"], document["ttl"]], [last[event["key"]], 864000])
+            if "base64" in event:
+                expect("a member that the service would rewrite", document["data"], None)
 
     lines = _deliver(documents, folder, emulator)
     for (name, events), batch in zip(batches.items(), documents, strict=True):

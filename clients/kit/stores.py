@@ -5,10 +5,11 @@ import os
 import re
 import secrets
 import shutil
+import sqlite3
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -16,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 from .language import Json
 from .processes import Child, find_free_port, run, start
 
+FEED_TOKEN = secrets.token_hex(32)
 SQLSERVER = "POSTRIDER_TEST_SQLSERVER"
 # The servers that the kit does not start. `cargo xtask` starts those of MySQL and MariaDB.
 VARIABLES = {
@@ -34,14 +36,16 @@ class Store:
     db: Json = field(default_factory=dict)
     names: Json = field(default_factory=dict)
 
-    def configure(self, sink: Json | None = None) -> None:
-        tables = {
-            "[source]": self.source | self.names,
-            "[[sink]]": sink or {"kind": "jsonl", "path": "events.jsonl"},
-            "[admin]": {"listen": "off"},
-        }
+    def configure(self, *sinks: Json, feed_port: int = 0) -> None:
+        tables = [("[source]", self.source | self.names), ("[admin]", {"listen": "off"})]
+        tables += [
+            ("[[sink]]", one) for one in sinks or [{"kind": "jsonl", "path": "events.jsonl"}]
+        ]
+        if feed_port:
+            tables.append(("[serve]", {"listen": f"127.0.0.1:{feed_port}"}))
+            tables.append(("[[serve.reader]]", {"name": "kit", "token": FEED_TOKEN}))
         lines = []
-        for head, table in tables.items():
+        for head, table in tables:
             lines += [head, *(f"{key} = {json.dumps(value)}" for key, value in table.items())]
         (self.folder / "postrider.toml").write_text("\n".join(lines))
 
@@ -50,8 +54,8 @@ class Store:
         run(["postrider", "init"], cwd=self.folder)
         return self
 
-    def start_relay(self, sink: Json | None = None) -> AbstractContextManager[Child]:
-        self.configure(sink)
+    def start_relay(self, *sinks: Json, feed_port: int = 0) -> AbstractContextManager[Child]:
+        self.configure(*sinks, feed_port=feed_port)
         return start(["postrider", "run"], cwd=self.folder)
 
     def deliver(self, *last_ids: str) -> list[Json]:
@@ -70,6 +74,22 @@ class Store:
 
     def query(self, sql: str) -> str:
         return run(["psql", "-XAtq", self.db["url"], "-c", sql]).strip()
+
+    def execute(self, sql: str) -> None:
+        """Runs a statement on any database but SQL Server. PostgreSQL's names get their schema."""
+        if self.db["kind"] == "postgres":
+            self.query(sql.replace("postrider_", "postrider."))
+        elif self.db["kind"] == "mysql":
+            run_mysql(self.db, f"USE {self.db['name']}; {sql}")
+        else:
+            with closing(sqlite3.connect(self.db["path"], 60)) as db:
+                db.executescript(sql)
+
+    def append(self, events: list[Json]) -> list[str]:
+        """Appends on PostgreSQL without a package, and returns the ids."""
+        file = self.folder / "append.sql"
+        file.write_text(f"SELECT postrider.outbox_append_many($json${json.dumps(events)}$json$)")
+        return run(["psql", "-XAtq", self.db["url"], "-f", file]).strip().split(",")
 
 
 def describe_postgres(port: int, name: str) -> Json:

@@ -6,6 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .cases import Case, complete
+from .consumers import check_consumers
+from .decoders import Recording, check_decoders
+from .feed_reader import check_feed_reader
 from .language import Driver, Language, Program
 from .microsoft import check_cosmos, check_tsql
 from .pages import check_page, check_readme
@@ -25,6 +28,7 @@ class Suite:
     cases: list[Case]
     emulator: Path
     is_full: bool
+    recording: Recording
 
     def run(self, language: Language) -> None:
         report = self.report
@@ -46,6 +50,10 @@ class Suite:
         elif report.wants(name := f"{language.name}/page"):
             with report.case(name):
                 check_page(report, language, self.servers)
+        if self.is_full:
+            check_consumers(report, language, self.servers)
+        else:
+            report.skip(f"{language.name}/consumers", ONLY_IN_FULL, len(language.consumers))
 
     def _run_own_tests(self, name: str, language: Language) -> None:
         url = self.servers.create("postgres").init().db["url"]
@@ -65,6 +73,9 @@ class Suite:
             with report.guard(name):
                 store = self.servers.create("postgres").init()
                 check_webhooks(report, name, Session(program, language.drivers[0].name, store))
+        if report.wants(name := f"{language.name}/decodes"):
+            with report.guard(name):
+                check_decoders(report, name, program, self.recording)
         if report.wants(name := f"{language.name}/tsql"):
             with report.case(name):
                 check_tsql(program, self.servers.make_folder())
@@ -100,7 +111,7 @@ class Suite:
         groups: dict[str, list[Case]] = {}
         for case in cases:
             name = f"{prefix}/{case.name}"
-            if case.needs in driver.lacks:
+            if not driver.has(case.needs, dialect):
                 report.skip(name, "it does not apply to this driver")
             elif case.large and not self.is_full:
                 report.skip(name, ONLY_IN_FULL)
@@ -114,7 +125,13 @@ class Suite:
         if kind == "sqlite" and report.wants(name := f"{prefix}/an older schema refuses a time"):
             with report.case(name):
                 check_older_schema(Session(program, driver.name, self.servers.create(kind)))
-        if kind == "postgres" and report.wants(name := f"{prefix}/1,000 events are one round trip"):
+        if kind != "sqlserver" and report.wants(
+            name := f"{prefix}/reads a feed with only an inbox"
+        ):
+            with report.case(name):
+                check_feed_reader(Session(program, driver.name, self.servers.create(kind)))
+        if kind == "postgres" and report.wants(name := f"{prefix}/1,000 events are one statement"):
             with report.case(name):
                 store = stores.get("") or self.servers.create(kind).init()
-                check_round_trips(Session(program, driver.name, store))
+                trips = 1 if driver.has("a status", dialect) else 2
+                check_round_trips(Session(program, driver.name, store), trips)

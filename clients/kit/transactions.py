@@ -13,6 +13,9 @@ from .report import Report, expect
 from .round_trips import record_turns
 from .stores import Store, describe_postgres
 
+# What ends a transaction on the server, as a deadlock or a full disk does.
+FAILURES = {"postgres": "SELECT 1 / 0", "sqlite": "INSERT OR ROLLBACK INTO ORDERS VALUES (0), (0)"}
+
 
 @dataclass
 class Session:
@@ -26,8 +29,11 @@ class Session:
         # Runs on SQL Server share a database, so the table goes into the outbox's schema.
         is_shared = self.store.db["kind"] == "sqlserver"
         table = f"{self.store.names['schema']}.orders" if is_shared else "orders"
+        failure = FAILURES.get(self.store.db["kind"], "ROLLBACK")
         request["steps"] = [
-            step | {"text": step["text"].replace("ORDERS", table)} if "text" in step else step
+            step | {"text": step["text"].replace("FAIL", failure).replace("ORDERS", table)}
+            if "text" in step
+            else step
             for step in transaction["steps"]
         ]
         return request
@@ -41,11 +47,19 @@ class Session:
         for transaction in case.transaction:
             answer = self.program.ask(**self.build_request(**transaction))
             what = f"error ({answer.get('message')!s:.1500})"
-            expect(what, answer.get("error"), transaction.get("error"))
+            found = (
+                "*"
+                if transaction.get("error") == "*" and "error" in answer
+                else answer.get("error")
+            )
+            expect(what, found, transaction.get("error"))
             if "error" in transaction:
                 events += Case("", [transaction]).list_events()
             elif copies := transaction.get("copies"):
                 expect("handlers", sorted(answer["results"]), [False] * (copies - 1) + [True])
+            elif once := transaction.get("once"):
+                expect("whether the event is new", answer["results"], [once["returns"]])
+                events += Case("", [transaction]).list_events()
             else:
                 trace = transaction.get("traceparent")
                 _check_steps(transaction["steps"], answer["results"], trace, events)
@@ -113,7 +127,7 @@ def check_older_schema(session: Session) -> None:
     expect(f"error in {answer!r:.500}", answer.get("error"), "other")
 
 
-def check_round_trips(session: Session) -> None:
+def check_round_trips(session: Session, wanted: int) -> None:
     """Counts between two marked appends. An earlier one lets the driver prepare its statement."""
     sizes = {"prepare": 2, "mark-before": 2, "thousand": 1000, "mark-after": 2}
     steps = [
@@ -125,6 +139,7 @@ def check_round_trips(session: Session) -> None:
         session.commit(*steps, db=describe_postgres(port, db["name"]))
     [before] = [at for at, turn in enumerate(turns) if b"mark-before" in turn]
     [after] = [at for at, turn in enumerate(turns) if b"mark-after" in turn]
-    expect("round trips", after - before - 1, 1)
+    # A driver that cannot tell whether its transaction is open also asks before the last append.
+    expect("round trips", after - before - wanted, wanted)
     saved = session.store.query("SELECT count(*) FROM postrider.outbox WHERE topic = 'thousand'")
     expect("saved events", saved, "1000")

@@ -4,9 +4,10 @@ import hmac
 import secrets
 from base64 import b64decode, b64encode
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from time import time as now
 from typing import NamedTuple
 
-from .cases import compare, is_large, read_events
+from .cases import compare, complete, is_large, read_events
 from .language import Json
 from .report import Report, expect
 from .round_trips import serve
@@ -42,8 +43,10 @@ def catch_requests(store: Store, count: int) -> dict[str, Request]:
     return requests
 
 
-def _sign_again(request: Request, seconds_later: int) -> Request:
-    time = str(int(request.headers["webhook-timestamp"]) + seconds_later)
+def sign_again(request: Request, seconds_later: int | None = 0) -> Request:
+    """Signs for now and so many seconds, or for the request's own time."""
+    own = request.headers["webhook-timestamp"]
+    time = own if seconds_later is None else str(int(now()) + seconds_later)
     signed = f"{request.headers['webhook-id']}.{time}.".encode() + request.body
     digest = hmac.digest(b64decode(KEY.removeprefix("whsec_")), signed, "sha256")
     changed = {"webhook-timestamp": time, "webhook-signature": f"v1,{b64encode(digest).decode()}"}
@@ -62,10 +65,21 @@ def check_webhooks(report: Report, prefix: str, session: Session) -> None:
         with report.case(f"{prefix}/{name}"):
             compare(session.program.require(**describe(requests[id], KEY))[0], event | {"id": id})
 
+    with report.case(f"{prefix}/signs a request for a test as the relay does"):
+        event = complete(
+            {"key": "é +", "bytes": "\0\xff", "headers": {"tenant_id": "é %"}}, "signed"
+        )
+        [signed] = session.program.require(op="sign", keys=[KEY], event=event)
+        names = {name.lower(): value for name, value in signed["headers"].items()}
+        made = Request(names, b64decode(signed["base64"]))
+        expect("request", made, sign_again(made, None))
+        [seen] = session.program.require(**describe(made, KEY))
+        compare(seen, event | {"id": names["webhook-id"]})
+
     headers, body = genuine = requests[ids[list(events).index("a binary payload")]]
     accepted = {
         "any key with any signature": describe(genuine, WRONG_KEY, SECOND_KEY),
-        "a clock that is a minute ahead": describe(_sign_again(genuine, 60), KEY),
+        "a clock that is a minute ahead": describe(sign_again(genuine, 60), KEY),
     }
     for name, request in accepted.items():
         with report.case(f"{prefix}/accepts {name}"):
@@ -76,8 +90,8 @@ def check_webhooks(report: Report, prefix: str, session: Session) -> None:
         "a changed id": Request(headers | {"webhook-id": ids[0]}, body),
         "a malformed signature": Request(headers | {"webhook-signature": "v1 v1,% ,"}, body),
         "a malformed time": Request(headers | {"webhook-timestamp": "soon"}, body),
-        "an old request": _sign_again(genuine, -3600),
-        "a request from the future": _sign_again(genuine, 3600),
+        "an old request": sign_again(genuine, -3600),
+        "a request from the future": sign_again(genuine, 3600),
         "missing headers": Request({}, body),
     }
     refused = {name: describe(request, KEY) for name, request in changed.items()}

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from projects import Project, build_alembic, build_django, build_drizzle, build_flyway
+from test_next import check_all
 
 POSTRIDER = os.environ["POSTRIDER"]
 SERVER = urlsplit(os.environ["DATABASE_URL"])
@@ -129,7 +130,8 @@ def main() -> None:
                 enter_copy(template)
                 check_tool(build, version, expected)
                 passed += 1
-    print(f"test result: ok. {passed} passed; 0 failed; 0 ignored")
+    more, skipped = check_all()
+    print(f"test result: ok. {passed + more} passed; 0 failed; {skipped} ignored")
 
 
 if __name__ == "__main__":

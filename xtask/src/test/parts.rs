@@ -92,7 +92,10 @@ pub(super) const PARTS: &[Part] = &[
         ..Part::new("sample", &[Tools, Python, Postgres, Cosmos], Others::Nothing)
             .with_packages(&["sample-contacts"])
     },
-    Part::new("clients", &[Compilers], Others::Binary(&["full"], Clients)),
+    Part {
+        extras: &[Python, Kafka, Nats, Rabbitmq, Redis, Aws],
+        ..Part::new("clients", &[Compilers], Others::Binary(&["full"], Clients))
+    },
     Part {
         extras: &[Tools, Postgres, Mysql, Cosmos],
         ..Part::new("releases", &[Compilers, Releases], Others::Binary(&["full"], Releases))

@@ -1,83 +1,16 @@
-//! The consumer of the guide, run in a group of its own, and what the guide promises of a record.
+//! What the guide promises of a record, as the Python client reads it.
 //!
-//! What lives here: the guide's Python program, and another one that prints all of a
-//! record, against the real sink and broker. What does not: other guides.
-//! Invariant: the programs use the client that people use, unchanged.
+//! `clients/kit` runs the guide's consumers.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
-use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::reader::{
     APPENDED_AT, AttributeNames, EventEncoding, SOURCE, assert_printed, reader_event,
 };
 use postrider_encoding::Encoding;
-use postrider_servers::kafka::Tenant;
 use postrider_servers::python;
 
 use crate::{TOPIC, broker, config, confirm, run_blocking, sink};
-
-const GUIDE: &str = include_str!("../../../../../docs/sinks/kafka.md");
-
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-impl ChildGuard {
-    fn start(
-        program: &std::path::Path,
-        broker: &Tenant,
-    ) -> (Self, impl Iterator<Item = String> + use<>) {
-        let mut child = Command::new(python::find_program().expect("Python is installed"))
-            .arg(program)
-            .args([broker.address.to_string(), broker.name(TOPIC)])
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("the client's environment is installed");
-        let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        (Self(child), lines.map(|line| line.expect("text")))
-    }
-
-    /// As by Ctrl-C.
-    fn interrupt(mut self) {
-        let pid = self.0.id().to_string();
-        let sent = Command::new("kill").args(["-INT", &pid]).status().expect("kill is there");
-        assert!(sent.success() && self.0.wait().expect("it ends").success());
-    }
-}
-
-fn python_program() -> &'static str {
-    let (_, rest) = GUIDE.split_once("```python\n").expect("the guide has a Python program");
-    rest.split_once("```").expect("its end").0
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_python_consumer_reads_what_was_sent_in_order_and_goes_on_after_its_end() {
-    let broker = broker().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("consume.py");
-    let program = python_program().replace("printer", &broker.name("printer"));
-    std::fs::write(&path, program).expect("written");
-    let sink = sink(&config(&broker));
-    for round in 0..2 {
-        let (running, mut lines) = ChildGuard::start(&path, &broker);
-        assert_eq!(lines.next().expect("a line"), "ready");
-        for n in 1..=3 {
-            let id = fresh_id();
-            confirm(&sink, &record(event_with_id(id, "Zoë 42", n), n)).await;
-            let expected = format!("{id} OrderPlaced 'Zo\u{eb} 42' b'{n}'");
-            assert_eq!(lines.next().expect("a line"), expected, "round {round}");
-        }
-        running.interrupt();
-    }
-}
 
 /// Prints the value and, with the key among them, the headers of each record, a line for each.
 const PRINT: &str = r"
