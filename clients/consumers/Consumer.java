@@ -1,4 +1,5 @@
 import com.azure.messaging.servicebus.ServiceBusClientBuilder;
+import com.azure.messaging.servicebus.ServiceBusReceiverClient;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;

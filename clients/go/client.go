@@ -25,7 +25,7 @@ func NewClient[T any](driver Driver[T], options ...Option) *Client[T] {
 	return &Client[T]{driver, options}
 }
 
-// NewPgx returns a client for a pool of pgx, or for a connection that one goroutine uses.
+// NewPgx returns a client for a pool of pgx, or for a connection that only the inbox uses.
 func NewPgx[T interface {
 	PgxTx[R]
 	Rollback(ctx context.Context) error

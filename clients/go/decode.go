@@ -4,6 +4,7 @@ package postrider
 // has the mapping. No broker's library is imported.
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/base64"
 	"encoding/json"
@@ -90,19 +91,48 @@ func readHTTP(id string, all texts, body []byte) (Message, error) {
 	return build(texts{"id": id, "content-type": all["content-type"]}, all, isTrace, body)
 }
 
-func readCloudEvent(text []byte) (attributes texts, data []byte, err error) {
-	var members map[string]json.RawMessage
-	if err := json.Unmarshal(text, &members); err != nil {
-		return nil, nil, err
-	}
-	attributes = texts{}
-	for name, raw := range members {
-		var value string
-		if name != "data" && json.Unmarshal(raw, &value) == nil {
-			attributes[name] = value
+// splitJSON returns an array's elements or an object's members as written. Unlike encoding/json,
+// it takes a payload of any depth.
+func splitJSON(text []byte) (parts [][]byte, err error) {
+	depth, start := 0, 0
+	for at := 0; at < len(text); at++ {
+		mark := text[at]
+		if part := text[start:at]; depth == 1 && (mark == ',' || mark == ']' || mark == '}') && len(part) > 0 {
+			parts = append(parts, bytes.TrimSpace(part))
+		}
+		switch mark {
+		case '"':
+			for at++; at < len(text) && text[at] != '"'; at++ {
+				if text[at] == '\\' {
+					at++
+				}
+			}
+		case '[', '{':
+			depth++
+		case ']', '}':
+			depth--
+		}
+		if depth == 1 && (mark == ',' || mark == '[' || mark == '{') {
+			start = at + 1
 		}
 	}
-	if data = members["data"]; data == nil {
+	if depth != 0 || start == 0 {
+		return nil, errors.New("the JSON is incomplete")
+	}
+	return parts, nil
+}
+
+func readCloudEvent(text []byte) (attributes texts, data []byte, err error) {
+	members, err := splitJSON(text)
+	values := map[string]any{}
+	for _, member := range members {
+		if raw, isData := bytes.CutPrefix(member, []byte(`"data":`)); isData {
+			data = bytes.TrimSpace(raw)
+		} else {
+			err = cmp.Or(err, json.Unmarshal([]byte("{"+string(member)+"}"), &values))
+		}
+	}
+	if attributes = readTexts(values); data == nil && err == nil {
 		data, err = base64.StdEncoding.DecodeString(attributes["data_base64"])
 	}
 	return attributes, data, err

@@ -115,8 +115,8 @@ func (r *feedReader) request(ctx context.Context, cursor string) ([]step, error)
 }
 
 func readSteps(body []byte, cursor, last string) (steps []step, err error) {
-	var events []json.RawMessage
-	if err := json.Unmarshal(body, &events); err != nil {
+	events, err := splitJSON(body)
+	if err != nil {
 		return nil, err
 	}
 	for _, text := range events {

@@ -65,7 +65,7 @@ func (in Inbox[T]) follow(ctx context.Context, cursor string, steps []step, hand
 	for _, next := range steps {
 		var isSaved bool
 		err := in.client.driver.Transact(ctx, func(tx T) error {
-			result, err := in.client.Tx(tx).run(ctx, saveCursor, in.consumer, next.cursor, cursor)
+			result, err := in.client.Tx(tx).runInside(ctx, ErrInboxTransaction, saveCursor, in.consumer, next.cursor, cursor)
 			if isSaved, _ = strconv.ParseBool(result); isSaved && next.event != nil {
 				_, err = in.handle(ctx, tx, *next.event, handler)
 			}

@@ -16,7 +16,11 @@ internal static class PackageTests
         var login = url.UserInfo.Split(':');
         var parts = new Dictionary<string, string?>
         {
-            ["host"] = url.Host, ["port"] = $"{url.Port}", ["database"] = url.AbsolutePath[1..], ["user"] = login[0], ["password"] = login[1],
+            ["host"] = url.Host,
+            ["port"] = $"{url.Port}",
+            ["database"] = url.AbsolutePath[1..],
+            ["user"] = login[0],
+            ["password"] = login[1],
         };
         var database = Providers.OpenPostgres(parts.GetValueOrDefault);
         Func<DbDataSource, Task>[] tests = [AScopeDecidesTheEventsFate, WhatJsonWouldLoseIsRefused, ADecimalStaysExactOnCosmos];

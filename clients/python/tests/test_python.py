@@ -13,6 +13,7 @@ from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 from unittest import TestCase, main
+from unittest.mock import patch
 from uuid import UUID
 
 import postrider
@@ -93,6 +94,13 @@ class Package(TestCase):
         with self.assertRaisesRegex(TypeError, "aio.Inbox"):
             inbox.handle_once(event, forget_to_await)
         self.assertEqual([inbox.handle_once(event, lambda *_: None) for _ in "12"], [True, False])
+
+    def test_a_reader_without_transactions_is_refused_before_it_moves_its_cursor(self) -> None:
+        engine = self.engine.execution_options(isolation_level="AUTOCOMMIT")
+        steps = [("one", Message(ID, "k", "t", "T", "", {}, b""))]
+        with patch("postrider._feed.Feed.fetch", return_value=steps), self.assertRaises(Error):
+            Inbox(engine, "reader").read_feed("http://127.0.0.1/feed", print)
+        self.assertEqual(self.tx.execute("SELECT * FROM postrider.inbox_cursor").fetchall(), [])
 
     def test_a_value_without_encoding_is_named_and_the_transaction_goes_on(self) -> None:
         events = [Event(key, "t", "T", {}) for key in (None, True, 1.5, "\ud800")]

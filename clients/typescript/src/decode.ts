@@ -160,7 +160,12 @@ export function fromNats(headers: PlainHeaders, data: Body): StoredEvent {
 
 /** Reads the fields of a stream's entry. A binary payload needs a client that returns bytes. */
 export function fromRedis(fields: PlainHeaders): StoredEvent {
-  const values = new Map(listPairs(fields).map(([name, value]) => [String(name), value]));
+  // ioredis alternates names and values.
+  const isFlat = Array.isArray(fields) && !Array.isArray(fields[0]);
+  const pairs = isFlat
+    ? fields.flatMap((one, at) => (at % 2 ? [] : [[one, fields[at + 1]]]))
+    : listPairs(fields);
+  const values = new Map(pairs.map(([name, value]) => [String(name), value]));
   const payload = values.get("payload") as Body;
   values.delete("payload");
   const named = [...values].map(([name, value]) => [

@@ -1,11 +1,12 @@
 // Handles each event once: its id, the reader's cursor and the handler's changes are one commit.
 
-import { findDriver, type Transaction } from "./drivers.js";
+import { isAsyncFunction } from "node:util/types";
+import { findDriver, isSynchronous, type Transaction } from "./drivers.js";
 import { PostriderError } from "./error.js";
 import type { StoredEvent } from "./event.js";
 import { type FeedOptions, openFeed, warn } from "./feed.js";
 import { checkConsumer, Outbox, toBytes } from "./outbox.js";
-import { createRunner, type Runner, readBoolean } from "./run.js";
+import { type Call, createRunner, type Runner, readBoolean } from "./run.js";
 import { type Database, type TransactionOf, transact } from "./transact.js";
 
 export interface InboxOptions {
@@ -20,6 +21,23 @@ export type Handler<Db> = (tx: TransactionOf<Db>, event: StoredEvent) => unknown
 
 /** One call in a hundred prunes. Chance needs no state, so short processes prune too. */
 const PRUNE_CHANCE = 0.01;
+
+function isThenable(value: unknown): value is PromiseLike<unknown> {
+  return typeof Object(value).then === "function";
+}
+
+/** Like `await`, but a value that is no promise gives other code no turn. */
+function chain<A, B>(
+  value: A | PromiseLike<A>,
+  next: (value: A) => B | Promise<B>,
+): B | Promise<B> {
+  return isThenable(value) ? Promise.resolve(value as PromiseLike<A>).then(next) : next(value);
+}
+
+function refuseLoss(): never {
+  const message = "the handler's transaction was rolled back; let the database's errors escape";
+  throw new PostriderError("inbox.transaction", message);
+}
 
 /** A consumer's inbox in `db`, which is your driver's pool or client. */
 export class Inbox<Db extends Database> {
@@ -51,17 +69,23 @@ export class Inbox<Db extends Database> {
     const fetchSteps = openFeed(url, options);
     const values = [this.#consumer];
     while (!options.signal?.aborted) {
-      let previous = await transact(this.#db, async (tx) =>
+      let previous = await transact(this.#db, (tx) =>
         this.#run(tx, () => ({ sql: "readCursor", values, read: (rows) => rows.join() })),
       );
       for (const { cursor, event } of await fetchSteps(previous)) {
-        const save = { values: [...values, cursor, previous], read: readBoolean };
-        const handle = async (tx: Transaction) => {
-          // Another reader of this consumer may have moved the cursor.
-          const isSaved = await this.#run(tx, () => ({ sql: "saveCursor", ...save }));
-          if (isSaved && event) await this.#handle(tx, event, handler);
-          return isSaved;
+        const save: Call<boolean> = {
+          sql: "saveCursor",
+          values: [...values, cursor, previous],
+          guard: "inbox",
+          read: readBoolean,
         };
+        const handle = (tx: Transaction) =>
+          // Another reader of this consumer may have moved the cursor.
+          chain(
+            this.#run(tx, () => save),
+            (isSaved: boolean) =>
+              isSaved && event ? chain(this.#handle(tx, event, handler), () => true) : isSaved,
+          );
         if (options.signal?.aborted || !(await transact(this.#db, handle))) break;
         previous = cursor;
         await this.#pruneSometimes();
@@ -69,18 +93,33 @@ export class Inbox<Db extends Database> {
     }
   }
 
-  async #handle(tx: Transaction, event: StoredEvent, handler: Handler<Db>): Promise<boolean> {
-    if (!(await this.#outbox.firstTime(tx, this.#consumer, event.id))) return false;
-    await handler(tx as TransactionOf<Db>, event);
-    // A handler that swallowed a database's error may have lost the transaction.
-    if (await this.#isRecorded(tx, event.id)) return true;
-    const message = "the handler's transaction was rolled back; let the database's errors escape";
-    throw new PostriderError("inbox.transaction", message);
+  #handle(tx: Transaction, event: StoredEvent, handler: Handler<Db>): boolean | Promise<boolean> {
+    const mustFinish = isSynchronous(this.#db as Transaction);
+    const run = () => {
+      const result =
+        mustFinish && isAsyncFunction(handler)
+          ? Promise.resolve()
+          : handler(tx as TransactionOf<Db>, event);
+      if (mustFinish && isThenable(result)) {
+        result.then(undefined, () => {});
+        throw new TypeError("with better-sqlite3, a handler must be synchronous");
+      }
+      // A handler that swallowed a database's error may have lost the transaction.
+      return chain(
+        chain(result, () => this.#isRecorded(tx, event.id)),
+        (isKept: boolean) => isKept || refuseLoss(),
+      );
+    };
+    return chain(
+      this.#outbox.firstTime(tx, this.#consumer, event.id),
+      (isNew: boolean) => isNew && run(),
+    );
   }
 
-  async #isRecorded(tx: Transaction, id: string): Promise<boolean> {
-    if (findDriver(tx).dialect !== "sqlite")
-      return !(await this.#outbox.firstTime(tx, this.#consumer, id));
+  #isRecorded(tx: Transaction, id: string): boolean | Promise<boolean> {
+    if (findDriver(tx).dialect !== "sqlite") {
+      return chain(this.#outbox.firstTime(tx, this.#consumer, id), (isNew: boolean) => !isNew);
+    }
     // Not every driver notices that SQLite has rolled back, and a write would then be committed.
     const values = [this.#consumer, toBytes(id)];
     return this.#run(tx, () => ({ sql: "isRecorded", values, read: readBoolean }));
@@ -88,7 +127,7 @@ export class Inbox<Db extends Database> {
 
   async #pruneSometimes(): Promise<void> {
     if (Math.random() >= PRUNE_CHANCE) return;
-    const prune = async (tx: Transaction) =>
+    const prune = (tx: Transaction) =>
       this.#outbox.pruneInbox(tx, this.#consumer, { olderThanSeconds: this.#keepSeconds });
     // The event is handled, so its call must not fail.
     await transact(this.#db, prune).catch((error) => warn(`cannot prune the inbox: ${error}`));

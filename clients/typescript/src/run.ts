@@ -67,6 +67,12 @@ async function askAndRun(
   return driver.run(sql, values);
 }
 
+/** Asks a connection of pg whether it is in a transaction. */
+export async function isMarkKept(driver: Driver): Promise<boolean> {
+  await driver.run(SET_MARK, []);
+  return readResults(await driver.run(`SELECT 1${IF_MARKED}`, [])).length > 0;
+}
+
 /** SQLite refuses to begin a transaction within another, and has no other way to tell. */
 async function canBegin(driver: Driver): Promise<boolean> {
   try {

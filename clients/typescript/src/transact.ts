@@ -3,8 +3,9 @@
 // Invariant: work that ends without an error has committed. So an open transaction is refused: the
 // work would be only a savepoint in it, and the caller would acknowledge what is not saved.
 
-import { findDriver, isSynchronous, type Transaction } from "./drivers.js";
+import { type Driver, findDriver, isSynchronous, type Transaction } from "./drivers.js";
 import { PostriderError } from "./error.js";
+import { isMarkKept } from "./run.js";
 
 /** Adapts any other driver. */
 export interface CustomDatabase<Tx extends Transaction = Transaction> {
@@ -39,7 +40,8 @@ export type TransactionOf<Db> = Db extends { runTransaction: Runner<infer Tx> }
                 ? Pick<Db, "query">
                 : Db;
 
-type Work<T> = (tx: Transaction) => Promise<T>;
+/** With better-sqlite3, it must not return a promise. */
+type Work<T> = (tx: Transaction) => T | Promise<T>;
 // biome-ignore lint/suspicious/noExplicitAny: findDriver has recognised the driver.
 type Recognised = any;
 
@@ -50,7 +52,7 @@ function checkIdle(isOpen: unknown): void {
   if (isOpen) throw new PostriderError("inbox.transaction", message);
 }
 
-async function finish<T>(work: () => Promise<T>, commit: () => unknown, undo: () => unknown) {
+async function finish<T>(work: () => T | Promise<T>, commit: () => unknown, undo: () => unknown) {
   try {
     const result = await work();
     await commit();
@@ -62,46 +64,85 @@ async function finish<T>(work: () => Promise<T>, commit: () => unknown, undo: ()
   }
 }
 
+function isPool(client: Recognised): boolean {
+  return "totalCount" in client || "getConnection" in client || "unsafe" in client;
+}
+
+/** Returns the one connection behind a database that has no pool. */
+function findOnlyConnection(db: Recognised, name: Driver["name"]): Recognised {
+  const client =
+    name === "connection"
+      ? db
+      : (db.$client ?? (db.manager ?? db).connection?.driver?.databaseConnection);
+  return client && !isPool(client) ? client : undefined;
+}
+
+async function isInTransaction(connection: Recognised): Promise<boolean> {
+  const driver = findDriver(connection);
+  if (driver.dialect === "mysql") {
+    const [answer] = await (connection.promise?.() ?? connection).query("DO 0");
+    return (answer?.serverStatus & 1) === 1;
+  }
+  return driver.isUnsure ? isMarkKept(driver) : driver.isOpen;
+}
+
 async function runOnConnection<T>(tx: Recognised, work: Work<T>): Promise<T> {
-  const send = (sql: string) => (isSynchronous(tx) ? (tx as Recognised).exec(sql) : tx.query(sql));
-  const isMysql = findDriver(tx).dialect === "mysql";
-  const status = isMysql && (await send("DO 0"))[0]?.serverStatus & 1;
-  checkIdle(status || tx.inTransaction === true || /[TE]/.test(tx.getTransactionStatus?.() ?? ""));
-  await send(isSynchronous(tx) ? "BEGIN IMMEDIATE" : "BEGIN");
+  await tx.query("BEGIN");
   return finish(
     () => work(tx),
-    () => send("COMMIT"),
-    () => send("ROLLBACK"),
+    () => tx.query("COMMIT"),
+    () => tx.query("ROLLBACK"),
+  );
+}
+
+async function runOnPool<T>(pool: Recognised, work: Work<T>): Promise<T> {
+  const tx = await (pool.getConnection?.() ?? pool.connect());
+  // Without a listener, a lost connection of pg would end the process. Its statements fail anyway.
+  const ignore = () => {};
+  tx.on("error", ignore);
+  return runOnConnection(tx, work).finally(() => {
+    tx.removeListener("error", ignore);
+    tx.release();
+  });
+}
+
+async function begin<T>(db: Recognised, name: Driver["name"], work: Work<T>): Promise<T> {
+  const run = async (tx: Transaction) => work(tx);
+  const plain = name === "connection" && (db.promise?.() ?? db);
+  if (plain) return (isPool(plain) ? runOnPool : runOnConnection)(plain, run);
+  if (name === "prisma") return db.$transaction(run);
+  if (name === "postgres.js") return db.begin(run);
+  if (name === "kysely") return db.transaction().execute(run);
+  if (name !== "mssql") return db.transaction(run);
+  const tx = await db.transaction().begin();
+  return finish(
+    () => run(tx),
+    () => tx.commit(),
+    () => tx.rollback(),
   );
 }
 
 export async function transact<T>(database: Database, work: Work<T>): Promise<T> {
   const db: Recognised = database;
-  if (typeof db.runTransaction === "function") return db.runTransaction(work);
+  if (typeof db.runTransaction === "function")
+    return db.runTransaction(async (tx: Transaction) => work(tx));
   const { name, isOpen } = findDriver(db);
   if (name === "custom")
     throw new TypeError("a CustomTransaction cannot begin; pass a CustomDatabase");
-  if (name === "connection") {
-    const plain = db.promise?.() ?? db;
-    if (!isOpen && (plain.getConnection || "totalCount" in plain)) {
-      const tx = await (plain.getConnection?.() ?? plain.connect());
-      return runOnConnection(tx, work).finally(() => tx.release());
-    }
-    // Concurrent calls on one connection would share a transaction.
-    const run = () => runOnConnection(plain, work);
-    const result = (lastWork.get(db) ?? Promise.resolve()).then(run, run);
-    lastWork.set(db, result);
-    return result;
+  if (isSynchronous(db)) {
+    // The application shares this connection, so its other work must get no turn meanwhile.
+    checkIdle(isOpen);
+    return (db as Recognised).transaction(() => work(db)).immediate();
   }
-  checkIdle(isOpen);
-  if (name === "prisma") return db.$transaction(work);
-  if (name === "postgres.js") return db.begin(work);
-  if (name === "kysely") return db.transaction().execute(work);
-  if (name !== "mssql") return db.transaction(work);
-  const tx = await db.transaction().begin();
-  return finish(
-    () => work(tx),
-    () => tx.commit(),
-    () => tx.rollback(),
-  );
+  checkIdle(isOpen && name !== "connection");
+  const connection = findOnlyConnection(db, name);
+  if (!connection) return begin(db, name, work);
+  // Concurrent calls on one connection would share a transaction.
+  const run = async () => {
+    checkIdle(await isInTransaction(connection));
+    return begin(db, name, work);
+  };
+  const result = (lastWork.get(connection) ?? Promise.resolve()).then(run, run);
+  lastWork.set(connection, result);
+  return result;
 }

@@ -199,7 +199,15 @@ export const drivers: Record<string, Open> = {
   async "better-sqlite3"({ path }) {
     const db = new (await import("better-sqlite3")).default(path, { timeout: TIMEOUT_MS });
     const scope = nestBySql(db, (text) => db.exec(text), ["BEGIN IMMEDIATE", "COMMIT", "ROLLBACK"]);
-    return { ...scope, inbox: openInbox(db, () => scope), close: () => db.close() };
+    // The kit's handlers are asynchronous, so they go through the adapter.
+    const runTransaction = async <T,>(work: (tx: typeof db) => Promise<T>) => {
+      let result: T | undefined;
+      await scope.nest(async () => {
+        result = await work(db);
+      });
+      return result as T;
+    };
+    return { ...scope, inbox: openInbox({ runTransaction }, () => scope), close: () => db.close() };
   },
 
   async mssql({ url }) {

@@ -4,13 +4,23 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { randomBytes, randomUUID } from "node:crypto";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import type { CreateOperationInput } from "@azure/cosmos";
 import Sqlite from "better-sqlite3";
+import { drizzle } from "drizzle-orm/node-postgres";
 import mssql from "mssql";
 import pg from "pg";
 import { Webhook } from "standardwebhooks";
-import type { CustomTransaction } from "../src/index.js";
-import { cosmosDocuments, EventType, Inbox, Outbox, outbox, verifyWebhook } from "../src/index.js";
+import type { CustomTransaction, StoredEvent } from "../src/index.js";
+import {
+  cosmosDocuments,
+  EventType,
+  fromRedis,
+  Inbox,
+  Outbox,
+  outbox,
+  verifyWebhook,
+} from "../src/index.js";
 import { openPrisma } from "./drivers.mjs";
 
 const url = process.env.DATABASE_URL ?? assert.fail("set DATABASE_URL");
@@ -88,19 +98,49 @@ test("an append that is queued behind a rollback is refused", async (t) => {
   await ended;
 });
 
-test("concurrent handlers on one connection take turns", async (t) => {
+const receive = () => ({ id: randomUUID() }) as StoredEvent;
+
+test("concurrent handlers on one connection take turns, also under an ORM", async (t) => {
   const client = new pg.Client(url);
   await client.connect();
   t.after(() => client.end());
-  const inbox = new Inbox(client, "turns");
-  const received = { id: randomUUID() } as Parameters<typeof inbox.handleOnce>[0];
-  const calls = [() => assert.fail("first"), () => {}].map((one) =>
-    inbox.handleOnce(received, one),
-  );
-  assert.deepEqual(await Promise.all(calls.map((call) => call.catch(() => "failed"))), [
-    "failed",
-    true,
-  ]);
+  for (const db of [client, drizzle(client)]) {
+    const inbox = new Inbox(db, "turns");
+    const [first, second] = [receive(), receive()];
+    const failed = assert.rejects(
+      inbox.handleOnce(first, () => sleep(100).then(() => assert.fail())),
+    );
+    await Promise.all([failed, inbox.handleOnce(second, () => {})]);
+    const again = [first, second].map((one) => inbox.handleOnce(one, () => {}));
+    assert.deepEqual(await Promise.all(again), [true, false]);
+  }
+});
+
+test("a pooled connection that is lost fails only its handler", async (t) => {
+  const pool = new pg.Pool({ connectionString: url });
+  t.after(() => pool.end());
+  const inbox = new Inbox(pool, "lost");
+  const received = receive();
+  const idle = "SET LOCAL idle_in_transaction_session_timeout = 1";
+  await assert.rejects(inbox.handleOnce(received, (tx) => tx.query(idle).then(() => sleep(2000))));
+  assert.equal(await inbox.handleOnce(received, () => {}), true);
+});
+
+test("a handler on a synchronous connection gives no other code a turn", needsSqlite, async () => {
+  const db = openSqlite();
+  const inbox = new Inbox(db, "shared");
+  const received = receive();
+  for (const handler of [async () => {}, () => sleep(1)]) {
+    await assert.rejects(inbox.handleOnce(received, handler), /must be synchronous/);
+  }
+  const handled = inbox.handleOnce(received, (tx) => outbox.append(tx, event));
+  assert.deepEqual([db.inTransaction, outbox.appended(db).length], [false, 1]);
+  assert.deepEqual([await handled, await inbox.handleOnce(received, () => {})], [true, false]);
+});
+
+test("the flat list of ioredis is decoded", () => {
+  const fields = { id: randomUUID(), key: "k", topic: "t", type: "T", payload: "[1]" };
+  assert.deepEqual(fromRedis(Object.entries(fields).flat()).json(), [1]);
 });
 
 test("only a valid Date is a time", async () => {

@@ -194,6 +194,7 @@ class ReadCursor(Call[str]):
 class SaveCursor(Call[bool]):
     """Returns False if another reader has moved the cursor."""
 
+    guard = "inbox.transaction"
     sql = _for_each(
         postgresql='SELECT CAST("{0}".save_inbox_cursor(?, ?, ?) AS text) AS result',
         mssql="exec [{0}].[save_inbox_cursor] ?, ?, ?",

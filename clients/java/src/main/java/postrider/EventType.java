@@ -72,7 +72,8 @@ public record EventType<T>(String topic, String name, Class<T> payloadClass, Cod
     return new PostriderException(code, what + ": " + cause.getMessage(), cause);
   }
 
-  // Jackson 3 would write {} for a class whose fields it cannot see, and Jackson 2 a time as a number.
+  // By default, Jackson 3 writes {} for a class whose fields it cannot see, and Jackson 2 writes a
+  // time as a number.
   private static Codec findJackson() {
     for (String root : List.of("tools.jackson.databind.", "com.fasterxml.jackson.databind.")) {
       try {
@@ -81,7 +82,8 @@ public record EventType<T>(String topic, String name, Class<T> payloadClass, Cod
         var features = Map.of("FAIL_ON_EMPTY_BEANS", true, "WRITE_DATES_AS_TIMESTAMPS", false,
             "FAIL_ON_UNKNOWN_PROPERTIES", false);
         for (String kind : List.of("SerializationFeature", "DeserializationFeature")) {
-          var configure = builder.getClass().getMethod("configure", Class.forName(root + kind), boolean.class);
+          var configure =
+              builder.getClass().getMethod("configure", Class.forName(root + kind), boolean.class);
           for (Object feature : Class.forName(root + kind).getEnumConstants()) {
             if (features.containsKey(feature.toString())) {
               configure.invoke(builder, feature, features.get(feature.toString()));

@@ -52,10 +52,13 @@ public record Feed(URI url, String token, boolean restartWhenGone) {
       try {
         var response = call.get(1, TimeUnit.MINUTES);
         String asked = response.headers().firstValue("retry-after").orElse("");
-        pauseMs = asked.matches("\\d{1,4}") ? Math.max(pauseMs, Long.parseLong(asked) * 1000) : pauseMs;
+        if (asked.matches("\\d{1,4}")) {
+          pauseMs = Math.max(pauseMs, Long.parseLong(asked) * 1000);
+        }
         return readSteps(response, cursor);
-      } catch (ExecutionException | TimeoutException | IOException | IllegalArgumentException error) {
-        LOG.log(System.Logger.Level.WARNING, "cannot read the feed; retrying: {0}", error.toString());
+      } catch (ExecutionException | TimeoutException | IOException
+          | IllegalArgumentException error) {
+        LOG.log(System.Logger.Level.WARNING, "cannot read the feed; retrying: " + error);
       } finally {
         call.cancel(true);
       }

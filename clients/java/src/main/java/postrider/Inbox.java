@@ -32,7 +32,7 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
     <T> T run(Work<T> work) throws SQLException;
   }
 
-  /** Uses plain JDBC, and remembers ids for 14 days. With Spring, see {@link SpringOutbox#inbox}. */
+  /** Uses plain JDBC, and keeps ids for 14 days. With Spring, see {@link SpringOutbox#inbox}. */
   public Inbox(DataSource dataSource, String consumer) {
     this(new Transactions() {
       @Override
@@ -115,7 +115,8 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
     return true;
   }
 
-  // Chance needs no state, so short processes prune too. The event is handled, so this must not fail.
+  // Chance needs no state, so short processes prune too. The event is already handled, so a
+  // failure here must not reach the caller.
   private void pruneSometimes() {
     try {
       if (ThreadLocalRandom.current().nextInt(100) == 0) {

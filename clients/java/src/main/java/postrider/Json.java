@@ -44,7 +44,8 @@ final class Json {
   /** Returns an object's strings decoded, its member {@code raw} as written, and nothing else. */
   static Map<String, String> readTexts(String object, String raw) {
     Map<String, String> texts = new LinkedHashMap<>();
-    for (String member : object == null || object.equals("null") ? List.<String>of() : split(object)) {
+    boolean isAbsent = object == null || object.equals("null");
+    for (String member : isAbsent ? List.<String>of() : split(object)) {
       var quoted = STRING.matcher(member);
       if (!quoted.lookingAt()) {
         throw new IllegalArgumentException("the JSON is no object");

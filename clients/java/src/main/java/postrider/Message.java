@@ -99,9 +99,11 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
   /** Opens the relay's CloudEvent. One that is the application's own payload stays closed. */
   Message unwrap() {
     try {
-      var all = Json.readTexts("application/cloudevents+json".equals(contentType) ? text() : null, "data");
+      boolean isStructured = "application/cloudevents+json".equals(contentType);
+      var all = Json.readTexts(isStructured ? text() : null, "data");
       return id.toString().equals(all.get("id")) && key.equals(all.get("partitionkey"))
-          ? new Message(id, key, topic, type, time, all.get("datacontenttype"), headers, readData(all))
+          ? new Message(id, key, topic, type, time, all.get("datacontenttype"), headers,
+              readData(all))
           : this;
     } catch (RuntimeException notOurs) {
       return this;
@@ -139,7 +141,8 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
   private static Map<String, String> readTexts(Map<String, ?> headers) {
     Map<String, String> all = new HashMap<>();
     if (headers != null) {
-      headers.forEach((name, value) -> all.compute(name.toLowerCase(Locale.ROOT), (n, old) -> toText(value)));
+      headers.forEach(
+          (name, value) -> all.compute(name.toLowerCase(Locale.ROOT), (n, old) -> toText(value)));
     }
     return all;
   }
@@ -150,7 +153,8 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
       return list.isEmpty() ? null : toText(list.get(0));
     }
     return value instanceof byte[] bytes ? new String(bytes, UTF_8)
-        : value == null || value instanceof Number || value instanceof Map ? null : value.toString();
+        : value == null || value instanceof Number || value instanceof Map
+            ? null : value.toString();
   }
 
   private static Message decode(Supplier<Message> read) {

@@ -111,6 +111,7 @@ public final class Outbox {
   }
 
   boolean saveCursor(Connection tx, String consumer, String next, String old) throws SQLException {
+    checkOpen(tx, "inbox.transaction");
     return run(tx, findStatements(tx).saveCursor(), consumer, next, old).matches("true|1");
   }
 

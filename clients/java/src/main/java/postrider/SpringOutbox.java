@@ -36,20 +36,17 @@ public final class SpringOutbox {
 
   /** See {@link Outbox#appendAll}. */
   public List<UUID> appendAll(List<Event> events) {
-    SpringGuard.checkOpen(jdbc.getDataSource(), "append.transaction");
-    return jdbc.execute((Connection tx) -> outbox.appendAll(tx, events));
+    return SpringGuard.run(jdbc, "append.transaction", tx -> outbox.appendAll(tx, events));
   }
 
   /** See {@link Outbox#cancel}. */
   public boolean cancel(UUID id) {
-    SpringGuard.checkOpen(jdbc.getDataSource(), "append.transaction");
-    return jdbc.execute((Connection tx) -> outbox.cancel(tx, id));
+    return SpringGuard.run(jdbc, "append.transaction", tx -> outbox.cancel(tx, id));
   }
 
   /** See {@link Outbox#firstTime}. */
   public boolean firstTime(String consumer, UUID id) {
-    SpringGuard.checkOpen(jdbc.getDataSource(), "inbox.transaction");
-    return jdbc.execute((Connection tx) -> outbox.firstTime(tx, consumer, id));
+    return SpringGuard.run(jdbc, "inbox.transaction", tx -> outbox.firstTime(tx, consumer, id));
   }
 
   /** See {@link Outbox#pruneInbox}. */
@@ -77,10 +74,7 @@ public final class SpringOutbox {
     return new Inbox(new Inbox.Transactions() {
       @Override
       public <T> T run(Inbox.Work<T> work) {
-        return template.execute(status -> {
-          SpringGuard.checkOpen(jdbc.getDataSource(), "inbox.transaction");
-          return jdbc.execute((Connection tx) -> work.run(tx));
-        });
+        return template.execute(status -> SpringGuard.run(jdbc, "inbox.transaction", work));
       }
     }, consumer, outbox, Duration.ofDays(14));
   }

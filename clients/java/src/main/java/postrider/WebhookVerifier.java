@@ -62,7 +62,8 @@ public final class WebhookVerifier {
     Map<String, List<String>> all = new HashMap<>();
     fields.forEach((name, value) ->
         all.put("postrider-" + name, List.of(URLEncoder.encode(value, UTF_8).replace("+", "%20"))));
-    String signature = computeSignature(keys.get(0), id + "." + now.getEpochSecond() + ".", event.payload());
+    String signature =
+        computeSignature(keys.get(0), id + "." + now.getEpochSecond() + ".", event.payload());
     all.putAll(Map.of("content-type", List.of(event.contentType()), "webhook-id", List.of(id),
         "webhook-timestamp", List.of(Long.toString(now.getEpochSecond())),
         "webhook-signature", List.of(signature)));

@@ -5,11 +5,13 @@ import static org.junit.Assert.assertEquals;
 import static org.junit.Assert.assertThrows;
 
 import com.standardwebhooks.Webhook;
+import java.net.URI;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import java.util.function.BiConsumer;
 import javax.sql.DataSource;
 import org.junit.Test;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -40,30 +42,72 @@ public class PackageTest {
     }
   }
 
-  @Test
-  public void springRefusesOnlyWhatNobodyWillCommit() {
-    var source = new DriverManagerDataSource("jdbc:sqlite::memory:");
-    var outbox = new SpringOutbox(new TransactionAwareDataSourceProxy(source));
-    var second = new DriverManagerDataSource("jdbc:sqlite::memory:");
-    var template = new TransactionTemplate(new DataSourceTransactionManager(source));
-    template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
-    List<Object> accepted = new ArrayList<>();
-    template.executeWithoutResult(status -> {
-      new JdbcTemplate(second).execute("SELECT 1");
-      assertThrows(PostriderException.class, () -> SpringGuard.checkOpen(second, "borrowed"));
-      TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
-        @Override
-        public void beforeCommit(boolean isReadOnly) {
-          accepted.add(outbox.appendAll(List.of()));
-        }
+  private static DataSource openWithoutAutoCommit() {
+    var url = URI.create(System.getenv("DATABASE_URL"));
+    return new Steps.ManualSource(new DriverManagerDataSource(
+        "jdbc:postgresql://" + url.getHost() + ":" + url.getPort() + url.getPath(),
+        "postgres", ""));
+  }
 
-        @Override
-        public void afterCommit() {
-          accepted.add(template.execute(own -> outbox.appendAll(List.of())));
-        }
-      });
+  @Test
+  public void springRefusesTransactionsOfOtherResources() {
+    var source = openWithoutAutoCommit();
+    var other = new DataSourceTransactionManager(openWithoutAutoCommit());
+    new TransactionTemplate(other).executeWithoutResult(status -> {
+      new JdbcTemplate(source).execute("SELECT 1");
+      assertThrows(PostriderException.class, () -> new SpringOutbox(source).append(EVENT));
     });
-    assertEquals(2, accepted.size());
+    var event = new Message(ID, "k", "t", "T", null, "", Map.of(), new byte[0]);
+    assertThrows(PostriderException.class,
+        () -> new SpringOutbox(source).inbox("c", other).handleOnce(event, (tx, one) -> {}));
+  }
+
+  @Test
+  public void aroundTheCommitSpringFailsExactlyWhatIsNotSaved() {
+    var source = openWithoutAutoCommit();
+    var outbox = new SpringOutbox(new TransactionAwareDataSourceProxy(source));
+    var joining = new TransactionTemplate(new DataSourceTransactionManager(source));
+    var separate = new TransactionTemplate(joining.getTransactionManager());
+    separate.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+    List<String> accepted = new ArrayList<>();
+    BiConsumer<TransactionTemplate, String> append = (template, key) -> {
+      try {
+        template.execute(status -> outbox.append(Event.json(key, "edges", "T", "{}")));
+        accepted.add(key);
+      } catch (PostriderException refusal) {
+        assertEquals("append.transaction", refusal.code());
+      }
+    };
+    joining.executeWithoutResult(status ->
+        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+          @Override
+          public void beforeCommit(boolean isReadOnly) {
+            append.accept(joining, "1 before");
+          }
+
+          @Override
+          public void afterCommit() {
+            append.accept(joining, "joined");
+            append.accept(separate, "2 separate");
+          }
+
+          @Override
+          public void afterCompletion(int outcome) {
+            append.accept(joining, "joined later");
+            append.accept(separate, "3 separate later");
+          }
+        }));
+    // No earlier refusal has marked this one for a rollback.
+    joining.executeWithoutResult(status ->
+        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+          @Override
+          public void afterCompletion(int outcome) {
+            append.accept(joining, "joined first");
+          }
+        }));
+    assertEquals(List.of("1 before", "2 separate", "3 separate later"), accepted);
+    assertEquals(accepted, new JdbcTemplate(source).queryForList(
+        "SELECT key FROM postrider.outbox WHERE topic = 'edges' ORDER BY key", String.class));
   }
 
   @Test
@@ -71,7 +115,8 @@ public class PackageTest {
     for (int sources = 0; sources < 3; sources++) {
       try (var context = new AnnotationConfigApplicationContext()) {
         for (int at = 0; at < sources; at++) {
-          context.registerBean("source" + at, DataSource.class, () -> new DriverManagerDataSource());
+          context.registerBean("source" + at, DataSource.class,
+              () -> new DriverManagerDataSource());
         }
         context.register(Application.class);
         context.refresh();
@@ -94,7 +139,8 @@ public class PackageTest {
     byte[] newer = "{\"id\":1,\"added\":2}".getBytes(UTF_8);
     assertEquals(new Order(1),
         placed.read(new Message(ID, "1", "orders", "Placed", null, "", Map.of(), newer)));
-    for (String text : List.of(new Order(1).toString(), "{id=1}", "\"\ud83d\"")) {
+    String loneSurrogate = "\"" + Character.MIN_HIGH_SURROGATE + "\"";
+    for (String text : List.of(new Order(1).toString(), "{id=1}", loneSurrogate)) {
       assertThrows(PostriderException.class,
           () -> EventJson.encode(List.of(Event.json(1, "t", "T", text)), null));
     }

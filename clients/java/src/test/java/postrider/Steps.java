@@ -25,7 +25,7 @@ record Steps(DataSource source, Outbox outbox) {
   }
 
   /** Stands for a pool without auto-commit, on which nothing commits unless Spring does. */
-  private static final class ManualSource extends DelegatingDataSource {
+  static final class ManualSource extends DelegatingDataSource {
     ManualSource(DataSource target) {
       super(target);
     }
