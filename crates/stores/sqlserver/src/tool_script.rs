@@ -71,7 +71,7 @@ pub(crate) fn format_inbox_script(config: &SqlServerConfig) -> String {
     let newest = include_str!("../migrations/0004_checks.sql");
     let [start, end] = ["-- Where each consumer is", "-- The rest of this file"]
         .map(|comment| newest.find(comment).expect("the migration has this comment"));
-    let scripts = [include_str!("sql/inbox_alone.sql"), &newest[start..end]].join("\n");
+    let scripts = [include_str!("inbox_alone.sql"), &newest[start..end]].join("\n");
     let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
     format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}")
 }
