@@ -1045,7 +1045,10 @@ BEGIN
     SELECT DISTINCT r.rolname, 'inbox', true
     FROM pg_class AS c, aclexplode(c.relacl) AS a, pg_roles AS r
     WHERE c.relnamespace = home AND c.relname = 'inbox' AND a.privilege_type = 'INSERT'
-        AND r.oid = a.grantee AND r.oid <> owner;
+        AND r.oid = a.grantee AND r.oid <> owner
+    UNION
+    SELECT 'pg_write_all_data', 'inbox', true FROM pg_auth_members
+    WHERE roleid = 'pg_write_all_data'::regrole;
 END
 $do$;
 
