@@ -30,6 +30,9 @@ pub(crate) struct Approval {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approvals {
     all: Vec<(u64, Approval)>,
+    /// The columns at which a sink has waited. Relays store them in a record of their own.
+    #[serde(skip)]
+    pub(crate) refused: BTreeSet<Column>,
 }
 
 /// A table as the catalog has it now.
@@ -84,6 +87,11 @@ impl Approvals {
         self.all.is_empty()
     }
 
+    /// Takes over the approvals of a stored record.
+    pub(crate) fn load(&mut self, stored: Self) {
+        self.all = stored.all;
+    }
+
     fn latest(&self) -> Option<&Approval> {
         self.all.last().map(|(_, approval)| approval)
     }
@@ -95,7 +103,8 @@ impl Approvals {
     /// Returns them with `new`, unless the latest one is the same.
     pub(crate) fn add(&self, at: u64, new: Approval) -> Option<Self> {
         let kept = &self.all[self.all.len().saturating_sub(KEPT_APPROVALS - 1)..];
-        (self.latest() != Some(&new)).then(|| Self { all: [kept, &[(at, new)]].concat() })
+        let is_new = self.latest() != Some(&new);
+        is_new.then(|| Self { all: [kept, &[(at, new)]].concat(), ..Self::default() })
     }
 
     /// Returns the `wanted` ones that are certainly approved, of the columns that the log has for
@@ -113,18 +122,20 @@ impl Approvals {
         let latest = self.latest().unwrap_or(&none);
         let earlier = self.all.iter().rposition(|(end, _)| *end <= at);
         let before = earlier.map_or(&none, |index| &self.all[index].1);
+        let since = Vec::from_iter(self.all[earlier.unwrap_or(0)..].iter().map(|(_, one)| one));
         let Some(now) = now else {
-            return Ok(self.select_of_dropped_table(wanted, logged, earlier.unwrap_or(0)));
+            return Ok(self.select_of_dropped_table(wanted, logged, &since));
         };
         let present = now.columns.iter().filter(|(_, (is_logged, _))| *is_logged);
         let present = Vec::from_iter(present.map(|(number, (_, name))| (*number, name.as_str())));
-        let unapproved = present
-            .iter()
-            .filter(|(number, name)| wanted.contains(name) && !latest.has(*number, name));
-        let unapproved = Vec::from_iter(unapproved.map(|(_, name)| (*name).to_owned()));
+        let unapproved = self.list_unapproved(wanted, now);
         if !unapproved.is_empty() {
-            return Err(refuse(&now.name, &unapproved));
+            let names = Vec::from_iter(unapproved.into_iter().map(|(_, name)| name));
+            return Err(refuse(&now.name, &names));
         }
+        let approved = since.iter().flat_map(|approval| &approval.shape);
+        let known = approved.map(|(number, name)| (*number, name.as_str()));
+        let is_explained = is_in_order(logged, known.chain(present.iter().copied()).collect());
         let mut selected = Vec::new();
         for (place, (number, name)) in present.into_iter().enumerate() {
             let is_dropped_since =
@@ -133,7 +144,8 @@ impl Approvals {
             let found = if dropped == 0 {
                 // Its place identifies it, whatever it was called.
                 logged.get(place).filter(|own| latest.has(number, own) || before.has(number, own))
-            } else if before.shape.contains(&(number, name.to_owned())) {
+            } else if is_explained && before.shape.contains(&(number, name.to_owned())) {
+                // Its place is uncertain. Its name counts only if no other name is out of place.
                 logged.iter().skip(place).take(dropped + 1).find(|own| **own == name)
             } else {
                 None
@@ -144,21 +156,47 @@ impl Approvals {
         Ok(selected.into_iter().map(str::to_owned).collect())
     }
 
-    /// Only the names of all its columns identify the changes of a table that no longer exists.
+    /// Returns the `wanted` columns that the table has now, and that are not approved.
+    pub(crate) fn list_unapproved(&self, wanted: &[&str], now: &PresentTable) -> BTreeSet<Column> {
+        let is_unapproved = |(number, (is_logged, name)): &(&i16, &(bool, String))| {
+            *is_logged
+                && wanted.contains(&name.as_str())
+                && self.latest().is_none_or(|latest| !latest.has(**number, name))
+        };
+        let unapproved = now.columns.iter().filter(is_unapproved);
+        unapproved.map(|(number, (_, name))| (*number, name.clone())).collect()
+    }
+
+    /// Only the names of its columns identify the changes of a table that no longer exists.
     fn select_of_dropped_table(
         &self,
         wanted: &[&str],
         logged: &[&str],
-        from: usize,
+        since: &[&Approval],
     ) -> Vec<String> {
-        let has_shape = |approval: &&Approval| {
+        let fits = |approval: &&&Approval| {
             let names = approval.shape.iter().map(|(_, name)| name.as_str());
+            // If a column is missing, a private one may have moved into its place and name.
             names.eq(logged.iter().copied().take(approval.shape.len()))
+                || approval.shape.iter().all(|column| approval.columns.contains(column))
         };
-        let mut candidates = self.all.iter().skip(from).map(|(_, approval)| approval);
-        let names = candidates.find(has_shape).into_iter().flat_map(|found| &found.columns);
-        names.map(|(_, name)| name.clone()).filter(|name| wanted.contains(&name.as_str())).collect()
+        let was_refused = |name: &String| {
+            let mut refused = self.refused.iter().filter(|(_, own)| own == name);
+            refused.any(|column| since.iter().all(|one| !one.columns.contains(column)))
+        };
+        let columns = since.iter().find(fits).into_iter().flat_map(|found| &found.columns);
+        let names = columns.map(|(_, name)| name.clone());
+        names.filter(|name| wanted.contains(&name.as_str()) && !was_refused(name)).collect()
     }
+}
+
+/// Returns whether the `logged` names are those of `known` columns, in the order of their numbers.
+fn is_in_order(logged: &[&str], known: BTreeSet<(i16, &str)>) -> bool {
+    let mut last = 0;
+    logged.iter().all(|name| {
+        let found = known.iter().find(|(number, own)| *number > last && own == name);
+        found.inspect(|(number, _)| last = *number).is_some()
+    })
 }
 
 pub(crate) fn describe(table: &str, columns: &[String]) -> String {
@@ -188,7 +226,8 @@ mod tests {
     fn select(before: &str, logged: &str, after: &str, exists: bool) -> String {
         let approve =
             |names| Approval { columns: number(names).into_iter().collect(), shape: number(names) };
-        let approvals = Approvals { all: vec![(10, approve(before)), (30, approve(after))] };
+        let all = vec![(10, approve(before)), (30, approve(after))];
+        let approvals = Approvals { all, ..Approvals::default() };
         let columns = number(after).into_iter().map(|(number, name)| (number, (true, name)));
         let now = PresentTable { name: "t".to_owned(), columns: columns.collect() };
         let logged = Vec::from_iter(logged.split(' '));
@@ -202,6 +241,8 @@ mod tests {
         assert_eq!(select("id a b", "id b", "id _ b", true), "id b");
         assert_eq!(select("id a", "id a", "key a", true), "id a");
         assert_eq!(select("id a", "id a", "id a new", false), "id a");
+        assert_eq!(select("id a b", "id b", "id a b", false), "id b");
+        assert_eq!(select("id a b", "id a b new", "id _ b new", true), "id b");
     }
 
     #[test]
@@ -210,5 +251,7 @@ mod tests {
         assert_eq!(select("id a b", "id b", "id _ a", true), "id");
         assert_eq!(select("id", "id x y", "id y x", true), "id");
         assert_eq!(select("id a", "id a secret", "id a", false), "id a");
+        assert_eq!(select("id secret a", "id a other", "id _ a", true), "id");
+        assert_eq!(select("id secret a", "id a secret", "id _ a", true), "id");
     }
 }

@@ -54,7 +54,7 @@ const RECORDS: &str = concat!(
     here!(),
     ") AS h (is_here)
         WHERE s.outbox = {outbox_text}
-            AND s.kind IN ('parents', 'member', 'past', 'approved')) AS r
+            AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')) AS r
     WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here"
 );
 
@@ -81,7 +81,8 @@ const STORE: [&str; 2] = [
 const PRUNE: &str = concat!(
     "WITH gone AS (SELECT s.kind, s.relation, (s.state ->> 'gone_at')::pg_lsn AS at
         FROM {schema}.change_setup AS s
-        WHERE s.outbox = {outbox_text} AND s.kind IN ('parents', 'member', 'past', 'approved')
+        WHERE s.outbox = {outbox_text}
+            AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')
             AND NOT EXISTS (SELECT FROM pg_class WHERE oid = s.relation)
             AND s.state ->> 'place' = ",
     here!(),
@@ -122,6 +123,12 @@ pub(crate) struct MemberRecord {
     pub(crate) replaces: Option<String>,
     /// The row filter, as the settings spell it.
     pub(crate) filter: Option<String>,
+}
+
+/// The columns of a table at which a sink has waited for an approval.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Refused {
+    pub(crate) columns: BTreeSet<Column>,
 }
 
 #[derive(Deserialize)]
@@ -219,9 +226,12 @@ pub(crate) async fn read(
             match (row.cell(2)?, restored) {
                 ("past", None) => history.past = parse_row(&row)?,
                 ("past", Some(columns)) => history.past = parse_row::<Past>(&row)?.carry(&columns),
-                ("approved", None) => history.approvals = parse_row(&row)?,
+                ("approved", None) => history.approvals.load(parse_row(&row)?),
+                ("refused", None) => {
+                    history.approvals.refused = parse_row::<Refused>(&row)?.columns
+                }
                 // A restore may have changed anything, so a person has to look again.
-                ("approved", Some(_)) => {}
+                ("approved" | "refused", Some(_)) => {}
                 _ => match parse_row(&row)? {
                     Record { parents: Some(parents), .. } => history.parents.extend(parents),
                     Record { member, .. } => history.member = Some(member),

@@ -58,11 +58,26 @@ impl Past {
     }
 }
 
+/// A protected column that has another name now.
+struct ColumnRename<'a> {
+    table: &'a str,
+    from: &'a str,
+    to: &'a str,
+}
+
+fn list_column_renames<'a>(table: &'a TableColumns, past: &'a Past) -> Vec<ColumnRename<'a>> {
+    let renames = past.protected.iter().filter_map(|(number, from)| {
+        let to = &table.columns[table.numbers.iter().position(|own| own == number)?];
+        (from != to).then_some(ColumnRename { table: &table.name, from, to })
+    });
+    renames.collect()
+}
+
 /// Returns the table's record with what is true of it now.
 fn extend(
     table: &TableColumns,
     history: &TableHistory,
-    renames: &HashMap<&str, &str>,
+    (renames, column_renames): (&HashMap<&str, &str>, &[ColumnRename<'_>]),
     (rules, exclude): (&TableConfigs, &[String]),
 ) -> Past {
     let mut past = history.past.clone();
@@ -80,6 +95,13 @@ fn extend(
     }
     past.seen_as.clone_from(&table.name);
     past.columns = table.numbers.iter().copied().zip(table.columns.iter().cloned()).collect();
+    // It also stays protected when that entry is corrected after the rename of a column.
+    for rename in column_renames.iter().filter(|rename| past.names.contains(rename.table)) {
+        if past.columns.iter().all(|(_, name)| name != rename.to) {
+            let own = history.past.protected.iter().filter(|(_, name)| name == rename.from);
+            past.protected.extend(own.map(|(number, _)| (*number, rename.to.to_owned())));
+        }
+    }
     for entry in past.names.iter().filter_map(|name| rules.find(&[name])) {
         past.protected
             .extend(past.columns.iter().filter(|(_, name)| entry.is_protected(name)).cloned());
@@ -105,9 +127,12 @@ pub(crate) async fn record(
         (*former != table.name).then_some((former.as_str(), table.name.as_str()))
     });
     let renames = renamed.collect();
+    let pasts = tables.iter().filter_map(|table| Some((table, &histories.get(&table.id)?.past)));
+    let column_renames =
+        Vec::from_iter(pasts.flat_map(|(table, past)| list_column_renames(table, past)));
     let changed = tables.iter().filter_map(|table| {
         let history = histories.get(&table.id)?;
-        let past = extend(table, history, &renames, (rules, exclude));
+        let past = extend(table, history, (&renames, &column_renames), (rules, exclude));
         (past != history.past).then_some((table.id, past))
     });
     history::store(connections, names, "past", &Vec::from_iter(changed)).await

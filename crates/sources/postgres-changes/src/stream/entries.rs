@@ -16,7 +16,7 @@ use crate::codes;
 use crate::config::SnapshotMode;
 use crate::former_columns::TablePast;
 use crate::guard::{EntryUse, RuleView};
-use crate::history::TableHistory;
+use crate::history::{self, Refused, TableHistory};
 use crate::names::fill_topic;
 use crate::privacy::fold;
 use crate::row_key::is_sent;
@@ -173,7 +173,15 @@ impl Stream<'_> {
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
         let logged = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
-        let mut columns = approvals.select(&wanted, (&logged, at), now.map(Into::into).as_ref())?;
+        let present = now.map(Into::into);
+        let unapproved = present.as_ref().map(|now| approvals.list_unapproved(&wanted, now));
+        if let Some(new) = unapproved.filter(|new| !new.is_subset(&approvals.refused)) {
+            // If the table is dropped, nothing else will tell these from approved namesakes.
+            let record = (table.id, Refused { columns: &new | &approvals.refused });
+            let store = &self.shared.store;
+            history::store(store.connections(), store.names(), "refused", &[record]).await?;
+        }
+        let mut columns = approvals.select(&wanted, (&logged, at), present.as_ref())?;
         if columns.len() == wanted.len() {
             return Ok(Some(table));
         }

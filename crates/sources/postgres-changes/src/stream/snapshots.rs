@@ -357,7 +357,17 @@ impl Stream<'_> {
         let op = job.filter.is_none().then_some(Op::SnapshotEnd);
         if job.filter.is_none() && !job.is_outdated {
             state.stale.clear();
-            state.needs_truncate = false;
+            let rule = &table.rule;
+            let keeps_deleted_rows = std::mem::take(&mut state.needs_truncate)
+                && !rule.find_deletes
+                && rule.has_operation(Op::Delete.as_str())
+                && !rule.has_operation(Op::Truncate.as_str());
+            if keeps_deleted_rows {
+                state.mark_stale(
+                    "deletes were left out, and `operations` allows no truncate, so empty your \
+                     copy first",
+                );
+            }
         }
         state.jobs.remove(0);
         self.snapshots.paces.remove(&table.id);

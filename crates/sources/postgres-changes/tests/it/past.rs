@@ -55,18 +55,24 @@ async fn a_detached_partition_keeps_the_protection_of_its_table() {
 
 #[tokio::test]
 async fn a_detached_partition_stays_protected_when_the_entry_follows_a_rename() {
-    let fixture = Fixture::new(LOGINS).await;
-    let hide = |name| configure([TableConfig::new(name).hide(texts(&["token"])), everything()]);
-    let mut consumer = fixture.start(hide("public.login")).await;
-    consumer.take(1).await;
-    fixture.sql.run("ALTER TABLE login DETACH PARTITION january").await;
-    consumer.source.prepare().await.unwrap();
-    consumer.take(1).await;
-    consumer.kill();
-    fixture.sql.run("ALTER TABLE login RENAME TO session").await;
-    consumer.source.replace_tables(hide("public.session").tables).await.unwrap();
-    fixture.sql.run("INSERT INTO january VALUES (2, 'hunter2')").await;
-    assert_eq!(consumer.take(1).await[0]["after"].to_string(), "{\"id\":2}");
+    let hide =
+        |table, column| configure([TableConfig::new(table).hide(texts(&[column])), everything()]);
+    for (rename, corrected) in [
+        ("RENAME TO session", hide("public.session", "token")),
+        ("RENAME token TO secret", hide("public.login", "secret")),
+    ] {
+        let fixture = Fixture::new(LOGINS).await;
+        let mut consumer = fixture.start(hide("public.login", "token")).await;
+        consumer.take(1).await;
+        fixture.sql.run("ALTER TABLE login DETACH PARTITION january").await;
+        consumer.source.prepare().await.unwrap();
+        consumer.take(1).await;
+        consumer.kill();
+        fixture.sql.run(&format!("ALTER TABLE login {rename}")).await;
+        consumer.source.replace_tables(corrected.tables).await.unwrap();
+        fixture.sql.run("INSERT INTO january VALUES (2, 'hunter2')").await;
+        assert_eq!(consumer.take(1).await[0]["after"].to_string(), "{\"id\":2}");
+    }
 }
 
 #[tokio::test]

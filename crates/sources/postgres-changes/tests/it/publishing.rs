@@ -303,7 +303,7 @@ async fn init_names_who_locks_a_table_and_publishes_the_others() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_relay_leaves_a_detached_partition_of_a_filtered_table_to_init() {
+async fn a_relay_keeps_the_filter_for_a_detached_partition() {
     let tables = "CREATE TABLE log (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
         CREATE TABLE log_old PARTITION OF log DEFAULT; INSERT INTO log VALUES (1, 'private')";
     let fixture = create(&[tables, ";", READINGS].concat()).await;
@@ -314,7 +314,10 @@ async fn a_relay_leaves_a_detached_partition_of_a_filtered_table_to_init() {
         CREATE TABLE more (id int PRIMARY KEY); INSERT INTO more VALUES (2)";
     fixture.sql.run(migration).await;
     assert_eq!(consumer.take_ops(1).await, ["read 2"]);
-    assert_eq!(fixture.sql.read(PUBLISHED).await, "log more parts.\"One's\" reading");
+    assert_eq!(fixture.sql.read(PUBLISHED).await, "log log_old more parts.\"One's\" reading");
+    consumer.finish_snapshots().await;
+    fixture.sql.run("INSERT INTO log_old VALUES (0, 'private'), (3, 'public')").await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 3"]);
     let noted = "SELECT string_agg(state ->> 'table', ' ') FROM postrider.change_setup
         WHERE state ->> 'gone_at' IS NOT NULL";
     assert_eq!(fixture.sql.read(noted).await, "two", "a dropped child's record can be pruned");
@@ -342,12 +345,13 @@ async fn a_relay_publishes_new_recreated_and_swapped_tables_and_children() {
     fixture.sql.run(migration).await;
     let index_build = connect(&fixture.database.url()).await;
     index_build.run("BEGIN; LOCK busy IN SHARE MODE").await;
-    let events = consumer.take(4).await;
+    let events = consumer.take(5).await;
     assert!(began.elapsed().as_secs() >= 5);
     assert!(!format!("{events:?}").contains("secret"), "{events:?}");
     let mut ops: Vec<_> = events.iter().map(summarise).collect();
     ops.sort();
-    assert_eq!(ops, ["read 2", "read 3", "read 4", "read 5"]);
+    // The snapshot of `log`, which has gained a key, begins with a truncate.
+    assert_eq!(ops, ["read 2", "read 3", "read 4", "read 5", "truncate"]);
     index_build.run("COMMIT").await;
     assert_eq!(consumer.take_ops(1).await, ["read 6"]);
     let moved = "SELECT pubname = 'postrider_outbox' FROM pg_publication_tables

@@ -85,3 +85,36 @@ async fn a_column_that_replaces_an_unapproved_one_gets_only_its_own_values() {
     fixture.sql.run("UPDATE person SET city = 'Rome'").await;
     take_until("update", "Rome").await;
 }
+
+#[tokio::test]
+async fn a_refused_column_is_not_sent_when_its_table_is_dropped() {
+    let fixture = Fixture::new("CREATE TABLE note (id int PRIMARY KEY, body text)").await;
+    let mut consumer = fixture.start(configure([TableConfig::new("public.*")]).strict(true)).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("ALTER TABLE note DROP body, ADD body text").await;
+    fixture.sql.run("INSERT INTO note VALUES (1, 'PRIVATE')").await;
+    assert_eq!(consumer.find_error().await.code_id(), Some("tables.unapproved"));
+    fixture.sql.run("DROP TABLE note").await;
+    consumer.kill();
+    assert_eq!(consumer.take(1).await[0]["after"].to_string(), "{\"id\":1}");
+}
+
+#[tokio::test]
+async fn deletes_that_were_left_out_are_reported_if_no_truncate_may_be_sent() {
+    let fixture = Fixture::new(
+        "CREATE TABLE note (old int, id int PRIMARY KEY); INSERT INTO note VALUES (0, 1), (0, 2)",
+    )
+    .await;
+    let entry = TableConfig::new("public.*").operations(texts(&["insert", "update", "delete"]));
+    let mut consumer = fixture.start(configure([entry]).strict(true)).await;
+    consumer.take(2).await;
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    fixture.sql.run("DELETE FROM note WHERE id = 1").await;
+    fixture.sql.run("ALTER TABLE note DROP old; ALTER TABLE note RENAME id TO note_id").await;
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(consumer.take(1).await[0]["op"], "read");
+    consumer.finish_snapshots().await;
+    let report = consumer.source.report().await.unwrap();
+    assert!(report.sinks[0].stale_tables[0].causes[0].contains("deletes were left out"));
+}
