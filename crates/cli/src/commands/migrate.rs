@@ -41,9 +41,7 @@ pub(super) async fn migrate(
 }
 
 async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenSource> {
-    if !args.take_over {
-        owner::check_before_init(config).await?;
-    }
+    owner::check_before_init(config, args.take_over).await?;
     let mut opened = open_unchecked(config, SchemaOnOpen::Migrate).await?;
     if args.take_over {
         let former = owner::take_over(&Operator::from_local_user(&opened, config, None)).await?;

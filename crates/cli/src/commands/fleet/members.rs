@@ -79,7 +79,9 @@ impl<'a> Members<'a> {
     pub(super) async fn list_problems(&self, timeout: Duration) -> Vec<Notice> {
         let mut problems = Vec::from_iter(describe_empty_list(self.entries.len()));
         let members = self.entries.values().filter_map(|entry| entry.configure().ok());
-        let is_listed = |name: &str| self.entries.contains_key(name);
+        // An entry that is refused may have lost only its name.
+        let has_refused = self.entries.values().any(|entry| matches!(entry, Entry::Refused(_)));
+        let is_listed = |name: &str| has_refused || self.entries.contains_key(name);
         problems.extend(find_left_slots(members, is_listed, timeout).await);
         problems
     }

@@ -153,7 +153,11 @@ fn a_refused_init_leaves_the_captured_tables_of_the_owner_alone() {
     };
     configure("a");
     home.postrider(&["init"]).expect(0);
+    let owner = home.start(&["run"]);
+    owner.wait_for_line("delivering");
     configure("b");
+    let refused = home.postrider(&["init", "--take-over", "--route", "b"]);
+    refused.expect(2).expect_stderr(&["a relay still delivers"]);
     assert!(home.postrider(&["init"]).expect(1).out.contains("--take-over"));
     home.start(&["run", "--init"]).wait_for_line("--take-over");
     let published = server.psql("postgres", "SELECT tablename FROM pg_publication_tables");
