@@ -295,7 +295,8 @@ impl Coordinator {
 
     async fn update_members(&mut self, members: Vec<RelayId>, now: Duration) -> Result<()> {
         self.members = members;
-        let settled = self.joined_at.is_some() && self.stops.len() >= self.partitions.len();
+        // Without a partition, no worker is there to notice that the list has changed.
+        let settled = self.joined_at.is_some() && self.stops.len() >= self.partitions.len().max(1);
         let revision = self.work.revision();
         if !settled || revision != self.revision || now >= self.listed_at + LIST_AT_LEAST_EVERY {
             self.partitions = self.work.list_partitions().await?;

@@ -171,8 +171,12 @@ fn a_relay_on_empty_tables_names_init_which_repairs_them() {
 #[test]
 #[ignore = "slow"]
 fn a_running_relay_continues_after_all_rows_were_deleted() {
-    let (home, _relay) = start_relay();
+    let (home, relay) = start_relay();
     delete_all_rows(&home);
+    // The relay then lists the partitions while there are none. The next append restores them.
+    relay.wait_for_line("worker ended");
+    let has_joined = "SELECT relay FROM postrider_relay";
+    eventually("the relay joins again", || select_texts(&open(&home), has_joined).pop());
     append(&home, "New");
     await_stages(&home, &["New"]);
 }
