@@ -73,6 +73,8 @@ struct Fixture {
     receiver: Receiver,
     appended: AppendedEvents,
     is_writing: Arc<AtomicBool>,
+    /// Slows the writers down. On a busy machine, the relays would otherwise never catch up.
+    is_behind: Arc<AtomicBool>,
 }
 
 impl Drop for Fixture {
@@ -132,6 +134,7 @@ impl Fixture {
     fn start_writer(&self, writer: usize) -> JoinHandle<()> {
         let appended = Arc::clone(&self.appended);
         let is_writing = Arc::clone(&self.is_writing);
+        let is_behind = Arc::clone(&self.is_behind);
         let url = self.database.as_ref().map(Database::url);
         let table = self.table;
         let mut sqlite = url.is_none().then(|| open_sqlite(&self.home));
@@ -155,7 +158,8 @@ impl Fixture {
                     append_to_sqlite(sqlite, id, &key, &body);
                 }
                 appended.lock().expect("not poisoned").insert(body, given);
-                std::thread::sleep(APPEND_EVERY);
+                let factor = if is_behind.load(Ordering::Relaxed) { 50 } else { 1 };
+                std::thread::sleep(APPEND_EVERY * factor);
             }
         })
     }
@@ -182,7 +186,9 @@ impl Fixture {
             std::thread::sleep(Duration::from_millis(200));
             let arrived: HashSet<_> =
                 self.receiver.accepted().into_iter().map(|one| one.body).collect();
-            bodies.iter().all(|body| arrived.contains(body)).then_some(())
+            let is_complete = bodies.iter().all(|body| arrived.contains(body));
+            self.is_behind.store(!is_complete, Ordering::Relaxed);
+            is_complete.then_some(())
         });
     }
 
@@ -371,6 +377,7 @@ fn upgrade_and_downgrade(kind: &str, database: Option<Database>, table: Table) {
         receiver: Receiver::start(),
         appended: AppendedEvents::default(),
         is_writing: Arc::new(AtomicBool::new(true)),
+        is_behind: Arc::default(),
     };
     let current = Build(env!("CARGO_BIN_EXE_postrider").into());
     let old = std::env::var_os("POSTRIDER_OLD_BINARY").map(Build);
