@@ -97,16 +97,12 @@ pub async fn check(opened: &OpenSource, config: &Config) -> Result<(), Error> {
 /// The `init` of an outbox makes the same changes for any file, so a later check is enough there.
 ///
 /// # Errors
-/// That refusal, or that of [`take_over`] if the `init` is to take the outbox over. A database that
-/// can't be opened yet is left to `init`.
-pub async fn check_before_init(config: &Config, takes_over: bool) -> Result<()> {
+/// That refusal. A database that can't be opened yet is left to `init`.
+pub async fn check_before_init(config: &Config) -> Result<()> {
     if config.source.adapter.has_outbox() {
         return Ok(());
     }
     let Ok(opened) = config.source.open(SchemaOnOpen::Require).await else { return Ok(()) };
-    if takes_over {
-        return find_stopped_owner(&opened, config).await.map(drop);
-    }
     check(&opened, config).await.with_context(|| NotReady(format!("use {}", opened.shown)))
 }
 
@@ -138,31 +134,22 @@ pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> 
 /// While a relay runs on it, because that would go on with the former owner's sinks.
 pub async fn take_over(operator: &Operator<'_>) -> Result<Option<String>> {
     let Operator { opened, config, .. } = operator;
-    let Some(former) = find_stopped_owner(opened, config).await? else { return Ok(None) };
-    let owner = former.holder().to_string();
-    let name = config.route().unwrap_or(NOBODY);
-    opened.store.leases.release(&former).await.source_context("release the outbox")?;
     let record = Record::locate(opened, config)?;
-    record.write(name).await.source_context("record the outbox's owner")?;
-    operator.record_done("take over", format!("from {owner} to {name}")).await;
-    Ok(Some(owner))
-}
-
-/// Returns the record of another owner, if there is one. Refuses it while one of its relays runs.
-async fn find_stopped_owner(opened: &OpenSource, config: &Config) -> Result<Option<HeldLease>> {
     let name = config.route().unwrap_or(NOBODY);
-    let record = Record::locate(opened, config)?;
     let former = record.read().await.source_context("read the outbox's owner")?;
     let Some(former) = former.filter(|lease| ![name, NOBODY].contains(&lease.holder().as_str()))
     else {
         return Ok(None);
     };
-    let relays = opened.store.leases.relays(&config.group).await;
-    if !relays.source_context("list the relays")?.is_empty() {
-        let owner = former.holder();
+    let owner = former.holder().to_string();
+    let leases = &opened.store.leases;
+    if !leases.relays(&config.group).await.source_context("list the relays")?.is_empty() {
         let text =
             format!("a relay still delivers this outbox for {owner}; stop it, and try again");
         return Err(Usage(text).into());
     }
-    Ok(Some(former))
+    leases.release(&former).await.source_context("release the outbox")?;
+    record.write(name).await.source_context("record the outbox's owner")?;
+    operator.record_done("take over", format!("from {owner} to {name}")).await;
+    Ok(Some(owner))
 }

@@ -148,7 +148,7 @@ pub(crate) async fn log_start(config: &Config, opened: &OpenSource, relay: &Rela
 pub(crate) async fn open_source(config: &Config, options: &RouteOptions) -> Result<OpenSource> {
     let schema = if options.init { SchemaOnOpen::Migrate } else { SchemaOnOpen::Require };
     if options.init {
-        owner::check_before_init(config, false).await?;
+        owner::check_before_init(config).await?;
     }
     let opened = open_unchecked(config, schema).await?;
     if !config.sinks.is_empty() {

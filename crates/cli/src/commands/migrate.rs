@@ -41,12 +41,21 @@ pub(super) async fn migrate(
 }
 
 async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenSource> {
-    owner::check_before_init(config, args.take_over).await?;
-    let mut opened = open_unchecked(config, SchemaOnOpen::Migrate).await?;
-    if args.take_over {
-        let former = owner::take_over(&Operator::from_local_user(&opened, config, None)).await?;
-        opened.changes.extend(former.map(|name| format!("took the outbox over from {name}")));
+    let take_over = async |opened: &OpenSource| {
+        owner::take_over(&Operator::from_local_user(opened, config, None)).await
+    };
+    let mut former = None;
+    // The owner is settled first, because migrating replaces its captured tables with this file's.
+    if !args.take_over {
+        owner::check_before_init(config).await?;
+    } else if let Ok(opened) = config.source.open(SchemaOnOpen::Require).await {
+        former = take_over(&opened).await?;
     }
+    let mut opened = open_unchecked(config, SchemaOnOpen::Migrate).await?;
+    if args.take_over && former.is_none() {
+        former = take_over(&opened).await?;
+    }
+    opened.changes.extend(former.map(|name| format!("took the outbox over from {name}")));
     if config.route().is_some() {
         owner::claim(&opened, config, false).await?;
     }

@@ -8,6 +8,7 @@ use crate::harness::{Home, append, eventually};
 #[test]
 fn a_copied_entry_gets_no_event_while_the_owner_is_away_or_after_a_restart() {
     let fleet = Tenants::new(3, "");
+    fleet.run("init").expect(0);
     let relay = fleet.start();
     fleet.home.write("members/copy.toml", "source.url = 't00.db'");
     relay.process.wait_for_line("fleet.same-database");

@@ -154,7 +154,7 @@ fn a_refused_init_leaves_the_captured_tables_of_the_owner_alone() {
     configure("a");
     home.postrider(&["init"]).expect(0);
     let owner = home.start(&["run"]);
-    owner.wait_for_line("delivering");
+    owner.wait_for_line("lease acquired");
     configure("b");
     let refused = home.postrider(&["init", "--take-over", "--route", "b"]);
     refused.expect(2).expect_stderr(&["a relay still delivers"]);
