@@ -51,7 +51,9 @@ impl Site {
     /// Starts a relay for one database, and waits until it is ready.
     pub(super) async fn start_single(&self, member: u32) -> Result<RelayProcess> {
         self.server.prepare_role(SINGLE_ROLE).await?;
-        let config = self.format_route(SINGLE_ROLE, &format!("m{member}"));
+        // The outbox belongs to the fleet's member, but only within the fleet's group of relays.
+        let route = self.format_route(SINGLE_ROLE, &format!("m{member}"));
+        let config = format!("{route}[relay]\ngroup = 'single'\n");
         let mut relay = RelayProcess::start(&self.binary, &config)?;
         relay.wait_for_gauge("postrider_ready", 1).await?;
         Ok(relay)

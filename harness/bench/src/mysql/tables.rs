@@ -60,7 +60,7 @@ fn fill(
             "INSERT INTO {table} (id, `key`, topic, type, content_type, payload, {columns})
             SELECT {id}, CONCAT('key-', n % 10000), 'orders', 'OrderPlaced', 'text/plain',
                 REPEAT('x', {PAYLOAD_BYTES}), {values} FROM {rows};
-            INSERT INTO postrider_ids SELECT {id} FROM {rows};\n"
+            INSERT INTO postrider_ids (id) SELECT {id} FROM {rows};\n"
         )
     });
     Ok(database.sql(&(String::from_iter(script) + &format!("ANALYZE TABLE {table}"))).map(drop)?)
