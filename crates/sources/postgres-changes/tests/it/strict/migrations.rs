@@ -39,6 +39,8 @@ struct Schedule {
     columns: Vec<(String, bool)>,
     /// The other tables that the pattern matches. All are private.
     others: Vec<String>,
+    /// The statements that have run since the last approval.
+    unapproved: String,
     config: ChangesConfig,
     names: u32,
     history: Vec<String>,
@@ -65,6 +67,7 @@ impl Schedule {
             sql: connect(&url).await,
             columns: vec![("a".into(), false), ("secret".into(), true), ("b".into(), false)],
             others: Vec::new(),
+            unapproved: String::new(),
             copies: Vec::new(),
             names: 0,
             history: Vec::new(),
@@ -144,6 +147,7 @@ impl Schedule {
                 DROP TABLE item; ALTER TABLE fresh RENAME TO item"
                 .to_owned(),
         };
+        self.unapproved += &format!("{sql};");
         self.execute(sql).await;
         // A column that has had a hidden name stays hidden.
         for (name, is_private) in &mut self.columns {
@@ -188,6 +192,7 @@ impl Schedule {
 
     /// A person hides what is private, and runs `init`.
     async fn approve(&mut self) {
+        self.unapproved.clear();
         let hidden = self.columns.iter().filter(|(_, is_private)| *is_private);
         self.config = configure_for(hidden.map(|(name, _)| name.clone()).collect(), &self.others);
         self.history.push(format!("-- init with {:?}", self.config.tables.0[0].hide));
@@ -197,6 +202,13 @@ impl Schedule {
     }
 
     async fn restore(&mut self) {
+        // A dump has no column numbers. So if names have moved since the last approval, any column
+        // with a new name may be a hidden one, and it stays hidden.
+        if self.unapproved.contains("RENAME") || self.unapproved.contains("DROP") {
+            for (name, is_private) in &mut self.columns {
+                *is_private |= self.unapproved.split([' ', ';']).any(|word| word == name);
+            }
+        }
         self.consumer.kill();
         let copy = self.fixture.server.create_database().unwrap();
         let program = |name| copy.version().find_program(name).unwrap();
