@@ -44,6 +44,12 @@ pub trait WorkFinder: Send + Sync {
         keep: Option<Duration>,
     ) -> Result<Option<FoundWork>>;
 
+    /// Returns the last holder of the lease with this group and partition, if it can tell.
+    #[doc(hidden)]
+    async fn read_holder(&self, _lease: (&str, &str)) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Returns a watch that uses this member's login. It connects on first use.
     fn watch_server(&self) -> Box<dyn ServerWatch>;
 }

@@ -1,8 +1,9 @@
 //! What is known of each member, in memory.
 //!
-//! Invariant: a problem is logged when it begins and when it ends, however often it recurs between.
+//! Invariant: each kind of problem that a member has is logged once, however often it recurs before
+//! the member recovers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,6 +116,8 @@ pub(super) struct Row {
     pub(super) refusal: Option<Notice>,
     /// What went wrong when it ran.
     pub(super) failure: Option<Notice>,
+    /// The codes of the problems that were logged since it last worked.
+    pub(super) logged_codes: BTreeSet<Option<&'static str>>,
     /// The replication slots that its relay last read.
     pub(super) slots: Vec<String>,
     /// Set while its relay runs and is not stopping.
@@ -128,8 +131,11 @@ impl Row {
     pub(super) fn show(&mut self, state: MemberState) {
         let problem = self.failure.as_ref().or(self.refusal.as_ref());
         let member = self.shown.name.as_str();
+        if problem.is_none() {
+            self.logged_codes.clear();
+        }
         match (&self.shown.problem, problem) {
-            (None, Some(problem)) => tracing::warn!(
+            (_, Some(problem)) if self.logged_codes.insert(problem.code_id()) => tracing::warn!(
                 event = "member_failed",
                 member,
                 error = problem.text,

@@ -1,6 +1,7 @@
 //! A member or route that this process is responsible for: its looks and its runs.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use postrider_adapter::{FoundWork, WorkFinder};
@@ -16,6 +17,7 @@ use super::spec::{SourceSection, Spec, is_process_key};
 use super::waits::Waits;
 use crate::error::to_notice;
 use crate::local_metrics::LocalMetrics;
+use crate::owner;
 use crate::reload::find_request;
 use crate::route::Route;
 use crate::start::{Observer, RouteOptions};
@@ -26,6 +28,24 @@ pub(super) struct Sleep {
     pub(super) database: String,
     /// The settings that the finder was made from.
     values: Vec<Value>,
+    /// Whether its outbox is known not to be another member's.
+    is_owner_checked: AtomicBool,
+}
+
+impl Sleep {
+    /// Returns whether the outbox belongs to another name. A member with the address of such an
+    /// idle outbox would otherwise sleep without a problem, while its own events wait.
+    async fn has_other_owner(&self, spec: &Spec, name: &str) -> Result<bool, Notice> {
+        if self.is_owner_checked.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let (group, partition) = owner::name_lease(spec.template());
+        let holder = self.finder.read_holder((group, &partition)).await;
+        let holder = holder.map_err(|error| error.to_notice())?;
+        let is_other = holder.is_some_and(|holder| holder != name && holder != owner::NOBODY);
+        self.is_owner_checked.store(!is_other, Ordering::Relaxed);
+        Ok(is_other)
+    }
 }
 
 pub(super) struct LocalMember {
@@ -58,7 +78,9 @@ impl LocalMember {
         if let Some(location) = limits.sleep_after.and(source.adapter.locate(&source.section)) {
             let finder = source.adapter.prepare_sleep(&source.section);
             let values = list_values(&source);
-            let create = |finder| Arc::new(Sleep { finder, database: location.database, values });
+            let database = location.database;
+            let is_owner_checked = AtomicBool::new(false);
+            let create = |finder| Arc::new(Sleep { finder, database, values, is_owner_checked });
             sleep = finder.map_err(|error| error.to_notice())?.map(create);
         }
         Ok(Self {
@@ -110,6 +132,7 @@ impl LocalMember {
     pub(super) fn look(&self) -> BoxFuture<'static, Result<Look, Notice>> {
         let sleep = self.sleep.clone().expect("only a member that can sleep is looked at");
         let spec = self.spec.clone();
+        let name = self.name.clone();
         Box::pin(async move {
             // A secret's file may hold another login by now.
             if list_values(&spec.configure_source()?) != sleep.values {
@@ -118,7 +141,14 @@ impl LocalMember {
             let template = spec.template();
             let sinks = Vec::from_iter(template.sinks.iter().map(|sink| sink.options.name.clone()));
             let found = sleep.finder.find_work(&sinks, template.relay.retention).await;
-            Ok(found.map_err(|error| error.to_notice())?.map_or(Look::Unknown, Look::Found))
+            let Some(found) = found.map_err(|error| error.to_notice())? else {
+                return Ok(Look::Unknown);
+            };
+            // A relay checks the owner when it starts, and reports a wrong one.
+            if !found.can_deliver() && sleep.has_other_owner(&spec, &name).await? {
+                return Ok(Look::Unknown);
+            }
+            Ok(Look::Found(found))
         })
     }
 

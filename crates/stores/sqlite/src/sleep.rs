@@ -123,6 +123,18 @@ impl WorkFinder for FileWorkFinder {
         }
     }
 
+    async fn read_holder(&self, (group, partition): (&str, &str)) -> Result<Option<String>> {
+        let config = self.0.clone();
+        let lease = [group, partition].map(str::to_owned);
+        run_blocking(move || {
+            let connection = connect_to_read(&config)?;
+            let sql = "SELECT holder FROM main.postrider_lease
+                WHERE group_name = ?1 AND partition = ?2";
+            prepare(&connection, PLACE, sql)?.find_row(lease, |row| row.get(0))
+        })
+        .await
+    }
+
     fn watch_server(&self) -> Box<dyn ServerWatch> {
         Box::new(FileTimes)
     }

@@ -8,14 +8,21 @@ use crate::harness::{Home, append, eventually};
 #[test]
 fn a_copied_entry_gets_no_event_while_the_owner_is_away_or_after_a_restart() {
     let fleet = Tenants::new(3, "");
-    fleet.run("init").expect(0);
     let relay = fleet.start();
     fleet.home.write("members/copy.toml", "source.url = 't00.db'");
     relay.process.wait_for_line("fleet.same-database");
+    assert!(relay.process.wait_for_line("fleet.owner").contains("belongs to"));
     std::fs::remove_file(fleet.home.path("members/t00.toml")).expect("removed");
     relay.process.wait_for_line("member_removed");
     fleet.append("t00", "Placed");
-    assert!(relay.process.wait_for_line("fleet.owner").contains("belongs to"));
+    let count_wakes = || {
+        let metrics = relay.wait_for_sample("\npostrider_fleet_wakes_total ");
+        let line = metrics.lines().find_map(|one| one.strip_prefix("postrider_fleet_wakes_total "));
+        line.expect("a sample").parse::<u64>().expect("a count")
+    };
+    // The other two members start at most once.
+    let before = count_wakes();
+    eventually("the copy has tried again", || (count_wakes() > before + 4).then_some(()));
     fleet.run("status --check").expect(1);
     fleet.run("replay --member copy --from oldest").expect(3).expect_stderr(&["--take-over"]);
     drop(relay);
@@ -24,6 +31,20 @@ fn a_copied_entry_gets_no_event_while_the_owner_is_away_or_after_a_restart() {
     let _relay = Relay::start(&fleet.home);
     fleet.wait_for_deliveries(1);
     assert_eq!(fleet.list_paths(), ["/t00"]);
+}
+
+#[test]
+fn a_member_with_the_address_of_an_idle_outbox_of_another_is_reported() {
+    let fleet = Tenants::new(2, "");
+    let relay = fleet.start();
+    fleet.append("t00", "Placed");
+    fleet.wait_for_deliveries(1);
+    relay.process.send_signal(Signal::TERM);
+    assert_eq!(relay.process.wait_for_exit(), Some(0));
+    std::fs::remove_file(fleet.home.path("members/t00.toml")).expect("removed");
+    fleet.home.write("members/t01.toml", "source.url = 't00.db'");
+    let relay = Relay::start(&fleet.home);
+    assert!(relay.process.wait_for_line("fleet.owner").contains("t01"));
 }
 
 #[test]

@@ -25,6 +25,9 @@ use crate::names::Names;
 const FIND_WORK: &str = "consumers, partitions, due_ms, can_prune, parked, history, entry
     FROM {schema}.find_work({outbox_text}::pg_catalog.text, $1, $2)";
 
+const READ_HOLDER: &str = "holder FROM {schema}.lease
+    WHERE outbox = {outbox_text} AND group_name = $1 AND partition = $2";
+
 /// Returns where the outbox of these settings is.
 pub fn locate_outbox(config: &PostgresConfig) -> Option<Location> {
     let places = config.address().ok()?.places;
@@ -46,6 +49,7 @@ pub(super) struct FeedWorkFinder {
     connector: Arc<LightConnector>,
     session: Arc<SharedSession>,
     sql: String,
+    holder_sql: String,
     /// Set if a pooler's sessions have another isolation level than READ COMMITTED.
     needs_begin: AtomicBool,
 }
@@ -61,15 +65,16 @@ impl FeedWorkFinder {
             connector: Arc::new(LightConnector::new(config)?),
             session: login.map(SharedSession::find).unwrap_or_default(),
             sql: format!("SELECT {IS_PRIMARY}, {}", names.fill(FIND_WORK)),
+            holder_sql: format!("SELECT {IS_PRIMARY}, (SELECT {})", names.fill(READ_HOLDER)),
             needs_begin: AtomicBool::new(false),
         })
     }
 
-    async fn ask(&self, params: &[Param<'_>]) -> Result<Answer> {
+    async fn ask(&self, sql: &str, params: &[Param<'_>]) -> Result<Answer> {
         loop {
             let needs_begin = self.needs_begin.load(Ordering::Relaxed);
             let begin = needs_begin.then_some("BEGIN ISOLATION LEVEL READ COMMITTED");
-            let query = LightQuery { begin, sql: &self.sql, params };
+            let query = LightQuery { begin, sql, params };
             let answer = self.session.query(&self.connector, query).await?;
             let code = answer.as_ref().err().and_then(tokio_postgres::Error::code);
             if needs_begin || code != Some(&SqlState::INVALID_TRANSACTION_STATE) {
@@ -107,11 +112,17 @@ impl WorkFinder for FeedWorkFinder {
         let sinks = to_column(sinks, ConsumerName::as_str);
         let keep_ms = keep.map(|keep| to_i64(keep.as_millis()));
         let params: [Param<'_>; 2] = [(&sinks, Type::TEXT_ARRAY), (&keep_ms, Type::INT8)];
-        match self.ask(&params).await?.map_err(failed("check for work")) {
+        match self.ask(&self.sql, &params).await?.map_err(failed("check for work")) {
             Ok(rows) => parse_work(only_row(&rows)?).await,
             Err(error) if error.is_retryable() => Err(error),
             Err(_) => Ok(None),
         }
+    }
+
+    async fn read_holder(&self, (group, partition): (&str, &str)) -> Result<Option<String>> {
+        let params: [Param<'_>; 2] = [(&group, Type::TEXT), (&partition, Type::TEXT)];
+        let rows = self.ask(&self.holder_sql, &params).await?.map_err(failed("read a lease"))?;
+        only_row(&rows)?.cell(1)
     }
 
     fn watch_server(&self) -> Box<dyn ServerWatch> {
