@@ -46,8 +46,10 @@ fn replace_chars(
 
 /// Formats a time as RFC 3339, in UTC, with milliseconds.
 pub fn format_time(at: Timestamp) -> String {
-    let ms = i64::try_from(at.as_millis()).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_millisecond(ms).map_or(format!("{ms} ms"), |time| format!("{time:.3}"))
+    /// RFC 3339 has four digits for the year.
+    const YEAR_10000_MS: u64 = 253_402_300_800_000;
+    let ms = at.as_millis();
+    if ms < YEAR_10000_MS { at.to_string() } else { format!("{ms} ms") }
 }
 
 /// Formats a size with two or three digits.
@@ -106,6 +108,8 @@ mod tests {
             format_time(Timestamp::from_millis(1_672_671_845_000)),
             "2023-01-02T15:04:05.000Z"
         );
+        let last = Timestamp::from_millis(253_402_300_799_999);
+        assert_eq!(format_time(last), "9999-12-31T23:59:59.999Z");
         assert_eq!(format_time(Timestamp::from_millis(u64::MAX)), "281474976710655 ms");
     }
 
