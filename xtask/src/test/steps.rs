@@ -358,7 +358,12 @@ fn run_sqlserver_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     command.args(["--test", "it", "--", "--include-ignored"]);
     run_and_tally(
         "sqlserver",
-        command.args(["sql::behaviour::", "server::suites::", "sqlserver_outbox"]),
+        command.args([
+            "sql::behaviour::",
+            "server::suites::",
+            "server::guards::",
+            "sqlserver_outbox",
+        ]),
     )
 }
 

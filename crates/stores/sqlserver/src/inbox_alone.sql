@@ -23,12 +23,21 @@ begin
         primary key (consumer, id)
     );
     create index inbox_seen on [changefeed].[inbox] (consumer, seen_at);
+    exec sp_executesql N'create procedure [changefeed].[lock_inbox]
+    @hash nvarchar(32), @timeout_ms int
+as
+begin
+    declare @granted int, @resource nvarchar(255) = N''[changefeed]/inbox/'' + @hash;
+    set @timeout_ms = isnull(@timeout_ms, @@lock_timeout);
+    exec @granted = sp_getapplock @resource, ''Exclusive'', ''Transaction'', @timeout_ms;
+    return @granted;
+end';
     exec sp_executesql N'
-create procedure [changefeed].[first_time] @consumer nvarchar(max), @id nvarchar(100)
+create procedure [changefeed].[first_time]
+    @consumer nvarchar(max), @id nvarchar(100), @is_first bit = null output
 as
 begin
     set nocount on;
-    set xact_abort on;
     set rowcount 0;
     declare @uuid uniqueidentifier = try_convert(uniqueidentifier, @id), @count int, @granted int;
     declare @name nvarchar(255) = @consumer, @resource nvarchar(255);
@@ -44,11 +53,13 @@ begin
     exec @granted = sp_getapplock @resource, ''Exclusive'', ''Transaction'', 30000;
     if @granted < 0
         throw 77103, N''changefeed: another handler has this event; try again [inbox.locked]'', 1;
+    set xact_abort on;
     insert into [changefeed].[inbox] (consumer, id)
     select @name, @uuid
-    where not exists (select 1 from [changefeed].[inbox] where consumer = @name and id = @uuid);
-    set @count = @@rowcount;
-    select case @count when 1 then N''true'' else N''false'' end as result;
+    where not exists (select 1 from [changefeed].[inbox] with (readcommittedlock)
+        where consumer = @name and id = @uuid);
+    set @is_first = @@rowcount;
+    select case @is_first when 1 then N''true'' else N''false'' end as result;
 end;';
     exec sp_executesql N'
 create procedure [changefeed].[prune_inbox]
@@ -56,10 +67,10 @@ create procedure [changefeed].[prune_inbox]
 as
 begin
     set nocount on;
-    set xact_abort on;
     set rowcount 0;
     if isnull(@consumer, N'''') = N'''' or isnull(@seconds, -1) < 0 or isnull(@max, 0) < 1
         throw 77102, N''changefeed: pass a consumer, an age and a limit [inbox.invalid]'', 1;
+    set xact_abort on;
     declare @before datetime2(3) = dateadd(second, -@seconds, sysutcdatetime());
     delete top (@max) from [changefeed].[inbox] where consumer = @consumer and seen_at <= @before;
     select convert(nvarchar(20), @@rowcount) as result;

@@ -135,7 +135,8 @@ impl SqlServerStore {
     /// this process's readers. Use it to save a business row with its event.
     ///
     /// # Errors
-    /// Those of `work`, and the store's own.
+    /// Those of `work`, and the store's own. An error of the server rolls the transaction back. If
+    /// `work` ignores it, nothing is saved, and the result is `Permanent`.
     ///
     /// # Cancellation
     /// A dropped call is rolled back, unless the commit was under way.

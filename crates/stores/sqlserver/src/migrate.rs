@@ -16,19 +16,22 @@ use crate::names::SchemaName;
 use crate::row::{get_number, get_uuid};
 use crate::sql;
 
-/// In order: feeds on any table, what a relay needs, what applications call, and further checks.
-/// Each has the version that last changed it.
-const SCRIPTS: [(i64, &str); 4] = [
+/// In order: feeds on any table, what a relay needs, what applications call, readers' cursors,
+/// and today's appends. Each has the version that last changed it.
+const SCRIPTS: [(i64, &str); 5] = [
     (5, include_str!("../migrations/0001_changefeed.sql")),
     (5, include_str!("../migrations/0002_relay.sql")),
     (6, include_str!("../migrations/0003_applications.sql")),
-    (7, include_str!("../migrations/0004_checks.sql")),
+    (8, include_str!("../migrations/0004_checks.sql")),
+    (8, include_str!("../migrations/0005_transactions.sql")),
 ];
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = 7;
+pub const SCHEMA_VERSION: i64 = 8;
 /// The last version whose writers insert into the outbox themselves.
 const LAST_WITH_INSERTS: i64 = 2;
+/// The last version whose scripts need help on Babelfish.
+const LAST_UNPREPARED: i64 = 6;
 
 /// Returns all SQL that [`SqlServerStore::open`](crate::SqlServerStore::open) runs on a new
 /// database, for review. It suits `sqlcmd`, or any tool that ends a batch at a line `go`.
@@ -43,7 +46,12 @@ pub(crate) fn select_scripts(from: i64) -> String {
     if from == LAST_WITH_INSERTS {
         scripts.extend([sql::KEEP_INSERTS, "go"]);
     }
-    scripts.extend(SCRIPTS.iter().filter(|(version, _)| *version > from).map(|(_, text)| *text));
+    for (version, text) in SCRIPTS.into_iter().filter(|(version, _)| *version > from) {
+        if version <= LAST_UNPREPARED {
+            scripts.extend([sql::PREPARE_BABELFISH, "go"]);
+        }
+        scripts.push(text);
+    }
     scripts.join("\n")
 }
 
@@ -163,10 +171,12 @@ mod tests {
     #[test]
     fn no_script_drops_a_procedure_before_its_name_is_checked() {
         assert!(select_scripts(5).starts_with(sql::CHECK_NAMES));
-        let dropped = SCRIPTS[2].1.split("drop procedure if exists [changefeed].[").skip(1);
+        let dropped = [SCRIPTS[2].1, SCRIPTS[4].1].concat();
+        let dropped = dropped.split(" if exists [changefeed].[").skip(1);
         let names = Vec::from_iter(dropped.filter_map(|rest| rest.split(']').next()));
-        assert!(names.contains(&"cancel"));
-        for name in names {
+        assert!(names.contains(&"cancel") && names.contains(&"append_event"));
+        let is_older = |name: &&str| SCRIPTS[1].1.contains(&format!("[changefeed].[{name}]"));
+        for name in names.into_iter().filter(|name| !is_older(name)) {
             assert!(sql::CHECK_NAMES.contains(&format!("N'{name}'")), "{name}");
         }
     }

@@ -70,6 +70,7 @@ texts! {
     PARTITION_RAISE = "partition_raise";
     PARTITION_SUCCESSORS = "partition_successors";
     PARTITIONS_OF_CONSUMER = "partitions_of_consumer";
+    PREPARE_BABELFISH = "prepare_babelfish";
     RATE_RESERVE = "rate_reserve";
     RETENTION_PRUNE = "retention_prune";
     ROLLBACK = "rollback";

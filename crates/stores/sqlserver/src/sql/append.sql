@@ -5,4 +5,8 @@
 -- is the order of its commits. An error rolls the caller's transaction back whole.
 set nocount on;
 set xact_abort on;
+-- Until this call ends: the search for known ids must not lock the range of other writers' ids.
+if @P3 = 1 and exists (select 1 from sys.dm_exec_sessions
+    where session_id = @@spid and transaction_isolation_level = 4)
+    set transaction isolation level read committed;
 exec [changefeed].[append_batch] @P1, @P2, @P3, @P4;

@@ -1,2 +1,3 @@
 -- What an error has rolled back already is left alone.
+set implicit_transactions off;
 if @@trancount > 0 rollback transaction;

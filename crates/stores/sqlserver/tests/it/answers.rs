@@ -768,7 +768,8 @@ async fn a_commit_saves_documents_and_events_in_one_transaction() {
     assert_eq!(tags, ["\"0000000000000001\"", "\"0000000000000002\""]);
     let seen = mock.requests();
     let texts: Vec<&str> = seen[2..].iter().map(|one| one.sql().trim()).collect();
-    assert_eq!((texts[0], texts[3]), ("begin transaction;", "commit transaction;"));
+    assert_eq!(texts[0], include_str!("../../src/sql/begin.sql").trim());
+    assert_eq!(texts[3], include_str!("../../src/sql/commit.sql").trim());
     assert_eq!(parse_json_param(&seen[3], 0)[0]["p"], "c");
     let Value::Text(lock) = &seen[3].values()[3] else { panic!("no lock") };
     assert!(lock.len() == 32 && lock.bytes().all(|byte| byte.is_ascii_hexdigit()), "{lock}");

@@ -21,7 +21,7 @@ use crate::support::HAS_ROW_VERSIONS;
 pub(crate) struct SqlServerHarness {
     store: SqlServerStore,
     options: SqlServerConfig,
-    schema: String,
+    pub(super) schema: String,
     writers: WriterConcurrency,
 }
 
@@ -33,7 +33,7 @@ fn build_teardown_query(schema: &str) -> String {
                 when 'U' then N'table' else N'function' end + N' [{schema}].' + quotename(o.name)
                 as statement
             from sys.objects as o
-            where o.schema_id = schema_id(N'{schema}') and o.type in ('P', 'U', 'FN')
+            where o.schema_id = schema_id(N'{schema}') and o.type in ('P', 'U', 'FN', 'IF', 'TF')
             union all select 2, N'drop sequence [{schema}].[sequence]'
             union all select 3, case p.type when 'R' then N'drop role ' else N'drop user ' end
                 + quotename(p.name)

@@ -6,6 +6,8 @@
 //! Invariant: where no server is named, one test stands for all of these, counted as not run.
 
 #[cfg(sqlserver_named)]
+mod guards;
+#[cfg(sqlserver_named)]
 mod harness;
 
 #[cfg(sqlserver_named)]

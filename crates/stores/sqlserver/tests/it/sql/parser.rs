@@ -50,7 +50,7 @@ fn every_migration_parses() {
 #[test]
 fn every_function_that_is_made_for_one_engine_parses() {
     let mut made = Vec::new();
-    for (_, file) in FILES {
+    for (_, file) in &FILES[..2] {
         for batch in
             split_batches(file).iter().filter(|batch| batch.contains("exec (N'create function"))
         {
@@ -65,9 +65,10 @@ fn every_function_that_is_made_for_one_engine_parses() {
 
 #[test]
 fn what_the_later_files_run_by_exec_parses() {
-    let mut texts = [FILES[2].1, FILES[3].1].map(find_literals).concat();
-    texts.retain(|text| text.starts_with("alter table") || text.starts_with("create "));
-    assert_eq!(texts.len(), 5);
+    let mut texts = [FILES[2].1, FILES[3].1, FILES[4].1].map(find_literals).concat();
+    texts.retain(|text| ["alter table", "create "].iter().any(|it| text.starts_with(it)));
+    texts.retain(|text| text.contains("[changefeed]"));
+    assert_eq!(texts.len(), 15);
     assert_all_parse("run by exec", texts);
 }
 

@@ -89,7 +89,8 @@ pub(super) fn read_grants(role: &str) -> Rights {
             }
         }
     }
-    let rows = find_literals(cut_between(FILES[2].1, "insert into @grants", "\nwhile"));
+    let lists = [FILES[2].1, FILES[4].1].map(|it| cut_between(it, "into @grants", "\nwhile"));
+    let rows = lists.map(find_literals).concat();
     for row in rows.chunks(3).filter(|row| row[0] == role) {
         rights.extend(row[1].split(", ").map(|verb| (verb.to_owned(), row[2].clone())));
     }
@@ -101,6 +102,7 @@ fn is_sent_by(statement: &str, role: &str) -> bool {
         "version" | "identity" => !["public", "readers:outbox"].contains(&role),
         // Only the owner sends these.
         "check_names" | "keep_inserts" | "partition_first" | "partition_raise" => false,
+        "prepare_babelfish" => false,
         "append" | "append_at" | "append_known" | "cancel" => role == "writers:outbox",
         "document_page" | "document_read" | "document_save" => role == "documents",
         "inbox_first_time" | "inbox_prune" => role == "inbox",

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use crate::sql::rights::read_statements;
-use crate::sql::text::{FILES, GUIDE, find_sql_blocks, list_templates, split_batches};
+use crate::sql::text::{
+    FILES, GUIDE, find_literals, find_sql_blocks, list_templates, split_batches,
+};
 
 /// A text without its comments, in lower case.
 fn strip_comments(text: &str) -> String {
@@ -159,8 +161,8 @@ fn every_text_of_an_error_says_where_it_comes_from() {
 #[test]
 fn the_newest_check_of_an_event_doubles_percent_signs() {
     let mut batches = FILES.iter().flat_map(|(_, file)| split_batches(file));
-    let check = batches.rfind(|it| it.contains("create procedure [changefeed].[check_event]"));
-    let check = check.expect("check_event is there");
+    let check = batches.rfind(|it| it.contains("create procedure [changefeed].[prepare_event]"));
+    let check = check.expect("prepare_event is there");
     assert!(check.contains("replace(@problem, N'%', N'%%');\n        throw 77102, @problem, 1;"));
 }
 
@@ -252,8 +254,11 @@ fn routines_are_dropped_and_made_in_one_transaction() {
 #[test]
 fn procedures_that_callers_enter_by_turn_rowcount_off() {
     for (name, file) in FILES {
-        let entries = file.matches("set xact_abort on;").count();
-        assert_eq!(file.matches("set rowcount 0;").count(), entries, "{name}");
+        for routine in file.split("create procedure ") {
+            let [aborts, resets] =
+                ["set xact_abort on;", "set rowcount 0;"].map(|it| routine.contains(it));
+            assert_eq!(aborts, resets, "{name}: {routine:.60}");
+        }
     }
 }
 
@@ -308,4 +313,24 @@ fn a_move_takes_the_same_locks_as_writers_and_skips_no_row_under_them() {
     for step in ["N'later'", "select top (1)", "N'key'", "insert into", "delete from"] {
         rest = rest.split_once(step).unwrap_or_else(|| panic!("{step} is missing")).1;
     }
+}
+
+#[test]
+fn each_procedure_that_an_older_file_would_replace_is_kept() {
+    let mut made = BTreeSet::new();
+    let mut replaced = BTreeSet::new();
+    for (_, file) in FILES {
+        for rest in file.split("\ncreate procedure [changefeed].[").skip(1) {
+            let name = rest.split(']').next().unwrap_or_default();
+            if !made.insert(name) {
+                replaced.insert(name.to_owned());
+            }
+        }
+    }
+    // Today's procedures do not call it.
+    replaced.remove("check_event");
+    let (_, newest) = FILES[FILES.len() - 1];
+    assert!(!newest.contains("check_event"));
+    let list = newest.split("from (values ").nth(1).and_then(|rest| rest.split(" as v ").next());
+    assert_eq!(BTreeSet::from_iter(find_literals(list.expect("a list of names"))), replaced);
 }

@@ -171,14 +171,16 @@ impl Fixture {
     /// Runs a file of batches.
     pub(crate) async fn migrate(self: &Arc<Self>, file: &str) {
         let mut session = self.open_session().await;
-        if self.babelfish {
-            // A rowversion is accepted there only by this setting of the session.
-            let hatch =
-                "exec sp_babelfish_configure 'babelfishpg_tsql.escape_hatch_rowversion', 'ignore'";
-            session.run(hatch).await;
-        }
+        session.run(include_str!("../../../../src/sql/prepare_babelfish.sql")).await;
         for batch in split_batches(file) {
             session.run(&batch).await;
+        }
+    }
+
+    /// Runs all files behind the first.
+    pub(crate) async fn migrate_relay(self: &Arc<Self>) {
+        for (_, file) in &FILES[1..] {
+            self.migrate(file).await;
         }
     }
 
@@ -230,6 +232,10 @@ impl Fixture {
             "dead_letter",
             "document",
             "inbox",
+            "inbox_cursor",
+            "later",
+            "sink_rate",
+            "procedure_text",
         ] {
             drops.push(format!("drop table if exists [changefeed].[{table}]"));
         }
@@ -293,6 +299,12 @@ impl Session {
     fn assert_remedy(&self, refusal: Refusal) -> Refusal {
         assert!(refusal.text.contains("changefeed: "), "{refusal:?}");
         refusal
+    }
+
+    /// Calls one of the procedures for applications, and returns its text.
+    pub(crate) async fn call(&mut self, procedure: &str) -> String {
+        let sets = self.run(&format!("exec changefeed.{procedure}")).await;
+        sets[0][0].get::<&str, _>("result").expect("a text").to_owned()
     }
 
     /// The only number that a query returns.

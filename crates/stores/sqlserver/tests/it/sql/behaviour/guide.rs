@@ -1,7 +1,7 @@
 //! The guide, block by block, as a reader runs it.
 
 use super::fixture::run;
-use crate::sql::text::{FILES, GUIDE, find_sql_blocks};
+use crate::sql::text::{GUIDE, find_sql_blocks};
 
 #[test]
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
@@ -14,7 +14,7 @@ fn every_block_of_the_guide_runs_in_its_order() {
                 continue;
             }
             if tag == "relay" && !relay {
-                fixture.migrate(FILES[1].1).await;
+                fixture.migrate_relay().await;
                 relay = true;
             }
             session.run(&block).await;

@@ -20,5 +20,6 @@ mod ready_made;
 mod retention;
 mod scenarios;
 mod serialised;
+mod transactions;
 mod ulids;
 mod upgrade;

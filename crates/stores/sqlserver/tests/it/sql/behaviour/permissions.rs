@@ -90,8 +90,7 @@ const OPENING: [&str; 2] = [
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn each_role_of_the_ready_made_outbox_opens_it_and_keeps_its_rights_when_a_file_is_run_again() {
     run(|fixture| async move {
-        fixture.migrate(FILES[1].1).await;
-        fixture.migrate(FILES[2].1).await;
+        fixture.migrate_relay().await;
         fixture.migrate(FILES[0].1).await;
         let mut session = fixture.open_session().await;
         session.run("exec changefeed.create_partitions 1").await;
@@ -139,8 +138,7 @@ fn the_server_grants_the_listed_rights_and_public_locks_stop_nobody() {
         if fixture.is_babelfish() {
             return;
         }
-        fixture.migrate(FILES[1].1).await;
-        fixture.migrate(FILES[2].1).await;
+        fixture.migrate_relay().await;
         let mut session = fixture.open_session().await;
         session.run("exec changefeed.create_partitions 1").await;
         for role in ROLES {

@@ -18,7 +18,7 @@ fn call(arguments: &str) -> String {
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn events_are_appended_to_the_partition_of_their_key_and_read_whole() {
     run(|fixture| async move {
-        fixture.migrate(FILES[1].1).await;
+        fixture.migrate_relay().await;
         fixture.migrate(FILES[1].1).await;
         let mut session = fixture.open_session().await;
         let event = "@key = N'order-42', @topic = N'orders', @type = N'OrderPlaced'";
@@ -63,7 +63,7 @@ fn events_are_appended_to_the_partition_of_their_key_and_read_whole() {
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn an_event_that_no_reader_would_take_is_refused() {
     run(|fixture| async move {
-        fixture.migrate(FILES[1].1).await;
+        fixture.migrate_relay().await;
         let mut session = fixture.open_session().await;
         session.run("exec changefeed.create_partitions 1").await;
         let long = "é".repeat(513);
@@ -130,7 +130,7 @@ fn an_event_that_no_reader_would_take_is_refused() {
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn partitions_are_raised_when_open_appends_have_ended() {
     run(|fixture| async move {
-        fixture.migrate(FILES[1].1).await;
+        fixture.migrate_relay().await;
         let mut session = fixture.open_session().await;
         session.run("exec changefeed.create_partitions 2").await;
         let event = "@key = N'k', @topic = N't', @type = N'e'";
@@ -155,7 +155,7 @@ fn partitions_are_raised_when_open_appends_have_ended() {
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn a_lease_has_one_holder_and_a_fence_that_holds() {
     run(|fixture| async move {
-        fixture.migrate(FILES[1].1).await;
+        fixture.migrate_relay().await;
         let mut session = fixture.open_session().await;
         let acquire = |relay: &str, ms: i64| {
             format!(
