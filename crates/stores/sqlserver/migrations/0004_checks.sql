@@ -21,6 +21,7 @@ if col_length(N'[changefeed].[inbox_cursor]', N'feed_cursor') is null
         feed_cursor nvarchar(max) collate Latin1_General_BIN2 not null)';
 go
 
+-- The rest of this file is one transaction, as in 0001_changefeed.sql.
 begin transaction;
 drop procedure if exists [changefeed].[read_inbox_cursor];
 drop procedure if exists [changefeed].[save_inbox_cursor];
@@ -72,11 +73,9 @@ declare @sql nvarchar(max) = N'grant execute on [changefeed].[read_inbox_cursor]
     + N'; grant execute on [changefeed].[save_inbox_cursor] to ' + @role;
 if serverproperty(N'BabelfishVersion') is null
     exec sp_executesql @sql;
-commit transaction;
 go
 
--- The rest of this file is one transaction, as in 0001_changefeed.sql.
-begin transaction;
+-- The script for the inbox alone ends here.
 drop procedure if exists [changefeed].[reset_for_tests];
 go
 

@@ -40,10 +40,11 @@ begin
     set nocount on;
     set rowcount 0;
     declare @uuid uniqueidentifier = try_convert(uniqueidentifier, @id), @count int, @granted int;
-    declare @name nvarchar(255) = @consumer, @resource nvarchar(255);
-    if isnull(datalength(@consumer), 0) not between 2 and 510 or unicode(right(@consumer, 1)) = 32
-        or @uuid is null or len(@id) <> 36
+    declare @name nvarchar(255), @resource nvarchar(255);
+    if isnull(len(@consumer), 0) not between 1 and 255 or unicode(right(@consumer, 1)) = 32
+        or datalength(@consumer) > 510 or @uuid is null or len(@id) <> 36
         throw 77102, N''changefeed: pass a consumer and a UUID [inbox.invalid]'', 1;
+    set @name = @consumer;
     -- With implicit transactions, reading a table begins one.
     if @@trancount = 0
         select @count = count(*) from [changefeed].[inbox] where consumer = @name and id = @uuid;

@@ -69,9 +69,10 @@ pub(crate) fn format_tool_script(
 pub(crate) fn format_inbox_script(config: &SqlServerConfig) -> String {
     let heading = "-- Postrider's inbox on SQL Server. A later `postrider init` keeps its rows.\n";
     let newest = include_str!("../migrations/0004_checks.sql");
-    let [start, end] = ["-- Where each consumer is", "-- The rest of this file"]
+    let [start, end] = ["-- Where each consumer is", "-- The script for the inbox alone"]
         .map(|comment| newest.find(comment).expect("the migration has this comment"));
-    let scripts = [include_str!("inbox_alone.sql"), &newest[start..end]].join("\n");
+    let parts = [include_str!("inbox_alone.sql"), &newest[start..end], "commit transaction;\ngo"];
+    let scripts = parts.join("\n");
     let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
     format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}")
 }

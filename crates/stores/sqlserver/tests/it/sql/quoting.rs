@@ -92,6 +92,8 @@ fn names_are_escaped_bytewise() {
 #[test]
 fn every_table_and_procedure_is_named_with_its_schema() {
     let system = ["sp_executesql", "sp_getapplock", "sp_set_session_context", "openjson"];
+    // Babelfish's procedure for its settings, and the new rows in a trigger.
+    let system = [&system[..], &["sp_babelfish_configure", "inserted"]].concat();
     let mut texts = render("a", "b", "c");
     texts.extend(FILES.map(|(_, file)| file.to_owned()));
     texts.extend(read_statements().into_iter().map(|(_, text)| text));

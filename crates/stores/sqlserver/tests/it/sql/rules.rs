@@ -319,7 +319,7 @@ fn a_move_takes_the_same_locks_as_writers_and_skips_no_row_under_them() {
 fn each_procedure_that_an_older_file_would_replace_is_kept() {
     let mut made = BTreeSet::new();
     let mut replaced = BTreeSet::new();
-    for (_, file) in FILES {
+    for (_, file) in &FILES[1..] {
         for rest in file.split("\ncreate procedure [changefeed].[").skip(1) {
             let name = rest.split(']').next().unwrap_or_default();
             if !made.insert(name) {

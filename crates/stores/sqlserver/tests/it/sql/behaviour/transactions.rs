@@ -216,9 +216,9 @@ fn running_an_older_file_again_undoes_nothing() {
 fn the_inbox_works_alone_and_a_full_installation_keeps_its_rows() {
     run(|fixture| async move {
         let (_, cursors) = FILES[3].1.split_once("-- Where each consumer is").expect("a comment");
-        let (cursors, _) = cursors.split_once("-- The rest of this file").expect("a comment");
+        let (cursors, _) = cursors.split_once("-- The script for the inbox").expect("a comment");
         fixture.migrate(include_str!("../../../../src/inbox_alone.sql")).await;
-        fixture.migrate(&format!("--{cursors}")).await;
+        fixture.migrate(&format!("--{cursors}commit transaction;")).await;
         let session = &mut fixture.open_session().await;
         let first_time = format!("first_time N'c', N'{ID}'");
         session.expect_refusal(&format!("exec changefeed.{first_time}"), 77101).await;
