@@ -19,6 +19,10 @@ type statement [4]string
 
 const nowMs = `CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)`
 
+// Alone, SQL Server's cancel would commit at once. Bit 2 is IMPLICIT_TRANSACTIONS.
+const needsTransaction = `if @@trancount = 0 and @@options & 2 = 0
+	throw 77101, N'no transaction is open; begin one [append.transaction]', 1; `
+
 var (
 	appendMany = statement{
 		postgres:  `SELECT "%[1]s"."%[2]s_append_many"($1, $2)`,
@@ -28,7 +32,7 @@ var (
 	}
 	cancel = statement{
 		postgres:  `SELECT CAST("%[1]s"."%[2]s_cancel"($1::text) AS text)`,
-		sqlServer: `exec [%[1]s].[cancel] @p1`,
+		sqlServer: needsTransaction + `exec [%[1]s].[cancel] @p1`,
 		mysql:     `CALL postrider_cancel(?)`,
 		sqlite:    `DELETE FROM postrider_later WHERE id = ?`,
 	}

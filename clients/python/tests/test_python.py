@@ -13,7 +13,7 @@ from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 from unittest import TestCase, main
-from unittest.mock import patch
+from unittest.mock import Mock, call, patch
 from uuid import UUID
 
 import postrider
@@ -26,6 +26,7 @@ from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosm
 URL = os.environ["DATABASE_URL"]
 ID = UUID(int=0xAB)
 EVENT = Event(1, "orders", "OrderPlaced", {})
+LONG_TEXTS = [(-9, 0, 0)] * 2
 
 
 @dataclass
@@ -148,6 +149,14 @@ class Package(TestCase):
         self.assertEqual(postrider.appended(tx), [])
         with self.assertRaisesRegex(Error, "reset.refused"):
             postrider.reset(tx)
+
+    def test_pyodbc_is_told_that_a_text_is_nvarchar_max(self) -> None:
+        for module, calls in (("pyodbc", 1), ("mssql_python", 0)):
+            cursor = Mock(fetchall=Mock(return_value=[(str(ID),)]))
+            members = {"__module__": module, "commit": Mock(), "cursor": Mock(return_value=cursor)}
+            self.assertEqual(postrider.append(type("Connection", (), members)(), EVENT), ID)
+            self.assertEqual(cursor.method_calls[:calls], [call.setinputsizes(LONG_TEXTS)] * calls)
+            self.assertEqual(cursor.method_calls[calls][0], "execute")
 
     def test_the_trace_state_travels_with_its_parent(self) -> None:
         trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "a=b"}

@@ -31,7 +31,7 @@ export function rethrow(error: unknown): never {
   // Drizzle's outer error and the start of Knex's message repeat the parameters: users' text.
   let inner = error as Partial<Error> | undefined;
   while (inner?.cause) inner = inner.cause;
-  const message = String(inner?.message).replace(/^(INSERT|DELETE|CALL) .* - /s, "");
+  const message = String(inner?.message).replace(/^(INSERT|DELETE|CALL|exec|if) .* - /s, "");
   const code = /\[((?:append|inbox|reset)\.[a-z-]+)\]/.exec(message)?.[1];
   throw code ? new PostriderError(code as ErrorCode, message.trim(), error) : error;
 }

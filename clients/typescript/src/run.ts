@@ -51,7 +51,7 @@ export function createRunner(schema: string, outbox: string) {
   };
 }
 
-/** The procedures of MySQL and SQL Server check for themselves. */
+/** The statements for MySQL and SQL Server check for themselves. */
 async function askAndRun(
   driver: Driver,
   area: "append" | "inbox",

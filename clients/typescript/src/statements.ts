@@ -32,6 +32,9 @@ const MYSQL: Statements = {
   appended: "CALL postrider_appended()",
   reset: "CALL postrider_reset_for_tests()",
 };
+// Alone, SQL Server's cancel would commit at once. Bit 2 is IMPLICIT_TRANSACTIONS.
+const NEEDS_TRANSACTION = `if @@trancount = 0 and @@options & 2 = 0
+  throw 77101, N'no transaction is open; begin one [append.transaction]', 1;`;
 
 /** Returns the SQL for a driver. Each result has one column of text, named `result`. */
 export function writeStatements(driver: Driver, schema: string, outbox: string): Statements {
@@ -44,7 +47,7 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
     const exec = `exec [${schema.replaceAll("]", "]]")}]`;
     return {
       append: `${exec}.[append_many] ${a}, ${b}`,
-      cancel: `${exec}.[cancel] ${a}`,
+      cancel: `${NEEDS_TRANSACTION} ${exec}.[cancel] ${a}`,
       firstTime: `${exec}.[first_time] ${a}, ${b}`,
       prune: `${exec}.[prune_inbox] ${a}, ${b}, ${c}`,
       readCursor: `${exec}.[read_inbox_cursor] ${a}`,

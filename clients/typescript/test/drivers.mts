@@ -26,7 +26,7 @@ type Work = (scope: Scope, event: StoredEvent) => Promise<void>;
 export interface Opened extends Scope {
   /** The pool that the connection `tx` came from, if `tx` is not the pool itself. */
   pool?: Transaction;
-  inbox(consumer: string): ReturnType<ReturnType<typeof openInbox>>;
+  inbox(consumer: string, schema?: string): ReturnType<ReturnType<typeof openInbox>>;
   close(): unknown;
 }
 type Open = (db: Database) => Promise<Opened>;
@@ -63,8 +63,8 @@ function nestBySql(
 const BEGIN = ["BEGIN", "COMMIT", "ROLLBACK"] as const;
 
 function openInbox<Db extends Pool>(db: Db, wrap: (tx: TransactionOf<Db>) => Scope) {
-  return (consumer: string) => {
-    const inbox = new Inbox(db, consumer);
+  return (consumer: string, schema?: string) => {
+    const inbox = new Inbox(db, consumer, { schema });
     return {
       handleOnce: (event: StoredEvent, work: Work) =>
         inbox.handleOnce(event, (tx) => work(wrap(tx), event)),

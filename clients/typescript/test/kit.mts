@@ -166,7 +166,7 @@ async function useInbox(all: Context, opened: Opened, work: Work, once: NonNulla
     if (work.end === "rollback" || event.type === "Stop") throw ROLLBACK;
     seen.push(event.id);
   };
-  const inbox = opened.inbox(once.consumer);
+  const inbox = opened.inbox(once.consumer, work.schema);
   if (!once.feed) return [await inbox.handleOnce({ id: once.id } as StoredEvent, handle)];
   const { url, token, restart: restartWhenGone } = once.feed;
   await inbox.readFeed(url, handle, { token, restartWhenGone }).catch(ignoreRollback);

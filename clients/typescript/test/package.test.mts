@@ -193,6 +193,7 @@ test("mssql gets each placeholder as a Unicode parameter", async (t) => {
 test("a code in the parameters that an ORM repeats is not taken for ours", async () => {
   for (const error of [
     new Error("Failed query, params: [append.duplicate]", { cause: new Error("deadlock") }),
+    new Error("if @@trancount = 0 throw 77101, N'[append.transaction]', 1; exec a - timeout"),
     new Error("CALL a('[append.duplicate]') - Deadlock found"),
     new Error("INSERT INTO a VALUES ('[append.duplicate]') - database is locked"),
   ]) {

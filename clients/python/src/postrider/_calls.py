@@ -31,7 +31,7 @@ _NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 @lru_cache(maxsize=1024)
 def render(sql: str, outbox: Outbox, style: str) -> str:
     """Fills in the names, and the placeholders of a DB-API `paramstyle`."""
-    close = "]" if sql.startswith("exec") else '"'
+    close = "]" if "exec [" in sql else '"'
     names = [name.replace(close, close * 2) for name in outbox]
     if style == "numeric_dollar":
         numbers = count(1)
@@ -107,7 +107,10 @@ class Cancel(Call[bool]):
     guard = "append.transaction"
     sql = _for_each(
         postgresql='SELECT CAST("{0}"."{1}_cancel"(CAST(? AS text)) AS text) AS result',
-        mssql="exec [{0}].[cancel] ?",
+        # Alone, the procedure would commit at once. Bit 2 is IMPLICIT_TRANSACTIONS.
+        mssql="if @@trancount = 0 and @@options & 2 = 0"
+        " throw 77101, N'no transaction is open; begin one [append.transaction]', 1;"
+        " exec [{0}].[cancel] ?",
         mysql="CALL postrider_cancel(?)",
         sqlite="DELETE FROM postrider_later WHERE id = ?",
     )

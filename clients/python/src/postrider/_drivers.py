@@ -37,8 +37,10 @@ PLAIN = {
     "sqlite3": ("sqlite", "qmark"),
     **dict.fromkeys(("MySQLdb", "pymysql", "mysql", "aiomysql"), ("mysql", "format")),
     "pymssql": ("mssql", "format"),
-    "pyodbc": ("mssql", "qmark"),
+    **dict.fromkeys(("pyodbc", "mssql_python"), ("mssql", "qmark")),
 }
+# ODBC's SQL_WVARCHAR without a size, which is nvarchar(max).
+_LONG_TEXT = (-9, 0, 0)
 
 
 @lru_cache(maxsize=256)
@@ -58,7 +60,7 @@ def _commits_each_statement(raw: Any, database: str) -> bool:
     if database == "sqlite":
         is_automatic = raw.isolation_level is None or getattr(raw, "autocommit", None) is True
         return is_automatic and not raw.in_transaction
-    # The procedures of SQL Server and MySQL check for themselves. libpq's status 0 is "idle".
+    # The statements for SQL Server and MySQL check for themselves. libpq's status 0 is "idle".
     if database != "postgresql" or not raw.autocommit:
         return False
     return not hasattr(raw, "info") or bool(raw.info.transaction_status == 0)
@@ -108,19 +110,29 @@ def _flush(session: Any) -> Any:
 
 
 def _skip_release(_tx: object, _cursor: object, sql: str, values: object, *_: object) -> object:
-    return ("SELECT 1" if sql.startswith("RELEASE SAVEPOINT sa_savepoint_") else sql), values
-
-
-def _keep_savepoints(tx: Any) -> None:
     """sqlite3 sends no BEGIN before a savepoint, and releasing the outermost one then commits.
 
     A savepoint that stays ends with its transaction.
     """
-    if not getattr(tx, "_postrider_keeps_savepoints", False):
-        tx._postrider_keeps_savepoints = True
-        sys.modules["sqlalchemy.event"].listen(
-            tx, "before_cursor_execute", _skip_release, retval=True
-        )
+    return ("SELECT 1" if sql.startswith("RELEASE SAVEPOINT sa_savepoint_") else sql), values
+
+
+def _declare_texts(cursor: Any, parameters: tuple[object, ...] = ()) -> None:
+    """pyodbc would send a long text as ntext, which collations with _SC or _UTF8 refuse."""
+    if parameters:
+        cursor.setinputsizes([_LONG_TEXT] * len(parameters))
+
+
+def _declare_own_texts(_tx: object, cursor: Any, _sql: str, values: Any, run: Any, _: bool) -> None:
+    if run and run.execution_options.get("postrider"):
+        _declare_texts(cursor, values)
+
+
+def _listen_once(tx: Any, listener: Callable[..., object], **options: bool) -> None:
+    event = sys.modules["sqlalchemy.event"]
+    if not getattr(tx, mark := f"_postrider{listener.__name__}", False):
+        setattr(tx, mark, True)
+        event.listen(tx, "before_cursor_execute", listener, **options)
 
 
 def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
@@ -134,9 +146,12 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
         raw = pooled.driver_connection if database == "sqlite" else pooled.dbapi_connection
         is_outside = _commits_each_statement(raw, database)
         if database == "sqlite" and tx.in_nested_transaction():
-            _keep_savepoints(tx)
+            _listen_once(tx, _skip_release, retval=True)
+        if tx.dialect.driver in ("pyodbc", "aioodbc") and database == "mssql":
+            _listen_once(tx, _declare_own_texts)
         statement = _prepare(call, outbox, database, tx.dialect.paramstyle, is_outside)
-        result = tx.exec_driver_sql(*statement, execution_options={"no_parameters": True})
+        options = {"no_parameters": True, "postrider": True}
+        result = tx.exec_driver_sql(*statement, execution_options=options)
         if tx.dialect.driver == "mysqlconnector" and not tx.dialect.is_async:  # Others drain it.
             with closing(result):
                 return _fetch(result.cursor, database)
@@ -154,6 +169,8 @@ def _execute(tx: Any, outbox: Outbox, call: Call[T]) -> object:
     if driver == "psycopg":
         return tx.cursor(row_factory=_first_column).execute(*statement).fetchone()
     with closing(tx.cursor()) as cursor:
+        if driver == "pyodbc" or database == "microsoft":  # mssql-django uses pyodbc.
+            _declare_texts(cursor, *statement[1:])
         cursor.execute(*statement)
         if cursor.description is None:
             return cursor.rowcount
