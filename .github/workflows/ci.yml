@@ -89,3 +89,101 @@ jobs:
         if: ${{ matrix.part == 'lint' }}
       - run: cargo xtask test ${{ matrix.part }} ${{ inputs.full && '--full' || '' }}
         if: ${{ matrix.part != 'lint' }}
+
+  sqlserver:
+    name: SQL Server ${{ matrix.version }} (${{ matrix.part }})
+    strategy:
+      fail-fast: false
+      # A new database has no row versions, and one on Azure SQL has them. The second collation
+      # refuses ntext, and tells upper from lower case.
+      matrix:
+        include:
+          - { version: 2019, part: sqlserver, collation: SQL_Latin1_General_CP1_CI_AS, row_versions: "off" }
+          - { version: 2022, part: sqlserver, collation: Latin1_General_100_CS_AS_SC_UTF8, row_versions: "on" }
+          - { version: 2022, part: clients --full, collation: Latin1_General_100_CS_AS_SC_UTF8, row_versions: "on" }
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    container:
+      image: buildpack-deps:bookworm
+      options: --init --privileged
+    services:
+      sqlserver:
+        image: mcr.microsoft.com/mssql/server:${{ matrix.version }}-latest
+        env:
+          ACCEPT_EULA: "Y"
+          # Only this job can reach the server, so its password is no secret.
+          MSSQL_SA_PASSWORD: Only-in-CI-1
+        # The first check that succeeds also creates the database. The system's are 1 to 4.
+        options: >-
+          --health-cmd "/opt/mssql-tools18/bin/sqlcmd -S localhost -U sa -P Only-in-CI-1 -C -b -Q
+          'if db_name(5) is null begin
+          create database shop_test collate ${{ matrix.collation }};
+          alter database shop_test set read_committed_snapshot ${{ matrix.row_versions }};
+          end'"
+          --health-interval 10s --health-timeout 60s --health-retries 20
+    env:
+      CARGO_INCREMENTAL: "0"
+      GIT_CONFIG_COUNT: "1"
+      GIT_CONFIG_KEY_0: safe.directory
+      GIT_CONFIG_VALUE_0: "*"
+      POSTRIDER_TEST_SQLSERVER: Server=sqlserver,1433;Database=shop_test;User ID=sa;Password=Only-in-CI-1;TrustServerCertificate=true
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: 1.95.0
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20.20.2
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.part }}
+      - run: cargo xtask test ${{ matrix.part }}
+
+  servicebus:
+    name: Microsoft's Service Bus emulator
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: buildpack-deps:bookworm
+      options: --init --privileged
+    services:
+      # The emulator keeps its messages here.
+      sqlserver:
+        image: mcr.microsoft.com/mssql/server:2022-latest
+        env:
+          ACCEPT_EULA: "Y"
+          MSSQL_SA_PASSWORD: Only-in-CI-1
+      # It starts before the checkout, so it has the image's own queues. The image has no shell for
+      # a health check, so the test waits for it.
+      servicebus:
+        image: mcr.microsoft.com/azure-messaging/servicebus-emulator:latest
+        env:
+          ACCEPT_EULA: "Y"
+          SQL_SERVER: sqlserver
+          MSSQL_SA_PASSWORD: Only-in-CI-1
+          SQL_WAIT_INTERVAL: "60"
+    env:
+      CARGO_INCREMENTAL: "0"
+      GIT_CONFIG_COUNT: "1"
+      GIT_CONFIG_KEY_0: safe.directory
+      GIT_CONFIG_VALUE_0: "*"
+      POSTRIDER_TEST_SERVICEBUS: Endpoint=sb://servicebus;SharedAccessKeyName=RootManageSharedAccessKey;SharedAccessKey=SAS_KEY_VALUE;UseDevelopmentEmulator=true
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: 1.95.0
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20.20.2
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: servicebus
+      - run: cargo xtask test servicebus

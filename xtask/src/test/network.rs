@@ -15,7 +15,7 @@ use crate::workspace::Workspace;
 /// Set inside the namespace, to what the set-up found outside it.
 const SETUP: &str = "POSTRIDER_XTASK_SETUP";
 /// These name servers that the user started, which the namespace would hide.
-const OWN_SERVERS: [&str; 10] = [
+const OWN_SERVERS: [&str; 11] = [
     "POSTRIDER_TEST_KAFKA",
     "POSTRIDER_TEST_MARIADB",
     "POSTRIDER_TEST_MARIADB_11",
@@ -25,6 +25,7 @@ const OWN_SERVERS: [&str; 10] = [
     "POSTRIDER_TEST_POSTGRES_15",
     "POSTRIDER_TEST_POSTGRES_18",
     "POSTRIDER_TEST_RABBITMQ",
+    "POSTRIDER_TEST_SERVICEBUS",
     "POSTRIDER_TEST_SQLSERVER",
 ];
 

@@ -14,6 +14,7 @@ mod giving_up;
 mod guide;
 mod hostile;
 mod limits;
+mod microsoft;
 mod mid_stream;
 mod partitioned;
 mod suite;
