@@ -688,6 +688,10 @@ begin
     exec sp_executesql @sql;
     set @i = @i + 1;
 end;
+-- Writers of version 2 call begin_append themselves.
+set @sql = N'grant execute on [changefeed].[begin_append] to ' + quotename(@schema + N'.inserters');
+if exists (select 1 from sys.database_principals where name = @schema + N'.inserters')
+    exec sp_executesql @sql;
 go
 
 delete from [changefeed].[procedure_text] where version = 8;

@@ -8,8 +8,8 @@ use crate::sql::text::FILES;
 const ID: &str = "018f0000-0000-7000-8000-00000000000a";
 const EVENTS: &str =
     "(select count(*) from changefeed.[outbox]) + (select count(*) from changefeed.later)";
-const ROWS: &str = "select count(*) from myservice.ledger";
-const WRITE: &str = "insert into myservice.ledger (entry) values (1)";
+const ROWS: &str = "select count(*) from myservice.orders";
+const WRITE: &str = "insert into myservice.orders (entry) values (1)";
 /// Each way to append one event. Further arguments may follow.
 const APPENDS: [&str; 3] = [
     "exec changefeed.append N'k', N't', N'T', 0x01",
@@ -21,7 +21,7 @@ async fn install(fixture: &Arc<Fixture>) -> Session {
     fixture.migrate_relay().await;
     let mut session = fixture.open_session().await;
     session.run("create schema myservice").await;
-    session.run("create table myservice.ledger (entry int not null)").await;
+    session.run("create table myservice.orders (entry int not null)").await;
     session.run("exec changefeed.create_partitions 1").await;
     session
 }
@@ -87,7 +87,7 @@ fn a_refusal_never_lets_half_a_transaction_commit() {
         ];
         for start in ["begin transaction", "set implicit_transactions on"] {
             for (call, number) in &refused {
-                session.run(&format!("{start}; delete from myservice.ledger; {WRITE}")).await;
+                session.run(&format!("{start}; delete from myservice.orders; {WRITE}")).await;
                 session.expect_refusal(call, *number).await;
                 session.run(&format!("{WRITE}; commit; set implicit_transactions off")).await;
                 assert_eq!(session.query_number(ROWS).await, 2, "{start}: {call}");
