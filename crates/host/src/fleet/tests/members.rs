@@ -143,7 +143,7 @@ async fn a_rewritten_secret_moves_a_member_but_not_to_the_outbox_of_another() {
     fixture.home.execute("b", APPEND);
     fixture.handle.wake("a");
     let find_code = |all: &Fixture| all.member("a").problem.and_then(|problem| problem.code_id());
-    fixture.run_until(|all| find_code(all) == Some("fleet.same-database")).await;
+    fixture.run_until(|all| find_code(all) == Some("fleet.owner")).await;
     fixture.wait_for_lines("b", 1).await;
     assert_eq!(fixture.home.count_lines("a"), 0);
 
