@@ -166,7 +166,7 @@ mod tests {
         let copy = |pairs: &[(&str, &str)]| {
             let mut headers = Headers::new();
             for (name, value) in pairs {
-                headers.insert(*name, *value).expect("valid");
+                headers.insert(name, value).expect("valid");
             }
             let event = NewEvent::builder(
                 Key::new("k").expect("valid"),
