@@ -362,6 +362,10 @@ async fn apply(
     if lacks_added_tables(found.of_schema) {
         names.substitutes.add_shared_tables(tx, &schema).await?;
     }
+    let sql = names.fill(&format!("SELECT WHERE {}", scripts::IS_INBOX_DUE));
+    if !query_rows(tx.client(), &sql, &[]).await.map_err(failed(place))?.is_empty() {
+        names.substitutes.add_cursor_table(tx, &schema).await?;
+    }
     if found.of_schema < to {
         let sql = scripts::upgrade_schema(names, found.of_schema, to);
         tx.batch_execute(&sql).await.map_err(script_error)?;

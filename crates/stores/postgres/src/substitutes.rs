@@ -19,9 +19,12 @@ use crate::error::failed;
 /// It is short enough to follow the longest name of an outbox's table.
 pub(crate) const SUFFIX: &str = "$pr";
 
-/// The shared tables that were added after schema version 19.
+/// The shared tables that schema version 20 added.
 const TABLES: &str =
     "allowance change_setup id_mark key_digest key_lock log_origin rewind sink_rate";
+
+/// The table that schema version 21 added, or the script for the inbox alone.
+const CURSOR_TABLE: &str = "inbox_cursor";
 
 /// What follows an outbox's name in the relations that were added after schema version 19.
 const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _later_seq";
@@ -100,6 +103,15 @@ impl Substitutes {
         self.add_tables(tx, schema, TABLES.split(' ').map(str::to_owned).collect()).await
     }
 
+    /// Adds the inbox's table of cursors if its name is taken. The schema must not have it yet.
+    pub(crate) async fn add_cursor_table(
+        &mut self,
+        tx: &Transaction<'_>,
+        schema: &str,
+    ) -> Result<()> {
+        self.add_tables(tx, schema, vec![CURSOR_TABLE.to_owned()]).await
+    }
+
     /// Adds the functions whose names are taken. `list_own` is the query for the names of ours,
     /// if there are any.
     pub(crate) async fn add_functions(
@@ -165,7 +177,8 @@ impl Substitutes {
             let is_name = before.ends_with('.')
                 || after.strip_prefix('.').is_some_and(|next| next.starts_with(is_in_word))
                 || before.ends_with('\'') && after.starts_with('\'');
-            let is_shared = || TABLES.split(' ').chain(FUNCTIONS.split(' ')).any(|one| one == word);
+            let mut shared = [TABLES, CURSOR_TABLE, FUNCTIONS].into_iter();
+            let mut is_shared = || shared.any(|names| names.split(' ').any(|one| one == word));
             text.extend([before, word]);
             if is_name && self.0.contains(word) && is_shared() {
                 text.push_str(SUFFIX);

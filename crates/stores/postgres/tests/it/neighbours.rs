@@ -76,7 +76,8 @@ async fn privileges_from_before_stay_until_the_remedy_is_run(version: Version) {
     run(&owner, &format!("SELECT grant_inbox('{name}')")).await;
     run(&owner, advice.split_once("run ").expect("a remedy").1).await;
     let open = query_column(&owner, &list_open_objects(name)).await;
-    assert_eq!(open, ["first_time", "inbox", "prune_inbox"]);
+    let inbox = "first_time inbox inbox_cursor prune_inbox read_inbox_cursor save_inbox_cursor";
+    assert_eq!(open.join(" "), inbox);
 }
 
 async fn an_upgrade_takes_nothing_from_a_role_with_default_privileges(version: Version) {

@@ -15,13 +15,15 @@ use crate::support::create_database;
 use crate::tool_upgrade::VERSION_19;
 
 /// Programs call these without reading the catalogue, so they keep their names or refuse.
-const FIXED: [&str; 6] = [
+const FIXED: [&str; 8] = [
     "find_work",
     "first_time",
     "grant_inserter",
     "note_moved_keys",
     "prune_inbox",
+    "read_inbox_cursor",
     "revoke_inserter",
+    "save_inbox_cursor",
 ];
 const FUNCTIONS: &str = "SELECT proname FROM pg_proc WHERE pronamespace = 'postrider'::regnamespace
     AND proname !~ '^(outbox|invoice|logged|changes)_'";
@@ -87,6 +89,7 @@ async fn everything_works_beside_an_application_that_has_every_added_name() {
         "SELECT postrider.tick('invoice', 0)",
         "SELECT FROM postrider.read_feed('box', 0, NULL, 10)",
         "SELECT FROM postrider.find_work('outbox', '{sink}', 0)",
+        "SELECT postrider.save_inbox_cursor('c', 'next', postrider.read_inbox_cursor('c'))",
     ] {
         database.psql(sql).expect(sql);
     }
@@ -95,7 +98,9 @@ async fn everything_works_beside_an_application_that_has_every_added_name() {
     store.warnings().await.expect("examined");
     init(&url, "box").await;
 
-    database.psql("DELETE FROM postrider.document; DELETE FROM postrider.inbox").expect("emptied");
+    for table in ["document", "inbox", "inbox_cursor$pr"] {
+        database.psql(&format!("DELETE FROM postrider.{table}")).expect("emptied");
+    }
     for outbox in ["outbox", "box", "invoice", "logged", "changes"] {
         let removal = Removal::new(&PostgresConfig::new(url.clone()).outbox(outbox), "", "");
         let refusal = database.psql(&removal.to_sql()).expect_err("a script lacks the names");
