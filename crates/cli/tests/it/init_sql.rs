@@ -172,7 +172,7 @@ fn explain_knows_every_code_in_the_sql() {
     let more = cfg!(feature = "sqlserver").then_some("sqlserver");
     for database in ["postgres", "sqlite"].into_iter().chain(more) {
         let script = print(&home, &["--database", database]);
-        let ends = script.split(" [").filter_map(|rest| Some(rest.split_once("]'")?.0));
+        let ends = script.split(" [").skip(1).filter_map(|rest| Some(rest.split_once("]'")?.0));
         let codes = Vec::from_iter(ends.filter(|end| end.contains('.') && !end.contains(']')));
         assert!(codes.contains(&"reset.refused"), "{database}");
         for code in codes {
