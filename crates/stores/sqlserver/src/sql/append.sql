@@ -10,3 +10,12 @@ if @P3 = 1 and exists (select 1 from sys.dm_exec_sessions
     where session_id = @@spid and transaction_isolation_level = 4)
     set transaction isolation level read committed;
 exec [changefeed].[append_batch] @P1, @P2, @P3, @P4;
+-- Babelfish's openjson has kept the escapes of the headers, which are JSON inside a JSON text.
+if serverproperty(N'BabelfishVersion') is not null
+    exec sp_executesql N'update [changefeed].[outbox]
+        set headers = cast(json_extract_path_text(
+            cast(cast(N''{"d":"'' + headers + N''"}'' as pg_catalog.text) as json), ''d'')
+            as nvarchar(max))
+        where left(headers, 2) = N''{\'' and id in (
+            select convert(uniqueidentifier, i) from openjson(@events) with (i nvarchar(36)))',
+        N'@events nvarchar(max)', @P1;
