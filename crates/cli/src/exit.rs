@@ -17,6 +17,10 @@ pub(crate) const USAGE: u8 = 2;
 pub(crate) const NOT_READY: u8 = 3;
 /// `run` can't start, and a restart will not help.
 const OPERATOR_REQUIRED: u8 = 4;
+/// `run --once` has left events pending.
+pub(crate) const EVENTS_LEFT: u8 = 5;
+/// `run --once` has left only dead letters.
+pub(crate) const DEAD_LETTERS_LEFT: u8 = 6;
 /// Stopped by a second signal.
 pub(crate) const INTERRUPTED: u8 = 130;
 

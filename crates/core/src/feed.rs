@@ -94,6 +94,16 @@ pub trait Feed: Send + Sync {
     /// Returns the newest position that `read` accepts now.
     async fn head(&self, partition: &PartitionId) -> Result<Position>;
 
+    /// See [`Source::mark`](crate::Source::mark). A feed whose positions have no order replaces it.
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.head(partition).await
+    }
+
+    /// Returns whether the record at `position` came after [`mark`](Self::mark) was called.
+    fn is_after_mark(&self, position: &Position, mark: &Position) -> bool {
+        position.as_bytes() > mark.as_bytes()
+    }
+
     /// Returns the position that precedes all records appended at or after `time`.
     ///
     /// # Errors

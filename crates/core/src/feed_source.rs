@@ -16,6 +16,8 @@ use crate::{
     Position, ReadOutcome, Reader, Result, Source, StartFrom, Successor, Timestamp,
 };
 
+const ONE_RECORD: BatchLimit = BatchLimit { records: 1, bytes: 1 };
+
 /// How long a reader at the head waits between polls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PollInterval {
@@ -114,6 +116,34 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         self.feed.later_events()
     }
+
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.feed.mark(partition).await
+    }
+
+    /// Looks at the next record, because an idle consumer's checkpoint need not reach the head.
+    async fn has_passed(
+        &self,
+        _: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        let mut after = checkpoint.clone();
+        loop {
+            let page = self.feed.read(partition, &after, ONE_RECORD).await?;
+            if let Some(next) = page.entries.first() {
+                return Ok(self.feed.is_after_mark(next.position(), mark));
+            }
+            if page.ended.is_some() || self.feed.is_head(&page, &after) {
+                return Ok(page.ended.is_none());
+            }
+            if self.feed.is_after_mark(&page.position, mark) {
+                return Ok(true);
+            }
+            after = page.position;
+        }
+    }
 }
 
 /// Returns where a reader continues if `partition` ended before `from`: its successors, and theirs
@@ -125,11 +155,10 @@ async fn skip_ended_partitions<F: Feed + ?Sized>(
     after: &Position,
     from: &StartFrom,
 ) -> Result<Vec<Successor>> {
-    let one = BatchLimit { records: 1, bytes: 1 };
     let mut found: Vec<Successor> = Vec::new();
     let mut unseen = VecDeque::from([(partition.clone(), after.clone())]);
     while let Some((partition, after)) = unseen.pop_front() {
-        let page = feed.read(&partition, &after, one).await?;
+        let page = feed.read(&partition, &after, ONE_RECORD).await?;
         let ended = page.ended.filter(|_| page.entries.is_empty());
         for successor in ended.unwrap_or_default() {
             let start = match from.locate(feed, &successor.partition).await {

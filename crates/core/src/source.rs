@@ -11,7 +11,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use crate::{
-    Batch, BatchLimit, ConsumerName, LaterEvents, PartitionId, Position, Result, Timestamp,
+    Batch, BatchLimit, ConsumerName, Error, LaterEvents, PartitionId, Position, Result, Timestamp,
 };
 
 /// Where a reader begins.
@@ -78,6 +78,30 @@ pub trait Source: Send + Sync {
     /// another must pass this on, or its relay never publishes them.
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         None
+    }
+
+    /// Returns a mark that follows every event committed in `partition` so far. Only
+    /// [`has_passed`](Self::has_passed) understands it. A relay needs both to run once, so a source
+    /// that wraps another must pass them on.
+    ///
+    /// # Errors
+    /// `Unsupported` by default.
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        let _ = partition;
+        Err(Error::unsupported("this source cannot tell what is pending; run its relay steadily"))
+    }
+
+    /// Returns whether a consumer at `checkpoint` has nothing left to read before `mark`. A
+    /// partition that ended before the mark is never passed, because its successors replace it.
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        let _ = (consumer, partition, checkpoint, mark);
+        Ok(false)
     }
 }
 

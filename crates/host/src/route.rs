@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join_all};
 use postrider_adapter::{Kinds, OpenSource};
-use postrider_relay::{Relay, Shared};
+use postrider_relay::{OnceReport, Relay, Remaining, Shared};
 use postrider_settings::Lookup;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::config::{self, Config, OpenSink, Requirement};
-use crate::error::{Usage, find_code, to_notice};
+use crate::error::{NotReady, Usage, find_code, to_notice};
 use crate::gauges::watch_progress;
 use crate::handle::RouteHandle;
 use crate::local_metrics::capture;
@@ -146,6 +146,43 @@ impl Route {
         result
     }
 
+    /// Delivers what is pending, and ends; see [`Relay::run_once`]. It neither serves the feed over
+    /// HTTP nor reloads its file.
+    ///
+    /// # Errors
+    /// When the source is not ready, and the relay's own failure.
+    pub async fn run_once(self, stop: CancellationToken) -> Result<OnceReport> {
+        let Self { options, config, started, sinks, prepared, .. } = self;
+        let config = config.borrow().clone();
+        if prepared.is_none() {
+            config.log_former_keys();
+            config.list_weak_settings().iter().for_each(log_notice);
+        }
+        let report = |notice| started.send_modify(|started| *started = Err(notice));
+        let opening = async {
+            match prepared.unwrap_or_default() {
+                (_, Some(opened)) => Ok(opened),
+                _ if options.wait => Ok(wait_for_source(&config, &options, &report).await),
+                _ => open_source(&config, &options).await,
+            }
+        };
+        let Some(opened) = stop.run_until_cancelled(opening.boxed()).await else {
+            let cause = started.borrow().clone().err().map(|notice| notice.text);
+            let text = "the run had to end before the source was ready".to_owned();
+            return Err(anyhow::Error::msg(cause.unwrap_or_default()).context(NotReady(text)));
+        };
+        let opened = opened?;
+        let relay = build_relay(&config, &opened, &sinks, &options)?;
+        stop.run_until_cancelled(log_start(&config, &opened, relay.id())).await;
+        let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
+        started.send_modify(|started| *started = Ok(running));
+        let mut tasks = JoinSet::new();
+        check_sinks(&sinks, &mut tasks);
+        let result = relay.run_once(stop).boxed().await.context("deliver events");
+        report("the route has stopped".to_owned().into());
+        result.inspect(log_report)
+    }
+
     async fn deliver(mut self, stop: CancellationToken) -> Result<()> {
         self.prepare().await?;
         let Self { options, config: current, started, reload, sinks, observer, prepared } = self;
@@ -229,6 +266,20 @@ fn log_failure(result: &Result<()>) {
         let error = format!("{error:#}");
         tracing::error!(event = "route_failed", error, code, "the route has ended; others go on");
     }
+}
+
+fn log_report(report: &OnceReport) {
+    let published = report.published;
+    let reason = match report.remaining {
+        Remaining::Nothing => {
+            return tracing::info!(event = "run_finished", published, "nothing is left");
+        }
+        Remaining::DeadLetters => {
+            "dead letters or paused keys need an operator: postrider dead-letters list".to_owned()
+        }
+        Remaining::Events => report.reasons.join("; "),
+    };
+    tracing::warn!(event = "run_incomplete", published, reason, "some events are not delivered");
 }
 
 /// Runs the relay until it has drained, and logs how long that took.

@@ -99,6 +99,14 @@ impl EmbeddedRelay {
     pub async fn run_until(self, stop: impl Future) -> Result<()> {
         run_until(self.build()?, stop).await
     }
+
+    /// Builds it, delivers what is pending, and ends. For a time limit, call [`Relay::run_once`].
+    ///
+    /// # Errors
+    /// As [`RelayBuilder::build`] and [`Relay::run_once`].
+    pub async fn run_once(self) -> Result<OnceReport> {
+        self.build()?.run_once(CancellationToken::new()).await
+    }
 }
 
 /// Returns a store's feed as a source for a relay or a [`Subscription`]. It uses the system's

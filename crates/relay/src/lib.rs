@@ -24,6 +24,7 @@ mod lanes;
 mod limiter;
 mod log_limit;
 mod metrics;
+mod once;
 mod options;
 mod outage;
 mod pace;
@@ -51,6 +52,7 @@ mod window;
 mod worker;
 
 pub use clock::SystemClock;
+pub use once::{OnceReport, Remaining};
 pub use options::{Keeper, RelayOptions, Retain, SinkOptions};
 pub use placement::{Placement, Slots, find_slot};
 pub use relay::{Relay, RelayBuilder};

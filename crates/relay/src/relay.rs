@@ -77,10 +77,10 @@ impl RelayBuilder {
 
 /// Delivers every event of a source to each of its sinks, at least once and in order for each key.
 pub struct Relay {
-    source: Arc<dyn Source>,
-    store: RelayStore,
-    options: RelayOptions,
-    clock: Arc<dyn Clock>,
+    pub(crate) source: Arc<dyn Source>,
+    pub(crate) store: RelayStore,
+    pub(crate) options: RelayOptions,
+    pub(crate) clock: Arc<dyn Clock>,
     sinks: RelaySinks,
     status: RelayStatus,
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Acquired, ErrorKind, HeldLease, PartitionId, Result};
+use postrider_core::{Acquired, Error, ErrorKind, HeldLease, PartitionId, Result};
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::Work;
@@ -41,11 +41,7 @@ pub(crate) async fn run(
         let wait = match pruned {
             Ok(()) => retain.every,
             Err(error) => {
-                tracing::warn!(
-                    event = "pruning_failed",
-                    error = %error.chain(), code = error.code_id(),
-                    "pruning failed; retrying later"
-                );
+                log_failure(&error);
                 retain.every.max(options.lease_ttl)
             }
         };
@@ -114,13 +110,24 @@ async fn prune(
             stop.run_until_cancelled(context.clock.sleep(pause_after(took))).await;
         }
         if !pruned.more || stop.is_cancelled() {
-            if events > 0 {
-                let took = context.clock.elapsed().saturating_sub(started);
-                tracing::info!(event = "events_pruned", events, ?took, "pruned");
-            }
+            log_pruned(events, context.clock.elapsed().saturating_sub(started));
             return Ok(());
         }
     }
+}
+
+pub(crate) fn log_pruned(events: u64, took: Duration) {
+    if events > 0 {
+        tracing::info!(event = "events_pruned", events, ?took, "pruned");
+    }
+}
+
+pub(crate) fn log_failure(error: &Error) {
+    tracing::warn!(
+        event = "pruning_failed",
+        error = %error.chain(), code = error.code_id(),
+        "pruning failed; retrying later"
+    );
 }
 
 /// Returns the pause after a batch, which leaves nearly all of the time to writers.

@@ -41,6 +41,8 @@ Exit codes:
        initialised, or at another schema version
   4    postrider run can't start, and a restart will not help: a newer schema, an
        unsupported server, or a replication slot that belongs to another program
+  5    postrider run --once has left events pending; the next run goes on
+  6    postrider run --once has left only dead letters, which need an operator
   130  a second signal stopped the relay before it had drained
 
 Environment:
@@ -243,6 +245,12 @@ pub(crate) struct RunArgs {
     /// If the source is unavailable at startup, keep running and retry instead of exiting
     #[arg(long)]
     pub(crate) wait: bool,
+    /// Deliver what is pending and exit; the exit code is 5 or 6 if something is left
+    #[arg(long, conflicts_with = "admin")]
+    pub(crate) once: bool,
+    /// With --once: stop after this time, for example 4m
+    #[arg(long, requires = "once", value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) timeout: Option<Duration>,
 }
 
 /// `status`.

@@ -2,22 +2,27 @@
 
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use postrider_console::{Handle, admin};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::{Fleet, Route, RouteOptions};
+use postrider_relay::Remaining;
 use postrider_telemetry::logging::Tracing;
 use postrider_telemetry::metrics::{Metrics, export_members};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
-use super::prepare::{load_selected, run_until_stopped};
+use super::prepare::{load_selected, require_single, run_until_stopped};
 use crate::args::{GlobalArgs, RunArgs};
-use crate::{failpoints, signals, systemd};
+use crate::{exit, failpoints, signals, systemd};
 
-/// Delivers until SIGTERM or SIGINT.
+/// Delivers until SIGTERM or SIGINT, or with `--once` until nothing is pending.
 ///
 /// # Errors
 /// The configuration's problems; a source that is not ready; a listener that can't be bound; the
@@ -28,6 +33,8 @@ pub(super) fn run(global: &GlobalArgs, args: &RunArgs) -> Result<ExitCode> {
     options.wait = args.wait;
     options.admin = args.admin;
     match load_selected(global, Requirement::SourceAndSinks)? {
+        Deployment::Routes(routes) if args.once => run_once(routes, &options, args.timeout),
+        other if args.once => run_once(vec![require_single(other)?], &options, args.timeout),
         Deployment::Single(config) => run_route(*config, options),
         several => run_fleet(several, options),
     }
@@ -43,6 +50,54 @@ fn run_route(config: Config, mut options: RouteOptions) -> Result<ExitCode> {
         let process = Process::start(route.handle().into())?;
         route.prepare().await?;
         process.serve(tracing, |_, stop| route.run(stop)).await
+    })
+}
+
+/// Runs the routes side by side. No listener is bound, so that runs may overlap.
+fn run_once(
+    configs: Vec<Config>,
+    options: &RouteOptions,
+    timeout: Option<Duration>,
+) -> Result<ExitCode> {
+    let mut routes = Vec::new();
+    for config in configs {
+        let mut options = options.clone();
+        options.name = config.route().map(str::to_owned);
+        routes.push(Route::new(config, options)?);
+    }
+    failpoints::arm_failpoint()?;
+    let config = routes[0].handle().config.borrow().clone();
+    let mut remaining = Remaining::Nothing;
+    run_until_stopped(&config, async |tracing| {
+        let mut tasks = JoinSet::new();
+        let stop = signals::stop_token(&mut tasks)?;
+        if let Some(timeout) = timeout {
+            let stop = stop.clone();
+            tasks.spawn(tokio::time::sleep(timeout).map(move |()| stop.cancel()));
+        }
+        tracing.export_metrics(&postrider_telemetry::metrics::install()?);
+        let runs = routes.into_iter().map(|route| {
+            let name = route.handle().config.borrow().route().map(str::to_owned);
+            let span = name.as_ref().map(|route| tracing::error_span!("route", route));
+            let run = route.with_observer(Arc::clone(tracing) as _).run_once(stop.clone());
+            run.instrument(span.unwrap_or_else(Span::none)).map(|result| match name {
+                Some(name) => result.with_context(|| format!("run route {name}")),
+                None => result,
+            })
+        });
+        let mut failure = None;
+        for result in join_all(runs).await {
+            match result {
+                Ok(report) => remaining = remaining.max(report.remaining),
+                Err(error) => failure.replace(error).iter().for_each(crate::report),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    })?;
+    Ok(match remaining {
+        Remaining::Nothing => ExitCode::SUCCESS,
+        Remaining::DeadLetters => exit::DEAD_LETTERS_LEFT.into(),
+        Remaining::Events => exit::EVENTS_LEFT.into(),
     })
 }
 

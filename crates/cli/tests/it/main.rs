@@ -50,6 +50,8 @@ mod mysql;
 mod names;
 #[cfg(feature = "nats")]
 mod nats;
+#[cfg(feature = "webhook")]
+mod once;
 #[cfg(feature = "default")]
 mod operate;
 #[cfg(feature = "postgres")]

@@ -38,6 +38,21 @@ impl<S: Source + ?Sized> Source for Faulty<S> {
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         Some(Arc::new(Faulty::new(self.inner.later_events()?, Arc::clone(&self.injector))))
     }
+
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        self.call_with_faults("marking the end", self.inner.mark(partition)).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        partition: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        let passed = self.inner.has_passed(consumer, partition, checkpoint, mark);
+        self.call_with_faults("comparing with the mark", passed).await
+    }
 }
 
 #[async_trait]

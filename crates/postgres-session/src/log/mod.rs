@@ -5,6 +5,7 @@
 //! [`WalPosition`] are stored in checkpoints, so they never change.
 
 mod liveness;
+mod mark;
 mod pacer;
 mod position;
 mod slot;
@@ -12,6 +13,8 @@ mod slot_stream;
 mod snapshot;
 
 pub use liveness::{SILENCE, check_backend, describe_oldest_writer, end_reader, watch_backend};
+#[doc(hidden)]
+pub use mark::LogMark;
 pub use pacer::{Flow, ReadPacer};
 pub use position::{PARTITION, WalPosition};
 pub use slot::{SLOT_SUFFIX, SlotState, drop_slot, format_drop_sql, read_slot_state};

@@ -15,6 +15,7 @@ mod hooked;
 mod idle;
 mod large;
 mod letters;
+mod once;
 mod outages;
 mod placement;
 mod quotas;

@@ -128,6 +128,22 @@ pub(crate) async fn read(shared: &SharedState) -> Result<ChangesReport> {
     Ok(ChangesReport { head: only_row(&rows)?.cell(0)?, sinks, blocked_tables, uncaptured_tables })
 }
 
+/// Returns whether a snapshot for the sink is requested, or not yet delivered in full.
+///
+/// # Errors
+/// `Transient` with the cause, if one of them keeps failing.
+pub(crate) async fn has_snapshot_work(shared: &SharedState, sink: &ConsumerName) -> Result<bool> {
+    // In this order, because a request becomes a job.
+    let params = [(&sink.as_str() as _, Type::TEXT)];
+    let requested = shared.store.query("read the snapshot requests", REQUESTED, &params).await?;
+    let stored = checkpoints::load(&shared.store, sink).await?;
+    let busy = Vec::from_iter(stored.tables.values().filter(|state| state.has_work()));
+    match busy.iter().find_map(|state| state.error.as_ref()) {
+        Some(error) => Err(Error::transient(format!("a snapshot fails: {error}"))),
+        None => Ok(!busy.is_empty() || !requested.is_empty()),
+    }
+}
+
 /// Describes only the tables that are not published in full, because a relay asks often.
 async fn list_uncaptured(
     shared: &SharedState,

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use postrider_core::{ConsumerName, Result};
-use postrider_postgres_session::log::WalPosition;
+use postrider_postgres_session::log::{LogMark, WalPosition};
 use postrider_store_postgres::tables::Database;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -32,6 +32,7 @@ pub(crate) struct SharedState {
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
     pub(crate) types: TypeCache,
+    pub(crate) mark: LogMark,
     /// Held by the task that publishes new tables. It has the tables that the log has warned of.
     pub(crate) capture: tokio::sync::Mutex<HashSet<String>>,
 }

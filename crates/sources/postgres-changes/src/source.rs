@@ -18,7 +18,7 @@ use postrider_core::{
 };
 use postrider_postgres_replication::Walsender;
 use postrider_postgres_session::log::{
-    PARTITION, SlotState, WalPosition, drop_slot, read_slot_state,
+    LogMark, PARTITION, SlotState, WalPosition, drop_slot, read_slot_state,
 };
 use postrider_postgres_session::{ReadCell, only_row};
 use postrider_source_postgres_wal::WalAdvice;
@@ -76,6 +76,7 @@ impl PostgresChanges {
             progress: Mutex::default(),
             reconnects: AtomicU64::new(0),
             types: TypeCache::default(),
+            mark: LogMark::default(),
             capture: tokio::sync::Mutex::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -285,6 +286,29 @@ impl Source for PostgresChanges {
 
     async fn partitions(&self, _consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         Ok(vec![PartitionId::new(PARTITION)?])
+    }
+
+    async fn mark(&self, _: &PartitionId) -> Result<Position> {
+        self.shared.mark.take(self.shared.store.connections()).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        _: &PartitionId,
+        checkpoint: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        if !LogMark::is_covered(mark, WalPosition::decode(checkpoint)?)?
+            || report::has_snapshot_work(&self.shared, consumer).await?
+        {
+            return Ok(false);
+        }
+        let store = &self.shared.store;
+        if let Some(slot) = checkpoints::load(store, consumer).await?.slot {
+            LogMark::wait_for_slot(store.connections(), &slot, mark).await?;
+        }
+        Ok(true)
     }
 
     async fn open(

@@ -520,7 +520,9 @@ impl<'a> Stream<'a> {
         }
         let end = self.builder.end();
         let quiet = end.0.0.saturating_sub(self.pushed.0.0);
-        let is_due = quiet >= IDLE_BYTES || quiet > 0 && self.pushed_at.elapsed() >= IDLE_AFTER;
+        let is_due = quiet >= IDLE_BYTES
+            || quiet > 0 && self.pushed_at.elapsed() >= IDLE_AFTER
+            || self.wal.mark.is_between(self.pushed.0, end.0);
         if is_due && !self.is_chunk_held() {
             self.push(walsender.flow()).await?;
         }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use postrider_core::{ConsumerName, Error, Result};
-use postrider_postgres_session::log::WalPosition;
+use postrider_postgres_session::log::{LogMark, WalPosition};
 use postrider_store_postgres::tables::Database;
 use tokio::sync::Notify;
 
@@ -26,6 +26,7 @@ pub(crate) struct Wal {
     pub(crate) hub: Hub,
     pub(crate) trackers: Mutex<HashMap<ConsumerName, Arc<SharedTracker>>>,
     pub(crate) counts: counts::Counters,
+    pub(crate) mark: LogMark,
 }
 
 impl Wal {

@@ -11,7 +11,7 @@ use postrider_core::{
     ConsumerName, Error, Feed, LaterEvents, PartitionId, Position, Reader, Result, Source,
     StartFrom,
 };
-use postrider_postgres_session::log::{PARTITION, WalPosition};
+use postrider_postgres_session::log::{LogMark, PARTITION, WalPosition};
 use postrider_store_postgres::PostgresStore;
 use postrider_store_postgres::tables::Database;
 use tokio::sync::Notify;
@@ -51,7 +51,8 @@ impl PostgresWal {
         // A message that the slot has passed is gone: it is held until the consumer is removed.
         let hub = Hub::new(options.messages.is_none().then_some(hub::HELD_FOR));
         let mirrors = Arc::new(Mirrors::new(&options)?);
-        let wal = Arc::new(Wal { store, options, slot, hub, trackers, counts });
+        let mark = LogMark::default();
+        let wal = Arc::new(Wal { store, options, slot, hub, trackers, counts, mark });
         let mut task = JoinSet::new();
         task.spawn(session::serve(Arc::clone(&wal), Arc::clone(&mirrors)));
         mirrors.spawn(&wal, &mut task);
@@ -77,6 +78,27 @@ impl Source for PostgresWal {
 
     async fn partitions(&self, _consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         Ok(vec![PartitionId::new(PARTITION)?])
+    }
+
+    async fn mark(&self, _: &PartitionId) -> Result<Position> {
+        self.wal.mark.take(self.wal.store.connections()).await
+    }
+
+    async fn has_passed(
+        &self,
+        consumer: &ConsumerName,
+        _: &PartitionId,
+        _: &Position,
+        mark: &Position,
+    ) -> Result<bool> {
+        let stored = checkpoints::load(&self.wal.store, consumer).await?;
+        // During a catch-up, the position is ahead of the rows that are still to be read.
+        let place = stored.place.filter(|_| stored.recoveries.is_empty());
+        if !place.map_or(Ok(false), |place| LogMark::is_covered(mark, place))? {
+            return Ok(false);
+        }
+        LogMark::wait_for_slot(self.wal.store.connections(), self.wal.slot.as_str(), mark).await?;
+        Ok(true)
     }
 
     async fn open(

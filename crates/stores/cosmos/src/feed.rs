@@ -450,6 +450,17 @@ impl Feed for CosmosStore {
             .write()
     }
 
+    /// Tokens have no order, so the mark is the database's time in seconds. Its estimate may be a
+    /// second behind.
+    async fn mark(&self, _: &PartitionId) -> Result<Position> {
+        Position::from_bytes(&(self.estimate_now().await?.as_millis() / 1_000 + 1).to_be_bytes())
+    }
+
+    fn is_after_mark(&self, position: &Position, mark: &Position) -> bool {
+        let Ok(FeedPosition::At(at)) = FeedPosition::read(position) else { return false };
+        at.seconds.to_be_bytes().as_slice() > mark.as_bytes()
+    }
+
     async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {
         let range = ranges::parse(partition)?;
         let seconds = to_i64(time.as_millis() / 1_000);

@@ -250,6 +250,14 @@ impl Feed for PostgresStore {
         Ok(partition.end_position().map_or(newest, |end| end.max(oldest)).encode())
     }
 
+    async fn mark(&self, id: &PartitionId) -> Result<Position> {
+        let inner = &*self.inner;
+        if inner.is_adopted {
+            inner.head.wait_for_cut(&inner.connections, &inner.names).await?;
+        }
+        self.head(id).await
+    }
+
     async fn position_at(&self, id: &PartitionId, time: Timestamp) -> Result<Position> {
         self.find_partition(id).await?;
         if time == Timestamp::default() {

@@ -5,7 +5,7 @@
 //! Invariant: the answer "nothing new" comes from a check that began after it asked; ticks are
 //! committed before anybody hears of them.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
@@ -60,6 +60,8 @@ pub(crate) struct FeedHead {
     ended: AtomicU64,
     /// The result of that last look.
     found: AtomicI64,
+    /// Whether that look found nothing beyond the newest tick.
+    is_quiet: AtomicBool,
     /// Held during a look. Keeps when the last slow look failed, and why.
     looking: Mutex<Option<(Instant, Notice)>>,
     /// The watch's present pause; held by the reader that keeps the watch.
@@ -136,6 +138,25 @@ impl FeedHead {
         }
     }
 
+    /// Waits until a tick covers every row that is committed now. One refresh may not be enough in
+    /// an adopted table: a tick there waits for open writers, and then covers only the rows from
+    /// before that wait. The second tick from now has certainly begun its wait after this call.
+    pub(crate) async fn wait_for_cut(
+        &self,
+        connections: &Connections,
+        names: &Names,
+    ) -> Result<()> {
+        let mut newest = self.refresh(connections, names).await?;
+        let mut ticks = 0;
+        while ticks < 2 && !self.is_quiet.load(Ordering::SeqCst) {
+            self.stall.check()?;
+            tokio::time::sleep(self.interval.max(LOOK_BUSY)).await;
+            let found = self.refresh(connections, names).await?;
+            ticks += u8::from(std::mem::replace(&mut newest, found) != found);
+        }
+        Ok(())
+    }
+
     async fn create_tick(&self, connections: &Connections, names: &Names) -> Result<i64> {
         let sql = names.fill(TICK);
         // Before that the server would only answer that it is too early.
@@ -158,6 +179,7 @@ impl FeedHead {
                 "quiet" if wait_ms > 0 => Some(StallCause::OpenWriter),
                 _ => None,
             };
+            self.is_quiet.store(outcome == "quiet" && obstacle.is_none(), Ordering::SeqCst);
             self.stall.record(newest, obstacle, connections, names).await?;
             match outcome {
                 "made" => {

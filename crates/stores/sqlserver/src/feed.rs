@@ -102,6 +102,9 @@ fn decode_entries(rows: &[Row], limit: BatchLimit) -> Result<(Vec<Entry>, usize)
     Ok((page, found))
 }
 
+/// The size of the pages that `feed_position.sql` moves.
+const POSITION_PAGE: i64 = 1_000;
+
 impl SqlServerStore {
     async fn find_successors(&self, id: &PartitionId, generation: i64) -> Result<Vec<Successor>> {
         let (index, count) = to_sql_numbers(id)?;
@@ -221,6 +224,18 @@ impl Feed for SqlServerStore {
 
     async fn head(&self, partition: &PartitionId) -> Result<Position> {
         self.find_position(partition, None).await
+    }
+
+    /// One call moves a bounded number of pages. After a full last page, older events may be left.
+    async fn mark(&self, partition: &PartitionId) -> Result<Position> {
+        let (index, count) = to_sql_numbers(partition)?;
+        let params: [Param<'_>; 3] = [&index, &count, &None::<i64>];
+        loop {
+            let row = self.read_row("find a position", sql::FEED_POSITION, &params).await?;
+            if get_number(&row, 2, "found")? < POSITION_PAGE {
+                return get_position(&row, 1, "position");
+            }
+        }
     }
 
     async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {

@@ -315,7 +315,9 @@ impl<'a> Stream<'a> {
             // The position below `reached` is that of the chunks.
             let place = self.to_place(self.reached.0.saturating_sub(2), 0);
             let quiet_bytes = place.lsn.0.saturating_sub(self.pages.place.lsn.0);
-            let is_due = quiet_bytes >= IDLE_BYTES || self.passed_at.elapsed() >= IDLE_AFTER;
+            let is_due = quiet_bytes >= IDLE_BYTES
+                || self.passed_at.elapsed() >= IDLE_AFTER
+                || self.shared.mark.is_between(self.pages.place.lsn, place.lsn);
             if is_due || self.pages.has_update {
                 self.pages.advance_to(place);
                 self.passed_at = Instant::now();

@@ -1,7 +1,7 @@
 -- Where reading partition @P1 of @P2 from time @P3 (ms since 1970) begins; its head where @P3 is
 -- null. What has been committed is moved into the feed first, so that the head stands behind it;
 -- how often is bounded, for writers may be faster. Takes the partition's application lock for each
--- page, in the procedure's own transaction.
+-- page, in the procedure's own transaction. `found` is the size of the last page.
 set nocount on;
 declare @number int, @head binary(16), @found int = 1, @rounds int = 0, @time datetime2(3);
 select @number = number from [changefeed].[partition] where index_no = @P1 and count_no = @P2;
@@ -32,4 +32,4 @@ if @P3 is not null
             convert(int, @P3 / 86400000), convert(datetime2(3), '1970-01-01T00:00:00'))));
 if @number is not null
     exec [changefeed].[position_at:outbox] @number, @time, @head output;
-select @number as number, @head as position;
+select @number as number, @head as position, @found as found;

@@ -1,0 +1,307 @@
+//! A relay that delivers what is pending, and then ends.
+//!
+//! The relay runs as usual, while a watcher compares the stored checkpoints with a mark from the
+//! start. So it does not matter which relay delivers, and busy writers cannot prolong the run.
+//! Invariant: nothing counts as delivered before its checkpoint is stored.
+
+use std::collections::{HashMap, HashSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::{
+    ActiveControl, Backoff, BatchLimit, Clock, ConsumerName, DeadLetterId, Error, PartitionId,
+    Position, RelayStore, Result, RetentionPolicy, Retry, Source,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::relay::Relay;
+use crate::status::STALL_AFTER;
+
+/// The wait between two looks is a tenth of the time so far, within these bounds.
+const MIN_POLL: Duration = Duration::from_millis(20);
+const MAX_POLL: Duration = Duration::from_secs(1);
+/// How long the look after the drain may take.
+const LAST_LOOK: Duration = Duration::from_secs(2);
+/// Writers of the same keys wait for one move of due events, so it is small.
+const DUE_BATCH: u32 = 200;
+
+/// What is left after [`Relay::run_once`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Remaining {
+    /// Every event that was pending at the start has been delivered.
+    Nothing,
+    /// Only dead letters are left. They wait for an operator.
+    DeadLetters,
+    /// Some events are still pending, and the next run goes on with them.
+    Events,
+}
+
+/// The result of [`Relay::run_once`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OnceReport {
+    /// What is left.
+    pub remaining: Remaining,
+    /// The events that this run has published, summed over its sinks.
+    pub published: u64,
+    /// Why events are still pending, a sentence each.
+    pub reasons: Vec<String>,
+}
+
+impl Relay {
+    /// Delivers the events that are committed or due now, releases its leases, and prunes. It ends
+    /// early at `stop`, or when nothing has moved for `lease_ttl` and 20 more seconds.
+    ///
+    /// Runs may overlap each other, and a relay that runs steadily.
+    ///
+    /// # Errors
+    /// As [`run`](Self::run), and `Unsupported` if the source has no [`Source::mark`].
+    ///
+    /// # Cancellation
+    /// As for [`run`](Self::run).
+    pub async fn run_once(mut self, stop: CancellationToken) -> Result<OnceReport> {
+        let retention = self.options.retention.take();
+        let status = self.status();
+        let sinks = status.snapshot().sinks.into_iter().map(|sink| sink.name).collect();
+        let mut watcher = Watcher::new(&self, sinks);
+        // The relay's first commits then move a log past its mark, even if nobody else writes.
+        if let Some(Err(error)) = watcher.limit(&stop, Watcher::take_marks).await
+            && !error.is_retryable()
+        {
+            self.sinks().close().await;
+            return Err(error);
+        }
+        let drain = stop.child_token();
+        let mut faults = Vec::new();
+        let watching = async {
+            let remaining = watcher.wait(&drain).await;
+            faults = status.list_faults();
+            drain.cancel();
+            remaining
+        };
+        let (ended, mut remaining) = tokio::join!(self.run(drain.clone()), watching);
+        ended?;
+        if remaining == Remaining::Events {
+            remaining = watcher.look_after_drain().await;
+        }
+        let mut reasons = Vec::new();
+        if remaining == Remaining::Events {
+            reasons.extend(faults.into_iter().map(|fault| fault.text));
+            reasons.extend(watcher.list_reasons());
+        } else if let Some(retain) = retention {
+            watcher.prune(&retain.policy, &stop).await;
+        }
+        let published = status.snapshot().sinks.iter().map(|sink| sink.published).sum();
+        Ok(OnceReport { remaining, published, reasons })
+    }
+}
+
+type SinkPartition = (ConsumerName, PartitionId);
+
+/// What a sink has yet to deliver in one partition. Any change of it is progress.
+#[derive(PartialEq, Eq)]
+enum Next {
+    After(Option<Position>),
+    DeadLetter(DeadLetterId),
+}
+
+struct Watcher {
+    source: Arc<dyn Source>,
+    store: RelayStore,
+    clock: Arc<dyn Clock>,
+    sinks: Vec<ConsumerName>,
+    controls: watch::Receiver<Arc<[ActiveControl]>>,
+    /// A killed relay's leases must expire within this time.
+    stall_timeout: Duration,
+    moved_at: Duration,
+    has_moved_due: bool,
+    marks: HashMap<PartitionId, Position>,
+    behind: HashMap<SinkPartition, Next>,
+    done: HashSet<SinkPartition>,
+    has_dead_letters: bool,
+    /// The error of the latest look.
+    error: Option<Error>,
+}
+
+impl Watcher {
+    fn new(relay: &Relay, sinks: Vec<ConsumerName>) -> Self {
+        Self {
+            source: Arc::clone(&relay.source),
+            store: relay.store.clone(),
+            clock: Arc::clone(&relay.clock),
+            sinks,
+            controls: relay.status().watch_controls(),
+            stall_timeout: relay.options.lease_ttl + STALL_AFTER,
+            moved_at: relay.clock.elapsed(),
+            has_moved_due: false,
+            marks: HashMap::new(),
+            behind: HashMap::new(),
+            done: HashSet::new(),
+            has_dead_letters: false,
+            error: None,
+        }
+    }
+
+    /// Runs a step. Returns `None` if `stop` comes first.
+    async fn limit<T>(
+        &mut self,
+        stop: &CancellationToken,
+        step: impl AsyncFnOnce(&mut Self) -> Result<T>,
+    ) -> Option<Result<T>> {
+        let clock = Arc::clone(&self.clock);
+        let timeout = self.stall_timeout;
+        let step = pin!(step(self));
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => None,
+            result = step => Some(result),
+            () = clock.sleep(timeout) => Some(Err(Error::transient("the database does not answer"))),
+        }
+    }
+
+    /// Looks until the sinks are done or have stalled, or until `stop`.
+    async fn wait(&mut self, stop: &CancellationToken) -> Remaining {
+        let began = self.clock.elapsed();
+        let mut retry = Retry::new("looking for pending events", Backoff::new(MIN_POLL, MAX_POLL));
+        while let Some(result) = self.limit(stop, Self::look).await {
+            let now = self.clock.elapsed();
+            let mut wait = (now.saturating_sub(began) / 10).clamp(MIN_POLL, MAX_POLL);
+            match &result {
+                Ok(Remaining::Events) => retry.record_success(),
+                Ok(remaining) => return *remaining,
+                Err(error) => wait = retry.record_failure(error, now),
+            }
+            self.error = result.err();
+            let is_all_paused =
+                !self.behind.is_empty() && self.behind.keys().all(|pair| self.is_paused(pair));
+            if is_all_paused || now >= self.moved_at + self.stall_timeout {
+                break;
+            }
+            stop.run_until_cancelled(self.clock.sleep(wait)).await;
+        }
+        Remaining::Events
+    }
+
+    /// The drain may have finished the work.
+    async fn look_after_drain(&mut self) -> Remaining {
+        let clock = Arc::clone(&self.clock);
+        tokio::select! {
+            biased;
+            result = self.look() => result.unwrap_or(Remaining::Events),
+            () = clock.sleep(LAST_LOOK) => Remaining::Events,
+        }
+    }
+
+    /// Moves the events that are due, and then marks each partition that has no mark yet. Returns
+    /// the sinks' partitions, or `None` while due events are left.
+    async fn take_marks(&mut self) -> Result<Option<Vec<SinkPartition>>> {
+        if let Some(later) = self.source.later_events()
+            && !self.has_moved_due
+        {
+            let moved = later.move_due(DUE_BATCH).await?;
+            if moved.events > 0 {
+                self.moved_at = self.clock.elapsed();
+            }
+            if moved.next_due_in == Some(Duration::ZERO) {
+                return Ok(None);
+            }
+        }
+        self.has_moved_due = true;
+        let mut pairs = Vec::new();
+        for sink in &self.sinks {
+            for partition in self.source.partitions(sink).await? {
+                if !self.marks.contains_key(&partition) {
+                    self.marks.insert(partition.clone(), self.source.mark(&partition).await?);
+                }
+                pairs.push((sink.clone(), partition));
+            }
+        }
+        Ok(Some(pairs))
+    }
+
+    async fn look(&mut self) -> Result<Remaining> {
+        let Some(pairs) = self.take_marks().await? else { return Ok(Remaining::Events) };
+        self.behind.retain(|pair, _| pairs.contains(pair));
+        for pair in pairs {
+            if self.done.contains(&pair) {
+                continue;
+            }
+            let next = self.find_next(&pair).await?;
+            if self.behind.get(&pair) != next.as_ref() {
+                self.moved_at = self.clock.elapsed();
+            }
+            if let Some(next) = next {
+                self.behind.insert(pair, next);
+            } else {
+                self.behind.remove(&pair);
+                self.done.insert(pair);
+            }
+        }
+        Ok(if !self.behind.is_empty() {
+            Remaining::Events
+        } else if self.has_dead_letters {
+            Remaining::DeadLetters
+        } else {
+            Remaining::Nothing
+        })
+    }
+
+    /// Returns `None` if the sink has nothing left to deliver in the partition.
+    async fn find_next(&mut self, (sink, partition): &SinkPartition) -> Result<Option<Next>> {
+        let Some(checkpoint) = self.store.checkpoints.checkpoint(sink, partition).await? else {
+            return Ok(Some(Next::After(None)));
+        };
+        let mark = &self.marks[partition];
+        if !self.source.has_passed(sink, partition, &checkpoint.position, mark).await? {
+            return Ok(Some(Next::After(Some(checkpoint.position))));
+        }
+        // Dead letters are written before the checkpoint passes them, so they are read after it.
+        let letters = &self.store.dead_letters;
+        let released = letters.released(sink, partition, BatchLimit { records: 1, bytes: 1 });
+        if let Some(first) = released.await?.first() {
+            return Ok(Some(Next::DeadLetter(first.id)));
+        }
+        self.has_dead_letters |= letters.count_blocking(sink, partition).await? > 0;
+        Ok(None)
+    }
+
+    fn is_paused(&self, (sink, partition): &SinkPartition) -> bool {
+        self.controls.borrow().iter().any(|active| active.control.is_pause_of(sink, partition))
+    }
+
+    fn list_reasons(&self) -> Vec<String> {
+        let behind = self.sinks.iter().filter_map(|sink| {
+            let mut own = self.behind.keys().filter(|(name, _)| name == sink).peekable();
+            own.peek()?;
+            let is_paused = own.any(|pair| self.is_paused(pair));
+            let state = if is_paused { "is paused" } else { "has pending events" };
+            Some(format!("sink {:?} {state}", sink.as_str()))
+        });
+        let due = (!self.has_moved_due).then(|| "due events may not be in the outbox yet".into());
+        self.error.iter().map(Error::chain).chain(behind).chain(due).collect()
+    }
+
+    /// Prunes all that is old enough. A steady relay pauses much longer between batches, but a run
+    /// that did so would fall behind the writers.
+    async fn prune(&self, policy: &RetentionPolicy, stop: &CancellationToken) {
+        let began = self.clock.elapsed();
+        let mut events = 0;
+        loop {
+            let batch_began = self.clock.elapsed();
+            match stop.run_until_cancelled(self.store.retention.prune(None, policy)).await {
+                Some(Ok(pruned)) => {
+                    events += pruned.events;
+                    if !pruned.more {
+                        break;
+                    }
+                }
+                Some(Err(error)) => break crate::retaining::log_failure(&error),
+                None => break,
+            }
+            self.clock.sleep(self.clock.elapsed().saturating_sub(batch_began)).await;
+        }
+        crate::retaining::log_pruned(events, self.clock.elapsed().saturating_sub(began));
+    }
+}
