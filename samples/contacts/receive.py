@@ -2,7 +2,8 @@
 
 Run: receive.py, with the connection string in CONNECTION_STRING; it needs azure-servicebus. Each
 event is printed, then completed. Ctrl-C ends it. With SERVICEBUS_HOST instead, it reads the
-subscription of azure/main.bicep as the user of `az login`; that also needs azure-identity.
+subscription of azure/main.bicep as the user of `az login`; that also needs azure-identity. With
+SUBSCRIPTION, it reads that subscription of the topic, as `postrider demo --database` offers it.
 """
 
 import os
@@ -11,6 +12,7 @@ from azure.servicebus import NEXT_AVAILABLE_SESSION, ServiceBusClient
 from azure.servicebus.exceptions import OperationTimeoutError
 
 HOST = os.environ.get("SERVICEBUS_HOST")
+SUBSCRIPTION = os.environ.get("SUBSCRIPTION", "receiver" if HOST else "")
 
 
 def connect():
@@ -24,8 +26,8 @@ def connect():
 def open_session(bus):
     # A session that is quiet for a second is given back, for the next contact's turn.
     options = {"session_id": NEXT_AVAILABLE_SESSION, "max_wait_time": 1}
-    if HOST:
-        return bus.get_subscription_receiver("contacts", "receiver", **options)
+    if SUBSCRIPTION:
+        return bus.get_subscription_receiver("contacts", SUBSCRIPTION, **options)
     return bus.get_queue_receiver("contacts", **options)
 
 

@@ -5,7 +5,7 @@
 //! Invariant: the sample and the relay are the ones that anybody builds, on Cosmos DB by their
 //! configuration alone; all that is local are the addresses.
 
-mod running;
+pub(crate) mod running;
 
 use std::ffi::OsStr;
 use std::io::Write;

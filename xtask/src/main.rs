@@ -8,6 +8,7 @@ mod bench;
 mod checkout;
 mod clients;
 mod contacts;
+mod demo;
 mod dist;
 mod faults;
 mod freeze;
@@ -50,6 +51,8 @@ enum Command {
     Hostile(hostile::Args),
     /// Changes the relay in small ways, and lists the changes that no test notices.
     Mutants(mutants::Args),
+    /// Runs `postrider demo` on Cosmos DB, on PostgreSQL's log or on SQL Server, until Ctrl-C.
+    Demo(demo::Args),
     /// Runs the Contacts sample on Cosmos DB, a relay and a Service Bus here, until Ctrl-C.
     Contacts(contacts::Args),
     /// Runs the real relay in seeded scenarios with a fake clock.
@@ -83,6 +86,7 @@ fn main() -> ExitCode {
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Hostile(args) => hostile::run(&args),
         Command::Mutants(args) => mutants::run(&args),
+        Command::Demo(args) => demo::run(&args),
         Command::Contacts(args) => contacts::run(&args),
         Command::Sim(args) => release::run("postrider-simulation", &args),
         Command::Bench(args) => bench::run(&args),

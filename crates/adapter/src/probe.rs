@@ -10,6 +10,10 @@ use postrider_core::{Error, NewEvent, Record, Result, Sink};
 #[doc(hidden)]
 pub const PROBE_PREFIX: &str = "pr_probe_";
 
+/// The start of the name of a demo's schema or database. Not public API.
+#[doc(hidden)]
+pub const DEMO_PREFIX: &str = "pr_demo_";
+
 /// How a section of the probe differs from the user's.
 #[derive(Default)]
 pub struct ScratchSettings {

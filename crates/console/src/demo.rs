@@ -5,12 +5,28 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use maud::{Markup, html};
+use postrider_host::error::Usage;
+use tokio::sync::{Notify, watch};
 
 use crate::params::{Input, Param, Params};
 
 pub(crate) const PATH: &str = "/demo";
-pub(crate) const SWITCHES: [Param; 2] =
-    [Param::new("fail", "", Input::Switch, ""), Param::new("quiet", "", Input::Switch, "")];
+pub(crate) const SWITCHES: [Param; 3] = [
+    Param::new("fail", "", Input::Switch, ""),
+    Param::new("quiet", "", Input::Switch, ""),
+    Param::new("press", "", Input::Text, ""),
+];
+
+/// A button that one set-up of the demo adds.
+#[derive(Debug)]
+pub struct DemoButton {
+    /// Its value in the form.
+    pub name: &'static str,
+    /// Its text.
+    pub label: &'static str,
+    /// Wakes the task that does the work.
+    pub pressed: Notify,
+}
 
 /// What the demo shares with its console.
 #[derive(Debug, Default)]
@@ -23,6 +39,12 @@ pub struct Demo {
     pub is_watched: AtomicBool,
     /// Whether the visitor has stopped the traffic.
     pub is_quiet: AtomicBool,
+    /// The buttons of this set-up.
+    pub buttons: Vec<DemoButton>,
+    /// What the last button has done.
+    pub note: watch::Sender<String>,
+    /// What the receivers have counted.
+    pub figures: watch::Sender<String>,
 }
 
 impl Demo {
@@ -31,12 +53,17 @@ impl Demo {
         self.is_watched.load(Relaxed) && !self.is_quiet.load(Relaxed)
     }
 
-    pub(crate) fn set_switches(&self, form: &Params) {
+    pub(crate) fn set_switches(&self, form: &Params) -> Result<(), Usage> {
+        if let Some(name) = form.get("press") {
+            let button = self.buttons.iter().find(|button| button.name == name);
+            button.ok_or(Usage("this demo has no such button".to_owned()))?.pressed.notify_one();
+        }
         for (param, switch) in SWITCHES.iter().zip([&*self.is_failing, &self.is_quiet]) {
             if form.get(param.name).is_some() {
                 switch.store(form.is_on(param.name), Relaxed);
             }
         }
+        Ok(())
     }
 
     /// Shows the switches and the visitor's next step, and notes that there is a visitor.
@@ -44,6 +71,8 @@ impl Demo {
         self.is_watched.store(true, Relaxed);
         let is_failing = self.is_failing.load(Relaxed);
         let is_quiet = self.is_quiet.load(Relaxed);
+        let figures = self.figures.borrow().clone();
+        let note = self.note.borrow().clone();
         html! {
             form.banner.demo method="post" action=(PATH) {
                 p #step {
@@ -64,6 +93,14 @@ impl Demo {
                 }
                 button name="quiet" value=(!is_quiet) {
                     (if is_quiet { "Start traffic" } else { "Stop traffic" })
+                }
+            }
+            @if !figures.is_empty() {
+                form.banner.demo method="post" action=(PATH) {
+                    p { strong #figures { (figures) } " " span #note { (note) } }
+                    @for button in &self.buttons {
+                        button name="press" value=(button.name) { (button.label) }
+                    }
                 }
             }
         }

@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::admin::{Listener, Readiness};
 #[doc(hidden)]
-pub use self::demo::Demo;
+pub use self::demo::{Demo, DemoButton};
 pub use self::handle::Handle;
 use self::site::Site;
 

@@ -96,7 +96,7 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
         return refuse(StatusCode::SERVICE_UNAVAILABLE, "the console is busy; try again");
     };
     if let Some(demo) = call.console.demo.as_ref().filter(|_| is_post && path == demo::PATH) {
-        demo.set_switches(&Params::from_form(body, &demo::SWITCHES)?);
+        demo.set_switches(&Params::from_form(body, &demo::SWITCHES)?)?;
         return Ok(Redirect::to("/").into_response());
     }
     let (member, path) = site.split_path(path);

@@ -160,9 +160,19 @@ impl Console {
     /// Fills the rings from each read of progress, and reads it when a page asks for that.
     pub(crate) async fn follow_progress(&self, route: &RouteHandle, metrics: &Metrics) {
         let mut started = route.started.clone();
-        // The value stays readable even if its sender is gone.
-        drop(started.wait_for(Result::is_ok).await);
-        let Ok(running) = started.borrow().clone() else { return };
+        loop {
+            // The value stays readable even if its sender is gone.
+            drop(started.wait_for(Result::is_ok).await);
+            let Ok(running) = started.borrow_and_update().clone() else { return };
+            tokio::select! {
+                () = self.follow_relay(route, &running, metrics) => return,
+                // The demo replaces a relay that it has killed.
+                Ok(()) = started.changed() => {}
+            }
+        }
+    }
+
+    async fn follow_relay(&self, route: &RouteHandle, running: &RunningRelay, metrics: &Metrics) {
         let mut progress = running.progress.subscribe();
         let mut next_reading = Instant::now();
         progress.mark_changed();

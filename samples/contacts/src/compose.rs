@@ -10,6 +10,8 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 #[cfg(feature = "cosmos")]
 use postrider::cosmos::{Auth, CosmosConfig, CosmosStore, create_containers};
+#[cfg(feature = "mysql")]
+use postrider::mysql::{MySqlConfig, MySqlStore};
 #[cfg(feature = "postgres")]
 use postrider::postgres::{PostgresConfig, PostgresStore};
 use postrider::sinks::webhook::verify::Verifier;
@@ -19,7 +21,7 @@ use postrider::sqlserver::{SqlServerConfig, SqlServerStore};
 use postrider::{DocumentStore, SystemClock};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, StoreConfig};
+use crate::config::{Config, Server, StoreConfig};
 #[cfg(feature = "postgres")]
 use crate::receiver::PostgresJournal;
 use crate::receiver::{Journal, Receiver, SqliteJournal};
@@ -96,11 +98,43 @@ async fn open_store(
             // The service answers 404 and 412 by what it reads, and another instance may write.
             Ok((Arc::new(store.with_latest_reads()), open_journal(journal).await?))
         }
+        StoreConfig::Demo { server, url, name, journal } => {
+            let store = open_demo_store(server, url.expose(), &name).await;
+            Ok((store.with_context(|| format!("open {name}"))?, open_journal(journal).await?))
+        }
     }
 }
 
+async fn open_demo_store(
+    server: Server,
+    url: &str,
+    name: &str,
+) -> anyhow::Result<Arc<dyn DocumentStore>> {
+    #[cfg(feature = "postgres")]
+    if server == Server::Postgres {
+        return Ok(Arc::new(PostgresStore::open(PostgresConfig::new(url).schema(name)).await?));
+    }
+    #[cfg(feature = "mysql")]
+    if server == Server::MySql {
+        return Ok(Arc::new(MySqlStore::open(MySqlConfig::new(url).database(name)).await?));
+    }
+    #[cfg(feature = "sqlserver")]
+    if server == Server::SqlServer {
+        return Ok(Arc::new(SqlServerStore::open(SqlServerConfig::new(url).schema(name)).await?));
+    }
+    #[cfg(feature = "cosmos")]
+    if server == Server::Cosmos {
+        let mut config = CosmosConfig::new(url, name, TOPIC);
+        config.topic = TOPIC.to_owned();
+        create_containers(&config).await?;
+        return Ok(Arc::new(CosmosStore::open(config).await?.with_latest_reads()));
+    }
+    // A build without any of these features uses neither.
+    let _ = (url, name);
+    anyhow::bail!("this build has no store for {server:?}")
+}
+
 /// A file of its own for the receiver, beside a store that this service keeps no tables in.
-#[cfg(any(feature = "cosmos", feature = "sqlserver"))]
 async fn open_journal(path: std::path::PathBuf) -> anyhow::Result<Arc<dyn Journal>> {
     let place = || format!("open the journal {}", path.display());
     let file = SqliteStore::open(SqliteConfig::new(&path)).await.with_context(place)?;

@@ -51,6 +51,30 @@ pub enum StoreConfig {
         /// The SQLite file in which the receiver keeps what arrived.
         journal: PathBuf,
     },
+    /// The schema or database that `postrider demo` has for itself on a user's server.
+    Demo {
+        /// The kind of server.
+        server: Server,
+        /// Its URL or connection string.
+        url: Secret,
+        /// The name of the schema, or in MySQL and Cosmos DB of the database.
+        name: String,
+        /// The SQLite file in which the receiver keeps what arrived.
+        journal: PathBuf,
+    },
+}
+
+/// A kind of database server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Server {
+    /// PostgreSQL.
+    Postgres,
+    /// MySQL or MariaDB.
+    MySql,
+    /// SQL Server or Azure SQL.
+    SqlServer,
+    /// Azure Cosmos DB.
+    Cosmos,
 }
 
 impl StoreConfig {

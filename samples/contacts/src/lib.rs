@@ -24,7 +24,9 @@ use std::future::Future;
 use tokio::net::TcpListener;
 
 pub use compose::open;
-pub use config::{Config, Preconditions, StoreConfig};
+pub use config::{Config, Preconditions, Server, StoreConfig};
+#[cfg(feature = "postgres")]
+pub use demo::drop_slot;
 pub use receiver::{EventStream, ReceivedEvent};
 pub use service::Service;
 

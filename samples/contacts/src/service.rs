@@ -166,7 +166,9 @@ impl Service {
 
     fn unit_of_work(&self, trace: &RequestTrace) -> UnitOfWork<dyn DocumentStore> {
         let mut unit = UnitOfWork::new(Arc::clone(&self.0.documents), Arc::clone(&self.0.clock));
-        unit.trace(trace.context().clone());
+        if let Some(context) = trace.context() {
+            unit.trace(context.clone());
+        }
         unit
     }
 }

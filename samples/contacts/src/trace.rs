@@ -15,24 +15,27 @@ use uuid::Uuid;
 
 /// The trace of one request.
 #[derive(Debug, Clone)]
-pub(crate) struct RequestTrace(Arc<TraceContext>);
+pub(crate) struct RequestTrace(Option<Arc<TraceContext>>);
 
 impl RequestTrace {
+    /// For a change that no request has caused.
+    pub(crate) const NONE: Self = Self(None);
+
     fn from_headers(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let caller = text(TRACEPARENT)
             .and_then(|parent| TraceContext::new(parent, text(TRACESTATE).map(str::to_owned)).ok());
-        caller.map_or_else(Self::default, |context| Self(Arc::new(context)))
+        caller.map_or_else(Self::default, |context| Self(Some(Arc::new(context))))
     }
 
     /// The 32 hexadecimal digits that name the trace.
     pub(crate) fn trace_id(&self) -> &str {
-        self.0.traceparent.split('-').nth(1).unwrap_or_default()
+        self.context().and_then(|context| context.traceparent.split('-').nth(1)).unwrap_or_default()
     }
 
     /// What events carry.
-    pub(crate) fn context(&self) -> &TraceContext {
-        &self.0
+    pub(crate) fn context(&self) -> Option<&TraceContext> {
+        self.0.as_deref()
     }
 }
 
@@ -43,7 +46,7 @@ impl Default for RequestTrace {
         let span = Uuid::new_v4().simple().to_string();
         let traceparent = format!("00-{trace}-{}-00", &span[..16]);
         let context = TraceContext::new(traceparent, None).expect("made in the W3C form");
-        Self(Arc::new(context))
+        Self(Some(Arc::new(context)))
     }
 }
 

@@ -24,8 +24,8 @@ use crate::services::terminate;
 const POLL: Duration = Duration::from_millis(20);
 /// The longest that a program may need until it says where it is.
 const START: Duration = Duration::from_secs(60);
-/// The longest that a program may need to end; a relay drains for 10 s.
-const END: Duration = Duration::from_secs(15);
+/// The longest that a program may need to end. The demo drains, and then removes its schema.
+const END: Duration = Duration::from_secs(60);
 /// Outlives a process that is killed: ends the programs on its input, and removes the folder `$1`.
 const KEEPER: &str = r#"
 trap '' HUP INT TERM
@@ -49,7 +49,7 @@ struct Program {
 }
 
 /// The programs that run. They end with this value.
-pub(super) struct RunningPrograms {
+pub(crate) struct RunningPrograms {
     programs: Vec<Program>,
     folder: Option<TempDir>,
     keeper: Child,
@@ -59,7 +59,7 @@ pub(super) struct RunningPrograms {
 
 impl RunningPrograms {
     /// Makes the folder, and watches for signals from now on.
-    pub(super) fn prepare() -> Result<Self> {
+    pub(crate) fn prepare() -> Result<Self> {
         let signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).context("watch for signals")?;
         let folder = tempfile::Builder::new().prefix("postrider-contacts-").tempdir();
         let folder = folder.context("make a temporary folder")?;
@@ -78,18 +78,18 @@ impl RunningPrograms {
     }
 
     /// Where the programs keep what they need.
-    pub(super) fn folder(&self) -> &Path {
+    pub(crate) fn folder(&self) -> &Path {
         self.folder.as_ref().map_or(Path::new(""), TempDir::path)
     }
 
     /// Starts a program and waits for the first line of its output; `None` if a signal came first.
-    pub(super) fn start(
+    pub(crate) fn start(
         &mut self,
         name: &'static str,
         command: &mut Command,
     ) -> Result<Option<String>> {
         eprintln!("starting {name}");
-        self.spawn(name, command)?;
+        self.spawn(name, command.stdout(Stdio::piped()))?;
         let started = Instant::now();
         loop {
             if self.is_stop_requested() {
@@ -108,14 +108,19 @@ impl RunningPrograms {
     }
 
     /// Starts a program that prints nothing when it is ready.
-    pub(super) fn start_silent(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
+    pub(crate) fn start_silent(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
         eprintln!("starting {name}");
-        self.spawn(name, command)
+        self.spawn(name, command.stdout(Stdio::piped()))
+    }
+
+    /// Starts a program whose output is for the user.
+    pub(crate) fn start_shown(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
+        self.spawn(name, command.stdout(Stdio::inherit()))
     }
 
     fn spawn(&mut self, name: &'static str, command: &mut Command) -> Result<()> {
         // A program that ends with its standard input does so: it is never written to.
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+        command.stdin(Stdio::piped()).process_group(0);
         let path = command.get_program().to_owned();
         let process = command.spawn().with_context(|| format!("start {}", path.display()));
         let mut process = process?;
@@ -136,7 +141,7 @@ impl RunningPrograms {
     }
 
     /// Waits for a signal; a program that ends by itself is an error.
-    pub(super) fn wait_until_stopped(&mut self) -> Result<()> {
+    pub(crate) fn wait_until_stopped(&mut self) -> Result<()> {
         while !self.is_stop_requested() {
             for program in &mut self.programs {
                 if let Some(status) = program.process.try_wait().context("look for an end")? {
@@ -149,7 +154,7 @@ impl RunningPrograms {
     }
 
     /// Ends all of it, the last one first; says what could not be ended in order.
-    pub(super) fn end(mut self) -> Result<()> {
+    pub(crate) fn end(mut self) -> Result<()> {
         self.end_programs()?;
         let folder = self.folder.take();
         folder.map_or(Ok(()), TempDir::close).context("remove the temporary folder")

@@ -16,7 +16,7 @@ pub(crate) fn install_systems_postgres() -> Result<()> {
 }
 
 /// Installs both versions of PostgreSQL, PostGIS for the older one, and PgBouncer.
-pub(super) fn install_postgres() -> Result<()> {
+pub(crate) fn install_postgres() -> Result<()> {
     if Version::V18.find_programs().is_err() {
         let (packages, folder) = postgres::conda_release();
         install_conda_packages(&folder, &packages);

@@ -363,6 +363,7 @@ fn run_sqlserver_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
             "server::suites::",
             "server::guards::",
             "sqlserver_outbox",
+            "the_feed_in_sql_server",
         ]),
     )
 }

@@ -195,6 +195,23 @@ pub(crate) struct DemoArgs {
     /// Also deliver to a local Service Bus emulator, and print the events that arrive there
     #[arg(long)]
     pub(crate) servicebus: bool,
+    /// Use your PostgreSQL, MySQL, SQL Server or Cosmos DB. The demo creates a schema or database
+    /// of its own there, and removes it at the end
+    #[arg(long, value_name = "URL", conflicts_with = "data")]
+    #[arg(env = "POSTRIDER_DEMO_DATABASE", hide_env_values = true)]
+    pub(crate) database: Option<String>,
+    /// Read PostgreSQL's write-ahead log into the Service Bus emulator, and offer to drop the slot
+    #[arg(long, requires = "database")]
+    pub(crate) wal: bool,
+    /// Read the feed with two readers at different cursors, and print what they read
+    #[arg(long, conflicts_with_all = ["servicebus", "wal"])]
+    pub(crate) readers: bool,
+    /// Only remove the schema or database that a killed demo has left
+    #[arg(long, value_name = "NAME", requires = "database")]
+    pub(crate) remove: Option<String>,
+    /// The database is the emulator of `cargo xtask demo cosmos`, which splits ranges on request
+    #[arg(long, hide = true, requires_all = ["database", "servicebus"])]
+    pub(crate) cosmos_emulator: bool,
     /// The address of the contacts service (default: 127.0.0.1:8080, or a free port)
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen)]
     pub(crate) listen: Option<SocketAddr>,

@@ -1,24 +1,27 @@
-//! `demo`: a service, a relay and a receiver in one process, without any server.
+//! `demo`: a service, a relay and a receiver in one process, on SQLite or on a user's database.
 //!
-//! What lives here: starting the three, showing what arrives, ending them in order. What does not:
-//! the service (the Contacts sample), the delivery, which is what `run` does, and the Service Bus
-//! that can be had besides (`demo/servicebus.rs`).
-//! Invariant: at the end the relay drains while its receiver still listens, and a temporary folder
-//! is gone when the process is.
+//! Invariant: at the end the relay drains while its receiver still listens. A temporary folder, and
+//! whatever the demo has created in a user's database, is gone when the process is.
 
+mod accidents;
+mod database;
+mod readers;
 #[cfg_attr(not(feature = "demo"), path = "demo/no_servicebus.rs")]
 mod servicebus;
 
 use std::future::Future;
+use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use accidents::Relays;
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use database::Scratch;
 use postrider_adapter::text::escape;
 use postrider_console::{Demo, admin};
 use postrider_core::Secret;
@@ -31,9 +34,11 @@ use rand::TryRng;
 use rand::rngs::SysRng;
 use servicebus::Bus;
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::prepare::run_future;
 use crate::args::DemoArgs;
 use crate::output::{Output, TextStyle};
 use crate::signals;
@@ -44,19 +49,109 @@ const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHO
 /// Runs the demonstration until a signal.
 ///
 /// # Errors
-/// When the address is taken, or the folder or the database can't be made.
+/// When the address is taken, or the folder or the database can't be made or removed.
 pub(super) fn run(args: &DemoArgs, output: Output) -> Result<ExitCode> {
+    // A variable that is set to nothing counts as unset.
+    let url =
+        args.database.as_deref().filter(|url| !url.is_empty() || args.wal || args.remove.is_some());
+    let scratch = url.map(|url| Scratch::plan(url, args)).transpose()?;
+    let mut log = logging::quiet_config();
+    // Advice on a server's settings is for production, and would scroll the addresses away.
+    log.level += ",postrider_host::start=error";
+    let tracing = logging::start(&log, None)?;
+    let result = match &scratch {
+        Some(scratch) if args.remove.is_some() => {
+            run_future(scratch.require_found()).and_then(|()| remove(scratch, output))
+        }
+        Some(scratch) => run_future(scratch.check()).and_then(|()| {
+            print_hint(&format!("Creating {}. {}", scratch.describe(), scratch.explain_removal()));
+            let shown = run_in_folder(args, Some(scratch), output);
+            match (shown, remove(scratch, output)) {
+                (Err(first), Err(second)) => {
+                    crate::report(&second);
+                    Err(first)
+                }
+                (shown, removed) => shown.and(removed),
+            }
+        }),
+        None => run_in_folder(args, None, output),
+    };
+    tracing.finish();
+    result.map(|()| ExitCode::SUCCESS)
+}
+
+/// Removes the demo's schema or database. It comes after the demo's runtime, whose connections
+/// could hold locks or the slot.
+fn remove(scratch: &Scratch, output: Output) -> Result<()> {
+    run_future(scratch.remove())?;
+    let text = format!("Nothing is left of {}.", scratch.describe());
+    // The terminal may be closed.
+    let _ = if output.json {
+        output.print_json_line(&serde_json::json!({ "removed": scratch.name }))
+    } else {
+        output.print_line(text)
+    };
+    Ok(())
+}
+
+/// Writes to standard error, which may be closed.
+fn print_hint(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{text}");
+}
+
+fn run_in_folder(args: &DemoArgs, scratch: Option<&Scratch>, output: Output) -> Result<()> {
     let (folder, temporary) = prepare_folder(args.data.as_deref())?;
     let runtime = tokio::runtime::Runtime::new().context("start the runtime")?;
-    let tracing = logging::start(&logging::quiet_config(), None)?;
-    let result = runtime.block_on(show(args, &folder, temporary.is_some(), output));
+    let data = Data { folder: &folder, is_temporary: temporary.is_some(), scratch };
+    let result = runtime.block_on(show(args, &data, output));
     // Blocking reads may still hold the database open; they end at once.
     runtime.shutdown_timeout(Duration::from_secs(5));
-    tracing.finish();
     if let Some(temporary) = temporary {
         temporary.close().with_context(|| format!("remove {}", folder.display()))?;
     }
-    result.map(|()| ExitCode::SUCCESS)
+    result
+}
+
+/// Where the demo keeps its data.
+struct Data<'a> {
+    folder: &'a Path,
+    is_temporary: bool,
+    /// With it, the folder has only what the receiver keeps.
+    scratch: Option<&'a Scratch>,
+}
+
+impl Data<'_> {
+    fn locate_file(&self) -> PathBuf {
+        self.folder.join("contacts.db")
+    }
+
+    async fn open_service(&self, args: &DemoArgs, key: &Secret) -> Result<contacts::Service> {
+        let store = match self.scratch {
+            Some(scratch @ Scratch { server, url, name, .. }) => {
+                scratch.create().await?;
+                let journal = self.locate_file();
+                let url = url.clone();
+                contacts::StoreConfig::Demo { server: *server, url, name: name.clone(), journal }
+            }
+            None => contacts::StoreConfig::sqlite(self.locate_file()),
+        };
+        let mut service = contacts::Config::new(store);
+        service.hosts.clone_from(&args.host);
+        service.webhook_secrets = vec![key.clone()];
+        contacts::open(service).await.context("open the contacts service")
+    }
+
+    /// Returns the lines of the greeting that say where it is.
+    fn describe(&self) -> [String; 2] {
+        match self.scratch {
+            Some(scratch) => [scratch.describe(), "(removed at the end)".to_owned()],
+            None if self.is_temporary => [
+                self.folder.display().to_string(),
+                "(removed at the end; keep it with --data FOLDER)".to_owned(),
+            ],
+            None => [self.folder.display().to_string(), String::new()],
+        }
+    }
 }
 
 fn prepare_folder(given: Option<&Path>) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
@@ -98,19 +193,26 @@ fn generate_signing_key() -> Result<Secret> {
 
 /// Builds the configuration that a user would write in `postrider.toml`.
 fn build_relay_config(
-    database: &Path,
-    receiver: SocketAddr,
-    key: &Secret,
+    args: &DemoArgs,
+    data: &Data<'_>,
+    (receiver, key): (SocketAddr, &Secret),
     bus: Option<&Bus>,
 ) -> Result<Config> {
-    let path = toml::Value::from(database.to_string_lossy().into_owned());
+    let path = toml::Value::from(data.locate_file().to_string_lossy().into_owned());
+    let source = data.scratch.map(|scratch| scratch.source.to_string());
+    let source = source.unwrap_or_else(|| format!("kind = \"sqlite\"\nurl = {path}"));
     let key = key.expose();
     let mut text = format!(
-        "[source]\nkind = \"sqlite\"\nurl = {path}\n\n[[sink]]\nkind = \"webhook\"\n\
+        "[source]\n{source}\n\n[[sink]]\nkind = \"webhook\"\nfrom = \"oldest\"\n\
          url = \"http://{receiver}/webhooks/contacts\"\nallow_private = true\n\
-         allow_plain = true\nsigning_keys = [\"{key}\"]\n\n[admin]\ntrust_local_users = true\n"
+         allow_plain = true\nsigning_keys = [\"{key}\"]\ninclude_types = [\"Contact*\"]\n\n\
+         [admin]\ntrust_local_users = true\n"
     );
     text.extend(bus.map(Bus::describe_sink));
+    if args.wal {
+        // The visitor waits for the lease of a relay that was killed.
+        text += &format!("max_rate = {}\n\n[relay]\nlease_ttl = \"5s\"\n", accidents::RATE);
+    }
     let mut config =
         configuration::from_text(KINDS, &text, "demo", configuration::Requirement::SourceAndSinks)?;
     // Nobody has this file, and its receiver is this process.
@@ -118,61 +220,87 @@ fn build_relay_config(
     Ok(config)
 }
 
-async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -> Result<()> {
+/// Returns a token that the first signal cancels. A closed terminal counts, so that the demo still
+/// cleans up.
+fn listen_for_stop(
+    tasks: &mut JoinSet<()>,
+    scratch: Option<&Scratch>,
+) -> Result<CancellationToken> {
+    let stop = signals::stop_token(tasks)?;
+    let mut hangup = signal(SignalKind::hangup()).context("listen for SIGHUP")?;
+    let token = stop.clone();
+    let hint = scratch.map(|scratch| format!("Stopping. {}", scratch.explain_removal()));
+    tasks.spawn(async move {
+        token.run_until_cancelled(hangup.recv()).await;
+        token.cancel();
+        // A second Ctrl-C ends the process at once.
+        hint.iter().for_each(|text| print_hint(text));
+    });
+    Ok(stop)
+}
+
+async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
     let mut tasks = JoinSet::new();
-    let stop = signals::stop_token(&mut tasks)?;
+    let stop = listen_for_stop(&mut tasks, data.scratch)?;
     let listener = bind(args.listen).await?;
-    let address = listener.local_addr().context("read the listener's address")?;
+    let mut own = listener.local_addr().context("read the listener's address")?;
     // A service that listens everywhere is reached by its own receiver's sender on loopback.
-    let own = if address.ip().is_unspecified() {
-        SocketAddr::new(Ipv4Addr::LOCALHOST.into(), address.port())
-    } else {
-        address
-    };
+    if own.ip().is_unspecified() {
+        own.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
     let key = generate_signing_key()?;
-    let database = folder.join("contacts.db");
-    let mut service = contacts::Config::new(contacts::StoreConfig::sqlite(&database));
-    service.hosts.clone_from(&args.host);
-    service.webhook_secrets = vec![key.clone()];
-    let service = contacts::open(service).await.context("open the contacts service")?;
+    let service = data.open_service(args, &key).await?;
 
     // Ends only after the relay: the last deliveries need their receiver, and a probe its answer.
     let over = CancellationToken::new();
-    let mut bus = if args.servicebus { Some(Bus::start(&over).await?) } else { None };
-    let config = build_relay_config(&database, own, &key, bus.as_ref())?;
-    let mut route = Route::new(config.clone(), RouteOptions::default())?.with_init();
+    let has_bus = args.servicebus || args.wal;
+    let mut bus =
+        if has_bus { Some(Bus::start(data.scratch.is_some(), &over).await?) } else { None };
+    let config = build_relay_config(args, data, (own, &key), bus.as_ref())?;
+    let mut route = Route::new(config.clone(), RouteOptions::default())?;
     route.prepare().await?;
+    let feed = postrider_host::open(&config).await?.feed;
+    if let Some(bus) = &mut bus {
+        bus.watch(Arc::clone(&feed)).await?;
+    }
     let metrics = postrider_telemetry::metrics::install()?;
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().map(|bound| bound.url.clone());
-    let demo = start_traffic(&mut tasks, &service, own, &stop);
+    let demo = start_traffic(args, &mut tasks, &service, own, &stop);
+    let (relays, handle) = Relays::new(config, &route);
     if let Some(listener) = admin_listener {
         service.console_url().get_or_init(|| listener.url.clone());
-        let pages =
-            postrider_console::build_router(&mut tasks, route.handle(), metrics, Some(demo));
+        let demo = Some(Arc::clone(&demo));
+        let pages = postrider_console::build_router(&mut tasks, handle, metrics, demo);
         tasks.spawn(listener.serve(pages, over.clone()));
     }
-    print_greeting(own, admin_address, folder, temporary, output)?;
-    if let Some(bus) = bus.as_ref().filter(|_| !output.json) {
-        output.print_line(format!("  bus      {}", bus.connection_string()))?;
-        output.print_line("")?;
-    }
+    let more = bus.as_ref().map(Bus::list_addresses).unwrap_or_default();
+    print_greeting(own, admin_address, data, &more, output)?;
     let mut serving = JoinSet::new();
     let received = service.received();
     let end = over.clone();
     serving.spawn(async move { service.serve(listener, end.cancelled_owned()).await });
     let printing = async {
-        match &mut bus {
-            Some(bus) => bus.print(output).await,
-            None => print_events(received, output).await,
+        if let Some(bus) = &mut bus {
+            bus.print(&demo, output).await
+        } else if args.readers {
+            over.run_until_cancelled(readers::print(feed, &demo, output)).await.unwrap_or(Ok(()))
+        } else {
+            print_events(received, output).await
         }
     };
-    let shown = deliver(route.run(stop.clone()), printing, &stop, &over).await;
+    let delivering = async {
+        tokio::select! {
+            delivered = relays.run(route, &stop) => delivered,
+            () = relays.obey(&demo, data.scratch, output) => Ok(()),
+        }
+    };
+    let shown = deliver(delivering, printing, &stop, &over).await;
     while serving.join_next().await.is_some() {}
     tasks.shutdown().await;
     shown?;
-    if let Some(bus) = &bus {
-        bus.verify(&*postrider_host::open(&config).await?.feed, output).await?;
+    if let Some(bus) = &mut bus {
+        bus.verify(output).await?;
     }
     if !output.json {
         output.print_line("Stopped. All events in flight were delivered.")?;
@@ -182,6 +310,7 @@ async fn show(args: &DemoArgs, folder: &Path, temporary: bool, output: Output) -
 
 /// Makes traffic from when somebody opens the console. Sooner, it would scroll the addresses away.
 fn start_traffic(
+    args: &DemoArgs,
     tasks: &mut JoinSet<()>,
     service: &contacts::Service,
     address: SocketAddr,
@@ -190,6 +319,11 @@ fn start_traffic(
     let demo = Arc::new(Demo {
         page: format!("http://{address}/"),
         is_failing: service.failure_switch(),
+        buttons: if args.readers {
+            vec![readers::create_button()]
+        } else {
+            accidents::list_buttons(args)
+        },
         ..Demo::default()
     });
     let switches = Arc::clone(&demo);
@@ -232,15 +366,17 @@ async fn deliver(
 fn print_greeting(
     address: SocketAddr,
     admin: Option<String>,
-    folder: &Path,
-    temporary: bool,
+    data: &Data<'_>,
+    more: &[(&str, String)],
     output: Output,
 ) -> Result<()> {
     if output.json {
         output.print_json_line(&serde_json::json!({
             "url": format!("http://{address}/"),
             "admin": admin,
-            "data": folder.display().to_string(),
+            "data": data.folder.display().to_string(),
+            "name": data.scratch.map(|scratch| &scratch.name),
+            "bus": more.first().map(|(_, connection_string)| connection_string),
         }))?;
         return Ok(());
     }
@@ -254,9 +390,13 @@ fn print_greeting(
         output.print_line(format!("  console  {admin}/"))?;
         output.print_line(format!("  metrics  {admin}/metrics"))?;
     }
-    output.print_line(format!("  data     {}", escape(&folder.to_string_lossy())))?;
-    if temporary {
-        output.print_line("           (removed at the end; keep it with --data FOLDER)")?;
+    for (label, text) in more {
+        output.print_line(format!("  {label:<8} {text}"))?;
+    }
+    let [place, fate] = data.describe();
+    output.print_line(format!("  data     {}", escape(&place)))?;
+    if !fate.is_empty() {
+        output.print_line(format!("           {fate}"))?;
     }
     output.print_line("")?;
     if let Some(admin) = admin {
@@ -283,11 +423,7 @@ async fn print_events(mut received: contacts::EventStream, output: Output) -> Re
             Ok(Some(event)) => event,
             Ok(None) => return Ok(()),
             Err(error) => {
-                tracing::warn!(
-                    event = "demo_read_failed",
-                    error = error.chain(),
-                    "cannot read the received events; retrying"
-                );
+                readers::log_failure(&error);
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }

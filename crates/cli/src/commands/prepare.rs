@@ -162,7 +162,11 @@ pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
     result
 }
 
-fn run_future<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+/// Runs a future on a runtime of its own.
+///
+/// # Errors
+/// The future's own.
+pub(super) fn run_future<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -23,6 +23,8 @@ mod dead_letters;
 mod demo;
 #[cfg(feature = "demo")]
 mod demo_browser;
+#[cfg(feature = "full")]
+mod demo_databases;
 #[cfg(feature = "default")]
 mod doctor;
 mod escapes;

@@ -133,6 +133,16 @@ impl SourceAdapter for CosmosKind {
     async fn open_writer(&self, section: &Section) -> Result<Writer> {
         Ok(wrap_writer(CosmosStore::open(read_config(section)).await?, commit_batch))
     }
+
+    /// Only a demo has a database of its own name. A probe's containers are the user's to delete.
+    async fn remove_probe(&self, section: &Section, name: &str) -> Result<()> {
+        let config = read_config(section);
+        if config.database == name {
+            crate::migrate::delete_database(&config).await
+        } else {
+            Ok(())
+        }
+    }
 }
 
 fn read_config(section: &Section) -> CosmosConfig {

@@ -52,6 +52,18 @@ pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     Ok(made)
 }
 
+/// Deletes the database with all its containers, if it exists.
+#[cfg(feature = "kind")]
+pub(crate) async fn delete_database(config: &CosmosConfig) -> Result<()> {
+    let client = create_client(config, &Arc::default()).await?;
+    match sdk::delete_database(&client.database_client(config.database.clone())).await {
+        Err(error) if read_status(&error).0 != crate::error::NOT_FOUND => {
+            Err(cosmos_error("delete the database", &error))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Builds a container's properties, with a time to live that each document sets for itself.
 fn build_properties(name: &str, layout: &KeyLayout) -> ContainerProperties {
     let key = PartitionKeyDefinition::new(layout.to_paths().into_iter().map(Into::into).collect());

@@ -109,6 +109,12 @@ pub(crate) fn create_database<'a>(client: &'a CosmosClient, name: &'a str) -> Ca
     Box::pin(async { client.create_database(name, None).await.map(drop) })
 }
 
+#[cfg(feature = "kind")]
+#[inline(never)]
+pub(crate) fn delete_database(database: &DatabaseClient) -> Call<'_, ()> {
+    Box::pin(async { database.delete(None).await.map(drop) })
+}
+
 #[inline(never)]
 pub(crate) fn create_container(
     database: &DatabaseClient,

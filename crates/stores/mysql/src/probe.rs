@@ -1,6 +1,6 @@
 //! The probe's outbox. Postrider's tables have fixed names, so it gets a database of its own.
 
-use postrider_adapter::PROBE_PREFIX;
+use postrider_adapter::{DEMO_PREFIX, PROBE_PREFIX};
 use postrider_core::{Error, Result, SchemaOnOpen};
 
 use crate::codes;
@@ -8,10 +8,11 @@ use crate::config::MySqlConfig;
 use crate::connections::Pool;
 use crate::row::values;
 
-/// Returns the name of the database, if it is a probe's.
+/// Returns the name of the database, if it is a probe's or a demo's.
 fn find_name(config: &MySqlConfig) -> Option<&str> {
     let is_probe = |name: &&str| {
-        name.strip_prefix(PROBE_PREFIX).is_some_and(|id| u32::from_str_radix(id, 16).is_ok())
+        let id = name.strip_prefix(PROBE_PREFIX).or(name.strip_prefix(DEMO_PREFIX));
+        id.is_some_and(|id| u32::from_str_radix(id, 16).is_ok())
     };
     config.database.as_deref().filter(is_probe)
 }

@@ -1,6 +1,9 @@
 //! Takes the place of `servicebus.rs` in a build that has only the feature `demo-sqlite`.
 
+use std::sync::Arc;
+
 use anyhow::{Result, bail};
+use postrider_console::Demo;
 use postrider_core::Feed;
 use tokio_util::sync::CancellationToken;
 
@@ -10,13 +13,17 @@ use crate::output::Output;
 pub(super) enum Bus {}
 
 impl Bus {
-    pub(super) async fn start(_: &CancellationToken) -> Result<Self> {
+    pub(super) async fn start(_: bool, _: &CancellationToken) -> Result<Self> {
         bail!(
             "this build has no Service Bus emulator; run `cargo run --release -- demo --servicebus`"
         )
     }
 
-    pub(super) fn connection_string(&self) -> String {
+    pub(super) async fn watch(&mut self, _: Arc<dyn Feed>) -> Result<()> {
+        match *self {}
+    }
+
+    pub(super) fn list_addresses(&self) -> Vec<(&'static str, String)> {
         match *self {}
     }
 
@@ -24,11 +31,11 @@ impl Bus {
         match *self {}
     }
 
-    pub(super) async fn print(&mut self, _: Output) -> Result<()> {
+    pub(super) async fn print(&mut self, _: &Demo, _: Output) -> Result<()> {
         match *self {}
     }
 
-    pub(super) async fn verify(&self, _: &dyn Feed, _: Output) -> Result<()> {
+    pub(super) async fn verify(&mut self, _: Output) -> Result<()> {
         match *self {}
     }
 }

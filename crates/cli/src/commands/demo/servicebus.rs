@@ -6,7 +6,9 @@
 //! Invariant: an event is printed before it is completed, so that none is completed unseen; a
 //! session is given back long before its lock ends.
 
-use std::collections::{BTreeMap, HashMap};
+mod appended;
+
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,19 +24,28 @@ use fe2o3_amqp::types::messaging::{Body, MessageId, Source};
 use fe2o3_amqp::types::primitives::{OrderedMap, Symbol, Value};
 use fe2o3_amqp::{Connection, Receiver, Session};
 use postrider_adapter::text::escape;
-use postrider_core::{BatchLimit, ConsumerName, Entry, Feed, Position};
+use postrider_console::Demo;
+use postrider_core::Feed;
 use postrider_host::error::SourceContext;
-use postrider_servicebus_emulator::{Config, Emulator, Entity};
+use postrider_servicebus_emulator::{Config, Emulator, Entity, Topic};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::appended::Appended;
+use super::readers::log_failure;
 use crate::output::{Output, TextStyle};
 
-/// The queue; one session is one contact.
+/// The queue or topic; one session is one contact.
 const QUEUE: &str = "contacts";
+/// The topic's subscription from which the demo receives.
+const OWN_SUBSCRIPTION: &str = "demo";
+/// The topic's subscription that is left to the user's client.
+const USERS_SUBSCRIPTION: &str = "receiver";
+/// How often the appended events are counted.
+const COUNT_EVERY: Duration = Duration::from_millis(500);
 /// How long the queue remembers an event's id.
 const DEDUP_WINDOW: &str = "10m";
 /// So many contacts are received side by side.
@@ -49,7 +60,6 @@ const TURN: Duration = Duration::from_secs(20);
 const DRAIN: Duration = Duration::from_secs(20);
 /// Messages that a receiver asks for at a time.
 const CREDIT: u32 = 20;
-const PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
 
 /// An event as a receiver of its session got it.
 struct ReceivedEvent {
@@ -65,18 +75,27 @@ pub(super) struct Bus {
     arrivals: mpsc::Receiver<ReceivedEvent>,
     /// By contact, in the order of arrival.
     seen: HashMap<String, Vec<String>>,
+    is_topic: bool,
+    /// Set by [`watch`](Self::watch).
+    appended: Option<Appended>,
 }
 
 impl Bus {
     /// Starts the bus and its receivers; they end when `over` is cancelled and nothing is left.
-    pub(super) async fn start(over: &CancellationToken) -> Result<Self> {
-        let window = parse_duration(DEDUP_WINDOW);
-        let contacts = Entity {
-            requires_session: true,
-            duplicate_detection_window: Some(window),
-            ..Entity::default()
+    /// A topic also has a subscription for the user's own client.
+    pub(super) async fn start(is_topic: bool, over: &CancellationToken) -> Result<Self> {
+        let duplicate_detection_window = Some(parse_duration(DEDUP_WINDOW));
+        let sessions = Entity { requires_session: true, ..Entity::default() };
+        let (config, path) = if is_topic {
+            let topic = Topic { duplicate_detection_window, ..Topic::default() }
+                .with_subscription(OWN_SUBSCRIPTION, sessions.clone())
+                .with_subscription(USERS_SUBSCRIPTION, sessions);
+            let path = format!("{QUEUE}/Subscriptions/{OWN_SUBSCRIPTION}");
+            (Config::default().with_topic(QUEUE, topic), path)
+        } else {
+            let queue = Entity { duplicate_detection_window, ..sessions };
+            (Config::default().with_queue(QUEUE, queue), QUEUE.to_owned())
         };
-        let config = Config::default().with_queue(QUEUE, contacts);
         let emulator =
             Arc::new(Emulator::start(config).await.context("start the Service Bus emulator")?);
         let (sender, arrivals) = mpsc::channel(64);
@@ -85,21 +104,34 @@ impl Bus {
             let sender = sender.clone();
             let over = over.clone();
             let emulator = Arc::clone(&emulator);
-            receivers.spawn(async move { receive(number, &emulator, &sender, &over).await });
+            let path = path.clone();
+            receivers.spawn(async move { receive(number, &emulator, &path, &sender, &over).await });
         }
-        Ok(Self { emulator, receivers, arrivals, seen: HashMap::new() })
+        Ok(Self { emulator, receivers, arrivals, seen: HashMap::new(), is_topic, appended: None })
     }
 
-    pub(super) fn connection_string(&self) -> String {
-        self.emulator.connection_string()
+    /// Begins to count the feed's events. Those that it has now belong to an earlier demo.
+    ///
+    /// # Errors
+    /// When the feed can't be read.
+    pub(super) async fn watch(&mut self, feed: Arc<dyn Feed>) -> Result<()> {
+        self.appended = Some(Appended::open(feed).await?);
+        Ok(())
+    }
+
+    /// Returns where a client finds it, as pairs of a label and a text.
+    pub(super) fn list_addresses(&self) -> Vec<(&'static str, String)> {
+        let topic = ("topic", format!("{QUEUE} (subscription \"{USERS_SUBSCRIPTION}\" is yours)"));
+        let bus = ("bus", self.emulator.connection_string());
+        [bus].into_iter().chain(self.is_topic.then_some(topic)).collect()
     }
 
     /// Returns the part of the configuration that delivers to it.
     pub(super) fn describe_sink(&self) -> String {
         format!(
             "\n[[sink]]\nkind = \"servicebus\"\nconnection_string = \"{}\"\n\
-             entity = \"{QUEUE}\"\ndedup_window = \"{DEDUP_WINDOW}\"\n",
-            self.connection_string()
+             from = \"oldest\"\nentity = \"{QUEUE}\"\ndedup_window = \"{DEDUP_WINDOW}\"\n",
+            self.emulator.connection_string()
         )
     }
 
@@ -107,8 +139,21 @@ impl Bus {
     ///
     /// # Errors
     /// A receiver's, or when nobody reads the output any more.
-    pub(super) async fn print(&mut self, output: Output) -> Result<()> {
-        while let Some(event) = self.arrivals.recv().await {
+    pub(super) async fn print(&mut self, demo: &Demo, output: Output) -> Result<()> {
+        let appended = self.appended.as_mut().expect("the feed is watched");
+        let mut count_at = Instant::now();
+        loop {
+            let event = tokio::select! {
+                event = self.arrivals.recv() => event,
+                () = sleep_until(count_at) => {
+                    demo.figures.send_replace(appended.describe(&self.seen));
+                    // Read afterwards, so that these events have time to arrive before they count.
+                    appended.read_new().await.unwrap_or_else(|error| log_failure(&error));
+                    count_at = Instant::now() + COUNT_EVERY;
+                    continue;
+                }
+            };
+            let Some(event) = event else { break };
             let of_contact = self.seen.entry(event.contact.clone()).or_default();
             of_contact.push(event.id.clone());
             let number = of_contact.len();
@@ -139,11 +184,12 @@ impl Bus {
     /// # Errors
     /// When an event came twice, behind a later one of its contact, or not at all though a later
     /// one did; when the feed can't be read.
-    pub(super) async fn verify(&self, feed: &dyn Feed, output: Output) -> Result<()> {
-        let appended = read_appended_ids(feed).await?;
+    pub(super) async fn verify(&mut self, output: Output) -> Result<()> {
+        let appended = self.appended.as_mut().expect("the feed is watched");
+        appended.read_new().await.source_context("read the feed")?;
         let mut received = 0;
         for (contact, ids) in &self.seen {
-            let all = appended.get(contact).map(Vec::as_slice).unwrap_or_default();
+            let all = appended.ids.get(contact).map(Vec::as_slice).unwrap_or_default();
             if !is_run(all, ids) {
                 bail!(
                     "the events of contact {} arrived in the order {ids:?}, but were appended in \
@@ -176,30 +222,6 @@ fn is_run(all: &[String], part: &[String]) -> bool {
     from.is_some_and(|from| all[from..].starts_with(part))
 }
 
-/// Returns every event's id, by its key and in the order of the feed.
-async fn read_appended_ids(feed: &dyn Feed) -> Result<BTreeMap<String, Vec<String>>> {
-    let nobody = ConsumerName::new("postrider-demo")?;
-    let mut appended: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for partition in feed.partitions(&nobody).await.source_context("list partitions")? {
-        let mut after = Position::START;
-        loop {
-            let page = feed.read(&partition, &after, PAGE).await.source_context("read the feed")?;
-            if page.entries.is_empty() {
-                break;
-            }
-            for entry in &page.entries {
-                if let Entry::Record(record) = entry {
-                    let event = &record.event;
-                    let of_key = appended.entry(event.key().as_str().to_owned()).or_default();
-                    of_key.push(event.id().to_string());
-                }
-            }
-            after = page.position;
-        }
-    }
-    Ok(appended)
-}
-
 fn parse_duration(text: &str) -> Duration {
     let parsed: jiff::SignedDuration = text.parse().expect("a constant that is a duration");
     parsed.unsigned_abs()
@@ -209,6 +231,7 @@ fn parse_duration(text: &str) -> Duration {
 async fn receive(
     number: usize,
     emulator: &Emulator,
+    path: &str,
     arrivals: &mpsc::Sender<ReceivedEvent>,
     over: &CancellationToken,
 ) -> Result<()> {
@@ -219,12 +242,12 @@ async fn receive(
         if over.is_cancelled() {
             let until = *until.get_or_insert_with(|| Instant::now() + DRAIN);
             // What another receiver holds is its own to end.
-            if emulator.entity(QUEUE).messages().is_empty() || Instant::now() >= until {
+            if emulator.entity(path).messages().is_empty() || Instant::now() >= until {
                 break;
             }
         }
         let Some(mut receiver) =
-            accept_next_session(&mut session, format!("{number}-{turn}")).await?
+            accept_next_session(&mut session, path, format!("{number}-{turn}")).await?
         else {
             continue;
         };
@@ -266,9 +289,10 @@ async fn connect(
 /// Accepts any session that has messages and no receiver. Returns `None` after the wait.
 async fn accept_next_session(
     session: &mut SessionHandle<()>,
+    path: &str,
     name: String,
 ) -> Result<Option<Receiver>> {
-    let mut source = Source::builder().address(QUEUE).build();
+    let mut source = Source::builder().address(path).build();
     let any = (Symbol::from("com.microsoft:session-filter"), Value::Null);
     source.filter = Some(OrderedMap::from_iter([any]));
     let mut properties = Fields::default();
