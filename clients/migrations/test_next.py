@@ -175,8 +175,9 @@ export default {{ engine: "js", adapter: async () => new PrismaLibSQL({{ url: {u
   tables: {{ external: process.env.UNFILTERED ? [] : tableNames }} }};"""
     source = f'datasource db {{\n provider = "sqlite"\n url = {url}\n}}\n'
     write({"prisma.config.ts": config, "schema.prisma": source + "model orders {\n id Int @id\n}"})
-    write({"postrider.sql": db.print_script()})
-    run("prisma", "db", "execute", "--file", "postrider.sql", "--schema", "schema.prisma")
+    # With this adapter, `prisma db execute` runs only the first statement of a file.
+    with closing(sqlite3.connect(db.url.path)) as connection:
+        connection.executescript(db.print_script())
     push = ["prisma", "db", "push", "--accept-data-loss", "--skip-generate"]
     saved = Path(db.url.path).read_bytes()
     run("env", "UNFILTERED=1", *push)
