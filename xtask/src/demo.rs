@@ -30,7 +30,7 @@ ACCEPT_EULA=Y accepts Microsoft's licence. When the server has started, create a
 Then run:
 
   cargo xtask demo sqlserver \\
-    'Server=127.0.0.1;Database=demo;User ID=sa;Password=Demo-password-1;TrustServerCertificate=true'";
+    'Server=127.0.0.1;Database=demo;UID=sa;PWD=Demo-password-1;TrustServerCertificate=true'";
 
 /// How to run it.
 #[derive(clap::Args)]

@@ -157,7 +157,9 @@ impl Watcher {
             biased;
             () = stop.cancelled() => None,
             result = step => Some(result),
-            () = clock.sleep(timeout) => Some(Err(Error::transient("the database does not answer"))),
+            () = clock.sleep(timeout) => {
+                Some(Err(Error::transient("the database does not answer")))
+            }
         }
     }
 

@@ -13,8 +13,8 @@ use serde_json::Value as Json;
 use crate::harness::{Home, RunningProcess, eventually, parse_address, send_http};
 
 const POSTGRES_STATE: &str = "SELECT (SELECT array_agg(nspname ORDER BY 1) FROM pg_namespace),
-    (SELECT count(*) FROM pg_class), (SELECT count(*) FROM pg_proc), (SELECT count(*) FROM pg_roles),
-    (SELECT array_agg(slot_name) FROM pg_replication_slots),
+    (SELECT count(*) FROM pg_class), (SELECT count(*) FROM pg_proc),
+    (SELECT count(*) FROM pg_roles), (SELECT array_agg(slot_name) FROM pg_replication_slots),
     (SELECT array_agg(pubname) FROM pg_publication), (SELECT count(*) FROM postrider.outbox)";
 
 struct Demo {

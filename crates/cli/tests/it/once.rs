@@ -203,7 +203,8 @@ mod postgres {
         let receiver = Receiver::start();
         configure(&home, &source, &receiver);
         home.postrider(&["init"]).expect(0);
-        sql("CREATE TABLE box (id bigserial PRIMARY KEY, key text, topic text, type text, payload text);
+        sql("CREATE TABLE box (
+                id bigserial PRIMARY KEY, key text, topic text, type text, payload text);
             SELECT postrider.adopt_table('box')");
         configure(&home, &format!("{source}\noutbox = 'box'"), &receiver);
         let insert = |n| format!("INSERT INTO box VALUES (DEFAULT, 'k{n}', 't', 'T', '#{n}#')");
