@@ -123,6 +123,9 @@ fn find_needs(role: &str) -> Rights {
     let mut needs: Rights =
         offered.iter().chain(&public).map(|&name| ("execute".into(), name.into())).collect();
     for (_, text) in read_statements().iter().filter(|(name, _)| is_sent_by(name, role)) {
+        // These roles are SQL Server's. A statement's part for Babelfish alone comes last.
+        let babelfish = "\nif serverproperty(N'BabelfishVersion') is not null";
+        let text = text.split_once(babelfish).map_or(&**text, |(usual, _)| usual);
         for (at, _) in text.match_indices("[changefeed].[") {
             let mut before =
                 text[..at].split_whitespace().rev().map(|it| it.trim_start_matches('('));
