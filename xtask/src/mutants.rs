@@ -31,7 +31,7 @@ struct Target {
 const TARGETS: [Target; 2] = [
     Target {
         package: "postrider-relay",
-        folder: "crates/relay",
+        folder: "crates/engine/relay",
         files: &["window.rs", "lanes/*.rs", "pipeline/settle.rs", "keeper.rs", "coordinator.rs"],
         rounds: [
             &[],

@@ -15,6 +15,9 @@ use serde_json::Value;
 /// The folders under `crates/` that serve tests only.
 const TEST_CRATES: [&str; 2] = ["/conformance", "/memory"];
 
+/// The folders under `crates/` that group crates, and are no part of their names.
+const LAYERS: [&str; 5] = ["client", "demo", "engine", "runtime", "toolkit"];
+
 /// Keeps cloud SDKs from calling the machine's metadata address, as `.cargo/config.toml` does.
 pub(crate) const NO_CLOUD_METADATA: [(&str, &str); 2] =
     [("AWS_EC2_METADATA_DISABLED", "true"), ("COSMOS_DISABLE_IMDS", "1")];
@@ -153,9 +156,27 @@ impl TextFile {
     }
 }
 
-/// Returns whether the crate in this folder is part of what users get.
+/// Returns a path without `crates/` and the layer, as ARCHITECTURE.md writes it:
+/// `crates/engine/relay` is `relay`, and `crates/postgres/session` is `postgres-session`.
+pub(crate) fn strip_layer(path: &str) -> String {
+    let Some(path) = path.strip_prefix("crates/") else { return path.to_owned() };
+    match path.split_once('/') {
+        Some(("postgres", rest)) => format!("postgres-{rest}"),
+        Some((layer, rest)) if LAYERS.contains(&layer) => rest.to_owned(),
+        _ => path.to_owned(),
+    }
+}
+
+/// Returns whether only `postrider demo` uses the crate in this folder. Its API and its log lines
+/// are no promise to users.
+pub(crate) fn is_demo(folder: &str) -> bool {
+    folder.starts_with("crates/demo/")
+}
+
+/// Returns whether the crate in this folder is part of what users are promised.
 pub(crate) fn is_product(folder: &str) -> bool {
     folder.starts_with("crates/")
+        && !is_demo(folder)
         && !folder.contains("/tests/")
         && !TEST_CRATES.iter().any(|name| folder.ends_with(name))
 }

@@ -5,7 +5,7 @@
 
 #![no_main]
 
-#[path = "../../../crates/postgres-connect/src/rules.rs"]
+#[path = "../../../crates/postgres/connect/src/rules.rs"]
 mod rules;
 
 use postrider_transport::{AnswerLimit, AnswerSize, FrameScanner, Scanner};

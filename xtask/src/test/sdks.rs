@@ -18,10 +18,13 @@ use crate::process;
 type NpmFiles = [(&'static str, &'static str); 2];
 
 const SERVICE_BUS: NpmFiles = [
-    ("package.json", include_str!("../../../harness/emulators/servicebus/tests/sdk/package.json")),
+    (
+        "package.json",
+        include_str!("../../../crates/demo/servicebus-emulator/tests/sdk/package.json"),
+    ),
     (
         "package-lock.json",
-        include_str!("../../../harness/emulators/servicebus/tests/sdk/package-lock.json"),
+        include_str!("../../../crates/demo/servicebus-emulator/tests/sdk/package-lock.json"),
     ),
 ];
 const COSMOS: NpmFiles = [

@@ -7,7 +7,7 @@
 use serde_json::Value;
 
 use super::finding::Finding;
-use crate::workspace::{TextFile, is_frozen};
+use crate::workspace::{TextFile, is_frozen, strip_layer};
 
 const PAGE: &str = "ARCHITECTURE.md";
 const HEAD: &str = "| crate | may use | its tests may also use |";
@@ -55,7 +55,7 @@ fn check_package(package: &Value, metadata: &Value, rows: &[Row<'_>]) -> Vec<Fin
     let manifest = as_text(&package["manifest_path"]);
     let root = as_text(&metadata["workspace_root"]);
     let path = manifest.strip_prefix(root).unwrap_or(manifest).trim_start_matches('/');
-    let folder = folder_name(path.trim_end_matches("/Cargo.toml"));
+    let folder = &folder_name(path.trim_end_matches("/Cargo.toml"));
     let mut findings = Vec::new();
     if is_frozen(path) {
         return findings;
@@ -76,7 +76,7 @@ fn check_package(package: &Value, metadata: &Value, rows: &[Row<'_>]) -> Vec<Fin
         else {
             continue;
         };
-        let target = folder_name(target.trim_start_matches('/'));
+        let target = &folder_name(target.trim_start_matches('/'));
         let in_tests = dependency["kind"].as_str() == Some("dev");
         let mut allowed =
             row.uses.iter().chain(in_tests.then_some(&row.tests_use).into_iter().flatten());
@@ -93,15 +93,13 @@ fn as_text(value: &Value) -> &str {
 }
 
 /// `crates/stores/sqlite` is `stores/sqlite` in the table, and `harness/faults` is `faults`.
-fn folder_name(path: &str) -> &str {
-    path.strip_prefix("crates/").or(path.strip_prefix("harness/")).unwrap_or(path)
+fn folder_name(path: &str) -> String {
+    strip_layer(path.strip_prefix("harness/").unwrap_or(path))
 }
 
 /// The name of the crate in a folder, by which others depend on it.
 fn crate_name(folder: &str) -> String {
     match folder.split_once('/') {
-        // A program that people call by its name.
-        Some(("emulators", name)) => format!("postrider-{name}-emulator"),
         Some((kinds, name)) => format!("postrider-{}-{name}", kinds.trim_end_matches('s')),
         None if ["postrider", "xtask"].contains(&folder) => folder.to_owned(),
         None => format!("postrider-{folder}"),
@@ -122,7 +120,7 @@ mod tests {
 
     const TABLE: &str = "# Map\n\n| crate | may use | its tests may also use |\n|---|---|---|\n\
         | `core` | – | – |\n| `stores/*` | `core` | `conformance`, `stores/memory` |\n\
-        | `conformance` | `core` | – |\n| `emulators/*` | – | – |\n| `cli` | everything | – |\n\n\
+        | `conformance` | `core` | – |\n| `postgres-*`  | – | – |\n| `cli` | everything | – |\n\n\
         Text | with | bars |\n";
 
     fn list_findings(
@@ -171,8 +169,8 @@ mod tests {
         assert_eq!(list_findings("crates/new", "postrider-new", &[]).len(), 1);
         assert_eq!(list_findings("crates/stores/a", "postrider-stores-a", &[]).len(), 1);
         assert!(list_findings("crates/stores/a", "postrider-store-a", &[]).is_empty());
-        assert!(list_findings("emulators/a", "postrider-a-emulator", &[]).is_empty());
-        assert_eq!(list_findings("emulators/a", "postrider-emulator-a", &[]).len(), 1);
+        assert!(list_findings("crates/engine/core", "postrider-core", &[]).is_empty());
+        assert!(list_findings("crates/postgres/a", "postrider-postgres-a", &[]).is_empty());
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::finding::Finding;
-use crate::workspace::TextFile;
+use crate::workspace::{TextFile, strip_layer};
 
 /// The book's table of contents.
 const CONTENTS: &str = "docs/SUMMARY.md";
@@ -101,9 +101,9 @@ fn find_code_paths(line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// As pages write it: without `crates/` and `src/`.
+/// As pages write it: without `crates/`, the layer and `src/`.
 fn shorten_path(path: &str) -> String {
-    path.strip_prefix("crates/").unwrap_or(path).replace("/src/", "/")
+    strip_layer(path).replace("/src/", "/")
 }
 
 /// Whether a page's path is this one; `*` stands for one folder.

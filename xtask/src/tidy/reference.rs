@@ -47,7 +47,7 @@ fn format_number(number: u64) -> String {
 fn the_pages_show_every_limit() {
     let mut rows = String::new();
     let mut comment = String::new();
-    for line in read_file("crates/core/src/limits.rs").lines() {
+    for line in read_file("crates/engine/core/src/limits.rs").lines() {
         comment += line.strip_prefix("///").unwrap_or_default();
         let Some(constant) = line.strip_prefix("pub const ") else { continue };
         let parts: Vec<&str> = constant.split([':', '=', ';']).collect();
@@ -83,7 +83,7 @@ fn the_pages_show_every_metric() {
     assert!(unmatched.is_empty(), "only recorded, or only listed under `# Metrics`: {unmatched:?}");
     let rows = String::from_iter(rows.into_values());
     compare_or_write("docs/reference/metrics.md", &rows);
-    compare_or_write("crates/telemetry/src/metrics/help.txt", &rows);
+    compare_or_write("crates/runtime/telemetry/src/metrics/help.txt", &rows);
 }
 
 /// Returns the fields between `event` and the message, given the code from `event` on.

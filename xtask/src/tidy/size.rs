@@ -9,14 +9,14 @@ use syn::visit::{self, Visit};
 use syn::{Attribute, Item};
 
 use super::syntax::is_test_only;
-use crate::workspace::{TextFile, is_product};
+use crate::workspace::{TextFile, is_demo, is_product};
 
 /// Returns the number of lines by the folder of each crate.
 pub(super) fn measure(files: &[TextFile]) -> BTreeMap<&str, usize> {
     let mut crates = BTreeMap::new();
     for file in files {
         if let Some((folder, "lib.rs" | "main.rs")) = file.path.rsplit_once("/src/")
-            && is_product(folder)
+            && (is_product(folder) || is_demo(folder))
         {
             *crates.entry(folder).or_default() += count(files, file, format!("{folder}/src"));
         }

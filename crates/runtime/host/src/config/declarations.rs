@@ -12,7 +12,7 @@ use postrider_settings::{Key, Lookup, Place, Reader, Section, Setting, Settings,
 
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
 
-const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// Returns the name and the keys of every section and of every kind in this build.
 fn list_tables() -> Vec<(&'static str, Vec<&'static Key>)> {
@@ -190,7 +190,7 @@ fn every_declared_setting_is_read_by_its_adapter() {
     let crates = Path::new(CRATES);
     let adapters =
         ["sinks", "sources", "stores"].iter().flat_map(|one| list_entries(&crates.join(one)));
-    let mut all_code = read_code(&crates.join("transport/src"));
+    let mut all_code = read_code(&crates.join("toolkit/transport/src"));
     for folder in adapters {
         let code = read_code(&folder.join("src"));
         let fields = list_fields(&code);

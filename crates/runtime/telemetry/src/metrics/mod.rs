@@ -1,6 +1,6 @@
 //! The metrics of this process.
 //!
-//! What lives here: Prometheus' two formats. What does not: keeping the values (`crates/recorder`),
+//! What lives here: Prometheus' two formats. What does not: keeping the values (`crates/runtime/recorder`),
 //! most names (the relay, `admin.rs`), and OTLP (`otlp/`).
 //! Invariant: every format shows the same series. Memory does not grow with the recorded values.
 //!
