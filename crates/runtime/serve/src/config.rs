@@ -60,10 +60,13 @@ pub struct ReaderConfig {
     #[setting(required)]
     pub token: Secret,
     /// The topics that this reader may see, separated by commas; by default all.
+    #[setting(comma_separated)]
     pub topics: Option<Vec<String>>,
     /// The event types that this reader may see, separated by commas; by default all.
+    #[setting(comma_separated)]
     pub types: Option<Vec<String>>,
     /// The key prefixes that this reader may see, separated by commas; by default all keys.
+    #[setting(comma_separated)]
     pub key_prefixes: Option<Vec<String>>,
     /// Stores this reader's cursors on the server, as the consumer `feed:NAME`. Retention then
     /// keeps the events that this reader has not acknowledged.

@@ -57,7 +57,7 @@ choices!(Sasl { Plain = "plain", ScramSha256 = "scram-sha-256", ScramSha512 = "s
 #[non_exhaustive]
 pub struct KafkaConfig {
     /// The brokers to contact first: `host:9093`, separated by commas.
-    #[setting(required)]
+    #[setting(required, comma_separated)]
     pub brokers: String,
     /// The record's topic, with placeholders such as `{topic}`, `{type}` and `{key}`.
     #[setting(default = "{topic}")]

@@ -57,6 +57,7 @@ pub struct CosmosConfig {
     pub container: String,
     /// The partition key paths of `container`, separated by commas: `"/tenantId, /userId"`; by
     /// default `/partitionKey`. With several paths, an event's key is their values joined by `:`.
+    #[setting(comma_separated)]
     pub partition_key_paths: Vec<String>,
     /// The container for leases, checkpoints and dead letters. Its partition key must be
     /// `/partitionKey`.
@@ -64,6 +65,7 @@ pub struct CosmosConfig {
     pub lease_container: String,
     /// The regions to try, in order and separated by commas: `"West Europe, North Europe"`. By
     /// default the account's order.
+    #[setting(comma_separated)]
     pub preferred_regions: Vec<String>,
     /// The time to live of an event's document. It must be longer than any outage of the relay or
     /// the sink. `status` warns before an undelivered event expires.

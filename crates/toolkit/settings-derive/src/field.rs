@@ -28,6 +28,7 @@ pub(crate) struct Options {
     default: Option<LitStr>,
     key: Option<LitStr>,
     was: Option<LitStr>,
+    is_comma_separated: bool,
 }
 
 pub(crate) struct Field<'a> {
@@ -39,7 +40,7 @@ pub(crate) struct Field<'a> {
 
 impl<'a> Field<'a> {
     pub(crate) fn parse(field: &'a syn::Field) -> Result<Self> {
-        let summary = read_summary(&field.attrs);
+        let mut summary = read_summary(&field.attrs);
         let Some(name) = field.ident.as_ref().filter(|_| !summary.is_empty()) else {
             return Err(Error::new_spanned(field, "a setting needs a name and a doc comment"));
         };
@@ -50,6 +51,7 @@ impl<'a> Field<'a> {
                     "required" => options.role = Role::Required,
                     "flatten" => options.role = Role::Flatten,
                     "skip" => options.role = Role::Skip,
+                    "comma_separated" => options.is_comma_separated = true,
                     "range" => options.range = Some(read_expression(meta.value()?)?),
                     "shape" => options.shape = Some(read_expression(meta.value()?)?),
                     "default" => options.default = Some(meta.value()?.parse()?),
@@ -59,6 +61,11 @@ impl<'a> Field<'a> {
                 }
                 Ok(())
             })?;
+        }
+        // Programs build `Key` with a literal, so it cannot get another field. Its text carries
+        // this flag, and the attribute makes sure of that however the doc comment is worded.
+        if options.is_comma_separated && !summary.contains("separated by commas") {
+            summary += " Several values may be separated by commas.";
         }
         Ok(Self { name, ty: &field.ty, options, summary })
     }

@@ -184,12 +184,13 @@ impl Key {
         !matches!(self.shape, Shape::Integer | Shape::Fraction | Shape::Switch)
     }
 
-    /// Returns whether this is a text that its doc comment declares as "separated by commas". It
-    /// may also be written as a list.
+    /// Returns whether this is a text with `#[setting(comma_separated)]`. Such a text may also be
+    /// written as a list.
     pub fn is_comma_list(&self) -> bool {
         self.shape == Shape::Text && self.has_comma_separator()
     }
 
+    /// The derive puts these words into the text of each key that is `comma_separated`.
     pub(crate) fn has_comma_separator(&self) -> bool {
         self.doc.contains("separated by commas")
     }

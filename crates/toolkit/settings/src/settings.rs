@@ -22,6 +22,7 @@ use crate::{Key, Section};
 /// | `default = "5s"` | the default; otherwise `None`, empty, `false` or the first choice |
 /// | `range = SECOND..=DAY` | the bounds of a number, time or size, in [`units`](crate::units) |
 /// | `shape = Size` | a [`Shape`](crate::Shape) other than that of the type |
+/// | `comma_separated` | `"a, b"` and `["a", "b"]` mean the same |
 /// | `key = "url"` | a key other than the field's name |
 /// | `was = "timeout_ms"` | a former key: it works, with a warning; `config upgrade` rewrites it |
 /// | `flatten` | the field is a struct whose keys belong to the same section |

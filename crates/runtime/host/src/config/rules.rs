@@ -11,16 +11,16 @@ use postrider_settings::{Problem, Section, Settings};
 pub(super) struct RulesConfig {
     /// The topics that the sink gets, as a list or separated by commas; by default all. In each
     /// filter, `*` stands for any characters.
-    #[setting(shape = Texts)]
+    #[setting(shape = Texts, comma_separated)]
     include_topics: Option<Vec<String>>,
     /// The topics to leave out, as a list or separated by commas.
-    #[setting(shape = Texts)]
+    #[setting(shape = Texts, comma_separated)]
     exclude_topics: Vec<String>,
     /// The event types that the sink gets, as a list or separated by commas; by default all.
-    #[setting(shape = Texts)]
+    #[setting(shape = Texts, comma_separated)]
     include_types: Option<Vec<String>>,
     /// The event types to leave out, as a list or separated by commas.
-    #[setting(shape = Texts)]
+    #[setting(shape = Texts, comma_separated)]
     exclude_types: Vec<String>,
     /// The keys that the sink gets; by default all.
     #[setting(shape = Texts)]

@@ -107,6 +107,7 @@ pub struct ListenConfig {
     pub(super) listen: Option<String>,
     /// The host names under which clients reach the listener, separated by commas. `localhost` and
     /// IP addresses always work.
+    #[setting(comma_separated)]
     pub hosts: Vec<String>,
     /// The token for read access: metrics, the details of `/readyz`, and the console without
     /// payloads. It needs at least 32 characters.

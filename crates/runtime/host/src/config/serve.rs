@@ -27,6 +27,7 @@ pub(crate) struct FeedListenConfig {
     listen: String,
     /// The host names under which readers reach the listener, separated by commas. `localhost` and
     /// IP addresses always work.
+    #[setting(comma_separated)]
     pub(crate) hosts: Vec<String>,
     /// PEM file with the listener's certificate chain. With it, the listener speaks only HTTPS.
     /// Needs `key_file`.
