@@ -16,6 +16,8 @@ use crate::{Evidence, FailedAttempt, Timestamp};
 /// The result of a call to a store, a source or a sink.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+const BEFORE_REMEDY: &str = "; ";
+
 /// How a caller should react to an [`Error`].
 ///
 /// Deliberately not `#[non_exhaustive]`: a seventh kind must break every `match`.
@@ -60,17 +62,66 @@ impl fmt::Display for ErrorKind {
 pub struct Error {
     kind: ErrorKind,
     code: Option<&'static Code>,
+    /// The whole message. It ends with the remedy, if there is one.
     context: Cow<'static, str>,
+    /// The length of the remedy in bytes, or 0. A second string would make every `Result` larger.
+    remedy_length: u32,
+    key: Option<&'static str>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
     evidence: Option<Arc<Evidence>>,
     is_over_quota: bool,
 }
 
 impl Error {
-    /// Creates an error without a cause. `context` says what failed, why, and what to do.
+    /// Creates an error without a cause. `context` says what failed, and why.
     pub fn new(kind: ErrorKind, context: impl Into<Cow<'static, str>>) -> Self {
-        let context = context.into();
-        Self { kind, code: None, context, source: None, evidence: None, is_over_quota: false }
+        Self {
+            kind,
+            code: None,
+            context: context.into(),
+            remedy_length: 0,
+            key: None,
+            source: None,
+            evidence: None,
+            is_over_quota: false,
+        }
+    }
+
+    /// Says what the operator should do. The message then reads "what failed; what to do", and the
+    /// doctor shows the two parts separately. A second remedy replaces the first.
+    #[must_use]
+    pub fn with_remedy(mut self, remedy: impl AsRef<str>) -> Self {
+        let remedy = remedy.as_ref();
+        if !remedy.is_empty() {
+            self.context = [self.problem(), remedy].join(BEFORE_REMEDY).into();
+            self.remedy_length = u32::try_from(remedy.len()).unwrap_or(0);
+        }
+        self
+    }
+
+    /// Returns the message of this layer without its remedy.
+    pub fn problem(&self) -> &str {
+        let suffix = self.remedy().map_or(0, |remedy| BEFORE_REMEDY.len() + remedy.len());
+        &self.context[..self.context.len() - suffix]
+    }
+
+    /// Returns the remedy of this layer.
+    pub fn remedy(&self) -> Option<&str> {
+        let start = self.context.len() - self.remedy_length as usize;
+        (self.remedy_length > 0).then(|| &self.context[start..])
+    }
+
+    /// Names the setting whose value is wrong, so that the error can point at its line in the
+    /// configuration file. The message does not change.
+    #[must_use]
+    pub fn with_key(mut self, key: &'static str) -> Self {
+        self.key = Some(key);
+        self
+    }
+
+    /// Returns the setting that this error names, or else the nearest cause that names one.
+    pub fn key(&self) -> Option<&'static str> {
+        self.layers().find_map(|layer| layer.key)
     }
 
     /// Adds the cause.
@@ -225,6 +276,15 @@ mod tests {
         let outer = Error::transient("renew the lease").with_source(inner);
         assert_eq!(outer.code_id(), Some("net.login"));
         assert_eq!(outer.with_code(crate::codes::SOURCE_OPEN).code_id(), Some("source.open"));
+    }
+
+    #[test]
+    fn the_remedy_and_the_key_do_not_depend_on_the_words() {
+        let error = Error::permanent("a; b is wrong").with_remedy("old").with_remedy("set c; é");
+        assert_eq!(error.to_string(), "a; b is wrong; set c; é");
+        assert_eq!((error.problem(), error.remedy()), ("a; b is wrong", Some("set c; é")));
+        let outer = Error::permanent("open; now").with_source(error.with_key("url"));
+        assert_eq!((outer.key(), outer.remedy()), (Some("url"), None));
     }
 
     #[test]

@@ -49,7 +49,10 @@ impl Finding {
     /// Shows an error that has this code, with its causes.
     pub fn from_error(code: &Code, error: &Error) -> Self {
         let top = error.to_string();
-        let mut finding = Self::from_text(code, &top);
+        let mut finding = match error.remedy() {
+            Some(remedy) if code.is_remedy_general => Self::new(error.problem(), remedy),
+            _ => Self::from_text(code, &top),
+        };
         finding.found += error.chain().strip_prefix(&top).unwrap_or_default();
         finding
     }
@@ -187,10 +190,11 @@ impl Checklist {
     }
 }
 
-/// Splits a message of the usual form, "what is wrong; what to do".
+/// Splits a text of the form "what is wrong; what to do". A `Notice` has no field for its remedy,
+/// and an adapter that was written against a release does not call `Error::with_remedy`.
 ///
-/// A stranger may have chosen a name in it, so it never splits within double quotes. After a
-/// backslash it cannot tell where those end.
+/// The text may quote a name that a stranger has chosen, so it is never split within double quotes.
+/// It is not split after a backslash either, which may have escaped a quote.
 fn split_message(text: &str) -> Option<(&str, &str)> {
     let mut parts =
         text.match_indices("; ").map(|(at, mark)| (&text[..at], &text[at + mark.len()..]));
@@ -215,6 +219,13 @@ mod tests {
         let found = Outcome::Findings(Level::Problem, vec![finding]);
         assert_eq!(find_outcome(&checklist, codes::SOURCE_OPEN), found);
         assert!(checklist.list_outcomes().all(|(_, outcome)| outcome != Outcome::Passed));
+    }
+
+    #[test]
+    fn an_errors_own_remedy_is_shown_whatever_its_message_contains() {
+        let error = Error::permanent(r"C:\a; b is full").with_remedy("make room");
+        let finding = Finding::from_error(codes::SOURCE_OPEN, &error.with_source("code 7"));
+        assert_eq!(finding, Finding::new(r"C:\a; b is full: code 7", "make room"));
     }
 
     #[test]

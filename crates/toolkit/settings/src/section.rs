@@ -121,11 +121,13 @@ impl Section {
         Problem { place, key: format!("{}.{key}", self.name), text: text.to_owned() }
     }
 
-    /// Places an adapter's error at the first of `keys` that its text names.
+    /// Places an adapter's error at its [key](Error::key). An error without one is placed at the
+    /// first of `keys` that its text names, as adapters that were written against a release expect.
     pub fn locate(&self, keys: &[&Key], error: &Error) -> Problem {
         let text = error.chain();
-        let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        match words.find(|word| keys.iter().any(|key| key.name == *word)) {
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let mut names = error.key().into_iter().chain(words);
+        match names.find(|name| keys.iter().any(|key| key.name == *name)) {
             Some(key) => self.refuse(key, text.strip_prefix(&format!("{key}: ")).unwrap_or(&text)),
             None => Problem { place: self.place, key: self.name.clone(), text },
         }
