@@ -33,8 +33,6 @@ pub(crate) fn build(workspace: &Workspace, programs: &[&str]) -> Result<PathBuf>
     // Some benchmarks run the real binary.
     build.args(programs.contains(&"postrider-bench").then_some("--bin=postrider"));
     build.args(["--features", "postrider-cli/failpoints,postrider-cli/full"]);
-    // In the benchmarks it is a server, and must keep up with the sink.
-    build.args(["--config", "profile.release.package.postrider-servicebus-emulator.opt-level='s'"]);
     let built = build.status().context("start cargo build")?;
     ensure!(built.success(), "the release build with failpoints failed");
     Ok(target.join("release"))

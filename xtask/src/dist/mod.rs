@@ -169,12 +169,6 @@ fn build_release(workspace: &Workspace) -> Result<PathBuf> {
     let mut build = workspace.cargo();
     // `cargo rustc` passes the flags to the last crate only, so other release builds are reused.
     build.args(["rustc", "--release", "--locked", "-p", "postrider-cli", "--bin", "postrider"]);
-    // Crates that stay unoptimised for a quick build are large, so a package optimises their size.
-    let manifest = std::fs::read_to_string(workspace.root.join("Cargo.toml"));
-    let manifest = manifest.context("read Cargo.toml")?;
-    for name in manifest.lines().filter_map(|line| line.strip_suffix(".opt-level = 0")) {
-        build.args(["--config", &format!("profile.release.package.{name}.opt-level=\"s\"")]);
-    }
     process::require("build", build.args(["--features", "full", "--", LINK_FLAGS]))?;
     Ok(workspace.find_target()?.join("release/postrider"))
 }
