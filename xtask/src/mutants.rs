@@ -32,7 +32,13 @@ const TARGETS: [Target; 2] = [
     Target {
         package: "postrider-relay",
         folder: "crates/engine/relay",
-        files: &["window.rs", "lanes/*.rs", "pipeline/settle.rs", "keeper.rs", "coordinator.rs"],
+        files: &[
+            "window.rs",
+            "lanes/*.rs",
+            "pipeline/settle.rs",
+            "leases/keeper.rs",
+            "leases/coordinator.rs",
+        ],
         rounds: [
             &[],
             &["--test-package=postrider-relay,postrider-simulation", "--", "--run-ignored=all"],

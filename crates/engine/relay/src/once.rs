@@ -299,11 +299,11 @@ impl Watcher {
                         break;
                     }
                 }
-                Some(Err(error)) => break crate::retaining::log_failure(&error),
+                Some(Err(error)) => break crate::store::retention::log_failure(&error),
                 None => break,
             }
             self.clock.sleep(self.clock.elapsed().saturating_sub(batch_began)).await;
         }
-        crate::retaining::log_pruned(events, self.clock.elapsed().saturating_sub(began));
+        crate::store::retention::log_pruned(events, self.clock.elapsed().saturating_sub(began));
     }
 }

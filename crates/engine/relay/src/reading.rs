@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::reserve::{Loan, MemoryReserve};
+use crate::flow::reserve::{Loan, MemoryReserve};
 use crate::status::PipelineStatus;
 
 /// One page: large enough that its fixed cost disappears, small enough to share a budget.

@@ -15,14 +15,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::clock::SystemClock;
-use crate::coordinator::{Coordinator, Work};
-use crate::keeper;
+use crate::leases::coordinator::{Coordinator, Work};
+use crate::leases::keeper;
 use crate::metrics::Labels;
 use crate::options::{RelayOptions, SinkOptions};
-use crate::retaining;
 use crate::rules::SinkRules;
 use crate::sinks::{NewSink, RelaySinks, check_sinks};
 use crate::status::RelayStatus;
+use crate::store::retention;
 use crate::worker::RelayWork;
 
 /// Builds a [`Relay`].
@@ -173,7 +173,7 @@ pub(crate) fn run_group(
         }
         if let Some(retain) = options.retention {
             beside.spawn(
-                retaining::run(context, options, retain, work, stop.clone()).in_current_span(),
+                retention::run(context, options, retain, work, stop.clone()).in_current_span(),
             );
         }
         let result = coordinator.run(stop.clone()).await;

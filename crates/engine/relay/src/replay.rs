@@ -17,11 +17,11 @@ use postrider_core::{
     RetryPolicy, Sink, StartFrom, Successor, Timestamp, react,
 };
 
+use crate::flow::limiter::RateLimiter;
 use crate::lanes::{CallKind, Chains, Lanes, NewItem, Origin};
-use crate::limiter::RateLimiter;
-use crate::pause::describe_pause;
 use crate::reading::PAGE;
 use crate::rules::RateLimit;
+use crate::status::pause::describe_pause;
 
 /// Sends a range of a feed to a sink again.
 #[non_exhaustive]

@@ -11,12 +11,12 @@ use std::time::Duration;
 use postrider_core::{Clock, Error, Result, Sink};
 use tokio::sync::{Mutex, watch};
 
-use crate::limiter::RateLimiter;
+use crate::flow::limiter::RateLimiter;
+use crate::flow::outage::SharedOutage;
+use crate::flow::quota::Quota;
+use crate::flow::reserve::MemoryReserve;
 use crate::metrics::Labels;
 use crate::options::SinkOptions;
-use crate::outage::SharedOutage;
-use crate::quota::Quota;
-use crate::reserve::MemoryReserve;
 use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
 

@@ -19,14 +19,14 @@ use postrider_core::{
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::SystemClock;
-use crate::coordinator::{Work, WorkExit};
-use crate::keeper::ActiveLease;
+use crate::flow::reserve::MemoryReserve;
+use crate::leases::coordinator::{Work, WorkExit};
+use crate::leases::keeper::ActiveLease;
 use crate::options::{Keeper, RelayOptions};
 use crate::reading::{self, Page, ReaderHandle, ReaderTask};
 use crate::relay::run_group;
-use crate::reserve::MemoryReserve;
 use crate::status::{PipelineStatus, RelayStatus};
-use crate::store_ops::{STORE_BACKOFF, allow_retry};
+use crate::store::ops::{STORE_BACKOFF, allow_retry};
 
 /// How often a database call is retried after a stop was requested. This takes under five seconds.
 const LAST_TRIES: u32 = 5;

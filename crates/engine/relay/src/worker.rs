@@ -21,16 +21,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::controls::ControlWatch;
-use crate::coordinator::{Work, WorkExit};
-use crate::keeper::ActiveLease;
+use crate::flow::reserve::MemoryReserve;
+use crate::leases::coordinator::{Work, WorkExit};
+use crate::leases::keeper::ActiveLease;
 use crate::metrics::Labels;
 use crate::options::RelayOptions;
 use crate::pipeline::{self, Exit, PipelineContext};
-use crate::reserve::MemoryReserve;
 use crate::shared::Budget;
 use crate::sinks::{SinkEntry, SinkList};
 use crate::status::RelayStatus;
-use crate::store_ops::StoreWriter;
+use crate::store::ops::StoreWriter;
 
 /// A partition's share of a sink's budget is never below this.
 const MIN_SHARE_BYTES: usize = 1024 * 1024;

@@ -15,7 +15,7 @@ use hashbrown::HashTable;
 use postrider_core::{AttemptLog, DeadLetterId, Entry, FailedAttempt, Key};
 use slab::Slab;
 
-use crate::store_ops::measure_log;
+use crate::store::ops::measure_log;
 pub(crate) use attempts::{Blame, LaneAttempts};
 pub(crate) use item::{Item, NewItem, Origin};
 

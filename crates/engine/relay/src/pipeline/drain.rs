@@ -11,7 +11,7 @@ use postrider_core::Error;
 
 use super::{Exit, Phase, Pipeline};
 use crate::lanes::{Item, Origin};
-use crate::store_ops::StoreOp;
+use crate::store::ops::StoreOp;
 use crate::window::Seq;
 
 impl Pipeline {

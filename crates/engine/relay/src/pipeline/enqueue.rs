@@ -12,7 +12,7 @@ use postrider_core::{
 
 use super::{Exit, Lookup, Pipeline};
 use crate::lanes::{LaneId, NewItem, Origin};
-use crate::store_ops::StoreOp;
+use crate::store::ops::StoreOp;
 use crate::window::RecordState;
 
 impl Pipeline {

@@ -10,9 +10,9 @@ use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{Capabilities, RetryPolicy};
 use tokio_util::sync::CancellationToken;
 
-use crate::circuit::CircuitBreaker;
+use crate::flow::circuit::CircuitBreaker;
+use crate::flow::outage::SharedOutage;
 use crate::lanes::{Blame, LaneAttempts};
-use crate::outage::SharedOutage;
 
 /// When a sink goes down, some calls still succeed for this long after the first one has failed.
 const OUTAGE_ONSET: Duration = Duration::from_secs(1);

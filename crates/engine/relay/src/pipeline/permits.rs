@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use postrider_core::Result;
 
-use crate::limiter::{Counted, PERMIT_TTL, RateLimiter};
+use crate::flow::limiter::{Counted, PERMIT_TTL, RateLimiter};
 use crate::status::PipelineStatus;
-use crate::store_ops::StoreWriter;
+use crate::store::ops::StoreWriter;
 
 /// How often a pipeline that waits for permits updates its status.
 pub(super) const REPORT_EVERY: Duration = Duration::from_secs(1);

@@ -14,12 +14,12 @@ use postrider_core::{
 };
 
 use super::{CallResult, Exit, Pipeline};
-use crate::circuit::Failure;
+use crate::flow::circuit::Failure;
 use crate::lanes::{CallKind, Item, LaneId, Origin};
 use crate::metrics::count_failures;
-use crate::pause::describe_pause;
+use crate::status::pause::describe_pause;
 use crate::status::{RecentFailure, SinkState};
-use crate::store_ops::StoreOp;
+use crate::store::ops::StoreOp;
 use crate::window::RecordState;
 
 /// Earlier failures are not logged, because most problems end within a second.

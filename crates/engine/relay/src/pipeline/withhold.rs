@@ -8,7 +8,7 @@ use postrider_core::{Control, DeadLetterState};
 
 use super::Pipeline;
 use crate::lanes::LaneId;
-use crate::store_ops::StoreOp;
+use crate::store::ops::StoreOp;
 
 impl Pipeline {
     /// Takes the latest controls, and applies them to the events in the lanes.

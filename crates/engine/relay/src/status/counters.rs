@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use postrider_core::{Code, Error, Notice};
 
-use crate::backlog::Backlog;
+use crate::status::backlog::Backlog;
 
 /// Outstanding work without any progress for this long is a stall.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(20);

@@ -4,9 +4,13 @@
 //! Invariant: ready means that events can flow: nothing is pending without progress for 20 s,
 //! and reads of the source do not keep failing.
 
+mod backlog;
 mod counters;
 mod failures;
 mod faults;
+pub(crate) mod log_limit;
+pub(crate) mod parked_alarm;
+pub(crate) mod pause;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

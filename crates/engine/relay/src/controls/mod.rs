@@ -5,6 +5,8 @@
 //! Invariant: no partition is acquired before the controls were read. After that, a failed read
 //! leaves the known controls in force, and the relay is not ready.
 
+pub(crate) mod filter;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::controls::{ControlReader, SharedControls};
+use crate::leases::shares::{Share, find_drain};
 use crate::options::RelayOptions;
-use crate::shares::{Share, find_drain};
 
 /// A sole relay renews all slots in one statement.
 const MAX_SLOTS: u32 = 4_096;

@@ -19,10 +19,10 @@ use postrider_core::{
 use tokio::sync::Mutex;
 
 use crate::failpoint::failpoint;
-use crate::pace::CheckpointPace;
-use crate::repeats::Repeats;
-use crate::rollback::RollbackWatch;
 use crate::status::PipelineStatus;
+use crate::store::pace::CheckpointPace;
+use crate::store::repeats::Repeats;
+use crate::store::rollback::RollbackWatch;
 use crate::window::{self, Seq};
 
 /// The waits after failed calls to the database. A wait that the database requests is limited,

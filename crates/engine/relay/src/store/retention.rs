@@ -10,10 +10,10 @@ use std::time::Duration;
 use postrider_core::{Acquired, Error, ErrorKind, HeldLease, PartitionId, Result};
 use tokio_util::sync::CancellationToken;
 
-use crate::coordinator::Work;
-use crate::keeper::{ActiveLease, RenewalContext};
+use crate::leases::coordinator::Work;
+use crate::leases::keeper::{ActiveLease, RenewalContext};
+use crate::leases::trust::Trust;
 use crate::options::{RelayOptions, Retain};
-use crate::trust::Trust;
 
 /// The name of the lease that the pruning relay holds. It is listed among the partitions' leases.
 pub const RETENTION_LEASE: &str = "retention";

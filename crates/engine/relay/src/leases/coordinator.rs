@@ -19,14 +19,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::controls::ControlReader;
-use crate::free_partition::FreePartitionMonitor;
-use crate::keeper::{ActiveLease, LatestNews, LeaseSet, RenewalContext};
+use crate::leases::free_partition::FreePartitionMonitor;
+use crate::leases::keeper::{ActiveLease, LatestNews, LeaseSet, RenewalContext};
+use crate::leases::shares::{Share, find_drain};
+use crate::leases::trust::Trust;
 use crate::metrics::{self, Labels};
 use crate::options::RelayOptions;
-use crate::parked_alarm::ParkedAlarm;
-use crate::shares::{Share, find_drain};
 use crate::status::RelayStatus;
-use crate::trust::Trust;
+use crate::status::parked_alarm::ParkedAlarm;
 
 /// How often a relay that holds all partitions checks the group.
 const HOLDING_POLL: Duration = Duration::from_millis(250);

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{DeadLetterId, Event, EventId, Key, NewDeadLetter, Position, Result};
 
-use crate::store_ops::{MAX_LETTERS, StoreWriter};
+use crate::store::ops::{MAX_LETTERS, StoreWriter};
 use crate::window::Seq;
 
 /// The dead letters that a pipeline has written, by key and in the order of the feed.

@@ -12,7 +12,7 @@ use postrider_core::{Clock, ConsumerName, Error, Leases, Result, Retry};
 use tokio::sync::Mutex;
 
 use crate::rules::RateLimit;
-use crate::store_ops::STORE_BACKOFF;
+use crate::store::ops::STORE_BACKOFF;
 
 /// A permit expires after this long, so that saved ones can't add up to a burst.
 pub(crate) const PERMIT_TTL: Duration = Duration::from_millis(300);

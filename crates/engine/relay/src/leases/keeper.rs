@@ -15,9 +15,9 @@ use postrider_core::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use crate::leases::trust::Trust;
 use crate::options::{Keeper, RelayOptions};
 use crate::shared::start_lease_thread;
-use crate::trust::Trust;
 
 /// A held lease with its trust window and the news from its renewals.
 #[derive(Clone)]
