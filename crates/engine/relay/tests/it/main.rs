@@ -2,7 +2,6 @@
 
 mod attempts;
 mod beginning;
-mod cases;
 mod controls;
 mod costs;
 mod delivery;
@@ -20,9 +19,11 @@ mod outages;
 mod placement;
 mod quotas;
 mod readiness;
+mod redelivery;
 mod replaying;
 mod restores;
 mod routes;
 mod rules;
+mod stalls;
 mod subscribing;
 mod supervision;
