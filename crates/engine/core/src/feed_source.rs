@@ -89,7 +89,7 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
         from: StartFrom,
     ) -> Result<Box<dyn Reader>> {
         let after = from.locate(&*self.feed, partition).await?;
-        let passed = match from {
+        let successors = match from {
             StartFrom::Now | StartFrom::Time(_) => {
                 skip_ended_partitions(&*self.feed, partition, &after, &from).await?
             }
@@ -97,15 +97,15 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
         };
         // A reader that starts after the partition's end returns only that end. A checkpoint
         // written before it would lose the start positions in the successors.
-        let begins = passed.is_empty() && !matches!(from, StartFrom::After(_));
+        let is_start_pending = successors.is_empty() && !matches!(from, StartFrom::After(_));
         Ok(Box::new(FeedReader {
             feed: Arc::clone(&self.feed),
             clock: Arc::clone(&self.clock),
             poll: self.poll,
             partition: partition.clone(),
             after,
-            begins,
-            passed,
+            is_start_pending,
+            successors,
             wait: self.poll.busy,
             last_moved: Timestamp::default(),
             reading: None,
@@ -194,9 +194,9 @@ struct FeedReader<F: ?Sized> {
     partition: PartitionId,
     after: Position,
     /// Whether the start position has not been returned yet.
-    begins: bool,
+    is_start_pending: bool,
     /// Where to continue instead, if the partition ended before the start position.
-    passed: Vec<Successor>,
+    successors: Vec<Successor>,
     wait: Duration,
     /// When the position last moved without records.
     last_moved: Timestamp,
@@ -254,10 +254,10 @@ impl<F: Feed + ?Sized + 'static> FeedReader<F> {
 #[async_trait]
 impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
-        if !self.passed.is_empty() {
-            return Ok(ReadOutcome::Ended(std::mem::take(&mut self.passed)));
+        if !self.successors.is_empty() {
+            return Ok(ReadOutcome::Ended(std::mem::take(&mut self.successors)));
         }
-        if std::mem::take(&mut self.begins) {
+        if std::mem::take(&mut self.is_start_pending) {
             let position = self.after.clone();
             return Ok(ReadOutcome::Batch(Batch { entries: Vec::new(), position }));
         }
@@ -279,7 +279,7 @@ impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
                 QUIET_POSITION_EVERY
             };
             // `after` may lag behind, and a wait for news after it would end at once.
-            wait_for_news(&*self.feed, &position, &*self.clock, wait).await;
+            wait_for_change(&*self.feed, &position, &*self.clock, wait).await;
             self.wait = (self.wait * 2).min(self.poll.idle);
         }
     }
@@ -288,7 +288,7 @@ impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
 }
 
 /// Ends at the feed's own signal or after `wait`, whichever comes first.
-async fn wait_for_news<F: Feed + ?Sized>(
+async fn wait_for_change<F: Feed + ?Sized>(
     feed: &F,
     after: &Position,
     clock: &dyn Clock,

@@ -122,8 +122,8 @@ pub fn react(kind: ErrorKind, attempt: Attempt, policy: &RetryPolicy, jitter: Ji
         ErrorKind::Transient if attempt.0 >= policy.max_attempts => give_up,
         ErrorKind::Transient => Reaction::RetryAfter(compute_backoff(attempt, policy, jitter)),
         ErrorKind::Throttled { retry_after } => {
-            let floor = retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
-            Reaction::RetryAfter(floor + compute_backoff(attempt, policy, jitter))
+            let requested = retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
+            Reaction::RetryAfter(requested + compute_backoff(attempt, policy, jitter))
         }
         ErrorKind::Permanent | ErrorKind::Unsupported => give_up,
         ErrorKind::Fenced => Reaction::StepDown,

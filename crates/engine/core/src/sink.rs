@@ -127,12 +127,12 @@ impl<'a> Publish<'a> {
 pub fn by_key(records: &[Record]) -> Vec<Vec<usize>> {
     let mut chains: Vec<Vec<usize>> = Vec::new();
     let mut chain_of: HashMap<&Key, usize> = HashMap::with_capacity(records.len());
-    for (place, record) in records.iter().enumerate() {
+    for (index, record) in records.iter().enumerate() {
         let chain = *chain_of.entry(record.event.key()).or_insert_with(|| {
             chains.push(Vec::new());
             chains.len() - 1
         });
-        chains[chain].push(place);
+        chains[chain].push(index);
     }
     chains
 }

@@ -23,7 +23,7 @@ use crate::status::STALL_AFTER;
 const MIN_POLL: Duration = Duration::from_millis(20);
 const MAX_POLL: Duration = Duration::from_secs(1);
 /// How long the look after the drain may take.
-const LAST_LOOK: Duration = Duration::from_secs(2);
+const LAST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writers of the same keys wait for one move of due events, so it is small.
 const DUE_BATCH: u32 = 200;
 
@@ -67,7 +67,7 @@ impl Relay {
         let sinks = status.snapshot().sinks.into_iter().map(|sink| sink.name).collect();
         let mut watcher = Watcher::new(&self, sinks);
         // The relay's first commits then move a log past its mark, even if nobody else writes.
-        if let Some(Err(error)) = watcher.limit(&stop, Watcher::take_marks).await
+        if let Some(Err(error)) = watcher.run_step(&stop, Watcher::take_marks).await
             && !error.is_retryable()
         {
             self.sinks().close().await;
@@ -84,7 +84,7 @@ impl Relay {
         let (ended, mut remaining) = tokio::join!(self.run(drain.clone()), watching);
         ended?;
         if remaining == Remaining::Events {
-            remaining = watcher.look_after_drain().await;
+            remaining = watcher.poll_after_drain().await;
         }
         let mut reasons = Vec::new();
         if remaining == Remaining::Events {
@@ -145,7 +145,7 @@ impl Watcher {
     }
 
     /// Runs a step. Returns `None` if `stop` comes first.
-    async fn limit<T>(
+    async fn run_step<T>(
         &mut self,
         stop: &CancellationToken,
         step: impl AsyncFnOnce(&mut Self) -> Result<T>,
@@ -167,7 +167,7 @@ impl Watcher {
     async fn wait(&mut self, stop: &CancellationToken) -> Remaining {
         let began = self.clock.elapsed();
         let mut retry = Retry::new("looking for pending events", Backoff::new(MIN_POLL, MAX_POLL));
-        while let Some(result) = self.limit(stop, Self::look).await {
+        while let Some(result) = self.run_step(stop, Self::poll).await {
             let now = self.clock.elapsed();
             let mut wait = (now.saturating_sub(began) / 10).clamp(MIN_POLL, MAX_POLL);
             match &result {
@@ -187,12 +187,12 @@ impl Watcher {
     }
 
     /// The drain may have finished the work.
-    async fn look_after_drain(&mut self) -> Remaining {
+    async fn poll_after_drain(&mut self) -> Remaining {
         let clock = Arc::clone(&self.clock);
         tokio::select! {
             biased;
-            result = self.look() => result.unwrap_or(Remaining::Events),
-            () = clock.sleep(LAST_LOOK) => Remaining::Events,
+            result = self.poll() => result.unwrap_or(Remaining::Events),
+            () = clock.sleep(LAST_POLL_TIMEOUT) => Remaining::Events,
         }
     }
 
@@ -223,7 +223,7 @@ impl Watcher {
         Ok(Some(pairs))
     }
 
-    async fn look(&mut self) -> Result<Remaining> {
+    async fn poll(&mut self) -> Result<Remaining> {
         let Some(pairs) = self.take_marks().await? else { return Ok(Remaining::Events) };
         self.behind.retain(|pair, _| pairs.contains(pair));
         for pair in pairs {

@@ -384,7 +384,7 @@ impl Replay {
         let mut calls = FuturesOrdered::new();
         let mut done = Vec::new();
         for _ in 0..sink.capabilities().max_in_flight.max(1) {
-            let mut kinds = [CallKind::First, CallKind::Again].into_iter();
+            let mut kinds = [CallKind::First, CallKind::Retry].into_iter();
             let Some(kind) = kinds.find(|kind| lanes.has_ready(*kind)) else { break };
             let mut limits = sink.capabilities();
             while let Some((limiter, store)) = &self.limit {
@@ -426,10 +426,10 @@ impl Replay {
             let mut left = true;
             let mut failure = None;
             let mut done = 0;
-            let mut given_back = false;
+            let mut is_held_back = false;
             for outcome in outcomes.by_ref().take(taken) {
                 match outcome {
-                    _ if failure.is_some() || given_back => {}
+                    _ if failure.is_some() || is_held_back => {}
                     Outcome::Confirmed | Outcome::Duplicate => {
                         left = lanes.pop(lane).1;
                         done += 1;
@@ -437,7 +437,7 @@ impl Replay {
                             u64::from(matches!(outcome, Outcome::Duplicate));
                     }
                     Outcome::Failed(error) => failure = Some(error),
-                    Outcome::HeldBack if done > 0 => given_back = true,
+                    Outcome::HeldBack if done > 0 => is_held_back = true,
                     Outcome::HeldBack => {
                         failure =
                             Some(Error::transient("the sink did not attempt to send the event"));

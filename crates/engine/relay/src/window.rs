@@ -34,7 +34,7 @@ struct Slot {
 pub(crate) struct Window {
     slots: VecDeque<Slot>,
     /// Number of the front slot.
-    base: Seq,
+    front_seq: Seq,
     /// End of the contiguous prefix, if it moved since it was last taken.
     prefix: Option<Position>,
     tally: Tally,
@@ -51,7 +51,7 @@ impl Window {
     /// Adds a record that was read, and returns its number for `finish`.
     pub(crate) fn push(&mut self, position: Position) -> Seq {
         self.slots.push_back(Slot { position, state: RecordState::Open });
-        self.base + self.slots.len() as Seq - 1
+        self.front_seq + self.slots.len() as Seq - 1
     }
 
     /// Adds a position without a record, such as the end of a page.
@@ -80,7 +80,7 @@ impl Window {
     /// Finishes a record.
     pub(crate) fn finish(&mut self, seq: Seq, state: RecordState) {
         assert!(state != RecordState::Open, "a finished record has a fate");
-        let index = usize::try_from(seq - self.base).expect("the window fits memory");
+        let index = usize::try_from(seq - self.front_seq).expect("the window fits memory");
         let slot =
             self.slots.get_mut(index).expect("a record is finished once, while in the window");
         assert!(slot.state == RecordState::Open, "record {seq} is finished twice");
@@ -111,7 +111,7 @@ impl Window {
             }
             let front = self.slots.pop_front().expect("there is a front");
             self.prefix = Some(front.position);
-            self.base += 1;
+            self.front_seq += 1;
         }
     }
 
@@ -142,17 +142,17 @@ impl Window {
 
     /// Number of the oldest record that is not finished.
     pub(crate) fn oldest(&self) -> Seq {
-        self.base
+        self.front_seq
     }
 
     /// Returns whether a record behind the oldest open one is `Parked`.
     pub(crate) fn has_parked(&self) -> bool {
-        self.parked_high > self.base
+        self.parked_high > self.front_seq
     }
 
     /// Returns whether a record behind the oldest open one is `Waiting`.
     pub(crate) fn has_waiting(&self) -> bool {
-        self.waiting_high > self.base
+        self.waiting_high > self.front_seq
     }
 
     /// Every finished record has a number below this, except those that are `Waiting` or

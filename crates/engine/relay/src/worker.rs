@@ -36,7 +36,7 @@ use crate::store::ops::StoreWriter;
 const MIN_SHARE_BYTES: usize = 1024 * 1024;
 /// How often a worker checks whether a lagging sink has reached its partition. Each check is one
 /// small query.
-const LOOK_FOR_ABSENT_EVERY: Duration = Duration::from_secs(1);
+const ABSENT_SINK_POLL: Duration = Duration::from_secs(1);
 
 pub(crate) struct RelayWork {
     pub(crate) source: Arc<dyn Source>,
@@ -201,8 +201,8 @@ impl Worker<'_> {
             if self.running.is_empty() && !(is_kept && goes_on) {
                 return if left.is_none() && is_kept { WorkExit::LeaseLost } else { exit };
             }
-            let wait = left.unwrap_or(LOOK_FOR_ABSENT_EVERY);
-            let wait = if has_absent { wait.min(LOOK_FOR_ABSENT_EVERY) } else { wait };
+            let wait = left.unwrap_or(ABSENT_SINK_POLL);
+            let wait = if has_absent { wait.min(ABSENT_SINK_POLL) } else { wait };
             tokio::select! {
                 biased;
                 Some(ended) = self.running.join_next(), if !self.running.is_empty() => match ended {

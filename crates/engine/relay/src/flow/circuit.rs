@@ -38,7 +38,7 @@ pub(crate) struct CircuitBreaker {
     successes: u64,
     succeeded_at: Option<Duration>,
     /// Keys that failed for the first time since the last success; at most `OUTAGE_KEYS`.
-    failed: Vec<Key>,
+    failed_keys: Vec<Key>,
     failure_period: Option<FailurePeriod>,
     /// The learned threshold for an outage, and when it was learned. It comes from a period without
     /// successes whose events kept failing afterwards, so the sink was not the cause.
@@ -49,9 +49,9 @@ pub(crate) struct CircuitBreaker {
     /// From when events that were not tried yet may be sent.
     untried_from: Duration,
     /// The sink asked for the wait until `open_until`.
-    asked: bool,
+    is_wait_requested: bool,
     /// Whether the single call of an open circuit is in flight.
-    trying: bool,
+    is_trial_in_flight: bool,
     is_reported: bool,
     /// When the first event failed after the last success.
     failing_since: Option<Duration>,
@@ -64,7 +64,7 @@ struct FailurePeriod {
     successes: u64,
     length: Duration,
     /// Keys that failed in it and again after it; at most `OUTAGE_KEYS`.
-    failed_on: Vec<Key>,
+    still_failing: Vec<Key>,
 }
 
 /// A failure of one event.
@@ -73,7 +73,7 @@ pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
     /// The sink's count of successes when the event first failed. `None` if that failure says
     /// nothing about the sink: others succeeded in the same call, or it predates this relay.
-    pub(crate) began: Option<u64>,
+    pub(crate) successes_before: Option<u64>,
 }
 
 /// How many calls may be in flight.
@@ -92,17 +92,18 @@ impl CircuitBreaker {
 
     /// Closes the circuit. Returns whether a reported outage has ended.
     pub(crate) fn record_success(&mut self, events: u64, now: Duration) -> bool {
-        if self.failed.len() >= OUTAGE_KEYS {
+        if self.failed_keys.len() >= OUTAGE_KEYS {
             let successes = self.successes;
             let length = self.time_since_success(now);
-            self.failure_period = Some(FailurePeriod { successes, length, failed_on: Vec::new() });
+            self.failure_period =
+                Some(FailurePeriod { successes, length, still_failing: Vec::new() });
         }
         self.successes += events;
         self.succeeded_at = Some(now);
         self.failing_since = None;
-        self.failed.clear();
+        self.failed_keys.clear();
         self.open_failures = 0;
-        self.trying = false;
+        self.is_trial_in_flight = false;
         std::mem::take(&mut self.is_reported)
     }
 
@@ -131,7 +132,7 @@ impl CircuitBreaker {
         jitter: Jitter,
         now: Duration,
     ) -> bool {
-        let asked = match failure.kind {
+        let is_wait_requested = match failure.kind {
             ErrorKind::Transient => false,
             ErrorKind::Throttled { retry_after } => retry_after.is_some(),
             ErrorKind::Permanent
@@ -142,34 +143,35 @@ impl CircuitBreaker {
         self.failing_since.get_or_insert(now);
         // An event that failed before the last success has its own problem. But after a long time
         // without any success, it counts towards an outage too.
-        let own =
-            failure.began != Some(self.successes) && self.time_since_success(now) < LONGEST_SILENCE;
-        if own {
-            self.adapt_threshold(key, failure.began, now);
-        } else if self.failed.len() < OUTAGE_KEYS && !self.failed.contains(key) {
-            self.failed.push(key.clone());
+        let is_own_problem = failure.successes_before != Some(self.successes)
+            && self.time_since_success(now) < LONGEST_SILENCE;
+        if is_own_problem {
+            self.adapt_threshold(key, failure.successes_before, now);
+        } else if self.failed_keys.len() < OUTAGE_KEYS && !self.failed_keys.contains(key) {
+            self.failed_keys.push(key.clone());
         }
         let opens = if self.is_open() {
             // Several events of one call failing together count once.
-            std::mem::take(&mut self.trying)
+            std::mem::take(&mut self.is_trial_in_flight)
         } else {
-            !own && self.failed.len() >= OUTAGE_KEYS
-                && (asked || self.time_since_success(now) >= self.outage_threshold(now))
+            !is_own_problem
+                && self.failed_keys.len() >= OUTAGE_KEYS
+                && (is_wait_requested || self.time_since_success(now) >= self.outage_threshold(now))
         };
         if opens {
-            self.open(failure.kind, asked, policy, jitter, now);
+            self.open(failure.kind, is_wait_requested, policy, jitter, now);
         }
-        let news = self.open_failures > 1
+        let is_new_outage = self.open_failures > 1
             && !self.is_reported
             && self.time_since_success(now) >= REPORT_OUTAGE_AFTER;
-        self.is_reported |= news;
-        news
+        self.is_reported |= is_new_outage;
+        is_new_outage
     }
 
     fn open(
         &mut self,
         kind: ErrorKind,
-        asked: bool,
+        is_wait_requested: bool,
         policy: &RetryPolicy,
         jitter: Jitter,
         now: Duration,
@@ -182,25 +184,25 @@ impl CircuitBreaker {
             // Full jitter may give almost zero, but an open circuit must wait a little.
             let wait = wait.max(policy.base_delay / 2);
             self.open_until = now + wait;
-            self.asked = asked;
-            let untried = if asked { wait } else { wait.min(LONGEST_WAIT_UNTRIED) };
+            self.is_wait_requested = is_wait_requested;
+            let untried = if is_wait_requested { wait } else { wait.min(LONGEST_WAIT_UNTRIED) };
             self.untried_from = now + untried;
         }
     }
 
     /// Raises the threshold if enough keys of the last failure period are still failing.
-    fn adapt_threshold(&mut self, key: &Key, began: Option<u64>, now: Duration) {
+    fn adapt_threshold(&mut self, key: &Key, successes_before: Option<u64>, now: Duration) {
         let Some(failure_period) = self
             .failure_period
             .as_mut()
-            .filter(|failure_period| began == Some(failure_period.successes))
+            .filter(|failure_period| successes_before == Some(failure_period.successes))
         else {
             return;
         };
-        if !failure_period.failed_on.contains(key) {
-            failure_period.failed_on.push(key.clone());
+        if !failure_period.still_failing.contains(key) {
+            failure_period.still_failing.push(key.clone());
         }
-        if failure_period.failed_on.len() >= OUTAGE_KEYS {
+        if failure_period.still_failing.len() >= OUTAGE_KEYS {
             let threshold = failure_period.length.saturating_mul(2).min(MAX_THRESHOLD);
             self.failure_period = None;
             self.threshold = Some((threshold.max(self.outage_threshold(now)), now));
@@ -213,7 +215,7 @@ impl CircuitBreaker {
 
     /// Returns whether the sink has asked this partition to send nothing at `now`.
     pub(crate) fn is_paused(&self, now: Duration) -> bool {
-        self.is_open() && self.asked && now < self.open_until
+        self.is_open() && self.is_wait_requested && now < self.open_until
     }
 
     /// Returns whether an outage has been reported.
@@ -233,7 +235,7 @@ impl CircuitBreaker {
 
     /// Records the start of a call.
     pub(crate) fn record_call(&mut self) {
-        self.trying = self.is_open();
+        self.is_trial_in_flight = self.is_open();
     }
 
     /// Returns when an open circuit allows the next call, which is sooner for untried events.
@@ -252,16 +254,16 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Records a failure of an event that first failed after `began` successes.
+    /// Records a failure of an event that first failed after `successes_before` successes.
     fn fail(
         circuit: &mut CircuitBreaker,
         key: &str,
-        began: u64,
+        successes_before: u64,
         kind: ErrorKind,
         now_ms: u64,
     ) -> bool {
         let key = Key::new(key).expect("valid");
-        let failure = Failure { kind, began: Some(began) };
+        let failure = Failure { kind, successes_before: Some(successes_before) };
         circuit.record_failure(&key, failure, &RetryPolicy::default(), Jitter::NONE, ms(now_ms))
     }
 
@@ -392,14 +394,14 @@ mod tests {
         for second in 0..60u64 {
             let now = second * 1_000;
             circuit.record_success(1, ms(now));
-            let began = circuit.successes();
+            let successes_before = circuit.successes();
             for tenth in 1..10 {
                 key += 1;
                 let was_open = circuit.is_open();
                 assert!(!fail(
                     &mut circuit,
                     &format!("k{key}"),
-                    began,
+                    successes_before,
                     TRANSIENT,
                     now + tenth * 100
                 ));
@@ -408,7 +410,13 @@ mod tests {
             // They fail again, after the next success.
             circuit.record_success(1, ms(now + 999));
             for ago in 0..3 {
-                fail(&mut circuit, &format!("k{}", key - ago), began, TRANSIENT, now + 999);
+                fail(
+                    &mut circuit,
+                    &format!("k{}", key - ago),
+                    successes_before,
+                    TRANSIENT,
+                    now + 999,
+                );
             }
         }
         assert!(openings <= 2, "{openings}");

@@ -18,9 +18,9 @@ use crate::store::ops::STORE_BACKOFF;
 pub(crate) const PERMIT_TTL: Duration = Duration::from_millis(300);
 /// The longest stretch for each waiting partition. A group at its limit thus makes about ten writes
 /// a second, or fewer.
-const STRETCH: Duration = Duration::from_millis(100);
+const SLICE: Duration = Duration::from_millis(100);
 /// A relay that dies takes its stretch with it: 4 % of ten seconds.
-const MAX_STRETCH: Duration = Duration::from_millis(400);
+const MAX_SLICE: Duration = Duration::from_millis(400);
 /// The events of this much time are permitted together, so that a high rate still has batches.
 const TICK: Duration = Duration::from_millis(5);
 /// How late a timer usually fires.
@@ -75,10 +75,10 @@ impl Reservation {
 
     /// Returns the size of the next one. It follows the use, since what expires is lost to all.
     fn size_next(&self, wanted: u32, waiting: u32, interval: Duration, now: Duration) -> u32 {
-        let stretch = (STRETCH * waiting).max(self.took * 2).min(MAX_STRETCH);
-        let most = count_within(stretch, interval).max(1);
+        let slice = (SLICE * waiting).max(self.took * 2).min(MAX_SLICE);
+        let most = count_within(slice, interval).max(1);
         let used = self.events - self.left;
-        if now > self.ends_at + STRETCH {
+        if now > self.ends_at + SLICE {
             return wanted.max(used / 2).min(most);
         }
         // Other relays may be taking from the same burst.
@@ -87,16 +87,16 @@ impl Reservation {
 }
 
 /// Counts as one until it is dropped.
-pub(crate) struct Counted(Arc<AtomicU32>);
+pub(crate) struct CountGuard(Arc<AtomicU32>);
 
-impl Counted {
+impl CountGuard {
     fn new(count: &Arc<AtomicU32>) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(count))
     }
 }
 
-impl Drop for Counted {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -131,9 +131,9 @@ impl RateLimiter {
     }
 
     /// Counts one of so many partitions as this process's.
-    pub(crate) fn hold_partition(&self, partitions: usize) -> Counted {
+    pub(crate) fn hold_partition(&self, partitions: usize) -> CountGuard {
         self.partitions.store(u32::try_from(partitions).unwrap_or(u32::MAX), Ordering::Relaxed);
-        Counted::new(&self.held)
+        CountGuard::new(&self.held)
     }
 
     pub(crate) fn activity(&self) -> std::sync::MutexGuard<'_, Activity> {
@@ -159,7 +159,7 @@ impl RateLimiter {
         clock: &dyn Clock,
     ) -> Result<usize> {
         let wanted = u32::try_from(wanted).unwrap_or(u32::MAX);
-        let _waiting = Counted::new(&self.waiting);
+        let _waiting = CountGuard::new(&self.waiting);
         let mut turn = self.turn.lock().await;
         let (reservation, retry) = &mut *turn;
         loop {
@@ -197,7 +197,7 @@ impl RateLimiter {
         let began = clock.elapsed();
         let events = last.size_next(wanted, self.waiting.load(Ordering::Relaxed), interval, began);
         let cost = interval * events;
-        let max_ahead = burst + interval.max(MAX_STRETCH) * MAX_RELAYS;
+        let max_ahead = burst + interval.max(MAX_SLICE) * MAX_RELAYS;
         let ahead = leases.reserve_rate(&self.sink, cost, max_ahead).await?;
         if ahead.is_none() {
             // The store keeps no time, so each process takes the share of its partitions.

@@ -11,7 +11,7 @@ use postrider_core::RetryPolicy;
 use tokio_util::sync::CancellationToken;
 
 /// A sink is down when no partition has had a confirmation for this long after a failure.
-const AWAY_AFTER: Duration = Duration::from_secs(2);
+const DOWN_AFTER: Duration = Duration::from_secs(2);
 /// The time between two probes, so that a sink is found within two seconds of its return.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
@@ -27,7 +27,7 @@ struct State {
 
 #[derive(Debug)]
 struct Outage {
-    away_at: Duration,
+    down_at: Duration,
     next_probe_at: Duration,
     ended: CancellationToken,
 }
@@ -39,8 +39,8 @@ impl SharedOutage {
 
     /// Records a failure that may be the start of an outage.
     pub(crate) fn record_failure(&self, now: Duration) {
-        let away_at = now + AWAY_AFTER;
-        let begin = || Outage { away_at, next_probe_at: away_at, ended: CancellationToken::new() };
+        let down_at = now + DOWN_AFTER;
+        let begin = || Outage { down_at, next_probe_at: down_at, ended: CancellationToken::new() };
         self.lock().outage.get_or_insert_with(begin);
     }
 
@@ -61,14 +61,14 @@ impl SharedOutage {
     }
 
     /// Returns from when the sink counts as down, unless it confirms an event first.
-    pub(crate) fn away_at(&self) -> Option<Duration> {
-        self.lock().outage.as_ref().map(|outage| outage.away_at)
+    pub(crate) fn down_at(&self) -> Option<Duration> {
+        self.lock().outage.as_ref().map(|outage| outage.down_at)
     }
 
     /// While the sink is down, returns a token that is cancelled when it recovers.
     pub(crate) fn watch_end(&self, now: Duration) -> Option<CancellationToken> {
         let state = self.lock();
-        let outage = state.outage.as_ref().filter(|outage| now >= outage.away_at);
+        let outage = state.outage.as_ref().filter(|outage| now >= outage.down_at);
         outage.map(|outage| outage.ended.clone())
     }
 

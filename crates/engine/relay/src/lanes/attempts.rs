@@ -31,9 +31,9 @@ pub(crate) struct LaneAttempts {
     pub(crate) successes_seen: u64,
     /// The sink's successes when it first failed, if that says something about the sink
     /// (`circuit.rs`).
-    pub(crate) began: Option<u64>,
+    pub(crate) successes_before: Option<u64>,
     /// Whether the sink said for how long to wait.
-    pub(crate) asked: bool,
+    pub(crate) is_wait_requested: bool,
     /// Whether it last failed for a quota that all of the sink's events share.
     pub(crate) is_over_quota: bool,
     /// The sink's successes when the head was first sent, and those of its own key in that call.

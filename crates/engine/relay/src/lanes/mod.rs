@@ -36,14 +36,14 @@ pub(crate) enum CallKind {
     First,
     /// Heads that failed before.
     #[default]
-    Again,
+    Retry,
 }
 
 impl CallKind {
     pub(crate) fn other(self) -> Self {
         match self {
-            Self::First => Self::Again,
-            Self::Again => Self::First,
+            Self::First => Self::Retry,
+            Self::Retry => Self::First,
         }
     }
 }
@@ -78,8 +78,8 @@ pub(crate) struct Lanes {
     hasher: ahash::RandomState,
     by_key: HashTable<usize>,
     ready: VecDeque<usize>,
-    /// As `ready`, of `CallKind::Again`.
-    again: VecDeque<usize>,
+    /// As `ready`, of `CallKind::Retry`.
+    retries: VecDeque<usize>,
     bytes: usize,
     dead_letters: usize,
     unsendable: usize,
@@ -139,13 +139,13 @@ impl Lanes {
     fn call_kind(&self, lane: usize) -> CallKind {
         let lane = &self.lanes[lane];
         let tried = lane.tries.all > 0 || self.items[lane.head].earlier_attempts > 0;
-        if tried { CallKind::Again } else { CallKind::First }
+        if tried { CallKind::Retry } else { CallKind::First }
     }
 
     fn queue_mut(&mut self, kind: CallKind) -> &mut VecDeque<usize> {
         match kind {
             CallKind::First => &mut self.ready,
-            CallKind::Again => &mut self.again,
+            CallKind::Retry => &mut self.retries,
         }
     }
 
@@ -261,7 +261,10 @@ impl Lanes {
 
     /// Whether any ready lane's head satisfies `wanted`.
     pub(crate) fn has_ready_where(&self, wanted: impl Fn(&Item) -> bool) -> bool {
-        self.ready.iter().chain(&self.again).any(|&lane| wanted(&self.items[self.lanes[lane].head]))
+        self.ready
+            .iter()
+            .chain(&self.retries)
+            .any(|&lane| wanted(&self.items[self.lanes[lane].head]))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -296,7 +299,7 @@ impl Lanes {
     pub(crate) fn has_ready(&self, kind: CallKind) -> bool {
         match kind {
             CallKind::First => !self.ready.is_empty(),
-            CallKind::Again => !self.again.is_empty(),
+            CallKind::Retry => !self.retries.is_empty(),
         }
     }
 

@@ -73,7 +73,7 @@ impl Lanes {
         fits: impl Fn(&Item) -> bool,
     ) -> usize {
         let most_of_lane = if limits.chain == Chain::One { 1 } else { usize::MAX };
-        let queue = if kind == CallKind::First { &self.ready } else { &self.again };
+        let queue = if kind == CallKind::First { &self.ready } else { &self.retries };
         let mut count = 0;
         for &lane in queue {
             let mut at = Some(self.lanes[lane].head);
@@ -103,7 +103,7 @@ impl Lanes {
             let item = &self.items[at];
             (item.can_be_sent() && fits(item)).then(|| Reverse((item.seq(), at)))
         };
-        let queue = if kind == CallKind::First { &self.ready } else { &self.again };
+        let queue = if kind == CallKind::First { &self.ready } else { &self.retries };
         let heads = queue.iter().filter_map(|&lane| rank(self.lanes[lane].head));
         let mut next: BinaryHeap<_> = heads.take(most).collect();
         let merged = std::iter::from_fn(move || {
@@ -123,7 +123,7 @@ impl Lanes {
         let found = |queue: &VecDeque<usize>| queue.iter().position(unsendable);
         let (kind, at) = found(&self.ready)
             .map(|at| (CallKind::First, at))
-            .or_else(|| found(&self.again).map(|at| (CallKind::Again, at)))?;
+            .or_else(|| found(&self.retries).map(|at| (CallKind::Retry, at)))?;
         let lane = self.queue_mut(kind).remove(at).expect("just found");
         self.lanes[lane].state = LaneState::InFlight;
         Some(LaneId(lane))
@@ -138,7 +138,7 @@ impl Lanes {
         let items = &self.items;
         let lanes = &mut self.lanes;
         let mut taken = Vec::new();
-        self.again.retain(|&id| {
+        self.retries.retain(|&id| {
             let lane = &mut lanes[id];
             let is_taken = items[lane.head].can_be_sent() && wanted(&items[lane.head], &lane.tries);
             if is_taken {
@@ -264,7 +264,7 @@ mod tests {
             lanes.make_ready(*lane);
         }
         assert_eq!(lanes.take_retries(|item, _| item.seq() == Some(1)), [sent[1].0]);
-        assert_eq!(lanes.take(CallKind::Again, &MANY, &mut Vec::new(), |_| true).taken, [sent[0]]);
+        assert_eq!(lanes.take(CallKind::Retry, &MANY, &mut Vec::new(), |_| true).taken, [sent[0]]);
     }
 
     #[test]
@@ -316,8 +316,8 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_ne!(taken(&mut lanes, CallKind::First), [a], "b alone");
-        assert!(!lanes.has_ready(CallKind::First) && lanes.has_ready(CallKind::Again));
-        assert_eq!(taken(&mut lanes, CallKind::Again), [a]);
+        assert!(!lanes.has_ready(CallKind::First) && lanes.has_ready(CallKind::Retry));
+        assert_eq!(taken(&mut lanes, CallKind::Retry), [a]);
         // After a confirmation, the lane's next event counts as not tried yet.
         push(&mut lanes, "a", 2);
         lanes.pop(a);

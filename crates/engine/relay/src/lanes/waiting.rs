@@ -32,13 +32,13 @@ impl Lanes {
     fn list_backoffs(&self) -> impl Iterator<Item = (Duration, LaneId)> {
         self.lanes
             .iter()
-            .filter(|(_, lane)| lane.state == LaneState::Waiting && !lane.tries.asked)
+            .filter(|(_, lane)| lane.state == LaneState::Waiting && !lane.tries.is_wait_requested)
             .map(|(id, lane)| (lane.tries.failed_at, LaneId(id)))
     }
 
     /// Returns whether a probe could carry a lane that has failed before.
     pub(crate) fn can_retry_early(&self) -> bool {
-        self.has_ready(CallKind::Again) || self.list_backoffs().next().is_some()
+        self.has_ready(CallKind::Retry) || self.list_backoffs().next().is_some()
     }
 
     /// Ends the backoff of the `count` lanes whose last failure is the oldest.
@@ -54,7 +54,7 @@ impl Lanes {
     pub(crate) fn make_ready_wait(&mut self, wanted: impl Fn(&Item) -> bool) {
         let items = &self.items;
         let lanes = &mut self.lanes;
-        for queue in [&mut self.ready, &mut self.again] {
+        for queue in [&mut self.ready, &mut self.retries] {
             queue.retain(|&lane| {
                 let lane = &mut lanes[lane];
                 let waits = wanted(&items[lane.head]);

@@ -97,7 +97,7 @@ pub(crate) struct Coordinator {
     has_started: bool,
     listed_at: Duration,
     /// Partitions whose lease was just lost, and when they may be acquired again.
-    resting: HashMap<PartitionId, Duration>,
+    cooldowns: HashMap<PartitionId, Duration>,
     retry: Retry,
     free_monitor: FreePartitionMonitor,
 }
@@ -130,7 +130,7 @@ impl Coordinator {
             members_read_at: Duration::ZERO,
             has_started: false,
             listed_at: Duration::ZERO,
-            resting: HashMap::new(),
+            cooldowns: HashMap::new(),
             retry: Retry::new("database access", Backoff::fixed(HOLDING_POLL)),
             free_monitor: FreePartitionMonitor::default(),
         }
@@ -223,7 +223,7 @@ impl Coordinator {
                 if exit == WorkExit::LeaseLost {
                     // A sink that is fenced again at once must not make this a busy loop.
                     let again_at = self.clock.elapsed() + HOLDING_POLL;
-                    self.resting.insert(partition, again_at);
+                    self.cooldowns.insert(partition, again_at);
                 }
                 // A finished partition may have successors to work on.
                 self.joined_at = None;
@@ -241,8 +241,8 @@ impl Coordinator {
             self.read_controls(now).await?;
         }
         let due = self.joined_at.is_none_or(|at| now >= at + self.options.renew_every());
-        let heard = self.recent_members(now);
-        if let Some(members) = heard.filter(|members| due || *members != self.members) {
+        let recent = self.recent_members(now);
+        if let Some(members) = recent.filter(|members| due || *members != self.members) {
             self.update_members(members, now).await?;
         } else if due {
             self.join(now).await?;
@@ -319,11 +319,12 @@ impl Coordinator {
         };
         let ours = |partition: &PartitionId| self.stops.contains_key(partition);
         let now = self.clock.elapsed();
-        let rests =
-            |partition: &PartitionId| self.resting.get(partition).is_some_and(|at| now < *at);
+        let is_cooling_down =
+            |partition: &PartitionId| self.cooldowns.get(partition).is_some_and(|at| now < *at);
         let wanted = self.partitions.iter().rev();
-        let free =
-            |partition: &&PartitionId| !ours(partition) && !held(partition) && !rests(partition);
+        let free = |partition: &&PartitionId| {
+            !ours(partition) && !held(partition) && !is_cooling_down(partition)
+        };
         wanted.filter(free).cloned().collect()
     }
 

@@ -283,8 +283,8 @@ impl<'a> SlotHolder<'a> {
         let taken: HashSet<_> =
             leases.iter().map(|lease| &lease.partition).chain(self.held.keys()).collect();
         let mut free: Vec<_> = all.iter().filter(|id| !taken.contains(id)).cloned().collect();
-        let place = self.relays.iter().position(|relay| *relay == options.relay).unwrap_or(0);
-        let first = free.len() * place / self.relays.len().max(1);
+        let index = self.relays.iter().position(|relay| *relay == options.relay).unwrap_or(0);
+        let first = free.len() * index / self.relays.len().max(1);
         free.rotate_left(first);
         Ok(free)
     }

@@ -41,7 +41,7 @@ impl Share {
         let all = partitions.len() - pins.len();
         let relays = working.len().max(1);
         let unpinned = match working.iter().position(|member| *member == relay) {
-            Some(place) => all / relays + usize::from(place < all % relays),
+            Some(index) => all / relays + usize::from(index < all % relays),
             None if find_drain(controls, relay).is_some() => 0,
             None => all / relays,
         };

@@ -10,17 +10,17 @@ use crate::lanes::CallKind;
 
 /// The wait after a retry call in which no event succeeded. It keeps calls few, however many events
 /// wait for a missing destination.
-const AGAIN_EVERY: Duration = Duration::from_millis(50);
+const FAILED_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Decides whether the next call may carry new events or retries.
 #[derive(Debug, Default)]
 pub(super) struct CallScheduler {
     /// The retry calls in flight.
-    again: usize,
+    retries: usize,
     /// When the next retry call may start.
-    pub(super) again_from: Duration,
+    pub(super) next_retry_at: Duration,
     /// Whether all events of the last retry call succeeded, as after an outage.
-    again_flows: bool,
+    are_retries_succeeding: bool,
     pub(super) last: CallKind,
     /// When the last call began.
     pub(super) began_at: Duration,
@@ -34,7 +34,7 @@ pub(super) struct CallScheduler {
 
 impl CallScheduler {
     pub(super) fn record_start(&mut self, kind: CallKind, now: Duration) {
-        self.again += usize::from(kind == CallKind::Again);
+        self.retries += usize::from(kind == CallKind::Retry);
         self.last = kind;
         self.began_at = now;
         self.turn = None;
@@ -53,10 +53,10 @@ impl CallScheduler {
         failed: usize,
         now: Duration,
     ) {
-        if kind == CallKind::Again {
-            self.again -= 1;
-            self.again_flows = confirmed > 0 && failed == 0;
-            self.again_from = if confirmed > 0 { now } else { now + AGAIN_EVERY };
+        if kind == CallKind::Retry {
+            self.retries -= 1;
+            self.are_retries_succeeding = confirmed > 0 && failed == 0;
+            self.next_retry_at = if confirmed > 0 { now } else { now + FAILED_RETRY_PAUSE };
             if confirmed > 0 {
                 self.retried_at = now;
             }
@@ -66,12 +66,12 @@ impl CallScheduler {
     pub(super) fn can_start(&self, kind: CallKind, most: usize, now: Duration) -> bool {
         match kind {
             CallKind::First => true,
-            CallKind::Again => self.has_place_for_retry(most) && self.again_from <= now,
+            CallKind::Retry => self.has_slot_for_retry(most) && self.next_retry_at <= now,
         }
     }
 
-    pub(super) fn has_place_for_retry(&self, most: usize) -> bool {
-        let places = if self.again_flows { most.saturating_sub(1) } else { most / 2 };
-        self.again < places.max(1)
+    pub(super) fn has_slot_for_retry(&self, most: usize) -> bool {
+        let slots = if self.are_retries_succeeding { most.saturating_sub(1) } else { most / 2 };
+        self.retries < slots.max(1)
     }
 }

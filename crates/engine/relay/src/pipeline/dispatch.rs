@@ -55,7 +55,7 @@ impl Pipeline {
         let most = self.limits.max_in_flight;
         let is_probed = self.outage.is_sink_down() && self.outage.circuit.is_open();
         let untried_only = is_probed || self.outage.circuit.call_limit(now, most).untried_only;
-        if !self.calls.can_start(kind, most, now) || (untried_only && kind == CallKind::Again) {
+        if !self.calls.can_start(kind, most, now) || (untried_only && kind == CallKind::Retry) {
             return false;
         }
         if !self.lanes.has_ready(kind) {
@@ -134,11 +134,12 @@ impl Pipeline {
     pub(super) fn next_call_at(&self, now: Duration) -> Option<Duration> {
         let at = |kind| {
             let circuit = self.outage.circuit.opens_at(kind == CallKind::First).unwrap_or_default();
-            let pace = if kind == CallKind::Again { self.calls.again_from } else { Duration::ZERO };
+            let pace =
+                if kind == CallKind::Retry { self.calls.next_retry_at } else { Duration::ZERO };
             let at = circuit.max(pace);
             (at > now && self.lanes.has_ready(kind)).then_some(at)
         };
-        [at(CallKind::First), at(CallKind::Again), self.calls.ask_at].into_iter().flatten().min()
+        [at(CallKind::First), at(CallKind::Retry), self.calls.ask_at].into_iter().flatten().min()
     }
 }
 

@@ -358,7 +358,7 @@ impl Pipeline {
     /// Does everything that is due at `now`.
     fn run_timers(&mut self, now: Duration) {
         if self.outage.follow(now) {
-            self.lanes.make_waiting_ready(|tries| !tries.asked);
+            self.lanes.make_waiting_ready(|tries| !tries.is_wait_requested);
         }
         self.end_backoffs(now);
         if self.window.len() >= WINDOW_RECORDS / 4 * 3 {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use postrider_core::Result;
 
-use crate::flow::limiter::{Counted, PERMIT_TTL, RateLimiter};
+use crate::flow::limiter::{CountGuard, PERMIT_TTL, RateLimiter};
 use crate::status::PipelineStatus;
 use crate::store::ops::StoreWriter;
 
@@ -23,7 +23,7 @@ pub(super) struct Permits {
     expire_at: Duration,
     /// Up to when the status knows of the current wait.
     reported_at: Duration,
-    _partition: Counted,
+    _partition: CountGuard,
 }
 
 impl Permits {

@@ -32,7 +32,8 @@ impl Pipeline {
                 continue;
             }
             let tries = self.lanes.attempts(lane);
-            let is_probed = self.outage.is_sink_down() && !tries.asked && tries.all > QUICK_RETRIES;
+            let is_probed =
+                self.outage.is_sink_down() && !tries.is_wait_requested && tries.all > QUICK_RETRIES;
             // The timer may belong to an earlier event that had this lane's number.
             if tries.retry_at <= now && !is_probed {
                 self.lanes.make_ready(lane);
@@ -46,8 +47,8 @@ impl Pipeline {
             self.outage.take_probe(now) || self.call_hangs_at().is_some_and(|at| at <= now);
         let was_delayed = std::mem::take(&mut self.is_probe_delayed);
         if (is_due || was_delayed) && self.can_probe(now) {
-            let can_retry = self.calls.has_place_for_retry(self.limits.max_in_flight);
-            if can_retry && !self.lanes.has_ready(CallKind::Again) {
+            let can_retry = self.calls.has_slot_for_retry(self.limits.max_in_flight);
+            if can_retry && !self.lanes.has_ready(CallKind::Retry) {
                 self.lanes.make_longest_waiting_ready(self.limits.max_batch_records);
             }
             let mut kinds = [self.calls.last.other(), self.calls.last].into_iter();
@@ -74,7 +75,7 @@ impl Pipeline {
             && self.publishes.len() < most
             && !self.outage.circuit.is_paused(now)
             && (self.lanes.has_ready(CallKind::First)
-                || (self.calls.has_place_for_retry(most) && self.lanes.can_retry_early()))
+                || (self.calls.has_slot_for_retry(most) && self.lanes.can_retry_early()))
     }
 
     /// Returns about when a failed event is tried again, for the status.
@@ -82,7 +83,7 @@ impl Pipeline {
         let timers = self.retries.iter().take(TIMERS_SHOWN).filter(|Reverse((at, lane))| {
             self.lanes.is_waiting(*lane) && self.lanes.attempts(*lane).retry_at == *at
         });
-        let ready = self.lanes.has_ready(CallKind::Again).then_some(now);
+        let ready = self.lanes.has_ready(CallKind::Retry).then_some(now);
         let backoff = ready.or_else(|| timers.map(|Reverse((at, _))| *at).min());
         let circuit = self.outage.circuit.opens_at(false).unwrap_or_default();
         backoff.map(|at| at.max(circuit)).into_iter().chain(self.outage.probe_at()).min()
@@ -91,7 +92,7 @@ impl Pipeline {
     /// Returns when a probe is due, or when the sink will count as down.
     pub(super) fn next_probe_at(&self, now: Duration) -> Option<Duration> {
         self.outage.probe_at().or_else(|| {
-            let times = self.outage.shared.away_at().into_iter().chain(self.call_hangs_at());
+            let times = self.outage.shared.down_at().into_iter().chain(self.call_hangs_at());
             times.filter(|at| *at > now).min()
         })
     }

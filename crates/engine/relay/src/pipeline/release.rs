@@ -12,8 +12,8 @@ use crate::lanes::{LaneId, NewItem, Origin};
 impl Pipeline {
     /// Returns when to read released dead letters; `None` during such a read or any write.
     pub(super) fn release_due_at(&self) -> Option<Duration> {
-        let may_look = self.phase.is_running() && self.release.is_none() && self.ops.is_idle();
-        self.letters.due_at(self.lanes.dead_letters()).filter(|_| may_look)
+        let may_read = self.phase.is_running() && self.release.is_none() && self.ops.is_idle();
+        self.letters.due_at(self.lanes.dead_letters()).filter(|_| may_read)
     }
 
     /// Returns whether any consumer may have a requeued dead letter.

@@ -12,7 +12,7 @@ use postrider_core::BatchLimit;
 /// How often released dead letters are looked for.
 pub(super) const RELEASE_EVERY: Duration = Duration::from_secs(1);
 /// These reads take at most about one part in this many of the time.
-pub(super) const LOOK_AT_MOST_ONE_IN: u32 = 10;
+pub(super) const READ_AT_MOST_ONE_IN: u32 = 10;
 /// With this many released dead letters in memory, only a sweep reads more (`sweep.rs`).
 pub(super) const RELEASE_PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
 
@@ -77,7 +77,7 @@ impl ReleaseTracker {
     /// Ends a read, failed or not. After a slow one, as behind a long backlog, the pause is longer.
     pub(super) fn end_read(&mut self, now: Duration) {
         let took = now.saturating_sub(self.read.began);
-        self.schedule(now + RELEASE_EVERY.max(took * LOOK_AT_MOST_ONE_IN));
+        self.schedule(now + RELEASE_EVERY.max(took * READ_AT_MOST_ONE_IN));
     }
 
     /// Takes the result of the read that has just ended, and returns the dead letters to send.

@@ -55,7 +55,7 @@ impl Pipeline {
     /// also fills memory, so lanes are scanned at most ten times a second, and only if some wait.
     pub(super) fn is_memory_low(&mut self, now: Duration) -> bool {
         let lacks = self.lanes.bytes() >= self.context.budget.bytes() / 4 * 3
-            && (!self.retries.is_empty() || self.lanes.has_ready(CallKind::Again))
+            && (!self.retries.is_empty() || self.lanes.has_ready(CallKind::Retry))
             && !self.outage.circuit.is_open()
             && now >= self.room_at;
         if lacks {

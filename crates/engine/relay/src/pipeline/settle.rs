@@ -60,13 +60,13 @@ impl Pipeline {
             permits.limiter.record_answer(now);
         }
         // A failure in a call where other events succeeded says nothing about the sink.
-        let began = (confirmed == 0).then_some(self.outage.circuit.successes());
+        let successes_before = (confirmed == 0).then_some(self.outage.circuit.successes());
         if confirmed > 0 {
             self.outage.shared.record_success(now);
             self.context.quota.record_accepted(recovered, now);
             if self.outage.circuit.is_open() {
                 // The outage is over, so lanes need not wait for the end of a long backoff.
-                self.lanes.make_waiting_ready(|tries| !tries.asked);
+                self.lanes.make_waiting_ready(|tries| !tries.is_wait_requested);
                 self.calls.retried_at = now;
             }
             self.outage.circuit.record_success(confirmed, now);
@@ -90,7 +90,7 @@ impl Pipeline {
             let jitter = if is_throttled { *shared.get_or_insert(own) } else { own };
             self.context.status.failures.fetch_add(1, Ordering::Relaxed);
             count_failures(&self.context.labels, &self.context.writer.consumer, error.kind(), 1);
-            self.handle_failure(lane, error, began, jitter);
+            self.handle_failure(lane, error, successes_before, jitter);
         }
     }
 
@@ -106,13 +106,13 @@ impl Pipeline {
         let mut left = false;
         let mut done = 0;
         // `HeldBack` after a confirmed event only means that the sending time ran out.
-        let mut given_back = false;
+        let mut is_held_back = false;
         for _ in 0..taken {
             let missing =
                 || Outcome::Failed(Error::transient("the sink returned no outcome for this event"));
             match outcomes.next().unwrap_or_else(missing) {
                 // Sent again, under the same id.
-                _ if failure.is_some() || given_back => {}
+                _ if failure.is_some() || is_held_back => {}
                 Outcome::Confirmed => {
                     left = self.confirm_head(lane);
                     done += 1;
@@ -123,7 +123,7 @@ impl Pipeline {
                     done += 1;
                 }
                 Outcome::Failed(error) => failure = Some(error),
-                Outcome::HeldBack if done > 0 => given_back = true,
+                Outcome::HeldBack if done > 0 => is_held_back = true,
                 Outcome::HeldBack => {
                     failure = Some(Error::transient("the sink did not attempt to send the event"));
                 }
@@ -157,18 +157,18 @@ impl Pipeline {
         left
     }
 
-    /// Retries, parks or halts after a failure of a lane's head. `began` is the sink's count of
+    /// Retries, parks or halts after a failure of a lane's head. `successes_before` is the sink's count of
     /// successes, if no event of the call succeeded.
     pub(super) fn handle_failure(
         &mut self,
         lane: LaneId,
         error: Error,
-        began: Option<u64>,
+        successes_before: Option<u64>,
         jitter: Jitter,
     ) {
         let now = self.context.writer.clock.elapsed();
         let policy = self.context.options.retry.clone();
-        self.update_circuit(lane, &error, began, jitter, now);
+        self.update_circuit(lane, &error, successes_before, jitter, now);
         self.report_failure(lane, &error, now);
         if self.withhold_head(lane) {
             return;
@@ -176,12 +176,13 @@ impl Pipeline {
         self.outage.assign_blame(self.lanes.attempts_mut(lane), now);
         let successes = self.outage.circuit.successes();
         let tries = self.lanes.attempts_mut(lane);
-        tries.asked = matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
+        tries.is_wait_requested =
+            matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
         tries.is_over_quota = error.is_over_quota();
         tries.reason = error.chain();
         tries.code = error.code();
         tries.failed_at = now;
-        if error.is_retryable() && !tries.asked {
+        if error.is_retryable() && !tries.is_wait_requested {
             self.outage.shared.record_failure(now);
             if now < tries.retry_at {
                 // An early retry costs the event nothing, and its timer is still running.
@@ -235,7 +236,7 @@ impl Pipeline {
         &mut self,
         lane: LaneId,
         error: &Error,
-        began: Option<u64>,
+        successes_before: Option<u64>,
         jitter: Jitter,
         now: Duration,
     ) {
@@ -250,10 +251,10 @@ impl Pipeline {
         let was_letter = self.lanes.head(lane).earlier_attempts > 0;
         let tries = self.lanes.attempts_mut(lane);
         if tries.all == 0 {
-            tries.began = began.filter(|_| !was_letter);
+            tries.successes_before = successes_before.filter(|_| !was_letter);
         }
         let was_open = self.outage.circuit.is_open();
-        let failure = Failure { kind: error.kind(), began: tries.began };
+        let failure = Failure { kind: error.kind(), successes_before: tries.successes_before };
         if self.outage.circuit.record_failure(
             &key,
             failure,

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use postrider_core::{BatchLimit, DeadLetterId, Event};
 
-use super::release_schedule::{LOOK_AT_MOST_ONE_IN, RELEASE_PAGE};
+use super::release_schedule::{READ_AT_MOST_ONE_IN, RELEASE_PAGE};
 
 /// Before the first sweep, and between two.
 const SWEEP_PAUSE: Duration = Duration::from_secs(10);
@@ -126,7 +126,7 @@ impl Sweep {
 
     fn schedule(&mut self, pause: Duration, now: Duration) {
         let took = now.saturating_sub(self.read_at);
-        self.due_at = now + pause.max(took * LOOK_AT_MOST_ONE_IN);
+        self.due_at = now + pause.max(took * READ_AT_MOST_ONE_IN);
     }
 }
 

@@ -34,7 +34,7 @@ struct FailedReads {
     /// Whether the last attempt failed only after [`READ_WORKS_AFTER`].
     was_slow: bool,
     /// How much longer the next attempt may take to fail.
-    patience: Duration,
+    extra_timeout: Duration,
     /// A refusal is a stall at once.
     is_refused: bool,
     reason: Notice,
@@ -42,7 +42,7 @@ struct FailedReads {
 
 impl FailedReads {
     fn is_current(&self, now: Duration) -> bool {
-        now < self.retry_at + self.patience + READ_WORKS_AFTER
+        now < self.retry_at + self.extra_timeout + READ_WORKS_AFTER
     }
 }
 
@@ -191,7 +191,7 @@ impl PipelineStatus {
             retry_at: now + wait,
             was_slow: false,
             is_refused: false,
-            patience: Duration::ZERO,
+            extra_timeout: Duration::ZERO,
             reason,
         };
         if let Some(old) = reads.take() {
@@ -199,9 +199,9 @@ impl PipelineStatus {
             new.was_slow = (READ_WORKS_AFTER..=SLOWEST_READ).contains(&took);
             // One late failure may follow a quiet time in which reads worked. Two are a series.
             if new.was_slow && old.was_slow {
-                new.patience = took;
+                new.extra_timeout = took;
             }
-            if old.is_current(now) || !new.patience.is_zero() {
+            if old.is_current(now) || !new.extra_timeout.is_zero() {
                 new.since = old.since;
             }
         }

@@ -72,11 +72,11 @@ pub(super) fn add_pipeline_faults(faults: &mut Vec<Fault>, pipelines: &Pipelines
     }
     // Without a connection to the database, the reads and writes of every sink fail too.
     let is_unconnected = |fault: &Fault| fault.cause.is_some_and(|code| code.step == Step::Connect);
-    let is_away = faults.iter().any(is_unconnected);
+    let is_database_down = faults.iter().any(is_unconnected);
     for ((sink, symptom, _), parts) in groups {
         let fault = merge_partitions(sink, &symptom, &parts);
         let is_of_database = matches!(symptom, Symptom::Unreadable | Symptom::Unwritten);
-        if !(is_away && is_of_database && is_unconnected(&fault)) {
+        if !(is_database_down && is_of_database && is_unconnected(&fault)) {
             faults.push(fault);
         }
     }
@@ -125,16 +125,18 @@ fn merge_partitions(
     let (partition, best) = best.expect("a group has a partition");
     let lasted = parts.iter().map(|(_, fault)| fault.lasted).max().unwrap_or_default();
     let seconds = lasted.as_secs();
-    let place = match parts.len() - 1 {
+    let location = match parts.len() - 1 {
         0 => format!("partition {partition}"),
         more => format!("partition {partition} and {more} more"),
     };
     let what = match symptom {
-        Symptom::Halted(_) => format!("sink {sink} is halted in {place}"),
-        Symptom::Unreadable => format!("sink {sink} can't read {place}"),
-        Symptom::Stalled => format!("sink {sink} made no progress in {place} for {seconds} s"),
+        Symptom::Halted(_) => format!("sink {sink} is halted in {location}"),
+        Symptom::Unreadable => format!("sink {sink} can't read {location}"),
+        Symptom::Stalled => format!("sink {sink} made no progress in {location} for {seconds} s"),
         Symptom::Unwritten => {
-            format!("the checkpoint of sink {sink} in {place} could not be written for {seconds} s")
+            format!(
+                "the checkpoint of sink {sink} in {location} could not be written for {seconds} s"
+            )
         }
     };
     let text = if best.text.is_empty() { what } else { format!("{what}: {}", best.text) };

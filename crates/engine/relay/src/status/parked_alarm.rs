@@ -22,7 +22,7 @@ pub(crate) struct ParkedAlarm(HashMap<ConsumerName, SinkSamples>);
 #[derive(Debug, Default)]
 struct SinkSamples {
     /// The last totals from before the window.
-    base: Totals,
+    before_window: Totals,
     samples: VecDeque<(Duration, Totals)>,
     quiet_until: Duration,
 }
@@ -41,13 +41,13 @@ impl ParkedAlarm {
             while let Some(&(at, totals)) = history.samples.front()
                 && at + WINDOW <= now
             {
-                history.base = totals;
+                history.before_window = totals;
                 history.samples.pop_front();
             }
             let totals = Totals { parked: sink.parked, published: sink.published };
             history.samples.push_back((now, totals));
-            let parked = totals.parked.saturating_sub(history.base.parked);
-            let events = parked + totals.published.saturating_sub(history.base.published);
+            let parked = totals.parked.saturating_sub(history.before_window.parked);
+            let events = parked + totals.published.saturating_sub(history.before_window.published);
             let is_raised = parked * 100 > events * MAX_PARKED_PERCENT;
             let label = labels.with_sink(&sink.name);
             metrics::gauge!("postrider_parked_alarm", label).set(f64::from(is_raised));

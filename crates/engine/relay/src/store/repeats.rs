@@ -18,7 +18,7 @@ use crate::window::Seq;
 /// The dead letters that a pipeline has written, by key and in the order of the feed.
 #[derive(Debug, Default)]
 pub(crate) struct Repeats {
-    written: HashMap<Key, Vec<Written>>,
+    written: HashMap<Key, Vec<WrittenLetter>>,
     /// How many more may have been read before. A crash repeats at most one window.
     left: usize,
     /// The repeats that were found, each with its record's number.
@@ -26,7 +26,7 @@ pub(crate) struct Repeats {
 }
 
 #[derive(Debug, Clone)]
-struct Written {
+struct WrittenLetter {
     seq: Seq,
     position: Position,
     event: Option<EventId>,
@@ -51,11 +51,12 @@ impl Repeats {
             self.written = HashMap::new();
             return Ok(());
         }
-        let mut changed: HashMap<Key, Vec<Written>> = HashMap::new();
+        let mut changed: HashMap<Key, Vec<WrittenLetter>> = HashMap::new();
         for (NewDeadLetter { entry, .. }, &seq) in letters.iter().zip(seqs) {
             let Some(key) = entry.key() else { continue };
             let position = entry.position().clone();
-            let own = Written { seq, position, event: entry.event().map(Event::id), id: None };
+            let own =
+                WrittenLetter { seq, position, event: entry.event().map(Event::id), id: None };
             changed.entry(key.clone()).or_default().push(own);
         }
         if added < letters.len() as u64 {
@@ -89,11 +90,11 @@ impl Repeats {
 /// Takes one key's dead letters in the order of the feed, and returns those that stay.
 async fn find_repeats(
     writer: &StoreWriter,
-    letters: Vec<Written>,
+    letters: Vec<WrittenLetter>,
     repeats: &mut Vec<(Seq, DeadLetterId)>,
-) -> Result<Vec<Written>> {
+) -> Result<Vec<WrittenLetter>> {
     let StoreWriter { store, lease, consumer, .. } = writer;
-    let mut kept: Vec<Written> = Vec::new();
+    let mut kept: Vec<WrittenLetter> = Vec::new();
     for mut letter in letters {
         if letter.id.is_none() {
             let found =

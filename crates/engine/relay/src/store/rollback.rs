@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use postrider_core::{Checkpoints, ConsumerName, Error, PartitionId, Result, Timestamp};
 
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct State {
     has_parked: bool,
     /// When the checkpoint was written, as last read.
     updated_at: Option<Timestamp>,
@@ -17,12 +17,12 @@ struct Seen {
 /// Compares the stored checkpoint with the one that was there before.
 #[derive(Default)]
 pub(crate) struct RollbackWatch {
-    seen: Mutex<Seen>,
+    state: Mutex<State>,
 }
 
 impl RollbackWatch {
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn record_parking(&self) {
@@ -36,13 +36,13 @@ impl RollbackWatch {
         consumer: &ConsumerName,
         partition: &PartitionId,
     ) -> Result<()> {
-        let seen = *self.lock();
-        if !seen.has_parked {
+        let state = *self.lock();
+        if !state.has_parked {
             return Ok(());
         }
         let stored = checkpoints.checkpoint(consumer, partition).await?;
         let updated_at = stored.map(|checkpoint| checkpoint.updated_at);
-        if updated_at < seen.updated_at {
+        if updated_at < state.updated_at {
             return Err(Error::fenced(
                 "the checkpoint went back, as after a restore; the relay continues from there",
             ));
