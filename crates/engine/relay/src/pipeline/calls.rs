@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use crate::lanes::CallKind;
+use crate::flow::circuit::CircuitBreaker;
+use crate::flow::quota::Quota;
+use crate::lanes::{CallKind, Lanes};
 
 /// The wait after a retry call in which no event succeeded. It keeps calls few, however many events
 /// wait for a missing destination.
@@ -18,18 +20,18 @@ pub(super) struct CallScheduler {
     /// The retry calls in flight.
     retries: usize,
     /// When the next retry call may start.
-    pub(super) next_retry_at: Duration,
+    next_retry_at: Duration,
     /// Whether all events of the last retry call succeeded, as after an outage.
     are_retries_succeeding: bool,
-    pub(super) last: CallKind,
+    last: CallKind,
     /// When the last call began.
-    pub(super) began_at: Duration,
+    began_at: Duration,
     /// When a retry last succeeded, or the circuit last closed.
-    pub(super) retried_at: Duration,
+    retried_at: Duration,
     /// This partition's next turn while the sink is slowed down for a quota.
-    pub(super) turn: Option<Duration>,
+    turn: Option<Duration>,
     /// When to ask for that turn again, if lanes wait for it.
-    pub(super) ask_at: Option<Duration>,
+    ask_at: Option<Duration>,
 }
 
 impl CallScheduler {
@@ -38,6 +40,16 @@ impl CallScheduler {
         self.last = kind;
         self.began_at = now;
         self.turn = None;
+    }
+
+    pub(super) fn began_at(&self) -> Duration {
+        self.began_at
+    }
+
+    /// Returns both kinds of call in the order in which to try them. The order alternates, so that
+    /// neither kind starves the other.
+    pub(super) fn next_kinds(&self) -> [CallKind; 2] {
+        [self.last.other(), self.last]
     }
 
     /// Sets which kind of call goes next.
@@ -73,5 +85,40 @@ impl CallScheduler {
     pub(super) fn has_slot_for_retry(&self, most: usize) -> bool {
         let slots = if self.are_retries_succeeding { most.saturating_sub(1) } else { most / 2 };
         self.retries < slots.max(1)
+    }
+
+    /// Records that the circuit has closed, which counts like a successful retry.
+    pub(super) fn record_recovery(&mut self, now: Duration) {
+        self.retried_at = now;
+    }
+
+    pub(super) fn retried_at(&self) -> Duration {
+        self.retried_at
+    }
+
+    /// Returns whether the sink's quota allows a call now. If not, it sets a timer to ask again.
+    pub(super) fn take_quota_turn(&mut self, quota: &Quota, now: Duration) -> bool {
+        self.ask_at = quota.wait_for_turn(&mut self.turn, now);
+        self.ask_at.is_none()
+    }
+
+    pub(super) fn clear_quota_timer(&mut self) {
+        self.ask_at = None;
+    }
+
+    /// Returns when a timer allows the next call. If a call waits for anything but a timer, the end
+    /// of that wait wakes the pipeline's loop by itself.
+    pub(super) fn next_call_at(
+        &self,
+        circuit: &CircuitBreaker,
+        lanes: &Lanes,
+        now: Duration,
+    ) -> Option<Duration> {
+        let at = |kind| {
+            let pace = if kind == CallKind::Retry { self.next_retry_at } else { Duration::ZERO };
+            let at = circuit.opens_at(kind == CallKind::First).unwrap_or_default().max(pace);
+            (at > now && lanes.has_ready(kind)).then_some(at)
+        };
+        [at(CallKind::First), at(CallKind::Retry), self.ask_at].into_iter().flatten().min()
     }
 }

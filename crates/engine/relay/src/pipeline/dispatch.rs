@@ -5,46 +5,42 @@
 //! calls, or all but one after a retry call fully succeeded. So slow retries never block new
 //! events.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use postrider_core::{Chain, Error, Outcome, Publish, Record, Sink};
-use tracing::Instrument;
+use postrider_core::{Chain, Record};
 
-use super::{CallResult, Pipeline};
-use crate::failpoint::failpoint;
+use super::Pipeline;
 use crate::lanes::{CallKind, Chains, Item, Origin};
 use crate::window::Seq;
 
-/// A sink may start sending during a third of a call's time; the rest is for the answers.
-const SENDING_SHARE: u32 = 3;
+/// An open circuit waits this long for a call that hangs, and then sends a probe beside it. If the
+/// sink is down in all partitions, they take turns to probe by then. A probe still waits while
+/// hanging calls use all the concurrency that the sink allows, or all that retries may use.
+const HANGS_AFTER: Duration = Duration::from_secs(2);
 
 impl Pipeline {
     /// Starts as many calls as the sink, the circuit and the phase allow.
     pub(super) fn dispatch(&mut self, now: Duration) {
-        self.calls.ask_at = None;
+        self.calls.clear_quota_timer();
         if self.phase.is_finishing() {
             // What is left belongs to the successors, whose relays may be running already.
             return;
         }
         while let Some(lane) = self.lanes.take_unsendable() {
             if !self.withhold_head(lane) {
-                let error = self.unsendable_error(lane);
-                let jitter = self.jitter();
+                let entry = &self.lanes.head(lane).entry;
+                let error = self.publisher.unsendable_error(entry, &*self.context.sink);
+                let jitter = self.backoffs.draw_jitter();
                 self.handle_failure(lane, error, None, jitter);
             }
         }
         if self.phase.is_halting() {
             return;
         }
-        self.limits = self.context.sink.capabilities();
-        while self.publishes.len()
-            < self.outage.circuit.call_limit(now, self.limits.max_in_flight).calls
-        {
-            // Alternate, so that neither kind starves the other.
-            let kind = self.calls.last.other();
-            if !self.try_call(kind, now) && !self.try_call(kind.other(), now) {
+        self.publisher.refresh_limits(&*self.context.sink);
+        let most = self.publisher.limits().max_in_flight;
+        while self.publisher.in_flight() < self.outage.circuit.call_limit(now, most).calls {
+            if !self.calls.next_kinds().into_iter().any(|kind| self.try_call(kind, now)) {
                 return;
             }
         }
@@ -52,21 +48,19 @@ impl Pipeline {
 
     /// Starts a call with ready lanes. Returns whether there were any that may be sent.
     fn try_call(&mut self, kind: CallKind, now: Duration) -> bool {
-        let most = self.limits.max_in_flight;
+        let most = self.publisher.limits().max_in_flight;
         let is_probed = self.outage.is_sink_down() && self.outage.circuit.is_open();
         let untried_only = is_probed || self.outage.circuit.call_limit(now, most).untried_only;
         if !self.calls.can_start(kind, most, now) || (untried_only && kind == CallKind::Retry) {
             return false;
         }
-        if !self.lanes.has_ready(kind) {
-            return false;
-        }
-        self.calls.ask_at = self.context.quota.wait_for_turn(&mut self.calls.turn, now);
-        self.calls.ask_at.is_none() && self.start_call(kind, now)
+        self.lanes.has_ready(kind)
+            && self.calls.take_quota_turn(&self.context.quota, now)
+            && self.start_call(kind, now)
     }
 
     /// Starts a call without asking the circuit. Returns false if no lane may go.
-    pub(super) fn start_call(&mut self, kind: CallKind, now: Duration) -> bool {
+    fn start_call(&mut self, kind: CallKind, now: Duration) -> bool {
         if !self.ops.has_room_for_logs() {
             return false;
         }
@@ -77,28 +71,8 @@ impl Pipeline {
         }
         self.calls.record_start(kind, now);
         self.outage.circuit.record_call();
-        self.context.status.calls.fetch_add(1, Ordering::Relaxed);
-        let sink = Arc::clone(&self.context.sink);
-        let partition = self.partition().clone();
-        let timeout = self.context.options.publish_timeout;
-        let clock = Arc::clone(&self.context.writer.clock);
-        let histograms = self.histograms.clone();
-        let state = Arc::clone(&self.sink_state);
         let successes = self.outage.circuit.successes();
-        let call = async move {
-            let timeout_after = async {
-                clock.sleep(timeout).await;
-                timeout
-            };
-            let publish = Publish::new(&partition, &records).within(timeout / SENDING_SHARE);
-            let publish = publish.with_state(&state);
-            let began = clock.elapsed();
-            let outcomes = publish_within(&*sink, publish, timeout_after).await;
-            let took = clock.elapsed().saturating_sub(began);
-            histograms.record(&records, &outcomes, took, clock.now());
-            CallResult { kind, chains, outcomes, successes }
-        };
-        self.publishes.spawn(call.in_current_span());
+        self.publisher.start_call(&self.context, kind, chains, records, successes);
         true
     }
 
@@ -109,7 +83,7 @@ impl Pipeline {
             Origin::Feed(seq) => seq < gaps_below,
             Origin::DeadLetter(_) => gaps_below == Seq::MAX,
         };
-        let mut limits = self.limits;
+        let mut limits = *self.publisher.limits();
         let Some(permits) = &mut self.permits else {
             return self.lanes.take(kind, &limits, records, fits);
         };
@@ -130,34 +104,57 @@ impl Pipeline {
         chains
     }
 
-    /// Returns when a timer allows the next call. Any other condition wakes the loop itself.
-    pub(super) fn next_call_at(&self, now: Duration) -> Option<Duration> {
-        let at = |kind| {
-            let circuit = self.outage.circuit.opens_at(kind == CallKind::First).unwrap_or_default();
-            let pace =
-                if kind == CallKind::Retry { self.calls.next_retry_at } else { Duration::ZERO };
-            let at = circuit.max(pace);
-            (at > now && self.lanes.has_ready(kind)).then_some(at)
-        };
-        [at(CallKind::First), at(CallKind::Retry), self.calls.ask_at].into_iter().flatten().min()
-    }
-}
-
-/// Calls the sink. After `timeout` the outcome is unknown, which counts as a failure.
-async fn publish_within(
-    sink: &dyn Sink,
-    publish: Publish<'_>,
-    timeout: impl Future<Output = Duration> + Send,
-) -> Vec<Outcome> {
-    failpoint!("relay::before_publish");
-    let outcomes = tokio::select! {
-       biased;
-        outcomes = sink.publish(publish) => outcomes,
-        waited = timeout => {
-            let late = || Error::transient(format!("no confirmation within {waited:?}"));
-            publish.records().iter().map(|_| Outcome::Failed(late())).collect()
+    /// Sends a probe if one is due, even beside calls that hang, and reserves the next one.
+    pub(super) fn probe_sink(&mut self, now: Duration) {
+        let is_due =
+            self.outage.take_probe(now) || self.call_hangs_at().is_some_and(|at| at <= now);
+        if is_due && self.can_probe(now) {
+            let limits = self.publisher.limits();
+            let can_retry = self.calls.has_slot_for_retry(limits.max_in_flight);
+            if can_retry && !self.lanes.has_ready(CallKind::Retry) {
+                self.lanes.make_longest_waiting_ready(limits.max_batch_records);
+            }
+            let mut kinds = self.calls.next_kinds().into_iter();
+            let is_sent = kinds
+                .any(|kind| (kind == CallKind::First || can_retry) && self.start_call(kind, now));
+            if !is_sent && self.is_waiting_for_rate() {
+                self.outage.delay_probe();
+            }
         }
-    };
-    failpoint!("relay::after_publish");
-    outcomes
+        if self.outage.is_sink_down() && self.can_probe(now) {
+            self.outage.reserve_probe(&self.context.options.retry, now);
+        }
+    }
+
+    /// Returns when an open circuit stops waiting for its calls. While other partitions get
+    /// confirmations there is no shared outage, and so no other probe.
+    fn call_hangs_at(&self) -> Option<Duration> {
+        let waits = self.outage.circuit.is_open() && !self.outage.is_sink_down();
+        (waits && self.publisher.in_flight() > 0).then(|| self.calls.began_at() + HANGS_AFTER)
+    }
+
+    fn can_probe(&self, now: Duration) -> bool {
+        let most = self.publisher.limits().max_in_flight;
+        self.phase.is_running()
+            && !self.phase.is_finishing()
+            && self.publisher.in_flight() < most
+            && !self.outage.circuit.is_paused(now)
+            && (self.lanes.has_ready(CallKind::First)
+                || (self.calls.has_slot_for_retry(most) && self.lanes.can_retry_early()))
+    }
+
+    /// Returns about when a failed event is tried again, for the status.
+    pub(super) fn next_retry_at(&self, now: Duration) -> Option<Duration> {
+        let backoff = self.backoffs.estimate_next_retry(&self.lanes, now);
+        let circuit = self.outage.circuit.opens_at(false).unwrap_or_default();
+        backoff.map(|at| at.max(circuit)).into_iter().chain(self.outage.probe_at()).min()
+    }
+
+    /// Returns when a probe is due, or when the sink will count as down.
+    pub(super) fn next_probe_at(&self, now: Duration) -> Option<Duration> {
+        self.outage.probe_at().or_else(|| {
+            let times = self.outage.shared.down_at().into_iter().chain(self.call_hangs_at());
+            times.filter(|at| *at > now).min()
+        })
+    }
 }

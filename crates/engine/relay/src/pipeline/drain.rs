@@ -17,9 +17,8 @@ use crate::window::Seq;
 impl Pipeline {
     /// Stops reading. A halted sink sends nothing more; a planned stop fills the gaps first.
     pub(super) fn begin_drain(&mut self, halted: Option<Error>) {
-        self.reading = None;
-        self.lookup = None;
-        self.release = None;
+        self.intake.close();
+        self.releases.cancel();
         let until = self.context.writer.clock.elapsed() + self.context.drain_timeout;
         self.phase.begin_drain(until, halted);
     }
@@ -74,7 +73,7 @@ impl Pipeline {
             }
         }
         let sending =
-            !self.publishes.is_empty() || (!is_halted && self.lanes.has_ready_where(is_gap));
+            self.publisher.in_flight() > 0 || (!is_halted && self.lanes.has_ready_where(is_gap));
         let busy = sending || is_retrying || !self.ops.is_idle() || self.window.has_prefix();
         if busy && now < until {
             return;
@@ -92,7 +91,7 @@ impl Pipeline {
     /// Finishes a partition that ended, once everything before its end is settled.
     pub(super) fn finish_tick(&mut self) {
         let settled = self.window.len() == 0 && !self.window.has_prefix() && self.ops.is_idle();
-        let under_way = !self.publishes.is_empty() || self.lookup.is_some();
+        let under_way = self.publisher.in_flight() > 0 || self.intake.is_looking_up();
         if settled
             && !under_way
             && let Some(successors) = self.phase.begin_finish()

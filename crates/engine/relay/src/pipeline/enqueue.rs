@@ -1,19 +1,17 @@
-//! Puts batches into the lanes.
+//! Puts the source's batches and the released dead letters into the lanes.
 //!
-//! What lives here: the filter, and parking the events of blocked keys. What does not: sending.
 //! Invariant: a record never enters a lane ahead of its key's dead letters.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use postrider_core::{
-    AttemptLog, Batch, DeadLetterState, Entry, Error, ErrorKind, Key, NewDeadLetter, Result,
-};
+use postrider_core::{AttemptLog, Batch, DeadLetterState, Entry, Key, NewDeadLetter, Result};
 
-use super::{Exit, Lookup, Pipeline};
-use crate::lanes::{LaneId, NewItem, Origin};
-use crate::store::ops::StoreOp;
-use crate::window::RecordState;
+use super::Pipeline;
+use super::intake::LookupResult;
+use super::release::Released;
+use crate::lanes::{NewItem, Origin};
 
 impl Pipeline {
     /// Accepts a batch, at once or after looking up its keys among the dead letters.
@@ -29,19 +27,10 @@ impl Pipeline {
             return;
         }
         let keys: HashSet<Key> = wanted.filter_map(Entry::key).cloned().collect();
-        let keys: Vec<Key> = keys.into_iter().collect();
-        let writer = self.context.writer.clone();
-        let look_up = async move {
-            let partition = writer.lease.partition();
-            let read =
-                || writer.store.dead_letters.blocked_keys(&writer.consumer, partition, &keys);
-            Ok(writer.read("looking up parked keys", read, || Ok(())).await?.into_iter().collect())
-        };
-        self.lookup = Some(Lookup { batch, blocked: Box::pin(look_up) });
+        self.intake.begin_lookup(batch, keys.into_iter().collect(), self.context.writer.clone());
     }
 
-    pub(super) fn handle_lookup(&mut self, blocked: Result<HashSet<Key>>) {
-        let Lookup { batch, .. } = self.lookup.take().expect("a look-up ended");
+    pub(super) fn handle_lookup(&mut self, (batch, blocked): LookupResult) {
         match blocked {
             Ok(blocked) => {
                 let blocked = self.letters.end_lookup(blocked);
@@ -75,7 +64,7 @@ impl Pipeline {
                 self.park(vec![letter], vec![seq], Some(key), AttemptLog::default());
                 continue;
             }
-            let sendable = self.is_sendable(&entry);
+            let sendable = self.publisher.is_sendable(&entry);
             let origin = Origin::Feed(seq);
             let withheld = self.withheld.find(&entry).is_some();
             self.lanes.push(NewItem { entry, origin, earlier_attempts: 0, sendable, withheld });
@@ -102,88 +91,53 @@ impl Pipeline {
         self.park(vec![letter], vec![seq], None, AttemptLog::default());
     }
 
-    /// Queues a write of dead letters. Their records are settled when it completes. `log` belongs
-    /// to the first one.
-    pub(super) fn park(
-        &mut self,
-        letters: Vec<NewDeadLetter>,
-        seqs: Vec<u64>,
-        key: Option<Key>,
-        log: AttemptLog,
-    ) {
-        let mut logs = vec![log];
-        logs.resize(letters.len(), AttemptLog::default());
-        let blocks = |letter: &&NewDeadLetter| letter.state != DeadLetterState::Skipped;
-        self.letters.begin_park(key.as_ref(), letters.iter().filter(blocks).count() as u64);
-        self.ops.push(StoreOp::Park { letters, logs, seqs, keys: key.into_iter().collect() });
+    /// Returns when to read released dead letters; `None` during such a read or any write.
+    pub(super) fn release_due_at(&self) -> Option<Duration> {
+        let may_read = self.phase.is_running() && !self.releases.is_reading() && self.ops.is_idle();
+        if may_read { self.letters.due_at(self.lanes.dead_letters()) } else { None }
     }
 
-    fn is_sendable(&self, entry: &Entry) -> bool {
-        match entry {
-            Entry::Record(record) => {
-                let size = record.event.payload().len();
-                self.limits.max_event_bytes.is_none_or(|most| size <= most)
-            }
-            Entry::Malformed(_) => false,
-        }
+    /// Returns whether any consumer may have a requeued dead letter.
+    pub(super) fn may_be_requeued(&self, now: Duration) -> bool {
+        self.context.news.get(now).is_none_or(|news| news.requeued)
     }
 
-    pub(super) fn unsendable_error(&self, lane: LaneId) -> Error {
-        match &self.lanes.head(lane).entry {
-            Entry::Malformed(malformed) => {
-                let reason = malformed.to_notice();
-                Error::permanent(reason.text).with_code(reason.code)
-            }
-            Entry::Record(record) => Error::permanent(format!(
-                "the payload has {} bytes; the sink takes {} at most",
-                record.event.payload().len(),
-                self.limits.max_event_bytes.unwrap_or_default()
-            ))
-            .with_code(self.context.sink.size_code()),
-        }
-    }
-
-    /// Handles a write that has succeeded or finally failed.
-    pub(super) fn handle_write(&mut self, op: StoreOp, result: Result<()>) {
-        if let Err(error) = result {
-            self.write_failed(error);
+    pub(super) fn poll_released(&mut self, now: Duration) {
+        if self.release_due_at().is_none_or(|at| now < at) {
             return;
         }
-        match op {
-            StoreOp::Park { letters, seqs, keys, .. } => {
-                for (seq, letter) in seqs.into_iter().zip(&letters) {
-                    let is_waiting = letter.state == DeadLetterState::Waiting;
-                    let state = if is_waiting { RecordState::Waiting } else { RecordState::Parked };
-                    self.window.finish(seq, state);
-                }
-                let parked = letters.len() as u64;
-                self.context.status.parked.fetch_add(parked, Ordering::Relaxed);
-                self.context.status.record_progress(self.context.writer.clock.elapsed());
-                for key in keys {
-                    self.letters.end_park(key);
-                }
-            }
-            // The next read updates the count of blocking dead letters. Some of these may never
-            // have been counted, because an operator released them.
-            StoreOp::Resolve { .. } | StoreOp::Refuse { .. } => {}
-            // Until this relay sees the resume, it would park and requeue the key without a break.
-            StoreOp::RequeueIfResumed { .. } => {
-                self.letters.postpone(self.context.writer.clock.elapsed())
-            }
-            StoreOp::Advance { to, .. } => {
-                if let Some(reading) = &self.reading {
-                    reading.confirm(to);
-                }
-            }
-            StoreOp::Finish { .. } => self.phase.end(Exit::Finished),
+        let may_be_requeued = self.may_be_requeued(now);
+        let Some(page) = self.letters.begin_read(self.lanes.dead_letters(), may_be_requeued, now)
+        else {
+            return;
+        };
+        self.releases.start(page, &self.lanes, self.context.writer.clone());
+    }
+
+    /// Puts the released dead letters that a read has returned into the lanes.
+    pub(super) fn handle_released(&mut self, result: Result<Released>) {
+        let now = self.context.writer.clock.elapsed();
+        self.letters.end_read(now);
+        self.releases.log_result(&result, now);
+        let Ok(found) = result else { return };
+        for letter in self.letters.accept(found, |key| self.lanes.has_key(key), now) {
+            // Skip the size check: the broker's limit may have been raised, and a sink learns that
+            // only when it sends.
+            let sendable = matches!(letter.entry, Entry::Record(_));
+            let origin = Origin::DeadLetter(letter.id);
+            let earlier_attempts = letter.attempts;
+            self.withheld.record_released(&letter);
+            let withheld = self.withheld.find(&letter.entry).is_some();
+            let new = NewItem { entry: letter.entry, origin, earlier_attempts, sendable, withheld };
+            self.lanes.push(new);
         }
     }
 
-    fn write_failed(&mut self, error: Error) {
-        if error.kind() == ErrorKind::Fenced {
-            self.step_down(&error, "the lease no longer holds, so this worker stops");
-        } else {
-            self.phase.end(Exit::Halted(error));
-        }
+    /// Takes the latest controls, and applies them to the events in the lanes.
+    pub(super) fn apply_controls(&mut self) {
+        let all = self.context.controls.latest.borrow_and_update().clone();
+        let writer = &self.context.writer;
+        self.withheld.update(&all, &writer.consumer, writer.lease.partition());
+        self.lanes.withhold(|entry| self.withheld.find(entry).is_some());
     }
 }

@@ -5,37 +5,33 @@
 //! Invariant: nothing is sent after the trust window; one task owns all state, so that every
 //! decision sees all that was decided before.
 
+mod backoffs;
 mod calls;
+mod checkpoint;
 mod dispatch;
 mod drain;
 mod enqueue;
+mod failure_log;
+mod intake;
 mod letters;
 mod outage_state;
 mod permits;
 mod phase;
-mod probe;
+mod publisher;
 mod release;
 mod release_schedule;
 mod set_aside;
 mod settle;
 mod sweep;
-mod withhold;
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{
-    Backoff, Batch, CallState, Capabilities, DeadLetter, Error, ErrorKind, EventFilter, Jitter,
-    Key, Outcome, PartitionId, ReadOutcome, Result, Retry, Sink, Source, StartFrom,
+    Error, ErrorKind, EventFilter, PartitionId, ReadOutcome, Result, Sink, Source, StartFrom,
 };
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::controls::ControlWatch;
@@ -44,23 +40,28 @@ use crate::flow::limiter::RateLimiter;
 use crate::flow::outage::SharedOutage;
 use crate::flow::quota::Quota;
 use crate::flow::reserve::MemoryReserve;
-use crate::lanes::{Blame, CallKind, Chains, LaneId, Lanes};
+use crate::lanes::Lanes;
 use crate::leases::keeper::LatestNews;
 use crate::leases::trust::Trust;
-use crate::metrics::{CallHistograms, Labels};
+use crate::metrics::Labels;
 use crate::options::SinkOptions;
-use crate::reading::{self, LargeEventGuard, Page, ReaderHandle, ReaderTask};
+use crate::reading::{PAGE, Page};
 use crate::shared::Budget;
-use crate::status::log_limit::LogLimit;
 use crate::status::{PipelineStatus, RecentFailures, SinkState};
 use crate::store::ops::{StoreOp, StoreOps, StoreWriter};
-use crate::window::{Seq, Window};
+use crate::window::Window;
+use backoffs::Backoffs;
 use calls::CallScheduler;
+use checkpoint::CheckpointTimer;
+use failure_log::FailureLog;
+use intake::{Intake, LookupResult};
 use letters::LetterState;
 use outage_state::OutageState;
 use permits::{Permits, REPORT_EVERY};
 use phase::Phase;
-use release_schedule::RELEASE_EVERY;
+use publisher::{CallResult, Publisher};
+use release::{ReleaseReader, Released};
+use set_aside::ScanTimer;
 
 pub(crate) use phase::Exit;
 
@@ -93,23 +94,6 @@ pub(crate) struct PipelineContext {
     pub(crate) seed: u64,
 }
 
-struct CallResult {
-    kind: CallKind,
-    chains: Chains,
-    outcomes: Vec<Outcome>,
-    /// The sink's successes when the call began.
-    successes: u64,
-}
-
-/// A batch whose keys are being looked up among the dead letters.
-struct Lookup {
-    batch: Batch,
-    blocked: BoxFuture<'static, Result<HashSet<Key>>>,
-}
-
-/// A read of released dead letters, and of the count of those that block keys.
-type ReleasedRead = BoxFuture<'static, Result<(Vec<DeadLetter>, u64)>>;
-
 enum Signal {
     Stop,
     Recalled,
@@ -117,56 +101,42 @@ enum Signal {
     Written(StoreOp, Result<()>),
     Published(CallResult),
     SinkPanicked,
-    LookedUp(Result<HashSet<Key>>),
-    Released(Result<(Vec<DeadLetter>, u64)>),
+    LookedUp(LookupResult),
+    Released(Result<Released>),
     Read(Option<Result<Page>>),
     Timer,
 }
 
+/// Connects the parts of a pipeline. Each part owns its state; the methods of this type are the
+/// steps that involve several parts.
 struct Pipeline {
     context: PipelineContext,
     phase: Phase,
 
     // From the source to the lanes.
-    reading: Option<ReaderHandle>,
-    recalled: CancellationToken,
-    large: Option<LargeEventGuard>,
-    lookup: Option<Lookup>,
+    intake: Intake,
     lanes: Lanes,
     withheld: ControlFilter,
 
     // From the lanes to the sink.
-    limits: Capabilities,
     calls: CallScheduler,
     permits: Option<Permits>,
-    /// Whether a probe waits for a permit.
-    is_probe_delayed: bool,
-    histograms: CallHistograms,
-    publishes: JoinSet<CallResult>,
-    sink_state: Arc<CallState>,
+    publisher: Publisher,
 
     // Events that fail.
     outage: OutageState,
-    retries: BinaryHeap<Reverse<(Duration, LaneId)>>,
-    rng: StdRng,
-    failures: LogLimit,
-    pauses: LogLimit,
-    /// When to look next for lanes that keep failing, if memory is low.
-    room_at: Duration,
-    /// The oldest unfinished record, and since when it has been the oldest.
-    oldest: (Seq, Duration),
+    backoffs: Backoffs,
+    failure_log: FailureLog,
+    scans: ScanTimer,
 
     // Dead letters.
     letters: LetterState,
-    release: Option<ReleasedRead>,
-    release_retry: Retry,
+    releases: ReleaseReader,
 
     // From outcomes to the checkpoint.
     window: Window,
     ops: StoreOps,
-    checkpoint_at: Duration,
-    /// Whether the reader waits for the checkpoint after its last batch.
-    is_at_barrier: bool,
+    checkpoints: CheckpointTimer,
 }
 
 /// Runs one sink in one partition until `stop`, the end of the lease or of the partition.
@@ -178,7 +148,7 @@ pub(crate) async fn run(context: PipelineContext, stop: CancellationToken) -> Ex
     status.set_running(true);
     status.set_state(SinkState::Flowing);
     let started = tokio::select! {
-       biased;
+        biased;
         () = stop.cancelled() => None,
         started = Pipeline::start(context) => Some(started),
     };
@@ -202,52 +172,26 @@ pub(crate) async fn run(context: PipelineContext, stop: CancellationToken) -> Ex
 
 impl Pipeline {
     async fn start(context: PipelineContext) -> Result<Self> {
-        let consumer = context.writer.consumer.clone();
-        let partition = context.writer.lease.partition().clone();
         let (from, blocking) = load(&context).await?;
-        let recalled = CancellationToken::new();
-        let reading = reading::start(ReaderTask {
-            source: Arc::clone(&context.source),
-            clock: Arc::clone(&context.writer.clock),
-            consumer,
-            partition,
-            from,
-            status: Arc::clone(&context.status),
-            reserve: context.reserve.clone(),
-            recalled: recalled.clone(),
-        });
+        let intake = Intake::start(&context, from);
         let now = context.writer.clock.elapsed();
         Ok(Self {
-            limits: context.sink.capabilities(),
-            lanes: if context.limiter.is_some() { Lanes::oldest_first() } else { Lanes::default() },
-            permits: context.limiter.clone().map(|one| Permits::new(one, context.partitions)),
-            is_probe_delayed: false,
-            withheld: ControlFilter::default(),
-            window: Window::default(),
-            outage: OutageState::new(context.outage.clone()),
-            ops: StoreOps::new(context.writer.clone(), blocking),
-            reading: Some(reading),
-            recalled,
-            publishes: JoinSet::new(),
-            sink_state: Arc::default(),
-            calls: CallScheduler::default(),
-            histograms: CallHistograms::register(&context.labels, &context.writer.consumer),
-            retries: BinaryHeap::new(),
-            large: None,
-            lookup: None,
-            release: None,
-            letters: LetterState::new(blocking, context.budget.bytes()),
-            release_retry: context
-                .writer
-                .retry("reading dead letters", Backoff::fixed(RELEASE_EVERY)),
-            failures: LogLimit::default(),
-            pauses: LogLimit::default(),
-            room_at: Duration::ZERO,
-            oldest: (0, now),
-            checkpoint_at: now + context.checkpoint_every,
-            is_at_barrier: false,
             phase: Phase::Reading,
-            rng: StdRng::seed_from_u64(context.seed),
+            intake,
+            lanes: if context.limiter.is_some() { Lanes::oldest_first() } else { Lanes::default() },
+            withheld: ControlFilter::default(),
+            calls: CallScheduler::default(),
+            publisher: Publisher::new(&context),
+            permits: context.limiter.clone().map(|one| Permits::new(one, context.partitions)),
+            outage: OutageState::new(context.outage.clone()),
+            backoffs: Backoffs::new(context.seed),
+            failure_log: FailureLog::default(),
+            scans: ScanTimer::new(now),
+            letters: LetterState::new(blocking, context.budget.bytes()),
+            releases: ReleaseReader::new(&context.writer),
+            window: Window::default(),
+            ops: StoreOps::new(context.writer.clone(), blocking),
+            checkpoints: CheckpointTimer::new(context.checkpoint_every, now),
             context,
         })
     }
@@ -282,35 +226,29 @@ impl Pipeline {
     /// Waits for whatever comes first. Cancel-safe in each branch.
     async fn wait_for_signal(&mut self, stop: &CancellationToken, wait: Duration) -> Signal {
         let running = self.phase.is_running();
-        let may_read = running && self.can_read();
-        let clock = Arc::clone(&self.context.writer.clock);
-        let trust = Arc::clone(&self.context.trust);
-        let lookup = &mut self.lookup;
-        let release = &mut self.release;
+        let has_room = running && self.has_room();
+        let (recalled, looked_up, next_page) = self.intake.watch(has_room);
         let permits = &mut self.permits;
-        let writer = &self.context.writer;
+        let PipelineContext { writer, trust, controls, .. } = &self.context;
         tokio::select! {
-           biased;
-            () = self.recalled.cancelled(), if running => Signal::Recalled,
+            biased;
+            () = recalled, if running => Signal::Recalled,
             () = stop.cancelled(), if running => Signal::Stop,
             // The top of the loop then notices that the trust window has ended.
             () = trust.wait_until_lost() => Signal::Timer,
-            () = self.context.controls.wait_for_change() => Signal::ControlsChanged,
+            () = controls.wait_for_change() => Signal::ControlsChanged,
             // Early, because other partitions may wait for their turn behind this one.
             () = async { permits.as_mut().expect("guarded").wait(writer).await },
                 if permits.is_some() => Signal::Timer,
             (op, result) = self.ops.wait_for_write() => Signal::Written(op, result),
-            Some(done) = self.publishes.join_next(), if !self.publishes.is_empty() => {
+            Some(done) = self.publisher.wait_for_call(), if self.publisher.in_flight() > 0 => {
                 done.map_or(Signal::SinkPanicked, Signal::Published)
             }
-            blocked = async { lookup.as_mut().expect("guarded").blocked.as_mut().await },
-                if lookup.is_some() => Signal::LookedUp(blocked),
-            letters = async { release.as_mut().expect("guarded").as_mut().await },
-                if release.is_some() => Signal::Released(letters),
-            read = async { self.reading.as_mut().expect("guarded").batches.recv().await },
-                if may_read => Signal::Read(read),
+            result = looked_up => Signal::LookedUp(result),
+            result = self.releases.wait_for_read() => Signal::Released(result),
+            page = next_page, if running => Signal::Read(page),
             () = self.outage.wait_for_end() => Signal::Timer,
-            () = clock.sleep(wait) => Signal::Timer,
+            () = writer.clock.sleep(wait) => Signal::Timer,
         }
     }
 
@@ -326,19 +264,19 @@ impl Pipeline {
                 self.phase
                     .end(Exit::Halted(Error::corrupt("the sink panicked; see the relay's log")));
             }
-            Signal::LookedUp(blocked) => self.handle_lookup(blocked),
-            Signal::Released(letters) => self.handle_released(letters),
+            Signal::LookedUp(result) => self.handle_lookup(result),
+            Signal::Released(result) => self.handle_released(result),
             Signal::Read(Some(Ok(Page {
                 outcome: ReadOutcome::Batch(batch),
                 large,
                 is_at_barrier,
             }))) => {
-                self.large = large;
-                self.is_at_barrier = is_at_barrier;
+                self.intake.hold_large_event(large);
+                self.checkpoints.set_barrier(is_at_barrier);
                 self.receive(batch);
             }
             Signal::Read(Some(Ok(Page { outcome: ReadOutcome::Ended(successors), .. }))) => {
-                self.reading = None;
+                self.intake.close();
                 self.phase = Phase::Ended(successors);
             }
             // Earlier reads and the checkpoint may no longer match the source.
@@ -360,87 +298,59 @@ impl Pipeline {
         if self.outage.follow(now) {
             self.lanes.make_waiting_ready(|tries| !tries.is_wait_requested);
         }
-        self.end_backoffs(now);
-        if self.window.len() >= WINDOW_RECORDS / 4 * 3 {
-            self.set_aside_oldest(Blame::Likely, now);
-        } else if self.is_blocking_letters(now) {
-            // A refused event that is requeued needs its try, even if nothing else is confirmed.
-            let is_awaited = self.window.has_parked() && self.may_be_requeued(now);
-            self.set_aside_oldest(if is_awaited { Blame::Unknown } else { Blame::Certain }, now);
-        }
-        if self.is_memory_low(now) {
-            self.set_aside_failing(now);
-        }
+        self.backoffs.end_due(&mut self.lanes, self.outage.is_sink_down(), now);
+        self.make_room(now);
         self.drain_tick(now);
         self.finish_tick();
-        let last_call = matches!(self.phase, Phase::Draining { .. } | Phase::Ended(_));
-        // Reading stops when too many records wait for a checkpoint.
-        let many = self.window.finished() >= WINDOW_RECORDS / 4;
-        let is_awaited = self.is_at_barrier && self.window.len() == 0;
-        let is_due = now >= self.checkpoint_at || last_call || many || is_awaited;
-        if self.window.has_prefix() && is_due {
-            let (to, tally) = self.window.take_prefix().expect("just asked");
-            let filtered = self.window.take_filtered();
-            self.ops.push(StoreOp::Advance { to, end: self.window.oldest(), tally, filtered });
-            self.checkpoint_at = now + self.ops.pace.next_interval(self.context.checkpoint_every);
-        }
+        let is_ending = matches!(self.phase, Phase::Draining { .. } | Phase::Ended(_));
+        self.checkpoints.queue_if_due(&mut self.window, &mut self.ops, is_ending, now);
         self.poll_released(now);
     }
 
+    /// Returns when the loop must wake up if no signal arrives before.
     fn next_deadline(&self, now: Duration) -> Duration {
-        let mut next = now + self.context.trust.remaining(now).unwrap_or_default().min(IDLE_WAIT);
-        if let Some(Reverse((at, _))) = self.retries.peek() {
-            next = next.min(*at);
-        }
-        if self.window.has_prefix() {
-            next = next.min(self.checkpoint_at);
-        }
-        if let Phase::Draining { until, .. } = self.phase {
-            next = next.min(until);
-        }
-        if self.is_waiting_for_rate() {
-            next = next.min(now + REPORT_EVERY);
-        }
-        next = self.last_permit_at().filter(|at| *at > now).map_or(next, |at| next.min(at));
-        // While writes are under way their end wakes the loop.
-        next = self.release_due_at().map_or(next, |at| next.min(at));
-        next = self.next_probe_at(now).map_or(next, |at| next.min(at));
-        self.next_call_at(now).map_or(next, |at| next.min(at))
+        let latest = now + self.context.trust.remaining(now).unwrap_or_default().min(IDLE_WAIT);
+        let timers = [
+            self.backoffs.next_timer_at(),
+            self.checkpoints.due_at(&self.window),
+            if let Phase::Draining { until, .. } = self.phase { Some(until) } else { None },
+            self.is_waiting_for_rate().then(|| now + REPORT_EVERY),
+            self.last_permit_at().filter(|at| *at > now),
+            // This is `None` during a write, whose end wakes the loop anyway.
+            self.release_due_at(),
+            self.next_probe_at(now),
+            self.calls.next_call_at(&self.outage.circuit, &self.lanes, now),
+        ];
+        timers.into_iter().flatten().fold(latest, Duration::min)
     }
 
-    fn can_read(&self) -> bool {
-        let Some(reading) = &self.reading else { return false };
-        let has_room = self.uncheckpointed() < WINDOW_RECORDS
+    /// Returns whether the pipeline can take another page from the source.
+    fn has_room(&self) -> bool {
+        self.uncheckpointed() < WINDOW_RECORDS
             && self.lanes.bytes() + self.ops.bytes() < self.context.budget.bytes()
-            && !self.has_enough_keys();
-        // A large event is in memory already, and other partitions may wait for its loan.
-        self.lookup.is_none() && (has_room || reading.has_loan())
+            && !self.has_enough_keys()
     }
 
     /// Returns whether so many keys wait for their first call that more would only take memory.
     fn has_enough_keys(&self) -> bool {
         let untried = self.lanes.count_untried();
         if self.permits.is_some() {
-            return untried >= reading::PAGE.records;
+            return untried >= PAGE.records;
         }
         // In an outage, later events may be for a destination that works.
-        let is_healthy = !self.outage.circuit.is_open() && !self.outage.is_sink_down();
-        is_healthy && untried / 2 >= self.limits.max_batch_records.max(reading::PAGE.records)
+        !self.outage.is_failing()
+            && untried / 2 >= self.publisher.limits().max_batch_records.max(PAGE.records)
     }
 
     /// Repays the loan once the records fill less than three quarters of this partition's share.
     /// Above that, lanes that keep failing are set aside, so they cannot keep the loan. Released
     /// dead letters are never set aside and therefore do not count.
     fn repay_loan(&mut self) {
-        let Some(large) = self.large.as_mut().filter(|_| self.lookup.is_none()) else { return };
-        let bytes = self.lanes.bytes() - self.lanes.list_dead_letters().1 + self.ops.bytes();
-        if bytes < self.context.budget.bytes() / 4 * 3 {
-            self.large = None;
-        } else if self.outage.circuit.is_open() || self.outage.is_sink_down() {
-            // An outage sets nothing aside, and may concern only this partition's destinations.
-            // The reader stays paused.
-            large.loan = None;
-        }
+        let has_room = || {
+            let bytes = self.lanes.bytes() - self.lanes.list_dead_letters().1 + self.ops.bytes();
+            bytes < self.context.budget.bytes() / 4 * 3
+        };
+        self.intake.repay_loan(has_room, self.outage.is_failing());
     }
 
     /// Counts the records that no durable checkpoint covers. A crash repeats them.
@@ -466,10 +376,6 @@ impl Pipeline {
 
     fn partition(&self) -> &PartitionId {
         self.context.writer.lease.partition()
-    }
-
-    fn jitter(&mut self) -> Jitter {
-        Jitter::new(self.rng.random::<f64>())
     }
 }
 

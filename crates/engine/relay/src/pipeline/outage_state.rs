@@ -28,11 +28,14 @@ pub(super) struct OutageState {
     /// Set while the sink is down in all partitions; cancelled when it recovers.
     end: Option<CancellationToken>,
     probe_at: Option<Duration>,
+    /// Whether a probe was due but had to wait for the rate limit.
+    is_probe_delayed: bool,
 }
 
 impl OutageState {
     pub(super) fn new(shared: SharedOutage) -> Self {
-        Self { circuit: CircuitBreaker::default(), shared, end: None, probe_at: None }
+        let circuit = CircuitBreaker::default();
+        Self { circuit, shared, end: None, probe_at: None, is_probe_delayed: false }
     }
 
     /// Notices that the sink is down. Returns true once when any partition has seen it recover.
@@ -53,6 +56,11 @@ impl OutageState {
         self.end.is_some()
     }
 
+    /// Returns whether this partition's circuit is open or the sink is down in all partitions.
+    pub(super) fn is_failing(&self) -> bool {
+        self.circuit.is_open() || self.is_sink_down()
+    }
+
     /// Waits for the end of that outage. Cancel-safe.
     pub(super) async fn wait_for_end(&self) {
         match &self.end {
@@ -68,7 +76,13 @@ impl OutageState {
 
     /// Uses up the probe if it is due, and returns whether it was.
     pub(super) fn take_probe(&mut self, now: Duration) -> bool {
-        self.probe_at.take_if(|at| *at <= now).is_some()
+        let was_delayed = std::mem::take(&mut self.is_probe_delayed);
+        self.probe_at.take_if(|at| *at <= now).is_some() || was_delayed
+    }
+
+    /// Makes a probe due again that could not be sent because of the rate limit.
+    pub(super) fn delay_probe(&mut self) {
+        self.is_probe_delayed = true;
     }
 
     /// Takes a turn among the partitions, if the sink is down and this one has none.

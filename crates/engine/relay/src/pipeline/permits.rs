@@ -17,7 +17,7 @@ use crate::store::ops::StoreWriter;
 pub(super) const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Permits {
-    pub(super) limiter: Arc<RateLimiter>,
+    limiter: Arc<RateLimiter>,
     request: Option<BoxFuture<'static, Result<usize>>>,
     events: usize,
     expire_at: Duration,
@@ -44,6 +44,11 @@ impl Permits {
 
     pub(super) fn spend(&mut self, events: usize) {
         self.events -= events;
+    }
+
+    /// Records that the sink has confirmed an event, or has refused an event permanently.
+    pub(super) fn record_answer(&self, now: Duration) {
+        self.limiter.record_answer(now);
     }
 
     pub(super) fn is_waiting(&self) -> bool {

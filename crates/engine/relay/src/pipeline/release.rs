@@ -1,38 +1,37 @@
-//! Reads released dead letters, and puts them into the lanes.
+//! Reads released dead letters: the dead letters that the store allows to be sent again.
 
 use std::time::Duration;
 
-use postrider_core::{BatchLimit, DeadLetter, Entry, Result};
+use futures_util::future::BoxFuture;
+use postrider_core::{Backoff, BatchLimit, DeadLetter, Result, Retry};
 
-use super::Pipeline;
 use super::letters::ReleasePage;
-use super::release_schedule::RELEASE_PAGE;
-use crate::lanes::{LaneId, NewItem, Origin};
+use super::release_schedule::{RELEASE_EVERY, RELEASE_PAGE};
+use crate::lanes::Lanes;
+use crate::store::ops::StoreWriter;
 
-impl Pipeline {
-    /// Returns when to read released dead letters; `None` during such a read or any write.
-    pub(super) fn release_due_at(&self) -> Option<Duration> {
-        let may_read = self.phase.is_running() && self.release.is_none() && self.ops.is_idle();
-        self.letters.due_at(self.lanes.dead_letters()).filter(|_| may_read)
+/// A page of released dead letters, and the number of all dead letters that block keys.
+pub(super) type Released = (Vec<DeadLetter>, u64);
+
+/// Runs one read of released dead letters at a time, and logs the failures of these reads.
+pub(super) struct ReleaseReader {
+    read: Option<BoxFuture<'static, Result<Released>>>,
+    retry: Retry,
+}
+
+impl ReleaseReader {
+    pub(super) fn new(writer: &StoreWriter) -> Self {
+        let retry = writer.retry("reading dead letters", Backoff::fixed(RELEASE_EVERY));
+        Self { read: None, retry }
     }
 
-    /// Returns whether any consumer may have a requeued dead letter.
-    pub(super) fn may_be_requeued(&self, now: Duration) -> bool {
-        self.context.news.get(now).is_none_or(|news| news.requeued)
+    pub(super) fn is_reading(&self) -> bool {
+        self.read.is_some()
     }
 
-    pub(super) fn poll_released(&mut self, now: Duration) {
-        if self.release_due_at().is_none_or(|at| now < at) {
-            return;
-        }
-        let may_be_requeued = self.may_be_requeued(now);
-        let Some(page) = self.letters.begin_read(self.lanes.dead_letters(), may_be_requeued, now)
-        else {
-            return;
-        };
-        let writer = self.context.writer.clone();
-        let (in_memory, bytes) = self.lanes.list_dead_letters();
-        self.release = Some(Box::pin(async move {
+    pub(super) fn start(&mut self, page: ReleasePage, lanes: &Lanes, writer: StoreWriter) {
+        let (in_memory, bytes) = lanes.list_dead_letters();
+        self.read = Some(Box::pin(async move {
             let partition = writer.lease.partition();
             // Those in memory are returned again, and must not crowd out the new ones.
             let limit = BatchLimit {
@@ -52,40 +51,23 @@ impl Pipeline {
         }));
     }
 
-    pub(super) fn handle_released(&mut self, letters: Result<(Vec<DeadLetter>, u64)>) {
-        self.release = None;
-        let now = self.context.writer.clock.elapsed();
-        self.letters.end_read(now);
-        let found = match letters {
-            Ok(found) => found,
-            Err(error) => {
-                self.release_retry.record_failure(&error, now);
-                return;
-            }
-        };
-        self.release_retry.record_success();
-        for letter in self.letters.accept(found, |key| self.lanes.has_key(key), now) {
-            // Skip the size check: the broker's limit may have been raised, and a sink learns that
-            // only when it sends.
-            let sendable = matches!(letter.entry, Entry::Record(_));
-            let origin = Origin::DeadLetter(letter.id);
-            let earlier_attempts = letter.attempts;
-            self.withheld.record_released(&letter);
-            let withheld = self.withheld.find(&letter.entry).is_some();
-            let new = NewItem { entry: letter.entry, origin, earlier_attempts, sendable, withheld };
-            self.lanes.push(new);
-        }
+    pub(super) fn cancel(&mut self) {
+        self.read = None;
     }
 
-    /// Drops a failed lane that a sweep loaded, and returns whether it did. Its dead letters are
-    /// still in the store.
-    pub(super) fn forget_swept(&mut self, lane: LaneId, retry_at: Duration) -> bool {
-        let Origin::DeadLetter(id) = self.lanes.head(lane).origin else { return false };
-        if !self.letters.is_swept(id) || self.lanes.has_feed_items(self.lanes.key(lane)) {
-            return false;
+    /// Waits for the read to end; never returns if there is no read. Cancel-safe.
+    pub(super) async fn wait_for_read(&mut self) -> Result<Released> {
+        let Some(read) = &mut self.read else { return std::future::pending().await };
+        let result = read.await;
+        self.read = None;
+        result
+    }
+
+    /// Logs that a read has failed, or that reads work again.
+    pub(super) fn log_result(&mut self, result: &Result<Released>, now: Duration) {
+        match result {
+            Ok(_) => self.retry.record_success(),
+            Err(error) => _ = self.retry.record_failure(error, now),
         }
-        self.lanes.pop_all(lane);
-        self.letters.drop_swept(retry_at);
-        true
     }
 }

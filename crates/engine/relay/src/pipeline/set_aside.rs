@@ -4,11 +4,13 @@
 
 use std::time::Duration;
 
+use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{DeadLetterState, Notice};
 
 use super::Pipeline;
-use super::settle::LOG_FROM_ATTEMPT;
+use super::failure_log::LOG_FROM_ATTEMPT;
 use crate::lanes::{Blame, CallKind, Item, LaneId, Origin};
+use crate::window::{Seq, Window};
 
 /// Dead letters are released only up to the checkpoint. A key in backoff that blocks the checkpoint
 /// for longer than this is set aside as a dead letter.
@@ -18,13 +20,62 @@ const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// How often lanes that fill the memory are looked for.
 const ROOM_EVERY: Duration = Duration::from_millis(100);
 
+/// Limits how often a pipeline scans all its lanes for lanes to set aside.
+pub(super) struct ScanTimer {
+    next_memory_scan_at: Duration,
+    /// The oldest unfinished record, and since when it has been the oldest.
+    oldest: (Seq, Duration),
+}
+
+impl ScanTimer {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { next_memory_scan_at: Duration::ZERO, oldest: (0, now) }
+    }
+
+    /// Returns whether a scan for lack of memory is allowed now, and if so, counts it as done.
+    fn take_memory_scan(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.next_memory_scan_at;
+        if is_due {
+            self.next_memory_scan_at = now + ROOM_EVERY;
+        }
+        is_due
+    }
+
+    /// Returns true, at most once a second, while one record has kept the checkpoint from moving
+    /// for `HOLD_BACK_AT_MOST`.
+    fn take_checkpoint_scan(&mut self, window: &Window, now: Duration) -> bool {
+        if self.oldest.0 != window.oldest() || window.len() == 0 {
+            self.oldest = (window.oldest(), now);
+        }
+        let is_due = now.saturating_sub(self.oldest.1) >= HOLD_BACK_AT_MOST;
+        if is_due {
+            self.oldest.1 = now.saturating_sub(HOLD_BACK_AT_MOST - Duration::from_secs(1));
+        }
+        is_due
+    }
+}
+
 impl Pipeline {
+    /// Sets aside failing lanes that fill the window or the memory, or that delay dead letters.
+    pub(super) fn make_room(&mut self, now: Duration) {
+        if self.window.len() >= WINDOW_RECORDS / 4 * 3 {
+            self.set_aside_oldest(Blame::Likely, now);
+        } else if self.is_blocking_letters(now) {
+            // A refused event that is requeued needs its try, even if nothing else is confirmed.
+            let is_awaited = self.window.has_parked() && self.may_be_requeued(now);
+            self.set_aside_oldest(if is_awaited { Blame::Unknown } else { Blame::Certain }, now);
+        }
+        if self.is_memory_low(now) {
+            self.set_aside_failing(now);
+        }
+    }
+
     /// Sets aside a lane in backoff that blocks the window, so that the checkpoint can move. Its
     /// events become dead letters that are already requeued. It needs at least this blame.
-    pub(super) fn set_aside_oldest(&mut self, least: Blame, now: Duration) {
+    fn set_aside_oldest(&mut self, least: Blame, now: Duration) {
         let oldest = Origin::Feed(self.window.oldest());
         for lane in self.lanes.list_waiting(|item| item.origin == oldest) {
-            if self.outage.is_to_blame(self.lanes.attempts(lane), least, &self.limits) {
+            if self.outage.is_to_blame(self.lanes.attempts(lane), least, self.publisher.limits()) {
                 self.set_aside(lane);
             }
         }
@@ -39,7 +90,7 @@ impl Pipeline {
         now: Duration,
         wanted: impl Fn(&Item) -> bool,
     ) {
-        if self.outage.circuit.is_open() || now < self.calls.retried_at + STUCK_AFTER {
+        if self.outage.circuit.is_open() || now < self.calls.retried_at() + STUCK_AFTER {
             return;
         }
         let stuck = self.lanes.take_retries(|item, tries| {
@@ -53,27 +104,23 @@ impl Pipeline {
 
     /// Returns whether memory is nearly full and it is time to look for failing lanes. A backlog
     /// also fills memory, so lanes are scanned at most ten times a second, and only if some wait.
-    pub(super) fn is_memory_low(&mut self, now: Duration) -> bool {
-        let lacks = self.lanes.bytes() >= self.context.budget.bytes() / 4 * 3
-            && (!self.retries.is_empty() || self.lanes.has_ready(CallKind::Retry))
+    fn is_memory_low(&mut self, now: Duration) -> bool {
+        self.lanes.bytes() >= self.context.budget.bytes() / 4 * 3
+            && (self.backoffs.next_timer_at().is_some() || self.lanes.has_ready(CallKind::Retry))
             && !self.outage.circuit.is_open()
-            && now >= self.room_at;
-        if lacks {
-            self.room_at = now + ROOM_EVERY;
-        }
-        lacks
+            && self.scans.take_memory_scan(now)
     }
 
     /// Sets aside lanes that have failed for seconds while the sink accepts others, oldest first,
     /// until there is room. Otherwise events for a missing destination would fill the memory and
     /// stop all reading.
-    pub(super) fn set_aside_failing(&mut self, now: Duration) {
+    fn set_aside_failing(&mut self, now: Duration) {
         let is_from_feed = |item: &Item| matches!(item.origin, Origin::Feed(_));
         let mut lanes = self.lanes.list_waiting(is_from_feed);
         lanes.retain(|lane| {
             let tries = self.lanes.attempts(*lane);
             tries.all > LOG_FROM_ATTEMPT
-                && self.outage.is_to_blame(tries, Blame::Likely, &self.limits)
+                && self.outage.is_to_blame(tries, Blame::Likely, self.publisher.limits())
         });
         lanes.sort_unstable_by_key(|lane| self.lanes.head(*lane).seq());
         for lane in lanes {
@@ -89,17 +136,8 @@ impl Pipeline {
 
     /// Returns whether one key has blocked the checkpoint for too long, and so the dead letters of
     /// later events. Returns false in an outage, where releasing them would not help.
-    pub(super) fn is_blocking_letters(&mut self, now: Duration) -> bool {
-        let oldest = self.window.oldest();
-        if self.oldest.0 != oldest || self.window.len() == 0 {
-            self.oldest = (oldest, now);
-        }
-        let stuck = now.saturating_sub(self.oldest.1) >= HOLD_BACK_AT_MOST;
-        if stuck {
-            // The caller scans all lanes, so allow that only once a second.
-            self.oldest.1 = now.saturating_sub(HOLD_BACK_AT_MOST - Duration::from_secs(1));
-        }
-        stuck
+    fn is_blocking_letters(&mut self, now: Duration) -> bool {
+        self.scans.take_checkpoint_scan(&self.window, now)
             && (self.window.has_parked() || self.window.has_waiting())
             && self.letters.can_block_keys()
             && !self.outage.circuit.is_open()

@@ -4,33 +4,26 @@
 //! Invariant: only the events before a chain's first failure are confirmed; the rest are sent again
 //! in the same order.
 
-use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, DeadLetterState, Entry, Error, ErrorKind, Event, Jitter, NewDeadLetter, Notice,
-    Outcome, Reaction, react,
+    Attempt, AttemptLog, Control, DeadLetterState, Error, ErrorKind, Jitter, Key, NewDeadLetter,
+    Outcome, Reaction, Result, react,
 };
 
-use super::{CallResult, Exit, Pipeline};
+use super::failure_log::find_trace_id;
+use super::publisher::CallResult;
+use super::{Exit, Pipeline};
 use crate::flow::circuit::Failure;
 use crate::lanes::{CallKind, Item, LaneId, Origin};
 use crate::metrics::count_failures;
-use crate::status::pause::describe_pause;
-use crate::status::{RecentFailure, SinkState};
+use crate::status::SinkState;
 use crate::store::ops::StoreOp;
 use crate::window::RecordState;
 
-/// Earlier failures are not logged, because most problems end within a second.
-pub(super) const LOG_FROM_ATTEMPT: u32 = 4;
 /// The attempts of events that are still retried may take one part in this many of the budget.
 const LOG_SHARE: usize = 4;
-
-/// Returns the id of the trace in which an event was appended: 32 hexadecimal digits.
-fn find_trace_id(entry: &Entry) -> Option<String> {
-    entry.event()?.trace()?.traceparent.split('-').nth(1).map(str::to_owned)
-}
 
 impl Pipeline {
     /// Applies the outcomes of one call.
@@ -57,7 +50,7 @@ impl Pipeline {
         if let Some(permits) = &self.permits
             && (confirmed > 0 || failures.iter().any(|(_, error)| !error.is_retryable()))
         {
-            permits.limiter.record_answer(now);
+            permits.record_answer(now);
         }
         // A failure in a call where other events succeeded says nothing about the sink.
         let successes_before = (confirmed == 0).then_some(self.outage.circuit.successes());
@@ -67,7 +60,7 @@ impl Pipeline {
             if self.outage.circuit.is_open() {
                 // The outage is over, so lanes need not wait for the end of a long backoff.
                 self.lanes.make_waiting_ready(|tries| !tries.is_wait_requested);
-                self.calls.retried_at = now;
+                self.calls.record_recovery(now);
             }
             self.outage.circuit.record_success(confirmed, now);
             if let Some(after) = self.context.status.end_outage(now) {
@@ -85,7 +78,7 @@ impl Pipeline {
         // Throttled events of one call wait equally long, so that they stay one batch.
         let mut shared = None;
         for (lane, error) in failures {
-            let own = self.jitter();
+            let own = self.backoffs.draw_jitter();
             let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
             let jitter = if is_throttled { *shared.get_or_insert(own) } else { own };
             self.context.status.failures.fetch_add(1, Ordering::Relaxed);
@@ -169,7 +162,8 @@ impl Pipeline {
         let now = self.context.writer.clock.elapsed();
         let policy = self.context.options.retry.clone();
         self.update_circuit(lane, &error, successes_before, jitter, now);
-        self.report_failure(lane, &error, now);
+        let is_outage = self.outage.circuit.is_outage();
+        self.failure_log.report(&self.context, &self.lanes, lane, &error, is_outage, now);
         if self.withhold_head(lane) {
             return;
         }
@@ -197,13 +191,11 @@ impl Pipeline {
             tries.counted = tries.counted.saturating_add(1);
             tries.successes_seen = successes;
         }
-        let all = tries.all;
-        let counted = tries.counted;
-        let reaction = if counted >= policy.max_attempts {
-            react(error.kind(), Attempt(counted), &policy, jitter)
+        let reaction = if tries.counted >= policy.max_attempts {
+            react(error.kind(), Attempt(tries.counted), &policy, jitter)
         } else {
             let endless = policy.max_attempts(u32::MAX);
-            react(error.kind(), Attempt(all.min(u32::MAX - 1)), &endless, jitter)
+            react(error.kind(), Attempt(tries.all.min(u32::MAX - 1)), &endless, jitter)
         };
         match reaction {
             Reaction::RetryAfter(wait) => {
@@ -212,10 +204,10 @@ impl Pipeline {
                 }
                 let attempt = error.to_attempt(self.context.writer.clock.now());
                 self.lanes.log_attempt(lane, attempt, self.context.budget.bytes() / LOG_SHARE);
-                self.log_failure(lane, all, &error, now);
-                self.lanes.make_wait(lane);
-                self.lanes.attempts_mut(lane).retry_at = now + wait;
-                self.retries.push(Reverse((now + wait, lane)));
+                if !self.outage.circuit.is_open() {
+                    self.failure_log.log_retry(&self.context, &mut self.lanes, lane, &error, now);
+                }
+                self.backoffs.start(&mut self.lanes, lane, now + wait);
             }
             Reaction::Park => self.park_head(lane, DeadLetterState::Parked, &error),
             Reaction::Skip => self.park_head(lane, DeadLetterState::Skipped, &error),
@@ -255,13 +247,8 @@ impl Pipeline {
         }
         let was_open = self.outage.circuit.is_open();
         let failure = Failure { kind: error.kind(), successes_before: tries.successes_before };
-        if self.outage.circuit.record_failure(
-            &key,
-            failure,
-            &self.context.options.retry,
-            jitter,
-            now,
-        ) {
+        let policy = &self.context.options.retry;
+        if self.outage.circuit.record_failure(&key, failure, policy, jitter, now) {
             self.context.status.begin_outage(now - self.outage.circuit.measure_outage(now));
             // Once for an outage: it may last for days.
             tracing::warn!(
@@ -277,31 +264,6 @@ impl Pipeline {
         }
     }
 
-    /// Shows a failure in the status, and logs a long wait that the sink asked for.
-    fn report_failure(&mut self, lane: LaneId, error: &Error, now: Duration) {
-        let at = self.context.writer.clock.now();
-        let key = self.lanes.key(lane).clone();
-        let event_id = self.lanes.head(lane).entry.event().map(Event::id);
-        self.context.failures.push(RecentFailure { at, key, event_id, error: error.clone() });
-        let pause = describe_pause(error, at);
-        if let Some(pause) = &pause
-            && self.pauses.is_due(now)
-        {
-            tracing::warn!(
-                event = "sink_throttled",
-                partition = %self.partition(), sink = %self.context.writer.consumer, error = %pause,
-                code = error.code_id(),
-                "the sink asked for a pause"
-            );
-        }
-        let is_pause = pause.is_some();
-        let text = pause.unwrap_or_else(|| error.chain());
-        if self.outage.circuit.is_outage() {
-            self.context.status.set_state(SinkState::Outage { reason: text.clone() });
-        }
-        self.context.status.record_failure(now, Notice { code: error.code(), text }, is_pause);
-    }
-
     /// Ends the pipeline at once and gives up the lease.
     pub(super) fn step_down(&mut self, error: &Error, why: &'static str) {
         tracing::warn!(
@@ -313,25 +275,6 @@ impl Pipeline {
         // The partition's other sinks stop too: only a new lease proves ownership again.
         self.context.trust.mark_lost();
         self.phase.end(Exit::LeaseLost);
-    }
-
-    /// Logs an event that keeps failing, at growing intervals. Logs nothing during an outage.
-    fn log_failure(&mut self, lane: LaneId, attempt: u32, error: &Error, now: Duration) {
-        let is_logged = attempt >= LOG_FROM_ATTEMPT && attempt.is_power_of_two();
-        if !is_logged || self.outage.circuit.is_open() || !self.failures.is_due(now) {
-            return;
-        }
-        self.lanes.attempts_mut(lane).is_reported = true;
-        tracing::warn!(
-            event = "delivery_failed",
-            partition = %self.partition(), sink = %self.context.writer.consumer,
-            position = %self.lanes.head(lane).entry.position(), attempt, error = %error.chain(),
-            code = error.code_id(),
-            event_id = self.lanes.head(lane).entry.event().map(|event| event.id().to_string()),
-            keys_waiting = self.lanes.count_failing(),
-            trace_id = find_trace_id(&self.lanes.head(lane).entry),
-            "event delivery failed; later events of this key wait while it is retried"
-        );
     }
 
     fn park_head(&mut self, lane: LaneId, state: DeadLetterState, error: &Error) {
@@ -358,7 +301,7 @@ impl Pipeline {
     }
 
     /// Turns the head into a skipped dead letter, and continues with the lane.
-    pub(super) fn skip_head(&mut self, lane: LaneId, reason: String, attempts: u32) {
+    fn skip_head(&mut self, lane: LaneId, reason: String, attempts: u32) {
         let log = self.lanes.take_log(lane);
         let (item, left) = self.lanes.pop(lane);
         let state = DeadLetterState::Skipped;
@@ -415,6 +358,98 @@ impl Pipeline {
         }
         if !letters.is_empty() {
             self.park(letters, seqs, Some(key), log);
+        }
+    }
+
+    /// Drops a failed lane that a sweep loaded, and returns whether it did. Its dead letters are
+    /// still in the store.
+    fn forget_swept(&mut self, lane: LaneId, retry_at: Duration) -> bool {
+        let Origin::DeadLetter(id) = self.lanes.head(lane).origin else { return false };
+        if !self.letters.is_swept(id) || self.lanes.has_feed_items(self.lanes.key(lane)) {
+            return false;
+        }
+        self.lanes.pop_all(lane);
+        self.letters.drop_swept(retry_at);
+        true
+    }
+
+    /// Makes a dead letter of a lane's head if a control withholds it. Returns whether it did.
+    pub(super) fn withhold_head(&mut self, lane: LaneId) -> bool {
+        let entry = &self.lanes.head(lane).entry;
+        let Some(active) = self.withheld.find(entry) else { return false };
+        if let Control::PauseKey { key, .. } = &active.control {
+            let origin = active.describe_origin();
+            let reason = format!(
+                "the key was paused {origin}; run postrider resume --key to deliver its events"
+            );
+            let key = key.clone();
+            self.park_lane(lane, DeadLetterState::Parked, reason, 0);
+            self.ops.push(StoreOp::RequeueIfResumed { key });
+            return true;
+        }
+        tracing::info!(
+            event = "event_skipped",
+            partition = %self.partition(), sink = %self.context.writer.consumer,
+            position = %entry.position(), actor = active.actor, "event skipped"
+        );
+        let attempts = self.lanes.attempts(lane).counted;
+        self.skip_head(lane, format!("skipped {}", active.describe_origin()), attempts);
+        true
+    }
+
+    /// Queues a write of dead letters. Their records are settled when it completes. `log` belongs
+    /// to the first one.
+    pub(super) fn park(
+        &mut self,
+        letters: Vec<NewDeadLetter>,
+        seqs: Vec<u64>,
+        key: Option<Key>,
+        log: AttemptLog,
+    ) {
+        let mut logs = vec![log];
+        logs.resize(letters.len(), AttemptLog::default());
+        let blocks = |letter: &&NewDeadLetter| letter.state != DeadLetterState::Skipped;
+        self.letters.begin_park(key.as_ref(), letters.iter().filter(blocks).count() as u64);
+        self.ops.push(StoreOp::Park { letters, logs, seqs, keys: key.into_iter().collect() });
+    }
+
+    /// Handles a write that has succeeded or finally failed.
+    pub(super) fn handle_write(&mut self, op: StoreOp, result: Result<()>) {
+        if let Err(error) = result {
+            self.write_failed(error);
+            return;
+        }
+        match op {
+            StoreOp::Park { letters, seqs, keys, .. } => {
+                for (seq, letter) in seqs.into_iter().zip(&letters) {
+                    let is_waiting = letter.state == DeadLetterState::Waiting;
+                    let state = if is_waiting { RecordState::Waiting } else { RecordState::Parked };
+                    self.window.finish(seq, state);
+                }
+                let parked = letters.len() as u64;
+                self.context.status.parked.fetch_add(parked, Ordering::Relaxed);
+                self.context.status.record_progress(self.context.writer.clock.elapsed());
+                for key in keys {
+                    self.letters.end_park(key);
+                }
+            }
+            // The next read updates the count of blocking dead letters. Some of these may never
+            // have been counted, because an operator released them.
+            StoreOp::Resolve { .. } | StoreOp::Refuse { .. } => {}
+            // Until this relay sees the resume, it would park and requeue the key without a break.
+            StoreOp::RequeueIfResumed { .. } => {
+                self.letters.postpone(self.context.writer.clock.elapsed())
+            }
+            StoreOp::Advance { to, .. } => self.intake.confirm(to),
+            StoreOp::Finish { .. } => self.phase.end(Exit::Finished),
+        }
+    }
+
+    fn write_failed(&mut self, error: Error) {
+        if error.kind() == ErrorKind::Fenced {
+            self.step_down(&error, "the lease no longer holds, so this worker stops");
+        } else {
+            self.phase.end(Exit::Halted(error));
         }
     }
 }

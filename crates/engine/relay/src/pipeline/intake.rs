@@ -1,0 +1,124 @@
+//! A pipeline's input: its reader, and the batch that is on its way into the lanes.
+//!
+//! Invariant: while a batch's keys are being looked up among the dead letters, no other batch is
+//! received and no memory loan is repaid.
+
+use std::collections::HashSet;
+use std::future::pending;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use postrider_core::{Batch, Key, Position, Result, StartFrom};
+use tokio_util::sync::CancellationToken;
+
+use super::PipelineContext;
+use crate::reading::{self, LargeEventGuard, Page, ReaderHandle, ReaderTask};
+use crate::store::ops::StoreWriter;
+
+/// A batch, and the result of asking the store which of its keys wait behind dead letters.
+pub(super) type LookupResult = (Batch, Result<HashSet<Key>>);
+
+/// A batch whose keys are being looked up among the dead letters.
+struct Lookup {
+    batch: Batch,
+    blocked: BoxFuture<'static, Result<HashSet<Key>>>,
+}
+
+pub(super) struct Intake {
+    /// `None` once the partition has ended or the pipeline drains.
+    reader: Option<ReaderHandle>,
+    recalled: CancellationToken,
+    large: Option<LargeEventGuard>,
+    lookup: Option<Lookup>,
+}
+
+impl Intake {
+    /// Starts the task that reads the source.
+    pub(super) fn start(context: &PipelineContext, from: StartFrom) -> Self {
+        let recalled = CancellationToken::new();
+        let reader = reading::start(ReaderTask {
+            source: Arc::clone(&context.source),
+            clock: Arc::clone(&context.writer.clock),
+            consumer: context.writer.consumer.clone(),
+            partition: context.writer.lease.partition().clone(),
+            from,
+            status: Arc::clone(&context.status),
+            reserve: context.reserve.clone(),
+            recalled: recalled.clone(),
+        });
+        Self { reader: Some(reader), recalled, large: None, lookup: None }
+    }
+
+    /// Stops reading, and drops a batch that has not entered the lanes yet.
+    pub(super) fn close(&mut self) {
+        self.reader = None;
+        self.lookup = None;
+    }
+
+    /// Returns three cancel-safe futures, which wait for a recall by the source, for the end of
+    /// the key lookup, and for the next page. They are separate because the pipeline's loop gives
+    /// each its own priority. The next page is received only if the pipeline `has_room`.
+    pub(super) fn watch(
+        &mut self,
+        has_room: bool,
+    ) -> (
+        impl Future<Output = ()>,
+        impl Future<Output = LookupResult>,
+        impl Future<Output = Option<Result<Page>>>,
+    ) {
+        let Self { reader, recalled, lookup, .. } = self;
+        // A large event is received even without room: it is in memory already, and other
+        // partitions may be waiting for its loan.
+        let reader = reader.as_mut().filter(|it| lookup.is_none() && (has_room || it.has_loan()));
+        let next_page = async move {
+            let Some(reader) = reader else { return pending().await };
+            reader.batches.recv().await
+        };
+        let looked_up = async move {
+            let Some(Lookup { blocked, .. }) = lookup else { return pending().await };
+            let blocked = blocked.await;
+            (lookup.take().expect("the lookup has just ended").batch, blocked)
+        };
+        (recalled.cancelled(), looked_up, next_page)
+    }
+
+    /// Keeps `batch` until the store has answered which of `keys` wait behind dead letters.
+    pub(super) fn begin_lookup(&mut self, batch: Batch, keys: Vec<Key>, writer: StoreWriter) {
+        let blocked = Box::pin(async move {
+            let partition = writer.lease.partition();
+            let read =
+                || writer.store.dead_letters.blocked_keys(&writer.consumer, partition, &keys);
+            Ok(writer.read("looking up parked keys", read, || Ok(())).await?.into_iter().collect())
+        });
+        self.lookup = Some(Lookup { batch, blocked });
+    }
+
+    pub(super) fn is_looking_up(&self) -> bool {
+        self.lookup.is_some()
+    }
+
+    /// Tells the source that the checkpoint at `position` is durable.
+    pub(super) fn confirm(&self, position: Position) {
+        if let Some(reader) = &self.reader {
+            reader.confirm(position);
+        }
+    }
+
+    /// Keeps the guard that came with a page, until [`Self::repay_loan`] drops it.
+    pub(super) fn hold_large_event(&mut self, large: Option<LargeEventGuard>) {
+        self.large = large;
+    }
+
+    /// Repays a large event's loan and resumes the reader, once the pipeline `has_room`.
+    ///
+    /// During an outage the loan is repaid without room, and the reader stays paused. An outage
+    /// frees no memory, and it may concern only this partition's destinations.
+    pub(super) fn repay_loan(&mut self, has_room: impl FnOnce() -> bool, is_outage: bool) {
+        let (Some(large), None) = (&mut self.large, &self.lookup) else { return };
+        if has_room() {
+            self.large = None;
+        } else if is_outage {
+            large.loan = None;
+        }
+    }
+}

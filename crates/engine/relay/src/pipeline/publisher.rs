@@ -1,0 +1,143 @@
+//! Runs a pipeline's calls to its sink, each in a task of its own.
+//!
+//! Invariant: a call ends within `publish_timeout`, and is aborted when the pipeline ends.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use postrider_core::{CallState, Capabilities, Entry, Error, Outcome, Publish, Record, Sink};
+use tokio::task::{JoinError, JoinSet};
+use tracing::Instrument;
+
+use super::PipelineContext;
+use crate::failpoint::failpoint;
+use crate::lanes::{CallKind, Chains};
+use crate::metrics::CallHistograms;
+
+/// A sink may start sending during a third of a call's time; the rest is for the answers.
+const SENDING_SHARE: u32 = 3;
+
+/// A call to the sink that has ended.
+pub(super) struct CallResult {
+    pub(super) kind: CallKind,
+    pub(super) chains: Chains,
+    pub(super) outcomes: Vec<Outcome>,
+    /// How many events the sink had confirmed in this pipeline when the call began.
+    pub(super) successes: u64,
+}
+
+pub(super) struct Publisher {
+    limits: Capabilities,
+    histograms: CallHistograms,
+    calls: JoinSet<CallResult>,
+    sink_state: Arc<CallState>,
+}
+
+impl Publisher {
+    pub(super) fn new(context: &PipelineContext) -> Self {
+        Self {
+            limits: context.sink.capabilities(),
+            histograms: CallHistograms::register(&context.labels, &context.writer.consumer),
+            calls: JoinSet::new(),
+            sink_state: Arc::default(),
+        }
+    }
+
+    pub(super) fn limits(&self) -> &Capabilities {
+        &self.limits
+    }
+
+    /// Asks the sink for its limits again, because they may change after it connects.
+    pub(super) fn refresh_limits(&mut self, sink: &dyn Sink) {
+        self.limits = sink.capabilities();
+    }
+
+    /// Returns how many calls have begun whose results the pipeline has not received yet.
+    pub(super) fn in_flight(&self) -> usize {
+        self.calls.len()
+    }
+
+    /// Starts a call that publishes `records`, which were taken from the lanes as `chains`.
+    pub(super) fn start_call(
+        &mut self,
+        context: &PipelineContext,
+        kind: CallKind,
+        chains: Chains,
+        records: Vec<Record>,
+        successes: u64,
+    ) {
+        context.status.calls.fetch_add(1, Ordering::Relaxed);
+        let sink = Arc::clone(&context.sink);
+        let partition = context.writer.lease.partition().clone();
+        let timeout = context.options.publish_timeout;
+        let clock = Arc::clone(&context.writer.clock);
+        let histograms = self.histograms.clone();
+        let state = Arc::clone(&self.sink_state);
+        let call = async move {
+            let timeout_after = async {
+                clock.sleep(timeout).await;
+                timeout
+            };
+            let publish = Publish::new(&partition, &records).within(timeout / SENDING_SHARE);
+            let publish = publish.with_state(&state);
+            let began = clock.elapsed();
+            let outcomes = publish_within(&*sink, publish, timeout_after).await;
+            let took = clock.elapsed().saturating_sub(began);
+            histograms.record(&records, &outcomes, took, clock.now());
+            CallResult { kind, chains, outcomes, successes }
+        };
+        self.calls.spawn(call.in_current_span());
+    }
+
+    /// Waits for a call to end. Returns `None` at once if there is no call. Cancel-safe.
+    pub(super) async fn wait_for_call(&mut self) -> Option<Result<CallResult, JoinError>> {
+        self.calls.join_next().await
+    }
+
+    /// Returns whether `entry` is a readable event whose payload is within the sink's limit.
+    pub(super) fn is_sendable(&self, entry: &Entry) -> bool {
+        match entry {
+            Entry::Record(record) => {
+                let size = record.event.payload().len();
+                self.limits.max_event_bytes.is_none_or(|most| size <= most)
+            }
+            Entry::Malformed(_) => false,
+        }
+    }
+
+    /// Returns the error for an entry that is malformed or too large for the sink.
+    pub(super) fn unsendable_error(&self, entry: &Entry, sink: &dyn Sink) -> Error {
+        match entry {
+            Entry::Malformed(malformed) => {
+                let reason = malformed.to_notice();
+                Error::permanent(reason.text).with_code(reason.code)
+            }
+            Entry::Record(record) => Error::permanent(format!(
+                "the payload has {} bytes; the sink takes {} at most",
+                record.event.payload().len(),
+                self.limits.max_event_bytes.unwrap_or_default()
+            ))
+            .with_code(sink.size_code()),
+        }
+    }
+}
+
+/// Calls the sink. After `timeout` the outcome is unknown, which counts as a failure.
+async fn publish_within(
+    sink: &dyn Sink,
+    publish: Publish<'_>,
+    timeout: impl Future<Output = Duration> + Send,
+) -> Vec<Outcome> {
+    failpoint!("relay::before_publish");
+    let outcomes = tokio::select! {
+        biased;
+        outcomes = sink.publish(publish) => outcomes,
+        waited = timeout => {
+            let late = || Error::transient(format!("no confirmation within {waited:?}"));
+            publish.records().iter().map(|_| Outcome::Failed(late())).collect()
+        }
+    };
+    failpoint!("relay::after_publish");
+    outcomes
+}
