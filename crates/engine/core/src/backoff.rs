@@ -1,15 +1,14 @@
 //! Retries a call to a database or a source, and logs its failures.
 //!
-//! What lives here: the waits, the loop and its two log lines. What does not: retries of an event
-//! that a sink refused, which follow the user's policy (`retry.rs`).
-//! Invariant: an unchanged error is logged once a minute at most. Time comes from the caller.
+//! Invariant: an unchanged error is logged at most once a minute.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::{Clock, ConsumerName, Error, ErrorKind, PartitionId, Result};
 
-/// How soon an unchanged error is logged again. The time doubles with each line, up to the limit.
+/// How soon an unchanged error is logged again. The time doubles with each log line, up to
+/// `MAX_LOG_AGAIN_AFTER`.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 const MAX_LOG_AGAIN_AFTER: Duration = Duration::from_secs(3_600);
 
@@ -23,17 +22,18 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Starts at `first` and doubles up to `max`.
+    /// Creates a backoff whose wait starts at `first` and doubles up to `max`.
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, max_requested: Duration::ZERO, failures: 0 }
     }
 
-    /// Always waits for `wait`.
+    /// Creates a backoff whose wait is always `wait`.
     pub const fn fixed(wait: Duration) -> Self {
         Self::new(wait, wait)
     }
 
-    /// Waits longer if a `Throttled` error asks for it, up to `max_requested`.
+    /// Lets a `Throttled` error lengthen a wait to the time that the error asks for, up to
+    /// `max_requested`.
     #[must_use]
     pub const fn max_requested(self, max_requested: Duration) -> Self {
         Self { max_requested, ..self }
@@ -62,12 +62,14 @@ pub struct Retry {
     backoff: Backoff,
     partition: Option<PartitionId>,
     sink: Option<ConsumerName>,
-    /// The last error that was logged, when, and for how long it is not logged again.
+    /// The text of the last error that was logged, when it was logged, and for how long it is not
+    /// logged again.
     logged: Option<(String, Duration, Duration)>,
 }
 
 impl Retry {
-    /// Creates one for `action`, such as "reading the source".
+    /// Creates a retry for `action`, which names the call in log lines, such as "reading the
+    /// source".
     pub fn new(action: impl Into<Cow<'static, str>>, backoff: Backoff) -> Self {
         Self { action: action.into(), backoff, partition: None, sink: None, logged: None }
     }
@@ -82,7 +84,8 @@ impl Retry {
     /// the loop by returning an error.
     ///
     /// # Errors
-    /// The first error that is not [retryable](Error::is_retryable), or the error of `before_wait`.
+    /// Returns the first error that is not [retryable](Error::is_retryable), or the error of
+    /// `before_wait`.
     ///
     /// # Cancellation
     /// Cancel-safe if `call` is.
@@ -102,8 +105,8 @@ impl Retry {
         }
     }
 
-    /// Logs a failure of any kind unless it was logged lately, and returns the wait before the next
-    /// attempt. `now` is a monotonic time, such as [`Clock::elapsed`].
+    /// Logs a failure of any kind, unless the same error was logged recently. Returns the wait
+    /// before the next attempt. `now` is a monotonic time, such as [`Clock::elapsed`].
     pub fn record_failure(&mut self, error: &Error, now: Duration) -> Duration {
         let wait = self.backoff.next_wait(error);
         let text = error.chain();
@@ -134,7 +137,7 @@ impl Retry {
         }
     }
 
-    /// Returns whether to log `text` at `now`; from then on it counts as logged.
+    /// Returns whether to log `text` at `now`, and if so, counts it as logged.
     fn should_log(&mut self, text: &str, now: Duration) -> bool {
         let quiet = match self.logged.as_ref().filter(|(logged, ..)| logged == text) {
             Some((_, at, quiet)) if now.saturating_sub(*at) < *quiet => return false,

@@ -1,6 +1,6 @@
-//! Checkpoints: durable positions. Everything up to one is confirmed, filtered or a dead letter.
+//! Checkpoints: the durable positions of consumers. Every event up to a checkpoint is confirmed,
+//! filtered or a dead letter.
 //!
-//! What lives here: the `Checkpoints` trait. What does not: when to write a checkpoint.
 //! Invariant: a checkpoint never moves back, and is only written under a held lease.
 
 use std::collections::BTreeMap;
@@ -12,20 +12,20 @@ use crate::{ConsumerName, HeldLease, PartitionId, Position, Result, Successor, T
 /// What happened to the records between two checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tally {
-    /// Confirmed by the sink.
+    /// The number of events that the sink confirmed.
     pub published: u64,
-    /// Written to the dead letters (parked, waiting or skipped).
+    /// The number of events that became dead letters (parked, waiting or skipped).
     pub parked: u64,
 }
 
 /// A consumer's durable position in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Everything up to here is confirmed, filtered or among the dead letters.
+    /// Every event up to this position is confirmed, filtered or a dead letter.
     pub position: Position,
     /// The number of events confirmed since the consumer started, including released dead letters.
     pub published: u64,
-    /// When it was written, in the database's time.
+    /// When the checkpoint was written, in the database's time.
     pub updated_at: Timestamp,
 }
 
@@ -36,14 +36,15 @@ pub struct ConsumerProgress {
     pub consumer: ConsumerName,
     /// The partition.
     pub partition: PartitionId,
-    /// Its checkpoint.
+    /// The consumer's checkpoint in this partition.
     pub checkpoint: Checkpoint,
     /// The number of records after the checkpoint. A large number may be an estimate; see the
     /// store's documentation.
     pub pending: u64,
-    /// Append time of the oldest record beyond the checkpoint.
+    /// The append time of the oldest record after the checkpoint.
     pub oldest_pending_at: Option<Timestamp>,
-    /// The number of its dead letters: parked, waiting, requeued and skipped.
+    /// The number of the consumer's dead letters in this partition: parked, waiting, requeued and
+    /// skipped.
     pub parked: u64,
     /// The number of dead letters that an operator dropped.
     pub dropped: u64,
@@ -64,8 +65,8 @@ pub trait Checkpoints: Send + Sync {
     /// Moves the checkpoint to `to` and adds the tally, in one fenced write. Creates the checkpoint
     /// if there is none.
     ///
-    /// Moving it to its current position succeeds and adds no tally, so a write with an unknown
-    /// outcome can be repeated.
+    /// Moving the checkpoint to its current position succeeds and adds no tally, so a write with an
+    /// unknown outcome can be repeated.
     ///
     /// # Errors
     /// `Fenced` if another relay has taken over the lease; nothing is written then. `Permanent` if
@@ -78,8 +79,9 @@ pub trait Checkpoints: Send + Sync {
         tally: Tally,
     ) -> Result<()>;
 
-    /// Like [`advance`](Self::advance), and adds the number of events that the consumer's filter
-    /// left out, in the same write. The default counts them as published, so the totals balance.
+    /// Works like [`advance`](Self::advance), and also adds the number of events that the
+    /// consumer's filter left out, in the same write. The default implementation counts these
+    /// events as published, so that the totals still add up.
     async fn advance_filtered(
         &self,
         lease: &HeldLease,
@@ -93,7 +95,7 @@ pub trait Checkpoints: Send + Sync {
     }
 
     /// Returns how many events each consumer's filter has left out, over all partitions including
-    /// ended ones. Consumers without any are not listed.
+    /// ended partitions. A consumer without filtered events is not listed.
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
         Ok(BTreeMap::new())
     }
@@ -110,8 +112,9 @@ pub trait Checkpoints: Send + Sync {
         successors: &[Successor],
     ) -> Result<()>;
 
-    /// Finishes background work that needs the lease, such as copying checkpoints elsewhere. Called
-    /// before a lease is released. Checkpoints are durable without it, so failures are only logged.
+    /// Finishes background work that needs the lease, such as copying checkpoints elsewhere. A
+    /// relay calls this before it releases a lease. Checkpoints are durable without this work, so
+    /// its failures are only logged.
     async fn flush(&self) {}
 
     /// Returns the progress of every consumer in every partition.

@@ -1,7 +1,5 @@
 //! The source of time for all of Postrider.
 //!
-//! What lives here: the `Clock` trait. What does not: an implementation; the relay has the real
-//! one, the simulation a fake one.
 //! Invariant: `elapsed` never goes back, even if the wall clock is changed.
 
 use std::time::Duration;

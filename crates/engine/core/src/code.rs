@@ -1,6 +1,7 @@
 //! The stable name of a cause, with its level, reason and remedy.
 //!
-//! Invariant: an id never changes its meaning, because scripts, alerts and dead letters hold it.
+//! Invariant: a code's id never changes its meaning, because scripts, alerts and dead letters
+//! contain the id.
 
 use std::fmt;
 use std::ops::Deref;
@@ -10,9 +11,9 @@ use std::ops::Deref;
 pub enum Level {
     /// Events do not flow, or are being lost.
     Problem,
-    /// Events flow, but a failure or an attack would cost more than it must.
+    /// Events flow, but a failure or an attack would do more harm than necessary.
     Warning,
-    /// Worth knowing; nothing is wrong.
+    /// The finding is worth knowing, but nothing is wrong.
     Note,
 }
 
@@ -27,7 +28,7 @@ impl Level {
     }
 }
 
-/// The part of the doctor's examination that looks for a cause.
+/// The step in which `postrider doctor` checks for a cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
@@ -37,34 +38,37 @@ pub enum Step {
     Connect,
     /// Opening the outbox.
     Open,
-    /// The start checks of a database's log.
+    /// The start checks of a database's write-ahead log.
     Log,
-    /// The advice of the configuration, the source or the sink.
+    /// Collecting the warnings about the configuration, the source or the sink.
     Advice,
-    /// Leases, checkpoints and dead letters.
+    /// Checking leases, checkpoints and dead letters.
     Progress,
-    /// Questions that only the doctor asks.
+    /// Checks that only the doctor makes, and a running relay does not.
     Own,
-    /// The same, but listed only where it applies: a file or a certificate that is configured.
+    /// Checks that the doctor lists only where they apply, such as for a file or a certificate that
+    /// is configured.
     Optional,
-    /// An error that a relay got when it published. It is listed only where it is found.
+    /// An error that a relay got when it published an event. The doctor lists such a code only if
+    /// it finds the error.
     Delivery,
 }
 
 /// One thing that can be wrong. Declare it with [`codes!`](crate::codes!).
 #[derive(Debug, PartialEq, Eq)]
 pub struct Code {
-    /// Such as `net.login`.
+    /// The stable name of the cause, such as `net.login`.
     pub id: &'static str,
-    /// How serious it is.
+    /// How serious the cause is.
     pub level: Level,
-    /// When the doctor looks for it.
+    /// The step in which the doctor checks for the cause.
     pub step: Step,
-    /// Why it matters.
+    /// Why the cause matters.
     pub why: &'static str,
-    /// What to do.
+    /// What the operator should do.
     pub remedy: &'static str,
-    /// Whether messages with this code end in a more exact remedy.
+    /// Whether `remedy` is only a fallback, because messages with this code end in a more exact
+    /// remedy.
     pub is_remedy_general: bool,
 }
 
@@ -75,17 +79,18 @@ impl Code {
     }
 }
 
-/// A message for the operator about something that fails no call. It reads as its text.
+/// A message for the operator about a problem that does not make a call fail. It dereferences to
+/// its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
-    /// The cause, if it has a name.
+    /// The code of the cause, if the cause has a code.
     pub code: Option<&'static Code>,
     /// What is wrong, and what to do.
     pub text: String,
 }
 
 impl Notice {
-    /// Puts the place, such as a key or a table, before the text.
+    /// Puts `prefix`, such as the name of a setting or a table, before the text.
     #[must_use]
     pub fn prefixed(self, prefix: &str) -> Self {
         Self { text: format!("{prefix}{}", self.text), ..self }
@@ -96,7 +101,7 @@ impl Notice {
         self.code.map(|code| code.id)
     }
 
-    /// Returns the texts alone.
+    /// Returns the texts of the notices, without their codes.
     pub fn into_texts(notices: Vec<Self>) -> Vec<String> {
         notices.into_iter().map(|notice| notice.text).collect()
     }
@@ -124,7 +129,9 @@ impl fmt::Display for Notice {
 
 /// Declares a constant for each [`Code`], and a list for each group.
 ///
-/// A remedy follows `=>`. With `or`, the doctor prefers the one at the end of the message.
+/// Each code is written as its step, level, constant, id, why it matters, and its remedy. The
+/// remedy follows `=>` or `or`. With `or`, the doctor prefers a remedy that the message itself ends
+/// with.
 ///
 /// ```
 /// postrider_core::codes! {

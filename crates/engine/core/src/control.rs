@@ -1,7 +1,5 @@
 //! Controls: an operator's instructions to all relays.
 //!
-//! What lives here: their kinds, and what each applies to. What does not: storing them
-//! (`history.rs`) and applying them (the relay).
 //! Invariant: no control deletes an event. An event that a control holds back stays pending or
 //! becomes a dead letter.
 
@@ -16,11 +14,11 @@ use crate::{ConsumerName, GroupName, Key, PartitionId, Position, RelayId};
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Control {
-    /// The sink drains and reads nothing more. Its events stay pending.
+    /// The sink finishes its calls in flight and reads nothing more. Its events stay pending.
     Pause {
         /// The sink.
         sink: ConsumerName,
-        /// `None` means every partition.
+        /// The partition to pause. `None` means every partition.
         partition: Option<PartitionId>,
     },
     /// The key's events wait among the sink's dead letters, in order. Other keys are delivered.
@@ -39,7 +37,7 @@ pub enum Control {
         /// The event's position.
         position: Position,
     },
-    /// The relay hands over its partitions and takes no others.
+    /// The relay hands over its partitions and acquires no new partitions.
     Drain {
         /// The group of relays.
         group: GroupName,
@@ -55,7 +53,8 @@ pub enum Control {
         /// The relay.
         relay: RelayId,
     },
-    /// Each process reads its configuration again, once for each [`ActiveControl::number`].
+    /// Each relay of the group reads its configuration again, once for each new
+    /// [`ActiveControl::number`].
     Reload {
         /// The group of relays.
         group: GroupName,
@@ -91,16 +90,16 @@ impl fmt::Display for Control {
     }
 }
 
-/// A control in force, with its origin.
+/// A control in force, with who set it and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActiveControl {
     /// The instruction.
     pub control: Control,
-    /// The number of the history entry that set it.
+    /// The number of the history entry that set the control.
     pub number: u64,
-    /// Who set it.
+    /// Who set the control.
     pub actor: String,
-    /// Why, cut to 200 bytes; may be empty.
+    /// Why the control was set, cut to 200 bytes. It may be empty.
     pub reason: String,
 }
 

@@ -1,6 +1,5 @@
 //! Dead letters: events that a sink rejected, and the events that wait behind them.
 //!
-//! What lives here: the `DeadLetters` trait. What does not: the decision to park (`retry.rs`).
 //! Invariant: the dead letters of a key are delivered in the order in which they were written.
 //! While a key has a dead letter that is not skipped, its later events become dead letters too.
 //!
@@ -11,7 +10,7 @@
 //!    │  └──────────────────┘
 //!    │ skip                  drop
 //!    └──────▶ Skipped ───────────▶ (gone, counted as dropped)
-//!  Waiting: behind a parked one of its key; released when that one has left or is skipped
+//!  Waiting: released when the parked dead letter ahead of it is gone or skipped
 //! ```
 
 use async_trait::async_trait;
@@ -47,7 +46,7 @@ pub enum DeadLetterState {
     Waiting,
     /// The event is to be sent again.
     Requeued,
-    /// The event was given up. It stays visible and does not block its key.
+    /// The relay or an operator gave up on the event. It stays visible and does not block its key.
     Skipped,
 }
 
@@ -65,7 +64,7 @@ impl DeadLetterState {
     /// Checks the `state` argument of [`DeadLetters::refuse`].
     ///
     /// # Errors
-    /// `Permanent` unless it is `Parked` or `Skipped`.
+    /// `Permanent` unless the state is `Parked` or `Skipped`.
     pub fn check_refused(self) -> Result<()> {
         match self {
             Self::Parked | Self::Skipped => Ok(()),
@@ -94,8 +93,8 @@ impl std::str::FromStr for DeadLetterState {
 pub struct NewDeadLetter {
     /// The event with its position, or the unreadable bytes.
     pub entry: Entry,
-    /// The initial state. It is `Requeued` if the relay only moves a key out of memory between two
-    /// attempts.
+    /// The initial state. It is `Requeued` if the relay stores the event only to free memory or to
+    /// move its checkpoint, and will send the event again by itself.
     pub state: DeadLetterState,
     /// The reason, for an operator. It contains no payload and no secret.
     pub reason: String,
@@ -106,28 +105,29 @@ pub struct NewDeadLetter {
 /// A stored dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetter {
-    /// Its number.
+    /// The dead letter's number.
     pub id: DeadLetterId,
-    /// The consumer that could not deliver it.
+    /// The consumer that could not deliver the event.
     pub consumer: ConsumerName,
-    /// The partition it came from.
+    /// The partition that the event came from.
     pub partition: PartitionId,
     /// The event with its position, or the unreadable bytes.
     pub entry: Entry,
-    /// Its state.
+    /// The dead letter's state.
     pub state: DeadLetterState,
     /// The reason as stored. See [`code_id`](Self::code_id) and [`reason_text`](Self::reason_text).
     pub reason: String,
     /// The number of attempts, including those after a requeue.
     pub attempts: u32,
-    /// When it was first written, in the database's time.
+    /// When the dead letter was first written, in the database's time.
     pub parked_at: Timestamp,
-    /// When its state or reason last changed, in the database's time.
+    /// When the dead letter's state or reason last changed, in the database's time.
     pub updated_at: Timestamp,
 }
 
 impl DeadLetter {
-    /// Returns the id of the cause's code. Dead letters of older releases have none.
+    /// Returns the id of the cause's code, if the reason has a code. Dead letters that older
+    /// releases wrote have no code.
     pub fn code_id(&self) -> Option<&str> {
         split_reason(&self.reason).map(|(id, _)| id).filter(|id| !id.is_empty())
     }
@@ -138,28 +138,29 @@ impl DeadLetter {
     }
 }
 
-/// A stored dead letter without its headers and payload, for lists and groups.
+/// A stored dead letter without its headers and payload, for listing and grouping many dead
+/// letters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterHead {
-    /// Its number.
+    /// The dead letter's number.
     pub id: DeadLetterId,
-    /// The consumer that could not deliver it.
+    /// The consumer that could not deliver the event.
     pub consumer: ConsumerName,
-    /// Its state.
+    /// The dead letter's state.
     pub state: DeadLetterState,
     /// See [`DeadLetter::reason`].
     pub reason: String,
     /// The number of attempts, including those after a requeue.
     pub attempts: u32,
-    /// When it was first written, in the database's time.
+    /// When the dead letter was first written, in the database's time.
     pub parked_at: Timestamp,
-    /// When its state or reason last changed, in the database's time.
+    /// When the dead letter's state or reason last changed, in the database's time.
     pub updated_at: Timestamp,
-    /// The event's id, unless it is malformed.
+    /// The event's id, unless the event is malformed.
     pub event_id: Option<EventId>,
     /// The event's key, if that could be read.
     pub key: Option<Key>,
-    /// The event's type, unless it is malformed.
+    /// The event's type, unless the event is malformed.
     pub event_type: Option<EventType>,
 }
 
@@ -193,9 +194,11 @@ impl From<&DeadLetter> for DeadLetterHead {
 }
 
 impl Notice {
-    /// Returns it as a dead letter's reason: `[the.code] text`, or the text if there is no code.
+    /// Formats the notice as a dead letter's reason: `[the.code] text`, or only the text if there
+    /// is no code.
     pub fn to_reason(&self) -> String {
-        // Empty brackets keep a text that begins like a code from being read as one.
+        // If the text itself begins like a code, empty brackets keep that beginning from being read
+        // as a code.
         match self.code_id().or_else(|| split_reason(self).map(|_| "")) {
             Some(id) => format!("[{id}] {self}"),
             None => self.text.clone(),
@@ -213,7 +216,7 @@ impl Malformed {
     }
 }
 
-/// Splits `[the.code] text` and `[] text`.
+/// Splits a reason of the form `[the.code] text` or `[] text` into its code's id and its text.
 fn split_reason(reason: &str) -> Option<(&str, &str)> {
     let (id, text) = reason.strip_prefix('[')?.split_once("] ")?;
     let is_id = id.starts_with(|c: char| c.is_ascii_lowercase())
@@ -235,7 +238,8 @@ pub struct DeadLetterFilter {
     pub state: Option<DeadLetterState>,
 }
 
-/// Dead letters include their payloads, so a page of them is small.
+/// How many dead letters the default implementations read at once. The number is small, because
+/// dead letters include their payloads.
 const PAGE_LETTERS: usize = 16;
 
 /// Stores dead letters, in the source's own database.
@@ -243,8 +247,8 @@ const PAGE_LETTERS: usize = 16;
 pub trait DeadLetters: Send + Sync {
     /// Writes dead letters in the given order, in one fenced write. Returns how many were added.
     ///
-    /// A dead letter with the same consumer, partition and position is left unchanged, so the call
-    /// can be repeated after a crash.
+    /// If a dead letter with the same consumer, partition and position exists, it is left
+    /// unchanged. So the call can be repeated after a crash.
     ///
     /// # Errors
     /// `Fenced` if another relay has taken over the lease; nothing is written then.
@@ -255,8 +259,8 @@ pub trait DeadLetters: Send + Sync {
         letters: &[NewDeadLetter],
     ) -> Result<u64>;
 
-    /// Like [`park`](Self::park), and saves `logs[i]` with `letters[i]` in the same write. `logs`
-    /// may be shorter than `letters`. The default saves no log.
+    /// Works like [`park`](Self::park), and saves `logs[i]` with `letters[i]` in the same write.
+    /// `logs` may be shorter than `letters`. The default implementation saves no log.
     async fn park_with_logs(
         &self,
         lease: &HeldLease,
@@ -268,7 +272,8 @@ pub trait DeadLetters: Send + Sync {
         self.park(lease, consumer, letters).await
     }
 
-    /// Returns those of `keys` that are blocked: they have a dead letter that is not `Skipped`.
+    /// Returns each key of `keys` that is blocked, which means that it has a dead letter that is
+    /// not `Skipped`.
     async fn blocked_keys(
         &self,
         consumer: &ConsumerName,
@@ -280,7 +285,7 @@ pub trait DeadLetters: Send + Sync {
     async fn count_blocking(&self, consumer: &ConsumerName, partition: &PartitionId)
     -> Result<u64>;
 
-    /// The former name of [`blocked_keys`](Self::blocked_keys), for callers.
+    /// A deprecated alias of [`blocked_keys`](Self::blocked_keys), for existing callers.
     #[doc(hidden)]
     #[deprecated(note = "call and implement `blocked_keys`")]
     async fn blocked(
@@ -292,15 +297,16 @@ pub trait DeadLetters: Send + Sync {
         self.blocked_keys(consumer, partition, keys).await
     }
 
-    /// The former name of [`count_blocking`](Self::count_blocking), for callers.
+    /// A deprecated alias of [`count_blocking`](Self::count_blocking), for existing callers.
     #[doc(hidden)]
     #[deprecated(note = "call and implement `count_blocking`")]
     async fn blocking(&self, consumer: &ConsumerName, partition: &PartitionId) -> Result<u64> {
         self.count_blocking(consumer, partition).await
     }
 
-    /// Returns the dead letters that may be sent now, oldest first. For each key, these are the
-    /// ones before its first `Parked` one. `Skipped` and malformed ones are never returned.
+    /// Returns the released dead letters, which may be sent now, oldest first. For each key, these
+    /// are the dead letters before its first `Parked` dead letter. `Skipped` and malformed dead
+    /// letters are never returned.
     ///
     /// A dead letter is released only after the consumer's checkpoint has passed its position.
     /// Before that, a relay could read the event again and would not know that it was sent.
@@ -313,8 +319,8 @@ pub trait DeadLetters: Send + Sync {
         self.released_after(consumer, partition, DeadLetterId::new(0), limit).await
     }
 
-    /// Like [`released`](Self::released), but leaves out every key that has an unskipped dead
-    /// letter numbered `after` or lower. A relay uses it to get past dead letters that keep
+    /// Works like [`released`](Self::released), but leaves out every key that has an unskipped dead
+    /// letter numbered `after` or lower. A relay uses this to get past dead letters that keep
     /// failing. Numbers start at 1.
     async fn released_after(
         &self,
@@ -333,8 +339,8 @@ pub trait DeadLetters: Send + Sync {
         ids: &[DeadLetterId],
     ) -> Result<()>;
 
-    /// Parks or skips a released dead letter, depending on `state`. Replaces its reason and adds
-    /// `attempts`, in one fenced write.
+    /// Parks or skips a released dead letter that was not delivered, depending on `state`. Replaces
+    /// its reason and adds `attempts` to its count, in one fenced write.
     async fn refuse(
         &self,
         lease: &HeldLease,
@@ -344,8 +350,8 @@ pub trait DeadLetters: Send + Sync {
         attempts: u32,
     ) -> Result<()>;
 
-    /// Like [`refuse`](Self::refuse), and replaces the dead letter's log in the same write, unless
-    /// `log` is empty. The default saves no log.
+    /// Works like [`refuse`](Self::refuse), and replaces the dead letter's attempt log in the same
+    /// write, unless `log` is empty. The default implementation saves no log.
     async fn refuse_with_log(
         &self,
         lease: &HeldLease,
@@ -373,8 +379,8 @@ pub trait DeadLetters: Send + Sync {
         limit: usize,
     ) -> Result<Vec<DeadLetter>>;
 
-    /// Like [`list`](Self::list), without headers and payloads. The default reads them, so a
-    /// database should override it.
+    /// Works like [`list`](Self::list), without headers and payloads. The default implementation
+    /// still reads whole dead letters, so a store with a database should override it.
     async fn list_heads(
         &self,
         filter: &DeadLetterFilter,
@@ -391,8 +397,8 @@ pub trait DeadLetters: Send + Sync {
         Ok(heads)
     }
 
-    /// Counts the matching dead letters. The default reads them all, so a database should override
-    /// it.
+    /// Counts the matching dead letters. The default implementation reads all of them, so a store
+    /// with a database should override it.
     async fn count(&self, filter: &DeadLetterFilter) -> Result<u64> {
         let mut count = 0;
         let mut after = None;
@@ -410,7 +416,7 @@ pub trait DeadLetters: Send + Sync {
     /// Marks matching `Parked` and `Requeued` dead letters as `Skipped`. Returns how many changed.
     async fn skip(&self, filter: &DeadLetterFilter) -> Result<u64>;
 
-    /// Deletes the matching dead letters and counts them as dropped. Returns how many.
+    /// Deletes the matching dead letters and counts them as dropped. Returns how many were deleted.
     async fn discard(&self, filter: &DeadLetterFilter) -> Result<u64>;
 
     /// Returns the dead letter at a position, if there is one.

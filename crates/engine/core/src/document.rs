@@ -1,7 +1,5 @@
 //! The document store that a unit of work commits to.
 //!
-//! What lives here: documents with ETags, batches for one partition, and the errors of a commit.
-//! What does not: entities and their events (`unit-of-work`).
 //! Invariant: a batch is saved completely or not at all, including its events.
 
 use async_trait::async_trait;
@@ -10,8 +8,8 @@ use bytes::Bytes;
 use crate::limits::{MAX_COMMIT_BYTES, MAX_COMMIT_OPERATIONS};
 use crate::{Error, EventId, NewEvent, Timestamp};
 
-/// The version of a stored document; changes with every write. Compared byte by byte, with its
-/// quotes, as HTTP shows it.
+/// The version of a stored document, which changes with every write. ETags are compared byte by
+/// byte, including the quotes that HTTP puts around them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ETag(String);
 
@@ -36,21 +34,23 @@ impl std::fmt::Display for ETag {
 /// A stored document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
-    /// Unique within its partition key.
+    /// The document's id, which is unique within its partition key.
     pub id: String,
-    /// The logical partition.
+    /// The key of the document's logical partition. One commit can change documents of only one
+    /// partition key.
     pub partition_key: String,
-    /// What kind of document, for example `contact`.
+    /// The kind of document, for example `contact`.
     pub document_type: String,
     /// The content: JSON text, kept as given.
     pub data: Bytes,
-    /// The time to live in seconds; -1 means that it never expires.
+    /// The document's time to live in seconds; -1 means that it never expires.
     pub ttl_seconds: i64,
-    /// Whether it is soft-deleted. Pages leave it out, but it can still be read by id.
+    /// Whether the document is soft-deleted. Pages leave such a document out, but it can still be
+    /// read by id.
     pub deleted: bool,
     /// The version that was read; ignored when writing.
     pub etag: ETag,
-    /// When it was last written, in the database's time; ignored when writing.
+    /// When the document was last written, in the database's time; ignored when writing.
     pub written_at: Timestamp,
 }
 
@@ -79,20 +79,21 @@ impl DocumentRead {
 /// Which page of documents to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
-    /// Documents of this type only.
+    /// The type of the documents to read.
     pub document_type: String,
     /// The maximum number of documents; at least 1.
     pub size: u32,
-    /// The continuation of the previous page. It is opaque, and the store validates it.
+    /// The continuation token from the previous page, or `None` for the first page. The token is
+    /// opaque, and the store validates it.
     pub continuation: Option<String>,
 }
 
-/// One page of documents, without the soft-deleted ones.
+/// One page of documents, without soft-deleted documents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DocumentPage {
-    /// In a stable order of the store's choice.
+    /// The documents, in a stable order that the store chooses.
     pub documents: Vec<Document>,
-    /// Where the next page starts; `None` on the last page.
+    /// The token with which to request the next page; `None` on the last page.
     pub continuation: Option<String>,
 }
 
@@ -105,20 +106,20 @@ pub enum DocumentOperation {
     Replace {
         /// The new content.
         document: Document,
-        /// The version that must be current.
+        /// If set, the write fails unless this is the document's current version.
         if_match: Option<ETag>,
     },
     /// Deletes a document, which must exist.
     Delete {
         /// The document's id.
         id: String,
-        /// The version that must be current.
+        /// If set, the write fails unless this is the document's current version.
         if_match: Option<ETag>,
     },
 }
 
 impl DocumentOperation {
-    /// Returns the id of the document that it changes.
+    /// Returns the id of the document that the operation changes.
     pub fn id(&self) -> &str {
         match self {
             Self::Create(document) | Self::Replace { document, .. } => &document.id,
@@ -126,7 +127,7 @@ impl DocumentOperation {
         }
     }
 
-    /// Returns the document that it writes; `None` for a deletion.
+    /// Returns the document that the operation writes; `None` for a deletion.
     pub fn document(&self) -> Option<&Document> {
         match self {
             Self::Create(document) | Self::Replace { document, .. } => Some(document),
@@ -138,7 +139,7 @@ impl DocumentOperation {
 /// Writes and events that are saved together, all in one logical partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DocumentBatch {
-    /// The logical partition of every document in it.
+    /// The partition key of every document in the batch.
     pub partition_key: String,
     /// The writes, in order.
     pub operations: Vec<DocumentOperation>,
@@ -147,7 +148,7 @@ pub struct DocumentBatch {
 }
 
 impl DocumentBatch {
-    /// Returns whether it has neither operations nor events.
+    /// Returns whether the batch has neither operations nor events.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty() && self.events.is_empty()
     }
@@ -158,7 +159,7 @@ impl DocumentBatch {
         ids().find(|id| ids().filter(|other| other == id).count() > 1)
     }
 
-    /// Checks everything that needs no database.
+    /// Makes all checks of the batch that need no database.
     ///
     /// # Errors
     /// `TooLarge` above [`MAX_COMMIT_OPERATIONS`] or [`MAX_COMMIT_BYTES`]. `Permanent` for a
@@ -216,7 +217,7 @@ fn check_limit(count: usize, unit: &str, limit: usize) -> Result<(), DocumentErr
 pub struct SavedDocument {
     /// The document's id.
     pub id: String,
-    /// Its new version; for a deleted document, its last version.
+    /// The document's new version; for a deleted document, its last version.
     pub etag: ETag,
 }
 
@@ -235,7 +236,7 @@ pub enum DocumentError {
         /// The id of the document or event.
         id: String,
     },
-    /// The expected version is not the current one.
+    /// The version in `if_match` is not the document's current version.
     #[error("document {id} was changed by somebody else; read it again")]
     PreconditionFailed {
         /// The document's id.
@@ -272,11 +273,11 @@ pub trait DocumentStore: Send + Sync {
     /// order. An empty batch does nothing.
     ///
     /// # Errors
-    /// The error of the first operation that fails; see [`DocumentError`].
+    /// Returns the error of the first operation that fails; see [`DocumentError`].
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError>;
 
     /// Returns whether [`commit`](Self::commit) honours [`NewEvent::not_before`]. If not, a unit of
-    /// work refuses such an event, so that it is never published early.
+    /// work refuses events that have such a time, so that they are never published early.
     fn can_delay_events(&self) -> bool {
         false
     }

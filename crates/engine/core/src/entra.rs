@@ -1,7 +1,6 @@
 //! The identity with which a store or sink signs in to Microsoft Entra ID.
 //!
-//! What lives here: the identities and the settings each needs. What does not: fetching tokens.
-//! Invariant: a value holds everything that its kind of identity requires.
+//! Invariant: an [`EntraCredential`] holds everything that its kind of identity requires.
 
 use crate::{Error, Result, Secret};
 
@@ -10,7 +9,7 @@ use crate::{Error, Result, Secret};
 pub enum EntraCredential {
     /// The managed identity of the virtual machine or App Service that runs this process.
     ManagedIdentity {
-        /// The client id of a user-assigned identity; `None` for the system-assigned one.
+        /// The client id of a user-assigned identity; `None` for the system-assigned identity.
         client_id: Option<String>,
     },
     /// The identity of a Kubernetes pod.
@@ -41,11 +40,13 @@ impl EntraCredential {
     pub const KINDS: &[&str] =
         &["managed-identity", "workload-identity", "client-secret", "azure-cli"];
 
-    /// Builds an identity from the four settings of these names.
+    /// Builds an identity from the settings `credential`, `tenant_id`, `client_id` and
+    /// `client_secret`.
     ///
     /// # Errors
-    /// `Permanent`, starting with the setting's name: `credential` is not one of
-    /// [`KINDS`](Self::KINDS), a required setting is missing, or `client_secret` would be unused.
+    /// `Permanent` if `credential` is not one of [`KINDS`](Self::KINDS), a required setting is
+    /// missing, or `client_secret` would be unused. The message starts with the name of the
+    /// setting.
     pub fn from_settings(
         credential: Option<&str>,
         tenant_id: Option<String>,
@@ -54,6 +55,7 @@ impl EntraCredential {
     ) -> Result<Self> {
         let missing = |key| {
             Error::permanent(format!("{key}: is missing; credential = \"client-secret\" needs it"))
+                .with_key(key)
         };
         match credential {
             Some("client-secret") => Ok(Self::ClientSecret {
@@ -63,14 +65,16 @@ impl EntraCredential {
             }),
             Some(_) if client_secret.is_some() => Err(Error::permanent(
                 "client_secret: is only used with credential = \"client-secret\"",
-            )),
+            )
+            .with_key("client_secret")),
             Some("managed-identity") => Ok(Self::ManagedIdentity { client_id }),
             Some("workload-identity") => Ok(Self::WorkloadIdentity { tenant_id, client_id }),
             Some("azure-cli") => Ok(Self::AzureCli { tenant_id }),
             _ => Err(Error::permanent(format!(
                 "credential: is missing or unknown; auth = \"entra\" needs one of {}",
                 Self::KINDS.join(", ")
-            ))),
+            ))
+            .with_key("credential")),
         }
     }
 }

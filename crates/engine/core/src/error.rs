@@ -1,8 +1,7 @@
 //! The error type of all stores and sinks, and the six kinds that a caller may branch on.
 //!
-//! What lives here: `Error` and `ErrorKind`. What does not: the mapping from driver codes to kinds,
-//! which each store and sink keeps in its own `error.rs`.
-//! Invariant: a kind is a *reaction*; two errors that call for the same reaction share a kind.
+//! Invariant: a kind says how to react to an error. Two errors that call for the same reaction have
+//! the same kind.
 
 use std::borrow::Cow;
 use std::error::Error as StdError;
@@ -20,14 +19,14 @@ const BEFORE_REMEDY: &str = "; ";
 
 /// How a caller should react to an [`Error`].
 ///
-/// Deliberately not `#[non_exhaustive]`: a seventh kind must break every `match`.
+/// The enum is deliberately not `#[non_exhaustive]`: a seventh kind must break every `match`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The same call may succeed later: connection lost, database locked, time-out, 5xx.
     Transient,
     /// The server asks the caller to wait. The relay retries without a limit on attempts.
     Throttled {
-        /// The wait that the server named, if it named one.
+        /// The wait that the server asked for, if it gave a time.
         retry_after: Option<Duration>,
     },
     /// The same call can never succeed: too large, refused, unroutable, invalid.
@@ -56,15 +55,16 @@ impl fmt::Display for ErrorKind {
 /// An error of a store, a source or a sink. It has a kind to branch on, a message, and optionally a
 /// cause.
 ///
-/// `Display` shows this layer only; walk [`StdError::source`] (or use [`Error::chain`]) for the
-/// rest. Never shows a payload or a secret. Clones share the cause.
+/// `Display` shows only this error's own message. For its causes, follow [`StdError::source`] or
+/// use [`Error::chain`]. No text of an error shows a payload or a secret. Clones share the cause.
 #[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,
     code: Option<&'static Code>,
     /// The whole message. It ends with the remedy, if there is one.
     context: Cow<'static, str>,
-    /// The length of the remedy in bytes, or 0. A second string would make every `Result` larger.
+    /// The length of the remedy in bytes, or 0. Storing the remedy as a second string would make
+    /// every `Result` larger.
     remedy_length: u32,
     key: Option<&'static str>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
@@ -99,13 +99,14 @@ impl Error {
         self
     }
 
-    /// Returns the message of this layer without its remedy.
+    /// Returns this error's own message, without its remedy and its causes.
     pub fn problem(&self) -> &str {
         let suffix = self.remedy().map_or(0, |remedy| BEFORE_REMEDY.len() + remedy.len());
         &self.context[..self.context.len() - suffix]
     }
 
-    /// Returns the remedy of this layer.
+    /// Returns the remedy that [`with_remedy`](Self::with_remedy) set on this error. The remedies
+    /// of its causes are not considered.
     pub fn remedy(&self) -> Option<&str> {
         let start = self.context.len() - self.remedy_length as usize;
         (self.remedy_length > 0).then(|| &self.context[start..])
@@ -119,7 +120,8 @@ impl Error {
         self
     }
 
-    /// Returns the setting that this error names, or else the nearest cause that names one.
+    /// Returns the setting that this error blames. If it blames none, returns the setting of the
+    /// nearest cause that does.
     pub fn key(&self) -> Option<&'static str> {
         self.layers().find_map(|layer| layer.key)
     }
@@ -131,14 +133,15 @@ impl Error {
         self
     }
 
-    /// Names the cause, for operators and their scripts.
+    /// Sets the code that names the cause, for operators and their scripts. `None` keeps the
+    /// current code.
     #[must_use]
     pub fn with_code(mut self, code: impl Into<Option<&'static Code>>) -> Self {
         self.code = code.into().or(self.code);
         self
     }
 
-    /// Returns the code of this error, or else of the nearest cause that has one.
+    /// Returns the code of this error, or else of the nearest cause that has a code.
     pub fn code(&self) -> Option<&'static Code> {
         self.layers().find_map(|layer| layer.code)
     }
@@ -148,20 +151,21 @@ impl Error {
         layers.filter_map(|layer| layer.downcast_ref::<Self>())
     }
 
-    /// Attaches what the receiver answered, for the dead letter. No text of the error shows it.
+    /// Attaches the receiver's answer, which is stored with the dead letter. No text of the error
+    /// shows the answer.
     #[must_use]
     pub fn with_evidence(mut self, evidence: Evidence) -> Self {
         self.evidence = Some(Arc::new(evidence));
         self
     }
 
-    /// Returns the evidence of this error, or else of the nearest cause that has some.
+    /// Returns the evidence of this error, or else of the nearest cause that has evidence.
     pub fn evidence(&self) -> Option<&Evidence> {
         self.layers().find_map(|layer| layer.evidence.as_deref())
     }
 
-    /// Says whether a `Throttled` error is about a quota that all of the sink's events share, and
-    /// so not about this event or its destination.
+    /// Sets whether a `Throttled` error is about a quota that all of the sink's events share,
+    /// rather than about this event or its destination.
     #[doc(hidden)]
     #[must_use]
     pub fn over_quota(mut self, is_over_quota: bool) -> Self {
@@ -169,13 +173,14 @@ impl Error {
         self
     }
 
-    /// Returns whether the sink as a whole sends faster than its receiver allows.
+    /// Returns whether the error means that the sink as a whole sends faster than its receiver
+    /// allows.
     #[doc(hidden)]
     pub fn is_over_quota(&self) -> bool {
         self.is_over_quota
     }
 
-    /// Returns its code and evidence as an attempt that failed at this time.
+    /// Returns the error's code and evidence as an attempt that failed at the time `at`.
     pub fn to_attempt(&self, at: Timestamp) -> FailedAttempt {
         let code = self.code_id().map(str::to_owned);
         FailedAttempt { at, code, evidence: self.evidence().cloned() }
@@ -186,7 +191,7 @@ impl Error {
         self.code().map(|code| code.id)
     }
 
-    /// Returns the [chain](Self::chain) with its code.
+    /// Returns a notice with the error's [chain](Self::chain) of messages and its code.
     pub fn to_notice(&self) -> Notice {
         Notice { code: self.code(), text: self.chain() }
     }

@@ -1,7 +1,5 @@
 //! The event: what an application appends and a sink delivers.
 //!
-//! What lives here: `NewEvent` (before append), `Event` (with its id), headers, and their checks.
-//! What does not: serialisation, encodings, and the position in a feed (`record.rs`).
 //! Invariant: every event is within the limits of `limits.rs`. Payload bytes are never inspected or
 //! changed.
 
@@ -28,7 +26,7 @@ use crate::{ContentType, Error, EventType, Key, Result, Timestamp, Topic, TraceC
 pub struct EventId(Uuid);
 
 impl EventId {
-    /// Wraps any UUID. Stores generate version 7.
+    /// Wraps any UUID. The ids that stores generate are UUIDs of version 7.
     pub const fn from_uuid(id: Uuid) -> Self {
         Self(id)
     }
@@ -65,7 +63,7 @@ pub enum OnDuplicate {
     /// Fails with `Permanent` and appends none of the call's events.
     #[default]
     Fail,
-    /// Skips the event and keeps the earlier one.
+    /// Skips the new event and keeps the event that was appended before.
     Ignore,
 }
 
@@ -164,17 +162,17 @@ impl NewEvent {
         }
     }
 
-    /// Returns the id, if the caller set one.
+    /// Returns the id, if the caller has set it.
     pub fn id(&self) -> Option<EventId> {
         self.id
     }
 
-    /// Returns the time before which it is not published, if the caller set one.
+    /// Returns the time before which the event is not published, if the caller has set such a time.
     pub fn not_before(&self) -> Option<Timestamp> {
         self.not_before
     }
 
-    /// Makes it an event for later, as [`NewEventBuilder::not_before`] does.
+    /// Delays the event until `time`, as [`NewEventBuilder::not_before`] does.
     ///
     /// # Errors
     /// `Permanent` for a time outside the years 1970 to 9999.
@@ -192,7 +190,8 @@ impl NewEvent {
             + self.event_type.as_str().len()
     }
 
-    /// Converts it into an [`Event`]. If it has no id yet, `fresh` generates one.
+    /// Converts the new event into an [`Event`]. If the event has no id yet, `fresh` generates the
+    /// id.
     pub fn identified(self, fresh: impl FnOnce() -> EventId) -> Event {
         let id = self.id.unwrap_or_else(fresh);
         Event(Arc::new(Fields { id, new: Self { id: Some(id), ..self } }))
@@ -227,16 +226,17 @@ pub struct NewEventBuilder {
 }
 
 impl NewEventBuilder {
-    /// Sets the id. Without one, `append` generates a UUIDv7.
+    /// Sets the id. If no id is set, `append` generates a UUIDv7.
     pub fn id(mut self, id: EventId) -> Self {
         self.id = Some(id);
         self
     }
 
-    /// Makes it an event for later: it waits in the database until `time`, by the database's clock,
-    /// and then takes its place in its key's order. Until then the outbox can cancel it.
+    /// Delays the event until `time`, by the database's clock. The event waits in the database, and
+    /// the outbox can cancel it meanwhile. Once it is due, it follows the events of its key that
+    /// are already in the outbox.
     ///
-    /// The time is rounded up to a millisecond. Cosmos DB refuses such an event.
+    /// The time is rounded up to a millisecond. The Cosmos DB store refuses delayed events.
     pub fn not_before(mut self, time: impl Into<SystemTime>) -> Self {
         self.not_before = Some(time.into());
         self
@@ -258,7 +258,7 @@ impl NewEventBuilder {
     /// Adds the caller's span as the headers `traceparent` and `tracestate`.
     ///
     /// # Errors
-    /// As [`Headers::insert`].
+    /// Fails like [`Headers::insert`].
     pub fn trace(mut self, trace: &TraceContext) -> Result<Self> {
         self.headers.insert(TRACEPARENT, &trace.traceparent)?;
         if let Some(state) = &trace.tracestate {
@@ -299,7 +299,7 @@ impl NewEventBuilder {
     }
 }
 
-/// Rounds up, so that no event is early.
+/// Converts `time` to a timestamp. It rounds up, so that no event is published early.
 fn to_due_time(time: SystemTime) -> Result<Timestamp> {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).ok();
     let ms = since.and_then(|since| u64::try_from(since.as_nanos().div_ceil(1_000_000)).ok());
@@ -354,14 +354,15 @@ impl Event {
         &self.0.new.payload
     }
 
-    /// Returns the producer's span, if the headers have a valid one.
+    /// Returns the producer's trace context, if the headers have a valid `traceparent`.
     pub fn trace(&self) -> Option<TraceContext> {
         let headers = self.headers();
         let state = headers.get(TRACESTATE).map(str::to_owned);
         TraceContext::new(headers.get(TRACEPARENT)?, state).ok()
     }
 
-    /// Returns the time that a store must wait for. An event that was read from a feed has none.
+    /// Returns the time until which a store must delay the event. An event that was read from a
+    /// feed has no such time.
     pub fn not_before(&self) -> Option<Timestamp> {
         self.0.new.not_before
     }
@@ -386,9 +387,10 @@ impl Event {
 
     /// The memory that the relay needs for each record in flight, in addition to its content.
     ///
-    /// The structures take about 600 bytes. But resident memory grows by 1.9 kB for each record,
-    /// because one thread allocates it and another frees it (`cargo xtask bench relay`, SQLite to
-    /// JSON lines, 200-byte payloads). This is that value, rounded up to a power of two.
+    /// The data structures take about 600 bytes. But resident memory grows by 1.9 kB for each
+    /// record, because one thread allocates the record and another thread frees it (`cargo xtask
+    /// bench relay`, SQLite to JSON lines, 200-byte payloads). The constant is that measurement,
+    /// rounded up to a power of two.
     pub const OVERHEAD_BYTES: usize = 2_048;
 }
 

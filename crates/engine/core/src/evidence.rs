@@ -1,7 +1,7 @@
 //! What a receiver answered to a failed delivery, and the attempts that a dead letter keeps.
 //!
-//! Invariant: all of it is bounded text. An answer may quote the payload, so it appears in no
-//! `Debug`, log line or reason.
+//! Invariant: statuses and answers are printable text of a limited size. An answer may quote the
+//! payload, so it never appears in `Debug` output, a log line or a dead letter's reason.
 
 use std::fmt;
 
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::Timestamp;
 use crate::limits::{MAX_ANSWER_BYTES, MAX_LOGGED_ATTEMPTS, MAX_STATUS_BYTES};
 
-/// A receiver's own words about a failure; see [`with_evidence`](crate::Error::with_evidence).
+/// What a receiver answered to a failed delivery; see
+/// [`with_evidence`](crate::Error::with_evidence).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
     status: String,
@@ -20,7 +21,8 @@ pub struct Evidence {
 
 impl Evidence {
     /// Keeps a status, such as `422` or `NO_ROUTE`, and the first [`MAX_ANSWER_BYTES`] of an
-    /// answer. Either may be empty. Pass at least one byte more if the answer is longer.
+    /// answer. Either may be empty. If the answer is longer, pass at least one byte more than that
+    /// limit, so that the evidence is marked as truncated.
     ///
     /// Invalid UTF-8, marks that change the direction of text, and control characters other than
     /// tab and line feed become U+FFFD. Carriage returns are left out.
@@ -30,12 +32,12 @@ impl Evidence {
         Self { status: status.replace(['\n', '\t'], " "), answer, truncated }
     }
 
-    /// Returns the status, if the receiver gave one.
+    /// Returns the status, unless the receiver gave none.
     pub fn status(&self) -> Option<&str> {
         Some(self.status.as_str()).filter(|status| !status.is_empty())
     }
 
-    /// Returns the start of the answer. Show it only to those who may see payloads.
+    /// Returns the start of the answer. Show it only to people who may see payloads.
     pub fn answer(&self) -> &str {
         &self.answer
     }
@@ -77,11 +79,11 @@ fn to_bounded_text(bytes: &[u8], max_bytes: usize) -> (String, bool) {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FailedAttempt {
-    /// When it failed, by the relay's clock.
+    /// When the attempt failed, by the relay's clock.
     pub at: Timestamp,
     /// The id of the cause's code.
     pub code: Option<String>,
-    /// What the receiver answered, if it did.
+    /// What the receiver answered, if there was an answer.
     pub evidence: Option<Evidence>,
 }
 
@@ -92,12 +94,13 @@ struct StoredAttempt {
     evidence: Option<Evidence>,
 }
 
-/// An event's first failed attempt and its latest ones: at most [`MAX_LOGGED_ATTEMPTS`].
+/// An event's first failed attempt and its latest failed attempts: at most [`MAX_LOGGED_ATTEMPTS`]
+/// in total.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AttemptLog(Vec<FailedAttempt>);
 
 impl AttemptLog {
-    /// Adds the newest attempt. A full log forgets its second one.
+    /// Adds the newest attempt. If the log is full, its second-oldest attempt is removed.
     pub fn push(&mut self, attempt: FailedAttempt) {
         if self.0.len() == MAX_LOGGED_ATTEMPTS {
             self.0.remove(1);
@@ -105,7 +108,8 @@ impl AttemptLog {
         self.0.push(attempt);
     }
 
-    /// Adds those attempts of `newer` that it does not have, so that a write can be repeated.
+    /// Adds the attempts of `newer` without duplicating any attempt, so that a write of the log can
+    /// be repeated.
     pub fn merge(&mut self, newer: &Self) {
         self.0.retain(|attempt| !newer.0.contains(attempt));
         newer.0.iter().cloned().for_each(|attempt| self.push(attempt));
@@ -116,8 +120,8 @@ impl AttemptLog {
         &self.0
     }
 
-    /// Returns the JSON that a store saves, or `None` without attempts. It has no NUL, and less
-    /// than 48 KiB.
+    /// Returns the JSON that a store saves, or `None` if the log is empty. The JSON contains no
+    /// NUL, and is shorter than 48 KiB.
     pub fn encode(&self) -> Option<String> {
         let to_stored = |FailedAttempt { at, code, evidence }| StoredAttempt {
             at_ms: Timestamp::as_millis(at),
@@ -129,8 +133,8 @@ impl AttemptLog {
             .then(|| serde_json::to_string(&stored).expect("texts and numbers always serialise"))
     }
 
-    /// Reads what [`encode`](Self::encode) returned. Damaged text gives an empty log, because it
-    /// must not keep a dead letter from being shown or sent.
+    /// Reads what [`encode`](Self::encode) returned. Damaged text gives an empty log, because a
+    /// damaged log must not keep its dead letter from being shown or sent.
     pub fn decode(text: Option<&str>) -> Self {
         let stored = text.and_then(|text| serde_json::from_str::<Vec<StoredAttempt>>(text).ok());
         let mut log = Self::default();

@@ -1,7 +1,7 @@
 //! The read side of a SQL store's outbox.
 //!
-//! What lives here: the `Feed` trait. What does not: waiting and polling (`feed_source.rs`).
-//! Invariant: the contract on the trait; the store suite of `conformance` checks each clause.
+//! Invariant: every feed keeps the contract that is stated on [`Feed`]. The store suite of
+//! `postrider-conformance` checks each clause.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ pub struct FeedPage {
     /// The entries, in feed order. A short page does not mean that the reader is at the head;
     /// [`Feed::is_head`] decides that.
     pub entries: Vec<Entry>,
-    /// Where the next read starts: the last entry's position, or a later one if the partition is
-    /// idle.
+    /// Where the next read starts: the last entry's position, or a later position if the partition
+    /// is idle.
     pub position: Position,
     /// The successors, if the partition has ended and this page reaches its end.
     pub ended: Option<Vec<Successor>>,
@@ -44,7 +44,8 @@ pub trait Feed: Send + Sync {
 
     /// Returns every partition that the feed has or had, ordered by number.
     ///
-    /// The default suits numbered partitions: it follows the first one of each generation.
+    /// The default implementation works for numbered partitions. It finds each change in their
+    /// number by following the successor of partition 0.
     async fn list_partitions(&self) -> Result<Vec<ListedPartition>> {
         let first = self.partitions(&ConsumerName::new("postrider-list")?).await?;
         let mut next = first.into_iter().next();
@@ -64,9 +65,9 @@ pub trait Feed: Send + Sync {
         Ok(ListedPartition::list_generations(&counts))
     }
 
-    /// Returns a partition id under which `read` and `head` show all partitions as one that never
-    /// ends. Returns `None` if the feed has no order across partitions. That id has no lease and no
-    /// checkpoint.
+    /// Returns a special partition id under which `read` and `head` show all partitions as a single
+    /// partition that never ends. That id has no lease and no checkpoint. Returns `None` if the
+    /// feed has no order across partitions.
     fn whole(&self) -> Option<PartitionId> {
         None
     }
@@ -74,8 +75,8 @@ pub trait Feed: Send + Sync {
     /// Reads the page that follows `after`.
     ///
     /// # Errors
-    /// `Permanent` if the position is beyond the head, is neither a record's position nor a plain
-    /// time, or is below the retention horizon. The text names the horizon. [`Position::START`] is
+    /// `Permanent` if the position is beyond the head, is below the retention horizon, or names
+    /// neither a record nor a point in time. The text names the horizon. [`Position::START`] is
     /// always accepted.
     async fn read(
         &self,
@@ -94,7 +95,9 @@ pub trait Feed: Send + Sync {
     /// Returns the newest position that `read` accepts now.
     async fn head(&self, partition: &PartitionId) -> Result<Position>;
 
-    /// See [`Source::mark`](crate::Source::mark). A feed whose positions have no order replaces it.
+    /// Returns a position that follows every event committed so far; see
+    /// [`Source::mark`](crate::Source::mark). A feed whose positions have no order must override
+    /// this method.
     async fn mark(&self, partition: &PartitionId) -> Result<Position> {
         self.head(partition).await
     }
@@ -115,14 +118,14 @@ pub trait Feed: Send + Sync {
         position.to_string()
     }
 
-    /// Waits until there may be new records. Never returns if this process cannot detect them. It
-    /// is only a hint: readers also poll. Cancel-safe.
+    /// Waits until there may be new records. Never returns if this process cannot detect new
+    /// records. The wake-up is only a hint, so readers also poll. Cancel-safe.
     async fn changed(&self) {
         std::future::pending().await
     }
 
-    /// Like [`changed`](Self::changed), but returns at once if this process already knows of a
-    /// record after `after`. Cancel-safe.
+    /// Works like [`changed`](Self::changed), but returns at once if this process already knows of
+    /// a record after `after`. Cancel-safe.
     async fn changed_after(&self, after: &Position) {
         let _ = after;
         self.changed().await;
@@ -134,7 +137,8 @@ pub trait Feed: Send + Sync {
         false
     }
 
-    /// Returns the events that wait to enter this feed, or `None` if the store refuses such events.
+    /// Returns the delayed events, which enter this feed when they are due. Returns `None` if the
+    /// store refuses delayed events.
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         None
     }

@@ -1,8 +1,7 @@
 //! Turns a `Feed` into a `Source`: reads pages and polls at the head.
 //!
-//! What lives here: adaptive polling. What does not: any store.
-//! Invariant: across its waits, `next` keeps only the position and the pending read. So dropping it
-//! loses nothing and repeats no read.
+//! Invariant: while `next` waits, its only state is the position and the pending read, and the
+//! reader keeps both. So cancelling `next` loses nothing and repeats no read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -28,7 +27,7 @@ pub struct PollInterval {
 }
 
 impl Default for PollInterval {
-    /// 5 ms while busy, 1 s when idle.
+    /// Waits 5 ms between polls while busy, and up to 1 s when idle.
     fn default() -> Self {
         Self { busy: Duration::from_millis(5), idle: Duration::from_secs(1) }
     }
@@ -42,7 +41,7 @@ pub struct FeedSource<F: ?Sized> {
     timer: Option<ReadTimer>,
 }
 
-/// Gives a consumer the function that records how long its reads take.
+/// Returns, for a consumer, the function that records how long the consumer's reads take.
 type ReadTimer = Box<dyn Fn(&ConsumerName) -> RecordRead + Send + Sync>;
 type RecordRead = Arc<dyn Fn(Duration) + Send + Sync>;
 
@@ -52,7 +51,8 @@ impl<F: Feed + ?Sized + 'static> FeedSource<F> {
         Self { feed, clock, poll, timer: None }
     }
 
-    /// Reports the time of each read that returns events, so waits and empty polls never count.
+    /// Reports the duration of each read that returns events to `timer`. Waits and empty polls are
+    /// not reported.
     #[doc(hidden)]
     pub fn with_timer(self, timer: ReadTimer) -> Self {
         Self { timer: Some(timer), ..self }
@@ -95,8 +95,9 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
             }
             StartFrom::Oldest | StartFrom::After(_) => Vec::new(),
         };
-        // A reader that starts after the partition's end returns only that end. A checkpoint
-        // written before it would lose the start positions in the successors.
+        // A reader that starts after the partition's end returns only the successors, not its start
+        // position. A checkpoint at that position would lose the start positions that were found in
+        // the successors.
         let is_start_pending = successors.is_empty() && !matches!(from, StartFrom::After(_));
         Ok(Box::new(FeedReader {
             feed: Arc::clone(&self.feed),
@@ -121,7 +122,8 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
         self.feed.mark(partition).await
     }
 
-    /// Looks at the next record, because an idle consumer's checkpoint need not reach the head.
+    /// Reads the record after the checkpoint to decide, because an idle consumer's checkpoint need
+    /// not reach the head.
     async fn has_passed(
         &self,
         _: &ConsumerName,
@@ -146,9 +148,9 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
     }
 }
 
-/// Returns where a reader continues if `partition` ended before `from`: its successors, and theirs
-/// if they also ended before `from`. Otherwise the successors would be read from their beginning,
-/// which is earlier than `from`.
+/// Returns where a reader continues if `partition` ended before `from`: in its successors, and in
+/// their successors if they also ended before `from`. Otherwise the successors would be read from
+/// their beginning, which is earlier than `from`.
 async fn skip_ended_partitions<F: Feed + ?Sized>(
     feed: &F,
     partition: &PartitionId,
@@ -159,12 +161,15 @@ async fn skip_ended_partitions<F: Feed + ?Sized>(
     let mut unseen = VecDeque::from([(partition.clone(), after.clone())]);
     while let Some((partition, after)) = unseen.pop_front() {
         let page = feed.read(&partition, &after, ONE_RECORD).await?;
-        let ended = page.ended.filter(|_| page.entries.is_empty());
-        for successor in ended.unwrap_or_default() {
+        if !page.entries.is_empty() {
+            continue;
+        }
+        for successor in page.ended.unwrap_or_default() {
             let start = match from.locate(feed, &successor.partition).await {
                 Ok(start) if is_later(&start, &successor.from) => start,
                 Ok(_) => successor.from,
-                // The time is below the successor's retention horizon; its own start is not.
+                // The time is below the successor's retention horizon, so begin at the successor's
+                // own start.
                 Err(error) if error.kind() == ErrorKind::Permanent => successor.from,
                 Err(error) => return Err(error),
             };
@@ -175,16 +180,19 @@ async fn skip_ended_partitions<F: Feed + ?Sized>(
     Ok(found)
 }
 
-/// Returns whether a successor's start is after the end of its predecessor. If positions are not
-/// ULIDs, the end is also a position in the successor, and the start cannot be later.
+/// Returns whether the reader's `start` in a successor is after the `end` of the predecessor. If
+/// positions are not ULIDs, the end is also a position in the successor, and the start cannot be
+/// later.
 fn is_later(start: &Position, end: &Position) -> bool {
     matches!((start.to_ulid(), end.to_ulid()), (Ok(start), Ok(end)) if start > end)
 }
 
-/// How often at most an idle partition reports a new position. Reporting it lets retention proceed.
+/// The shortest time between two reports of a position that moved without records. These reports
+/// move the checkpoint of an idle partition, so that retention can proceed.
 const QUIET_POSITION_EVERY: Duration = Duration::from_secs(1);
 
-/// How often a reader polls a feed that reports changes itself, in case a report was lost.
+/// How often a reader polls a feed that reports its changes by itself. The poll is only needed if
+/// such a report was lost.
 const UNWATCHED_AT_MOST: Duration = Duration::from_secs(120);
 
 struct FeedReader<F: ?Sized> {
@@ -220,7 +228,9 @@ impl<F: Feed + ?Sized + 'static> FeedReader<F> {
         let read = async move {
             let began = clock.elapsed();
             let page = feed.read(&partition, &after, limit).await?;
-            if let Some(record) = record.filter(|_| !page.entries.is_empty()) {
+            if let Some(record) = record
+                && !page.entries.is_empty()
+            {
                 record(clock.elapsed().saturating_sub(began));
             }
             Ok(page)
@@ -234,7 +244,8 @@ impl<F: Feed + ?Sized + 'static> FeedReader<F> {
         page
     }
 
-    /// Moves to the page's end and returns whether there is anything to report.
+    /// Returns whether a page has records or a new position to report. If so, it moves the reader
+    /// to the page's `position`.
     fn advance(&mut self, entries: usize, position: &Position) -> bool {
         let now = Timestamp::default().plus(self.clock.elapsed());
         let moved = *position != self.after;
@@ -278,7 +289,8 @@ impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
             } else {
                 QUIET_POSITION_EVERY
             };
-            // `after` may lag behind, and a wait for news after it would end at once.
+            // Wait for records after `position`. `self.after` may lag behind it, and a wait for
+            // records after `self.after` would end at once.
             wait_for_change(&*self.feed, &position, &*self.clock, wait).await;
             self.wait = (self.wait * 2).min(self.poll.idle);
         }
@@ -287,7 +299,7 @@ impl<F: Feed + ?Sized + 'static> Reader for FeedReader<F> {
     fn confirmed(&mut self, _position: &Position) {}
 }
 
-/// Ends at the feed's own signal or after `wait`, whichever comes first.
+/// Waits until the feed signals a change or `wait` has passed, whichever comes first.
 async fn wait_for_change<F: Feed + ?Sized>(
     feed: &F,
     after: &Position,
@@ -346,7 +358,7 @@ mod tests {
             true
         }
 
-        /// Its head is at 2.
+        /// Returns at once, unless `after` is the feed's head, which is at position 2.
         async fn changed_after(&self, after: &Position) {
             if after.as_bytes() == 2usize.to_be_bytes() {
                 std::future::pending().await

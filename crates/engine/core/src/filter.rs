@@ -1,34 +1,36 @@
 //! Which events a sink or a reader of the feed gets.
 //!
-//! Invariant: a filter never looks at a payload, and a pattern reads a text only once.
+//! Invariant: a filter never reads a payload, and a pattern scans a text only once.
 
 use std::fmt;
 
 use crate::{Entry, Error, Event, Headers, Key, Result};
 
-/// Stands for a star itself. A backslash would not do: PHP's class names are full of them.
+/// How a pattern writes a literal star. A backslash cannot be the escape character, because event
+/// types that are PHP class names contain backslashes.
 const LITERAL_STAR: &str = "[*]";
 
-/// Matches whole texts. From a string, `*` stands for any characters, and `[*]` for a star.
+/// A pattern that matches whole texts. In a pattern that is made from a string, `*` stands for any
+/// characters, and `[*]` for a literal star.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pattern {
-    /// The texts between the stars; at least one.
+    /// The literal texts between the wildcards. The list is never empty.
     parts: Vec<String>,
     is_caseless: bool,
 }
 
 impl Pattern {
-    /// Matches only this text, even if it has stars.
+    /// Creates a pattern that matches only `text`, even if `text` contains stars.
     pub fn exact(text: &str) -> Self {
         Self { parts: vec![text.to_owned()], is_caseless: false }
     }
 
-    /// Matches this text, whatever the case of its ASCII letters.
+    /// Creates a pattern that matches `text`, ignoring the case of ASCII letters.
     pub fn caseless(text: &str) -> Self {
         Self { is_caseless: true, ..Self::exact(text) }
     }
 
-    /// Matches the texts that start with this one.
+    /// Creates a pattern that matches every text that starts with `text`.
     pub fn prefix(text: &str) -> Self {
         Self { parts: vec![text.to_owned(), String::new()], is_caseless: false }
     }
@@ -41,7 +43,8 @@ impl Pattern {
         let rest = text.strip_prefix(first.as_str()).and_then(|r| r.strip_suffix(last.as_str()));
         let Some(mut rest) = rest else { return false };
         for part in middle {
-            // A search first reads the whole part, and a reader of the feed chooses its length.
+            // Compare the lengths first. `find` reads the whole of `part` before it searches, and a
+            // client of the feed can choose a very long pattern.
             let found = (part.len() <= rest.len()).then(|| rest.find(part.as_str()));
             let Some(at) = found.flatten() else { return false };
             rest = &rest[at + part.len()..];
@@ -86,19 +89,20 @@ impl fmt::Display for Pattern {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EventField {
-    /// Its topic.
+    /// The event's topic.
     Topic,
-    /// Its type.
+    /// The event's type.
     Type,
-    /// Its key.
+    /// The event's key.
     Key,
-    /// The value of the header with this name, in any case. A missing header matches no pattern.
+    /// The value of the header with this name, ignoring the name's case. A missing header matches
+    /// no pattern.
     Header(String),
 }
 
 impl EventField {
-    /// Reads items such as `region=eu-*`, and returns the patterns of each header. A name alone
-    /// matches any value.
+    /// Parses items such as `region=eu-*`, and returns the patterns for each header. An item with
+    /// only a name matches any value of that header.
     ///
     /// # Errors
     /// `Permanent` if an item does not start with a header's name.
@@ -107,12 +111,12 @@ impl EventField {
         for (number, item) in (1..).zip(items) {
             let (name, value) = item.split_once(['=', ':']).unwrap_or((item, "*"));
             let name = name.trim().to_ascii_lowercase();
-            // A header may be named `a!` or `x-*`, but here `a!=b` or a pattern was meant.
+            // `a!` and `x-*` are legal header names, but here the user almost certainly meant
+            // `a!=b` or a pattern for names, and neither is supported.
             if name.contains(['*', '!']) || Headers::new().insert(&name, "").is_err() {
-                return Err(Error::permanent(format!(
-                    "item {number} does not start with a header's name; write NAME=PATTERN, such \
-                     as \"region=eu-*\""
-                )));
+                let problem = format!("item {number} does not start with a header's name");
+                let remedy = "write NAME=PATTERN, such as \"region=eu-*\"";
+                return Err(Error::permanent(problem).with_remedy(remedy));
             }
             let field = Self::Header(name);
             match headers.iter_mut().find(|(known, _)| *known == field) {
@@ -147,7 +151,8 @@ impl Condition {
     }
 }
 
-/// Selects events. The default passes all, and each call narrows it.
+/// Selects events. The default filter passes all events, and each call of `include` or `exclude`
+/// narrows the selection.
 ///
 /// # Examples
 /// ```
@@ -162,7 +167,8 @@ impl Condition {
 pub struct EventFilter(Vec<Condition>);
 
 impl EventFilter {
-    /// Passes only events whose field matches one of the patterns. Without a pattern, none does.
+    /// Passes only events whose field matches one of the patterns. With an empty list of patterns,
+    /// no event passes.
     #[must_use]
     pub fn include<P: Into<Pattern>>(
         mut self,
@@ -188,28 +194,29 @@ impl EventFilter {
         self
     }
 
-    /// Returns whether it has no condition.
+    /// Returns whether the filter has no condition, and so passes all events.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns whether the key alone decides.
+    /// Returns whether all conditions are about the key, so that the key alone decides whether an
+    /// event passes.
     pub fn has_only_keys(&self) -> bool {
         self.0.iter().all(|one| one.field == EventField::Key)
     }
 
-    /// Returns whether the event passes.
+    /// Returns whether the event passes the filter.
     pub fn is_match(&self, event: &Event) -> bool {
         self.0.iter().all(|one| one.is_met(one.field.read(event)))
     }
 
-    /// Returns whether events of this key may pass.
+    /// Returns whether `key` meets all of the filter's conditions on keys.
     pub fn is_key_match(&self, key: &Key) -> bool {
         self.0.iter().all(|one| one.field != EventField::Key || one.is_met(Some(key.as_str())))
     }
 
-    /// Returns whether the entry passes. A malformed one may have been a wanted event, so it passes
-    /// unless its key rules that out.
+    /// Returns whether the entry passes the filter. A malformed entry may have been a wanted event,
+    /// so it passes unless the filter excludes its key.
     pub fn is_entry_match(&self, entry: &Entry) -> bool {
         match entry {
             Entry::Record(record) => self.is_match(&record.event),

@@ -1,8 +1,8 @@
 //! The history: who did what and when, and the controls in force after each entry.
 //!
-//! What lives here: the `History` trait and an entry's format. What does not: what a control means.
-//! Invariant: entries have consecutive numbers, and the newest one lists every control in force. So
-//! one insert changes the controls and records the change, and no concurrent change is lost.
+//! Invariant: entries have consecutive numbers, and the newest entry lists every control in force.
+//! So one insert both changes the controls and records the change, and no concurrent change is
+//! lost.
 
 use std::time::Duration;
 
@@ -12,29 +12,31 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{MAX_HISTORY_ENTRY_BYTES, MAX_HISTORY_TEXT_BYTES};
 use crate::{ActiveControl, Control, Error, Result, Timestamp, codes};
 
-/// Each failed attempt means that another writer succeeded, so this many may write at once.
+/// How often `record` tries to insert its entry. Each failed attempt means that another writer
+/// succeeded, so this many writers may write at once.
 const MAX_ATTEMPTS: usize = 100;
-/// Every later entry repeats a control, so it keeps only this much of its actor and reason.
+/// How many bytes of its actor and of its reason a control keeps. The limit is low, because every
+/// later entry repeats the control.
 const ORIGIN_BYTES: usize = 200;
 
-/// An entry as a store keeps it.
+/// A history entry as a store keeps it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryRow {
-    /// Counts from 1.
+    /// The entry's number. The first entry has the number 1.
     pub number: u64,
-    /// When it was written, in the database's time.
+    /// When the entry was written, in the database's time.
     pub at: Timestamp,
-    /// JSON, which the store does not look into.
+    /// The entry's content as JSON, which the store does not parse.
     pub text: String,
 }
 
-/// Numbered entries of one outbox, in the source's own database.
+/// Stores the history of one outbox as numbered entries, in the source's own database.
 ///
 /// Stores implement the methods below. Callers use `record`, `list` and `latest`.
 #[async_trait]
 pub trait History: Send + Sync {
-    /// Writes the entry unless its number is taken, and returns whether it did. It also deletes all
-    /// but the newest [`HISTORY_ENTRIES`](crate::limits::HISTORY_ENTRIES).
+    /// Writes an entry unless its number is taken, and returns whether the entry was written. It
+    /// also deletes all but the newest [`HISTORY_ENTRIES`](crate::limits::HISTORY_ENTRIES) entries.
     ///
     /// # Errors
     /// `Unsupported` if the store keeps no history.
@@ -56,13 +58,13 @@ pub trait History: Send + Sync {
 /// Something that a person or a relay did.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Action {
-    /// Who did it, as the writer says. Nothing checks this.
+    /// Who performed the action, as stated by the writer of the entry. Nothing verifies the name.
     pub actor: String,
     /// What was done, such as `pause`.
     pub verb: String,
-    /// What it was done to, or its result.
+    /// What the action was applied to, or the action's result.
     pub detail: String,
-    /// Why; may be empty.
+    /// Why the action was performed. It may be empty.
     pub reason: String,
 }
 
@@ -70,13 +72,13 @@ pub struct Action {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HistoryEntry {
-    /// Counts from 1.
+    /// The entry's number. The first entry has the number 1.
     pub number: u64,
-    /// When it was written, in the database's time.
+    /// When the entry was written, in the database's time.
     pub at: Timestamp,
     /// What was done.
     pub action: Action,
-    /// The controls in force after it, oldest first.
+    /// The controls in force after this entry, oldest first.
     pub controls: Vec<ActiveControl>,
 }
 
@@ -91,26 +93,27 @@ impl dyn History {
     /// Returns at most `limit` entries with numbers below `before`, newest first.
     ///
     /// # Errors
-    /// The store's error; `Corrupt` for an entry that can't be read.
+    /// Returns the store's error, or `Corrupt` for an entry that can't be read.
     pub async fn list(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryEntry>> {
         self.read_rows(before, limit).await?.into_iter().map(parse_row).collect()
     }
 
-    /// Returns the newest number, or 0, and the controls in force.
+    /// Returns the number of the newest entry, or 0 if there is none, and the controls in force.
     ///
     /// # Errors
-    /// As `list`.
+    /// Fails like `list`.
     pub async fn latest(&self) -> Result<(u64, Vec<ActiveControl>)> {
         let entry = self.list(None, 1).await?.pop();
         Ok(entry.map(|entry| (entry.number, entry.controls)).unwrap_or_default())
     }
 
-    /// Records `action`, removes the controls that `remove` selects, and then sets those of `add`
-    /// that are not in force. Returns the entry's number. Each text of `action` is cut to
+    /// Records `action`, removes the controls that `remove` selects, and then sets each control of
+    /// `add` that is not in force. Returns the new entry's number. Each text of `action` is cut to
     /// [`MAX_HISTORY_TEXT_BYTES`].
     ///
     /// # Errors
-    /// As `list`; `Permanent` if the controls would exceed [`MAX_HISTORY_ENTRY_BYTES`].
+    /// Fails like `list`, and with `Permanent` if the controls would exceed
+    /// [`MAX_HISTORY_ENTRY_BYTES`].
     ///
     /// # Cancellation
     /// The entry may or may not be written. Repeating the call gives the same controls.
@@ -151,7 +154,8 @@ impl dyn History {
     }
 }
 
-/// New controls may fill only half of an entry, so that a later action always has room.
+/// Formats an entry as JSON. An entry that adds controls may take only half of the size limit, so
+/// that a later action, such as a resume, always has room.
 fn format_body(action: Action, controls: Vec<ActiveControl>, is_growing: bool) -> Result<String> {
     let count = controls.len();
     let text = serde_json::to_string(&EntryBody { action, controls }).expect("texts serialise");
@@ -166,11 +170,9 @@ fn format_body(action: Action, controls: Vec<ActiveControl>, is_growing: bool) -
 
 fn parse_row(HistoryRow { number, at, text }: HistoryRow) -> Result<HistoryEntry> {
     let EntryBody { action, controls } = serde_json::from_str(&text).map_err(|_| {
-        Error::corrupt(format!(
-            "entry {number} of the history can't be read; use the Postrider version that wrote \
-             it, or delete the entry"
-        ))
-        .with_code(codes::CONTROLS_READ)
+        Error::corrupt(format!("entry {number} of the history can't be read"))
+            .with_remedy("use the Postrider version that wrote it, or delete the entry")
+            .with_code(codes::CONTROLS_READ)
     })?;
     Ok(HistoryEntry { number, at, action, controls })
 }

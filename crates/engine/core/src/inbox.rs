@@ -1,6 +1,5 @@
-//! What the inboxes of all stores share.
+//! The options and the result type that the inboxes of all stores share.
 //!
-//! What lives here: their options and the result of handling a message. What does not: the tables.
 //! Invariant: an inbox remembers an id for as long as the broker can deliver it again.
 
 use std::time::Duration;
@@ -17,7 +16,8 @@ pub struct InboxOptions {
 }
 
 impl Default for InboxOptions {
-    /// 14 days for both: the longest default retention of the brokers that Postrider knows.
+    /// Sets both times to 14 days, the longest default retention of the brokers that Postrider
+    /// supports.
     fn default() -> Self {
         let fortnight = Duration::from_secs(14 * 24 * 60 * 60);
         Self { dedup_window: fortnight, broker_horizon: fortnight }
@@ -25,7 +25,7 @@ impl Default for InboxOptions {
 }
 
 impl InboxOptions {
-    /// Sets how long an id is kept. It must not be shorter than the broker's horizon.
+    /// Sets how long an id is kept. The time must not be shorter than `broker_horizon`.
     #[must_use]
     pub fn dedup_window(self, dedup_window: Duration) -> Self {
         Self { dedup_window, ..self }
@@ -40,15 +40,17 @@ impl InboxOptions {
     /// Checks that a late redelivery can't be handled twice.
     ///
     /// # Errors
-    /// `Permanent` if the window is shorter than the broker's horizon.
+    /// `Permanent` if `dedup_window` is shorter than `broker_horizon`.
     pub fn check(&self) -> Result<()> {
         if self.dedup_window < self.broker_horizon {
             return Err(Error::permanent(format!(
                 "dedup_window ({} s) is shorter than the time in which the broker can redeliver \
-                 an event ({} s), so an event could be handled twice; raise dedup_window",
+                 an event ({} s), so an event could be handled twice",
                 self.dedup_window.as_secs(),
                 self.broker_horizon.as_secs()
-            )));
+            ))
+            .with_remedy("raise dedup_window")
+            .with_key("dedup_window"));
         }
         Ok(())
     }
@@ -59,6 +61,6 @@ impl InboxOptions {
 pub enum Handled<T> {
     /// The handler ran and its writes are committed.
     Now(T),
-    /// It was handled before; the handler did not run.
+    /// The message was handled before, so the handler did not run.
     Before,
 }

@@ -1,6 +1,5 @@
 //! The key: events that share it keep their order.
 //!
-//! What lives here: `Key` and its rule. What does not: hashing it to a partition (`partition.rs`).
 //! Invariant: a key is 1 to `MAX_KEY_BYTES` bytes of UTF-8 without control characters.
 
 use std::fmt;

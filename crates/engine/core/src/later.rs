@@ -1,9 +1,7 @@
-//! Events for later: they wait beside the outbox until their time has come.
+//! Delayed events, also called events for later. They wait beside the outbox until they are due.
 //!
-//! What lives here: the `LaterEvents` trait. What does not: appending and cancelling, which take
-//! the application's transaction and so belong to each store's `Outbox`.
-//! Invariant: a committed event waits, or was cancelled, or has entered the outbox exactly once and
-//! not before its time by the database's clock.
+//! Invariant: a committed event is still waiting, or was cancelled, or has entered the outbox
+//! exactly once. It never enters the outbox before it is due by the database's clock.
 
 use std::time::Duration;
 
@@ -16,43 +14,49 @@ use crate::{EventId, EventType, Key, Result, Timestamp, Topic};
 pub struct Moved {
     /// The number of events that entered the outbox.
     pub events: u64,
-    /// The time until the earliest remaining event is due: zero if it is, `None` if none waits.
+    /// The time until the earliest remaining event is due. It is zero if that event is due already,
+    /// and `None` if no event waits.
     pub next_due_in: Option<Duration>,
 }
 
-/// How many events wait for their time.
+/// How many delayed events are waiting, and when the next of them is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LaterCounts {
-    /// Their number, including those that are due. Above 10,000 it may be an estimate.
+    /// The number of waiting events, including events that are already due. Above 10,000 it may be
+    /// an estimate.
     pub waiting: u64,
-    /// The earliest of their times.
+    /// The earliest time at which a waiting event is due.
     pub next_due_at: Option<Timestamp>,
-    /// How long ago that time passed, by the database's clock. Zero if it has not.
+    /// For how long the earliest waiting event has been due, by the database's clock. Zero if no
+    /// event is due.
     pub overdue: Duration,
 }
 
-/// An event that waits for its time, without headers and payload.
+/// A delayed event that is still waiting, without its headers and payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaterEvent {
-    /// When it is due.
+    /// When the event is due.
     pub not_before: Timestamp,
-    /// Its key.
+    /// The event's key.
     pub key: Key,
-    /// Its topic.
+    /// The event's topic.
     pub topic: Topic,
-    /// Its type.
+    /// The event's type.
     pub event_type: EventType,
 }
 
-/// The events that were appended with [`not_before`](crate::NewEventBuilder::not_before).
+/// The delayed events of a store: events that were appended with
+/// [`not_before`](crate::NewEventBuilder::not_before), and have not entered the outbox yet.
 #[async_trait]
 pub trait LaterEvents: Send + Sync {
-    /// Moves at most `limit` due events into the outbox, in one short transaction. It needs no
-    /// lease, and any number of processes may call it at once. It writes nothing if none is due.
+    /// Moves at most `limit` due events into the outbox, in one short transaction. The call needs
+    /// no lease, and any number of processes may make it at once. It writes nothing if no event is
+    /// due.
     ///
     /// # Ordering
-    /// A key's events move in the order of their times, then of their appends. A key that another
-    /// transaction holds is left for a later call, so a call may move nothing although one is due.
+    /// A key's events move in the order of their due times, and in the order of their appends if
+    /// the times are equal. A key that another transaction has locked is left for a later call, so
+    /// a call may move nothing although an event is due.
     async fn move_due(&self, limit: u32) -> Result<Moved>;
 
     /// Counts the waiting events.

@@ -1,9 +1,9 @@
 //! Leases: which relay may work on a partition, and the epoch that fences all others.
 //!
-//! What lives here: the `Leases` trait. Leases are kept in the source's database and use its clock.
-//! What does not: the trust window and when to renew, which are the relay's policy.
+//! Leases are kept in the source's database, and expire by its clock.
+//!
 //! Invariant: each acquisition by another holder has a higher epoch. Every write under a lease
-//! carries its epoch, and is rejected if a higher one exists.
+//! carries the lease's epoch, and is rejected if a higher epoch exists.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use async_trait::async_trait;
 
 use crate::{ConsumerName, Error, GroupName, PartitionId, RelayId, Result};
 
-/// A fencing number; grows with each new holder of one lease.
+/// A lease's fencing number, which grows with each new holder of the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(u64);
 
@@ -27,7 +27,7 @@ impl Epoch {
     }
 }
 
-/// Proof that a lease was acquired. Every fenced write requires one.
+/// Proof that a lease was acquired. Every fenced write requires this proof.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HeldLease {
     group: GroupName,
@@ -48,22 +48,22 @@ impl HeldLease {
         Self { group, partition, holder, epoch }
     }
 
-    /// Returns the group in which it was acquired.
+    /// Returns the group in which the lease was acquired.
     pub fn group(&self) -> &GroupName {
         &self.group
     }
 
-    /// Returns its partition.
+    /// Returns the lease's partition.
     pub fn partition(&self) -> &PartitionId {
         &self.partition
     }
 
-    /// Returns the relay that holds it.
+    /// Returns the relay that holds the lease.
     pub fn holder(&self) -> &RelayId {
         &self.holder
     }
 
-    /// Returns its fencing number.
+    /// Returns the lease's fencing number.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
@@ -74,11 +74,11 @@ impl HeldLease {
 pub enum Acquired {
     /// The caller holds the lease until its time to live passes without a renewal.
     Held(HeldLease),
-    /// Another relay holds it.
+    /// Another relay holds the lease.
     Busy {
-        /// The relay that holds it.
+        /// The relay that holds the lease.
         holder: RelayId,
-        /// The time until it expires, unless it is renewed.
+        /// The time until the lease expires, unless it is renewed.
         remaining: Duration,
     },
 }
@@ -88,28 +88,31 @@ pub enum Acquired {
 pub enum Renewal {
     /// The lease is valid for the full time to live again.
     Renewed,
-    /// Another relay has it, or it was released.
+    /// Another relay has acquired the lease, or the lease was released.
     Lost,
 }
 
-/// What an idle relay needs to know besides its leases. A heartbeat returns it.
+/// The state that an idle relay would otherwise have to poll for. A store may return it with a
+/// [heartbeat](Leases::heartbeat).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct News {
-    /// The group's live relays, as [`Leases::join`] lists them. A relay that is missing joins.
+    /// The group's live relays, as [`Leases::join`] lists them. A relay that does not find itself
+    /// in this list joins again.
     pub relays: Vec<RelayId>,
     /// Whether any consumer has a `Requeued` dead letter.
     pub requeued: bool,
-    /// The number of the history's newest entry, or 0. `None` if it would cost another request.
+    /// The number of the history's newest entry, or 0 if the history is empty. `None` if the store
+    /// would need another request to read the number.
     pub history: Option<u64>,
 }
 
 /// The result of [`Leases::heartbeat`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// One result for each lease, in order.
+    /// One result for each lease, in the order in which the leases were passed.
     pub renewals: Vec<Renewal>,
-    /// `None` if the store cannot provide it in the same round trip. The relay then asks
-    /// separately.
+    /// The state of the group. `None` if the store cannot read it in the same round trip; the relay
+    /// then asks separately.
     pub news: Option<News>,
 }
 
@@ -118,11 +121,11 @@ pub struct Heartbeat {
 pub struct LeaseInfo {
     /// The partition.
     pub partition: PartitionId,
-    /// The last holder.
+    /// The relay that holds the lease, or that held it last.
     pub holder: RelayId,
-    /// The last epoch.
+    /// The epoch of the lease's latest acquisition.
     pub epoch: Epoch,
-    /// Time left; zero when free or expired.
+    /// The time until the lease expires; zero if it is free or has expired.
     pub remaining: Duration,
 }
 
@@ -132,7 +135,8 @@ pub trait Leases: Send + Sync {
     /// Marks `relay` as alive for another `ttl`. Returns all live relays of the group, including
     /// `relay`, in a stable order. Relays use this list to share partitions evenly.
     ///
-    /// A store whose clock was set back shortens the times of relays and leases here.
+    /// If the database's clock was set back, leases and memberships would last too long. A store
+    /// shortens them in this call.
     async fn join(&self, group: &GroupName, relay: &RelayId, ttl: Duration)
     -> Result<Vec<RelayId>>;
 
@@ -147,8 +151,8 @@ pub trait Leases: Send + Sync {
     /// Removes `relay` from the live relays. Idempotent.
     async fn leave(&self, group: &GroupName, relay: &RelayId) -> Result<()>;
 
-    /// Acquires the lease if it is free or expired. If the current holder asks again, it gets the
-    /// lease with a higher epoch.
+    /// Acquires the lease if it is free or expired. If the current holder asks again, that holder
+    /// gets the lease with a higher epoch.
     async fn acquire(
         &self,
         group: &GroupName,
@@ -157,15 +161,16 @@ pub trait Leases: Send + Sync {
         ttl: Duration,
     ) -> Result<Acquired>;
 
-    /// Renews several leases in one round trip. Returns one result for each, in order. An expired
-    /// lease is renewed if no other relay has acquired it, because its epoch is still the highest.
+    /// Renews several leases in one round trip. Returns one result for each lease, in order. An
+    /// expired lease is renewed if no other relay has acquired it, because its epoch is still the
+    /// highest.
     async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>>;
 
     /// Renews leases like [`renew`](Self::renew), and may return [`News`] in the same round trip.
     /// An idle relay then needs only one statement for each renewal.
     ///
-    /// A store that returns news also keeps the holders among the live relays for another `ttl`. A
-    /// relay that has left is not added again.
+    /// A store that returns [`News`] also keeps the holders among the live relays for another
+    /// `ttl`. A relay that has left the group is not added again.
     async fn heartbeat(
         &self,
         _group: &GroupName,
@@ -178,14 +183,14 @@ pub trait Leases: Send + Sync {
     /// Frees the lease at once. Releasing a lost lease does nothing.
     async fn release(&self, lease: &HeldLease) -> Result<()>;
 
-    /// Returns how often a relay reads the leases while it shares partitions with others. It
-    /// notices a free partition at most this late. A store that charges for each read returns a
-    /// longer time.
+    /// Returns how often a relay reads the leases while it shares partitions with other relays. The
+    /// relay notices a free partition within this time. A store that charges for each read returns
+    /// a longer time.
     fn poll_interval(&self) -> Duration {
         Duration::from_millis(50)
     }
 
-    /// The former name of [`poll_interval`](Self::poll_interval), for callers.
+    /// A deprecated alias of [`poll_interval`](Self::poll_interval), for existing callers.
     #[doc(hidden)]
     #[deprecated(note = "call and implement `poll_interval`")]
     fn standby(&self) -> Duration {
@@ -195,13 +200,14 @@ pub trait Leases: Send + Sync {
     /// Returns every lease of the group, ordered by partition.
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>>;
 
-    /// Reserves `cost` of a consumer's sending time, which all its relays share, and returns how
-    /// far ahead that time is now reserved. Returns `None` if the store does not keep it.
+    /// Reserves `cost` of a consumer's sending time, for a rate limit that all its relays share.
+    /// Returns how far into the future the sending time is now reserved, or `None` if the store
+    /// does not support shared rate limits.
     ///
-    /// The store keeps one time for each consumer, in microseconds of the database's clock, and
-    /// atomically sets `until = clamp(until, now, now + max_ahead) + cost`. So `max_ahead` bounds
-    /// the wait after a clock was set back or a rate was raised. A caller passes `events / rate` as
-    /// the cost, and waits for the result less `burst / rate`.
+    /// The store keeps one time, `until`, for each consumer, in microseconds of the database's
+    /// clock. It atomically sets `until = clamp(until, now, now + max_ahead) + cost`. So
+    /// `max_ahead` limits the wait after a clock was set back or a rate was raised. A caller passes
+    /// `events / rate` as the cost, and then waits for the result minus `burst / rate`.
     async fn reserve_rate(
         &self,
         consumer: &ConsumerName,

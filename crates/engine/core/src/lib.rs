@@ -1,8 +1,9 @@
 //! The types and traits that all parts of Postrider share.
 //!
-//! What lives here: the basic types (event, key, partition, position, record) and the traits that
-//! stores and sinks implement. To write a sink, start at [`Sink`]. What does not: input and output,
-//! a runtime, reading a clock.
+//! The basic types are [`Event`], [`Key`], [`PartitionId`], [`Position`] and [`Record`]. Stores and
+//! sinks implement the traits. To write a sink, start at [`Sink`]. The crate does no I/O, needs no
+//! particular runtime, and reads no clock.
+//!
 //! Invariant: this crate depends on no store, broker or relay, and every other crate may use it.
 
 mod backoff;

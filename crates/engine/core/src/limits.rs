@@ -1,7 +1,5 @@
 //! Every limit that holds on all stores and sinks, with its unit in its name.
 //!
-//! What lives here: the limits on input. What does not: a broker's own limits, which its sink
-//! reports in `Capabilities`.
 //! Invariant: every store can store and read back anything that is within these limits.
 
 /// Largest payload that `append` takes, in bytes (16 MiB): half of the relay's default byte

@@ -1,9 +1,7 @@
 //! Validated names: topic, event type, content type, consumer, group, relay.
 //!
-//! What lives here: the newtypes and their one rule. What does not: `Key`, which has a limit and a
-//! meaning of its own.
-//! Invariant: a value is never empty, never longer than `MAX_NAME_BYTES`, and has no control
-//! characters, so that it can travel in any medium's header.
+//! Invariant: a name is never empty, is never longer than `MAX_NAME_BYTES`, and has no control
+//! characters, so that it fits into the headers of any broker or protocol.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +9,8 @@ use std::sync::Arc;
 use crate::limits::MAX_NAME_BYTES;
 use crate::{Error, Result};
 
-/// Checks a short text; `what` names it in the error.
+/// Checks that a text is not empty, not too long, and has no control characters. `what` names the
+/// text in the error.
 pub(crate) fn check_text(what: &'static str, text: &str, max_bytes: usize) -> Result<()> {
     if text.is_empty() {
         return Err(Error::permanent(format!("{what} is empty; it needs at least one character")));
@@ -25,16 +24,14 @@ pub(crate) fn check_text(what: &'static str, text: &str, max_bytes: usize) -> Re
     // Without an early exit, the compiler checks many bytes at once.
     let is_plain = text.bytes().fold(true, |all, byte| all & (0x20..0x7f).contains(&byte));
     if !is_plain && let Some(at) = text.chars().position(char::is_control) {
-        return Err(Error::permanent(format!(
-            "{what} has a control character at position {}; remove it",
-            at + 1
-        )));
+        let problem = format!("{what} has a control character at position {}", at + 1);
+        return Err(Error::permanent(problem).with_remedy("remove it"));
     }
     Ok(())
 }
 
-/// Implements the conversions from and to text for a type that has `new` and `as_str`. Every way
-/// in goes through `new`, so that no value escapes its check.
+/// Implements the conversions from and to text for a type that has `new` and `as_str`. Every
+/// conversion from text calls `new`, so that no value escapes its check.
 macro_rules! text_traits {
     ($type:ident) => {
         impl std::fmt::Display for $type {
@@ -112,11 +109,12 @@ macro_rules! name {
 pub(crate) use name;
 
 name!(
-    /// Where an event goes: a broker's topic, queue, subject or stream, before templates.
+    /// Where an event goes: a broker's topic, queue, subject or stream. A sink's templates may
+    /// derive the broker's name from it.
     Topic, "topic"
 );
 name!(
-    /// What happened, for example `OrderPlaced`.
+    /// The type of an event, which says what happened, for example `OrderPlaced`.
     EventType, "event type"
 );
 name!(
@@ -128,11 +126,12 @@ name!(
     ConsumerName, "consumer name"
 );
 name!(
-    /// The relays (or subscription instances) that share partitions between them.
+    /// The name of a group: the relays, or the instances of a subscription, that share partitions
+    /// between them.
     GroupName, "group name"
 );
 name!(
-    /// One running relay process; unique for each start.
+    /// The id of one running relay process. It must be unique for each start.
     RelayId, "relay id"
 );
 

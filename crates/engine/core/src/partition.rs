@@ -1,8 +1,6 @@
 //! Partitions: independent feeds of one outbox.
 //!
-//! What lives here: the identifier, a partition's parents, and the stable hash from key to number.
-//! What does not: how a store lists, splits or raises its partitions.
-//! Invariant: `key_hash` never changes; SQL of every store computes the same value.
+//! Invariant: `key_hash` never changes, and the SQL of every store computes the same value.
 
 use std::fmt;
 use std::sync::Arc;
@@ -39,7 +37,8 @@ impl PartitionId {
         Self(format!("{index}/{count}").into())
     }
 
-    /// Returns the index and count of a SQL store's partition, or `None` for another store's.
+    /// Returns the index and the count of a numbered partition, such as `3/8`. Returns `None` for
+    /// any other name.
     pub fn to_numbers(&self) -> Option<(u32, u32)> {
         let (index, count) = self.0.split_once('/')?;
         let index = index.parse().ok()?;
@@ -64,32 +63,36 @@ impl fmt::Debug for PartitionId {
 /// Whether a partition still takes events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartitionState {
-    /// It takes events.
+    /// New events are appended to the partition.
     Open,
-    /// It keeps its events, and its children take the later ones.
+    /// The partition keeps the events that it has, and later events go to its children.
     Closed,
-    /// Its children have all its events, and its positions are valid in them.
+    /// The partition's children contain all its events, and its positions are valid in the
+    /// children.
     Split,
 }
 
-/// One of all the partitions that a feed has or had.
+/// A partition that a feed has or once had, with its parent and its state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedPartition {
-    /// The store's name for it.
+    /// The store's name for the partition.
     pub id: PartitionId,
-    /// A small number that never changes. The first partitions count from 0.
+    /// A small number for the partition, which never changes. The feed's first partitions are
+    /// numbered from 0.
     pub number: u32,
-    /// The number of the partition that it follows, which is lower than its own.
+    /// The number of the partition that this partition succeeds, if any. A parent's number is lower
+    /// than its child's.
     pub parent: Option<u32>,
-    /// Whether it still takes events.
+    /// Whether the partition still takes new events.
     pub state: PartitionState,
 }
 
 impl ListedPartition {
-    /// Lists the partitions of an outbox that has had these numbers of partitions, oldest first.
-    /// Each must be a larger multiple of the one before.
+    /// Lists all partitions of an outbox whose number of partitions has had the values in `counts`,
+    /// oldest first. Each count must be a larger multiple of the previous count.
     pub fn list_generations(counts: &[u32]) -> Vec<Self> {
-        // Each count is at least twice the one before, so the numbers don't overlap.
+        // Each count is at least twice the previous count, so the numbers of two generations never
+        // overlap.
         let number = |index: u32, count: u32| count.saturating_sub(counts[0]).saturating_add(index);
         let mut listed = Vec::new();
         for (generation, &count) in counts.iter().enumerate() {
@@ -105,7 +108,8 @@ impl ListedPartition {
         listed
     }
 
-    /// Returns its parent, then the parent's parent, and so on. `all` is ordered by number.
+    /// Returns the partition's parent, then the parent's parent, and so on. `all` must be ordered
+    /// by number.
     pub fn list_ancestors<'a>(&self, all: &'a [Self]) -> impl Iterator<Item = &'a Self> + use<'a> {
         let find_parent = |child: &Self| {
             let parent = child.parent.filter(|parent| *parent < child.number)?;
@@ -115,9 +119,11 @@ impl ListedPartition {
     }
 }
 
-/// The stable hash of a key: the first four bytes, big-endian, of SHA-256 of its UTF-8 text.
+/// Returns the stable hash of a key: the first four bytes, big-endian, of the SHA-256 of its UTF-8
+/// text.
 ///
-/// A key's partition is `key_hash(key) % count`. SHA-256 because every SQL dialect has it.
+/// A key's partition is `key_hash(key) % count`. The hash is SHA-256 because every SQL dialect has
+/// that function.
 pub fn key_hash(key: &Key) -> u32 {
     let digest = Sha256::digest(key.as_str().as_bytes());
     u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])

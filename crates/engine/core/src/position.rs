@@ -1,8 +1,6 @@
 //! A position in one partition's feed.
 //!
-//! What lives here: the opaque bytes and their hexadecimal text. What does not: their meaning,
-//! which belongs to the store that made them.
-//! Invariant: only the store that made a position may compare it with another.
+//! Invariant: only the store that made a position may compare it with another position.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,13 +11,15 @@ use crate::{Error, Result};
 
 const INLINE_BYTES: usize = 22;
 
-/// Opaque bytes, at most 4 KiB. Positions are exclusive: reading starts after one.
+/// A point in one partition's feed: opaque bytes, at most 4 KiB. Positions are exclusive, so
+/// reading starts after the given position.
 ///
-/// On the SQL stores it is a [`Ulid`], and [`Position::START`] is 16 zero bytes.
+/// On the SQL stores a position is a [`Ulid`], and [`Position::START`] is 16 zero bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Position(Repr);
 
-/// Short positions are stored in place: a relay holds one for each record in flight.
+/// Short positions are stored inline, without an allocation, because a relay holds a position for
+/// each record in flight.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Repr {
     Inline { len: u8, bytes: [u8; INLINE_BYTES] },
@@ -27,7 +27,7 @@ enum Repr {
 }
 
 impl Position {
-    /// Before the first record of a SQL store's feed.
+    /// The position before the first record of a SQL store's feed.
     pub const START: Self = Self(Repr::Inline { len: 16, bytes: [0; INLINE_BYTES] });
 
     /// Wraps a store's bytes.
@@ -62,8 +62,8 @@ impl Position {
     /// Converts a SQL store's position into its ULID.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) if it does not have 16 bytes, which
-    /// means that it comes from another kind of source.
+    /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) if the position does not have 16
+    /// bytes, which means that it comes from another kind of source.
     pub fn to_ulid(&self) -> Result<Ulid> {
         let bytes: [u8; 16] = self.as_bytes().try_into().map_err(|_| {
             Error::permanent(format!(
@@ -77,7 +77,8 @@ impl Position {
     /// Reads what `Display` wrote: a ULID's 26 characters, or hexadecimal after `0x`.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) with what was expected.
+    /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) for any other text. The message says
+    /// what was expected.
     pub fn parse(text: &str) -> Result<Self> {
         let Some(digits) = text.strip_prefix("0x") else {
             return Ok(Ulid::parse(text)?.into());

@@ -1,6 +1,5 @@
 //! Records: events with their positions in a feed, and the batches that a reader returns.
 //!
-//! What lives here: `Record`, `Malformed`, `Entry`, `Batch`, `BatchLimit`. What does not: reading.
 //! Invariant: a batch's position is at or after the position of its last entry.
 
 use bytes::Bytes;
@@ -10,9 +9,9 @@ use crate::{Event, Key, Position, Timestamp};
 /// An event at a position. Cloning shares the event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Its position in its partition's feed.
+    /// The event's position in its partition's feed.
     pub position: Position,
-    /// When it was appended, in the database's time.
+    /// When the event was appended, in the database's time.
     pub appended_at: Timestamp,
     /// The event itself.
     pub event: Event,
@@ -21,16 +20,17 @@ pub struct Record {
 /// A row or message that cannot be read as an event. The relay parks it; no sink receives it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Malformed {
-    /// Its position in its partition's feed.
+    /// The entry's position in its partition's feed.
     pub position: Position,
-    /// When it was appended, in the database's time.
+    /// When the entry was appended, in the database's time.
     pub appended_at: Timestamp,
-    /// Its key, if that could be read. Later events of the key then wait behind it.
+    /// The entry's key, if that could be read. Later events of the key then wait behind this entry.
     pub key: Option<Key>,
-    /// What is wrong with it, for an operator. It contains no payload.
+    /// What is wrong with the entry, for an operator. The text contains no payload.
     pub reason: String,
-    /// The bytes as found. Of a row over the limit, only the first
-    /// [`OVERSIZE_HEAD_BYTES`](crate::limits::OVERSIZE_HEAD_BYTES); `reason` then has its length.
+    /// The bytes as they were found. For a row over the size limit, these are only the first
+    /// [`OVERSIZE_HEAD_BYTES`](crate::limits::OVERSIZE_HEAD_BYTES), and `reason` states the full
+    /// length.
     pub raw: Bytes,
 }
 
@@ -40,17 +40,17 @@ impl std::fmt::Debug for Malformed {
     }
 }
 
-/// One item of a feed: an event, or data that cannot be read as one.
+/// One item of a feed: an event, or data that cannot be read as an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     /// A readable event.
     Record(Record),
-    /// An unreadable one.
+    /// A row or message that cannot be read as an event.
     Malformed(Malformed),
 }
 
 impl Entry {
-    /// Returns its position in the feed.
+    /// Returns the entry's position in the feed.
     pub fn position(&self) -> &Position {
         match self {
             Self::Record(record) => &record.position,
@@ -58,7 +58,7 @@ impl Entry {
         }
     }
 
-    /// Returns its key, if it has a readable one.
+    /// Returns the entry's key, unless the key is unreadable.
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::Record(record) => Some(record.event.key()),
@@ -82,7 +82,7 @@ impl Entry {
         }
     }
 
-    /// Returns when it was appended, in the database's time.
+    /// Returns when the entry was appended, in the database's time.
     pub fn appended_at(&self) -> Timestamp {
         match self {
             Self::Record(record) => record.appended_at,
@@ -98,7 +98,7 @@ impl Entry {
         }
     }
 
-    /// Returns how much of a byte budget it uses.
+    /// Returns how much of a byte budget the entry uses.
     pub fn cost_bytes(&self) -> usize {
         match self {
             Self::Record(record) => record.event.cost_bytes(),
@@ -116,7 +116,7 @@ pub struct Batch {
     pub position: Position,
 }
 
-/// The most that one read returns. A single entry larger than `bytes` is still returned, alone.
+/// The size limit of one read. A single entry larger than `bytes` is still returned, alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchLimit {
     /// The maximum number of entries.

@@ -1,7 +1,7 @@
 //! Everything that a relay keeps beside the events, as five parts.
 //!
-//! What lives here: the bundle. What does not: the parts' contracts, each in its own file.
-//! Invariant: all parts use one database, because a lease fences the writes of the others.
+//! Invariant: all parts use one database, because a lease fences the writes of checkpoints, dead
+//! letters and retention.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use crate::{Checkpoints, DeadLetters, HeldLease, History, Leases, Result, Retent
 
 /// The state of a relay, kept in the source's own database. Cloning shares the parts.
 ///
-/// Every store converts into one: `RelayStore::from(Arc::new(store))`. A source with its own kind
-/// of checkpoints then replaces that part and keeps the others.
+/// Every store converts into this type: `RelayStore::from(Arc::new(store))`. A source with its own
+/// kind of checkpoints then replaces that part and keeps the other parts.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct RelayStore {
@@ -30,7 +30,7 @@ impl RelayStore {
     /// Flushes the checkpoints while `lease` is still held, then releases it.
     ///
     /// # Errors
-    /// As [`Leases::release`].
+    /// Fails like [`Leases::release`].
     pub async fn release(&self, lease: &HeldLease) -> Result<()> {
         self.checkpoints.flush().await;
         self.leases.release(lease).await

@@ -1,6 +1,5 @@
 //! Retention: deleting old events that every consumer has processed.
 //!
-//! What lives here: the `Retention` trait. What does not: when to prune.
 //! Invariant: nothing after the slowest consumer's checkpoint is ever deleted, however old.
 
 use std::time::Duration;
@@ -25,7 +24,8 @@ pub struct RetentionPolicy {
 pub struct Pruned {
     /// The number of deleted events.
     pub events: u64,
-    /// The new retention horizon. Positions below it are rejected.
+    /// The new retention horizon: the position below which events have been pruned. Reads from
+    /// earlier positions are rejected.
     pub horizon: Option<Position>,
     /// Whether there may be more to prune now.
     pub more: bool,

@@ -1,7 +1,7 @@
-//! What to do after a failed attempt: a pure function.
+//! Decides, in a pure function, what follows a failed attempt to deliver an event.
 //!
-//! What lives here: the policy and `react`. What does not: waiting, parking, logging.
-//! Invariant: the same arguments give the same reaction; randomness comes in as a number.
+//! Invariant: the same arguments give the same reaction. The caller passes the random jitter as a
+//! number.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::ErrorKind;
 /// What happens to an event that can't be delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnFailure {
-    /// It becomes a dead letter and its key waits behind it.
+    /// The event becomes a dead letter, and later events of its key wait behind it.
     #[default]
     Park,
-    /// It becomes a dead letter, and later events of its key are delivered.
+    /// The event becomes a dead letter, and later events of its key are delivered.
     Skip,
     /// The sink stops and reports the error.
     Halt,
@@ -23,7 +23,7 @@ pub enum OnFailure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attempt(pub u32);
 
-/// A number in [0, 1) that spreads retries out.
+/// A random factor from 0 to 1 that spreads retries out.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Jitter(f64);
 
@@ -40,11 +40,11 @@ impl Jitter {
 /// How the relay retries an event, and what it does when it gives up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryPolicy {
-    /// Upper bound of the first wait.
+    /// The upper bound of the first wait.
     pub base_delay: Duration,
-    /// Upper bound of every wait, unless the server asks for more.
+    /// The upper bound of every wait, unless the server asks for more.
     pub max_delay: Duration,
-    /// Attempts after which a transient failure is treated as permanent.
+    /// The number of attempts after which a transient failure is treated as permanent.
     pub max_attempts: u32,
     /// What happens to an event that can't be delivered.
     pub on_failure: OnFailure,
@@ -95,15 +95,15 @@ pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 /// What the relay does after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reaction {
-    /// Send again after this wait.
+    /// Send the event again after this wait.
     RetryAfter(Duration),
-    /// Write to the dead letters; the key waits.
+    /// Store the event as a dead letter. Later events of its key wait behind it.
     Park,
-    /// Write to the dead letters; later events of the key are delivered.
+    /// Store the event as a dead letter. Later events of its key are delivered.
     Skip,
     /// Stop this sink with the error.
     Halt,
-    /// Another relay has the partition: stop working on it.
+    /// Stop working on the partition, because another relay has taken it over.
     StepDown,
 }
 

@@ -1,6 +1,5 @@
 //! What a store does about its tables when it is opened.
 //!
-//! What lives here: the choice. What does not: the tables and their migrations.
 //! Invariant: with `Require`, opening a store changes nothing in the database.
 
 /// What opening a store does when its tables are missing or of an older version.
@@ -9,6 +8,6 @@ pub enum SchemaOnOpen {
     /// Creates or upgrades the tables.
     #[default]
     Migrate,
-    /// Fails. Use this where a deployment step owns the schema.
+    /// Fails without changing the tables. Use this where a deployment step owns the schema.
     Require,
 }

@@ -1,13 +1,12 @@
 //! Text that must never be printed or logged.
 //!
-//! What lives here: a wrapper whose `Debug` and `Display` hide it. What does not: reading it from
-//! its file (`postrider-settings`).
 //! Invariant: the text leaves only through `expose` and `expose_verbatim`.
 
 use std::fmt;
 use std::path::Path;
 
-/// A password, token, key, or a URL with one inside.
+/// A password, a token, a key, or a URL that contains any of these. `Debug` and `Display` hide the
+/// text.
 #[derive(Clone, Eq)]
 pub struct Secret {
     text: String,
@@ -21,7 +20,7 @@ impl Secret {
         Self { text: text.into(), file: None, verbatim: None }
     }
 
-    /// Names the file that the text came from. Stores and sinks that support rotation read it
+    /// Names the file that the text came from. Stores and sinks that support rotation read the file
     /// again for new connections.
     #[must_use]
     pub fn with_file(self, file: &Path) -> Self {
@@ -33,15 +32,17 @@ impl Secret {
         self.file.as_deref()
     }
 
-    /// Adds the text as it stood in the settings or in its file, before variables were filled in
-    /// and an editor's marks were removed. Not public API.
+    /// Adds the verbatim text of the secret, as it stood in the settings or in its file: before
+    /// variables were filled in, and before the file's content was cleaned up. This is not public
+    /// API.
     #[doc(hidden)]
     #[must_use]
     pub fn with_verbatim(self, text: &str) -> Self {
         Self { verbatim: (text != self.text).then(|| text.into()), ..self }
     }
 
-    /// Returns that text if it differs. Release 1516d68 used it as the secret. Not public API.
+    /// Returns the verbatim text, if it differs from the secret. Release 1516d68 used the verbatim
+    /// text as the secret. This is not public API.
     #[doc(hidden)]
     pub fn expose_verbatim(&self) -> Option<&str> {
         self.verbatim.as_deref()

@@ -1,7 +1,5 @@
 //! The trait that a destination for events implements.
 //!
-//! What lives here: `Sink`, its outcomes and capabilities. What does not: retries, order across
-//! calls and parking, which are the relay's job.
 //! Invariant: a sink returns `Confirmed` only after the broker has acknowledged that the event is
 //! durable.
 
@@ -23,12 +21,13 @@ pub enum Chain {
     /// One event for each key. Choose this if the sink sends a call's events concurrently and
     /// cannot hold back a later event when an earlier one fails.
     One,
-    /// Any number. The sink sends a key's next event only after the previous one is confirmed, and
-    /// stops the key at its first failure. A call lasts as long as its longest chain, so the relay
-    /// sends shorter chains when many keys are waiting.
+    /// Any number of events for each key. The sink sends a key's next event only after the previous
+    /// event is confirmed, and stops the key at its first failure. A call lasts as long as its
+    /// longest chain, so the relay sends shorter chains when many keys are waiting.
     InTurn,
-    /// Any number. The sink sends a key's events together and in order, without a round trip for
-    /// each. If one fails, no later event of that key may be stored.
+    /// Any number of events for each key. The sink sends a key's events together and in order,
+    /// without a round trip for each event. If an event fails, no later event of that key may be
+    /// stored.
     Many,
 }
 
@@ -47,22 +46,25 @@ pub struct Capabilities {
     pub max_in_flight: usize,
     /// How many events of one key a call may contain.
     pub chain: Chain,
-    /// For how long the broker removes duplicates by event id. `None` if it does not.
+    /// For how long the broker removes duplicates by event id. `None` if the broker removes no
+    /// duplicates.
     pub dedup_window: Option<Duration>,
 }
 
 /// The default of [`Publish::sending_time`].
 const SENDING_TIME: Duration = Duration::from_secs(10);
 
-/// What a sink keeps between its calls for one partition.
+/// State that a sink keeps between its calls for one partition.
 ///
-/// The relay drops it as soon as it stops delivering the partition, for whatever reason. So a sink
-/// may leave events with its client library here, if dropping them keeps the library from sending.
+/// The relay drops this state as soon as it stops delivering the partition, for whatever reason. So
+/// the state may hold events that are still queued in the sink's client library, if dropping the
+/// state keeps the library from sending them.
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct CallState(OnceLock<Box<dyn Any + Send + Sync>>);
 
-// `Publish` was released as unwind safe, and the value is set only once.
+// `Publish` refers to this type, and must stay unwind safe because a release promised that. The
+// implementation is sound, because the value is set only once.
 impl RefUnwindSafe for CallState {}
 
 /// The events of one call to [`Sink::publish`]. Events of one key are in feed order; different keys
@@ -81,7 +83,7 @@ impl<'a> Publish<'a> {
         Self { partition, records, sending_time: SENDING_TIME, state: None }
     }
 
-    /// Lets the sink keep something until the partition's next call.
+    /// Attaches the state that the sink keeps between its calls for this partition.
     #[doc(hidden)]
     #[must_use]
     pub fn with_state(mut self, state: &'a CallState) -> Self {
@@ -89,7 +91,8 @@ impl<'a> Publish<'a> {
         self
     }
 
-    /// Returns what the sink keeps for this partition, or `None` if the caller keeps nothing.
+    /// Returns the state that the sink keeps for this partition, or `None` if the caller has
+    /// attached no state.
     #[doc(hidden)]
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Option<&'a T> {
         self.state?.0.get_or_init(|| Box::<T>::default()).downcast_ref()
@@ -105,8 +108,9 @@ impl<'a> Publish<'a> {
     /// Returns for how long after the start of the call the sink may begin to send events. The
     /// default is 10 s. After that, return [`Outcome::HeldBack`] for every event not yet sent.
     ///
-    /// The relay cancels a call that takes several times as long, and then sends all its events
-    /// again. A slow sink that observes this time returns earlier, and so still makes progress.
+    /// The relay cancels a call that takes several times the sending time, and then sends all its
+    /// events again. A slow sink that observes the sending time returns earlier, and so still makes
+    /// progress.
     pub fn sending_time(&self) -> Duration {
         self.sending_time
     }
@@ -149,8 +153,8 @@ pub enum Outcome {
     /// `Throttled`, and by default parks `Permanent`. Use `Transient` for an unknown result.
     Failed(Error),
     /// The sink did not send the event: an earlier event of its key failed in this call, or the
-    /// [`sending_time`](Publish::sending_time) is over. The relay sends it in a later call. If no
-    /// earlier event of its key is in this call, it counts as a failed attempt.
+    /// [`sending_time`](Publish::sending_time) is over. The relay sends the event in a later call.
+    /// If it is the first event of its key in this call, this outcome counts as a failed attempt.
     HeldBack,
 }
 
@@ -164,11 +168,12 @@ pub enum Outcome {
 /// `postrider-conformance`.
 #[async_trait]
 pub trait Sink: Send + Sync {
-    /// Returns the sink's limits. It must be cheap. The limits may change after the sink connects.
+    /// Returns the sink's limits. The call must be cheap. The limits may change after the sink
+    /// connects.
     fn capabilities(&self) -> Capabilities;
 
-    /// Returns the code for an event above [`Capabilities::max_event_bytes`], which the relay
-    /// refuses without a call.
+    /// Returns the error code for an event above [`Capabilities::max_event_bytes`]. The relay
+    /// refuses such an event without calling the sink.
     fn size_code(&self) -> Option<&'static Code> {
         None
     }

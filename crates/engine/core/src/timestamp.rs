@@ -1,7 +1,6 @@
 //! A point in time, in milliseconds.
 //!
-//! What lives here: the newtype and its text. What does not: reading a clock, or time zones.
-//! Invariant: only a database or a `Clock` makes a timestamp of "now".
+//! Invariant: the current time comes only from a database or a `Clock`.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +8,7 @@ use std::time::{Duration, SystemTime};
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Timestamp(u64);
 
-/// Largest value that fits a ULID's 48 bits (the year 10889).
+/// The largest value that fits a ULID's 48 bits (the year 10889).
 const MAX_MS: u64 = (1 << 48) - 1;
 
 impl Timestamp {
@@ -58,7 +57,8 @@ impl std::fmt::Display for Timestamp {
     }
 }
 
-/// Converts days since 1970. `jiff` would not do: its timestamps end before the year 9999 does.
+/// Converts days since 1970 to year, month and day. The crate `jiff` cannot do this job, because
+/// its timestamps end before the end of the year 9999.
 fn to_date(days: u64) -> (u64, u64, u64) {
     const DAYS_IN_400_YEARS: u64 = 146_097;
     let mut year = 1970 + days / DAYS_IN_400_YEARS * 400;

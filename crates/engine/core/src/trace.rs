@@ -1,21 +1,20 @@
 //! W3C trace context: the two headers that travel with an event.
 //!
-//! What lives here: the header names and their check. What does not: spans and exporters.
 //! Invariant: a `traceparent` that does not have the W3C form is never passed on.
 
 use crate::{Error, Result};
 
-/// Name of the header that carries the caller's span (<https://www.w3.org/TR/trace-context/>).
+/// The name of the header that carries the caller's span (<https://www.w3.org/TR/trace-context/>).
 pub const TRACEPARENT: &str = "traceparent";
-/// Name of the header that carries vendors' additions.
+/// The name of the header that carries vendor-specific trace data.
 pub const TRACESTATE: &str = "tracestate";
 
 /// The caller's span, to be continued by whoever receives the event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TraceContext {
-    /// `00-<32 hex>-<16 hex>-<2 hex>`.
+    /// The value of the `traceparent` header: `00-<32 hex>-<16 hex>-<2 hex>`.
     pub traceparent: String,
-    /// Vendors' additions, if any.
+    /// The value of the `tracestate` header, which holds vendor-specific trace data.
     pub tracestate: Option<String>,
 }
 
@@ -23,7 +22,7 @@ impl TraceContext {
     /// Creates a context from a `traceparent` in W3C format.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) if it has another form.
+    /// [`ErrorKind::Permanent`](crate::ErrorKind::Permanent) if `traceparent` has another format.
     pub fn new(traceparent: impl Into<String>, tracestate: Option<String>) -> Result<Self> {
         let traceparent = traceparent.into();
         let mut parts = traceparent.split('-');

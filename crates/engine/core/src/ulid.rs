@@ -1,7 +1,5 @@
 //! ULIDs: 16 bytes, big-endian, whose first 48 bits are a time in milliseconds.
 //!
-//! What lives here: the value, its Crockford base-32 text, and the allocator that never goes back.
-//! What does not: randomness and clocks, which the caller brings.
 //! Invariant: bytewise order is the order of allocation, whatever the caller's clock does.
 
 use std::fmt;
@@ -11,11 +9,11 @@ use crate::{Error, Result, Timestamp};
 /// Crockford's base 32: no I, L, O, U (<https://github.com/ulid/spec>).
 const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 const TEXT_CHARS: usize = 26;
-/// Bit 62 of the low half is cleared in a fresh start value, so that 2^62 increments pass before
-/// the counter could cross a signed database integer's sign bit.
+/// Clears bit 62 in the random start value of the low 64 bits. At least 2^62 increments then pass
+/// before the counter overflows or changes its top bit, which is the sign bit in a database.
 const FRESH_LOW_MASK: u64 = 0xBFFF_FFFF_FFFF_FFFF;
 
-/// A ULID; ordered bytewise.
+/// A ULID: a 128-bit id that begins with a time. ULIDs are ordered bytewise.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Ulid(u128);
 
@@ -35,28 +33,28 @@ impl Ulid {
         Self::from_parts(time, 0, 0)
     }
 
-    /// 16 big-endian bytes.
+    /// Returns the ULID as 16 big-endian bytes.
     pub const fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
 
-    /// The 48-bit time.
+    /// Returns the time in the first 48 bits.
     pub fn time(self) -> Timestamp {
         Timestamp::from_millis(u64::try_from(self.0 >> 80).expect("48 bits fit 64"))
     }
 
-    /// The 16 bits after the time.
+    /// Returns the 16 bits after the time.
     pub fn middle(self) -> u16 {
         u16::try_from(self.0 >> 64 & 0xffff).expect("masked to 16 bits")
     }
 
-    /// The low 64 bits.
+    /// Returns the low 64 bits.
     pub fn low(self) -> u64 {
         u64::try_from(self.0 & u128::from(u64::MAX)).expect("masked to 64 bits")
     }
 
-    /// Returns whether all bits after the time are zero. Such a position names a time, not a
-    /// record.
+    /// Returns whether all bits after the time are zero. As a position, such a ULID names a time,
+    /// not a record.
     pub fn is_plain_time(self) -> bool {
         self.0 << 48 == 0
     }
@@ -112,20 +110,22 @@ impl fmt::Debug for Ulid {
     }
 }
 
-/// The state of one partition from which ranges of ULIDs are allocated.
+/// Allocates ranges of ascending ULIDs for one partition.
 ///
 /// A later time starts a new counter from ten random bytes. An equal or earlier time keeps the last
 /// time and continues counting. So a clock that is set back never repeats or reorders a position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UlidAllocator {
-    /// Time and 16 bits after it of the last allocation.
+    /// The time of the last allocation, and the 16 bits after that time.
     high: Option<(Timestamp, u16)>,
-    /// The first low half that the next allocation may use.
+    /// The lowest value of the low 64 bits that the next allocation may use.
     next_low: u64,
 }
 
 impl UlidAllocator {
-    /// Allocates `count` consecutive ULIDs and returns the first; the others follow by one each.
+    /// Allocates `count` consecutive ULIDs and returns the first. Each further ULID is greater by
+    /// one. `hint` is the current time, and `random` starts a new counter if that time has
+    /// advanced.
     ///
     /// # Panics
     /// Only after more than 2^62 allocations within one millisecond.

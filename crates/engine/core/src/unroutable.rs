@@ -1,6 +1,5 @@
 //! What a sink does with an event that has no destination at the broker.
 //!
-//! What lives here: the choice and its error kind. What does not: detecting the case.
 //! Invariant: an unroutable event is never reported as confirmed.
 
 use std::borrow::Cow;
@@ -19,7 +18,7 @@ pub enum Unroutable {
 }
 
 impl Unroutable {
-    /// Returns the error that makes a relay react this way: `Throttled` or `Permanent`.
+    /// Returns the error that makes a relay retry the event (`Throttled`) or park it (`Permanent`).
     pub fn to_error(self, context: impl Into<Cow<'static, str>>) -> Error {
         match self {
             Self::Retry => Error::new(ErrorKind::Throttled { retry_after: None }, context),

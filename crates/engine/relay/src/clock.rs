@@ -1,8 +1,7 @@
-//! The real clock.
+//! The system's clock, which is the only place where the relay reads the time.
 //!
-//! What lives here: the one place of the relay where time is read. What does not: policy.
-//! Invariant: `elapsed` goes on while the process is stopped or the machine sleeps, so that a trust
-//! window never outlasts the lease behind it.
+//! Invariant: `elapsed` keeps running while the process is stopped or the machine sleeps, so that a
+//! trust window never outlasts its lease.
 
 use std::time::Duration;
 

@@ -1,9 +1,8 @@
 //! The engine: moves records from a source to sinks. Start at [`Relay`], or at [`Subscription`] to
 //! consume events without a broker.
 //!
-//! What lives here: leases and the trust window, lanes per key, publishing, retries, parking,
-//! checkpoints, hand-over, retention, replay and subscriptions. What does not: any store or broker.
-//! Invariant: a checkpoint covers only what is confirmed, filtered or among the dead letters.
+//! Invariant: a checkpoint covers only events that the sink confirmed, that its filter left out, or
+//! that are stored as dead letters.
 //!
 //! ```text
 //! coordinator: join ▸ acquire ▸ [worker per partition] ▸ hand over

@@ -1,8 +1,7 @@
 //! Names and values of the relay's metrics.
 //!
-//! What lives here: handing a snapshot, and the figures of each call, to whatever recorder the
-//! process installed. What does not: an exporter.
-//! Invariant: labels are routes and sinks, which are few; never keys, topics or positions.
+//! Invariant: labels have few distinct values, such as routes and sinks. They never hold keys,
+//! topics or positions.
 //!
 //! # Metrics
 //!
@@ -59,7 +58,7 @@ impl Labels {
     }
 }
 
-/// Hands the totals since the relay's start to the recorder.
+/// Passes the totals since the relay's start to the metrics recorder.
 pub(crate) fn export(labels: &Labels, snapshot: &Snapshot) {
     for sink in &snapshot.sinks {
         let label = labels.with_sink(&sink.name);
@@ -89,8 +88,8 @@ pub(crate) fn export(labels: &Labels, snapshot: &Snapshot) {
     gauge!("postrider_ready", labels.0.iter()).set(if snapshot.ready { 1.0 } else { 0.0 });
 }
 
-/// Sets the gauges of sinks that `now` no longer has to zero. A recorder cannot forget a gauge, so
-/// the last state of a removed sink would raise an alert for ever.
+/// Sets a sink's gauges to zero if the sink is in `before` but not in `now`. A recorder cannot
+/// forget a gauge, so the last state of a removed sink would raise an alert for ever.
 pub(crate) fn clear_removed_sinks(labels: &Labels, before: &Snapshot, now: &Snapshot) {
     let is_removed = |name: &ConsumerName| now.sinks.iter().all(|sink| sink.name != *name);
     for sink in before.sinks.iter().filter(|sink| is_removed(&sink.name)) {
@@ -110,7 +109,7 @@ pub(crate) fn clear_removed_sinks(labels: &Labels, before: &Snapshot, now: &Snap
     }
 }
 
-/// Shows the group as this relay last saw it.
+/// Sets the gauges that describe the group of relays, as this relay last saw it.
 pub(crate) fn export_group(
     labels: &Labels,
     relays: usize,
@@ -124,8 +123,8 @@ pub(crate) fn export_group(
 
 /// The histograms of one sink's calls.
 ///
-/// A call adds one value to each. A recorder keeps every value until it is read, so one for each
-/// event would cost memory and time in proportion to the rate.
+/// Each call adds one value to each histogram. A recorder keeps every value until it is read, so a
+/// value for each event would cost memory and time in proportion to the rate.
 #[derive(Clone)]
 pub(crate) struct CallHistograms {
     publish_seconds: Histogram,
@@ -134,7 +133,8 @@ pub(crate) struct CallHistograms {
 }
 
 impl CallHistograms {
-    /// Also shows each kind of failure as zero, so that `rate` sees the first one.
+    /// Registers the sink's histograms. It also sets the counter for each kind of failure to zero,
+    /// so that Prometheus's `rate` sees the first failure.
     pub(crate) fn register(labels: &Labels, sink: &ConsumerName) -> Self {
         use ErrorKind::{Corrupt, Fenced, Permanent, Throttled, Transient, Unsupported};
         let throttled = Throttled { retry_after: None };
@@ -169,7 +169,7 @@ impl CallHistograms {
     }
 }
 
-/// Adds to the failed attempts of a sink.
+/// Adds `count` to a sink's counter of failed attempts with this kind of error.
 pub(crate) fn count_failures(labels: &Labels, sink: &ConsumerName, kind: ErrorKind, count: u64) {
     let mut labels = labels.with_sink(sink);
     labels.push(Label::new("kind", kind.to_string()));

@@ -1,7 +1,9 @@
 //! A relay that delivers what is pending, and then ends.
 //!
-//! The relay runs as usual, while a watcher compares the stored checkpoints with a mark from the
-//! start. So it does not matter which relay delivers, and busy writers cannot prolong the run.
+//! At the start, a watcher takes a mark for each partition: the end of its committed events. The
+//! relay then runs as usual, until the stored checkpoints have passed the marks. So it does not
+//! matter which relay delivers, and busy writers cannot prolong the run.
+//!
 //! Invariant: nothing counts as delivered before its checkpoint is stored.
 
 use std::collections::{HashMap, HashSet};
@@ -19,12 +21,14 @@ use tokio_util::sync::CancellationToken;
 use crate::relay::Relay;
 use crate::status::STALL_AFTER;
 
-/// The wait between two looks is a tenth of the time so far, within these bounds.
+/// The shortest wait between two polls. The wait is a tenth of the time since the run began.
 const MIN_POLL: Duration = Duration::from_millis(20);
+/// The longest wait between two polls.
 const MAX_POLL: Duration = Duration::from_secs(1);
-/// How long the look after the drain may take.
+/// How long the last poll, which follows the drain, may take.
 const LAST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Writers of the same keys wait for one move of due events, so it is small.
+/// The most due events that one transaction moves into the outbox. Writers of the same keys wait
+/// for that transaction, so the number is small.
 const DUE_BATCH: u32 = 200;
 
 /// What is left after [`Relay::run_once`].
@@ -42,11 +46,11 @@ pub enum Remaining {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OnceReport {
-    /// What is left.
+    /// What is left to deliver.
     pub remaining: Remaining,
     /// The events that this run has published, summed over its sinks.
     pub published: u64,
-    /// Why events are still pending, a sentence each.
+    /// The reasons why events are still pending, one sentence for each reason.
     pub reasons: Vec<String>,
 }
 
@@ -54,19 +58,20 @@ impl Relay {
     /// Delivers the events that are committed or due now, releases its leases, and prunes. It ends
     /// early at `stop`, or when nothing has moved for `lease_ttl` and 20 more seconds.
     ///
-    /// Runs may overlap each other, and a relay that runs steadily.
+    /// A run may overlap with other runs, and with a relay that runs continuously.
     ///
     /// # Errors
-    /// As [`run`](Self::run), and `Unsupported` if the source has no [`Source::mark`].
+    /// Fails like [`run`](Self::run), and with `Unsupported` if the source has no [`Source::mark`].
     ///
     /// # Cancellation
-    /// As for [`run`](Self::run).
+    /// Dropping the future is like a crash, as it is for [`run`](Self::run).
     pub async fn run_once(mut self, stop: CancellationToken) -> Result<OnceReport> {
         let retention = self.options.retention.take();
         let status = self.status();
         let sinks = status.snapshot().sinks.into_iter().map(|sink| sink.name).collect();
         let mut watcher = Watcher::new(&self, sinks);
-        // The relay's first commits then move a log past its mark, even if nobody else writes.
+        // The marks are taken before the relay starts. The relay's own first commits then move a
+        // write-ahead log past its mark, even if nobody else writes.
         if let Some(Err(error)) = watcher.run_step(&stop, Watcher::take_marks).await
             && !error.is_retryable()
         {
@@ -100,7 +105,8 @@ impl Relay {
 
 type SinkPartition = (ConsumerName, PartitionId);
 
-/// What a sink has yet to deliver in one partition. Any change of it is progress.
+/// Where a sink's undelivered events begin in one partition. Any change of this value counts as
+/// progress.
 #[derive(PartialEq, Eq)]
 enum Next {
     After(Option<Position>),
@@ -113,7 +119,8 @@ struct Watcher {
     clock: Arc<dyn Clock>,
     sinks: Vec<ConsumerName>,
     controls: watch::Receiver<Arc<[ActiveControl]>>,
-    /// A killed relay's leases must expire within this time.
+    /// The run ends after this long without progress. It is longer than `lease_ttl`, so that the
+    /// leases of a killed relay expire first.
     stall_timeout: Duration,
     moved_at: Duration,
     has_moved_due: bool,
@@ -121,7 +128,7 @@ struct Watcher {
     behind: HashMap<SinkPartition, Next>,
     done: HashSet<SinkPartition>,
     has_dead_letters: bool,
-    /// The error of the latest look.
+    /// The error of the latest poll, if that poll failed.
     error: Option<Error>,
 }
 
@@ -144,7 +151,8 @@ impl Watcher {
         }
     }
 
-    /// Runs a step. Returns `None` if `stop` comes first.
+    /// Runs `step`, and fails if it takes longer than `stall_timeout`. Returns `None` if `stop` is
+    /// cancelled first.
     async fn run_step<T>(
         &mut self,
         stop: &CancellationToken,
@@ -163,7 +171,7 @@ impl Watcher {
         }
     }
 
-    /// Looks until the sinks are done or have stalled, or until `stop`.
+    /// Polls until the sinks are done, paused or stalled, or until `stop` is cancelled.
     async fn wait(&mut self, stop: &CancellationToken) -> Remaining {
         let began = self.clock.elapsed();
         let mut retry = Retry::new("looking for pending events", Backoff::new(MIN_POLL, MAX_POLL));
@@ -186,7 +194,7 @@ impl Watcher {
         Remaining::Events
     }
 
-    /// The drain may have finished the work.
+    /// Polls one last time, because the drain may have delivered the remaining events.
     async fn poll_after_drain(&mut self) -> Remaining {
         let clock = Arc::clone(&self.clock);
         tokio::select! {
@@ -196,8 +204,8 @@ impl Watcher {
         }
     }
 
-    /// Moves the events that are due, and then marks each partition that has no mark yet. Returns
-    /// the sinks' partitions, or `None` while due events are left.
+    /// Moves the due events into the outbox, and then takes a mark for each partition that has
+    /// none. Returns the sinks' partitions, or `None` while due events are left to move.
     async fn take_marks(&mut self) -> Result<Option<Vec<SinkPartition>>> {
         if let Some(later) = self.source.later_events()
             && !self.has_moved_due
@@ -250,7 +258,7 @@ impl Watcher {
         })
     }
 
-    /// Returns `None` if the sink has nothing left to deliver in the partition.
+    /// Returns what the sink has to deliver next in the partition, or `None` if nothing is left.
     async fn find_next(&mut self, (sink, partition): &SinkPartition) -> Result<Option<Next>> {
         let Some(checkpoint) = self.store.checkpoints.checkpoint(sink, partition).await? else {
             return Ok(Some(Next::After(None)));
@@ -259,7 +267,8 @@ impl Watcher {
         if !self.source.has_passed(sink, partition, &checkpoint.position, mark).await? {
             return Ok(Some(Next::After(Some(checkpoint.position))));
         }
-        // Dead letters are written before the checkpoint passes them, so they are read after it.
+        // A dead letter is written before the checkpoint passes its event. So reading the dead
+        // letters after the checkpoint misses none.
         let letters = &self.store.dead_letters;
         let released = letters.released(sink, partition, BatchLimit { records: 1, bytes: 1 });
         if let Some(first) = released.await?.first() {
@@ -285,8 +294,8 @@ impl Watcher {
         self.error.iter().map(Error::chain).chain(behind).chain(due).collect()
     }
 
-    /// Prunes all that is old enough. A steady relay pauses much longer between batches, but a run
-    /// that did so would fall behind the writers.
+    /// Prunes all events that are old enough. A continuously running relay pauses much longer
+    /// between batches, but a single run with such pauses would fall behind the writers.
     async fn prune(&self, policy: &RetentionPolicy, stop: &CancellationToken) {
         let began = self.clock.elapsed();
         let mut events = 0;

@@ -1,8 +1,8 @@
 //! The options of a relay and its sinks.
 //!
-//! What lives here: options, their defaults and their check. What does not: configuration files.
-//! Invariant: options that passed `check` can be run.
+//! Invariant: a relay can run with any options that have passed `check`.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use postrider_core::limits::{BUDGET_BYTES, LEASE_TTL_MS};
@@ -12,22 +12,23 @@ use postrider_core::{
 
 use crate::shared::Shared;
 
-/// Shortest lease that can be renewed in time over a network.
+/// The shortest lease that can be renewed in time over a network.
 const MIN_LEASE_TTL: Duration = Duration::from_millis(100);
-/// Smallest budget of a sink: one page of small events.
+/// The smallest memory budget of a sink. It holds one page of small events.
 const MIN_BUDGET_BYTES: usize = 64 * 1024;
 
 /// Where the task that renews leases runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Keeper {
-    /// On its own thread, where a stalled sink or a starved runtime cannot delay it.
+    /// The task runs on its own thread, where a stalled sink or a starved runtime cannot delay it.
     #[default]
     OwnThread,
-    /// On the caller's runtime: for simulations, whose time is virtual.
+    /// The task runs on the caller's runtime. This is for simulations, whose time is virtual.
     SameRuntime,
 }
 
-/// When and what the group's leader prunes.
+/// How often a relay prunes the outbox, and which events it deletes. Only one relay of a group
+/// prunes at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retain {
     /// The time between two rounds of pruning.
@@ -52,7 +53,7 @@ pub struct RelayOptions {
     /// The shortest time between two checkpoints of one sink in one partition (default 100 ms). If
     /// checkpoint writes slow down, it grows up to tenfold, but not above one second.
     pub checkpoint_every: Duration,
-    /// Pruning by the group's leader (default: none).
+    /// Whether and how the group prunes old events (default: it does not).
     pub retention: Option<Retain>,
     /// Whether to keep retrying if the database rejects the first call (default: false, which ends
     /// the relay).
@@ -64,7 +65,8 @@ pub struct RelayOptions {
     /// The label `route` of every metric, for a process with several relays (default: none). To
     /// name the route in log lines, run the relay in a span.
     pub route: Option<String>,
-    /// The thread and the memory budget that it shares with other relays (default: none).
+    /// The lease thread and the memory budget that this relay shares with other relays of the
+    /// process (default: none).
     pub shared: Option<Shared>,
     /// Leaves out the log lines about leases being acquired and released, for a relay
     /// that starts and stops often (default: false).
@@ -92,24 +94,22 @@ impl RelayOptions {
 
     pub(crate) fn check(&self) -> Result<()> {
         if self.lease_ttl < MIN_LEASE_TTL {
-            return Err(Error::permanent(format!(
-                "lease_ttl is {:?}; set it to at least {MIN_LEASE_TTL:?}",
-                self.lease_ttl
-            )));
+            let problem = format!("lease_ttl is {:?}", self.lease_ttl);
+            return refuse_too_small("lease_ttl", problem, format_args!("{MIN_LEASE_TTL:?}"));
         }
         if self.checkpoint_every.is_zero() {
-            return Err(Error::permanent("checkpoint_every is zero; set it to at least 1 ms"));
+            return refuse_too_small("checkpoint_every", "checkpoint_every is zero".into(), "1 ms");
         }
         Ok(())
     }
 
-    /// Returns the time between renewals. Three of them fit into one time to live.
+    /// Returns the time between two renewals. Three renewals fit into one `lease_ttl`.
     pub(crate) fn renew_every(&self) -> Duration {
         self.lease_ttl.mul_f64(0.3)
     }
 
-    /// Returns how long a worker may publish after a renewal. The rest of the time to live is for
-    /// calls that are still in flight then.
+    /// Returns how long a worker may publish after a renewal. The rest of `lease_ttl` is left for
+    /// the calls that are still in flight when this time ends.
     pub(crate) fn trust_window(&self) -> Duration {
         self.lease_ttl.mul_f64(0.8)
     }
@@ -129,8 +129,10 @@ pub struct SinkOptions {
     /// [`sending_time`](postrider_core::Publish::sending_time).
     pub publish_timeout: Duration,
     /// The most bytes that are read and not yet confirmed, over all partitions (default 32 MiB).
-    /// Each partition gets an equal share, at least 1 MiB. Events over 1 MiB may exceed the shares
-    /// by half of the budget in total, or by one such event.
+    /// Each partition gets an equal share, at least 1 MiB.
+    ///
+    /// Events over 1 MiB get extra memory: half of the budget in total, and always enough for one
+    /// such event.
     pub budget_bytes: usize,
 }
 
@@ -149,21 +151,21 @@ impl SinkOptions {
     pub(crate) fn check(&self) -> Result<()> {
         let name = &self.name;
         if self.budget_bytes < MIN_BUDGET_BYTES {
-            return Err(Error::permanent(format!(
-                "`budget` of sink {name} is {} bytes; set it to at least {MIN_BUDGET_BYTES}",
-                self.budget_bytes
-            )));
+            let problem = format!("`budget` of sink {name} is {} bytes", self.budget_bytes);
+            return refuse_too_small("budget", problem, MIN_BUDGET_BYTES);
         }
         if self.publish_timeout.is_zero() {
-            return Err(Error::permanent(format!(
-                "publish_timeout of sink {name} is zero; set it to at least 1 ms"
-            )));
+            let problem = format!("publish_timeout of sink {name} is zero");
+            return refuse_too_small("publish_timeout", problem, "1 ms");
         }
         if self.retry.max_attempts == 0 {
-            return Err(Error::permanent(format!(
-                "max_attempts of sink {name} is zero; set it to at least 1"
-            )));
+            let problem = format!("max_attempts of sink {name} is zero");
+            return refuse_too_small("max_attempts", problem, 1);
         }
         Ok(())
     }
+}
+
+fn refuse_too_small(key: &'static str, problem: String, least: impl Display) -> Result<()> {
+    Err(Error::permanent(problem).with_remedy(format!("set it to at least {least}")).with_key(key))
 }

@@ -1,10 +1,8 @@
-//! Reads ahead of a pipeline, on a task of its own.
+//! Reads the source ahead of a pipeline, in a task of its own.
 //!
-//! What lives here: the reader's task, its retries, and the channel to the pipeline. What does not:
-//! what becomes of a batch.
-//! Invariant: at most one batch waits in the channel and one in hand, so that reading ahead is
-//! bounded by two pages. An event larger than a page needs a loan, and nothing is read behind it
-//! until the loan is repaid.
+//! Invariant: the task reads at most two pages ahead: one waits in the channel, and the task holds
+//! the other. An event larger than a page needs a loan from the memory reserve, and no later event
+//! is read until that loan is repaid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,25 +20,27 @@ use tracing::Instrument;
 use crate::flow::reserve::{Loan, MemoryReserve};
 use crate::status::PipelineStatus;
 
-/// One page: large enough that its fixed cost disappears, small enough to share a budget.
+/// The size of one read: large enough that the fixed cost of a read hardly counts, and small enough
+/// that partitions can share a memory budget.
 pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1024 };
 /// The waits after failed reads.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// Longest time that room stays reserved for a second read. The row may have been deleted.
+/// How long a loan is kept for a large event that is being read a second time. The event may never
+/// arrive, because its row may have been deleted.
 const RESERVE_FOR: Duration = Duration::from_secs(10);
 
 /// What one read returned.
 pub(crate) struct Page {
     pub(crate) outcome: ReadOutcome,
-    /// Set if the batch is one large event.
+    /// The guard for the batch's only event, if that event is larger than a page.
     pub(crate) large: Option<LargeEventGuard>,
     /// See [`Reader::is_at_barrier`].
     pub(crate) is_at_barrier: bool,
 }
 
-/// Holds the loan of a large event, and pauses its reader, until it is dropped.
+/// Holds a large event's memory loan and pauses the event's reader, until the guard is dropped.
 pub(crate) struct LargeEventGuard {
-    // Dropped first: the reader must find its room free again.
+    // The loan is dropped before the lock, so that its memory is free when the reader resumes.
     pub(crate) loan: Option<Loan>,
     _slot: OwnedMutexGuard<()>,
 }
@@ -55,7 +55,7 @@ impl LargeEventGuard {
 /// The pipeline's handle to the task that reads.
 pub(crate) struct ReaderHandle {
     pub(crate) batches: mpsc::Receiver<Result<Page>>,
-    /// Locked by a [`LargeEventGuard`].
+    /// The reader is paused while a [`LargeEventGuard`] holds this lock.
     large_slot: Arc<Mutex<()>>,
     confirmed: watch::Sender<Position>,
     _task: JoinSet<()>,
@@ -64,11 +64,11 @@ pub(crate) struct ReaderHandle {
 impl ReaderHandle {
     /// Returns whether a [`LargeEventGuard`] of this reader exists.
     pub(crate) fn has_loan(&self) -> bool {
-        // This end and the task have one reference each.
+        // The handle and the task have one reference each, so a third belongs to a guard.
         Arc::strong_count(&self.large_slot) > 2
     }
 
-    /// Tells the source that everything up to `position` is durable.
+    /// Tells the source that the checkpoint at `position` is durable.
     pub(crate) fn confirm(&self, position: Position) {
         self.confirmed.send_replace(position);
     }
@@ -87,7 +87,7 @@ pub(crate) struct ReaderTask {
     pub(crate) recalled: CancellationToken,
 }
 
-/// A reader, and the recall of its records.
+/// An open reader, and the future that ends when the source takes its records back.
 struct OpenReader {
     reader: Box<dyn Reader>,
     recall: Recall,
@@ -111,7 +111,8 @@ pub(crate) fn start(what: ReaderTask) -> ReaderHandle {
 }
 
 impl ReaderTask {
-    /// Opens a reader, and retries while that may help.
+    /// Opens a reader. It retries after transient errors, and after errors that an operator can
+    /// fix.
     async fn open(&self, retry: &mut Retry) -> Result<OpenReader> {
         loop {
             match self.source.open(&self.consumer, &self.partition, self.from.clone()).await {
@@ -122,7 +123,8 @@ impl ReaderTask {
         }
     }
 
-    /// Waits after a failed read. A refused reader is replaced, because it need not be usable.
+    /// Waits after a failed read. After a permanent error it also opens a new reader, because the
+    /// old reader may no longer be usable.
     async fn recover(
         &self,
         reader: OpenReader,
@@ -137,7 +139,8 @@ impl ReaderTask {
         self.open(retry).await
     }
 
-    /// Reads once, and passes checkpoints on meanwhile. Returns `None` after a recall.
+    /// Reads one page, and reports new checkpoints to the reader while it waits. Returns `None` if
+    /// the source has taken its records back.
     async fn read_next(
         &self,
         open: &mut OpenReader,
@@ -156,7 +159,7 @@ impl ReaderTask {
                 Ok(()) = confirmed.changed() => {
                     open.reader.confirmed(&confirmed.borrow_and_update());
                 }
-                // The read itself may have led to the recall.
+                // The read itself may have made the source take its records back, so check again.
                 outcome = next => {
                     return (&mut open.recall).now_or_never().is_none().then_some(outcome);
                 }
@@ -189,7 +192,7 @@ async fn read(
         Retry::new("reading the source", BACKOFF).for_sink(&what.partition, &what.consumer);
     let mut open = what.open(&mut retry).await?;
     what.status.clear_failed_reads();
-    // The room for a large event that was dropped and is now read again.
+    // The memory loan for a large event that was dropped and is being read again.
     let mut reserved: Option<Loan> = None;
     let mut is_second_read = false;
     loop {
@@ -217,7 +220,8 @@ async fn read(
         let loan = match (bytes, loan) {
             (Some(bytes), None) if is_second_read => Some(what.reserve.borrow(bytes).await),
             (Some(bytes), None) => {
-                // Waiting with the event in memory would hold one in every partition.
+                // The reserve has no room, so drop the event and read it again later. If each
+                // reader kept its event while it waits, every partition could hold a large event.
                 drop(outcome);
                 open = what.open(&mut retry).await?;
                 reserved = Some(what.reserve.borrow(bytes).await);
@@ -239,18 +243,21 @@ async fn read(
             sent = batches.send(Ok(page)) => if sent.is_err() || ended { return Ok(()) },
         }
     }
-    // The source learns from the reader's end that the pipeline has stopped sending.
+    // Keep the reader until the pipeline closes the channel. Dropping the reader tells the source
+    // that the pipeline has stopped sending the recalled records.
     what.recalled.cancel();
     batches.closed().await;
     Ok(())
 }
 
-/// Returns whether an operator has to act. The relay waits for that, and needs no restart.
+/// Returns whether only an operator can fix the error. The reader keeps retrying meanwhile, so the
+/// relay needs no restart.
 fn is_refusal(error: &Error) -> bool {
     error.kind() == ErrorKind::Permanent
 }
 
-/// Returns the cost of an entry that is larger than a page. Such an entry always comes alone.
+/// Returns the size of the batch's entry if it is larger than a page. Such an entry is always alone
+/// in its batch.
 fn large_entry_bytes(outcome: &ReadOutcome) -> Option<usize> {
     let ReadOutcome::Batch(batch) = outcome else { return None };
     Some(batch.entries.first()?.cost_bytes()).filter(|bytes| *bytes > PAGE.bytes)

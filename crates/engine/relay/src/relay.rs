@@ -1,7 +1,7 @@
-//! The relay: a source, its store, and sinks.
+//! Builds and runs a relay, which delivers the events of one source to its sinks.
 //!
-//! What lives here: the builder and `run`. What does not: the work on a partition (`worker.rs`).
-//! Invariant: sinks of one relay share leases and nothing else; one that fails holds up no other.
+//! Invariant: the sinks of one relay share only its leases, so a sink that fails delays no other
+//! sink.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -124,7 +124,7 @@ impl Relay {
     pub async fn run(self, stop: CancellationToken) -> Result<()> {
         let Self { source, store, options, clock, sinks, status } = self;
         let seed = options.seed.unwrap_or_else(|| {
-            // Only jitter depends on it, so a fixed seed is fine if the system provides none.
+            // Only jitter depends on the seed, so a fixed seed is fine if the system provides none.
             SysRng.try_next_u64().unwrap_or(1)
         });
         let work = RelayWork {
@@ -159,7 +159,8 @@ pub(crate) fn run_group(
             Coordinator::new(store, clock, options.clone(), Arc::clone(&work), status);
         let context = coordinator.renewal_context();
         let stop_keeper = CancellationToken::new();
-        // The keeper outlives the drain, and ends also when this future is dropped.
+        // Leases are renewed until the drain has ended. The guard also stops the renewals if this
+        // future is dropped.
         let stop_with_us = stop_keeper.clone().drop_guard();
         let keeper = keeper::start(context.clone(), &options, stop_keeper)?;
         let mut beside = JoinSet::new();

@@ -1,8 +1,7 @@
 //! Replay: sends a range of a feed to a sink again, without touching checkpoints.
 //!
-//! What lives here: reading a range and sending it in order per key. What does not: leases and
-//! checkpoints, which a replay neither needs nor moves.
-//! Invariant: ids stay the same unless new ones are asked for; a key's order is the feed's.
+//! Invariant: events keep their ids unless the caller asks for new ids, and the events of a key are
+//! sent in feed order.
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::pin;
@@ -32,7 +31,7 @@ pub struct Replay {
     pub sink: Option<Arc<dyn Sink>>,
     /// The clock for waits between attempts.
     pub clock: Arc<dyn Clock>,
-    /// Where to begin.
+    /// Where in the feed the replay begins.
     pub from: StartFrom,
     /// Events appended after this time are left out.
     pub to_time: Option<Timestamp>,
@@ -45,7 +44,8 @@ pub struct Replay {
     pub new_ids: Option<Box<dyn Fn() -> EventId + Send + Sync>>,
     /// How failed events are retried. After its last attempt, an event is reported and skipped.
     pub retry: RetryPolicy,
-    /// Only events that pass it are sent. Give it the sink's own.
+    /// Only events that pass this filter are sent. Set it to the filter that the sink has in the
+    /// relay.
     pub filter: EventFilter,
     limit: Option<(RateLimiter, Arc<dyn Leases>)>,
     letters: Option<SinkDeadLetters>,
@@ -81,44 +81,47 @@ impl SinkDeadLetters {
 /// The progress of a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplayProgress {
-    /// Records read.
+    /// The number of records read.
     pub read: u64,
-    /// Events that match.
+    /// The number of events that match the replay's key and filter.
     pub matched: u64,
-    /// Events that the sink confirmed.
+    /// The number of events that the sink confirmed.
     pub published: u64,
-    /// Confirmed events that the broker already had. It may not have published them again.
+    /// The number of confirmed events that the broker already had. The broker may not have
+    /// published these duplicates again.
     pub duplicates: u64,
-    /// Append time of the last record read.
+    /// The append time of the last record read.
     pub at: Timestamp,
 }
 
 /// What a replay did.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplayReport {
-    /// The totals.
+    /// The counts at the end of the replay.
     pub progress: ReplayProgress,
-    /// Events that were not confirmed: position and reason; at most the first 1,000.
+    /// The position and the reason of each event that was not confirmed, for at most the first
+    /// 1,000.
     pub failed: Vec<(Position, String)>,
-    /// How many were not confirmed.
+    /// The number of events that were not confirmed.
     pub failures: u64,
 }
 
-/// What a replay did or would do, with the keys.
+/// What a replay did, or would do if it had a sink, including the keys that failed or are blocked.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct ReplayDetails {
-    /// The totals and the failures. Blocked events are failures unless the replay only counts.
+    /// The totals and the failures. If the replay has a sink, each event of a blocked key counts as
+    /// a failure.
     pub report: ReplayReport,
-    /// Events that only the filter kept from matching.
+    /// The number of events in the range that the filter left out.
     pub filtered: u64,
     /// The first 1,000 keys that a dead letter blocks, and how many of their events match.
     pub blocked: BTreeMap<Key, u64>,
     /// How many keys are blocked.
     pub blocked_keys: u64,
-    /// How many matching events they have.
+    /// How many matching events the blocked keys have.
     pub blocked_events: u64,
-    /// The key of each of [`ReplayReport::failed`].
+    /// The key of each event in [`ReplayReport::failed`], in the same order.
     pub failed_keys: Vec<Key>,
 }
 
@@ -142,7 +145,7 @@ impl ReplayDetails {
 const KEY_IS_BLOCKED: &str =
     "a dead letter blocks this event's key; requeue or skip the dead letter, then replay this key";
 
-/// Earlier failures are not logged, because most problems end within a second.
+/// Failures are logged from this round of retries on, because most problems end within a second.
 const LOG_FROM_ROUND: u32 = 4;
 const MAX_REPORTED: usize = 1_000;
 
@@ -166,9 +169,9 @@ impl Replay {
     }
 
     /// Leaves out the keys that wait behind dead letters of `sink`, and reports their events as
-    /// failed. Without this, a waiting event can overtake the parked one of its key.
+    /// failed. Without this call, a replayed event can overtake a parked event of its key.
     ///
-    /// `partitions` are those that the relay's source lists for `sink`.
+    /// `partitions` are the partitions that the relay's source lists for `sink`.
     pub fn hold_back_blocked_keys(
         &mut self,
         store: Arc<dyn DeadLetters>,
@@ -205,10 +208,10 @@ impl Replay {
         Ok(self.run_with_details(consumer, progress).await?.report)
     }
 
-    /// Like [`run`](Self::run), and names the keys that failed or are blocked.
+    /// Works like [`run`](Self::run), and also returns the keys that failed or are blocked.
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// Fails like [`run`](Self::run).
     pub async fn run_with_details(
         &self,
         consumer: &ConsumerName,
@@ -217,7 +220,8 @@ impl Replay {
         let mut details = ReplayDetails::default();
         let begun = self.feed.partitions(consumer).await?;
         let mut partitions: Vec<_> = begun.into_iter().map(|begun| (begun, None)).collect();
-        // A key stays here even if its dead letters are released: the rest would follow a gap.
+        // A key stays blocked even if its dead letters are released during the replay. Otherwise
+        // its later events would be sent without the earlier events that were left out.
         let mut blocked = HashSet::new();
         let mut at = 0;
         while let Some((partition, from)) = partitions.get(at).cloned() {
@@ -337,7 +341,7 @@ impl Replay {
                 withheld: false,
             });
         }
-        // Consecutive rounds in which some event failed.
+        // Counts the consecutive rounds in which some event failed.
         let mut failed_rounds = 0u32;
         let state = CallState::default();
         while lanes.has_ready_where(|_| true) {
@@ -346,7 +350,7 @@ impl Replay {
                 waits.extend(self.settle(&mut lanes, chains, outcomes, details));
             }
             if self.limit.is_some() {
-                // A page may take minutes.
+                // Under a rate limit a page may take minutes, so report progress after each round.
                 progress(&details.report.progress);
             }
             let again = waits.into_iter().rev().max_by_key(|(wait, _)| *wait);
@@ -373,7 +377,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Makes as many calls as the sink takes at once, each as soon as the rate permits it.
+    /// Makes as many concurrent calls as the sink allows. Each call starts as soon as the rate
+    /// limit permits.
     async fn send_round(
         &self,
         sink: &dyn Sink,

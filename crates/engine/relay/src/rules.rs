@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use postrider_core::{Error, EventFilter, Result};
 
-/// Stores count in microseconds.
+/// The highest rate and the largest burst. Stores measure sending time in whole microseconds, so
+/// they cannot limit a higher rate.
 const MAX_EVENTS: u32 = 1_000_000;
 
 /// A sink's filter and rate limit. By default it gets all events, as fast as it takes them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct SinkRules {
-    /// The events that the sink gets. Its checkpoint passes the others, and counts them.
+    /// Selects the events that the sink gets. The sink's checkpoint moves past the other events,
+    /// and counts them as filtered.
     pub filter: EventFilter,
-    /// The limit for all relays together. Retries count too.
+    /// The rate limit for all relays together. Retries count towards the limit too.
     pub rate: Option<RateLimit>,
 }
 
@@ -32,13 +34,13 @@ impl SinkRules {
     }
 }
 
-/// A limit in events a second.
+/// A rate limit, in events per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RateLimit {
     /// The steady rate, from 1 to 1,000,000.
     pub per_second: u32,
-    /// How many events may go at once after a quiet time, from 1 to 1,000,000.
+    /// How many events may be sent at once after an idle time, from 1 to 1,000,000.
     pub burst: u32,
 }
 
@@ -58,12 +60,11 @@ impl RateLimit {
         if [self.per_second, self.burst].iter().all(|n| (1..=MAX_EVENTS).contains(n)) {
             return Ok(());
         }
-        Err(Error::permanent(format!(
-            "the rate limit is {self}; use numbers from 1 to {MAX_EVENTS}, or set no limit"
-        )))
+        let remedy = format!("use numbers from 1 to {MAX_EVENTS}, or set no limit");
+        Err(Error::permanent(format!("the rate limit is {self}")).with_remedy(remedy))
     }
 
-    /// Returns the time that one event uses up.
+    /// Returns the time between two events at the steady rate.
     pub(crate) fn interval(self) -> Duration {
         Duration::from_secs(1) / self.per_second
     }

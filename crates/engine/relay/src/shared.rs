@@ -1,7 +1,7 @@
 //! What the relays of one process share: a thread for leases, and a memory budget.
 //!
-//! Invariant: no relay waits for another. Each renews in its own task, and its part of the budget
-//! depends on what the others may use, not on what they hold.
+//! Invariant: no relay waits for another relay. Each relay renews its leases in its own task. Its
+//! part of the budget depends on the budgets of the other relays, not on how much memory they use.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,32 +12,34 @@ use postrider_core::{Error, Result};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// A pipeline needs some room to read at all.
+/// A pipeline's budget is never scaled below this, because the pipeline could not read at all.
 const MIN_SCALED_BYTES: usize = 1024;
-/// A larger claim counts as this (1 TiB), so that the sum cannot overflow.
+/// A larger budget counts as this size (1 TiB), so that the sum of all budgets cannot overflow.
 const MAX_CLAIM_BYTES: u64 = 1 << 40;
 
 type Task = BoxFuture<'static, ()>;
 
-/// One thread that renews leases, and one memory budget, for all relays that have a clone.
+/// A thread that renews leases and a memory budget, for several relays in one process. Give each
+/// relay a clone in its options.
 #[derive(Debug, Clone)]
 pub struct Shared(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     budget_bytes: u64,
-    /// The sum over all running pipelines.
+    /// The sum of the budgets of all running pipelines.
     claimed_bytes: AtomicU64,
-    /// The thread starts with its first task, and ends with the last clone.
+    /// Sends tasks to the lease thread. The thread starts with its first task, and ends after the
+    /// last clone of [`Shared`] is dropped.
     thread: Mutex<Option<mpsc::UnboundedSender<Task>>>,
 }
 
 impl Shared {
-    /// Creates one. While the budgets of all running sinks add up to more than `budget_bytes`,
-    /// each is scaled down by the same factor.
+    /// Creates a shared budget of `budget_bytes`. While the budgets of all running sinks add up to
+    /// more than that, each sink's budget is scaled down by the same factor.
     ///
-    /// A sink whose budget shrinks keeps the events that it has read. Pages that are read ahead
-    /// and events over 1 MiB come on top, as they do for a single sink.
+    /// A sink whose budget shrinks keeps the events that it has read. Pages that are read ahead and
+    /// events over 1 MiB need memory in addition to the budget, as they do for a single sink.
     pub fn new(budget_bytes: usize) -> Self {
         Self(Arc::new(Inner {
             budget_bytes: budget_bytes as u64,
@@ -58,7 +60,7 @@ impl Shared {
             }
         };
         let (done, ended) = oneshot::channel();
-        // A thread that has failed has logged why.
+        // Sending fails only if the thread has failed, and the thread has then logged why.
         let _ = thread.insert(sender).send(Box::pin(task.map(|()| drop(done))));
         Ok(ended)
     }
@@ -79,7 +81,7 @@ pub(crate) fn start_lease_thread(task: Task) -> Result<oneshot::Receiver<()>> {
     let run = move || {
         match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(task),
-            // Without renewals every worker stops by itself when its trust ends.
+            // Without renewals, every worker stops by itself when its trust window ends.
             Err(error) => tracing::error!(
                 event = "lease_runtime_failed",
                 %error, "cannot start the runtime that renews leases; restart the relay"
@@ -93,7 +95,7 @@ pub(crate) fn start_lease_thread(task: Task) -> Result<oneshot::Receiver<()>> {
     Ok(ended)
 }
 
-/// The memory of one pipeline. It counts towards the shared budget until it is dropped.
+/// The memory budget of one pipeline. It counts towards the shared budget until it is dropped.
 pub(crate) struct Budget {
     bytes: usize,
     claim: Option<(Shared, u64)>,
@@ -108,7 +110,7 @@ impl Budget {
         Self { bytes, claim: shared.map(|shared| (shared, own)) }
     }
 
-    /// Returns how much the pipeline may hold now.
+    /// Returns how many bytes the pipeline may hold now.
     pub(crate) fn bytes(&self) -> usize {
         let Some((Shared(shared), own)) = &self.claim else { return self.bytes };
         let claimed = shared.claimed_bytes.load(Ordering::Relaxed);

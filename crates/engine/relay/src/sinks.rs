@@ -1,7 +1,5 @@
 //! The sinks of a relay, which can be replaced while it runs.
 //!
-//! What lives here: the list, and the order of a replacement. What does not: starting and draining
-//! pipelines (`worker.rs`).
 //! Invariant: a replaced sink is drained and closed before its successor gets a call, because both
 //! may claim the same file or producer name.
 
@@ -20,12 +18,13 @@ use crate::options::SinkOptions;
 use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
 
-/// A drained sink has nothing left to send. If closing it hangs, its successor must still start.
+/// How long closing a replaced sink may take. The sink has nothing left to send by then, and its
+/// successor must start even if the close hangs.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type NewSink = (SinkOptions, SinkRules, Arc<dyn Sink>);
 
-/// One sink, with what its pipelines share.
+/// One sink, and the state that its pipelines share.
 pub(crate) struct SinkEntry {
     pub(crate) options: SinkOptions,
     pub(crate) rules: SinkRules,
@@ -34,7 +33,8 @@ pub(crate) struct SinkEntry {
     pub(crate) reserve: MemoryReserve,
     pub(crate) outage: SharedOutage,
     pub(crate) quota: Quota,
-    /// Each pipeline holds a receiver.
+    /// Each pipeline of the sink holds a receiver, so the channel closes when the last pipeline
+    /// ends.
     pub(crate) users: watch::Sender<()>,
 }
 
@@ -62,7 +62,7 @@ impl SinkEntry {
 #[derive(Clone)]
 pub(crate) struct SinkList {
     pub(crate) entries: Vec<Arc<SinkEntry>>,
-    /// Entries that wait until the sinks before them are closed.
+    /// New sinks that may not be used until the removed sinks are closed.
     waiting: Vec<Arc<SinkEntry>>,
     pub(crate) revision: u64,
 }
@@ -82,7 +82,7 @@ fn contains(entries: &[Arc<SinkEntry>], entry: &Arc<SinkEntry>) -> bool {
 #[derive(Clone)]
 pub struct RelaySinks {
     list: watch::Sender<SinkList>,
-    /// Held during a replacement. Holds the removed sinks that are not closed yet.
+    /// The removed sinks that are not closed yet. A replacement holds this lock until it ends.
     closing: Arc<Mutex<Vec<Arc<SinkEntry>>>>,
     status: RelayStatus,
     clock: Arc<dyn Clock>,
@@ -108,14 +108,14 @@ impl RelaySinks {
     /// Makes `sinks` the relay's sinks. Returns when the removed sinks are drained and closed.
     ///
     /// A sink with the same name and the same `Arc` keeps running with its old options. A new sink
-    /// continues at the checkpoint of its name, and with that name's [`SinkRules`]. The relay keeps
-    /// its leases throughout.
+    /// continues at the checkpoint that is stored under its name, and keeps the [`SinkRules`] of
+    /// the old sink with that name. The relay keeps its leases throughout.
     ///
     /// # Errors
-    /// As [`RelayBuilder::build`](crate::RelayBuilder::build); then nothing has changed.
+    /// Fails like [`RelayBuilder::build`](crate::RelayBuilder::build), and then changes nothing.
     ///
     /// # Cancellation
-    /// The new sinks wait until the next call completes.
+    /// If the future is dropped, the new sinks get no events until a later replacement completes.
     pub async fn replace(&self, sinks: Vec<(SinkOptions, Arc<dyn Sink>)>) -> Result<()> {
         let old = self.list.borrow().entries.clone();
         let add_rules = |(options, sink): (SinkOptions, Arc<dyn Sink>)| {
@@ -127,11 +127,11 @@ impl RelaySinks {
         self.replace_with_rules(sinks).await
     }
 
-    /// Like [`replace`](Self::replace), with a filter and a rate limit for each sink. A sink with
-    /// the same `Arc` and other rules is drained, and continues without being closed.
+    /// Works like [`replace`](Self::replace), with a filter and a rate limit for each sink. A sink
+    /// with the same `Arc` and different rules is drained, and continues without being closed.
     ///
     /// # Errors
-    /// As [`replace`](Self::replace).
+    /// Fails like [`replace`](Self::replace).
     pub async fn replace_with_rules(
         &self,
         sinks: Vec<(SinkOptions, SinkRules, Arc<dyn Sink>)>,
@@ -192,14 +192,15 @@ impl RelaySinks {
 
 pub(crate) fn check_sinks(sinks: &[NewSink]) -> Result<()> {
     if sinks.is_empty() {
-        return Err(Error::permanent("the relay has no sink; add at least one"));
+        return Err(Error::permanent("the relay has no sink").with_remedy("add at least one"));
     }
     for (at, (options, rules, _)) in sinks.iter().enumerate() {
         options.check()?;
         rules.rate.map_or(Ok(()), RateLimit::check)?;
         let name = &options.name;
         if sinks[..at].iter().any(|(other, ..)| other.name == *name) {
-            return Err(Error::permanent(format!("two sinks are named {name}; rename one")));
+            let problem = format!("two sinks are named {name}");
+            return Err(Error::permanent(problem).with_remedy("rename one"));
         }
     }
     Ok(())

@@ -1,11 +1,10 @@
-//! Consuming a feed without a broker.
+//! Passes a feed's events to a function of the application, without a broker.
 //!
-//! What lives here: a handler for the batches of a partition, with the relay's leases and
-//! checkpoints. What does not: lanes and parking; a subscriber handles its own failures.
 //! Invariant: a batch is delivered again until the handler accepts it. The next batch follows only
-//! after its position is durable.
+//! after the accepted batch is checkpointed.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,7 +27,8 @@ use crate::relay::run_group;
 use crate::status::{PipelineStatus, RelayStatus};
 use crate::store::ops::{STORE_BACKOFF, allow_retry};
 
-/// How often a database call is retried after a stop was requested. This takes under five seconds.
+/// How many times a database call is retried after a stop was requested. These retries take under
+/// five seconds.
 const LAST_TRIES: u32 = 5;
 
 /// One batch for a subscriber: records of one partition, in feed order.
@@ -36,12 +36,12 @@ const LAST_TRIES: u32 = 5;
 pub struct Delivery {
     /// The name of the subscription and its checkpoint.
     pub consumer: ConsumerName,
-    /// The partition.
+    /// The partition that the records come from.
     pub partition: PartitionId,
     /// The records, in feed order; never empty.
     pub records: Vec<Record>,
-    /// The next checkpoint. For an exactly-once effect, the handler writes it in its own
-    /// transaction, under `lease`.
+    /// The position after this batch, which becomes the checkpoint. For an exactly-once effect, the
+    /// handler writes this checkpoint in its own transaction, under `lease`.
     pub position: Position,
     /// The lease under which the batch was read.
     pub lease: Arc<HeldLease>,
@@ -54,7 +54,7 @@ pub struct SubscriptionOptions {
     pub name: ConsumerName,
     /// The id of this process. It must be unique for each start.
     pub instance: RelayId,
-    /// Where it starts if it has no checkpoint yet (default: the oldest record).
+    /// Where the subscription starts if it has no checkpoint yet (default: the oldest record).
     pub from: StartFrom,
     /// The waits after a retryable error of the handler. The number of attempts is unlimited.
     pub retry: RetryPolicy,
@@ -173,7 +173,8 @@ impl Work for SubscriptionWork {
         let status = self.status.pipeline(&self.options.name, &partition);
         status.set_running(true);
         let ended = loop {
-            // A recall ends one round as a stop does. The next round starts at the checkpoint.
+            // If the source takes its records back, the reader cancels `round`. The next round then
+            // starts at the checkpoint.
             let round = stop.child_token();
             let ended = self.follow(&held, &status, &round).await;
             if stop.is_cancelled() || !round.is_cancelled() {
@@ -234,14 +235,15 @@ impl SubscriptionWork {
             partition: partition.clone(),
             from: resume.unwrap_or_else(|| self.options.from.clone()),
             status: Arc::clone(status),
-            // Not shared: a handler that fails must not stop other partitions.
+            // Each partition has its own reserve, so that a failing handler cannot stop other
+            // partitions by keeping a loan.
             reserve: MemoryReserve::new(0),
             recalled: stop.clone(),
         });
         loop {
             let left = self.check_lease(held)?;
             let read = tokio::select! {
-               biased;
+                biased;
                 () = stop.cancelled() => return Ok(()),
                 read = reading.batches.recv() => read,
                 () = self.clock.sleep(left) => continue,
@@ -274,7 +276,6 @@ impl SubscriptionWork {
         batch: Batch,
         stop: &CancellationToken,
     ) -> Result<()> {
-        use std::sync::atomic::Ordering;
         let (records, letters) = split_entries(batch.entries);
         let published = records.len() as u64;
         let parked = letters.len() as u64;
@@ -304,7 +305,8 @@ impl SubscriptionWork {
         Ok(())
     }
 
-    /// Calls the handler until it accepts the batch. Returns false if stopped between two attempts.
+    /// Calls the handler until it accepts the batch. Returns false if `stop` is cancelled between
+    /// two attempts.
     async fn call_handler(
         &self,
         held: &ActiveLease,

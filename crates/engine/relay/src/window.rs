@@ -1,14 +1,13 @@
 //! The window: records that were read and that no checkpoint covers yet.
 //!
-//! What lives here: finding the contiguous prefix of finished records, and its position and tally.
-//! What does not: when to write a checkpoint.
-//! Invariant: the prefix never passes a record unless it is confirmed, filtered or a dead letter.
+//! Invariant: a checkpoint may move only to the end of the window's prefix: the leading records
+//! that are all confirmed, filtered or stored as dead letters.
 
 use std::collections::VecDeque;
 
 use postrider_core::{Position, Tally};
 
-/// Numbers records in the order in which this pipeline read them.
+/// A record's sequence number, in the order in which the pipeline has read the records.
 pub(crate) type Seq = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,11 +15,11 @@ pub(crate) enum RecordState {
     Open,
     Published,
     Parked,
-    /// Parked only because an earlier event of its key is.
+    /// The record became a dead letter only because an earlier event of its key is a dead letter.
     Waiting,
     /// A position without a record.
     Passed,
-    /// So many records in a row that the sink's filter has left out.
+    /// A run of this many records that the sink's filter has left out.
     Filtered(u32),
 }
 
@@ -33,17 +32,19 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     slots: VecDeque<Slot>,
-    /// Number of the front slot.
+    /// The sequence number of the first slot.
     front_seq: Seq,
-    /// End of the contiguous prefix, if it moved since it was last taken.
+    /// The end of the finished prefix, if it has moved since the last `take_prefix`.
     prefix: Option<Position>,
     tally: Tally,
     filtered: u64,
-    /// Highest number that was published or parked, plus one.
+    /// One above the highest sequence number that is `Published` or `Parked`.
     high: Seq,
-    /// The same of `Published` alone, of `Parked`, and of `Waiting`.
+    /// One above the highest sequence number that is `Published`.
     published_high: Seq,
+    /// One above the highest sequence number that is `Parked`.
     parked_high: Seq,
+    /// One above the highest sequence number that is `Waiting`.
     waiting_high: Seq,
 }
 
@@ -63,8 +64,8 @@ impl Window {
         self.advance();
     }
 
-    /// Adds a record that the filter has left out. A run of them takes one slot, so that they do
-    /// not crowd out the wanted ones.
+    /// Adds a record that the filter has left out. A run of such records takes one slot, so that
+    /// they do not fill the window.
     pub(crate) fn push_filtered(&mut self, position: Position) {
         if let Some(last) = self.slots.back_mut()
             && let RecordState::Filtered(count) = last.state
@@ -77,7 +78,7 @@ impl Window {
         self.advance();
     }
 
-    /// Finishes a record.
+    /// Sets the final state of a record, and extends the finished prefix if possible.
     pub(crate) fn finish(&mut self, seq: Seq, state: RecordState) {
         assert!(state != RecordState::Open, "a finished record has a fate");
         let index = usize::try_from(seq - self.front_seq).expect("the window fits memory");
@@ -115,7 +116,8 @@ impl Window {
         }
     }
 
-    /// Takes the new end of the finished prefix and its tally, if it has moved.
+    /// Takes the end of the finished prefix and its tally, if the prefix has grown since the last
+    /// call.
     pub(crate) fn take_prefix(&mut self) -> Option<(Position, Tally)> {
         let position = self.prefix.take()?;
         Some((position, std::mem::take(&mut self.tally)))
@@ -130,7 +132,7 @@ impl Window {
         self.prefix.is_some()
     }
 
-    /// Records and positions held.
+    /// Counts the slots from the oldest unfinished record on.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -140,28 +142,28 @@ impl Window {
         usize::try_from(count_records(&self.tally)).unwrap_or(usize::MAX)
     }
 
-    /// Number of the oldest record that is not finished.
+    /// Returns the sequence number of the oldest record that is not finished.
     pub(crate) fn oldest(&self) -> Seq {
         self.front_seq
     }
 
-    /// Returns whether a record behind the oldest open one is `Parked`.
+    /// Returns whether a record after the oldest unfinished record is `Parked`.
     pub(crate) fn has_parked(&self) -> bool {
         self.parked_high > self.front_seq
     }
 
-    /// Returns whether a record behind the oldest open one is `Waiting`.
+    /// Returns whether a record after the oldest unfinished record is `Waiting`.
     pub(crate) fn has_waiting(&self) -> bool {
         self.waiting_high > self.front_seq
     }
 
-    /// Every finished record has a number below this, except those that are `Waiting` or
-    /// `Filtered`: reading one of those again sends nothing.
+    /// Returns a sequence number above all `Published` and `Parked` records. `Waiting` and
+    /// `Filtered` records do not count, because nothing is sent if they are read again.
     pub(crate) fn high(&self) -> Seq {
         self.high
     }
 
-    /// Every confirmed record has a number below this.
+    /// Returns a sequence number above all `Published` records.
     pub(crate) fn published_high(&self) -> Seq {
         self.published_high
     }
@@ -208,7 +210,8 @@ mod tests {
         assert_eq!(window.take_filtered(), 3);
     }
 
-    /// A planned stop sends all records below these marks, or its successor would repeat some.
+    /// A planned stop sends all records below these high-water marks. Otherwise the next relay
+    /// would repeat the finished records.
     #[test]
     fn each_mark_lies_just_above_the_newest_record_of_its_kind() {
         use RecordState::{Parked, Published, Waiting};

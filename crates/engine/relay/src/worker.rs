@@ -1,9 +1,7 @@
 //! The work on one partition: a pipeline for each sink.
 //!
-//! What lives here: which pipelines run, as sinks are paused, resumed and replaced. What does not:
-//! how a pipeline works.
-//! Invariant: a sink's next pipeline starts only after its last one has ended, so it continues at
-//! that one's checkpoint.
+//! Invariant: a sink's next pipeline starts only after its previous pipeline has ended, so it
+//! continues at the checkpoint that the previous pipeline wrote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +44,8 @@ pub(crate) struct RelayWork {
     pub(crate) sinks: watch::Receiver<SinkList>,
     pub(crate) status: RelayStatus,
     pub(crate) seeds: AtomicU64,
-    /// How many pipelines have finished their partition. Each may have made successors.
+    /// How many pipelines have reached the end of their partition. Each such end may have added
+    /// successor partitions.
     pub(crate) finished: AtomicU64,
 }
 
@@ -62,8 +61,9 @@ impl RelayWork {
         entry: &SinkEntry,
     ) -> PipelineContext {
         let options = &entry.options;
-        // A sole partition never waits for a loan, so its reader is never reopened. That matters
-        // for a log, which can only be opened at its checkpoint.
+        // With only one partition, the pipeline gets its own memory reserve. It then never waits
+        // for a loan, so its reader is never reopened. That matters for a write-ahead log, which
+        // can only be opened at its checkpoint.
         let reserve = if partitions > 1 {
             entry.reserve.clone()
         } else {
@@ -154,13 +154,14 @@ impl Work for RelayWork {
     }
 }
 
-/// What a sink does in a worker's partition. A sink without a slot has not reached it yet.
+/// The state of a sink in a worker's partition. A sink has no slot until it has reached the
+/// partition.
 enum SinkSlot {
     Running(Arc<SinkEntry>, CancellationToken),
-    /// Paused, or waiting for the sink that it replaces.
+    /// The sink is paused, or waits until the sink that it replaces is closed.
     Paused,
-    /// Holds the number of the newest skip at the time of the halt. A newer skip may remove the
-    /// cause.
+    /// The sink is halted. The number is that of the newest skip control at the time of the halt. A
+    /// newer skip may remove the cause, so it restarts the sink.
     Halted(Arc<SinkEntry>, u64),
     Finished,
 }
@@ -195,7 +196,8 @@ impl Worker<'_> {
                     absent = self.fill_slots() => has_absent = absent,
                 }
             }
-            // The partition is kept after a halt or a pause: another relay would only do the same.
+            // The worker keeps the partition after a halt or a pause, because another relay would
+            // only halt or pause too.
             let is_kept = |slot: &SinkSlot| matches!(slot, SinkSlot::Paused | SinkSlot::Halted(..));
             let is_kept = self.slots.values().any(is_kept);
             if self.running.is_empty() && !(is_kept && goes_on) {
@@ -261,8 +263,9 @@ impl Worker<'_> {
         self.slots = slots;
     }
 
-    /// Starts the sinks that have reached this partition, and returns whether any has not. A sink
-    /// that still reads the predecessor must not start, or it would break key order.
+    /// Starts the sinks that have reached this partition, and returns whether any sink has not. A
+    /// sink that still reads the partition's predecessor must not start, or it would break key
+    /// order.
     async fn fill_slots(&mut self) -> bool {
         let partition = self.held.lease.partition().clone();
         let mut has_absent = false;
@@ -290,7 +293,8 @@ impl Worker<'_> {
 
     fn start(&mut self, entry: Arc<SinkEntry>) {
         let name = entry.options.name.clone();
-        // Taken before the check: a replacement then waits for this pipeline, or prevents it.
+        // Subscribe before `can_run` is checked. A concurrent replacement of the sink then either
+        // waits for this pipeline, or keeps it from starting.
         let user = entry.users.subscribe();
         if !self.can_run(&entry) {
             self.set_paused(&name, true);

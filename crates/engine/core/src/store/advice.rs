@@ -2,11 +2,12 @@
 
 use crate::Notice;
 
-/// The source's own findings, one sentence each, with the remedy.
+/// What a source has found about its database. Each notice is one sentence that includes the
+/// remedy.
 #[derive(Debug, Default)]
 pub struct Advice {
-    /// Current problems.
+    /// The problems that need an operator's attention now.
     pub attention: Vec<Notice>,
-    /// Weaknesses in the database's setup.
+    /// The weaknesses in the database's setup.
     pub weaker: Vec<Notice>,
 }

@@ -1,6 +1,5 @@
 //! Versions and pages of documents in a SQL table.
 //!
-//! What lives here: ETags from version numbers, and continuations. What does not: the queries.
 //! Invariant: a continuation is valid only for the store and the document type that it came from.
 
 use sha2::{Digest, Sha256};
@@ -16,7 +15,8 @@ pub fn format_etag(version: i64) -> ETag {
 /// Returns the current version of document `id` if a write with `if_match` may go ahead.
 ///
 /// # Errors
-/// `NotFound` without a version, `PreconditionFailed` if `if_match` names another one.
+/// `NotFound` if `version` is `None`, and `PreconditionFailed` if `if_match` names a different
+/// version.
 pub fn check_version(
     version: Option<i64>,
     id: &str,
@@ -34,16 +34,17 @@ pub fn check_version(
 /// Turns a [`PageRequest`] into the bounds of a query by row number, and its rows into a page.
 #[derive(Debug)]
 pub struct Pager {
-    /// The query reads rows with a number above this one.
+    /// The query reads only rows whose number is greater than this.
     pub after: i64,
-    /// The query reads at most this many rows: one more than the page, to see whether any follow.
+    /// The query reads at most this many rows. That is one more than the page size, to see whether
+    /// another page follows.
     pub limit: i64,
     /// The hash of the store's identity and the document type.
     scope: Sha256,
 }
 
 impl Pager {
-    /// Reads a request to the store with this `identity`.
+    /// Creates a pager for a request to the store with this `identity`.
     ///
     /// # Errors
     /// `Permanent` for a continuation of another store or document type.
@@ -66,7 +67,7 @@ impl Pager {
         let size = usize::try_from(self.limit - 1).unwrap_or(0);
         let has_more = rows.len() > size;
         rows.truncate(size);
-        let last = rows.last().filter(|_| has_more);
+        let last = if has_more { rows.last() } else { None };
         let continuation = last.map(|(_, number)| self.format_continuation(*number));
         let documents = rows.into_iter().map(|(document, _)| document).collect();
         DocumentPage { documents, continuation }
@@ -83,7 +84,7 @@ impl Pager {
 mod tests {
     use super::*;
 
-    /// Clients hold continuations across an upgrade, so the text is fixed.
+    /// Clients keep continuation tokens across an upgrade, so the token's text must never change.
     #[test]
     fn a_continuation_is_valid_for_one_store_and_one_type() {
         let after = |identity, document_type: &str| {

@@ -1,7 +1,6 @@
 //! An event's headers as a JSON object in a column.
 //!
-//! What lives here: writing and reading the object. What does not: the rules for a header.
-//! Invariant: headers keep their order in both directions.
+//! Invariant: headers keep their order when they are written and when they are read.
 
 use std::fmt;
 
@@ -28,8 +27,9 @@ pub enum HeaderValues {
     /// Strings only.
     #[default]
     Strings,
-    /// Anything, for an application's own table. Null omits the header, and other values become
-    /// their JSON text. A column that holds `null` or `[]` has no headers.
+    /// Any JSON value, for an application's own table. A header whose value is null is left out,
+    /// and other values that are not strings become their JSON text. A column that holds `null` or
+    /// `[]` has no headers.
     AnyJson,
 }
 
@@ -37,7 +37,8 @@ pub(super) fn decode_headers(text: &str, values: HeaderValues) -> serde_json::Re
     if values == HeaderValues::AnyJson && matches!(text.trim(), "null" | "[]") {
         return Ok(Headers::new());
     }
-    // The parser's own error would repeat the whole string, in the dead letter and in the log.
+    // Refuse a JSON string here. The parser's own error would quote the whole string, which would
+    // then appear in the dead letter and in the log.
     if text.trim_start().starts_with('"') {
         return Err(serde_json::Error::custom(
             "invalid type: string, expected an object with string values",
@@ -71,7 +72,8 @@ impl<'de> Visitor<'de> for HeaderVisitor {
                     json => json.to_owned(),
                 },
             };
-            // `insert` would replace the first value.
+            // Refuse names that differ only in case and have different values, because `insert`
+            // would silently replace the first value.
             if headers.iter().any(|(other, first)| {
                 other.eq_ignore_ascii_case(&name) && other != name && first != value
             }) {

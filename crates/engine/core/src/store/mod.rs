@@ -1,7 +1,7 @@
-//! Building blocks for stores. Applications need none of them.
+//! Building blocks for stores: code without I/O that several stores share. Applications need none
+//! of it.
 //!
-//! What lives here: the pure code that several stores share. What does not: SQL and drivers.
-//! Invariant: the stores that use a function from here behave alike in what it decides.
+//! Invariant: a rule that is implemented here is the same in every store that uses it.
 
 mod advice;
 mod documents;

@@ -1,6 +1,5 @@
 //! Reads events and dead letters from the rows of a SQL store.
 //!
-//! What lives here: the order of the columns and their decoder. What does not: any driver's types.
 //! Invariant: an invalid event becomes `Malformed` with its bytes unchanged; it never stops a feed.
 //! A row over the limit becomes `Malformed` with its first bytes, so no sink gets it truncated.
 
@@ -18,7 +17,7 @@ use crate::{
 };
 
 /// The cells of one row. Each method reads the column with index `at`, returns `None` for NULL, and
-/// fails for a value of another type. `name` is the column's name, for that error.
+/// fails for a value of another type. `name` is the column's name, which the error shows.
 pub trait Cells {
     /// Reads a text.
     fn text(&self, at: usize, name: &'static str) -> Result<Option<&str>>;
@@ -30,17 +29,17 @@ pub trait Cells {
     fn uuid(&self, at: usize, name: &'static str) -> Result<Option<Uuid>>;
 }
 
-/// An event's columns, unchecked, in the order in which every query selects them. A valid event has
-/// all of them except `headers`.
+/// An event's columns, unchecked, in the order in which every query selects them. Only `headers`
+/// may be missing in a valid event.
 #[derive(Default)]
 pub struct EventColumns<'a> {
     /// The event's id.
     pub id: Option<Uuid>,
-    /// Its key.
+    /// The event's key.
     pub key: Option<&'a str>,
-    /// Its topic.
+    /// The event's topic.
     pub topic: Option<&'a str>,
-    /// Its type.
+    /// The event's type.
     pub event_type: Option<&'a str>,
     /// The payload's media type.
     pub content_type: Option<&'a str>,
@@ -88,7 +87,8 @@ impl<'a> EventColumns<'a> {
     }
 }
 
-/// Decodes rows. Events from one decoder share the memory of equal names.
+/// Decodes rows into events and dead letters. Events from one decoder share the memory of equal
+/// topics, types and content types.
 #[derive(Debug, Default)]
 pub struct RowDecoder {
     header_values: HeaderValues,
@@ -98,7 +98,7 @@ pub struct RowDecoder {
 }
 
 impl RowDecoder {
-    /// Creates a decoder that accepts these values in headers.
+    /// Creates a decoder that accepts the JSON values of `header_values` in the column of headers.
     pub fn new(header_values: HeaderValues) -> Self {
         Self { header_values, ..Self::default() }
     }
@@ -145,7 +145,7 @@ impl RowDecoder {
     /// Decodes the [`EventColumns`] that start at index `first`.
     ///
     /// # Errors
-    /// Only if the payload can't be read. Any other unreadable cell gives a malformed entry.
+    /// Fails only if the payload can't be read. Any other unreadable cell gives a malformed entry.
     pub fn read_entry(
         &mut self,
         row: &impl Cells,
@@ -170,7 +170,7 @@ impl RowDecoder {
     /// and the query selects only the payload's first bytes: see [`EventColumns::to_oversize`].
     ///
     /// # Errors
-    /// Only if the payload or `oversize` can't be read.
+    /// Fails only if the payload or `oversize` can't be read.
     pub fn read_bounded_entry(
         &mut self,
         row: &impl Cells,
@@ -194,7 +194,7 @@ impl RowDecoder {
     /// parked_ms, updated_ms, appended_ms, malformed`, followed by the [`EventColumns`].
     ///
     /// # Errors
-    /// If one of the dead letter's own columns is missing or invalid.
+    /// Fails if one of the dead letter's own columns is missing or invalid.
     pub fn read_dead_letter(&mut self, row: &impl Cells) -> Result<DeadLetter> {
         const EVENT_AT: usize = 11;
         let text = |at, name| require(name, row.text(at, name)?);
@@ -226,11 +226,11 @@ impl RowDecoder {
         })
     }
 
-    /// Reads a head from `number, consumer, state, reason, attempts, parked_ms, updated_ms, id,
-    /// key, type`.
+    /// Reads a [`DeadLetterHead`] from the columns `number, consumer, state, reason, attempts,
+    /// parked_ms, updated_ms, id, key, type`.
     ///
     /// # Errors
-    /// If one of the dead letter's own columns is missing or invalid.
+    /// Fails if one of the dead letter's own columns is missing or invalid.
     pub fn read_head(&mut self, row: &impl Cells) -> Result<DeadLetterHead> {
         let text = |at, name| require(name, row.text(at, name)?);
         let number =
@@ -249,10 +249,10 @@ impl RowDecoder {
         })
     }
 
-    /// Reads an event for later from `not_before_ms, key, topic, type`.
+    /// Reads a delayed event from the columns `not_before_ms, key, topic, type`.
     ///
     /// # Errors
-    /// If a column is missing or invalid.
+    /// Fails if a column is missing or invalid.
     pub fn read_later(&mut self, row: &impl Cells) -> Result<LaterEvent> {
         let text = |at, name| require(name, row.text(at, name)?);
         Ok(LaterEvent {
@@ -286,10 +286,11 @@ fn require<T>(name: &str, value: Option<T>) -> Result<T> {
     value.ok_or_else(|| Error::corrupt(format!("{name} is missing")))
 }
 
-/// A page has few distinct names, so a short search beats a map.
+/// How many names of each kind a decoder remembers. A page has few distinct names, so searching a
+/// short list is faster than a map.
 const MAX_RECENT: usize = 8;
 
-/// Returns the recent name with this text, or parses and remembers a new one.
+/// Returns the remembered name with this text, or parses the text and remembers the new name.
 fn intern<T: Clone + AsRef<str> + FromStr<Err = Error>>(
     recent: &mut Vec<T>,
     text: &str,

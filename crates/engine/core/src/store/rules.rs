@@ -62,29 +62,30 @@ pub fn unknown_partition_error(id: &PartitionId) -> Error {
     ))
 }
 
-/// Fails with `Permanent` unless `old` partitions may become `count`. Only a multiple gives each
-/// new partition one predecessor.
+/// Checks that the number of partitions may be raised from `old` to `count`, and fails with
+/// `Permanent` if not. `count` must be a multiple of `old`, so that each new partition has exactly
+/// one predecessor.
 pub fn check_raise(old: u32, count: u32) -> Result<()> {
     if count <= old || !count.is_multiple_of(old) || count > MAX_PARTITIONS {
-        return Err(Error::permanent(format!(
-            "cannot change the number of partitions from {old} to {count}; use a larger multiple \
-             of {old}, at most {MAX_PARTITIONS}"
-        )));
+        let problem = format!("cannot change the number of partitions from {old} to {count}");
+        let remedy = format!("use a larger multiple of {old}, at most {MAX_PARTITIONS}");
+        return Err(Error::permanent(problem).with_remedy(remedy));
     }
     Ok(())
 }
 
-/// Returns the numbered successor that takes over a finished partition's dead letters of `key`:
-/// the key's later events must find them. Those without a readable key go to the first.
+/// Returns the numbered successor that takes over a finished partition's dead letters of `key`. It
+/// is the successor that gets the key's later events, because they must wait behind these dead
+/// letters. Dead letters without a readable key go to the first successor.
 pub fn find_successor<'a>(successors: &'a [Successor], key: Option<&Key>) -> Option<&'a Successor> {
     let has_key = |(index, count): (u32, u32)| key.is_none_or(|key| key_hash(key) % count == index);
     successors.iter().find(|successor| successor.partition.to_numbers().is_some_and(has_key))
 }
 
-/// An operator's change of dead letters.
+/// A change of state that an operator can apply to dead letters.
 #[derive(Debug, Clone, Copy)]
 pub struct StateChange {
-    /// The states that it applies to.
+    /// The states that the change applies to.
     pub from: [DeadLetterState; 2],
     /// The new state.
     pub to: DeadLetterState,

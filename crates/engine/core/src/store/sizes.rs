@@ -1,7 +1,7 @@
 //! How much goes into one append, statement or page.
 //!
-//! What lives here: counting against a limit. What does not: a database's own limits.
-//! Invariant: an item above the limit of bytes goes alone, so that it never blocks the others.
+//! Invariant: an item that is larger than the byte limit forms a part of its own, so that it never
+//! blocks the other items.
 
 use crate::limits::MAX_APPEND_EVENTS;
 use crate::{Error, NewEvent, Result};

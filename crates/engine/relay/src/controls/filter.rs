@@ -1,7 +1,5 @@
 //! The controls that keep single events from a sink: a paused key, a skipped position.
 //!
-//! What lives here: which control applies to an event. What does not: what becomes of the event
-//! (`pipeline/withhold.rs`).
 //! Invariant: a skip is not repeated for a dead letter that an operator has requeued since.
 
 use std::collections::HashSet;
@@ -10,16 +8,16 @@ use postrider_core::{
     ActiveControl, ConsumerName, Control, DeadLetter, DeadLetterState, Entry, Key, PartitionId,
 };
 
-/// The controls that concern one pipeline.
+/// The key pauses and skips that apply to one pipeline.
 #[derive(Default)]
 pub(crate) struct ControlFilter {
     controls: Vec<ActiveControl>,
-    /// The numbers of skips whose dead letter an operator has requeued since.
+    /// The entry numbers of the skips whose dead letters an operator has requeued since.
     undone: HashSet<u64>,
 }
 
 impl ControlFilter {
-    /// Takes the latest controls.
+    /// Replaces the controls with those of `all` that apply to this sink and partition.
     pub(crate) fn update(
         &mut self,
         all: &[ActiveControl],
@@ -34,7 +32,8 @@ impl ControlFilter {
         self.controls = own.cloned().collect();
     }
 
-    /// Returns the control that applies to `entry`; a skip before a pause.
+    /// Returns the control that applies to `entry`. If both a skip and a pause apply, it returns
+    /// the skip.
     pub(crate) fn find(&self, entry: &Entry) -> Option<&ActiveControl> {
         let skip = self.controls.iter().find(|active| match &active.control {
             Control::Skip { position, .. } => {
@@ -52,7 +51,9 @@ impl ControlFilter {
         })
     }
 
-    /// Records a released dead letter. `skip` marks an existing one itself, so a requeue is newer.
+    /// Records a released dead letter, so that an earlier skip does not undo its requeue. The
+    /// `skip` command itself marks an existing dead letter as skipped, so a requeue must be newer
+    /// than the skip.
     pub(crate) fn record_released(&mut self, letter: &DeadLetter) {
         if let Some(active) = self.find(&letter.entry)
             && letter.state == DeadLetterState::Requeued

@@ -1,9 +1,7 @@
 //! Follows the operators' controls in the source's database.
 //!
-//! What lives here: when the history is read, and the latest controls. What does not: obeying them
-//! (`shares.rs`, `worker.rs`, `pipeline/withhold.rs`).
-//! Invariant: no partition is acquired before the controls were read. After that, a failed read
-//! leaves the known controls in force, and the relay is not ready.
+//! Invariant: no partition is acquired before the controls have been read once. If a later read
+//! fails, the known controls stay in force, and the relay is not ready.
 
 pub(crate) mod filter;
 
@@ -17,8 +15,10 @@ use tokio::sync::{Notify, watch};
 /// The controls in force, oldest first.
 pub(crate) type Controls = Arc<[ActiveControl]>;
 
-/// The latest controls. `watch` wakes its receivers in random order, which no seed of a simulation
-/// could repeat. So workers and pipelines wait for `changed`, which wakes them in turn.
+/// The latest controls, for all tasks of a relay.
+///
+/// A `watch` channel wakes its receivers in random order, which a seeded simulation could not
+/// repeat. So workers and pipelines wait for `changed`, which wakes them in a fixed order.
 #[derive(Clone, Default)]
 pub(crate) struct SharedControls {
     pub(crate) latest: watch::Sender<Controls>,
@@ -40,7 +40,8 @@ pub(crate) struct ControlWatch {
 impl ControlWatch {
     /// Waits until `latest` has controls that are not marked as seen. Cancel-safe.
     pub(crate) async fn wait_for_change(&self) {
-        // Made before the check, so that it hears of a change right after it.
+        // The future is created before the check, so that it also sees a change right after the
+        // check.
         let changed = self.changed.notified();
         if !self.latest.has_changed().unwrap_or(false) {
             changed.await;
@@ -51,7 +52,7 @@ impl ControlWatch {
 pub(crate) struct ControlReader {
     history: Arc<dyn History>,
     controls: SharedControls,
-    /// The number of the newest entry that was read, and when the last read was sent.
+    /// The number of the newest history entry that was read, and when the last read was sent.
     known: Option<(u64, Duration)>,
     retry: Retry,
     /// Why the last read failed, if it did.
@@ -69,18 +70,22 @@ impl ControlReader {
         self.controls.latest.borrow().clone()
     }
 
-    /// Returns whether the controls may have changed. `reported` is a fresh heartbeat's number.
+    /// Returns whether to read the controls again. `reported` is the number of the newest history
+    /// entry, if a recent heartbeat has returned it.
     pub(crate) fn is_due(&self, reported: Option<u64>, now: Duration) -> bool {
         let Some((number, asked_at)) = self.known else { return true };
         let has_waited = now >= asked_at + self.history.history_poll_interval();
-        match reported.filter(|_| self.problem.is_none()) {
+        match reported {
             // A lower number comes from an older heartbeat or a restored database.
-            Some(reported) => reported > number || (reported < number && has_waited),
-            None => has_waited,
+            Some(reported) if self.problem.is_none() => {
+                reported > number || (reported < number && has_waited)
+            }
+            _ => has_waited,
         }
     }
 
-    /// Reads the controls, and returns whether they have changed. Only the first read can fail.
+    /// Reads the controls, and returns whether they have changed. It returns an error only until
+    /// the first read succeeds; later failures are kept in `problem`.
     pub(crate) async fn read(&mut self, now: Duration) -> Result<bool> {
         let (number, controls) = match (self.history.latest().await, &mut self.known) {
             (Ok(latest), _) => latest,
@@ -115,8 +120,8 @@ impl ControlReader {
     }
 }
 
-/// Returns kind, scope and entry number of each pause, drain and pin of `controls` that `others`
-/// does not have.
+/// Returns the kind, the scope and the entry number of each pause, drain and pin that is in
+/// `controls` but not in `others`.
 fn list_missing(
     controls: &[ActiveControl],
     others: &[ActiveControl],
@@ -127,10 +132,10 @@ fn list_missing(
             Control::Pause { .. } | Control::PauseKey { .. } => "pause",
             Control::Drain { .. } => "drain",
             Control::Pin { .. } => "pin",
-            // These are logged when they take effect.
+            // Skips and reloads are logged when they take effect.
             _ => continue,
         };
-        // Logs name no keys; the history does.
+        // Log lines never show an event's key. An operator finds the key in the history.
         let scope = match &active.control {
             Control::PauseKey { sink, .. } => format!("sink {sink}, a single key"),
             other => other.to_string(),

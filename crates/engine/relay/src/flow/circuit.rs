@@ -1,10 +1,10 @@
 //! The circuit breaker of one sink in one partition. `outage.rs` combines the partitions.
 //!
-//! What lives here: pure state that distinguishes an outage of the sink from failures of some
-//! events or of one destination. What does not: waiting, and an event's reaction (`retry` in core).
+//! It distinguishes an outage of the sink from failures of single events or of one destination.
+//!
 //! Invariant: while the circuit is open, at most one call is in flight besides probes, and no
-//! event's attempts are used up. A missing destination never opens it twice for the same events: an
-//! event that fails both before and after a success does not indicate an outage.
+//! event's attempts are used up. A missing destination never opens the circuit twice for the same
+//! events, because an event that fails both before and after a success does not indicate an outage.
 //!
 //! ```text
 //! Closed ── 3 keys fail first, and none gets through ──▶ Open(until) ── time ──▶ one call ──▶ ok:
@@ -16,21 +16,22 @@ use std::time::Duration;
 
 use postrider_core::{Attempt, ErrorKind, Jitter, Key, Reaction, RetryPolicy, react};
 
-/// Failures of one or two keys are blamed on those keys; a third in a row is blamed on the sink.
+/// The circuit can open when this many different keys fail without a success between them. Failures
+/// of fewer keys are blamed on those keys.
 const OUTAGE_KEYS: usize = 3;
 /// The longest wait of an open circuit, unless the sink asked for more. A recovered sink is noticed
 /// within this time, and one call is cheap.
 const LONGEST_WAIT: Duration = Duration::from_secs(4);
-/// The longest wait of events that were not tried yet, unless the sink asked for more. They may go
-/// to another destination than the events that opened the circuit.
+/// How long an open circuit holds back events that were not tried yet, unless the sink asked for
+/// more. These events may go to a different destination than the events that opened the circuit.
 const LONGEST_WAIT_UNTRIED: Duration = Duration::from_millis(500);
 /// No outage is reported if the sink confirmed an event within this time.
 const REPORT_OUTAGE_AFTER: Duration = Duration::from_secs(2);
-/// The upper limit of the learned threshold for an outage.
+/// The upper limit of [`CircuitBreaker::threshold`].
 const MAX_THRESHOLD: Duration = Duration::from_secs(30);
 /// After this long without a confirmation, every failure counts towards an outage.
 const LONGEST_SILENCE: Duration = Duration::from_secs(60);
-/// For how long a learned threshold is used.
+/// For how long a value of [`CircuitBreaker::threshold`] stays in force.
 const THRESHOLD_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
@@ -40,15 +41,17 @@ pub(crate) struct CircuitBreaker {
     /// Keys that failed for the first time since the last success; at most `OUTAGE_KEYS`.
     failed_keys: Vec<Key>,
     failure_period: Option<FailurePeriod>,
-    /// The learned threshold for an outage, and when it was learned. It comes from a period without
-    /// successes whose events kept failing afterwards, so the sink was not the cause.
+    /// How long there must be no success before failures count as an outage, and when this value
+    /// was learned. It is learned from a period without successes whose events kept failing
+    /// afterwards, which shows that the sink was not the cause.
     threshold: Option<(Duration, Duration)>,
-    /// Failed calls since the circuit opened; it is open when above zero.
+    /// The number of failed calls since the circuit opened. The circuit is open while this is above
+    /// zero.
     open_failures: u32,
     open_until: Duration,
     /// From when events that were not tried yet may be sent.
     untried_from: Duration,
-    /// The sink asked for the wait until `open_until`.
+    /// Whether the sink itself asked for the wait until `open_until`.
     is_wait_requested: bool,
     /// Whether the single call of an open circuit is in flight.
     is_trial_in_flight: bool,
@@ -60,10 +63,10 @@ pub(crate) struct CircuitBreaker {
 /// The last period without a success in which `OUTAGE_KEYS` keys failed for the first time.
 #[derive(Debug)]
 struct FailurePeriod {
-    /// The count of successes before it.
+    /// How many events the sink had confirmed before this period.
     successes: u64,
     length: Duration,
-    /// Keys that failed in it and again after it; at most `OUTAGE_KEYS`.
+    /// The keys that failed both in this period and after it; at most `OUTAGE_KEYS`.
     still_failing: Vec<Key>,
 }
 
@@ -71,8 +74,9 @@ struct FailurePeriod {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
-    /// The sink's count of successes when the event first failed. `None` if that failure says
-    /// nothing about the sink: others succeeded in the same call, or it predates this relay.
+    /// How many events the sink had confirmed when this event first failed. `None` if that failure
+    /// says nothing about the sink: other events of the same call succeeded, or the event had
+    /// failed before it was loaded as a dead letter.
     pub(crate) successes_before: Option<u64>,
 }
 
@@ -80,7 +84,7 @@ pub(crate) struct Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CallLimit {
     pub(crate) calls: usize,
-    /// Whether they may carry only events that were not tried yet.
+    /// Whether the calls may carry only events that were not tried yet.
     pub(crate) untried_only: bool,
 }
 
@@ -190,20 +194,18 @@ impl CircuitBreaker {
         }
     }
 
-    /// Raises the threshold if enough keys of the last failure period are still failing.
+    /// Raises the outage threshold once `OUTAGE_KEYS` keys of the last failure period have failed
+    /// again after it.
     fn adapt_threshold(&mut self, key: &Key, successes_before: Option<u64>, now: Duration) {
-        let Some(failure_period) = self
-            .failure_period
-            .as_mut()
-            .filter(|failure_period| successes_before == Some(failure_period.successes))
-        else {
+        let Some(period) = &mut self.failure_period else { return };
+        if successes_before != Some(period.successes) {
             return;
-        };
-        if !failure_period.still_failing.contains(key) {
-            failure_period.still_failing.push(key.clone());
         }
-        if failure_period.still_failing.len() >= OUTAGE_KEYS {
-            let threshold = failure_period.length.saturating_mul(2).min(MAX_THRESHOLD);
+        if !period.still_failing.contains(key) {
+            period.still_failing.push(key.clone());
+        }
+        if period.still_failing.len() >= OUTAGE_KEYS {
+            let threshold = period.length.saturating_mul(2).min(MAX_THRESHOLD);
             self.failure_period = None;
             self.threshold = Some((threshold.max(self.outage_threshold(now)), now));
         }
@@ -223,7 +225,7 @@ impl CircuitBreaker {
         self.is_reported
     }
 
-    /// Returns how many of `most` calls may be in flight at `now`.
+    /// Returns how many calls may be in flight at `now`, if the sink allows `most`.
     pub(crate) fn call_limit(&self, now: Duration, most: usize) -> CallLimit {
         let only = |calls, untried_only| CallLimit { calls, untried_only };
         match self.open_failures {
@@ -238,7 +240,8 @@ impl CircuitBreaker {
         self.is_trial_in_flight = self.is_open();
     }
 
-    /// Returns when an open circuit allows the next call, which is sooner for untried events.
+    /// Returns when an open circuit allows the next call. A call with `untried` events may start
+    /// sooner.
     pub(crate) fn opens_at(&self, untried: bool) -> Option<Duration> {
         self.is_open().then_some(if untried { self.untried_from } else { self.open_until })
     }
@@ -370,13 +373,13 @@ mod tests {
                 circuit.record_success(1, ms(60 + at * 500));
             }
         }
-        // Until nothing has got through for a minute.
+        // The same events do open the circuit once the sink has confirmed nothing for a minute.
         for key in ["a", "b", "c"] {
             fail(&mut circuit, key, 1, TRANSIENT, 600_000);
         }
         assert!(circuit.is_open());
         circuit.record_success(1, ms(600_000));
-        // And the next outage is seen at once.
+        // The next outage opens the circuit at once.
         for key in ["x", "y", "z"] {
             fail_new(&mut circuit, key, 700_000);
         }
@@ -407,7 +410,7 @@ mod tests {
                 ));
                 openings += u32::from(circuit.is_open() && !was_open);
             }
-            // They fail again, after the next success.
+            // The events of this second fail again after the next success.
             circuit.record_success(1, ms(now + 999));
             for ago in 0..3 {
                 fail(

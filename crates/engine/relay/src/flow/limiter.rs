@@ -1,8 +1,10 @@
 //! One sink's rate limit in one process: the generic cell rate algorithm, on two levels.
 //!
-//! The store hands out stretches of the sink's time to all relays in turn. This spreads the events
-//! of a stretch over it, and hands them to the partitions in turn.
-//! Invariant: no event is permitted before its time, or long after it.
+//! On the first level, the relays reserve slices of the sink's sending time in the store, one after
+//! another. On the second level, each process spreads the events of its slice evenly over that
+//! slice, and serves its partitions in turn.
+//!
+//! Invariant: no event is permitted before its reserved time, or long after that time.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -14,38 +16,45 @@ use tokio::sync::Mutex;
 use crate::rules::RateLimit;
 use crate::store::ops::STORE_BACKOFF;
 
-/// A permit expires after this long, so that saved ones can't add up to a burst.
+/// A permit to send expires after this long, so that unused permits cannot add up to a burst.
 pub(crate) const PERMIT_TTL: Duration = Duration::from_millis(300);
-/// The longest stretch for each waiting partition. A group at its limit thus makes about ten writes
-/// a second, or fewer.
+/// A slice is at most this long for each partition that waits. A group at its rate limit thus makes
+/// about ten reservations a second, or fewer.
 const SLICE: Duration = Duration::from_millis(100);
-/// A relay that dies takes its stretch with it: 4 % of ten seconds.
+/// The longest slice. If a relay dies, its slice stays unused, which costs at most 4 % of the rate
+/// over ten seconds.
 const MAX_SLICE: Duration = Duration::from_millis(400);
-/// The events of this much time are permitted together, so that a high rate still has batches.
+/// The events that are due within this time are permitted together, so that a high rate still gives
+/// batches.
 const TICK: Duration = Duration::from_millis(5);
 /// How late a timer usually fires.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
-/// The queue in the store has room for the stretches or single events of this many relays.
+/// The store may reserve sending time far enough ahead for this many relays, each with one slice or
+/// one event.
 const MAX_RELAYS: u32 = 40;
-/// A sink that has answered no event for this long has another problem than its limit.
+/// Waiting for the rate limit does not count as a stall for this long after the sink's last answer.
+/// A sink that is silent for longer has a problem other than its limit.
 const FLOWING_FOR: Duration = Duration::from_secs(10);
-/// For how long a wait shows in the status, so that it does not flicker.
+/// The status shows the sink as rate limited for this long after a wait, so that it does not
+/// flicker.
 const SHOWN_FOR: Duration = Duration::from_secs(2);
 
-/// What a process has reserved. Times are the clock's `elapsed`.
+/// The slice of sending time that this process has reserved. All times are from `Clock::elapsed`.
 #[derive(Default)]
 struct Reservation {
-    /// The events that were reserved, and those not yet permitted.
+    /// How many events were reserved.
     events: u32,
+    /// How many of the reserved events have not been permitted yet.
     left: u32,
-    /// The time that each uses up.
+    /// The sending time that each event uses up.
     interval: Duration,
-    /// Up to when the time is used up, and how far that may be ahead.
+    /// Up to when the sink's sending time is used up.
     used_until: Duration,
+    /// How far `used_until` may be ahead of the clock. This allows a burst.
     tolerance: Duration,
-    /// When the last one may be sent.
+    /// When the last reserved event may be sent.
     ends_at: Duration,
-    /// How long the store took to answer.
+    /// How long the store took to make the reservation.
     took: Duration,
 }
 
@@ -73,7 +82,8 @@ impl Reservation {
         Ok(events)
     }
 
-    /// Returns the size of the next one. It follows the use, since what expires is lost to all.
+    /// Returns how many events to reserve next. The number follows how many events of this
+    /// reservation were used, because a reserved event that expires is lost to all relays.
     fn size_next(&self, wanted: u32, waiting: u32, interval: Duration, now: Duration) -> u32 {
         let slice = (SLICE * waiting).max(self.took * 2).min(MAX_SLICE);
         let most = count_within(slice, interval).max(1);
@@ -81,12 +91,12 @@ impl Reservation {
         if now > self.ends_at + SLICE {
             return wanted.max(used / 2).min(most);
         }
-        // Other relays may be taking from the same burst.
+        // Take at most an eighth of a saved-up burst, because other relays may be using it too.
         wanted.max(used * 2).min(most.max(self.count_due(now) / 8))
     }
 }
 
-/// Counts as one until it is dropped.
+/// Adds one to a shared counter until it is dropped.
 pub(crate) struct CountGuard(Arc<AtomicU32>);
 
 impl CountGuard {
@@ -104,20 +114,21 @@ impl Drop for CountGuard {
 
 #[derive(Default, Clone, Copy)]
 pub(crate) struct Activity {
-    /// Until when the sink counts as held back by its limit.
+    /// Until when the status shows the sink as rate limited.
     pub(crate) limited_until: Duration,
-    /// Until when the limit explains why a partition gets nowhere.
+    /// Until when a partition's wait for the rate limit does not count as a stall.
     pub(crate) flowing_until: Duration,
 }
 
 pub(crate) struct RateLimiter {
     rate: RateLimit,
     sink: ConsumerName,
-    /// Tokio's lock serves in the order of arrival, which gives the partitions their turns.
+    /// Tokio's lock serves tasks in the order of their arrival, so the partitions take turns.
     turn: Mutex<(Reservation, Retry)>,
     waiting: Arc<AtomicU32>,
-    /// The partitions that this process works on, and those that there are.
+    /// How many partitions this process works on.
     held: Arc<AtomicU32>,
+    /// How many partitions the source has.
     partitions: AtomicU32,
     activity: std::sync::Mutex<Activity>,
 }
@@ -130,7 +141,8 @@ impl RateLimiter {
         Self { rate, sink, turn, waiting, held, partitions, activity }
     }
 
-    /// Counts one of so many partitions as this process's.
+    /// Records that this process works on one more of the source's `partitions`, until the guard is
+    /// dropped.
     pub(crate) fn hold_partition(&self, partitions: usize) -> CountGuard {
         self.partitions.store(u32::try_from(partitions).unwrap_or(u32::MAX), Ordering::Relaxed);
         CountGuard::new(&self.held)
@@ -140,15 +152,16 @@ impl RateLimiter {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the sink has confirmed an event, or refused one for good.
+    /// Records that the sink has confirmed an event, or has refused an event permanently.
     pub(crate) fn record_answer(&self, now: Duration) {
         self.activity().flowing_until = now + FLOWING_FOR;
     }
 
-    /// Waits until events may be sent, and returns how many: from 1 to `wanted`, which is not zero.
+    /// Waits until events may be sent, and returns how many: from 1 to `wanted`. `wanted` must not
+    /// be zero.
     ///
     /// # Errors
-    /// The store's, after a backoff. Nothing is permitted without the store.
+    /// Returns the store's error, after a backoff. No event is permitted while the store fails.
     ///
     /// # Cancellation
     /// At worst, one reservation stays unused.
@@ -200,13 +213,15 @@ impl RateLimiter {
         let max_ahead = burst + interval.max(MAX_SLICE) * MAX_RELAYS;
         let ahead = leases.reserve_rate(&self.sink, cost, max_ahead).await?;
         if ahead.is_none() {
-            // The store keeps no time, so each process takes the share of its partitions.
+            // This store cannot share a rate limit. So each process takes a share of the rate in
+            // proportion to the partitions that it holds.
             let held = self.held.load(Ordering::Relaxed).max(1);
             interval = interval * self.partitions.load(Ordering::Relaxed).max(held) / held;
         }
         let now = clock.elapsed();
         let took = now.saturating_sub(began).min(PERMIT_TTL);
-        // With less, the time of each request to the store would be lost.
+        // With a smaller tolerance, no event could be sent for the time that each request to the
+        // store takes, and the rate would fall below its limit.
         let tolerance = burst.max(interval.max(TICK) + took + TIMER_SLACK);
         let used_until = last.used_until.max(now + ahead.unwrap_or_default().saturating_sub(cost));
         let ends_at = (used_until + interval * events).saturating_sub(tolerance).max(now);

@@ -1,8 +1,7 @@
 //! The outage state that all partitions of a sink share.
 //!
-//! What lives here: whether the sink is down, and when each probe is due. What does not: one
-//! partition's circuit (`circuit.rs`), and sending a probe (`pipeline/probe.rs`).
-//! Invariant: partitions probe in the order in which they asked, and any success wakes them all.
+//! Invariant: partitions probe the sink in the order in which they asked for a turn, and a success
+//! in any partition wakes all partitions.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,10 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 /// A sink is down when no partition has had a confirmation for this long after a failure.
 const DOWN_AFTER: Duration = Duration::from_secs(2);
-/// The time between two probes, so that a sink is found within two seconds of its return.
+/// The time between two probes. It is short enough to notice a recovered sink within two seconds.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
-/// One sink's state. Clones share it.
+/// One sink's outage state. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedOutage(Arc<Mutex<State>>);
 
@@ -55,7 +54,7 @@ impl SharedOutage {
         }
     }
 
-    /// Returns when any partition last had a confirmation; zero if none had one.
+    /// Returns when the sink last confirmed an event in any partition; zero if it never has.
     pub(crate) fn confirmed_at(&self) -> Duration {
         self.lock().confirmed_at
     }

@@ -1,27 +1,30 @@
 //! Spaces a sink's calls out while its receiver refuses them for a quota.
 //!
-//! Invariant: a refusal slows the sink down only if refused events get through later. So events
-//! that are always refused slow down no others.
+//! Invariant: a refusal slows the sink down only if refused events are confirmed later. So events
+//! that are always refused do not slow down other events.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Calls are counted for this long. Most quotas are stated per second.
+/// Calls are counted in periods of this length, because most quotas are stated per second.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The limit is this much above the accepted rate, so that the sink notices a larger quota.
+/// The sink may call this many times as fast as the receiver has accepted, so that it notices a
+/// larger quota.
 const HEADROOM: f64 = 1.1;
-/// The same in calls a second, for a small quota.
+/// The sink may also make this many calls a second more than the receiver has accepted. This
+/// matters for a small quota.
 const MIN_HEADROOM: f64 = 2.0;
-/// So many refused events must get through in a period before the sink is slowed down.
+/// The sink is slowed down only after this many refused events were confirmed within one period.
 const MIN_RECOVERED: u32 = 3;
-/// After a period without a refusal, the sink gets this much faster.
+/// After a period in which the quota did not limit the sink, its rate grows by this factor.
 const SPEED_UP: f64 = 1.5;
-/// After more such periods in a row, it has no limit.
+/// If the quota has not limited the sink for more than this many periods in a row, the sink is no
+/// longer slowed down.
 const MAX_QUIET_PERIODS: u32 = 2;
 /// A call may make up for this much lost time, because timers fire late.
 const TIMER_SLACK: Duration = Duration::from_millis(10);
 
-/// One sink's pace in all partitions of this process. Clones share it.
+/// The pace of one sink's calls in all partitions of this process. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Quota(Arc<Mutex<State>>);
 
@@ -39,12 +42,13 @@ struct Period {
     began_at: Duration,
     accepted_calls: u32,
     has_refusal: bool,
-    /// Events that were confirmed after a refusal.
+    /// How many events were confirmed after the receiver had refused them.
     recovered: u32,
 }
 
 impl State {
-    /// Sets the pace that the period calls for, and begins the next one.
+    /// Sets the rate from what the receiver accepted in the current period, and begins the next
+    /// period.
     fn end_period(&mut self, now: Duration) {
         let last =
             std::mem::replace(&mut self.period, Period { began_at: now, ..Period::default() });
@@ -54,7 +58,8 @@ impl State {
         self.quiet_periods = if is_limited { 0 } else { self.quiet_periods.saturating_add(1) };
         self.accepted = match self.accepted {
             _ if length >= PERIOD * 2 || self.quiet_periods > MAX_QUIET_PERIODS => None,
-            // A receiver that counts in fixed windows lets two of them fall into one period.
+            // Use the mean of the old and the new rate. If the receiver counts in fixed windows,
+            // one period can overlap two windows and show too high a rate.
             Some(before) if is_limited => Some(before.midpoint(rate)),
             Some(before) => Some(before * SPEED_UP),
             None => (is_limited && last.recovered >= MIN_RECOVERED).then_some(rate),
@@ -66,7 +71,7 @@ impl State {
 }
 
 impl Quota {
-    /// Returns the state at `now`.
+    /// Locks the state, and ends the current period if it is over at `now`.
     fn lock(&self, now: Duration) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if now >= state.period.began_at + PERIOD {
@@ -79,7 +84,8 @@ impl Quota {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).accepted.is_some()
     }
 
-    /// Records a call in which events were confirmed, `recovered` of them after a refusal.
+    /// Records a call in which events were confirmed. `recovered` of these events had been refused
+    /// before.
     pub(crate) fn record_accepted(&self, recovered: u32, now: Duration) {
         let period = &mut self.lock(now).period;
         period.accepted_calls = period.accepted_calls.saturating_add(1);
@@ -93,8 +99,8 @@ impl Quota {
         state.accepted.is_some()
     }
 
-    /// Returns when a partition must ask again, or `None` if it may start a call now.
-    /// `turn` keeps its place in the queue of partitions.
+    /// Returns when a partition must ask again, or `None` if it may start a call now. `turn` stores
+    /// the time that is reserved for the partition's next call.
     pub(crate) fn wait_for_turn(
         &self,
         turn: &mut Option<Duration>,

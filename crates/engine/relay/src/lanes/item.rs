@@ -7,9 +7,9 @@ use crate::window::Seq;
 /// Where an item came from, and so what finishing it means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// Read from the source: finishing it frees its slot in the window.
+    /// The item was read from the source. Finishing it frees its slot in the window.
     Feed(Seq),
-    /// A released dead letter: finishing it resolves the dead letter.
+    /// The item is a released dead letter. Its confirmation removes the dead letter from the store.
     DeadLetter(DeadLetterId),
 }
 
@@ -21,13 +21,14 @@ pub(crate) struct Item {
     pub(crate) earlier_attempts: u32,
     /// Whether the event is readable and not too large for the sink.
     pub(super) sendable: bool,
-    /// Whether a control keeps it from the sink.
+    /// Whether an operator has paused the event's key or skipped the event.
     pub(super) withheld: bool,
     pub(super) next: Option<usize>,
 }
 
 impl Item {
-    /// Returns its place in the feed. Released dead letters have none, and so sort first.
+    /// Returns the item's sequence number in the window. Released dead letters have none, and so
+    /// sort first.
     pub(crate) fn seq(&self) -> Option<Seq> {
         match self.origin {
             Origin::Feed(seq) => Some(seq),

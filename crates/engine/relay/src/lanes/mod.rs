@@ -1,7 +1,5 @@
-//! Lanes: one queue per key, at most one chain of each in flight.
+//! Lanes: one queue of events for each key. At most one call at a time carries events of a lane.
 //!
-//! What lives here: the queues, and which lanes are ready. What does not: which call carries what
-//! (`take.rs`), waits (`waiting.rs`), sending, retry decisions, the window.
 //! Invariant: a lane's items leave from its head, in order. A lane in flight is never ready.
 
 mod attempts;
@@ -21,10 +19,10 @@ pub(crate) use item::{Item, NewItem, Origin};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LaneState {
-    /// In the ready queue.
+    /// The lane is in a queue of lanes that may be sent.
     Ready,
     InFlight,
-    /// Between attempts.
+    /// The lane is not sent until its wait ends, which is usually a backoff after a failure.
     Waiting,
 }
 
@@ -32,9 +30,9 @@ enum LaneState {
 /// not delay new events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum CallKind {
-    /// Heads that were not tried yet.
+    /// Lanes whose first event was not tried yet.
     First,
-    /// Heads that failed before.
+    /// Lanes whose first event has failed before.
     #[default]
     Retry,
 }
@@ -54,20 +52,20 @@ pub(crate) struct LaneId(usize);
 
 #[derive(Debug)]
 struct Lane {
-    /// The hash of its key; the items hold the key itself.
+    /// The hash of the lane's key. The key itself is stored in the items.
     hash: u64,
     head: usize,
     tail: usize,
     state: LaneState,
     tries: LaneAttempts,
-    /// The failures of its head, for a dead letter.
+    /// The failed attempts of the lane's head, which are stored if it becomes a dead letter.
     log: AttemptLog,
 }
 
-/// Items of one call, by lane, in the order of the call.
+/// The items that one call carries, grouped by lane, in the order of the call.
 #[derive(Debug, Default)]
 pub(crate) struct Chains {
-    /// (lane, number of items taken from its head).
+    /// Each lane of the call, and how many items were taken from its front.
     pub(crate) taken: Vec<(LaneId, usize)>,
 }
 
@@ -77,8 +75,9 @@ pub(crate) struct Lanes {
     lanes: Slab<Lane>,
     hasher: ahash::RandomState,
     by_key: HashTable<usize>,
+    /// The ready lanes whose head was not tried yet.
     ready: VecDeque<usize>,
-    /// As `ready`, of `CallKind::Retry`.
+    /// The ready lanes whose head has failed before.
     retries: VecDeque<usize>,
     bytes: usize,
     dead_letters: usize,
@@ -88,8 +87,8 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    /// Returns lanes that go by the age of their heads instead of in turn. Under a rate limit,
-    /// quiet keys would otherwise run minutes ahead of the checkpoint.
+    /// Creates lanes that are served by the age of their heads instead of in turn. Under a rate
+    /// limit, keys with few events would otherwise run minutes ahead of the checkpoint.
     pub(crate) fn oldest_first() -> Self {
         Self { is_oldest_first: true, ..Self::default() }
     }
@@ -124,7 +123,8 @@ impl Lanes {
 
     fn enqueue(&mut self, lane: usize) {
         let kind = self.call_kind(lane);
-        // Retries stay in turn, or old events that always fail could use up the rate.
+        // Retries are always served in turn. Otherwise old events that always fail could use up the
+        // rate limit.
         if self.is_oldest_first && kind == CallKind::First {
             let seq = |lane| self.head(LaneId(lane)).seq();
             let at = self.ready.partition_point(|&other| seq(other) <= seq(lane));
@@ -134,8 +134,8 @@ impl Lanes {
         }
     }
 
-    /// Returns whether the lane's next call is a retry. Attempts that a released dead letter had
-    /// earlier count too.
+    /// Returns whether the lane's next call is a first attempt or a retry. The earlier attempts of
+    /// a released dead letter count too.
     fn call_kind(&self, lane: usize) -> CallKind {
         let lane = &self.lanes[lane];
         let tried = lane.tries.all > 0 || self.items[lane.head].earlier_attempts > 0;
@@ -158,7 +158,8 @@ impl Lanes {
         self.find(self.hasher.hash_one(key), key).is_some()
     }
 
-    /// Returns whether the key has items from the feed. Its later events then queue behind them.
+    /// Returns whether the key's lane has items from the feed. If so, the key's later events must
+    /// queue behind these items.
     pub(crate) fn has_feed_items(&self, key: &Key) -> bool {
         let Some(lane) = self.find(self.hasher.hash_one(key), key) else { return false };
         let mut at = Some(self.lanes[lane].head);
@@ -171,7 +172,8 @@ impl Lanes {
         false
     }
 
-    /// Keeps a failure of a lane's head, unless all logs together have `max_bytes` already.
+    /// Adds a failed attempt to the log of a lane's head, unless the logs of all lanes already take
+    /// `max_bytes`.
     pub(crate) fn log_attempt(&mut self, lane: LaneId, attempt: FailedAttempt, max_bytes: usize) {
         if self.log_bytes < max_bytes {
             let mut log = self.take_log(lane);
@@ -187,7 +189,8 @@ impl Lanes {
         log
     }
 
-    /// Marks exactly the entries that `is_withheld` selects, and ends the wait of such a head.
+    /// Keeps exactly the entries that `is_withheld` selects from being sent. A waiting lane whose
+    /// head is withheld becomes ready, so that the control takes effect at once.
     pub(crate) fn withhold(&mut self, is_withheld: impl Fn(&Entry) -> bool) {
         self.items.iter_mut().for_each(|(_, item)| item.withheld = is_withheld(&item.entry));
         self.unsendable = self.items.iter().filter(|(_, item)| !item.can_be_sent()).count();
@@ -196,8 +199,9 @@ impl Lanes {
         }
     }
 
-    /// Removes the head of a lane that is not ready: it was confirmed or becomes a dead letter.
-    /// Returns it, and whether the lane has more items. If not, the lane's number can be reused.
+    /// Removes the head of a lane that is not ready, because the head was confirmed or becomes a
+    /// dead letter. Returns the head, and whether the lane has more items. An empty lane's number
+    /// can be reused.
     pub(crate) fn pop(&mut self, lane: LaneId) -> (Item, bool) {
         if self.log_bytes > 0 {
             self.take_log(lane);
@@ -259,7 +263,7 @@ impl Lanes {
         }
     }
 
-    /// Whether any ready lane's head satisfies `wanted`.
+    /// Returns whether the head of any ready lane satisfies `wanted`.
     pub(crate) fn has_ready_where(&self, wanted: impl Fn(&Item) -> bool) -> bool {
         self.ready
             .iter()
@@ -291,7 +295,7 @@ impl Lanes {
         (ids, bytes)
     }
 
-    /// How many released dead letters are among the items.
+    /// Counts the released dead letters among the items.
     pub(crate) fn dead_letters(&self) -> usize {
         self.dead_letters
     }

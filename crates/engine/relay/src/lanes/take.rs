@@ -10,8 +10,8 @@ use postrider_core::{Capabilities, Chain, Entry};
 use super::{CallKind, Chains, Item, LaneAttempts, LaneId, LaneState, Lanes};
 
 impl Lanes {
-    /// Takes ready lanes of one kind into one call, up to the sink's limits. A lane whose head
-    /// `fits` rejects stays ready.
+    /// Takes ready lanes of one kind into one call, up to the sink's limits. If `fits` returns
+    /// false for a lane's head, the lane stays ready.
     pub(crate) fn take(
         &mut self,
         kind: CallKind,
@@ -35,7 +35,9 @@ impl Lanes {
             };
             let mut taken = 0;
             let mut at = Some(self.lanes[lane].head);
-            while let Some(index) = at.filter(|_| taken < most) {
+            while let Some(index) = at
+                && taken < most
+            {
                 let item = &self.items[index];
                 let Entry::Record(record) = &item.entry else { break };
                 if !item.can_be_sent() {
@@ -108,7 +110,9 @@ impl Lanes {
         let mut next: BinaryHeap<_> = heads.take(most).collect();
         let merged = std::iter::from_fn(move || {
             let Reverse((_, at)) = next.pop()?;
-            next.extend(self.items[at].next.filter(|_| chain != Chain::One).and_then(&rank));
+            if chain != Chain::One {
+                next.extend(self.items[at].next.and_then(&rank));
+            }
             Some(&self.items[at])
         });
         merged.take(most)
@@ -129,8 +133,8 @@ impl Lanes {
         Some(LaneId(lane))
     }
 
-    /// Takes the `wanted` lanes out of the queue of retries; they count as in flight from now on.
-    /// Leaves those whose head a control withholds.
+    /// Takes the `wanted` lanes out of the queue of retries; they count as in flight from now on. A
+    /// lane stays in the queue if its head cannot be sent, for example because its key is paused.
     pub(crate) fn take_retries(
         &mut self,
         wanted: impl Fn(&Item, &LaneAttempts) -> bool,
@@ -231,7 +235,7 @@ mod tests {
         );
     }
 
-    /// A call lasts as long as its longest chain where the sink waits between a key's events.
+    /// If the sink waits between a key's events, a call lasts as long as its longest chain.
     #[test]
     fn keys_share_a_call_whose_events_go_in_turn() {
         let mut lanes = Lanes::default();

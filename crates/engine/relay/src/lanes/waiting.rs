@@ -28,7 +28,8 @@ impl Lanes {
         }
     }
 
-    /// Lists the waiting lanes with the time of their last failure, unless the sink set their wait.
+    /// Lists the waiting lanes with the time of their last failure. It leaves out lanes whose wait
+    /// the sink has asked for.
     fn list_backoffs(&self) -> impl Iterator<Item = (Duration, LaneId)> {
         self.lanes
             .iter()
@@ -50,7 +51,8 @@ impl Lanes {
         }
     }
 
-    /// Makes the ready lanes whose head satisfies `wanted` wait instead.
+    /// Takes each ready lane whose head satisfies `wanted` out of its queue, and marks the lane as
+    /// waiting.
     pub(crate) fn make_ready_wait(&mut self, wanted: impl Fn(&Item) -> bool) {
         let items = &self.items;
         let lanes = &mut self.lanes;

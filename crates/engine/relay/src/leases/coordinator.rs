@@ -1,7 +1,5 @@
 //! Shares partitions among the live relays of a group.
 //!
-//! What lives here: joining, acquiring leases, hand-over, and starting and stopping workers. What
-//! does not: what a worker does with its partition.
 //! Invariant: a worker runs only under a lease that is being renewed, and a lease is released only
 //! after its worker has ended.
 
@@ -30,13 +28,14 @@ use crate::status::parked_alarm::ParkedAlarm;
 
 /// How often a relay that holds all partitions checks the group.
 const HOLDING_POLL: Duration = Duration::from_millis(250);
-/// The wait after a permanent error. An operator has to act, and the server may log each attempt.
+/// The wait after a permanent error of the database. It is long because an operator has to act, and
+/// the server may log each attempt.
 const REFUSED_POLL: Duration = Duration::from_secs(1);
 /// The shortest time between two reads of the live relays.
 const JOIN_AT_MOST_EVERY: Duration = Duration::from_millis(100);
 
-/// A relay that holds every partition lists them at least this often. It rarely needs to: new
-/// partitions appear only when one ends, and then its worker ends too.
+/// A relay that holds every partition lists the partitions at least this often. It rarely needs to,
+/// because new partitions appear only when a partition ends, and the relay notices that end.
 const LIST_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 
 /// Why a worker ended.
@@ -55,13 +54,14 @@ pub(crate) trait Work: Send + Sync + 'static {
     async fn list_partitions(&self) -> Result<Vec<PartitionId>>;
 
     /// Returns whether every consumer has a checkpoint in each partition that it has to read. Until
-    /// then the database does not know all consumers, and pruning could delete their events.
-    /// Work that never prunes need not answer.
+    /// then the database does not know all consumers, and pruning could delete their events. Work
+    /// that never prunes can keep the default.
     async fn has_begun(&self) -> Result<bool> {
         Ok(false)
     }
 
-    /// Returns the source's events for later, if it can have any.
+    /// Returns the source's delayed events, which wait for their `not_before` time, if the source
+    /// supports them.
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>>;
 
     /// Returns a number that changes when the list of partitions may have changed.
@@ -69,8 +69,8 @@ pub(crate) trait Work: Send + Sync + 'static {
         0
     }
 
-    /// Works on one partition until `stop` or the end of its lease. `partitions` is the total
-    /// count.
+    /// Works on one partition until `stop` is cancelled or the lease ends. `partitions` is the
+    /// number of all partitions.
     async fn run(&self, held: ActiveLease, partitions: usize, stop: CancellationToken) -> WorkExit;
 }
 
@@ -86,12 +86,13 @@ pub(crate) struct Coordinator {
     stops: HashMap<PartitionId, CancellationToken>,
     members: Vec<RelayId>,
     partitions: Vec<PartitionId>,
-    /// The work's revision when the partitions were listed.
+    /// The value of [`Work::revision`] when the partitions were last listed.
     revision: u64,
     controls: ControlReader,
     share: Share,
     joined_at: Option<Duration>,
-    /// When the last `join` was answered. An earlier heartbeat may list a relay that has left.
+    /// When the last `join` was answered. A heartbeat from before that time may list a relay that
+    /// has left.
     members_read_at: Duration,
     /// Whether startup is complete. After that, no error ends the relay.
     has_started: bool,
@@ -149,7 +150,8 @@ impl Coordinator {
         }
     }
 
-    /// Works until `stop`, then hands everything over.
+    /// Keeps this relay's share of the partitions until `stop` is cancelled, and then hands all
+    /// partitions over.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<()> {
         let labels = Labels::new(&self.options);
         let mut exported_at = Duration::ZERO;
@@ -221,7 +223,8 @@ impl Coordinator {
             Ok((partition, exit)) => {
                 self.stops.remove(&partition);
                 if exit == WorkExit::LeaseLost {
-                    // A sink that is fenced again at once must not make this a busy loop.
+                    // Wait before acquiring the lease again. A sink that is fenced again at once
+                    // would otherwise cause a busy loop.
                     let again_at = self.clock.elapsed() + HOLDING_POLL;
                     self.cooldowns.insert(partition, again_at);
                 }
@@ -255,20 +258,24 @@ impl Coordinator {
         let mut free = self.list_free(&leases);
         let may_join = self.joined_at.is_none_or(|at| now >= at + JOIN_AT_MOST_EVERY);
         if !free.is_empty() && self.find_wanted(&free).is_none() && may_join {
-            // The relay that left them may be gone, and then this relay's share has grown.
+            // Partitions are free, but this relay already has its share. Their last holder may have
+            // left the group, which raises the share, so read the live relays again.
             self.join(now).await?;
             free = self.list_free(&leases);
         }
         if self.find_wanted(&free).is_some() {
-            // The last holder may have obeyed a control that this relay has not seen yet.
+            // The partition's last holder may have released it because of a control that this relay
+            // has not seen yet.
             self.read_controls(now).await?;
         }
-        while let Some(at) = self.find_wanted(&free).filter(|_| !stop.is_cancelled()) {
+        while let Some(at) = self.find_wanted(&free)
+            && !stop.is_cancelled()
+        {
             self.acquire(free.remove(at), stop).await?;
         }
         self.release_extra();
         self.free_monitor.record(&free, &self.options, now);
-        // A planned hand-over takes twice this at most.
+        // A planned hand-over takes at most two of these intervals.
         Ok(self.store.leases.poll_interval())
     }
 
@@ -295,7 +302,8 @@ impl Coordinator {
 
     async fn update_members(&mut self, members: Vec<RelayId>, now: Duration) -> Result<()> {
         self.members = members;
-        // Without a partition, no worker is there to notice that the list has changed.
+        // A relay without partitions always lists them again, because it has no worker that would
+        // notice a change.
         let settled = self.joined_at.is_some() && self.stops.len() >= self.partitions.len().max(1);
         let revision = self.work.revision();
         if !settled || revision != self.revision || now >= self.listed_at + LIST_AT_LEAST_EVERY {
@@ -363,7 +371,8 @@ impl Coordinator {
         let trust = Arc::new(Trust::new(asked_at + options.trust_window()));
         let held = ActiveLease { lease: Arc::new(lease), trust, news: Arc::clone(&self.news) };
         self.lease_set.add(held.clone());
-        // A stop reaches the worker even while the coordinator waits for the database.
+        // With a child token, a stop reaches the worker even while the coordinator waits for the
+        // database.
         let stop = stop.child_token();
         self.stops.insert(partition.clone(), stop.clone());
         let work = Arc::clone(&self.work);

@@ -1,7 +1,7 @@
 //! Detects a partition that no relay of the group takes.
 //!
-//! What lives here: for how long a partition has been free. What does not: sharing partitions.
-//! Invariant: a hand-over or a crashed relay raises no alarm; both end within a lease's lifetime.
+//! Invariant: a hand-over or a crashed relay raises no alarm, because the partition then has a new
+//! holder within `lease_ttl`.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub(crate) struct FreePartitionMonitor {
 }
 
 impl FreePartitionMonitor {
-    /// Takes the free partitions that this relay leaves to others.
+    /// Records which partitions are free and left to other relays. Warns if the watched partition
+    /// stays free for too long.
     pub(crate) fn record(&mut self, free: &[PartitionId], options: &RelayOptions, now: Duration) {
         let Some((partition, since)) = self.watched.as_ref().filter(|(id, _)| free.contains(id))
         else {

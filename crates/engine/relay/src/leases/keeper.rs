@@ -1,9 +1,7 @@
-//! Keeps leases alive.
+//! Renews a relay's leases, and keeps the `News` that the store returns with each renewal.
 //!
-//! What lives here: the set of held leases, the task that renews them, and the news from its
-//! heartbeat. What does not: acquiring and releasing leases (`coordinator.rs`).
-//! Invariant: a lease's trust window ends before the lease does, because it counts from before the
-//! renewal was sent. The age of news counts from the same moment.
+//! Invariant: a lease's trust window ends before the lease does, because the window starts before
+//! the renewal is sent. The age of the `News` counts from the same moment.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -19,7 +17,7 @@ use crate::leases::trust::Trust;
 use crate::options::{Keeper, RelayOptions};
 use crate::shared::start_lease_thread;
 
-/// A held lease with its trust window and the news from its renewals.
+/// A held lease, with its trust window and the `News` that its renewals return.
 #[derive(Clone)]
 pub(crate) struct ActiveLease {
     pub(crate) lease: Arc<HeldLease>,
@@ -27,11 +25,11 @@ pub(crate) struct ActiveLease {
     pub(crate) news: Arc<LatestNews>,
 }
 
-/// The news from the last heartbeat. It is empty if the store provides none; callers then query the
-/// store.
+/// The `News` from the last heartbeat, such as the live relays. If the store returns no `News`,
+/// callers query the store instead.
 pub(crate) struct LatestNews {
     latest: Mutex<Option<(Duration, News)>>,
-    /// Older news is ignored.
+    /// `News` that is older than this is ignored.
     fresh_for: Duration,
 }
 
@@ -64,7 +62,7 @@ impl LatestNews {
 #[derive(Default)]
 pub(crate) struct LeaseSet {
     held: Mutex<Vec<ActiveLease>>,
-    /// A slow answer is logged again from this time on.
+    /// The earliest time for the next warning about a slow database.
     next_warning: Mutex<Duration>,
 }
 
@@ -79,8 +77,8 @@ impl LeaseSet {
     }
 
     /// Warns, at most once a minute, if the database answers too slowly to keep a lease. Two
-    /// answers and the pause between them must fit the trust window, so each gets a quarter of the
-    /// time to live.
+    /// answers and the pause between them must fit into the trust window, so each answer may take a
+    /// quarter of `lease_ttl`.
     pub(crate) fn warn_if_slow(&self, asked_at: Duration, now: Duration, lease_ttl: Duration) {
         let took = now.saturating_sub(asked_at);
         let mut next_warning = self.next_warning.lock().unwrap_or_else(PoisonError::into_inner);
@@ -185,7 +183,8 @@ async fn renew(context: &RenewalContext) -> Result<bool> {
     for (held, answer) in held.iter().zip(answers) {
         match answer {
             Renewal::Renewed => held.trust.extend(asked_at + context.trust_window),
-            // This relay released it while the heartbeat was under way.
+            // This relay released the lease while the heartbeat was under way, so there is nothing
+            // to warn about.
             Renewal::Lost if !context.lease_set.has(held) => held.trust.mark_lost(),
             Renewal::Lost => {
                 tracing::warn!(

@@ -1,7 +1,9 @@
-//! Shares a fleet's members among its relays, as slots that are leased in a control database.
+//! Shares a fleet's members, which are databases with an outbox, among its relays. Each member
+//! belongs to a slot, and the relays lease the slots in a control database.
 //!
 //! Invariant: slots are only advice, because each write is fenced in the member's own database. So
-//! a relay gives up a slot only on an answer of the control database, never on its silence.
+//! a relay gives up a slot only after an answer from the control database, never because that
+//! database is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -18,11 +20,13 @@ use crate::controls::{ControlReader, SharedControls};
 use crate::leases::shares::{Share, find_drain};
 use crate::options::RelayOptions;
 
-/// A sole relay renews all slots in one statement.
+/// The number of slots is limited, because a relay that runs alone renews all slots in one
+/// statement.
 const MAX_SLOTS: u32 = 4_096;
 /// The longest wait between two rounds of a relay that does not have its exact share.
 const UNBALANCED_POLL: Duration = Duration::from_millis(500);
-/// A stop waits this long for the control database. What is not released by then expires.
+/// A stopping relay waits this long for the control database. Leases that are not released by then
+/// expire by themselves.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Returns a member's slot. It is the same in every process and every release.
@@ -30,7 +34,7 @@ pub fn find_slot(member: &str, slots: u32) -> u32 {
     Key::new(member).map_or(0, |key| key_hash(&key)) % slots.max(1)
 }
 
-/// One relay's part of a fleet.
+/// The slots of a fleet that one relay holds, and what that relay knows about the other relays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Slots {
@@ -38,7 +42,7 @@ pub struct Slots {
     pub count: u32,
     /// The slots whose members this relay serves.
     pub held: BTreeSet<u32>,
-    /// The live relays; empty until this one has joined them.
+    /// The live relays. The list is empty until this relay has joined the group.
     pub relays: Vec<RelayId>,
     /// Whether an operator has drained this relay in the control database.
     pub is_drained: bool,
@@ -56,7 +60,7 @@ impl Slots {
     }
 }
 
-/// Holds an even share of a fleet's slots.
+/// Leases an even share of a fleet's slots for this relay.
 pub struct Placement {
     options: RelayOptions,
     clock: Arc<dyn Clock>,
@@ -72,7 +76,8 @@ impl Placement {
     pub fn new(options: &RelayOptions, slots: u32, clock: Arc<dyn Clock>) -> Result<Self> {
         options.check()?;
         if !(1..=MAX_SLOTS).contains(&slots) {
-            return Err(Error::permanent(format!("slots is {slots}; use 1 to {MAX_SLOTS}")));
+            let error = Error::permanent(format!("slots is {slots}")).with_key("slots");
+            return Err(error.with_remedy(format!("use 1 to {MAX_SLOTS}")));
         }
         let group = Self::name_group(&options.group, slots)?;
         Ok(Self {
@@ -90,8 +95,8 @@ impl Placement {
         })
     }
 
-    /// Returns the group of the slots' leases. Each number of slots has its own, so that no member
-    /// is left out while that number is being changed.
+    /// Returns the name of the group in which the slots are leased. Each number of slots has its
+    /// own group, so that every member is still served while that number is being changed.
     ///
     /// # Errors
     /// `Permanent` if the name gets too long.
@@ -106,8 +111,8 @@ impl Placement {
 
     /// Holds slots in the control database that `open` returns, and releases them at `stop`.
     ///
-    /// A relay that has not joined within twice `lease_ttl` serves all slots until it has: it may
-    /// be the only one left.
+    /// If the relay has not joined its group within twice `lease_ttl`, it serves all slots until it
+    /// has joined, because it may be the only relay left.
     pub async fn run(self, open: impl Future<Output = RelayStore>, stop: CancellationToken) {
         let started = self.clock.elapsed();
         let mut holder = None;
@@ -147,7 +152,8 @@ struct SlotHolder<'a> {
     renewed_at: Duration,
     /// Whether leases may have expired before the last renewal.
     was_late: bool,
-    /// After an outage the other relays look dead, and get until then to renew their leases.
+    /// No slots move before this time. After an outage of the control database the other relays
+    /// look dead, so they get time to renew their leases.
     waits_until: Duration,
 }
 
@@ -213,8 +219,8 @@ impl<'a> SlotHolder<'a> {
         });
     }
 
-    /// Renews the leases, follows the controls, and returns the live relays. With news in the
-    /// heartbeat, this is one statement.
+    /// Renews the leases, reads changed controls, and returns the live relays. If the heartbeat
+    /// returns `News`, all this usually takes one statement.
     async fn renew(&mut self) -> Result<Vec<RelayId>> {
         let Placement { options, clock, .. } = self.placement;
         let RelayOptions { group, relay, lease_ttl, .. } = options;
@@ -235,14 +241,16 @@ impl<'a> SlotHolder<'a> {
         }
     }
 
-    /// Moves towards this relay's share, and returns the time from this round to the next.
+    /// Acquires or releases slots to reach this relay's share. Returns the time from this round to
+    /// the next.
     async fn rebalance(&mut self) -> Result<Duration> {
         let Placement { options, clock, all, .. } = self.placement;
         let period = options.renew_every();
         let relays = self.renew().await?;
         let now = clock.elapsed();
         let is_late = now + period >= self.renewed_at + options.lease_ttl;
-        // A database that is always slow must not prolong the wait for ever.
+        // Only the first late renewal starts a wait. Otherwise a database that is always slow would
+        // prolong the wait for ever.
         if is_late && !self.was_late {
             self.waits_until = now + options.lease_ttl;
         }
@@ -275,7 +283,8 @@ impl<'a> SlotHolder<'a> {
         Ok(period.min(UNBALANCED_POLL))
     }
 
-    /// Returns the free slots. Each relay begins elsewhere, so that few ask for the same one.
+    /// Returns the free slots. The list starts at a different slot for each relay, so that few
+    /// relays ask for the same slot.
     async fn list_free(&self) -> Result<Vec<PartitionId>> {
         let Placement { options, all, .. } = self.placement;
         let mut leases = self.store.leases.leases(&options.group).await?;

@@ -1,6 +1,5 @@
 //! Which partitions a relay should hold.
 //!
-//! What lives here: the even share, and what drains and pins change in it. What does not: leases.
 //! Invariant: relays that see the same members and controls have shares that add up to all
 //! partitions, unless all of them are drained.
 
@@ -13,12 +12,13 @@ use postrider_core::{ActiveControl, Control, PartitionId, RelayId};
 pub(crate) struct Share {
     /// The pinned partitions, and whether each is pinned to this relay.
     pins: HashMap<PartitionId, bool>,
-    /// How many of the other partitions it takes.
+    /// How many of the unpinned partitions this relay takes.
     unpinned: usize,
 }
 
 impl Share {
-    /// The first relays of the list each take one of the partitions that are left over.
+    /// Computes the share of `relay`. If the unpinned partitions cannot be divided evenly, the
+    /// first relays in `members` each take one more.
     pub(crate) fn compute(
         relay: &RelayId,
         members: &[RelayId],
@@ -48,7 +48,7 @@ impl Share {
         Self { pins, unpinned }
     }
 
-    /// Returns whether the relay should acquire `partition` beside those that it holds.
+    /// Returns whether the relay should acquire `partition` in addition to the `held` partitions.
     pub(crate) fn is_wanted<'a>(
         &self,
         partition: &PartitionId,

@@ -1,19 +1,20 @@
 //! The trust window: how long a worker may rely on its lease without a renewal.
 //!
-//! What lives here: the deadline that the keeper moves and workers obey. What does not: renewing.
-//! Invariant: the deadline counts from *before* the renewal was sent, so it ends before the lease.
+//! Invariant: the window starts *before* the renewal is sent, so it ends before the lease does.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// Shared between the keeper (writes) and a partition's worker (reads).
+/// The end of one lease's trust window. The task that renews leases moves it, and the partition's
+/// worker reads it.
 #[derive(Debug)]
 pub(crate) struct Trust {
-    /// Milliseconds of the clock's `elapsed`; 0 once lost.
+    /// The end of the window, in milliseconds of `Clock::elapsed`; 0 once the lease is lost.
     until_ms: AtomicU64,
-    /// Wakes tasks that sleep until the old deadline.
+    /// Cancelled when the lease is lost, to wake the tasks that would sleep until the end of the
+    /// window.
     lost: CancellationToken,
 }
 
@@ -25,7 +26,7 @@ impl Trust {
     /// Moves the deadline, unless the lease was lost before.
     pub(crate) fn extend(&self, until: Duration) {
         let later = |now: u64| (now != 0).then(|| now.max(millis(until)));
-        // A failed update means lost: nothing to extend.
+        // The update fails only if the lease is lost, and then there is nothing to extend.
         let _ = self.until_ms.fetch_update(Ordering::AcqRel, Ordering::Acquire, later);
     }
 
@@ -39,9 +40,10 @@ impl Trust {
         self.lost.cancelled().await;
     }
 
-    /// Returns the time left at `now`. `None` means: stop publishing at once. That also ends the
-    /// window for all sinks, so that a late renewal cannot let one continue after another has
-    /// stopped.
+    /// Returns the time left at `now`. After `None`, the caller must stop publishing at once.
+    ///
+    /// An expired window is marked as lost for all sinks, so that a late renewal cannot let one
+    /// sink continue after another sink has stopped.
     pub(crate) fn remaining(&self, now: Duration) -> Option<Duration> {
         let until = Duration::from_millis(self.until_ms.load(Ordering::Acquire));
         let left = until.checked_sub(now).filter(|left| !left.is_zero());

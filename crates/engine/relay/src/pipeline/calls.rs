@@ -1,7 +1,5 @@
 //! Shares a sink's concurrent calls between new events and retries.
 //!
-//! What lives here: which kind of call is next, and how many calls retries may take. What does not:
-//! making a call (`dispatch.rs`).
 //! Invariant: retries leave a call free for new events, unless the sink allows only one.
 
 use std::time::Duration;
@@ -10,27 +8,29 @@ use crate::flow::circuit::CircuitBreaker;
 use crate::flow::quota::Quota;
 use crate::lanes::{CallKind, Lanes};
 
-/// The wait after a retry call in which no event succeeded. It keeps calls few, however many events
-/// wait for a missing destination.
+/// The wait after a retry call in which no event succeeded. It limits the rate of such calls,
+/// however many events wait for a missing destination.
 const FAILED_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Decides whether the next call may carry new events or retries.
 #[derive(Debug, Default)]
 pub(super) struct CallScheduler {
-    /// The retry calls in flight.
+    /// The number of retry calls in flight.
     retries: usize,
     /// When the next retry call may start.
     next_retry_at: Duration,
     /// Whether all events of the last retry call succeeded, as after an outage.
     are_retries_succeeding: bool,
+    /// The kind of the last call. The other kind is tried first for the next call.
     last: CallKind,
     /// When the last call began.
     began_at: Duration,
     /// When a retry last succeeded, or the circuit last closed.
     retried_at: Duration,
-    /// This partition's next turn while the sink is slowed down for a quota.
+    /// The time that is reserved for this partition's next call, while the sink is slowed down for
+    /// a quota.
     turn: Option<Duration>,
-    /// When to ask for that turn again, if lanes wait for it.
+    /// When to ask the quota again whether a call may start, if lanes are waiting for the quota.
     ask_at: Option<Duration>,
 }
 

@@ -1,6 +1,5 @@
-//! Starts calls to the sink with events from the lanes.
+//! Decides when to call the sink and with which lanes, including the probes during an outage.
 //!
-//! What lives here: which lanes are sent, and when. What does not: the outcomes (`settle.rs`).
 //! Invariant: retries are sent separately from new events. They take at most half of the concurrent
 //! calls, or all but one after a retry call fully succeeded. So slow retries never block new
 //! events.
@@ -23,7 +22,8 @@ impl Pipeline {
     pub(super) fn dispatch(&mut self, now: Duration) {
         self.calls.clear_quota_timer();
         if self.phase.is_finishing() {
-            // What is left belongs to the successors, whose relays may be running already.
+            // The partition is finished. Any dead letters that are left in the lanes belong to its
+            // successors, whose relays may be running already.
             return;
         }
         while let Some(lane) = self.lanes.take_unsendable() {
@@ -46,7 +46,8 @@ impl Pipeline {
         }
     }
 
-    /// Starts a call with ready lanes. Returns whether there were any that may be sent.
+    /// Starts a call with ready lanes of this kind, if the circuit, the scheduler and the quota
+    /// allow it. Returns whether a call started.
     fn try_call(&mut self, kind: CallKind, now: Duration) -> bool {
         let most = self.publisher.limits().max_in_flight;
         let is_probed = self.outage.is_sink_down() && self.outage.circuit.is_open();
@@ -59,7 +60,7 @@ impl Pipeline {
             && self.start_call(kind, now)
     }
 
-    /// Starts a call without asking the circuit. Returns false if no lane may go.
+    /// Starts a call without asking the circuit. Returns false if nothing can be sent now.
     fn start_call(&mut self, kind: CallKind, now: Duration) -> bool {
         if !self.ops.has_room_for_logs() {
             return false;
@@ -76,7 +77,8 @@ impl Pipeline {
         true
     }
 
-    /// Takes the events of one call. Without a permit it takes none, and asks for some.
+    /// Takes the events of one call from the lanes. If the sink has a rate limit and no permit is
+    /// left, it takes no events and requests permits.
     fn take_events(&mut self, kind: CallKind, records: &mut Vec<Record>, now: Duration) -> Chains {
         let gaps_below = if self.phase.is_running() { Seq::MAX } else { self.gaps_below() };
         let fits = |item: &Item| match item.origin {
@@ -97,14 +99,16 @@ impl Pipeline {
         }
         limits.max_batch_records = limits.max_batch_records.min(permits.count(now));
         let newest = self.lanes.list_sendable(kind, &limits, fits).filter_map(Item::seq).max();
-        // One long chain would take all permits, and run far ahead of the other keys.
+        // Take only the oldest events. Otherwise one key's long chain would use all permits, and
+        // run far ahead of the other keys.
         let is_old = |item: &Item| limits.chain != Chain::Many || item.seq() <= newest;
         let chains = self.lanes.take(kind, &limits, records, |item| fits(item) && is_old(item));
         permits.spend(records.len());
         chains
     }
 
-    /// Sends a probe if one is due, even beside calls that hang, and reserves the next one.
+    /// Sends a probe if it is due, even beside calls that hang, and reserves a time for the next
+    /// probe. A probe is a call that tests whether a failing sink works again.
     pub(super) fn probe_sink(&mut self, now: Duration) {
         let is_due =
             self.outage.take_probe(now) || self.call_hangs_at().is_some_and(|at| at <= now);
@@ -126,8 +130,9 @@ impl Pipeline {
         }
     }
 
-    /// Returns when an open circuit stops waiting for its calls. While other partitions get
-    /// confirmations there is no shared outage, and so no other probe.
+    /// Returns when an open circuit stops waiting for its calls in flight, and sends a probe. While
+    /// other partitions get confirmations there is no shared outage, so nothing else would start a
+    /// probe.
     fn call_hangs_at(&self) -> Option<Duration> {
         let waits = self.outage.circuit.is_open() && !self.outage.is_sink_down();
         (waits && self.publisher.in_flight() > 0).then(|| self.calls.began_at() + HANGS_AFTER)
@@ -143,7 +148,7 @@ impl Pipeline {
                 || (self.calls.has_slot_for_retry(most) && self.lanes.can_retry_early()))
     }
 
-    /// Returns about when a failed event is tried again, for the status.
+    /// Estimates when a failed event is tried again, for the status.
     pub(super) fn next_retry_at(&self, now: Duration) -> Option<Duration> {
         let backoff = self.backoffs.estimate_next_retry(&self.lanes, now);
         let circuit = self.outage.circuit.opens_at(false).unwrap_or_default();

@@ -1,9 +1,8 @@
-//! Stopping a pipeline without leaving confirmed events beyond the checkpoint.
+//! Stops a pipeline without leaving confirmed events beyond the checkpoint.
 //!
-//! What lives here: a planned stop, a halt, and the end of a partition. What does not: losing the
-//! lease, where nothing more may be done.
 //! Invariant: after a planned stop the checkpoint covers every confirmed event, so that the next
-//! relay repeats none.
+//! relay repeats none. To get there, the stop first settles the gaps: unfinished records that come
+//! before finished records.
 
 use std::time::Duration;
 
@@ -15,7 +14,8 @@ use crate::store::ops::StoreOp;
 use crate::window::Seq;
 
 impl Pipeline {
-    /// Stops reading. A halted sink sends nothing more; a planned stop fills the gaps first.
+    /// Stops reading. After an error that `halted` the sink, nothing more is sent. A planned stop
+    /// still sends the unfinished records that come before finished records.
     pub(super) fn begin_drain(&mut self, halted: Option<Error>) {
         self.intake.close();
         self.releases.cancel();
@@ -23,7 +23,8 @@ impl Pipeline {
         self.phase.begin_drain(until, halted);
     }
 
-    /// Drops what the source has taken back. The worker then starts a pipeline at the checkpoint.
+    /// Stops the pipeline because the source has taken its records back. The worker then starts a
+    /// new pipeline at the checkpoint.
     pub(super) fn begin_recall(&mut self) {
         tracing::info!(
             event = "events_recalled",
@@ -34,14 +35,15 @@ impl Pipeline {
         self.begin_drain(None);
     }
 
-    /// Returns the number below which a planned stop settles every record.
+    /// Returns the sequence number below which a planned stop settles every record.
     pub(super) fn gaps_below(&self) -> Seq {
-        // A paused key is parked as soon as it is read, which may be minutes ahead of the rate.
+        // Under a rate limit, parked records do not count. An event of a paused key is parked as
+        // soon as it is read, which may be minutes before the events ahead of it can be sent.
         if self.permits.is_some() { self.window.published_high() } else { self.window.high() }
     }
 
-    /// Returns until when a drain sends under a rate limit or a quota. The rest of its time is for
-    /// writes.
+    /// Returns until when a drain may send under a rate limit or a quota. The rest of the drain's
+    /// time is left for writing dead letters and the checkpoint.
     pub(super) fn last_permit_at(&self) -> Option<Duration> {
         let Phase::Draining { until, .. } = self.phase else { return None };
         let is_limited = self.permits.is_some() || self.context.quota.is_slowed();
@@ -56,8 +58,8 @@ impl Pipeline {
         let is_gap = |item: &Item| matches!(item.origin, Origin::Feed(seq) if seq < high);
         let mut is_retrying = false;
         if !is_halted && now < until {
-            // A lane in backoff would leave a gap below confirmed events. So would a lane that an
-            // open circuit or the rate limit blocks.
+            // A lane in backoff would keep the checkpoint from passing later confirmed events. So
+            // would a lane that an open circuit or the rate limit blocks. Set these lanes aside.
             if self.outage.circuit.is_open() || self.last_permit_at().is_some_and(|at| at <= now) {
                 self.lanes.make_ready_wait(is_gap);
             }

@@ -16,10 +16,6 @@ use crate::lanes::{NewItem, Origin};
 impl Pipeline {
     /// Accepts a batch, at once or after looking up its keys among the dead letters.
     pub(super) fn receive(&mut self, batch: Batch) {
-        if let Some(Entry::Record(last)) = batch.entries.last() {
-            let up_to = last.appended_at.as_millis();
-            self.context.status.read_up_to_ms.store(up_to, Ordering::Relaxed);
-        }
         let filter = &self.context.filter;
         let mut wanted = batch.entries.iter().filter(|one| filter.is_entry_match(one)).peekable();
         if (!filter.is_empty() && wanted.peek().is_none()) || !self.letters.begin_lookup() {
@@ -44,7 +40,8 @@ impl Pipeline {
         let has_filter = !self.context.filter.is_empty();
         let mut filtered = 0;
         for entry in batch.entries {
-            // First of all: an unwanted event must not become a dead letter behind its key.
+            // The filter comes first, so that an unwanted event never becomes a dead letter behind
+            // a parked event of its key.
             if has_filter && !self.context.filter.is_entry_match(&entry) {
                 self.window.push_filtered(entry.position().clone());
                 filtered += 1;
@@ -73,7 +70,8 @@ impl Pipeline {
         self.window.push_position(batch.position);
     }
 
-    /// An unreadable entry without a key holds nothing back.
+    /// Stores an unreadable entry without a key as a skipped dead letter, which blocks no other
+    /// event.
     fn park_keyless(&mut self, entry: Entry, seq: u64) {
         let reason = match &entry {
             Entry::Malformed(malformed) => malformed.to_notice(),
@@ -91,7 +89,8 @@ impl Pipeline {
         self.park(vec![letter], vec![seq], None, AttemptLog::default());
     }
 
-    /// Returns when to read released dead letters; `None` during such a read or any write.
+    /// Returns when to read released dead letters next. Returns `None` during such a read, during
+    /// any write, and while the pipeline stops.
     pub(super) fn release_due_at(&self) -> Option<Duration> {
         let may_read = self.phase.is_running() && !self.releases.is_reading() && self.ops.is_idle();
         if may_read { self.letters.due_at(self.lanes.dead_letters()) } else { None }
@@ -121,8 +120,8 @@ impl Pipeline {
         self.releases.log_result(&result, now);
         let Ok(found) = result else { return };
         for letter in self.letters.accept(found, |key| self.lanes.has_key(key), now) {
-            // Skip the size check: the broker's limit may have been raised, and a sink learns that
-            // only when it sends.
+            // A dead letter is sent whatever its size. The broker's limit may have been raised, and
+            // a sink learns that only when it sends.
             let sendable = matches!(letter.entry, Entry::Record(_));
             let origin = Origin::DeadLetter(letter.id);
             let earlier_attempts = letter.attempts;

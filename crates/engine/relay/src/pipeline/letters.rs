@@ -1,7 +1,9 @@
-//! What a pipeline knows of its dead letters: which keys they block, and which to read next.
+//! Tracks which keys a pipeline's dead letters block, and which dead letters to read next.
 //!
 //! Nothing here does I/O or reads a clock.
-//! Invariant: from the moment a key's dead letter is queued, no look-up lets that key pass.
+//!
+//! Invariant: once the write of a key's dead letter is queued, that key counts as blocked, even if
+//! a lookup in the store does not find the dead letter yet.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -14,9 +16,9 @@ use super::sweep::Sweep;
 /// Which released dead letters a read asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReleasePage {
-    /// The first ones that are not in memory.
+    /// The oldest released dead letters that are not in memory yet.
     First,
-    /// The page of a sweep.
+    /// The next page of a sweep, which starts after this dead letter.
     After(DeadLetterId, BatchLimit),
 }
 
@@ -24,7 +26,8 @@ pub(super) enum ReleasePage {
 pub(super) struct LetterState {
     /// Keys whose dead letters are being written, each with its number of writes.
     parking: HashMap<Key, u32>,
-    /// During a look-up: the keys that were written since it began. Its result may miss them.
+    /// While a lookup runs, this holds the keys whose dead letters were written since the lookup
+    /// began. The lookup's result may miss these keys.
     parked_meanwhile: Option<HashSet<Key>>,
     releases: ReleaseTracker,
     sweep: Sweep,
@@ -46,14 +49,16 @@ impl LetterState {
         self.releases.can_block_keys()
     }
 
-    /// Begins a look-up of a batch's keys. Returns false if it could find nothing.
+    /// Begins a lookup of a batch's keys among the dead letters. Returns false if no key can be
+    /// blocked, so that no lookup is needed.
     pub(super) fn begin_lookup(&mut self) -> bool {
         let is_needed = self.can_block_keys() || !self.parking.is_empty();
         self.parked_meanwhile = is_needed.then(HashSet::new);
         is_needed
     }
 
-    /// Completes the keys that a look-up has found.
+    /// Ends a lookup. Returns the `blocked` keys that it found, plus the keys that were parked
+    /// while it ran.
     pub(super) fn end_lookup(&mut self, mut blocked: HashSet<Key>) -> HashSet<Key> {
         blocked.extend(self.parked_meanwhile.take().into_iter().flatten());
         blocked
@@ -72,7 +77,7 @@ impl LetterState {
         }
     }
 
-    /// Records that such a write is durable.
+    /// Records that a queued write of this key's dead letters is durable.
     pub(super) fn end_park(&mut self, key: Key) {
         if let Some(count) = self.parking.get_mut(&key) {
             *count -= 1;
@@ -90,17 +95,18 @@ impl LetterState {
         self.releases.record_removed();
     }
 
-    /// Returns when released dead letters are read next, with so many in memory.
+    /// Returns when to read released dead letters next, if `in_memory` of them are in the lanes.
     pub(super) fn due_at(&self, in_memory: usize) -> Option<Duration> {
         self.releases.due_at(in_memory).or_else(|| self.sweep.due_at(in_memory))
     }
 
-    /// Lets the next read wait for the usual interval.
+    /// Delays the next read of released dead letters by the usual interval.
     pub(super) fn postpone(&mut self, now: Duration) {
         self.releases.postpone(now);
     }
 
-    /// Begins a read that is due. Returns `None` if it could find nothing.
+    /// Begins a read of released dead letters, and returns the page to ask for. Returns `None` if
+    /// there cannot be any released dead letters.
     pub(super) fn begin_read(
         &mut self,
         in_memory: usize,
@@ -112,7 +118,7 @@ impl LetterState {
         self.releases.begin_read(now, may_be_requeued).then_some(page)
     }
 
-    /// Ends a read, failed or not.
+    /// Records the end of a read of released dead letters, whether it failed or not.
     pub(super) fn end_read(&mut self, now: Duration) {
         self.releases.end_read(now);
     }
@@ -134,7 +140,8 @@ impl LetterState {
             self.sweep.accept(&page, now);
             letters.retain(|one| one.entry.key().is_some_and(|key| !is_in_memory(key)));
             self.sweep.record_loaded(letters.iter().map(|one| one.id));
-            // Each sweep loads them again, so they must not look like new events that fail.
+            // Mark these dead letters as tried before. Each sweep loads them again, and their
+            // failures must not look like failures of new events, which can open the circuit.
             letters.iter_mut().for_each(|one| one.attempts = one.attempts.max(1));
         }
         letters
@@ -145,7 +152,8 @@ impl LetterState {
         self.sweep.contains(id)
     }
 
-    /// Records that such a dead letter failed and left memory. It is not tried before `retry_at`.
+    /// Records that a dead letter of a sweep has failed and left memory. The next sweep does not
+    /// start before `retry_at`.
     pub(super) fn drop_swept(&mut self, retry_at: Duration) {
         self.releases.record_removed();
         self.sweep.record_failure(retry_at);

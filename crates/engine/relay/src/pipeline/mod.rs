@@ -1,9 +1,7 @@
 //! One sink's work in one partition: the loop from reading to checkpoint.
 //!
-//! What lives here: the state, the loop and its timers. What does not: what a batch (`enqueue.rs`),
-//! a call (`dispatch.rs`), an outcome (`settle.rs`) or a stop (`drain.rs`) changes.
-//! Invariant: nothing is sent after the trust window; one task owns all state, so that every
-//! decision sees all that was decided before.
+//! Invariant: nothing is sent after the trust window has ended. One task owns all state, so that
+//! each decision sees all earlier decisions.
 
 mod backoffs;
 mod calls;
@@ -65,7 +63,7 @@ use set_aside::ScanTimer;
 
 pub(crate) use phase::Exit;
 
-/// Longest the loop sleeps when nothing is due.
+/// The longest time that the loop sleeps when nothing is due.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
 
 /// What one pipeline needs.
@@ -139,7 +137,8 @@ struct Pipeline {
     checkpoints: CheckpointTimer,
 }
 
-/// Runs one sink in one partition until `stop`, the end of the lease or of the partition.
+/// Runs one sink in one partition until `stop` is cancelled, the lease is lost, or the partition
+/// ends.
 pub(crate) async fn run(context: PipelineContext, stop: CancellationToken) -> Exit {
     let status = Arc::clone(&context.status);
     let consumer = context.writer.consumer.clone();
@@ -223,7 +222,7 @@ impl Pipeline {
         }
     }
 
-    /// Waits for whatever comes first. Cancel-safe in each branch.
+    /// Waits for the next signal, or at most for `wait`. Each branch is cancel-safe.
     async fn wait_for_signal(&mut self, stop: &CancellationToken, wait: Duration) -> Signal {
         let running = self.phase.is_running();
         let has_room = running && self.has_room();
@@ -237,7 +236,8 @@ impl Pipeline {
             // The top of the loop then notices that the trust window has ended.
             () = trust.wait_until_lost() => Signal::Timer,
             () = controls.wait_for_change() => Signal::ControlsChanged,
-            // Early, because other partitions may wait for their turn behind this one.
+            // This branch comes early, because other partitions may be queued behind this partition
+            // at the rate limiter.
             () = async { permits.as_mut().expect("guarded").wait(writer).await },
                 if permits.is_some() => Signal::Timer,
             (op, result) = self.ops.wait_for_write() => Signal::Written(op, result),
@@ -279,7 +279,8 @@ impl Pipeline {
                 self.intake.close();
                 self.phase = Phase::Ended(successors);
             }
-            // Earlier reads and the checkpoint may no longer match the source.
+            // The source was replaced, so the earlier reads and the checkpoint may no longer match
+            // it.
             Signal::Read(Some(Err(error))) if error.kind() == ErrorKind::Fenced => self
                 .step_down(&error, "the source was replaced or failed over; this worker restarts"),
             Signal::Read(Some(Err(error))) => self.begin_drain(Some(error)),
@@ -331,20 +332,22 @@ impl Pipeline {
             && !self.has_enough_keys()
     }
 
-    /// Returns whether so many keys wait for their first call that more would only take memory.
+    /// Returns whether so many keys wait for their first call that reading more would only use
+    /// memory.
     fn has_enough_keys(&self) -> bool {
         let untried = self.lanes.count_untried();
         if self.permits.is_some() {
             return untried >= PAGE.records;
         }
-        // In an outage, later events may be for a destination that works.
+        // During an outage, keep reading: later events may be for a destination that works.
         !self.outage.is_failing()
             && untried / 2 >= self.publisher.limits().max_batch_records.max(PAGE.records)
     }
 
-    /// Repays the loan once the records fill less than three quarters of this partition's share.
-    /// Above that, lanes that keep failing are set aside, so they cannot keep the loan. Released
-    /// dead letters are never set aside and therefore do not count.
+    /// Repays a large event's memory loan once the records fill less than three quarters of this
+    /// partition's budget. Above that level, lanes that keep failing are set aside, so they cannot
+    /// keep the loan for ever. Released dead letters are never set aside, and therefore do not
+    /// count.
     fn repay_loan(&mut self) {
         let has_room = || {
             let bytes = self.lanes.bytes() - self.lanes.list_dead_letters().1 + self.ops.bytes();
@@ -353,7 +356,7 @@ impl Pipeline {
         self.intake.repay_loan(has_room, self.outage.is_failing());
     }
 
-    /// Counts the records that no durable checkpoint covers. A crash repeats them.
+    /// Counts the records that no durable checkpoint covers. They are read again after a crash.
     fn uncheckpointed(&self) -> usize {
         self.window.len() + self.window.finished() + self.ops.records()
     }

@@ -1,8 +1,11 @@
-//! What a pipeline knows of its sink's outage, and whom it blames for a failure.
+//! Tracks a sink's outage for one pipeline, and decides whether an event or the sink is to blame
+//! for a failure.
 //!
 //! Nothing here does I/O or reads a clock.
-//! Invariant: an event is blamed only if the sink confirmed another one after it was first sent. So
-//! an outage sets nothing aside, however few keys fail and whatever dead letters exist.
+//!
+//! Invariant: an event is blamed only if the sink has confirmed another event since the failing
+//! event was first sent. So no event is set aside as a dead letter during an outage, however few
+//! keys fail and whatever dead letters exist.
 
 use std::time::Duration;
 
@@ -16,16 +19,18 @@ use crate::lanes::{Blame, LaneAttempts};
 
 /// When a sink goes down, some calls still succeed for this long after the first one has failed.
 const OUTAGE_ONSET: Duration = Duration::from_secs(1);
-/// This many confirmations are no part of an outage's onset, whatever the sink's limits.
+/// Calls that were in flight when a sink went down may still succeed. More confirmations than this
+/// show that the sink is up, however many events its limits allow in flight.
 const MAX_ONSET_RECORDS: usize = WINDOW_RECORDS / 16;
 
 #[derive(Debug)]
 pub(super) struct OutageState {
-    /// Of this partition.
+    /// The circuit breaker of this partition.
     pub(super) circuit: CircuitBreaker,
-    /// Of all partitions.
+    /// The outage state that all partitions of the sink share.
     pub(super) shared: SharedOutage,
-    /// Set while the sink is down in all partitions; cancelled when it recovers.
+    /// A token that exists while the sink is down in all partitions. It is cancelled when the sink
+    /// recovers.
     end: Option<CancellationToken>,
     probe_at: Option<Duration>,
     /// Whether a probe was due but had to wait for the rate limit.
@@ -38,11 +43,12 @@ impl OutageState {
         Self { circuit, shared, end: None, probe_at: None, is_probe_delayed: false }
     }
 
-    /// Notices that the sink is down. Returns true once when any partition has seen it recover.
+    /// Updates this partition's view of the shared outage. Returns true once, after any partition
+    /// has seen the sink recover.
     pub(super) fn follow(&mut self, now: Duration) -> bool {
         let has_ended = self.end.take_if(|end| end.is_cancelled()).is_some();
         if has_ended {
-            // Only this partition's own success closes its circuit.
+            // Probe at once, because only this partition's own success closes its circuit.
             self.probe_at = Some(now);
         }
         if self.end.is_none() {
@@ -61,7 +67,8 @@ impl OutageState {
         self.circuit.is_open() || self.is_sink_down()
     }
 
-    /// Waits for the end of that outage. Cancel-safe.
+    /// Waits until the sink recovers from a shared outage; never returns if there is none.
+    /// Cancel-safe.
     pub(super) async fn wait_for_end(&self) {
         match &self.end {
             Some(end) => end.cancelled().await,
@@ -69,12 +76,12 @@ impl OutageState {
         }
     }
 
-    /// Returns when this partition's probe is due, if it has one.
+    /// Returns when this partition's next probe is due, if a time is reserved for it.
     pub(super) fn probe_at(&self) -> Option<Duration> {
         self.probe_at
     }
 
-    /// Uses up the probe if it is due, and returns whether it was.
+    /// Returns whether a probe is due, and if so, clears its reservation.
     pub(super) fn take_probe(&mut self, now: Duration) -> bool {
         let was_delayed = std::mem::take(&mut self.is_probe_delayed);
         self.probe_at.take_if(|at| *at <= now).is_some() || was_delayed
@@ -85,14 +92,15 @@ impl OutageState {
         self.is_probe_delayed = true;
     }
 
-    /// Takes a turn among the partitions, if the sink is down and this one has none.
+    /// Reserves a time for this partition's next probe, if the sink is down and no time is reserved
+    /// yet.
     pub(super) fn reserve_probe(&mut self, policy: &RetryPolicy, now: Duration) {
         if self.is_sink_down() && self.probe_at.is_none() {
             self.probe_at = self.shared.reserve_probe(policy, now);
         }
     }
 
-    /// Judges a lane's head that has just failed.
+    /// Updates the [`Blame`] of a lane's head that has just failed.
     pub(super) fn assign_blame(&self, tries: &mut LaneAttempts, now: Duration) {
         if tries.all == 0 {
             tries.first_failed_at = now;
@@ -109,8 +117,9 @@ impl OutageState {
         tries.blame = tries.blame.max(blame);
     }
 
-    /// Returns whether a lane in backoff has at least this blame. Its next attempt may be far off,
-    /// so what the sink has confirmed until now counts too.
+    /// Returns whether the head of a lane in backoff has at least the blame `least`. The head's
+    /// next attempt may be far off, so the events that the sink has confirmed since its last
+    /// failure count too.
     pub(super) fn is_to_blame(
         &self,
         tries: &LaneAttempts,
@@ -134,7 +143,7 @@ mod tests {
         Duration::from_secs(100 + seconds)
     }
 
-    /// Returns two partitions of a sink that has failed at 0, as they are at 2.
+    /// Returns two partitions of a sink that failed at second 0, in their state at second 2.
     fn start_outage() -> [OutageState; 2] {
         let shared = SharedOutage::default();
         shared.record_failure(at(0));

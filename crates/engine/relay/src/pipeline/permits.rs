@@ -1,7 +1,7 @@
-//! What a pipeline may send under its sink's rate limit.
+//! The permits with which a pipeline may send events under its sink's rate limit.
 //!
-//! Invariant: events wait in their lanes, not in a call. So a wait uses up no time-out, and the
-//! loop checks the trust window after it.
+//! Invariant: events wait for permits in their lanes, not in a call. So the wait does not count
+//! towards the call's timeout, and the loop checks the trust window after the wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) struct Permits {
     request: Option<BoxFuture<'static, Result<usize>>>,
     events: usize,
     expire_at: Duration,
-    /// Up to when the status knows of the current wait.
+    /// Up to when the current wait for permits has been reported to the status.
     reported_at: Duration,
     _partition: CountGuard,
 }
@@ -77,7 +77,8 @@ impl Permits {
         }
     }
 
-    /// Shows a wait in the status. It does not count as a stall while the sink answers others.
+    /// Shows a wait for permits in the status. The wait does not count as a stall while the sink
+    /// answers calls from any partition.
     pub(super) fn report(&mut self, status: &PipelineStatus, now: Duration) {
         if self.is_waiting() {
             let activity = *self.limiter.activity();

@@ -1,7 +1,5 @@
 //! The phases of a pipeline, from reading to its exit.
 //!
-//! What lives here: the phases and the steps between them. What does not: when a step is due
-//! (`drain.rs`).
 //! Invariant: a phase never goes back, and the first reason to stop is the one that is reported.
 
 use std::time::Duration;
@@ -11,7 +9,7 @@ use postrider_core::{Error, Successor};
 /// Why a pipeline ended.
 #[derive(Debug)]
 pub(crate) enum Exit {
-    /// It was asked to stop; the calls in flight are confirmed and checkpointed.
+    /// The pipeline was asked to stop, and has drained.
     Drained,
     /// Another relay may have the partition by now; nothing more was written.
     LeaseLost,
@@ -23,13 +21,13 @@ pub(crate) enum Exit {
 
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// Reads and sends.
+    /// The pipeline reads and sends.
     Reading,
     /// The partition has ended; what was read is still being sent.
     Ended(Vec<Successor>),
-    /// All is settled, and the successors' checkpoints are being written.
+    /// All records are settled, and the successors' checkpoints are being written.
     Finishing,
-    /// No longer reads, and waits for calls in flight, at most `until` this time.
+    /// The pipeline no longer reads. It waits for its calls in flight, at most `until` this time.
     Draining { until: Duration, reason: DrainReason },
     /// The loop returns in its next iteration.
     Done(Exit),
@@ -38,7 +36,7 @@ pub(super) enum Phase {
 /// Why a pipeline drains.
 #[derive(Debug)]
 pub(super) enum DrainReason {
-    /// A planned stop, which still sends the gaps below confirmed events.
+    /// A planned stop. It still sends the unfinished records that come before confirmed records.
     Stop,
     /// A planned stop during [`Phase::Finishing`], which sends nothing.
     StopWhileFinishing,
@@ -65,7 +63,8 @@ impl Phase {
         matches!(self, Self::Draining { reason: DrainReason::Halt(_) | DrainReason::Recall, .. })
     }
 
-    /// Begins a drain that sends nothing, unless the pipeline is stopping already.
+    /// Begins a drain that sends nothing, because the source has taken its records back. Does
+    /// nothing if the pipeline is stopping already.
     pub(super) fn begin_recall(&mut self, until: Duration) {
         if self.is_running() {
             *self = Self::Draining { until, reason: DrainReason::Recall };
@@ -92,7 +91,8 @@ impl Phase {
         }
     }
 
-    /// Ends the pipeline. A halt keeps its own error, unless the lease was lost.
+    /// Ends the pipeline with `exit`. If an error has already halted the pipeline, that error is
+    /// reported instead, unless the lease was lost.
     pub(super) fn end(&mut self, exit: Exit) {
         *self = match self {
             Self::Done(_) => return,

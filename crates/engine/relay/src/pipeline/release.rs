@@ -33,7 +33,8 @@ impl ReleaseReader {
         let (in_memory, bytes) = lanes.list_dead_letters();
         self.read = Some(Box::pin(async move {
             let partition = writer.lease.partition();
-            // Those in memory are returned again, and must not crowd out the new ones.
+            // The store also returns the dead letters that are in memory already. Raise the limit,
+            // so that they do not crowd out the new dead letters.
             let limit = BatchLimit {
                 records: RELEASE_PAGE.records + in_memory.len(),
                 bytes: RELEASE_PAGE.bytes + bytes,

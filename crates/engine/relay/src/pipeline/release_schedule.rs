@@ -1,31 +1,33 @@
-//! When to read released dead letters, and how much of the answer is still true.
+//! Decides when to read released dead letters, and whether the result of a read is still valid.
 //!
-//! What lives here: the schedule, and the count of dead letters that block keys. What does not: the
-//! read itself and the lanes (`release.rs`); nothing here does I/O or reads a clock.
-//! Invariant: a count is ignored if an event was parked during its read. A page is ignored if a
-//! dead letter left memory during its read.
+//! Invariant: the count of blocking dead letters is ignored if an event was parked during its read.
+//! A page is ignored if a dead letter left memory during its read.
 
 use std::time::Duration;
 
 use postrider_core::BatchLimit;
 
-/// How often released dead letters are looked for.
+/// How often the store is polled for released dead letters.
 pub(super) const RELEASE_EVERY: Duration = Duration::from_secs(1);
-/// These reads take at most about one part in this many of the time.
+/// After a read of released dead letters, the pipeline pauses for at least this many times the
+/// read's duration.
 pub(super) const READ_AT_MOST_ONE_IN: u32 = 10;
 /// With this many released dead letters in memory, only a sweep reads more (`sweep.rs`).
 pub(super) const RELEASE_PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
 
-/// What a pipeline knows about its dead letters between two reads.
+/// The schedule for reading released dead letters, and the count of dead letters that block keys.
 #[derive(Debug, Default)]
 pub(super) struct ReleaseTracker {
-    /// Dead letters that block keys; never fewer than this pipeline has parked.
+    /// The number of dead letters that block keys. It includes every such dead letter that this
+    /// pipeline has parked since the last read.
     blocking: u64,
-    /// The last read found nothing, and nothing was parked since. Only a requeue can change that.
+    /// Whether the last read found nothing and nothing was parked since. Only a requeue can then
+    /// release a dead letter.
     is_idle: bool,
     /// When the next read is due while no dead letter is in memory.
     due_when_empty: Duration,
-    /// The same while dead letters are in memory; they may be retried for a long time.
+    /// When the next read is due while dead letters are in memory. Their retries may take a long
+    /// time, so the read does not wait for them.
     due_when_busy: Duration,
     read: LatestRead,
 }
@@ -61,20 +63,23 @@ impl ReleaseTracker {
         self.read.page_is_stale = true;
     }
 
-    /// Returns when the next read is due; never while a whole page is in memory.
+    /// Returns when the next read is due. Returns `None` while a whole page of dead letters is in
+    /// memory.
     pub(super) fn due_at(&self, in_memory: usize) -> Option<Duration> {
         let at = if in_memory == 0 { self.due_when_empty } else { self.due_when_busy };
         (in_memory < RELEASE_PAGE.records).then_some(at)
     }
 
-    /// Begins a read that is due. Returns false, and postpones it, if it could find nothing.
+    /// Begins a read that is due, and schedules the next read. Returns false if there cannot be any
+    /// released dead letters, so that this read is not needed.
     pub(super) fn begin_read(&mut self, now: Duration, may_be_requeued: bool) -> bool {
         self.schedule(now + RELEASE_EVERY);
         self.read = LatestRead { began: now, ..LatestRead::default() };
         !self.is_idle || may_be_requeued
     }
 
-    /// Ends a read, failed or not. After a slow one, as behind a long backlog, the pause is longer.
+    /// Records the end of a read, whether it failed or not. A slow read, as with a long backlog, is
+    /// followed by a longer pause.
     pub(super) fn end_read(&mut self, now: Duration) {
         let took = now.saturating_sub(self.read.began);
         self.schedule(now + RELEASE_EVERY.max(took * READ_AT_MOST_ONE_IN));
@@ -87,11 +92,12 @@ impl ReleaseTracker {
         }
         self.is_idle = !self.read.count_is_stale && blocking == 0 && page.is_empty();
         if !page.is_empty() {
-            // The next page follows as soon as this one is settled.
+            // Read the next page as soon as the dead letters of this page have left memory.
             self.due_when_empty = Duration::ZERO;
         }
         if self.read.page_is_stale {
-            // This page may contain a dead letter that left meanwhile, or a later one of its key.
+            // The page may contain a dead letter that has left memory meanwhile, or a later dead
+            // letter of the same key. So drop the page, and read again at once.
             self.due_when_busy = Duration::ZERO;
             return Vec::new();
         }
@@ -103,7 +109,7 @@ impl ReleaseTracker {
         self.read.page_is_stale
     }
 
-    /// Lets the next read wait for the usual interval.
+    /// Delays the next read by the usual interval.
     pub(super) fn postpone(&mut self, now: Duration) {
         self.schedule(now + RELEASE_EVERY);
     }

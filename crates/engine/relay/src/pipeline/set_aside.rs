@@ -1,6 +1,8 @@
-//! Makes room by storing lanes that keep failing as dead letters that are already requeued.
+//! Sets lanes that keep failing aside: stores their events as dead letters that are already
+//! requeued. This frees memory and lets the checkpoint move, while the events are still retried.
 //!
-//! Invariant: a running pipeline sets a lane aside only with the blame that its caller asks for.
+//! Invariant: a running pipeline sets a lane aside only if the lane's head has the `Blame` that the
+//! situation requires.
 
 use std::time::Duration;
 
@@ -12,12 +14,12 @@ use super::failure_log::LOG_FROM_ATTEMPT;
 use crate::lanes::{Blame, CallKind, Item, LaneId, Origin};
 use crate::window::{Seq, Window};
 
-/// Dead letters are released only up to the checkpoint. A key in backoff that blocks the checkpoint
-/// for longer than this is set aside as a dead letter.
+/// How long a key in backoff may keep the checkpoint from passing later dead letters before the key
+/// is set aside. A dead letter can be sent again only after the checkpoint has passed it.
 const HOLD_BACK_AT_MOST: Duration = Duration::from_secs(5);
 /// A retry is stuck when it has been due for this long, and no other retry got through meanwhile.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
-/// How often lanes that fill the memory are looked for.
+/// The shortest time between two scans for failing lanes that fill the memory.
 const ROOM_EVERY: Duration = Duration::from_millis(100);
 
 /// Limits how often a pipeline scans all its lanes for lanes to set aside.
@@ -61,7 +63,8 @@ impl Pipeline {
         if self.window.len() >= WINDOW_RECORDS / 4 * 3 {
             self.set_aside_oldest(Blame::Likely, now);
         } else if self.is_blocking_letters(now) {
-            // A refused event that is requeued needs its try, even if nothing else is confirmed.
+            // An operator may have requeued a parked event. That event must get its retry even if
+            // the sink confirms nothing else, so no blame is required then.
             let is_awaited = self.window.has_parked() && self.may_be_requeued(now);
             self.set_aside_oldest(if is_awaited { Blame::Unknown } else { Blame::Certain }, now);
         }
@@ -70,8 +73,8 @@ impl Pipeline {
         }
     }
 
-    /// Sets aside a lane in backoff that blocks the window, so that the checkpoint can move. Its
-    /// events become dead letters that are already requeued. It needs at least this blame.
+    /// Sets aside the lane of the window's oldest record, so that the checkpoint can move. The lane
+    /// must be waiting for a retry, and its head must have at least the blame `least`.
     fn set_aside_oldest(&mut self, least: Blame, now: Duration) {
         let oldest = Origin::Feed(self.window.oldest());
         for lane in self.lanes.list_waiting(|item| item.origin == oldest) {
@@ -82,8 +85,9 @@ impl Pipeline {
         self.set_aside_stuck_retries(least, now, |item| item.origin == oldest);
     }
 
-    /// Sets aside lanes that queue for a call behind retries that all fail. Their backoff is over,
-    /// so they do not count as waiting. One failure is not enough: it may have been bad luck.
+    /// Sets aside lanes that queue for a call behind retries that all fail. These lanes are ready,
+    /// not waiting, because their backoff is over. A lane must have failed more than once, since a
+    /// single failure may have been bad luck.
     fn set_aside_stuck_retries(
         &mut self,
         least: Blame,
@@ -102,8 +106,9 @@ impl Pipeline {
         }
     }
 
-    /// Returns whether memory is nearly full and it is time to look for failing lanes. A backlog
-    /// also fills memory, so lanes are scanned at most ten times a second, and only if some wait.
+    /// Returns whether memory is nearly full and it is time to scan for failing lanes. A backlog
+    /// also fills memory, so lanes are scanned at most ten times a second, and only if some lane
+    /// waits for a retry.
     fn is_memory_low(&mut self, now: Duration) -> bool {
         self.lanes.bytes() >= self.context.budget.bytes() / 4 * 3
             && (self.backoffs.next_timer_at().is_some() || self.lanes.has_ready(CallKind::Retry))
@@ -111,9 +116,9 @@ impl Pipeline {
             && self.scans.take_memory_scan(now)
     }
 
-    /// Sets aside lanes that have failed for seconds while the sink accepts others, oldest first,
-    /// until there is room. Otherwise events for a missing destination would fill the memory and
-    /// stop all reading.
+    /// Sets aside lanes that have failed for seconds while the sink confirms other events, oldest
+    /// first, until there is room. Otherwise events for a missing destination would fill the memory
+    /// and stop all reading.
     fn set_aside_failing(&mut self, now: Duration) {
         let is_from_feed = |item: &Item| matches!(item.origin, Origin::Feed(_));
         let mut lanes = self.lanes.list_waiting(is_from_feed);
@@ -134,8 +139,9 @@ impl Pipeline {
         }
     }
 
-    /// Returns whether one key has blocked the checkpoint for too long, and so the dead letters of
-    /// later events. Returns false in an outage, where releasing them would not help.
+    /// Returns whether one key has blocked the checkpoint for too long, so that the dead letters of
+    /// later events cannot be released. Returns false in an outage, where releasing them would not
+    /// help.
     fn is_blocking_letters(&mut self, now: Duration) -> bool {
         self.scans.take_checkpoint_scan(&self.window, now)
             && (self.window.has_parked() || self.window.has_waiting())
@@ -145,7 +151,8 @@ impl Pipeline {
 
     pub(super) fn set_aside(&mut self, lane: LaneId) {
         let tries = self.lanes.attempts(lane);
-        // A dead letter with no attempts would be sent among the new events.
+        // Record at least one attempt if the event has failed. A dead letter without attempts would
+        // be sent among the new events, not among the retries.
         let attempts = tries.counted.max(u32::from(tries.all > 0));
         let reason = &tries.reason;
         let text = if reason.is_empty() && !self.outage.circuit.is_open() {

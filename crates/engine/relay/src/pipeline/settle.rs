@@ -1,8 +1,7 @@
 //! Applies a sink's outcomes: each event is confirmed, retried or parked.
 //!
-//! What lives here: applying what `react` decided. What does not: the decision itself.
-//! Invariant: only the events before a chain's first failure are confirmed; the rest are sent again
-//! in the same order.
+//! Invariant: only the events before a chain's first failure are confirmed. The chain's other
+//! events are sent again in the same order.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,7 +21,8 @@ use crate::status::SinkState;
 use crate::store::ops::StoreOp;
 use crate::window::RecordState;
 
-/// The attempts of events that are still retried may take one part in this many of the budget.
+/// The attempt logs of the events in the lanes may take the pipeline's budget divided by this
+/// number.
 const LOG_SHARE: usize = 4;
 
 impl Pipeline {
@@ -87,7 +87,7 @@ impl Pipeline {
         }
     }
 
-    /// Confirms a chain up to its first failure, which it returns.
+    /// Confirms a chain's events up to the first failure, and returns the error of that failure.
     fn settle_chain(
         &mut self,
         lane: LaneId,
@@ -104,7 +104,8 @@ impl Pipeline {
             let missing =
                 || Outcome::Failed(Error::transient("the sink returned no outcome for this event"));
             match outcomes.next().unwrap_or_else(missing) {
-                // Sent again, under the same id.
+                // After a failed or held-back event, the rest of the chain is sent again, with the
+                // same ids.
                 _ if failure.is_some() || is_held_back => {}
                 Outcome::Confirmed => {
                     left = self.confirm_head(lane);
@@ -150,8 +151,9 @@ impl Pipeline {
         left
     }
 
-    /// Retries, parks or halts after a failure of a lane's head. `successes_before` is the sink's count of
-    /// successes, if no event of the call succeeded.
+    /// Retries, parks or halts after a failure of a lane's head. `successes_before` is the number
+    /// of events that the sink has confirmed so far, or `None` if the failure says nothing about
+    /// the sink.
     pub(super) fn handle_failure(
         &mut self,
         lane: LaneId,
@@ -170,22 +172,19 @@ impl Pipeline {
         self.outage.assign_blame(self.lanes.attempts_mut(lane), now);
         let successes = self.outage.circuit.successes();
         let tries = self.lanes.attempts_mut(lane);
-        tries.is_wait_requested =
-            matches!(error.kind(), ErrorKind::Throttled { retry_after: Some(_) });
-        tries.is_over_quota = error.is_over_quota();
-        tries.reason = error.chain();
-        tries.code = error.code();
-        tries.failed_at = now;
+        tries.record_error(&error, now);
         if error.is_retryable() && !tries.is_wait_requested {
             self.outage.shared.record_failure(now);
             if now < tries.retry_at {
-                // An early retry costs the event nothing, and its timer is still running.
+                // This retry, such as a probe, came before the end of the backoff. It does not
+                // count as an attempt, and the lane's timer is still running.
                 self.lanes.make_wait(lane);
                 return;
             }
         }
         tries.all = tries.all.saturating_add(1);
-        // No attempt is used up while the sink accepts nothing at all, or throttles.
+        // A retryable failure uses up no attempt while the sink confirms nothing at all, or
+        // throttles.
         let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
         if !error.is_retryable() || (successes > tries.successes_seen && !is_throttled) {
             tries.counted = tries.counted.saturating_add(1);
@@ -243,14 +242,14 @@ impl Pipeline {
         let was_letter = self.lanes.head(lane).earlier_attempts > 0;
         let tries = self.lanes.attempts_mut(lane);
         if tries.all == 0 {
-            tries.successes_before = successes_before.filter(|_| !was_letter);
+            tries.successes_before = if was_letter { None } else { successes_before };
         }
         let was_open = self.outage.circuit.is_open();
         let failure = Failure { kind: error.kind(), successes_before: tries.successes_before };
         let policy = &self.context.options.retry;
         if self.outage.circuit.record_failure(&key, failure, policy, jitter, now) {
             self.context.status.begin_outage(now - self.outage.circuit.measure_outage(now));
-            // Once for an outage: it may last for days.
+            // This is logged only once for each outage, because an outage may last for days.
             tracing::warn!(
                 event = "sink_unavailable",
                 partition = %self.partition(), sink = %self.context.writer.consumer,
@@ -259,7 +258,7 @@ impl Pipeline {
             );
         }
         if self.outage.circuit.is_open() && !was_open {
-            // Events that were not tried yet show best whether the sink works.
+            // Send untried events next, because they show best whether the sink works.
             self.calls.set_next(CallKind::First);
         }
     }
@@ -281,7 +280,7 @@ impl Pipeline {
         let reason = error.to_notice().to_reason();
         self.lanes.log_attempt(lane, error.to_attempt(self.context.writer.clock.now()), usize::MAX);
         let item = self.lanes.head(lane);
-        // The store adds these to a dead letter's earlier attempts.
+        // For a released dead letter, the store adds these attempts to its earlier attempts.
         let attempts = self.lanes.attempts(lane).counted;
         tracing::warn!(
             event = "dead_letter_created",
@@ -292,11 +291,10 @@ impl Pipeline {
             trace_id = find_trace_id(&item.entry),
             "an event can't be delivered and becomes a dead letter"
         );
-        match state {
-            DeadLetterState::Skipped => self.skip_head(lane, reason, attempts),
-            DeadLetterState::Parked | DeadLetterState::Waiting | DeadLetterState::Requeued => {
-                self.park_lane(lane, state, reason, attempts);
-            }
+        if state == DeadLetterState::Skipped {
+            self.skip_head(lane, reason, attempts);
+        } else {
+            self.park_lane(lane, state, reason, attempts);
         }
     }
 
@@ -320,7 +318,8 @@ impl Pipeline {
         }
     }
 
-    /// Parks the whole lane, in order: the head in `state`, the others as `Waiting`.
+    /// Turns all events of a lane into dead letters, in order: the head in `state`, and the other
+    /// events as `Waiting`.
     pub(super) fn park_lane(
         &mut self,
         lane: LaneId,
@@ -361,8 +360,8 @@ impl Pipeline {
         }
     }
 
-    /// Drops a failed lane that a sweep loaded, and returns whether it did. Its dead letters are
-    /// still in the store.
+    /// Drops a failed lane from memory if a sweep loaded it, and returns whether it did. The lane's
+    /// dead letters are still in the store.
     fn forget_swept(&mut self, lane: LaneId, retry_at: Duration) -> bool {
         let Origin::DeadLetter(id) = self.lanes.head(lane).origin else { return false };
         if !self.letters.is_swept(id) || self.lanes.has_feed_items(self.lanes.key(lane)) {
@@ -373,7 +372,8 @@ impl Pipeline {
         true
     }
 
-    /// Makes a dead letter of a lane's head if a control withholds it. Returns whether it did.
+    /// Turns a lane's head into a dead letter if an operator has paused its key or skipped it.
+    /// Returns whether it did. The dead letter keeps its key's order, like that of a refused event.
     pub(super) fn withhold_head(&mut self, lane: LaneId) -> bool {
         let entry = &self.lanes.head(lane).entry;
         let Some(active) = self.withheld.find(entry) else { return false };
@@ -397,8 +397,8 @@ impl Pipeline {
         true
     }
 
-    /// Queues a write of dead letters. Their records are settled when it completes. `log` belongs
-    /// to the first one.
+    /// Queues a write of dead letters. Their records are settled when the write completes. `log`
+    /// holds the attempts of the first dead letter.
     pub(super) fn park(
         &mut self,
         letters: Vec<NewDeadLetter>,
@@ -415,10 +415,16 @@ impl Pipeline {
 
     /// Handles a write that has succeeded or finally failed.
     pub(super) fn handle_write(&mut self, op: StoreOp, result: Result<()>) {
-        if let Err(error) = result {
-            self.write_failed(error);
-            return;
+        match result {
+            Ok(()) => self.record_write(op),
+            Err(error) if error.kind() == ErrorKind::Fenced => {
+                self.step_down(&error, "the lease no longer holds, so this worker stops");
+            }
+            Err(error) => self.phase.end(Exit::Halted(error)),
         }
+    }
+
+    fn record_write(&mut self, op: StoreOp) {
         match op {
             StoreOp::Park { letters, seqs, keys, .. } => {
                 for (seq, letter) in seqs.into_iter().zip(&letters) {
@@ -433,23 +439,16 @@ impl Pipeline {
                     self.letters.end_park(key);
                 }
             }
-            // The next read updates the count of blocking dead letters. Some of these may never
-            // have been counted, because an operator released them.
+            // The count of blocking dead letters is not lowered here, because a dead letter that an
+            // operator has requeued may never have been counted. The next read updates the count.
             StoreOp::Resolve { .. } | StoreOp::Refuse { .. } => {}
-            // Until this relay sees the resume, it would park and requeue the key without a break.
+            // Delay the next read of released dead letters. Until this relay sees that the key was
+            // resumed, it would otherwise park and requeue the key in a busy loop.
             StoreOp::RequeueIfResumed { .. } => {
                 self.letters.postpone(self.context.writer.clock.elapsed())
             }
             StoreOp::Advance { to, .. } => self.intake.confirm(to),
             StoreOp::Finish { .. } => self.phase.end(Exit::Finished),
-        }
-    }
-
-    fn write_failed(&mut self, error: Error) {
-        if error.kind() == ErrorKind::Fenced {
-            self.step_down(&error, "the lease no longer holds, so this worker stops");
-        } else {
-            self.phase.end(Exit::Halted(error));
         }
     }
 }

@@ -1,17 +1,19 @@
 //! Reads past the released dead letters that fill the memory and keep failing.
 //!
-//! What lives here: which page is next, and when. A sweep goes through all released dead letters,
-//! page by page. Each is tried once; one that fails leaves memory and stays in the store unchanged.
-//! What does not: the read and the lanes (`release.rs`); nothing here does I/O or reads a clock.
+//! A sweep goes through all released dead letters, page by page, and tries each of them once. A
+//! dead letter that fails leaves memory and stays in the store unchanged.
+//!
 //! Invariant: a sweep adds at most one page to memory, and ends even while dead letters are added.
 //!
 //! The store leaves out each key that has a dead letter before the page, so keys keep their order.
-//! On Cosmos DB that reads the heads of all earlier dead letters. A sweep's tries do not count
-//! towards `max_attempts`. It has two limits:
+//! To do so, Cosmos DB reads all earlier dead letters without their payloads. A sweep's attempts do
+//! not count towards `max_attempts`.
+//!
+//! A sweep has two limits:
 //! - While the sink confirms nothing else, its circuit is open. A webhook then gets about one swept
 //!   dead letter a second.
 //! - All its dead letters share one wait, so a long `Retry-After` delays the next sweep for every
-//!   key. An ordinary read may still send that dead letter before its wait has ended.
+//!   key. An ordinary read may still send a dead letter before the wait for it has ended.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -20,11 +22,12 @@ use postrider_core::{BatchLimit, DeadLetterId, Event};
 
 use super::release_schedule::{READ_AT_MOST_ONE_IN, RELEASE_PAGE};
 
-/// Before the first sweep, and between two.
+/// The pause before the first sweep, and between two sweeps.
 const SWEEP_PAUSE: Duration = Duration::from_secs(10);
-/// Between two pages: about a thousand dead letters a second.
+/// The pause between two pages. It allows about a thousand dead letters a second.
 const PAGE_PAUSE: Duration = Duration::from_millis(250);
-/// A page takes one part in this many of the partition's budget, so that reading continues.
+/// A page may take the partition's budget divided by this number, so that room is left for reading
+/// the source.
 const BUDGET_SHARE: usize = 8;
 const START: DeadLetterId = DeadLetterId::new(0);
 
@@ -36,11 +39,13 @@ pub(super) struct Sweep {
     /// The dead letters that this page loaded into memory.
     page: HashSet<DeadLetterId>,
     was_short: bool,
-    /// Dead letters in memory besides the page. Set from the first sweep until there is room again.
+    /// How many dead letters are in memory besides the sweep's page. It is set from the first sweep
+    /// until less than a full page of dead letters is in memory.
     resident: Option<usize>,
     read_at: Duration,
     due_at: Duration,
-    /// The end of the longest backoff of a failed dead letter. The sink may have asked for it.
+    /// When the longest backoff of a failed dead letter ends. The next sweep waits until then,
+    /// because the sink may have asked for that wait.
     backoff_end: Duration,
 }
 
@@ -60,13 +65,14 @@ impl Sweep {
         }
     }
 
-    /// Returns when the next page is due; never before the previous one has left the memory.
+    /// Returns when the next page is due. Returns `None` until the previous page has left memory.
     pub(super) fn due_at(&self, in_memory: usize) -> Option<Duration> {
         let at = if self.after == START { self.due_at.max(self.backoff_end) } else { self.due_at };
         self.resident.is_none_or(|resident| in_memory <= resident).then_some(at)
     }
 
-    /// Records the start of a read. Returns the page to read if the memory is full.
+    /// Records the start of a read. Returns the sweep's next page if a full page of dead letters is
+    /// in memory, and `None` if an ordinary read has room.
     pub(super) fn begin_read(
         &mut self,
         in_memory: usize,
@@ -87,24 +93,25 @@ impl Sweep {
         self.resident.is_some()
     }
 
-    /// Moves past a page, given as numbers and their bytes in memory.
+    /// Moves past a page, which is given as the id and the size in memory of each dead letter.
     pub(super) fn accept(&mut self, page: &[(DeadLetterId, usize)], now: Duration) {
         let bytes: usize = page.iter().map(|(_, bytes)| bytes).sum();
         let is_short = page.len() < self.limit.records / 2 && bytes < self.limit.bytes / 2;
-        // One short page may end before a large event. A second one holds only new arrivals.
-        match page.last().filter(|_| !(is_short && self.was_short)) {
-            Some((last, _)) => {
+        // A single short page may have ended before a large event. A second short page in a row
+        // holds only newly added dead letters, so the sweep ends.
+        match page.last() {
+            Some((last, _)) if !(is_short && self.was_short) => {
                 (self.after, self.was_short) = (*last, is_short);
                 self.schedule(PAGE_PAUSE, now);
             }
-            None => {
+            _ => {
                 (self.after, self.was_short) = (START, false);
                 self.schedule(SWEEP_PAUSE, now);
             }
         }
     }
 
-    /// Reads the same page again soon.
+    /// Schedules another read of the same page.
     pub(super) fn repeat(&mut self, now: Duration) {
         self.schedule(PAGE_PAUSE, now);
     }
@@ -137,7 +144,7 @@ mod tests {
     const NOW: Duration = Duration::from_secs(100);
     const FULL: usize = RELEASE_PAGE.records;
 
-    /// Reads a page of one dead letter, and returns the number that it began after.
+    /// Reads a page of one dead letter, and returns the id after which the page began.
     fn read(sweep: &mut Sweep, id: u64, bytes: usize) -> u64 {
         let (after, _) = sweep.begin_read(FULL, NOW).expect("the memory is full");
         sweep.accept(&[(DeadLetterId::new(id), bytes)], NOW);

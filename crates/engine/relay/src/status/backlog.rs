@@ -1,31 +1,33 @@
 //! Detects events that the store counts as pending and that never reach the relay.
 //!
-//! What lives here: comparing one count with the ones before it. What does not: asking the store.
-//! Invariant: only counts prove a stall, so a count that is late or missing raises no alarm.
+//! Invariant: a stall is measured only from one count of pending events to a later count. So a
+//! count that is late or missing raises no alarm.
 
 use std::time::Duration;
 
-/// A series of counts of one sink and partition, during which nothing moved.
+/// A series of counts of one sink's pending events in one partition, during which the relay made no
+/// progress.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Backlog {
-    /// The last count.
+    /// The number of pending events at the last count.
     pending: u64,
-    /// The events that the relay had confirmed or parked at that count.
+    /// How many events the relay had confirmed, parked or filtered at the last count.
     finished: u64,
     first_at: Duration,
     last_at: Duration,
 }
 
 impl Backlog {
-    /// Adds a count. Any progress starts a new series.
+    /// Adds a count of pending events. Any progress starts a new series.
     pub(crate) fn record(&mut self, pending: u64, finished: u64, now: Duration) {
         let is_stuck = (1..=pending).contains(&self.pending) && finished == self.finished;
         let first_at = if is_stuck { self.first_at } else { now };
         *self = Self { pending, finished, first_at, last_at: now };
     }
 
-    /// Returns the length of the series, or zero if events were finished since. It is rounded up to
-    /// seconds, so that jitter between counts does not delay an alarm by a whole count.
+    /// Returns how long the series has lasted, or zero if events were finished after the last
+    /// count. The time is rounded up to seconds, so that jitter between counts does not delay an
+    /// alarm until the next count.
     pub(crate) fn measure_stall(&self, finished: u64) -> Duration {
         if finished != self.finished {
             return Duration::ZERO;

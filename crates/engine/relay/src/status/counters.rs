@@ -1,7 +1,5 @@
 //! What one sink is doing in one partition.
 //!
-//! What lives here: counters that a pipeline writes, and how long it has stalled. What does not:
-//! the view of a whole relay (`mod.rs`).
 //! Invariant: losing and retaking a lease does not count as progress.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,16 +14,18 @@ use crate::status::backlog::Backlog;
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(20);
 
 /// Reads that keep failing for this long are a stall. PostgreSQL's feed starts to fail after 10 s
-/// without a tick, so missing ticks show after 20 s.
+/// without a new tick, so missing ticks are reported after 20 s in total.
 const UNREADABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// A read that has not failed after this long counts as working: a quiet source does not answer.
+/// A read that has not failed after this long counts as working, because a read of an idle source
+/// does not return.
 const READ_WORKS_AFTER: Duration = Duration::from_secs(5);
 
-/// The longest attempt that continues a series of slow failures, such as time-outs.
+/// A read that fails after at most this long continues a series of slow failures, such as
+/// time-outs.
 const SLOWEST_READ: Duration = Duration::from_secs(120);
 
-/// A series of failed reads. Times are the clock's `elapsed`.
+/// A series of failed reads. All times are from `Clock::elapsed`.
 #[derive(Debug)]
 struct FailedReads {
     since: Duration,
@@ -33,9 +33,10 @@ struct FailedReads {
     retry_at: Duration,
     /// Whether the last attempt failed only after [`READ_WORKS_AFTER`].
     was_slow: bool,
-    /// How much longer the next attempt may take to fail.
+    /// How long the next attempt may take to fail, in addition to [`READ_WORKS_AFTER`], and still
+    /// belong to this series.
     extra_timeout: Duration,
-    /// A refusal is a stall at once.
+    /// Whether the last error was permanent. Such an error counts as a stall at once.
     is_refused: bool,
     reason: Notice,
 }
@@ -57,9 +58,10 @@ pub enum SinkState {
         /// The last error.
         reason: String,
     },
-    /// Stopped until a restart or a resume, because of `on_failure = "halt"` or damaged data.
+    /// The sink is stopped until a restart or a resume, because of `on_failure = "halt"` or damaged
+    /// data.
     Halted {
-        /// The error that halted it.
+        /// The error that halted the sink.
         reason: String,
     },
 }
@@ -75,32 +77,32 @@ pub(crate) struct PipelineStatus {
     pub(crate) calls: AtomicU64,
     pub(crate) outstanding: AtomicU64,
     pub(crate) in_flight_bytes: AtomicU64,
-    /// `elapsed` of the clock, in milliseconds, when something last moved.
+    /// When the pipeline last made progress, in milliseconds of `Clock::elapsed`.
     pub(crate) progress_ms: AtomicU64,
-    /// The same of the next retry; 0 without one.
+    /// When the next retry is due, in milliseconds of `Clock::elapsed`; 0 if no event waits for a
+    /// retry.
     retry_ms: AtomicU64,
     /// Until when the rate limit counts as holding events back.
     limited_until_ms: AtomicU64,
-    /// When an outage began whose end is not logged yet. It outlasts a reload or a pause.
+    /// When the current outage began, until its end is logged. The value is kept across a reload or
+    /// a pause.
     outage_since: Mutex<Option<Duration>>,
-    /// Append time of the last record read.
-    pub(crate) read_up_to_ms: AtomicU64,
     /// Whether records were read that no checkpoint covers yet.
     pub(crate) has_uncovered: AtomicBool,
     pub(super) backlog: Mutex<Backlog>,
-    /// Until this second of the clock, a new worker continues the stall of the one before it.
+    /// If a new worker gets events before this second of `Clock::elapsed`, it continues the
+    /// previous worker's time without progress.
     continues_until_s: AtomicU64,
     pub(super) running: AtomicBool,
     pub(super) paused: AtomicBool,
     state: Mutex<SinkState>,
-    /// The time of the last failure, in the unit of `progress_ms`, its reason, and whether the sink
-    /// asked for a long pause.
+    /// The last failure: its time in milliseconds of `Clock::elapsed`, its reason, and whether the
+    /// sink asked for a long pause.
     failure: Mutex<Option<(u64, Notice, bool)>>,
     /// The time and the cause of the last halt.
     pub(super) halt: Mutex<(Duration, Option<&'static Code>)>,
     pub(super) is_halted_by_sink: AtomicBool,
-    /// Since when writes to the source's database have been failing, in the unit of `progress_ms`,
-    /// and why.
+    /// Since when writes to the source's database have been failing, by `Clock::elapsed`, and why.
     unwritten: Mutex<Option<(Duration, Notice)>>,
     failed_reads: Mutex<Option<FailedReads>>,
 }
@@ -129,7 +131,8 @@ impl PipelineStatus {
         (at > 0).then(|| Duration::from_millis(at).saturating_sub(now))
     }
 
-    /// Records a wait for the rate limit, and takes `excused` off the time without progress.
+    /// Records that the sink is rate limited `until` this time, and subtracts `excused` from the
+    /// time without progress.
     pub(crate) fn record_rate_wait(&self, excused: Duration, until: Duration, now: Duration) {
         let moved = Duration::from_millis(self.progress_ms.load(Ordering::Relaxed));
         self.record_progress(now.min(moved + excused));
@@ -147,14 +150,15 @@ impl PipelineStatus {
             Some((now, reason, is_pause));
     }
 
-    /// Returns the last failure and whether it is a pause, if there was no progress after it.
+    /// Returns the last failure and whether the sink asked for a long pause, unless that failure
+    /// came before `moved_ms`.
     pub(super) fn failure_since(&self, moved_ms: u64) -> Option<(Notice, bool)> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, reason, is_pause) = failure.as_ref()?;
         (*at >= moved_ms).then(|| (reason.clone(), *is_pause))
     }
 
-    /// Records that the coming halt is for an error of the sink, not of the database.
+    /// Records that the coming halt is caused by an error of the sink, not of the database.
     pub(crate) fn blame_sink(&self) {
         self.is_halted_by_sink.store(true, Ordering::Relaxed);
     }
@@ -197,7 +201,8 @@ impl PipelineStatus {
         if let Some(old) = reads.take() {
             let took = now.saturating_sub(old.retry_at);
             new.was_slow = (READ_WORKS_AFTER..=SLOWEST_READ).contains(&took);
-            // One late failure may follow a quiet time in which reads worked. Two are a series.
+            // A single slow failure may follow an idle time in which reads worked. Only two slow
+            // failures in a row count as a series.
             if new.was_slow && old.was_slow {
                 new.extra_timeout = took;
             }
@@ -208,7 +213,7 @@ impl PipelineStatus {
         *reads = Some(new);
     }
 
-    /// Marks the last failed read as a refusal.
+    /// Records that the last read failed with a permanent error.
     pub(crate) fn mark_reads_refused(&self) {
         let mut reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(reads) = reads.as_mut() {
@@ -220,7 +225,8 @@ impl PipelineStatus {
         *self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Returns for how long and why reads fail, if they are refused or after [`UNREADABLE_AFTER`].
+    /// Returns for how long and why reads have been failing, after a permanent error or once they
+    /// have failed for [`UNREADABLE_AFTER`].
     pub(super) fn find_read_stall(&self, now: Duration) -> Option<(Duration, Notice)> {
         let reads = self.failed_reads.lock().unwrap_or_else(PoisonError::into_inner);
         let reads = reads.as_ref().filter(|reads| reads.is_current(now))?;
@@ -229,8 +235,9 @@ impl PipelineStatus {
             .then(|| (now.saturating_sub(reads.since), reads.reason.clone()))
     }
 
-    /// Sets the number of unfinished events. The time without progress starts with the first one,
-    /// unless a worker has just left some: losing and retaking a lease is not progress.
+    /// Sets the number of unfinished events. The time without progress starts when the first event
+    /// arrives. It does not start again if the previous worker has just left unfinished events,
+    /// because losing and retaking a lease is not progress.
     pub(crate) fn set_outstanding(&self, count: u64, now: Duration) {
         let was_idle = self.outstanding.load(Ordering::Relaxed) == 0;
         if was_idle && now.as_secs() >= self.continues_until_s.load(Ordering::Relaxed) {
@@ -289,7 +296,8 @@ impl PipelineStatus {
         }
     }
 
-    /// A pause also ends a halt: the sink starts again when it is resumed.
+    /// Records whether the sink is paused. A pause also ends a halt, because the sink starts again
+    /// when it is resumed.
     pub(crate) fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::Relaxed);
         if paused {

@@ -5,24 +5,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use postrider_core::{Error, EventId, Key, Timestamp};
 
-/// As many as fit on a screen.
+/// How many failures are kept for each sink: as many as fit on a screen.
 const MAX_FAILURES: usize = 20;
 
 /// A failed attempt, whether or not its event became a dead letter.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct RecentFailure {
-    /// When it failed, by the relay's clock.
+    /// When the attempt failed, by the relay's clock.
     pub at: Timestamp,
     /// The event's key.
     pub key: Key,
-    /// The event's id, unless it is malformed.
+    /// The event's id, unless the event is malformed.
     pub event_id: Option<EventId>,
-    /// Why. Show its [evidence](Error::evidence) only to those who may see payloads.
+    /// Why the attempt failed. Show the error's [evidence](Error::evidence) only to people who may
+    /// see payloads.
     pub error: Error,
 }
 
-/// Newest first. Clones share the list.
+/// One sink's latest failures, newest first. Clones share the list.
 #[derive(Clone, Default)]
 pub(crate) struct RecentFailures(Arc<Mutex<VecDeque<RecentFailure>>>);
 

@@ -1,6 +1,6 @@
 //! What keeps events from flowing, grouped by cause.
 //!
-//! Invariant: one outage is one fault, whatever its partitions' errors say.
+//! Invariant: one outage is reported as one fault, even if its partitions have different errors.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use postrider_core::{Code, ConsumerName, Notice, PartitionId, Step};
 
 use super::counters::{PipelineStatus, STALL_AFTER, SinkState};
 
-/// The reason for a stall without an error.
+/// The reason that is shown if events are pending, but reads neither fail nor return them.
 pub(super) const UNREAD: &str = "the database has pending events, but reading the source returns \
      none; run postrider status";
 
@@ -24,18 +24,18 @@ pub(super) type Pipelines = BTreeMap<(ConsumerName, PartitionId), Arc<PipelineSt
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Fault {
-    /// What it does to the relay: `relay.halted`, `relay.retry-after`, `relay.reading`,
+    /// The fault's effect on the relay: `relay.halted`, `relay.retry-after`, `relay.reading`,
     /// `relay.checkpoints`, or else `relay.ready`.
     pub code: &'static Code,
-    /// The code of the error or notice behind it.
+    /// The code of the error or notice that causes the fault.
     pub cause: Option<&'static Code>,
-    /// The sink whose events wait. `None` if it concerns the whole relay.
+    /// The sink whose events wait. `None` if the fault concerns the whole relay.
     pub sink: Option<ConsumerName>,
-    /// For how long it has lasted, in the worst partition.
+    /// For how long the fault has lasted, in the worst partition.
     pub lasted: Duration,
-    /// Whether it comes from the sink, not from the database.
+    /// Whether the fault comes from the sink, not from the database.
     pub is_of_sink: bool,
-    /// Whether it makes the relay unready. A sink's outage does so after 20 s.
+    /// Whether the fault makes the relay not ready. A sink's outage does so after 20 s.
     pub is_unready: bool,
     /// What is wrong, as one sentence.
     pub text: String,
@@ -51,7 +51,8 @@ impl Fault {
 /// What the partitions of one fault have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Symptom {
-    /// With the id of its cause, because each cause needs an operator.
+    /// The sink is halted. Halts with different code ids are separate faults, because an operator
+    /// has to fix each cause.
     Halted(Option<&'static str>),
     Unreadable,
     Stalled,
@@ -82,7 +83,8 @@ pub(super) fn add_pipeline_faults(faults: &mut Vec<Fault>, pipelines: &Pipelines
     }
 }
 
-/// Returns one partition's fault. Its text is only the error, and empty if there is none yet.
+/// Returns one partition's fault. The fault's text is only the error's text, and is empty if there
+/// was no error yet.
 fn find_fault(status: &PipelineStatus, now: Duration) -> Option<(Symptom, Fault)> {
     let is_outage = match status.state() {
         SinkState::Halted { reason: text } => {
@@ -113,7 +115,8 @@ fn find_fault(status: &PipelineStatus, now: Duration) -> Option<(Symptom, Fault)
     })
 }
 
-/// The first partition whose error says most speaks for all.
+/// Merges the faults of several partitions into one fault. It takes the text and the codes from the
+/// first partition with the most informative error.
 fn merge_partitions(
     sink: &ConsumerName,
     symptom: &Symptom,

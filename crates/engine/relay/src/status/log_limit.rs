@@ -1,18 +1,20 @@
 //! Limits the log lines about events that keep failing.
 //!
-//! What lives here: when the next line is due. What does not: the line (`pipeline/settle.rs`).
-//! Invariant: however many events fail, there is at most one line for each step of their backoff.
+//! Invariant: however many events fail, at most one line is logged in each interval. The intervals
+//! double, as a backoff does.
 
 use std::time::Duration;
 
-/// The first and the longest interval between two lines. The longest equals the longest default
-/// backoff.
+/// The first interval between two log lines.
 const FIRST_STEP: Duration = Duration::from_secs(1);
+/// The longest interval between two log lines. It equals the longest default backoff.
 const LONGEST_STEP: Duration = Duration::from_secs(30);
-/// If no line was needed for this long after it was allowed, the interval starts again.
+/// If no failure occurs for this long after an interval has ended, the intervals start again at
+/// `FIRST_STEP`.
 const OVER_AFTER: Duration = Duration::from_secs(60);
 
-/// Allows log lines at growing intervals, for failures that many events share.
+/// Allows log lines at growing intervals, for failures that many events share. It holds when the
+/// next line is allowed, and the current interval.
 #[derive(Debug, Default)]
 pub(crate) struct LogLimit(Option<(Duration, Duration)>);
 

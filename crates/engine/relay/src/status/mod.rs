@@ -1,6 +1,5 @@
 //! What a relay is doing, for `/readyz`, `/metrics` and people.
 //!
-//! What lives here: the sum over all pipelines. What does not: exporting them.
 //! Invariant: ready means that events can flow: nothing is pending without progress for 20 s,
 //! and reads of the source do not keep failing.
 
@@ -45,7 +44,8 @@ struct Inner {
     controls: SharedControls,
     /// Since when and why the relay can't reach its database or share the partitions.
     group_problem: Mutex<Option<(Duration, Notice)>>,
-    /// What the source misses although it can be read, and since when.
+    /// The problems that the source reports although it can be read, each with the time when it
+    /// began.
     source_problems: Mutex<Vec<(Duration, Notice)>>,
     started: AtomicBool,
 }
@@ -53,53 +53,54 @@ struct Inner {
 /// The status of a relay at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Partitions that this relay works on.
+    /// The partitions that this relay works on.
     pub partitions: Vec<PartitionId>,
-    /// Each sink, summed over its partitions.
+    /// The status of each sink, summed over its partitions.
     pub sinks: Vec<SinkSnapshot>,
     /// Whether the relay can deliver events.
     pub ready: bool,
-    /// The reasons why it is not ready, one sentence for each [`Fault`].
+    /// The reasons why the relay is not ready, one sentence for each [`Fault`].
     pub reasons: Vec<String>,
 }
 
-/// The status of one sink at one moment. Counts start with the relay.
+/// The status of one sink at one moment. All counts begin at the relay's start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SinkSnapshot {
-    /// The sink.
+    /// The sink's name.
     pub name: ConsumerName,
-    /// Events confirmed.
+    /// The number of events that the sink confirmed.
     pub published: u64,
-    /// Confirmed events that the broker already had.
+    /// The number of confirmed events that the broker already had.
     pub duplicates: u64,
-    /// Events written to the dead letters.
+    /// The number of events that became dead letters.
     pub parked: u64,
-    /// Events that its filter left out.
+    /// The number of events that the sink's filter left out.
     pub filtered: u64,
-    /// Whether events have just had to wait for its rate limit.
+    /// Whether events have recently had to wait for the sink's rate limit.
     pub is_rate_limited: bool,
-    /// About how long it is until a failed event is tried again, if one waits.
+    /// The approximate time until the next retry, if a failed event is waiting.
     pub next_retry: Option<Duration>,
-    /// Failed attempts.
+    /// The number of failed attempts.
     pub failures: u64,
-    /// Calls made.
+    /// The number of calls to the sink.
     pub calls: u64,
-    /// Events read and not yet finished.
+    /// The number of events that were read and are not yet confirmed or parked.
     pub outstanding: u64,
-    /// Bytes read and not yet finished.
+    /// The size in bytes of the events that were read and are not yet confirmed or stored as dead
+    /// letters.
     pub in_flight_bytes: u64,
     /// For how long writes of checkpoints or dead letters have been failing, in the worst
-    /// partition. Zero while they succeed. Events that are confirmed meanwhile are limited in
-    /// number, and are delivered again after a crash.
+    /// partition. Zero while the writes succeed. The relay delivers only a limited number of events
+    /// meanwhile, and delivers them again after a crash.
     pub unwritten: Duration,
     /// For how long events have been pending without progress, in the worst partition.
     pub since_progress: Duration,
     /// Whether reads of a partition keep failing, or do not return its pending events.
     pub is_source_stalled: bool,
-    /// How many controls pause it: as a whole, in one partition, or for one key.
+    /// How many controls pause the sink: as a whole, in one partition, or for one key.
     pub pauses: u64,
-    /// The worst state over its partitions.
+    /// The worst state of the sink in any partition.
     pub state: SinkState,
 }
 
@@ -143,7 +144,8 @@ impl RelayStatus {
         &self.inner.controls
     }
 
-    /// Follows the controls as this relay has read them from the database. It costs no request.
+    /// Returns a receiver for the controls that this relay has read from the database. It makes no
+    /// request of its own.
     pub fn watch_controls(&self) -> watch::Receiver<Arc<[ActiveControl]>> {
         self.inner.controls.latest.subscribe()
     }
@@ -168,7 +170,8 @@ impl RelayStatus {
         *known = problem.map(|problem| (since, problem));
     }
 
-    /// A database that hangs gives no error. If it gave one, that stays the group's problem.
+    /// Reports a lost lease as the relay's problem, because a database that hangs gives no error.
+    /// If the database did give an error, that error stays the problem.
     pub(crate) fn record_lost_lease(&self, partition: &PartitionId) {
         let text = format!(
             "the lease of partition {partition} was lost, and the database has not answered since"
@@ -177,8 +180,8 @@ impl RelayStatus {
         known.get_or_insert((self.inner.clock.elapsed(), text.into()));
     }
 
-    /// Takes what the source misses although it can be read, a sentence each. The relay goes on
-    /// delivering, but is not ready until a later call has no problem.
+    /// Records the problems that the source has although it can be read, one sentence for each. The
+    /// relay keeps delivering, but is not ready until a later call passes an empty list.
     pub fn record_source_problems(&self, problems: Vec<Notice>) {
         let mut known = self.inner.source_problems.lock().unwrap_or_else(PoisonError::into_inner);
         let add_time = |problem: Notice| {
@@ -188,9 +191,11 @@ impl RelayStatus {
         *known = problems.into_iter().map(add_time).collect();
     }
 
-    /// Takes a row of [`postrider_core::Checkpoints::progress`], and returns for how long this
-    /// relay has made no progress there. Call it about every ten seconds: the relay is then not
-    /// ready if pending events never arrive, even though no read fails.
+    /// Records a row of [`postrider_core::Checkpoints::progress`], and returns for how long this
+    /// relay has made no progress for that row's sink and partition.
+    ///
+    /// Call this about every ten seconds. The relay then stops being ready if pending events never
+    /// reach it, even though no read fails.
     pub fn record_progress(&self, progress: &ConsumerProgress) -> Duration {
         let now = self.inner.clock.elapsed();
         let key = (progress.consumer.clone(), progress.partition.clone());
@@ -211,7 +216,7 @@ impl RelayStatus {
         stall
     }
 
-    /// Returns what keeps events from flowing: one fault for each cause. It is cheap.
+    /// Returns what keeps events from flowing: one fault for each cause. The call is cheap.
     pub fn list_faults(&self) -> Vec<Fault> {
         let Inner { clock, pipelines, group_problem, source_problems, started, .. } = &*self.inner;
         let now = clock.elapsed();
@@ -227,7 +232,7 @@ impl RelayStatus {
         faults
     }
 
-    /// Returns the relay's current status. It is cheap.
+    /// Returns the relay's current status. The call is cheap.
     pub fn snapshot(&self) -> Snapshot {
         let now = self.inner.clock.elapsed();
         let pipelines = self.inner.pipelines.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -293,7 +298,8 @@ fn sum(
         total.since_progress = total.since_progress.max(stall);
         total.is_source_stalled |= status.find_read_stall(now).is_some()
             || (stall >= STALL_AFTER && status.is_waiting_for_source());
-        // A partition that moved to another relay never sees the end of the outage.
+        // Only a running pipeline's outage counts. A pipeline whose partition has moved to another
+        // relay never records the end of the outage.
         let is_running = status.running.load(Ordering::Relaxed);
         total.state = match (total.state, status.state()) {
             (_, halted @ SinkState::Halted { .. }) => halted,

@@ -1,7 +1,5 @@
 //! Warns when a sink's events go to the dead letters in large numbers.
 //!
-//! What lives here: the parked share of the last minute, its gauge and its log line. What does not:
-//! counting events (`status.rs`).
 //! Invariant: there is at most one line a minute for each sink.
 
 use std::collections::{HashMap, VecDeque};
@@ -13,7 +11,8 @@ use crate::metrics::Labels;
 use crate::status::Snapshot;
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Above this share, the cause is more likely the sink than single events.
+/// The alarm is raised above this percentage of parked events. The cause is then more likely the
+/// sink than single events.
 const MAX_PARKED_PERCENT: u64 = 1;
 
 #[derive(Debug, Default)]

@@ -1,16 +1,17 @@
 //! Describes a wait that a sink asked for, such as HTTP's `Retry-After`.
 //!
-//! What lives here: the text for the log and for `/readyz`. What does not: the wait itself.
-//! Invariant: the end time that is shown has the same limit as the wait.
+//! Invariant: the end time that is shown is limited to `MAX_RETRY_AFTER`, like the wait itself.
 
 use std::time::Duration;
 
 use postrider_core::{Error, ErrorKind, MAX_RETRY_AFTER, Timestamp};
 
-/// Shorter waits are ordinary rate limiting, and are over before a person could look.
+/// Only waits of at least this length are reported. Shorter waits are ordinary rate limiting, and
+/// are over before a person could react.
 const REPORTED_FROM: Duration = Duration::from_secs(5);
 
-/// Returns the error's text with the end of the wait, if the error asks for a long one.
+/// If the error asks for a long wait, returns the error's text together with the time at which the
+/// wait ends.
 pub(crate) fn describe_pause(error: &Error, now: Timestamp) -> Option<String> {
     let ErrorKind::Throttled { retry_after } = error.kind() else { return None };
     let asked = retry_after.filter(|asked| *asked >= REPORTED_FROM)?;

@@ -1,7 +1,5 @@
 //! Writes to the source's database, one at a time and in order.
 //!
-//! What lives here: one pipeline's queue of writes for dead letters and checkpoints, and their
-//! retries. What does not: deciding what to write.
 //! Invariant: writes take effect in the order in which they were queued, so a dead letter is
 //! durable before the checkpoint passes it. Every write can be repeated after an unknown outcome.
 
@@ -25,16 +23,17 @@ use crate::store::repeats::Repeats;
 use crate::store::rollback::RollbackWatch;
 use crate::window::{self, Seq};
 
-/// The waits after failed calls to the database. A wait that the database requests is limited,
-/// because the trust window would end first.
+/// The waits after failed calls to the database. A wait that the database asks for is limited,
+/// because the trust window would end during a longer wait.
 pub(crate) const STORE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_secs(1))
         .max_requested(Duration::from_secs(4));
 /// The most dead letters in one write.
 pub(crate) const MAX_LETTERS: usize = 1_000;
-/// While more bytes of attempts wait to be written, the sink gets no call that could add to them.
+/// The most bytes of attempt logs that may wait to be written. Above this limit no call to the sink
+/// starts, because its failures would add more.
 const MAX_LOG_BYTES: usize = 256 * 1024;
-/// An attempt without its answer, roughly.
+/// The approximate memory for one logged attempt, without the receiver's answer.
 const ATTEMPT_BYTES: usize = 256;
 
 /// Makes a permanent error retryable: an operator can fix a password or a privilege while the relay
@@ -48,40 +47,41 @@ pub(crate) fn allow_retry(error: Error) -> Error {
 
 #[derive(Debug)]
 pub(crate) enum StoreOp {
-    /// Dead letters to write, with the records (by number) and keys that they settle.
+    /// Writes new dead letters. `seqs` are their records' numbers in the window, and `keys` are the
+    /// keys that they block.
     Park {
         letters: Vec<NewDeadLetter>,
-        /// One for each letter.
+        /// The failed attempts of each dead letter, in the order of `letters`.
         logs: Vec<AttemptLog>,
         seqs: Vec<Seq>,
         keys: Vec<Key>,
     },
-    Resolve {
-        ids: Vec<DeadLetterId>,
-    },
+    /// Removes released dead letters that the sink has confirmed.
+    Resolve { ids: Vec<DeadLetterId> },
+    /// Parks or skips a released dead letter again.
     Refuse {
         id: DeadLetterId,
         state: DeadLetterState,
         reason: String,
         attempts: u32,
-        /// The attempts since the release.
+        /// The failed attempts since the dead letter was released.
         log: AttemptLog,
     },
-    /// Follows the parking of a paused key. `resume` ends the pause and then requeues; this parks
-    /// and then looks at the pause. So one of the two always sees the other.
-    RequeueIfResumed {
-        key: Key,
-    },
+    /// Requeues a paused key's dead letters if the pause has ended meanwhile.
+    ///
+    /// The `resume` command ends the pause and then requeues. The relay parks and then checks the
+    /// pause with this operation. So one of the two always requeues the dead letters.
+    RequeueIfResumed { key: Key },
+    /// Moves the checkpoint.
     Advance {
         to: Position,
-        /// The number of the first record that it does not cover.
+        /// The sequence number of the first record that the new checkpoint does not cover.
         end: Seq,
         tally: Tally,
         filtered: u64,
     },
-    Finish {
-        successors: Vec<Successor>,
-    },
+    /// Marks the partition as finished, and creates its successors' checkpoints.
+    Finish { successors: Vec<Successor> },
 }
 
 /// Writes one pipeline's state to the store, under its lease.
@@ -94,7 +94,7 @@ pub(crate) struct StoreWriter {
     pub(crate) status: Arc<PipelineStatus>,
 }
 
-/// What a pipeline's writes remember of the earlier ones.
+/// The state that a pipeline's writes keep from one write to the next.
 struct WriteMemory {
     watch: RollbackWatch,
     repeats: Mutex<Repeats>,
@@ -157,7 +157,7 @@ impl StoreWriter {
         }
     }
 
-    /// Repeats a write until it is done or can't be.
+    /// Retries a write until it succeeds, or fails with an error that no retry can fix.
     async fn write(self, op: StoreOp, memory: Arc<WriteMemory>) -> (StoreOp, Result<()>) {
         let note = |error: &Error| {
             self.status.record_write_failure(self.clock.elapsed(), error.to_notice());
@@ -185,7 +185,7 @@ impl StoreWriter {
         retry.run(&*self.clock, || call().map_err(allow_retry), note).await
     }
 
-    /// Returns a retry whose log lines name this partition and sink.
+    /// Returns a `Retry` whose log lines name this partition and sink.
     pub(crate) fn retry(&self, action: &'static str, backoff: Backoff) -> Retry {
         Retry::new(action, backoff).for_sink(self.lease.partition(), &self.consumer)
     }
@@ -198,13 +198,13 @@ pub(crate) struct StoreOps {
     memory: Arc<WriteMemory>,
     queue: VecDeque<StoreOp>,
     writing: Option<PendingWrite>,
-    /// When the write under way began.
+    /// When the current write began.
     began: Duration,
     pub(crate) pace: CheckpointPace,
     /// The size of the dead letters that are queued or being written.
     bytes: usize,
     log_bytes: usize,
-    /// Records up to the checkpoints that wait or are being written.
+    /// How many records the queued checkpoints and the checkpoint being written cover.
     records: u64,
 }
 
@@ -213,7 +213,7 @@ fn cost_bytes(op: &StoreOp) -> usize {
     letters.iter().map(|letter| letter.entry.cost_bytes()).sum()
 }
 
-/// Returns the memory that a log takes.
+/// Estimates how many bytes of memory an attempt log takes.
 pub(crate) fn measure_log(log: &AttemptLog) -> usize {
     let answer = |one: &FailedAttempt| one.evidence.as_ref().map_or("", Evidence::answer).len();
     log.as_slice().iter().map(|one| ATTEMPT_BYTES + answer(one)).sum()
@@ -234,7 +234,7 @@ fn covered_records(op: &StoreOp) -> u64 {
 }
 
 impl StoreOps {
-    /// `blocking` is the stored count of dead letters that block keys.
+    /// Creates an empty queue. `blocking` is the stored number of dead letters that block keys.
     pub(crate) fn new(writer: StoreWriter, blocking: u64) -> Self {
         let repeats = Mutex::new(Repeats::new(blocking));
         Self {
@@ -250,7 +250,8 @@ impl StoreOps {
         }
     }
 
-    /// Queues a write. It is merged into the last queued write if that is of the same kind.
+    /// Queues a write. If the last queued write is of the same kind, the two are merged where
+    /// possible.
     pub(crate) fn push(&mut self, op: StoreOp) {
         self.bytes += cost_bytes(&op);
         self.log_bytes += measure_logs(&op);

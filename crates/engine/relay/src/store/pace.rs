@@ -1,17 +1,19 @@
 //! Spaces checkpoints out while their writes grow slow.
 //!
-//! What lives here: the interval, from the time that writes took. What does not: the writes
-//! (`store_ops.rs`). Under a long transaction PostgreSQL keeps every version of a checkpoint's
-//! row, and each write passes all of them, so frequent writes make the next ones slower.
-//! Invariant: only a lasting slowdown counts, not a distant database or a few slow writes.
+//! During a long transaction, PostgreSQL keeps every version of a checkpoint's row, and each write
+//! has to pass all these versions. So frequent writes make the next writes slower.
+//!
+//! Invariant: only a lasting slowdown lengthens the interval. A distant database or a few slow
+//! writes do not.
 
 use std::time::Duration;
 
-/// Writes that must all be slow before the interval grows.
+/// This many writes must all be slow before the interval grows.
 const SAMPLE_WRITES: u32 = 64;
-/// The slowdown may cost one part in this many of the total time.
+/// The interval is this many times the slowdown of a write, so the slowdown costs 1 % of the time.
 const TIME_SHARE: u32 = 100;
-/// A kill repeats the events of one interval, so the interval grows by this factor at most.
+/// The interval grows by at most this factor, because the events of one interval are delivered
+/// again after a crash.
 const MAX_FACTOR: u32 = 10;
 /// The interval never grows beyond this.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,15 +24,14 @@ pub(crate) struct CheckpointPace {
     fastest: Duration,
     fastest_of_sample: Duration,
     sampled: u32,
-    /// By how much every recent write was slower than the fastest one.
+    /// By how much every recent write was slower than the fastest write so far.
     slowdown: Duration,
 }
 
 impl Default for CheckpointPace {
     fn default() -> Self {
         let fastest = Duration::MAX;
-        let slowdown = Duration::ZERO;
-        Self { fastest, fastest_of_sample: fastest, sampled: 0, slowdown }
+        Self { fastest, fastest_of_sample: fastest, sampled: 0, slowdown: Duration::ZERO }
     }
 }
 

@@ -1,11 +1,11 @@
 //! Removes dead letters that only repeat events which were confirmed before a crash.
 //!
 //! A crash can leave a key's dead letter beyond the checkpoint. The next relay reads the key's
-//! earlier events again, finds the key blocked, and stores them behind that dead letter. Sent from
-//! there, they would follow the key's newer events.
+//! earlier events again, finds the key blocked, and stores these events behind that dead letter. If
+//! they were sent from there, they would arrive after newer events of their key.
 //!
-//! Invariant: a dead letter is removed only if a later event of its key was stored before it. That
-//! happens only when all the key's earlier events are confirmed or stored.
+//! Invariant: a dead letter is removed only if a later event of its key was stored before it. A
+//! later event is stored only when all the key's earlier events are confirmed or stored.
 
 use std::collections::HashMap;
 
@@ -19,9 +19,10 @@ use crate::window::Seq;
 #[derive(Debug, Default)]
 pub(crate) struct Repeats {
     written: HashMap<Key, Vec<WrittenLetter>>,
-    /// How many more may have been read before. A crash repeats at most one window.
+    /// How many more new dead letters may be repeats. A crash repeats at most one window of
+    /// records.
     left: usize,
-    /// The repeats that were found, each with its record's number.
+    /// The repeats that were found, each with the sequence number of its record.
     found: Vec<(Seq, DeadLetterId)>,
 }
 
@@ -30,17 +31,19 @@ struct WrittenLetter {
     seq: Seq,
     position: Position,
     event: Option<EventId>,
-    /// Its number, once that was needed.
+    /// The dead letter's number in the store. It is looked up only when needed.
     id: Option<DeadLetterId>,
 }
 
 impl Repeats {
-    /// Without dead letters at the start, there is nothing to watch.
+    /// `blocking` is the number of dead letters that block keys when the pipeline starts. If it is
+    /// zero, no repeats can occur.
     pub(crate) fn new(blocking: u64) -> Self {
         Self { left: if blocking > 0 { WINDOW_RECORDS } else { 0 }, ..Self::default() }
     }
 
-    /// Records a write of which `added` letters were new. It can be repeated after an error.
+    /// Records that `letters` were written, and that `added` of them were new to the store. The
+    /// call can be repeated after an error.
     pub(crate) async fn record(
         &mut self,
         writer: &StoreWriter,
@@ -67,16 +70,17 @@ impl Repeats {
             }
             self.written.extend(changed);
         } else {
-            changed
-                .into_iter()
-                .for_each(|(key, new)| self.written.entry(key).or_default().extend(new));
+            for (key, new) in changed {
+                self.written.entry(key).or_default().extend(new);
+            }
         }
         self.left = self.left.saturating_sub(letters.len());
         Ok(())
     }
 
-    /// Removes the repeats below a record, just before the checkpoint moves there and releases
-    /// them. That counts them as published, so after an earlier removal a crash would count twice.
+    /// Removes the repeats below the sequence number `end`, just before the checkpoint moves there
+    /// and releases them. A removal counts them as published, so if it came earlier, a crash would
+    /// count them twice.
     pub(crate) async fn remove_below(&mut self, writer: &StoreWriter, end: Seq) -> Result<()> {
         let covered = self.found.iter().filter(|(seq, _)| *seq < end);
         for ids in Vec::from_iter(covered.map(|(_, id)| *id)).chunks(MAX_LETTERS) {
@@ -87,7 +91,8 @@ impl Repeats {
     }
 }
 
-/// Takes one key's dead letters in the order of the feed, and returns those that stay.
+/// Finds the repeats among one key's dead letters, which are in feed order, and adds them to
+/// `repeats`. Returns the dead letters that stay.
 async fn find_repeats(
     writer: &StoreWriter,
     letters: Vec<WrittenLetter>,

@@ -1,7 +1,6 @@
-//! Retention by the group's leader.
+//! Prunes old events from the outbox. The relay that holds the retention lease is the group's
+//! leader, and prunes for the whole group.
 //!
-//! What lives here: electing the leader by a lease of its own, and pruning in batches. What does
-//! not: what may be deleted, which the store decides.
 //! Invariant: at most one relay of the group prunes at a time, fenced by the leader's epoch.
 
 use std::sync::Arc;
@@ -20,10 +19,11 @@ pub const RETENTION_LEASE: &str = "retention";
 /// The pause after a batch is this many times the batch's duration. Fewer than one append in a
 /// hundred then overlaps with a batch, so the writers' 99th percentile does not change.
 const PAUSE_FOR_EACH: u32 = 149;
-/// A batch that took longer than 0.2 s was waiting for something, so the pause stops growing there.
+/// The longest pause after a batch. It is reached at 0.2 s, because a batch that takes longer was
+/// waiting for something, not working.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
-/// Prunes whenever it is time and this relay is the leader, until `stop`.
+/// Prunes at the configured interval while this relay is the leader, until `stop` is cancelled.
 pub(crate) async fn run(
     context: RenewalContext,
     options: RelayOptions,

@@ -1,7 +1,7 @@
-//! Notices that the database went back to a backup while a pipeline kept its lease.
+//! Detects that the database was restored from a backup while a pipeline kept its lease.
 //!
-//! Invariant: no checkpoint passes an event whose dead letter a restore has taken away. Delivered
-//! events need no such care, so only a pipeline that has parked an event pays for the reads.
+//! Invariant: no checkpoint passes an event whose dead letter a restore has removed. A restore
+//! cannot undo a delivery, so the extra reads are made only after the pipeline has parked an event.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -10,11 +10,11 @@ use postrider_core::{Checkpoints, ConsumerName, Error, PartitionId, Result, Time
 #[derive(Clone, Copy, Default)]
 struct State {
     has_parked: bool,
-    /// When the checkpoint was written, as last read.
+    /// The checkpoint's `updated_at` at the last check.
     updated_at: Option<Timestamp>,
 }
 
-/// Compares the stored checkpoint with the one that was there before.
+/// Compares the time of the stored checkpoint with its time at the previous check.
 #[derive(Default)]
 pub(crate) struct RollbackWatch {
     state: Mutex<State>,
@@ -29,7 +29,8 @@ impl RollbackWatch {
         self.lock().has_parked = true;
     }
 
-    /// Fails as fenced if the checkpoint has become older. Call it before and after each move.
+    /// Fails with `Fenced` if the stored checkpoint is older than at the last check. Call this
+    /// before and after each move of the checkpoint.
     pub(crate) async fn check(
         &self,
         checkpoints: &dyn Checkpoints,

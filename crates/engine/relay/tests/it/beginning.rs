@@ -1,5 +1,4 @@
-//! Where a new sink starts, and that it
-//! gets every later event.
+//! Where a new sink starts, and that it gets every later event.
 
 use std::sync::Arc;
 use std::time::Duration;

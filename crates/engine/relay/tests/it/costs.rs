@@ -1,6 +1,5 @@
 //! How one failing part affects the others.
 //!
-//! What lives here: slow checkpoints, calls that hang, long queues of retries and of letters.
 //! Invariant: times are those of a virtual clock, so that they are exact.
 
 use std::collections::HashSet;

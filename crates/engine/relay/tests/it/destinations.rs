@@ -1,7 +1,5 @@
 //! One destination of a sink fails while others work: which events wait, and what is logged.
 //!
-//! What lives here: many keys that fail for long, a destination that does not answer, and outages
-//! beside them. What does not: one key's failures (`failures.rs`).
 //! Invariant: times are those of a virtual clock, so that they are exact.
 
 use std::io::Write;

@@ -1,6 +1,5 @@
 //! One store, one sink, and relays that can be stopped, killed and looked into.
 //!
-//! What lives here: set-up and waiting. What does not: any assertion about delivery.
 //! Invariant: time is tokio's paused time, so that a test never waits for real.
 
 use std::collections::HashMap;

@@ -1,7 +1,5 @@
 //! A store whose calls a test can watch, delay or fail.
 //!
-//! What lives here: the wrapper. What does not: which call is delayed or fails, which each test
-//! sets.
 //! Invariant: without a hook, a call behaves like the inner store's.
 
 use std::sync::Arc;

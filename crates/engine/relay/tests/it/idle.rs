@@ -1,6 +1,4 @@
-//! What an idle relay asks of its
-//! store, and that it still notices
-//! every change.
+//! What an idle relay asks of its store, and that it still notices every change.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Subscriptions: a closure over batches, with a pointer of its own.
+//! Subscriptions: a function that gets batches, and has its own checkpoints.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
