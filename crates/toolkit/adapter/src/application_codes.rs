@@ -1,4 +1,4 @@
-//! The codes that applications meet: in a database's message, or from a language's package.
+//! The error codes that applications get from a database or from a client package.
 
 postrider_core::codes! {
     /// No doctor looks for these, because no relay meets them.

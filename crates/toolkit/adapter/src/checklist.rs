@@ -1,4 +1,4 @@
-//! The results of all checks of one subject. There is one check for each code.
+//! The results of the doctor's checks of one subject, such as a sink. Each code has one check.
 //!
 //! Invariant: a check passes only when its step has succeeded, and no message is dropped for having
 //! no code.
@@ -9,14 +9,14 @@ use postrider_core::{Code, Error, Level, Notice, Result, Step, codes};
 
 use crate::kind::CodeGroups;
 
-/// The longest wait for one step. The default time-outs of stores and sinks are shorter, and their
-/// errors say more.
+/// The timeout of one step. The default timeouts of stores and sinks are shorter, so their more
+/// exact errors come first.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a step for at most 30 s.
 ///
 /// # Errors
-/// The step's own, or `Transient` when the time is over.
+/// The step's error, or `Transient` if the step times out.
 pub async fn run_bounded<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(STEP_TIMEOUT, step).await.unwrap_or_else(|_| {
         let text = format!("no answer in time ({} s)", STEP_TIMEOUT.as_secs());
@@ -39,14 +39,15 @@ impl Finding {
         Self { found: found.into(), remedy: remedy.into() }
     }
 
-    /// Shows a message that has this code.
+    /// Creates a finding from a message with this code. If the code's remedy is general and the
+    /// message ends with its own remedy, the finding has the message's remedy.
     pub fn from_text(code: &Code, text: &str) -> Self {
-        let own = split_message(text).filter(|_| code.is_remedy_general);
+        let own = if code.is_remedy_general { split_message(text) } else { None };
         let (found, remedy) = own.unwrap_or((text, code.remedy));
         Self::new(found, remedy)
     }
 
-    /// Shows an error that has this code, with its causes.
+    /// Creates a finding from an error with this code. The finding includes the error's causes.
     pub fn from_error(code: &Code, error: &Error) -> Self {
         let top = error.to_string();
         let mut finding = match error.remedy() {
@@ -61,11 +62,11 @@ impl Finding {
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It found nothing.
+    /// The check found nothing.
     Passed,
-    /// It was not run, for this reason.
+    /// The check was not run, for this reason.
     Skipped(String),
-    /// It found something.
+    /// The check has these findings, at this level.
     Findings(Level, Vec<Finding>),
 }
 
@@ -73,7 +74,7 @@ pub enum Outcome {
 pub struct Checklist {
     /// What was examined, such as `sink orders`.
     pub subject: String,
-    /// `None` while the check is undecided.
+    /// Each check's code and outcome. The outcome is `None` while the check is undecided.
     rows: Vec<(&'static Code, Option<Outcome>)>,
     /// Placeholders in remedies, each with its value.
     values: Vec<(&'static str, String)>,
@@ -96,12 +97,14 @@ impl Checklist {
             .map(move |(check, state)| (*check, state.clone().unwrap_or_else(undecided)))
     }
 
-    /// Replaces `placeholder` in the remedies of later messages.
+    /// Makes `value` replace `placeholder` in the remedies of errors and notices that are recorded
+    /// later.
     pub fn define(&mut self, placeholder: &'static str, value: String) {
         self.values.push((placeholder, value));
     }
 
-    /// Decides one check. A finding is never overwritten.
+    /// Records a finding of one check, or with `None` that the check has passed. An earlier finding
+    /// is never overwritten.
     pub fn record(&mut self, code: &'static Code, finding: Option<Finding>) {
         let Some(finding) = finding else {
             self.find_state(code).get_or_insert(Outcome::Passed);
@@ -119,7 +122,7 @@ impl Checklist {
         self.find_state(code).get_or_insert(Outcome::Skipped(reason.to_owned()));
     }
 
-    /// Turns a check's findings into notes, because they are expected here.
+    /// Lowers a check's findings to notes with this remedy. Use it for findings that are expected.
     pub fn downgrade_to_note(&mut self, code: &'static Code, remedy: &str) {
         if let Some(Outcome::Findings(level, findings)) = self.find_state(code) {
             *level = Level::Note;
@@ -134,7 +137,8 @@ impl Checklist {
         }
     }
 
-    /// Records a step that stops at its first error. An unknown error goes to `general`.
+    /// Records the result of a step. Success passes the step's undecided checks. An error becomes a
+    /// finding, as in [`record_error`](Self::record_error).
     pub fn record_step<T>(
         &mut self,
         step: Step,
@@ -147,7 +151,8 @@ impl Checklist {
         result.map_err(|error| self.record_error(general, &error)).ok()
     }
 
-    /// Assigns an error to its check, unless an earlier step has found the same cause.
+    /// Records an error under the check of its code, unless that check has a finding already. An
+    /// error without a problem's code is recorded under `general`.
     pub fn record_error(&mut self, general: &'static Code, error: &Error) {
         let code = error.code().filter(|code| code.level == Level::Problem).unwrap_or(general);
         if self.is_new(code, general) {
@@ -155,8 +160,8 @@ impl Checklist {
         }
     }
 
-    /// Assigns each notice to its check, unless an earlier step has found the same cause. One
-    /// without a code goes to `general`.
+    /// Records each notice under the check of its code, unless that check had a finding before this
+    /// call. A notice without a code is recorded under `general`.
     pub fn record_notices(&mut self, general: &'static Code, notices: &[Notice]) {
         let assigned = notices.iter().map(|notice| (notice.code.unwrap_or(general), notice));
         let new: Vec<_> = assigned.filter(|(code, _)| self.is_new(code, general)).collect();
@@ -165,7 +170,8 @@ impl Checklist {
         }
     }
 
-    /// Returns whether the check takes another finding. Only the general check takes more than one.
+    /// Returns whether the check of `code` accepts a finding. Only the general check accepts one
+    /// when it has a finding already.
     fn is_new(&self, code: &Code, general: &Code) -> bool {
         code == general || !self.has_finding(code)
     }
@@ -190,14 +196,13 @@ impl Checklist {
     }
 }
 
-/// Splits a text of the form "what is wrong; what to do". A `Notice` has no field for its remedy,
-/// and an adapter that was written against a release does not call `Error::with_remedy`.
+/// Splits a text of the form "what is wrong; what to do". This is the fallback for a `Notice`,
+/// which has no field for its remedy, and for an error without `Error::with_remedy`.
 ///
-/// The text may quote a name that a stranger has chosen, so it is never split within double quotes.
-/// It is not split after a backslash either, which may have escaped a quote.
+/// The text may quote an untrusted name, which must not supply the remedy. So the text is never
+/// split within double quotes, nor after a backslash, which may have escaped a quote.
 fn split_message(text: &str) -> Option<(&str, &str)> {
-    let mut parts =
-        text.match_indices("; ").map(|(at, mark)| (&text[..at], &text[at + mark.len()..]));
+    let mut parts = text.match_indices("; ").map(|(at, _)| (&text[..at], &text[at + "; ".len()..]));
     let outside = parts.find(|(head, _)| head.matches('"').count().is_multiple_of(2));
     outside.filter(|(head, _)| !head.contains('\\'))
 }

@@ -8,20 +8,20 @@ use postrider_settings::Section;
 
 /// A server that is reached over TLS.
 pub struct TlsEndpoint {
-    /// Its name or address.
+    /// The server's host name or IP address.
     pub host: String,
-    /// Its port.
+    /// The server's port.
     pub port: u16,
-    /// What comes before the handshake.
+    /// What the protocol sends before the TLS handshake.
     pub greeting: TlsPreamble,
-    /// Whether the settings allow a connection to this address of the host.
+    /// Returns whether the settings allow a connection to an IP address that `host` resolves to.
     pub is_permitted: fn(IpAddr) -> bool,
 }
 
 /// What a protocol sends before the TLS handshake.
 #[derive(Clone, Copy)]
 pub enum TlsPreamble {
-    /// Nothing.
+    /// The handshake starts at once.
     None,
     /// The server sends one line.
     Line,
@@ -30,7 +30,8 @@ pub enum TlsPreamble {
 }
 
 impl TlsEndpoint {
-    /// Returns the servers in `url` or `servers` that have this scheme. `port` is its usual one.
+    /// Returns the servers in the keys `url` and `servers` that have this scheme. `port` is the
+    /// scheme's default port.
     pub fn list(section: &Section, scheme: &str, port: u16, greeting: TlsPreamble) -> Vec<Self> {
         let urls = list_urls(section);
         let own = urls
@@ -58,18 +59,20 @@ fn parse_server(url: &str) -> Option<(String, Authority)> {
     Some((scheme.to_owned(), server.parse().ok()?))
 }
 
-/// Returns the host and port of an address, or less where they may be part of a secret.
+/// Returns the host and port of a URL. Leaves out the port, or both, if they may be part of a
+/// secret.
 pub(crate) fn describe_host(url: &str) -> Option<&str> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let (authority, tail) = rest.split_once(['/', '?', '#']).unwrap_or((rest, ""));
     let server = authority.rsplit('@').next()?;
-    let (host, port) =
-        server.rsplit_once(':').filter(|_| !server.ends_with(']')).unwrap_or((server, ""));
-    // A late `@` may end a badly quoted password or token. Only on the web is it usual in a path.
+    let split = if server.ends_with(']') { None } else { server.rsplit_once(':') };
+    let (host, port) = split.unwrap_or((server, ""));
+    // An `@` after the authority may end a password or token that has an unescaped `/`. Only HTTP
+    // URLs commonly have an `@` in their path or query.
     if tail.contains('@') {
         return (scheme.starts_with("http") && server == authority).then_some(host);
     }
-    Some(if port.parse::<u16>().is_ok() { server } else { host }).filter(|_| !host.is_empty())
+    (!host.is_empty()).then_some(if port.parse::<u16>().is_ok() { server } else { host })
 }
 
 #[cfg(test)]

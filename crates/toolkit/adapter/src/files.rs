@@ -1,7 +1,5 @@
-//! The checks of a file that the relay writes.
+//! Checks the folder, permissions, free space and file system of a file that the relay writes.
 //!
-//! What lives here: its folder, rights, free space and kind of file system. What does not: who else
-//! can read it (`file_modes.rs`).
 //! Invariant: no file is opened or created.
 
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +11,7 @@ use rustix::fs::{Access, access, statvfs};
 use crate::checklist::{Checklist, Finding, run_bounded};
 use crate::text::format_size;
 
-/// Room for a few of the largest events, each of which SQLite writes twice.
+/// The free space to demand: enough for a few of the largest events, which SQLite writes twice.
 const MIN_FREE_BYTES: u64 = 256 * 1024 * 1024;
 /// tmpfs and ramfs, by their numbers in statfs(2).
 const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
@@ -32,7 +30,7 @@ const REMOTE: [(u32, &str); 6] = [
 pub enum FileContent {
     /// A SQLite database.
     Database,
-    /// Anything else.
+    /// Any other file.
     Plain,
 }
 
@@ -40,7 +38,7 @@ type CheckResults = Vec<(&'static Code, Option<Finding>)>;
 
 /// Records the checks of one file. Returns whether the file can be used.
 pub async fn examine_file(checklist: &mut Checklist, path: PathBuf, content: FileContent) -> bool {
-    // A network mount can hang, so the calls get a thread of their own.
+    // A network mount can hang, so the system calls run on a blocking thread.
     let inspected = tokio::task::spawn_blocking(move || inspect_file(&path, content));
     let failed = |cause| Error::transient("inspect the file").with_source(cause);
     let results = run_bounded(async { inspected.await.map_err(failed) }).await;
@@ -60,10 +58,8 @@ fn inspect_file(path: &Path, content: FileContent) -> CheckResults {
     let folder = parent.unwrap_or(Path::new("."));
     if folder.try_exists().is_ok_and(|exists| !exists) {
         let found = format!("the folder {folder:?} does not exist");
-        return vec![(
-            codes::FILE_FOLDER,
-            Some(Finding::new(found, format!("run mkdir -p -- {}", quote_for_shell(folder)))),
-        )];
+        let remedy = format!("run mkdir -p -- {}", quote_for_shell(folder));
+        return vec![(codes::FILE_FOLDER, Some(Finding::new(found, remedy)))];
     }
     let mut results =
         vec![(codes::FILE_FOLDER, None), (codes::FILE_RIGHTS, check_rights(path, folder))];
@@ -73,7 +69,7 @@ fn inspect_file(path: &Path, content: FileContent) -> CheckResults {
         results.extend(free.map(|free| (codes::FILE_SPACE, check_space(folder, free))));
     }
     #[cfg(target_os = "linux")]
-    let system = rustix::fs::statfs(folder).ok().map(|facts| i128::from(facts.f_type) as u32);
+    let system = rustix::fs::statfs(folder).ok().map(|metadata| i128::from(metadata.f_type) as u32);
     #[cfg(not(target_os = "linux"))]
     let system = None;
     results.extend(system.into_iter().flat_map(|number| check_system(folder, number, content)));
@@ -86,7 +82,7 @@ fn check_rights(path: &Path, folder: &Path) -> Option<Finding> {
     }
     let user = rustix::process::getuid().as_raw();
     let (target, cause, remedy) = match access(folder, Access::WRITE_OK | Access::EXEC_OK) {
-        // The folder may be a shared one, such as /var/log, which must keep its owner.
+        // The remedy is not `chown`: a shared folder such as /var/log must keep its owner.
         Err(cause) => (folder, cause, format!("use a folder that user {user} can write to")),
         Ok(()) if !path.exists() => return None,
         Ok(()) => {
@@ -129,7 +125,7 @@ const OTHERS_READ_OR_WRITE: u32 = 0o006;
 
 /// Returns a finding with its remedy if the file's mode lets every user read or write it.
 pub fn describe_if_public(path: &Path) -> Option<Notice> {
-    let mode = path.metadata().ok().filter(|facts| facts.is_file())?.mode() & 0o777;
+    let mode = path.metadata().ok().filter(|metadata| metadata.is_file())?.mode() & 0o777;
     (mode & OTHERS_READ_OR_WRITE != 0).then(|| {
         let text =
             format!("the file is open to all users (mode {mode:04o}); run chmod o-rwx {path:?}");

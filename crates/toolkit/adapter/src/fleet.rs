@@ -1,4 +1,4 @@
-//! What a source tells a fleet: where a member is, and whether it has work.
+//! What a fleet asks of a source: where a member's outbox is, and whether the member has work.
 //!
 //! Invariant: nothing here writes to a database, and only a [`ServerWatch`] keeps a connection.
 
@@ -11,59 +11,66 @@ use postrider_settings::Section;
 /// Where a source's outbox is. Equal locations are the same outbox. No field holds a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Location {
-    /// Its hosts and ports. Members of one server share a [`ServerWatch`] and a connection limit.
+    /// The server's hosts and ports. Members on one server share a [`ServerWatch`] and a connection
+    /// limit.
     pub server: String,
-    /// The name by which a [`ServerWatch`] knows its database.
+    /// The database's name, as it is passed to [`ServerWatch::read_marks`].
     pub database: String,
-    /// Tells the outboxes of one database apart; empty if there can only be one.
+    /// Distinguishes the outboxes of one database. Empty if a database can have only one outbox.
     pub outbox: String,
 }
 
-/// Stands for a database's activity so far. Only equality has a meaning.
+/// A change token: an opaque value that changes when a database is written to. Compare two tokens
+/// only for equality.
 pub type ActivityMark = u64;
 
 /// Watches all databases of one server, on at most one connection.
 #[async_trait]
 pub trait ServerWatch: Send {
-    /// Returns a mark for each of `databases`, or `None` for one that the server does not track.
+    /// Returns the change token of each of `databases`, or `None` for a database that the server
+    /// does not track.
     ///
-    /// A mark changes some time after each commit that wrote, and after a restart. It may also
-    /// change for no reason. A call that fails or is dropped closes the connection.
+    /// A token changes some time after each commit that wrote, and after a restart of the server.
+    /// It may also change without a write. A call that fails or is dropped closes the connection.
     async fn read_marks(&mut self, databases: &[&str]) -> Result<Vec<Option<ActivityMark>>>;
 }
 
 /// Checks a sleeping member for work. It holds no connection between calls.
 #[async_trait]
 pub trait WorkFinder: Send + Sync {
-    /// Reads what a relay with these sinks would have to do. `keep` is its retention, if any.
+    /// Reads what a relay with these sinks would have to do. `keep` is the relay's retention
+    /// period, if it has one.
     ///
-    /// Returns `None` if only opening the source can tell, as with missing or outdated tables.
+    /// Returns `None` if the source must be opened to find out, as when its tables are missing or
+    /// outdated.
     async fn find_work(
         &self,
         sinks: &[ConsumerName],
         keep: Option<Duration>,
     ) -> Result<Option<FoundWork>>;
 
-    /// Returns the last holder of the lease with this group and partition, if it can tell.
+    /// Returns the last holder of the lease with this group and partition, or `None` if no holder
+    /// is known.
     #[doc(hidden)]
     async fn read_holder(&self, _lease: (&str, &str)) -> Result<Option<String>> {
         Ok(None)
     }
 
-    /// Returns a watch that uses this member's login. It connects on first use.
+    /// Returns a [`ServerWatch`] that uses this member's login, and connects on first use.
     fn watch_server(&self) -> Box<dyn ServerWatch>;
 }
 
-/// What a member's database holds for a relay.
+/// The work that a member's database holds for a relay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FoundWork {
-    /// Where a sink has not begun, may have events to read, or has a released dead letter.
+    /// Each sink and partition where the sink has no checkpoint yet, may have events to read, or
+    /// has a requeued dead letter.
     pub pending: Vec<(ConsumerName, PartitionId)>,
-    /// The time until the next event for later is due; zero if one is.
+    /// The time until the next scheduled event is due; zero if an event is due now.
     pub next_due_in: Option<Duration>,
     /// Whether retention has something to delete.
     pub can_prune: bool,
-    /// The sinks' parked and waiting dead letters, counted up to 10,000.
+    /// The number of the sinks' parked and waiting dead letters, counted up to 10,000.
     pub parked: u64,
     /// The number of the history's newest entry, or 0.
     pub history: u64,
@@ -72,7 +79,7 @@ pub struct FoundWork {
 }
 
 impl FoundWork {
-    /// Returns whether a relay could deliver or move anything. Paused partitions do not count.
+    /// Returns whether a scheduled event is due, or a partition that is not paused has work.
     pub fn can_deliver(&self) -> bool {
         let is_paused = |(sink, partition): &(ConsumerName, PartitionId)| {
             self.controls.iter().any(|active| active.control.is_pause_of(sink, partition))
@@ -80,7 +87,7 @@ impl FoundWork {
         self.next_due_in == Some(Duration::ZERO) || !self.pending.iter().all(is_paused)
     }
 
-    /// Takes the controls from the number and text of the history's newest entry.
+    /// Sets `history` and `controls` from the number and text of the history's newest entry.
     ///
     /// # Errors
     /// `Corrupt` for an entry that can't be read.
@@ -106,29 +113,30 @@ impl History for NewestEntry {
 #[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct IdleSlot {
-    /// Its name.
+    /// The slot's name.
     pub name: String,
-    /// The database that it reads.
+    /// The database that the slot belongs to.
     pub database: String,
-    /// Says how much log it keeps, and how to drop it.
+    /// A message that says how much log the slot keeps, and how to drop the slot.
     pub description: String,
 }
 
-/// What the commands for many members ask of a database server.
+/// The operations on a whole database server that the commands for a fleet need.
 #[doc(hidden)]
 #[async_trait]
 pub trait ServerAdministration: Send + Sync {
-    /// Returns the settings with another user, and without the former user's password.
+    /// Returns a copy of `section` that logs in as `user`, without the previous user's password.
     fn replace_user(&self, section: &Section, user: &str) -> Result<Section>;
 
-    /// Gives the login of `relay` a relay's rights, and `writer` those of an application.
+    /// Connects as `owner`, and grants a relay's rights to the login in `relay` and an
+    /// application's rights to the role `writer`.
     async fn grant(&self, owner: &Section, relay: &Section, writer: Option<&str>) -> Result<()>;
 
     /// Returns the idle slots of the whole server.
     async fn list_idle_slots(&self, section: &Section) -> Result<Vec<IdleSlot>>;
 
-    /// Returns who holds the lease of this group and partition in another database of the server,
-    /// for each outbox in the configured schema.
+    /// Returns the holders of the lease with this group and partition in `database`, which is
+    /// another database on the same server. Each outbox in the configured schema is read.
     async fn list_holders(
         &self,
         section: &Section,

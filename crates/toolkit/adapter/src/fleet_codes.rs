@@ -1,4 +1,4 @@
-//! The codes of a fleet.
+//! The error codes of a fleet.
 
 postrider_core::codes! {
     /// What concerns the list of members, or the fleet as a whole.

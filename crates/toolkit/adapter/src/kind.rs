@@ -1,4 +1,4 @@
-//! What sources and sinks declare alike.
+//! The constant facts that every kind of source or sink declares.
 
 use postrider_core::Code;
 use postrider_settings::{Key, Settings};
@@ -6,18 +6,19 @@ use postrider_settings::{Key, Settings};
 /// Groups of codes, in the order in which the doctor shows them.
 pub type CodeGroups = &'static [&'static [&'static Code]];
 
-/// What the adapter assumes about a service that no test can reach: an id and a sentence each.
+/// The adapter's assumptions about a hosted service that tests cannot reach. Each has an id and a
+/// sentence.
 pub type Assumptions = &'static [(&'static str, &'static str)];
 
-/// The constant facts of a kind.
+/// The constant facts of a kind of source or sink.
 pub trait Declare: Sync {
-    /// Its section of the file.
+    /// The settings of the kind's section in the configuration file.
     type Settings: Settings;
-    /// Every code that it can report, beside those of [`postrider_core::codes::ANY`].
+    /// Every code that the kind can report, besides the codes in [`postrider_core::codes::ANY`].
     const CODES: CodeGroups = &[];
-    /// What `postrider probe` reports on.
+    /// The assumptions that `postrider probe` tests and reports.
     const ASSUMPTIONS: Assumptions = &[];
-    /// Where it differs from the first release.
+    /// The kind's settings whose meaning has changed since the first release.
     const DIFFERENCES: &[Difference] = &[];
 }
 
@@ -57,18 +58,19 @@ impl<K: Declare> Adapter for K {
     }
 }
 
-/// A key whose absence means something else than in the first release.
+/// A key whose default behaviour has changed since the first release.
 pub struct Difference {
-    /// The key that makes it matter.
+    /// The difference matters only in a section that sets this key.
     pub beside: &'static str,
-    /// The key that is absent.
+    /// The key whose default has changed. Setting it to any value ends the note.
     pub key: &'static str,
     /// The note, with the setting that brings the former behaviour back.
     pub text: &'static str,
 }
 
 impl Difference {
-    /// Of the adapters whose `ca_file` added to the system's authorities.
+    /// The difference of adapters that, in the first release, trusted the system's certificate
+    /// authorities in addition to `ca_file`.
     pub const SYSTEM_ROOTS: Self = Self {
         beside: "ca_file",
         key: "system_roots",

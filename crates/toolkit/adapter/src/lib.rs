@@ -1,7 +1,7 @@
 //! What a store or sink says about itself, so that a configuration file can name it.
 //!
 //! An adapter has a unit struct in its `kind` module. That struct implements [`Declare`], and
-//! [`SourceAdapter`] or [`SinkAdapter`]. A row in a table of [`Kinds`] gives it its name.
+//! [`SourceAdapter`] or [`SinkAdapter`]. A row in [`Kinds`] gives the adapter its name.
 
 mod application_codes;
 mod checklist;

@@ -1,7 +1,6 @@
-//! A source that is read from its database's log, as commands see it.
+//! What commands can ask of a source that reads its database's write-ahead log.
 //!
-//! What lives here: what can be asked of such a log, and the answers. What does not: any database.
-//! Invariant: it holds only plain values, and no type of a database's adapter.
+//! Invariant: the answers are plain values, and use no type of a database's adapter.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ pub trait Log: Send + Sync {
     /// Checks that the log can be read. An error names what is missing, with the remedy.
     async fn check_ready(&self) -> Result<()>;
 
-    /// Lets the sinks go on that have stopped because the database is a copy.
+    /// Lets sinks continue that have stopped because the database is a copy of another one.
     async fn repair_copy(&self) -> Result<()> {
         Ok(())
     }
@@ -25,7 +24,8 @@ pub trait Log: Send + Sync {
     /// Reads the current status. The first call may take a second, to see how fast the log grows.
     async fn read_status(&self) -> Result<LogStatus>;
 
-    /// Returns the state of the consumers that read the outbox's table, if there is one.
+    /// Returns the store of the consumers that read the outbox's table instead of the log. `None`
+    /// if the source has no outbox.
     fn table_store(&self) -> Option<RelayStore> {
         None
     }
@@ -35,7 +35,7 @@ pub trait Log: Send + Sync {
         Vec::new()
     }
 
-    /// Returns what this process knows of each mirror without asking it.
+    /// Returns the state of this process's writes to each mirror, without contacting the mirrors.
     fn list_mirror_states(&self) -> Vec<MirrorState> {
         Vec::new()
     }
@@ -46,9 +46,10 @@ pub trait Log: Send + Sync {
 pub struct MirrorState {
     /// The mirror's name.
     pub name: String,
-    /// Where, without secrets.
+    /// The mirror's location, without secrets.
     pub place: String,
-    /// For how long it has been behind the checkpoint of each consumer.
+    /// Each consumer's name, and for how long the mirror has been behind that consumer's
+    /// checkpoint.
     pub behind: Vec<(String, Duration)>,
     /// Whether the last write failed.
     pub is_failing: bool,
@@ -59,105 +60,111 @@ pub struct MirrorState {
 pub struct LogMirror {
     /// The mirror's name.
     pub name: String,
-    /// Where, without secrets.
+    /// The mirror's location, without secrets.
     pub place: String,
-    /// Consumers, by name.
+    /// The consumers that the mirror holds.
     pub consumers: Vec<MirrorConsumer>,
-    /// Why it can't be read.
+    /// Why the mirror cannot be read, if reading it failed.
     pub problem: Option<String>,
 }
 
-/// A consumer in the copy.
+/// One consumer's checkpoint in a mirror.
 #[derive(Debug, Clone)]
 pub struct MirrorConsumer {
     /// The consumer's name.
     pub name: String,
-    /// Its position in the copy.
+    /// The consumer's position, as the mirror has it.
     pub place: String,
-    /// How long ago that was written.
+    /// How long ago the position was written to the mirror.
     pub age: Duration,
 }
 
-/// The status of a log. Where each sink has its own slot, the figures are those of the worst one.
+/// The status of a log. If each sink has its own replication slot, the figures describe the worst
+/// slot.
 #[derive(Debug, Clone)]
 pub struct LogStatus {
-    /// The server's slot.
+    /// The name of the replication slot.
     pub slot: String,
     /// The slot's state, in one word.
     pub state: &'static str,
-    /// Why, or what to do, where the word does not say it.
+    /// The cause of the slot's state or its remedy, if `state` needs an explanation.
     pub detail: Option<String>,
-    /// The server's process that reads it.
+    /// The id of the server process that reads the slot.
     pub reader: Option<i32>,
-    /// The server's own word for what is left of the log.
+    /// The slot's `wal_status`: whether the server still has the log that the slot needs.
     pub wal_status: Option<String>,
-    /// The end of the log.
+    /// The position of the log's end.
     pub head: String,
-    /// Log that is kept for the slot.
+    /// The amount of log that the server keeps for the slot.
     pub retained_bytes: Option<u64>,
-    /// Log that may still be written before the slot is lost; none without a bound.
+    /// The amount of log that may still be written before the slot is lost. `None` if there is no
+    /// limit.
     pub safe_bytes: Option<u64>,
-    /// Log that is not yet acknowledged.
+    /// The amount of log that the slot's reader has not acknowledged yet.
     pub lag_bytes: Option<u64>,
-    /// When the slot is lost at the present rate.
+    /// The time until the slot is lost, if the log keeps growing at its current rate.
     pub lost_in: Option<Duration>,
-    /// Consumers, by name.
+    /// The consumers that read the log.
     pub consumers: Vec<LogConsumer>,
-    /// Of this process: times that a consumer began to catch up from the table.
+    /// How often a consumer in this process has begun to catch up from the outbox's table.
     pub catch_ups: Option<u64>,
-    /// Of this process: connections that were lost or could not be made.
+    /// How many of this process's connections to the log were lost or could not be made.
     pub reconnects: u64,
-    /// Of this process: messages of unknown kinds.
+    /// How many messages of an unknown kind this process has read from the log.
     pub unknown_messages: Option<u64>,
-    /// Set if the source reads the changes of tables.
+    /// The health of the captured tables, if the source reads the changes of tables.
     pub tables: Option<TableHealth>,
 }
 
 /// What is wrong with the tables of a source.
 #[derive(Debug, Clone)]
 pub struct TableHealth {
-    /// Tables whose updates and deletes fail because they are published.
+    /// The number of tables whose updates and deletes fail because the tables are in the
+    /// publication.
     pub blocked: usize,
-    /// Tables that an entry matches and that could be captured, but are not.
+    /// The number of tables that match a `[[source.table]]` entry and could be captured, but are
+    /// not.
     pub unpublished: usize,
-    /// Those that can't be captured.
+    /// The number of tables that match a `[[source.table]]` entry but cannot be captured.
     pub unsupported: usize,
     /// Why the relay is not ready.
     pub problems: Vec<Notice>,
 }
 
-/// A consumer in the log.
+/// A consumer that reads the log.
 #[derive(Debug, Clone)]
 pub struct LogConsumer {
     /// The consumer's name.
     pub name: String,
-    /// The position of its checkpoint.
+    /// The position of the consumer's checkpoint.
     pub place: String,
-    /// Log beyond it; none where it can't be compared.
+    /// The amount of log after the checkpoint. `None` if the checkpoint cannot be compared with the
+    /// log's end.
     pub lag_bytes: Option<u64>,
-    /// Whether it must catch up from the table, because the slot is ahead of it.
+    /// Whether the consumer must catch up from the outbox's table, because the slot is ahead of its
+    /// checkpoint.
     pub catches_up: bool,
-    /// Set where each sink has its own slot.
+    /// The consumer's own replication slot, if the source has one for each sink.
     pub slot: Option<SinkSlot>,
 }
 
 impl LogConsumer {
-    /// Returns its unfinished snapshots.
+    /// Returns the consumer's unfinished snapshots.
     pub fn snapshots(&self) -> &[Snapshot] {
         self.slot.as_ref().map_or(&[], |slot| &slot.snapshots)
     }
 }
 
-/// One sink's own slot. The fields mean what they do in [`LogStatus`].
+/// The replication slot of one sink. Each field means the same as in [`LogStatus`].
 #[derive(Debug, Clone)]
 pub struct SinkSlot {
     /// The slot's name.
     pub name: String,
-    /// Its state, in one word.
+    /// The slot's state, in one word.
     pub state: &'static str,
-    /// Log that is kept for it.
+    /// The amount of log that the server keeps for the slot.
     pub retained_bytes: Option<u64>,
-    /// Log that may still be written before it is lost.
+    /// The amount of log that may still be written before the slot is lost.
     pub safe_bytes: Option<u64>,
     /// The sink's unfinished snapshots.
     pub snapshots: Vec<Snapshot>,
@@ -166,20 +173,20 @@ pub struct SinkSlot {
 /// A snapshot of one table that is running or waiting.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    /// The schema and the table.
+    /// The table's name, with its schema.
     pub table: String,
-    /// Rows that were delivered.
+    /// The number of rows delivered so far.
     pub rows: u64,
-    /// The server's estimate of all rows.
+    /// The server's estimate of the total number of rows.
     pub estimated_rows: u64,
-    /// Why it does not move.
+    /// The error that keeps the snapshot from advancing, if there is one.
     pub error: Option<String>,
 }
 
-/// Every word for a slot, in the order of its number in `/metrics`.
+/// The states of a slot. A state's index is its value in `/metrics`.
 const STATES: &[&str] = &["active", "idle", "missing", "forming", "lost", "foreign"];
 
-/// Returns the number of a slot's state. A higher one is worse.
+/// Returns the number of a slot's state. A higher number is worse.
 pub fn rank_state(state: &str) -> usize {
     STATES.iter().position(|one| *one == state).unwrap_or(STATES.len())
 }

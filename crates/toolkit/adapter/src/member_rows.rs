@@ -4,16 +4,17 @@
 
 use postrider_core::{Error, Result};
 
-/// The most rows of an answer: ten times the largest simulated fleet.
+/// The maximum number of rows in an answer: ten times the largest simulated fleet.
 pub const MAX_MEMBER_ROWS: usize = 100_000;
 const MAX_BYTES: usize = 32 << 20;
 
-/// Rows of texts. It has no `Debug`, because they may hold passwords.
+/// The rows that the query for members has returned, as texts. The type has no `Debug`, because the
+/// rows may hold passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct MemberRows {
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// One value for each column; `None` is NULL.
+    /// The rows, each with one value for each column. `None` is NULL.
     pub rows: Vec<Vec<Option<String>>>,
     bytes: usize,
 }
@@ -22,10 +23,11 @@ impl MemberRows {
     /// Starts an answer with these columns.
     ///
     /// # Errors
-    /// `Permanent` without columns: the statement is no query.
+    /// `Permanent` if there are no columns, which means that the statement is not a query.
     pub fn new(columns: Vec<String>) -> Result<Self> {
         if columns.is_empty() {
-            return Err(Error::permanent("the query returns no columns; write one SELECT"));
+            let error = Error::permanent("the query returns no columns");
+            return Err(error.with_remedy("write one SELECT"));
         }
         Ok(Self { columns, ..Self::default() })
     }
@@ -37,11 +39,9 @@ impl MemberRows {
     pub fn push(&mut self, row: Vec<Option<String>>) -> Result<()> {
         self.bytes += size_of_val(&row[..]) + row.iter().flatten().map(String::len).sum::<usize>();
         if self.rows.len() >= MAX_MEMBER_ROWS || self.bytes > MAX_BYTES {
-            return Err(Error::permanent(format!(
-                "the query returns more than {MAX_MEMBER_ROWS} rows or {} MiB; select less, or \
-                 split the fleet",
-                MAX_BYTES >> 20
-            )));
+            let mib = MAX_BYTES >> 20;
+            let text = format!("the query returns more than {MAX_MEMBER_ROWS} rows or {mib} MiB");
+            return Err(Error::permanent(text).with_remedy("select less, or split the fleet"));
         }
         self.rows.push(row);
         Ok(())

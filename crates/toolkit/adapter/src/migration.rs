@@ -2,7 +2,7 @@
 
 use postrider_core::{Error, Result};
 
-/// The script that is wanted.
+/// The migration script that `init --sql` asks for.
 #[derive(Debug, Clone, Copy)]
 pub struct Migration<'a> {
     /// The schema version that the database has, or 0 if it has no tables.
@@ -21,8 +21,9 @@ impl Migration<'_> {
         if i64::from(from) > to {
             return Err(Error::permanent(format!(
                 "--from-version is {from}, but this program knows versions of {database} only up \
-                 to {to}; correct the number, or install the newer program"
-            )));
+                 to {to}"
+            ))
+            .with_remedy("correct the number, or install the newer program"));
         }
         Ok(format!(
             "-- Postrider on {database}, schema version {to}. Print the next upgrade with \

@@ -22,20 +22,20 @@ use crate::tables::Tables;
 
 /// How to open a source.
 pub struct Opening<'a> {
-    /// Its settings.
+    /// The source's settings.
     pub section: &'a Section,
-    /// Whether its tables may be created or upgraded.
+    /// Whether the source's tables may be created or upgraded.
     pub schema: SchemaOnOpen,
     /// The relay's clock.
     pub clock: Arc<dyn Clock>,
-    /// Its name for messages.
+    /// The source's name for messages.
     pub shown: String,
 }
 
-/// Asks the source for its advice.
+/// Reads a source's warnings about its health and its settings.
 pub type AdviceFn = Box<dyn Fn() -> BoxFuture<'static, Result<Advice>> + Send + Sync>;
 
-/// Counts the table's rows without the source's reader.
+/// Counts the rows of the outbox's table directly, without the source's reader.
 #[async_trait]
 pub trait RowCounter: Send + Sync {
     /// Counts the rows between two positions.
@@ -45,10 +45,10 @@ pub trait RowCounter: Send + Sync {
     async fn count_unaccounted(&self) -> Result<u64>;
 }
 
-/// Raises the number of partitions to the given one.
+/// Raises the number of an outbox's partitions to the given count.
 pub type RaiseFn = Box<dyn Fn(u32) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
-/// Makes a [`RaiseFn`] of a store's own method.
+/// Wraps a store's method for raising partitions as a [`RaiseFn`].
 pub fn wrap_raise<S, F>(store: &S, raise: fn(S, u32) -> F) -> Option<RaiseFn>
 where
     S: Clone + Send + Sync + 'static,
@@ -64,32 +64,33 @@ pub struct OpenSource {
     pub source: Arc<dyn Source>,
     /// The feed that commands and the console read.
     pub feed: Arc<dyn Feed>,
-    /// How often the feed is read at its head.
+    /// How often a reader that has caught up polls the feed.
     pub poll: PollInterval,
-    /// Leases, checkpoints, dead letters, retention.
+    /// The store of leases, checkpoints, dead letters, retention and the history.
     pub store: RelayStore,
-    /// For messages, without secrets.
+    /// The source's name for messages, without secrets.
     pub shown: String,
-    /// The version of the tables.
+    /// The schema version of Postrider's tables.
     pub schema_version: i64,
     /// A sentence for each upgrade and repair that opening has made.
     pub changes: Vec<String>,
-    /// The database's log, where the source is read from it.
+    /// The database's write-ahead log, if the source reads that log.
     pub log: Option<Arc<dyn Log>>,
-    /// Set if it reads the changes of tables. Its feed is then empty.
+    /// The captured tables, if the source reads the changes of tables. `feed` is then empty.
     pub tables: Option<Arc<dyn Tables>>,
-    /// Set if the store can count its table.
+    /// Counts the outbox's rows, if the store supports that.
     pub rows: Option<Arc<dyn RowCounter>>,
-    /// Set if an operator can raise the number of partitions.
+    /// Raises the number of partitions, if the store supports that.
     pub raise: Option<RaiseFn>,
-    /// Set if positions have no order, so that a replay must end at a position's time.
+    /// Returns the time of a position. Set only if the source's positions cannot be compared, so
+    /// that a replay must end at a time instead.
     pub position_time: Option<fn(&Position) -> Result<Timestamp>>,
     /// Reads the advice of this kind of source.
     pub advise: AdviceFn,
 }
 
 impl OpenSource {
-    /// Wraps a store that is read as a feed. `advise` asks it for its advice.
+    /// Wraps a store that is read as a feed. `advise` reads that store's advice.
     pub fn from_feed<S, F>(
         store: S,
         poll: PollInterval,

@@ -14,7 +14,7 @@ pub const PROBE_PREFIX: &str = "pr_probe_";
 #[doc(hidden)]
 pub const DEMO_PREFIX: &str = "pr_demo_";
 
-/// How a section of the probe differs from the user's.
+/// The changes that turn a section of the user's configuration into the probe's section.
 #[derive(Default)]
 pub struct ScratchSettings {
     /// Keys that get another value.
@@ -28,21 +28,22 @@ pub struct ScratchSettings {
 }
 
 impl ScratchSettings {
-    /// Gives some keys another text, and leaves out others.
+    /// Creates settings that give the keys in `set` new texts, and leave out the keys in `unset`.
     pub fn new(set: &[(&'static str, &str)], unset: &'static [&'static str]) -> Self {
         let set = set.iter().map(|(key, text)| (*key, (*text).into())).collect();
         Self { set, unset, ..Self::default() }
     }
 
-    /// Notes that a destination keeps the test events. It gives no advice to delete it: a template
-    /// may send real events there too.
+    /// Notes that the destination `to` keeps the test events. The note does not advise deleting the
+    /// destination, because a template may send real events there too.
     #[must_use]
     pub fn remaining_in(self, kind: &str, to: &str) -> Self {
         let remains = Some(format!("{kind} destination {to:?} still holds the test events"));
         Self { remains, ..self }
     }
 
-    /// Puts the file of `key` into a new folder beside `real`, so that it is on the same disk.
+    /// Points the setting `key` at a file in a new folder called `name`. That folder lies beside
+    /// the file `real`, so that the probe uses the same disk.
     pub fn next_to_file(real: &std::path::Path, key: &'static str, name: &str) -> Result<Self> {
         let real = std::path::absolute(real).map_err(|cause| {
             Error::permanent(format!("resolve the path {real:?}")).with_source(cause)
@@ -56,9 +57,9 @@ impl ScratchSettings {
 /// How a transaction ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransactionEnd {
-    /// It commits.
+    /// The transaction commits.
     Commit,
-    /// It appends, and then fails.
+    /// The transaction appends its events, and then rolls back.
     Rollback,
 }
 
@@ -66,7 +67,7 @@ pub enum TransactionEnd {
 pub type Writer =
     Box<dyn Fn(Vec<NewEvent>, TransactionEnd) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
-/// Makes a [`Writer`] of a function that appends to a store.
+/// Wraps a function that appends to a store as a [`Writer`].
 pub fn wrap_writer<S, F>(store: S, append: fn(S, Vec<NewEvent>, TransactionEnd) -> F) -> Writer
 where
     S: Clone + Send + Sync + 'static,
@@ -75,7 +76,7 @@ where
     Box::new(move |events, ending| Box::pin(append(store.clone(), events, ending)))
 }
 
-/// Why a transaction did not commit: `None` if that was intended.
+/// The reason why a transaction did not commit: an error, or an intended rollback.
 pub struct AbortReason(Option<Error>);
 
 impl From<Error> for AbortReason {
@@ -85,7 +86,7 @@ impl From<Error> for AbortReason {
 }
 
 impl AbortReason {
-    /// Ends the body of a transaction.
+    /// Returns what a transaction's body must return in order to commit or to roll back.
     pub fn end(ending: TransactionEnd) -> Result<(), Self> {
         if ending == TransactionEnd::Commit { Ok(()) } else { Err(Self(None)) }
     }
@@ -96,33 +97,34 @@ impl AbortReason {
     }
 }
 
-/// What a probe saw of one fact, with the evidence.
+/// The result of testing one assumption, with a sentence of evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observation {
-    /// It holds.
+    /// The assumption holds.
     AsAssumed(String),
-    /// It does not hold.
+    /// The assumption does not hold.
     Otherwise(String),
-    /// It was tried, and the result proves nothing.
+    /// The assumption was tested, but the result proves nothing.
     Inconclusive(String),
 }
 
 /// What the user asks of a probe's outbox.
 pub struct ProbeRequest<'a> {
-    /// The name of all that the probe creates.
+    /// The name that the probe gives to everything that it creates.
     pub name: &'a str,
-    /// The containers for events and for leases, where the probe creates none.
+    /// Existing containers for the events and for the leases, for a store in which the probe does
+    /// not create them.
     pub containers: Option<(&'a str, &'a str)>,
-    /// Whether it only cleans up after an earlier probe.
+    /// Whether this run only cleans up after an earlier probe.
     pub is_removal: bool,
 }
 
-/// The means of a sink's own experiments.
+/// What a sink's adapter needs in order to test its own assumptions.
 pub struct Experiment<'a> {
     /// The probe's sink. It has passed its start check.
     pub sink: &'a dyn Sink,
-    /// Builds a test event with a payload of so many bytes.
+    /// Builds a test event whose payload has the given number of bytes.
     pub build_record: &'a (dyn Fn(usize) -> Result<Record> + Sync),
-    /// Builds the same sink, with a name that nothing has as the value of this key.
+    /// Builds a copy of the sink in which the given key names a destination that does not exist.
     pub build_misdirected: &'a (dyn Fn(&str) -> Option<Arc<dyn Sink>> + Sync),
 }

@@ -4,12 +4,13 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-/// The parts that sinks with the same settings share. A part lives as long as a sink has it.
+/// The parts that sinks with the same settings share. A part lives as long as some sink holds it.
 #[derive(Default)]
 pub struct SharedParts(HashMap<String, Weak<dyn Any + Send + Sync>>);
 
 impl SharedParts {
-    /// Replaces `part` with the one of this name that another sink has, or offers it to later ones.
+    /// Replaces `part` with the part that another sink has shared under `name`. If there is none,
+    /// shares `part` with the sinks that are built later.
     pub fn share<T: Any + Send + Sync>(&mut self, name: &str, part: &mut Arc<T>) {
         if let Some(Ok(shared)) = self.0.get(name).and_then(Weak::upgrade).map(Arc::downcast) {
             *part = shared;

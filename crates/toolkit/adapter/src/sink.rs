@@ -46,15 +46,18 @@ pub trait SinkAdapter: BuildSink {
         self.build_as_written(section, context)
     }
 
-    /// Returns the keys in which sinks of several routes may differ and still share a client.
-    /// `None` if each needs its own, as when a producer numbers the events of a partition.
+    /// Returns the keys in which the sinks of several routes may differ and still share a client.
+    /// Returns `None` if each sink needs its own client, as when a producer numbers the events of a
+    /// partition.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
         None
     }
 
-    /// Like [`build`](Self::build), with the parts of the sinks that differ only in
-    /// [those keys](Self::list_unshared_keys). The last of them is closed, and the others are
-    /// dropped. Their calls may have the same partitions, keys and event ids at the same time.
+    /// Like [`build`](Self::build), but shares parts with the sinks that differ only in the
+    /// [unshared keys](Self::list_unshared_keys).
+    ///
+    /// Only the last of those sinks is closed; the others are just dropped. Concurrent calls of
+    /// those sinks may carry the same partitions, keys and event ids.
     fn build_shared(
         &self,
         section: &Section,
@@ -64,22 +67,20 @@ pub trait SinkAdapter: BuildSink {
         self.build(section, context)
     }
 
-    /// Returns the switch that lets the start check create a destination. The doctor turns it off.
-    /// It does so by leaving the key out, so the default must be off.
+    /// Returns the key of the switch that lets the start check create a destination. The doctor
+    /// turns the switch off by leaving the key out, so its default must be `false`.
     fn creating_key(&self) -> Option<&'static str> {
         None
     }
 
     /// Names the sink's servers for messages, without secrets.
     fn list_hosts(&self, section: &Section) -> Vec<String> {
-        list_urls(section)
-            .iter()
-            .filter_map(|url| describe_host(url.expose()))
-            .map(str::to_owned)
-            .collect()
+        let urls = list_urls(section);
+        urls.iter().filter_map(|url| describe_host(url.expose())).map(str::to_owned).collect()
     }
 
-    /// Says which events the sink drops as duplicates, if it may drop any. That defeats a replay.
+    /// Describes which events the sink drops as duplicates, if it may drop any. Such events are
+    /// lost to a replay that keeps their ids.
     fn describe_dropping(&self, _: &Section) -> Option<String> {
         None
     }
@@ -89,9 +90,9 @@ pub trait SinkAdapter: BuildSink {
         false
     }
 
-    /// Runs the doctor's checks that only this kind has, and skips those that these settings
-    /// prevent. `retry` is the longest time between two attempts. Returns whether the doctor may
-    /// call [`Sink::examine`].
+    /// Runs the doctor's checks that only this kind has, and skips the checks that cannot run with
+    /// these settings. `retry` is the longest time between two attempts to publish an event.
+    /// Returns whether the doctor may call [`Sink::examine`].
     async fn examine(&self, _: &Section, _: &mut Checklist, _retry: Duration) -> bool {
         true
     }
@@ -106,28 +107,32 @@ pub trait SinkAdapter: BuildSink {
         true
     }
 
-    /// Returns the names of the places where real events go. The probe sends nothing there.
-    /// A name may hold a secret: compare it, and never show it.
+    /// Returns the names of the destinations of real events, which the probe must not use. A name
+    /// may hold a secret, so only compare it and never show it.
     fn list_destinations(&self, _: &Section) -> Vec<String> {
         Vec::new()
     }
 
-    /// Plans a destination called `name` that the probe creates. `None` if the user must name one.
+    /// Plans a test destination called `name`, which the probe creates. Returns `None` if the user
+    /// must name a destination with `--to`.
     fn plan_own_probe(&self, _: &Section, _name: &str) -> Result<Option<ScratchSettings>> {
         Ok(None)
     }
 
-    /// Plans the probe called `name` to the destination that the user has named.
+    /// Returns the settings that send the events of the probe `name` to `to`, the destination that
+    /// the user has named.
     fn plan_probe_to(&self, _name: &str, _to: &str) -> Result<ScratchSettings> {
-        Err(Error::permanent("a sink of this kind does not accept --to; remove the flag"))
+        Err(Error::permanent("a sink of this kind does not accept --to")
+            .with_remedy("remove the flag"))
     }
 
-    /// Returns the stream that takes both this section's events and those of `real` sections.
+    /// Returns a stream that receives both this section's test events and the events of the `real`
+    /// sections, if there is one. The probe then refuses to run.
     async fn find_real_stream(&self, _: &Section, _real: &[Section]) -> Result<Option<String>> {
         Ok(None)
     }
 
-    /// Creates the probe's destination, unless the first event does.
+    /// Creates the probe's destination, unless publishing the first event creates it.
     async fn create_destination(&self, _: &Section, _name: &str) -> Result<()> {
         Ok(())
     }
@@ -137,13 +142,14 @@ pub trait SinkAdapter: BuildSink {
         Ok(())
     }
 
-    /// Tries those [assumptions](Declare::ASSUMPTIONS) that the probe's usual steps do not.
+    /// Tests the [assumptions](Declare::ASSUMPTIONS) that the probe's usual steps do not cover.
     async fn run_experiments(&self, _: Experiment<'_>) -> Result<Vec<(&'static str, Observation)>> {
         Ok(Vec::new())
     }
 }
 
-/// Skips the check of a destination whose name has placeholders. Returns the reason if it did.
+/// Skips the check of a destination whose name has placeholders. Returns the reason if the check
+/// was skipped.
 pub fn skip_varying_destination(checklist: &mut Checklist, name: &str) -> Option<&'static str> {
     let reason = name.contains('{').then_some("the destination depends on the event");
     reason.inspect(|reason| checklist.skip(codes::SINK_DESTINATION, reason))

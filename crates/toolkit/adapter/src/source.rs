@@ -27,7 +27,7 @@ const NO_QUERY: &str = "this kind of database cannot list members; use a control
 /// What `doctor` asks a source to examine.
 #[derive(Clone, Copy)]
 pub struct Examination<'a> {
-    /// Its settings.
+    /// The source's settings.
     pub section: &'a Section,
     /// Transactions that are open for longer are reported.
     pub max_transaction_age: Duration,
@@ -41,10 +41,15 @@ pub trait SourceAdapter: Adapter {
     /// Names the source for messages, without secrets.
     fn describe(&self, section: &Section) -> String;
 
-    /// Applies the source's own rules. An error names the key.
+    /// Checks the rules between the source's settings. An error names the wrong key with
+    /// `Error::with_key`, or starts with that key.
+    ///
+    /// If the key is in a list of tables, the message must start with the key's path, as in
+    /// `table[2].name: `. The host parses that path to find the line in the file.
     fn check(&self, section: &Section) -> Result<()>;
 
-    /// Returns the weak settings that only this kind can recognise. Each text starts with its key.
+    /// Returns a notice for each weak setting that only this kind can recognise. Each notice starts
+    /// with the setting's key.
     fn list_weak_settings(&self, _section: &Section) -> Vec<Notice> {
         Vec::new()
     }
@@ -54,31 +59,37 @@ pub trait SourceAdapter: Adapter {
         Ok(())
     }
 
-    /// Checks that `[serve]` can show this source's events, and keep cursors if a reader asks.
+    /// Checks that `[serve]` can serve this source's events. `keeps_cursors` says whether a reader
+    /// wants its cursor stored in the source.
     fn check_serve(&self, _section: &Section, _keeps_cursors: bool) -> Result<(), &'static str> {
         Ok(())
     }
 
-    /// Returns whether it keeps its events, so that they can be counted and read again.
+    /// Returns whether the source keeps its events in an outbox, where they can be counted and read
+    /// again.
     fn has_outbox(&self) -> bool {
         true
     }
 
-    /// Says what harm a consumer does that no configuration has.
+    /// Describes the harm that a consumer does which has a checkpoint but is not in the
+    /// configuration. `pending` counts that consumer's pending events.
     fn describe_stray(&self, pending: u64) -> (&'static Code, String) {
         let text = format!("its checkpoint keeps events from being pruned ({pending} pending)");
         (codes::CONSUMER_STRAY, text)
     }
 
-    /// Returns what `init` would do for the tables, if this kind reads tables. Changes nothing.
+    /// Returns what `init` would do to capture the configured tables, if this kind reads the
+    /// changes of tables. Changes nothing.
     async fn plan_tables(&self, _: &Section) -> Result<Option<TablePlan>> {
         Ok(None)
     }
 
-    /// Returns the SQL that `init` would run, without that of `plan_tables`.
+    /// Returns the SQL that `init` would run, without the statements of
+    /// [`plan_tables`](Self::plan_tables).
     fn format_schema_sql(&self, section: &Section) -> Result<String>;
 
-    /// Returns that SQL from a given version, in a form that is safe in another tool's transaction.
+    /// Returns the SQL that upgrades the schema from a given version, in a form that is safe within
+    /// a migration tool's transaction.
     fn format_migration(&self, section: &Section, _: Migration<'_>) -> Result<String> {
         self.format_schema_sql(section)
     }
@@ -86,25 +97,26 @@ pub trait SourceAdapter: Adapter {
     /// Returns the script that creates only the inbox. Not public API.
     #[doc(hidden)]
     fn format_inbox_script(&self, _section: &Section) -> Result<String> {
-        Err(postrider_core::Error::unsupported(
-            "this kind of source has no script for an inbox; name your database with --database",
-        ))
+        let error = Error::unsupported("this kind of source has no script for an inbox");
+        Err(error.with_remedy("name your database with --database"))
     }
 
-    /// Rewrites a script for drivers, if it has lines that only the database's own client
-    /// understands. Not public API.
+    /// Rewrites a script so that a database driver can run it. Returns `None` if this kind's
+    /// scripts have no lines that only the database's own client understands. Not public API.
     #[doc(hidden)]
     fn rewrite_for_drivers(&self, _script: &str) -> Option<String> {
         None
     }
 
-    /// Returns how `init --remove` removes the outbox. An error says how to do it by hand.
+    /// Returns the [`Remover`] for `init --remove`. If this kind has none, the error says how to
+    /// remove the outbox by hand.
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>>;
 
     /// Connects, and checks or migrates the tables.
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource>;
 
-    /// Returns where the outbox is; `None` if this kind cannot tell, or the settings are wrong.
+    /// Returns where the outbox is. Returns `None` if this kind cannot tell, or the settings are
+    /// wrong.
     fn locate(&self, _: &Section) -> Option<Location> {
         None
     }
@@ -114,17 +126,18 @@ pub trait SourceAdapter: Adapter {
         &[]
     }
 
-    /// Returns the most connections that a relay with so many sinks keeps open.
+    /// Returns the maximum number of connections that a relay with this number of sinks keeps open.
     fn count_connections(&self, section: &Section, _sinks: usize) -> usize {
         section.find("connections").unwrap_or(1)
     }
 
-    /// Returns how to check a sleeping member for work; `None` if it must stay awake.
+    /// Returns the [`WorkFinder`] that checks a sleeping member for work. With `None`, the member
+    /// never sleeps.
     fn prepare_sleep(&self, _: &Section) -> Result<Option<Arc<dyn WorkFinder>>> {
         Ok(None)
     }
 
-    /// Returns what commands can do for the members on its server, if anything.
+    /// Returns the operations on the whole database server, if this kind has them.
     #[doc(hidden)]
     fn administration(&self) -> Option<&'static dyn ServerAdministration> {
         None
@@ -135,18 +148,19 @@ pub trait SourceAdapter: Adapter {
         Err(NO_QUERY)
     }
 
-    /// Runs one read-only statement on a short connection, within a time limit. The database needs
-    /// no outbox.
+    /// Runs the query that lists a fleet's members: read-only, on a short-lived connection and with
+    /// a timeout. The database needs no outbox.
     async fn query_members(&self, _: &Section, _sql: &str) -> Result<MemberRows> {
         Err(Error::unsupported(NO_QUERY))
     }
 
-    /// Runs the checks of `doctor` that only this kind has. Returns whether it can be opened.
+    /// Runs the checks of `doctor` that only this kind has. Returns whether the doctor may go on
+    /// and open the source.
     async fn examine(&self, _: Examination<'_>, _: &mut Checklist) -> bool {
         true
     }
 
-    /// Runs those of its checks that need the leases of the relays' group.
+    /// Runs this kind's checks of `doctor` that need the leases of the relays' group.
     async fn examine_group(&self, _: &OpenSource, _: &GroupName, _: &mut Checklist) -> Result<()> {
         Ok(())
     }
@@ -156,18 +170,21 @@ pub trait SourceAdapter: Adapter {
         Vec::new()
     }
 
-    /// Returns the database's file, if it is one.
+    /// Returns the path of the database, if the database is a file.
     fn find_file(&self, _: &Section) -> Option<PathBuf> {
         None
     }
 
-    /// Returns what `init` would do about the doctor's findings, if that is safe without a review.
+    /// Describes what `init` would do about the doctor's findings, if `doctor --fix` may do that
+    /// without a review.
     fn describe_safe_init(&self, _: &Checklist) -> Option<&'static str> {
         None
     }
 
-    /// Prepares a program that has started no thread yet; it may start the program again. `table`
-    /// is `[source]` as written, or `None` if that can't be read ahead and may be of any kind.
+    /// Prepares the process before it starts any thread, and may execute the program again.
+    ///
+    /// `table` is `[source]` as written. It is `None` if the file cannot be read ahead, as with a
+    /// pipe; the source may then be of any kind.
     fn prepare_process(&self, _table: Option<&toml::Table>) -> Result<()> {
         Ok(())
     }
@@ -182,7 +199,8 @@ pub trait SourceAdapter: Adapter {
         Ok(None)
     }
 
-    /// Explains an error of creating the probe's outbox, where the usual remedy would mislead.
+    /// Explains an error from creating the probe's outbox, if the error's usual remedy would
+    /// mislead.
     fn explain_probe_refusal(&self, _: &Error) -> Option<Finding> {
         None
     }
@@ -192,7 +210,7 @@ pub trait SourceAdapter: Adapter {
         Err(Error::unsupported(NO_PROBE))
     }
 
-    /// Removes the outbox of the probe called `name` from its server, as far as it exists.
+    /// Removes whatever exists of the outbox of the probe called `name`.
     async fn remove_probe(&self, _: &Section, _name: &str) -> Result<()> {
         Ok(())
     }
@@ -210,7 +228,10 @@ pub trait Remover: Send + Sync {
     /// Returns a number that changes when an append commits. The outbox must exist.
     async fn read_mark(&self) -> Result<i64>;
 
-    /// Removes all of it or nothing. Returns a warning for each thing that is left and can do harm.
-    /// Refuses if the outbox, once it is locked, no longer has this `mark`.
+    /// Removes all of Postrider's tables, or none. Returns a warning for each object that remains
+    /// and can do harm.
+    ///
+    /// `mark` is an earlier result of [`read_mark`](Self::read_mark). The call fails if that number
+    /// has changed by the time the outbox is locked.
     async fn remove(&self, mark: Option<i64>) -> Result<Vec<String>>;
 }

@@ -7,17 +7,17 @@ use crate::fleet_codes::FLEET;
 use crate::sink::SinkAdapter;
 use crate::source::SourceAdapter;
 
-/// One row: a value of `kind` in the file.
+/// One value that `kind` may have in the configuration file, with its adapter.
 pub struct Kind<A: ?Sized + 'static> {
-    /// The value.
+    /// The value of `kind`, such as `sqlite`.
     pub name: &'static str,
-    /// The cargo feature that adds it.
+    /// The cargo feature that adds this kind to a build.
     pub feature: &'static str,
-    /// `None` if this build does not have the feature.
+    /// The kind's adapter. `None` if this build does not have the feature.
     pub adapter: Option<&'static A>,
 }
 
-/// All kinds of a program.
+/// All kinds of sources and sinks that a program knows.
 #[derive(Clone, Copy)]
 pub struct Kinds {
     /// Every kind of `[source]`.

@@ -1,7 +1,5 @@
-//! A source that reads the changes of tables, as commands see it.
+//! What commands can ask of a source that captures the changes of tables.
 //!
-//! What lives here: what can be asked of such a source, and the answers. What does not: its slots
-//! (`log.rs`), and any database.
 //! Invariant: only `replace`, `store`, `approve` and `request_snapshot` write to the database.
 
 use async_trait::async_trait;
@@ -14,81 +12,85 @@ pub const TABLE_KEY: &str = "table";
 /// The keys of `[source]` that `init` and `reload` store in the database.
 pub const STORED_KEYS: [&str; 2] = [TABLE_KEY, "exclude"];
 
-/// The tables of an open source.
+/// The captured tables of an open source.
 #[async_trait]
 pub trait Tables: Send + Sync {
-    /// Stores the entries of this `[source]`, and returns when the running relay follows them.
+    /// Stores the `[[source.table]]` entries of `section`, and returns once the running relay
+    /// follows them.
     async fn replace(&self, section: &Section) -> Result<()>;
 
-    /// Stores entries that the running relay can't take, so that it waits if its own are laxer.
+    /// Stores `[[source.table]]` entries that the running relay cannot apply before a restart. That
+    /// relay then waits if its own entries are less strict than the stored ones.
     async fn store(&self, section: &Section) -> Result<()>;
 
-    /// Publishes and approves what a relay holds back for a person. It first gives `name` a
-    /// sentence about each table.
+    /// Publishes and approves the tables and columns that a relay holds back until a person
+    /// approves them. Before that, calls `name` with a sentence about each table.
     #[doc(hidden)]
     async fn approve(&self, _name: &(dyn Fn(String) + Sync)) -> Result<()> {
         Ok(())
     }
 
-    /// Returns whether the relay's entries are those of the last `init` or `reload`.
+    /// Returns whether the relay's `[[source.table]]` entries equal the entries that the last
+    /// `init` or `reload` stored.
     async fn has_stored_entries(&self) -> Result<bool>;
 
-    /// Checks a snapshot and estimates its cost.
+    /// Checks that a snapshot is possible, and estimates its cost.
     async fn estimate_snapshot(&self, scope: SnapshotScope<'_>) -> Result<Estimate>;
 
     /// Asks the relays for a snapshot. The request is durable.
     async fn request_snapshot(&self, scope: SnapshotScope<'_>) -> Result<()>;
 
-    /// Returns whether the log holds changes beyond this sink's checkpoint. No relay may run.
+    /// Returns whether the log holds changes beyond this sink's checkpoint. Call it only while no
+    /// relay runs.
     async fn has_unread_changes(&self, sink: &str) -> Result<bool>;
 }
 
-/// Which rows a snapshot reads, and for whom.
+/// The rows that a snapshot reads, and the sinks that get them.
 #[derive(Clone, Copy)]
 pub struct SnapshotScope<'a> {
-    /// The schema and the table.
+    /// The table's name, with its schema.
     pub table: &'a str,
-    /// An SQL condition.
+    /// An SQL condition that selects the rows. `None` means all rows.
     pub filter: Option<&'a str>,
-    /// `None` means every sink that has run.
+    /// The sink that gets the rows. `None` means every sink that has run.
     pub sink: Option<&'a ConsumerName>,
 }
 
-/// The size of a snapshot.
+/// The estimated size and cost of a snapshot.
 pub struct Estimate {
-    /// The sinks that get it.
+    /// The sinks that get the snapshot.
     pub sinks: Vec<ConsumerName>,
-    /// The server's estimate of its rows.
+    /// The server's estimate of the number of rows.
     pub rows: u64,
-    /// The size of its tables on disk.
+    /// The size of the snapshot's tables on disk.
     pub bytes: u64,
-    /// What it costs the server, a sentence each.
+    /// One sentence for each cost that the snapshot causes on the server.
     pub costs: Vec<String>,
 }
 
-/// What `init` would do for the tables.
+/// What `init` would do to capture the configured tables.
 pub struct TablePlan {
     /// The SQL to run.
     pub statements: Vec<String>,
-    /// The tables that the entries match.
+    /// The tables that the `[[source.table]]` entries match.
     pub tables: Vec<PlannedTable>,
-    /// What matches a pattern and can't be captured, with the remedy.
+    /// A notice, with its remedy, for each table that matches a pattern but cannot be captured.
     pub skipped: Vec<Notice>,
-    /// What a new sink reads first; `None` if it takes no snapshot.
+    /// The snapshot that a new sink starts with. `None` if a new sink takes no snapshot.
     pub snapshot: Option<Estimate>,
 }
 
-/// One table that matches an entry.
+/// One table that matches a `[[source.table]]` entry.
 pub struct PlannedTable {
-    /// The schema and the table.
+    /// The table's name, with its schema.
     pub name: String,
-    /// Its key's columns.
+    /// The columns of the table's key.
     pub key: Vec<String>,
-    /// The server's estimate.
+    /// The server's estimate of the number of rows.
     pub rows: u64,
-    /// Its size on disk.
+    /// The table's size on disk.
     pub bytes: u64,
-    /// What it can't do, with the remedy.
+    /// A notice, with its remedy, for each limitation of capturing this table.
     pub notes: Vec<Notice>,
 }
 

@@ -1,4 +1,4 @@
-//! Values as text that is safe and easy to read.
+//! Formats values as text that is safe to print and easy to read.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -18,9 +18,10 @@ pub fn escape(text: &str) -> Cow<'_, str> {
     replace_chars(text, is_unsafe_on_screen, |c| c.escape_default().to_string())
 }
 
-/// Does the same for serialised JSON, and keeps its value.
+/// Like [`escape`], but for serialised JSON. The result parses to the same value.
 ///
-/// The serialiser has escaped everything below a space, so what remains of that is layout.
+/// The serialiser has escaped all ASCII control characters in strings. Line ends and tabs that
+/// remain are layout, and are kept.
 pub fn escape_json(json: &str) -> Cow<'_, str> {
     let is_unsafe = |c| c > ' ' && is_unsafe_on_screen(c);
     replace_chars(json, is_unsafe, |c| format!("\\u{:04x}", u32::from(c)))

@@ -1,7 +1,5 @@
-//! One field of a settings struct.
+//! Reads `#[setting(..)]` on one field, and generates the field's key and builder method.
 //!
-//! What lives here: reading `#[setting(..)]`, and the key and the builder method of a field. What
-//! does not: the code for the whole struct (`lib.rs`).
 //! Invariant: an unknown attribute or a missing doc comment is a compile error at the field.
 
 use proc_macro2::{TokenStream, TokenTree};
@@ -41,8 +39,9 @@ pub(crate) struct Field<'a> {
 impl<'a> Field<'a> {
     pub(crate) fn parse(field: &'a syn::Field) -> Result<Self> {
         let mut summary = read_summary(&field.attrs);
-        let Some(name) = field.ident.as_ref().filter(|_| !summary.is_empty()) else {
-            return Err(Error::new_spanned(field, "a setting needs a name and a doc comment"));
+        let name = match &field.ident {
+            Some(name) if !summary.is_empty() => name,
+            _ => return Err(Error::new_spanned(field, "a setting needs a name and a doc comment")),
         };
         let mut options = Options::default();
         for attribute in field.attrs.iter().filter(|one| one.path().is_ident("setting")) {
@@ -62,8 +61,8 @@ impl<'a> Field<'a> {
                 Ok(())
             })?;
         }
-        // Programs build `Key` with a literal, so it cannot get another field. Its text carries
-        // this flag, and the attribute makes sure of that however the doc comment is worded.
+        // Programs build `Key` with a struct literal, so `Key` cannot get a field for this flag.
+        // The phrase in the key's text is the flag, and is added if the doc comment lacks it.
         if options.is_comma_separated && !summary.contains("separated by commas") {
             summary += " Several values may be separated by commas.";
         }
@@ -88,7 +87,8 @@ impl<'a> Field<'a> {
         })
     }
 
-    /// Returns the parameter that sets the field, and the expression that converts it.
+    /// Returns the builder's parameter for this field, and the expression that converts the
+    /// argument to the field's type.
     pub(crate) fn to_parameter(&self) -> (TokenStream, TokenStream) {
         let name = self.name;
         let inner = unwrap_option(self.ty);

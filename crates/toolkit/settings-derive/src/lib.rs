@@ -1,7 +1,5 @@
 //! `#[derive(Settings)]`. Use it through `postrider-settings`, which documents and tests it.
 //!
-//! What lives here: the code that is generated for a struct. What does not: parsing and checking
-//! values, which `postrider-settings` does without generics.
 //! Invariant: the table of keys, the reader and the builder come from the same list of fields.
 
 mod field;

@@ -1,6 +1,5 @@
-//! The keys for signing in to Microsoft Entra ID.
+//! The keys for signing in to Microsoft Entra ID, which the adapters for Azure share.
 //!
-//! What lives here: the group that the adapters for Azure share. What does not: fetching tokens.
 //! Invariant: a key that would have no effect without `auth = "entra"` is refused.
 
 use postrider_core::{EntraCredential, Error, Result, Secret};
@@ -26,7 +25,7 @@ impl EntraConfig {
     /// Returns the identity that the keys describe.
     ///
     /// # Errors
-    /// `Permanent`, starting with a key that is missing or would have no effect.
+    /// `Permanent` if a key is missing or would have no effect. The message starts with that key.
     pub fn to_credential(&self) -> Result<EntraCredential> {
         let Self { credential, tenant_id, client_id, client_secret } = self.clone();
         EntraCredential::from_settings(credential.as_deref(), tenant_id, client_id, client_secret)
@@ -35,7 +34,7 @@ impl EntraConfig {
     /// Checks that the keys describe an identity if Entra ID is used, and are absent otherwise.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent`. The message starts with the wrong key.
     pub fn check(&self, is_used: bool) -> Result<()> {
         if is_used {
             return self.to_credential().map(drop);
@@ -47,7 +46,7 @@ impl EntraConfig {
             Self { client_secret: Some(_), .. } => "client_secret",
             _ => return Ok(()),
         };
-        Err(Error::permanent(format!("{key} is only used with auth = \"entra\"")))
+        Err(Error::permanent(format!("{key} is only used with auth = \"entra\"")).with_key(key))
     }
 }
 

@@ -1,7 +1,5 @@
-//! A key of the configuration file, and the values it takes.
+//! Declares a key of the configuration file, and parses a text as that key's value.
 //!
-//! What lives here: `Key`, `Shape`, `Value`, and parsing a text by its key. What does not: TOML
-//! (`reader.rs`) and Rust's field types (`setting.rs`).
 //! Invariant: an error never repeats a value whose shape is a text or a secret.
 
 use std::ops::RangeInclusive;
@@ -63,14 +61,14 @@ impl PartialEq for TableKeys {
 
 impl Eq for TableKeys {}
 
-/// A value that fits its key. It may hold secrets, so it has no `Debug`.
+/// A parsed value of the shape that its key declares. It may hold secrets, so it has no `Debug`.
 #[derive(Clone, PartialEq)]
 pub enum Value {
     /// No value: left out without a default, or `"off"`.
     Absent,
     /// A text or the word of a choice.
     Text(String),
-    /// A secret, which knows the file that it came from.
+    /// A secret, with the path of its file if it came from one.
     Secret(Secret),
     /// A path, already joined to the folder of the file.
     Path(PathBuf),
@@ -80,7 +78,7 @@ pub enum Value {
     Tables(Vec<Vec<(&'static str, Value)>>),
     /// A list of secrets.
     List(Vec<Secret>),
-    /// Names and secrets.
+    /// A table that maps names to secrets.
     Table(Vec<(String, Secret)>),
     /// A count, milliseconds or bytes.
     Number(u64),
@@ -95,17 +93,17 @@ pub enum Value {
 pub struct Key {
     /// The name in the file.
     pub name: &'static str,
-    /// What it means, as one line of Markdown.
+    /// The key's description, as one line of Markdown.
     pub doc: &'static str,
-    /// How its value is written.
+    /// How the key's value is written.
     pub shape: Shape,
-    /// Whether it must be given.
+    /// Whether the file must set the key.
     pub required: bool,
     /// The default, as in the file but without quotes.
     pub default: Option<&'static str>,
     /// The bounds of a count, of milliseconds or of bytes.
     pub range: RangeInclusive<u64>,
-    /// The name in earlier versions.
+    /// The key's former name, which is still accepted.
     pub was: Option<&'static str>,
 }
 
@@ -159,7 +157,8 @@ impl Key {
 
     /// Returns the key as it is written under its former name, if it has one.
     ///
-    /// A time whose former name ends in `_ms` or `_seconds` is a whole number of that unit there.
+    /// If the former name of a duration ends in `_ms` or `_seconds`, the returned key takes a whole
+    /// number of that unit.
     pub fn to_former(&self) -> Option<Self> {
         let (least, most) = self.range.clone().into_inner();
         let (shape, range) = match self.find_former_unit() {
@@ -169,7 +168,8 @@ impl Key {
         Some(Self { name: self.was?, shape, range, default: None, was: None, ..*self })
     }
 
-    /// Returns the milliseconds in the unit that the former name of a time ends with.
+    /// Returns the unit, in milliseconds, of a duration whose former name ends in `_ms` or
+    /// `_seconds`.
     pub(crate) fn find_former_unit(&self) -> Option<u64> {
         let is_time = matches!(self.shape, Shape::Duration | Shape::DurationOrOff);
         match self.was?.rsplit_once('_')?.1 {
@@ -190,7 +190,8 @@ impl Key {
         self.shape == Shape::Text && self.has_comma_separator()
     }
 
-    /// The derive puts these words into the text of each key that is `comma_separated`.
+    /// Returns whether the key is `comma_separated`. The derive marks such a key by putting this
+    /// phrase into its description.
     pub(crate) fn has_comma_separator(&self) -> bool {
         self.doc.contains("separated by commas")
     }
@@ -207,7 +208,7 @@ impl Key {
         format!("{least} to {}", self.format_number(*self.range.end()))
     }
 
-    /// Formats a count, milliseconds or bytes as the file takes them.
+    /// Formats a count, milliseconds or bytes in the notation of the configuration file.
     pub fn format_number(&self, number: u64) -> String {
         match self.shape {
             Shape::Duration | Shape::DurationOrOff => {

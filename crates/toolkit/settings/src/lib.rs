@@ -1,7 +1,5 @@
 //! Settings that are declared once: for Rust callers, `postrider.toml`, its schema and its page.
 //!
-//! What lives here: [`Settings`] and its derive, keys, units, and (with the feature `toml`) reading
-//! one table of a file. What does not: the keys of any store or sink, and the layout of the file.
 //! Invariant: a key has the same default and the same range in Rust and in the file.
 
 // The derive's output names this crate.

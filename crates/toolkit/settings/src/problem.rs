@@ -1,7 +1,5 @@
-//! What is wrong with a configuration, and where.
+//! The problems of a configuration, with their locations in the file.
 //!
-//! What lives here: places in a file, problems, and the list of them that a person sees. What does
-//! not: finding them (`reader.rs`).
 //! Invariant: every problem names file, line and column where there is one, the key, and a remedy.
 
 use std::fmt;
@@ -39,36 +37,37 @@ impl Place {
     }
 }
 
-/// One thing that is wrong.
+/// One mistake in a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// Where; none when the file itself could not be read.
+    /// The location in the file. `None` if there is no line to point at, as in an unreadable file.
     pub place: Option<Place>,
-    /// The key's full name, empty when none is concerned.
+    /// The key's full name, such as `sink[0].url`. Empty if the problem concerns no key.
     pub key: String,
     /// What is wrong and what to do.
     pub text: String,
 }
 
 impl Problem {
-    /// Returns the variable of this problem's key, if `file` is [`ENVIRONMENT`].
+    /// Returns the environment variable that sets this problem's key, if `file` is [`ENVIRONMENT`].
     pub fn find_variable(&self, file: &Path) -> Option<String> {
         let path = self.key.replace(['.', '['], "__").replace(']', "").to_uppercase();
         (file == Path::new(ENVIRONMENT) && !path.is_empty()).then(|| format!("POSTRIDER_{path}"))
     }
 }
 
-/// All that is wrong with one file.
+/// All problems of one configuration file.
 #[derive(Debug)]
 pub struct Problems {
     file: PathBuf,
     list: Vec<Problem>,
-    /// Beside the list, because programs build a [`Problem`] from its fields.
+    /// The problems that have a code. [`Problem`] cannot get a field for the code, because programs
+    /// build it with a struct literal.
     pub(crate) codes: Vec<(Problem, &'static Code)>,
 }
 
 impl Problems {
-    /// Everything found in `file`, in the file's order.
+    /// Collects the problems of `file`, and sorts them by their location.
     pub fn new(file: &Path, mut list: Vec<Problem>) -> Self {
         list.sort_by_key(|problem| problem.place);
         Self { file: file.to_owned(), list, codes: Vec::new() }
@@ -82,7 +81,7 @@ impl Problems {
         if list.is_empty() { Ok(()) } else { Err(Self::new(file, list)) }
     }
 
-    /// The problems, in the file's order.
+    /// Returns the problems, in the file's order.
     pub fn list(&self) -> &[Problem] {
         &self.list
     }
@@ -95,7 +94,7 @@ impl Problems {
             .map_or(codes::CONFIG_VALID, |(_, code)| code)
     }
 
-    /// The file they were found in.
+    /// Returns the file in which the problems were found.
     pub fn file(&self) -> &Path {
         &self.file
     }
@@ -153,7 +152,7 @@ mod tests {
         assert_eq!(Place::of(text, 0), Place { line: 1, column: 1 });
         assert_eq!(Place::of(text, 6), Place { line: 2, column: 1 });
         assert_eq!(Place::of(text, 8), Place { line: 2, column: 2 });
-        // Within the two bytes of ü, and beyond the end.
+        // Offset 7 is inside the two bytes of ü, and 999 is beyond the end of the text.
         assert_eq!(Place::of(text, 7), Place { line: 2, column: 1 });
         assert_eq!(Place::of(text, 999), Place { line: 3, column: 1 });
     }

@@ -1,13 +1,15 @@
-//! Writes a value into a URL or a connection string.
+//! Escapes a variable's value for its position in a URL or a connection string.
 //!
-//! Invariant: a user, a password or a parameter's value can't end its part or add another one.
+//! Invariant: a user name, password or parameter value can neither end its own part of the address
+//! nor add another part.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// All but the unreserved characters of RFC 3986.
+/// The characters to percent-encode: all but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// Returns `value` as it must stand between two texts of the setting `key`, if it can stand there.
+/// Escapes `value` for use between `before` and `after` in the setting `key`. Returns `None` if the
+/// syntax at that position cannot escape the value.
 pub(crate) fn quote(key: &str, before: &str, value: &str, after: &str) -> Option<String> {
     let whole = [before, after].concat().to_ascii_lowercase();
     let has_pairs = whole.contains("sqlserver://") && whole.contains(';');
@@ -28,12 +30,13 @@ pub(crate) fn quote(key: &str, before: &str, value: &str, after: &str) -> Option
     Some(value.to_owned())
 }
 
-/// `start` is the text between the last `=` and the value.
+/// Quotes `value` within a `name=value` pair of a connection string. `whole` is the rest of the
+/// string in lower case, and `start` is the text between the last `=` and `value`.
 fn quote_in_pair(whole: &str, start: &str, value: &str, after: &str) -> Option<String> {
     let is_odbc = whole.starts_with("odbc:") || whole.replace(' ', "").contains("driver=");
     let separator = if whole.contains(';') { ';' } else { ' ' };
     let (open, close, escaped) = if separator == ' ' {
-        // libpq
+        // libpq separates its pairs with spaces, and escapes with backslashes.
         ('\'', '\'', value.replace('\\', r"\\").replace('\'', r"\'"))
     } else if whole.starts_with("sqlserver://") {
         // Prisma takes a closing brace only outside of braces.
@@ -57,6 +60,6 @@ fn quote_in_pair(whole: &str, start: &str, value: &str, after: &str) -> Option<S
     if is_whole && (!is_plain || value.is_empty()) {
         return Some(format!("{open}{escaped}{close}"));
     }
-    // After a separator, the variable stands for whole pairs.
+    // If a separator comes before the variable, the variable holds whole pairs and stays unquoted.
     (is_plain || start.contains(separator)).then(|| value.to_owned())
 }

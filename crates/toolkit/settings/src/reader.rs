@@ -1,7 +1,5 @@
-//! From a TOML table to a section.
+//! Reads a TOML table into a [`Section`], and reports wrong syntax, keys and types.
 //!
-//! What lives here: syntax errors, unknown, former and missing keys, and the types of values. What
-//! does not: which tables a file has, and rules between values.
 //! Invariant: reading continues after a problem, so that all problems are reported at once.
 
 use std::collections::BTreeMap;
@@ -58,7 +56,8 @@ impl<'a> Reader<'a> {
     /// Parses the text.
     ///
     /// # Errors
-    /// All syntax errors. Checking the keys of a broken file would add false problems.
+    /// All syntax errors. The keys of such a file are not checked, because that would add false
+    /// problems.
     pub fn parse(&mut self) -> Result<DeTable<'a>, Problems> {
         let (table, errors) = DeTable::parse_recoverable(self.text);
         for error in errors {
@@ -100,7 +99,7 @@ impl<'a> Reader<'a> {
         self.problems.push(Problem { place: Some(place), key: key.into(), text: text.into() });
     }
 
-    /// Adds a problem whose cause may have a code.
+    /// Adds a problem, with the code of its cause if there is one.
     pub fn report_coded(&mut self, problem: Problem, code: Option<&'static Code>) {
         self.codes.extend(code.map(|code| (problem.clone(), code)));
         self.problems.push(problem);
@@ -178,7 +177,8 @@ impl<'a> Reader<'a> {
         Section { keys, ..section }
     }
 
-    /// Returns `None` if a table has a problem, or a reference that is not looked up.
+    /// Reads a list of tables. Returns `None` if one of the tables has a problem, or has a
+    /// reference that is not looked up.
     fn read_tables(
         &mut self,
         name: &str,
@@ -212,10 +212,8 @@ impl<'a> Reader<'a> {
         };
         if value.is_str() {
             let wanted = former.describe_value();
-            return Err(format!(
-                "found a string; write {wanted}, or rename the key to {}",
-                key.name
-            ));
+            let name = key.name;
+            return Err(format!("found a string; write {wanted}, or rename the key to {name}"));
         }
         match self.read_value(&former, value, folder) {
             Ok(Some(Value::Number(number))) => Ok(Some(Value::Number(number * unit))),
@@ -223,7 +221,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns `None` if the value has a reference that is not looked up.
+    /// Reads the value of `key`. Returns `None` if the value has a reference that is not looked up.
     fn read_value(
         &self,
         key: &Key,
@@ -280,7 +278,8 @@ impl<'a> Reader<'a> {
             _ => return Err(refuse(&format!("found {}", describe_type(value)))),
         };
         let value = key.parse(&text).map_err(|problem| match value.as_str() {
-            // A reference may lead to a secret by mistake.
+            // A wrong reference may resolve to a secret, so the message shows the reference instead
+            // of its value.
             Some(written) if has_reference(written) => {
                 problem.replace(&format!("{text:?}"), &format!("the value of {written:?}"))
             }
@@ -291,7 +290,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads one text as a list. Only between URLs is a comma surely a separator.
+/// Reads one text as a list. Returns `None` if the text has commas and its parts are not all URLs,
+/// because such a comma may belong to an item.
 fn split_items(text: Secret) -> Option<Vec<Secret>> {
     if !text.expose().contains(',') {
         return Some(vec![text]);
@@ -312,7 +312,8 @@ fn build_list(key: &Key, items: Vec<Secret>) -> Result<Value, String> {
     }
 }
 
-/// Names what copying or Windows has put into a line that is not TOML.
+/// Returns a hint for a line that is not TOML, if the line has a typical mistake from pasting or
+/// quoting.
 fn explain_syntax(line: &str) -> &'static str {
     if line.starts_with("```") {
         "; this line is a Markdown code fence, so remove it"
@@ -340,7 +341,7 @@ fn describe_both_names(key: &Key) -> String {
 fn describe_renaming(key: &Key, value: &DeValue<'_>) -> String {
     let shown = match value {
         DeValue::Boolean(on) => Some(on.to_string()),
-        // Any other text may be a secret.
+        // Only the text of a size is shown. The text of any other key may be a secret.
         DeValue::String(text) if key.shape == Shape::Size => Some(format!("{text:?}")),
         _ => upgrade_value(key, value),
     };

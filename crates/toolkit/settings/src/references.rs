@@ -1,7 +1,6 @@
-//! `env:NAME`, `file:PATH` and `${NAME}`: values that stay out of the file.
+//! Looks up `env:NAME`, `file:PATH` and `${NAME}`, which keep values out of the file.
 //!
-//! What lives here: looking them up. What does not: what the value means (`key.rs`).
-//! Invariant: the text found is never part of an error.
+//! Invariant: an error never contains a value that was looked up.
 
 use std::path::Path;
 
@@ -13,9 +12,9 @@ use crate::variables::{fill_in, has_variable};
 /// Whether references are looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lookup {
-    /// They are; a missing one is a problem.
+    /// References are looked up, and a missing variable or file is a problem.
     Resolve,
-    /// They are left as they are: the values are not needed here.
+    /// References are not looked up, because the caller does not need their values.
     Leave,
 }
 
@@ -28,7 +27,7 @@ pub fn has_reference(text: &str) -> bool {
 /// Returns `None` for a reference that is not looked up.
 ///
 /// # Errors
-/// What is missing and what to do, for a person.
+/// A message that says what is missing and what to do.
 pub fn resolve(
     key: &str,
     text: &str,
@@ -36,7 +35,7 @@ pub fn resolve(
     lookup: Lookup,
 ) -> Result<Option<Secret>, String> {
     match text.split_once(':') {
-        // Names with these would make `std::env::var` fail in a way that reads as "not set".
+        // With `=` or NUL in the name, `std::env::var` would report the variable as "not set".
         Some(("env", name)) if name.is_empty() || name.contains(['=', '\0']) => {
             Err("\"env:\" is not followed by a variable name; write \"env:NAME\"".to_owned())
         }
@@ -58,8 +57,10 @@ pub fn resolve(
     }
 }
 
-/// Looks only where a credential stands: elsewhere, `app:env:PROD` is an ordinary name. A password
-/// may begin with `env:` or `file:` too, so only the name of a variable or file that exists counts.
+/// Returns whether `env:` or `file:` stands inside a text, where a password or token belongs.
+///
+/// Elsewhere, `app:env:PROD` is an ordinary name. A real password may also begin with `env:` or
+/// `file:`, so the named variable or file must exist.
 fn has_misplaced_reference(text: &str, folder: &Path) -> bool {
     let lower = text.to_ascii_lowercase();
     lower.match_indices("env:").chain(lower.match_indices("file:")).any(|(at, prefix)| {

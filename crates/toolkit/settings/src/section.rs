@@ -1,7 +1,5 @@
 //! The values of one table of the configuration file.
 //!
-//! What lives here: `Section`, and placing a problem at one of its keys. What does not: filling it
-//! (`reader.rs`).
 //! Invariant: every value fits the shape and the range of its key.
 
 use std::path::PathBuf;
@@ -10,7 +8,7 @@ use postrider_core::{Error, Secret};
 
 use crate::{Key, Place, Problem, Setting, Shape, Value};
 
-/// One table of the file after reading. The default is a table without values.
+/// One table of the configuration file, after it was read. The default is a table without values.
 #[derive(Clone, Default)]
 pub struct Section {
     /// The name in messages, such as `sink[0]`.
@@ -31,15 +29,15 @@ impl Section {
     /// Returns the sections of a [`Value::Tables`]; none for any other value.
     pub fn list_nested(value: Value) -> Vec<Self> {
         let Value::Tables(tables) = value else { return Vec::new() };
-        let place = |(name, value)| (name, value, Place::START);
-        let values = tables.into_iter().map(|table| table.into_iter().map(place).collect());
+        let add_location = |(name, value)| (name, value, Place::START);
+        let values = tables.into_iter().map(|table| table.into_iter().map(add_location).collect());
         values.map(|values| Self { values, ..Self::default() }).collect()
     }
 
     /// Returns the key's value, or its default.
     ///
     /// # Panics
-    /// If the key declares a default that it refuses.
+    /// If the key's declared default does not fit the key's own shape or range.
     pub fn get<T: Setting>(&self, key: &Key) -> T {
         T::from_value(self.get_value(key))
     }
@@ -59,8 +57,8 @@ impl Section {
         self.keys.iter().map(|key| (*key, self.get_value(key)))
     }
 
-    /// Returns the name of the route, in a process that runs several. It goes into metrics and into
-    /// the names of producers.
+    /// Returns the name of the route, if the process runs several routes. The name goes into
+    /// metrics and into the names of producers.
     pub fn route(&self) -> Option<&str> {
         self.route.as_deref()
     }
@@ -70,10 +68,11 @@ impl Section {
         self.route = name.map(str::to_owned);
     }
 
-    /// Returns the [route](Self::route) if it is a member of a fleet. A sink keeps the event ids of
-    /// members apart, and their names out of metrics.
+    /// Returns the name of the [route](Self::route) if that route is a member of a fleet. A sink
+    /// must keep the event ids of different members apart, and must not use a member's name in
+    /// metrics.
     pub fn member(&self) -> Option<&str> {
-        self.route().filter(|_| self.is_member)
+        if self.is_member { self.route() } else { None }
     }
 
     /// Sets the [member](Self::member).
@@ -85,7 +84,7 @@ impl Section {
     /// Sets a key that takes a single value. The text is not searched for references.
     ///
     /// # Errors
-    /// Why the text does not fit the key, for a person.
+    /// A message that says why the text does not fit the key.
     pub fn set(&mut self, key: &Key, text: Secret, place: Place) -> Result<(), String> {
         let parsed = key.parse(text.expose())?;
         let value = if key.shape == Shape::Secret { Value::Secret(text) } else { parsed };
@@ -95,7 +94,7 @@ impl Section {
         Ok(())
     }
 
-    /// Returns the values that the file gives, to change their texts.
+    /// Returns the values that the file sets, so that the caller can change their texts.
     pub fn values_mut(&mut self) -> impl Iterator<Item = (&'static Key, &mut Value)> {
         let keys = &self.keys;
         self.values.iter_mut().filter_map(move |(name, value, _)| {
@@ -121,8 +120,10 @@ impl Section {
         Problem { place, key: format!("{}.{key}", self.name), text: text.to_owned() }
     }
 
-    /// Places an adapter's error at its [key](Error::key). An error without one is placed at the
-    /// first of `keys` that its text names, as adapters that were written against a release expect.
+    /// Turns an adapter's error into a problem at the line of the error's [key](Error::key).
+    ///
+    /// Adapters that were written for an earlier release set no key. Their error is reported at the
+    /// first word of its message that is one of `keys`.
     pub fn locate(&self, keys: &[&Key], error: &Error) -> Problem {
         let text = error.chain();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -1,7 +1,5 @@
 //! The Rust types that a setting can have.
 //!
-//! What lives here: `Setting`, its implementations, and `choices!` for enums. What does not:
-//! parsing (`key.rs`).
 //! Invariant: a conversion never fails, because the key has checked the value before.
 
 use std::collections::BTreeMap;
@@ -17,10 +15,11 @@ use crate::{Key, Shape, Value};
 pub trait Setting: Sized {
     /// How a value of this type is written.
     const SHAPE: Shape;
-    /// The default of a field that names none.
+    /// The default for a field that declares no default of its own.
     const DEFAULT: Option<&'static str> = None;
 
-    /// Converts a value of this shape. Any other value gives the empty value of the type.
+    /// Converts a value that has [`SHAPE`](Self::SHAPE). A value of any other shape becomes the
+    /// type's empty value.
     fn from_value(value: Value) -> Self;
 
     /// Returns the count, milliseconds or bytes to which a range applies.
@@ -31,7 +30,7 @@ pub trait Setting: Sized {
     /// Checks a value that was set in Rust against the key's range.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent` if the value is out of range. The message starts with the key.
     fn check(&self, key: &Key) -> Result<()> {
         self.to_number().map_or(Ok(()), |number| check_range(key, number))
     }
@@ -42,7 +41,7 @@ fn check_range(key: &Key, number: u64) -> Result<()> {
         return Ok(());
     }
     let text = key.describe_out_of_range(&key.format_number(number));
-    Err(Error::permanent(format!("{}: {text}", key.name)))
+    Err(Error::permanent(format!("{}: {text}", key.name)).with_key(key.name))
 }
 
 /// Implements [`Setting`] for an enum: `choices!(Speed { Slow = "slow", Fast = "fast" })`.
@@ -69,7 +68,7 @@ macro_rules! choices {
 choices!(OnFailure { Park = "park", Skip = "skip", Halt = "halt" });
 choices!(Unroutable { Retry = "retry", Park = "park" });
 
-/// Implements `Setting` from a table: type, shape, and the conversion of each value that fits.
+/// Implements `Setting` for each row of the form `Type: Shape { pattern => conversion }`.
 macro_rules! conversions {
     ($($type:ty: $shape:ident { $($value:pat => $result:expr),+ })*) => {$(
         impl Setting for $type {

@@ -1,7 +1,5 @@
-//! The traits of a settings struct.
+//! The traits of a settings struct: `Settings` is derived, and a sink implements `SinkSettings`.
 //!
-//! What lives here: `Settings`, which is derived, and `SinkSettings`, which a sink implements so
-//! that the binary can offer it. What does not: the types of single fields (`setting.rs`).
 //! Invariant: no method of these traits connects to anything.
 
 use std::sync::Arc;
@@ -61,7 +59,7 @@ pub trait Settings: Sized {
     /// Checks every field against its `range`.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent` if a field is out of range. The message starts with the key.
     fn check_ranges(&self) -> Result<()>;
 }
 
@@ -75,8 +73,9 @@ pub struct SinkContext {
 
 /// The settings of one kind of `[[sink]]`.
 ///
-/// An error of these methods should start with a key: the binary then reports it at that key's
-/// line. A key named `timeout` is checked against the relay's `publish_timeout`.
+/// An error of these methods should name its key with `Error::with_key`, or start with the key. The
+/// binary then reports the error at that key's line. A key named `timeout` is checked against the
+/// relay's `publish_timeout`.
 pub trait SinkSettings: Settings {
     /// Builds the sink without connecting.
     ///
@@ -87,15 +86,15 @@ pub trait SinkSettings: Settings {
     /// Checks that this sink can run beside another one of the same kind.
     ///
     /// # Errors
-    /// `Permanent` if one of them would block the other or lose events.
+    /// `Permanent` if one of the two sinks would block the other or lose events.
     fn check_beside(&self, _other: &Self, _other_name: &str) -> Result<()> {
         Ok(())
     }
 
-    /// Checks that this kind can serve a source with so many partitions.
+    /// Checks that this kind of sink can serve a source with `count` partitions.
     ///
     /// # Errors
-    /// `Permanent` if they are too many.
+    /// `Permanent` if there are too many partitions.
     fn check_partitions(_count: u64) -> Result<()> {
         Ok(())
     }

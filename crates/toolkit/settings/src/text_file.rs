@@ -1,4 +1,4 @@
-//! Text files as Windows and editors save them.
+//! Reads text files in the encodings and with the line ends that Windows and editors save.
 //!
 //! Invariant: no error repeats a file's content, and a legacy code page is never guessed.
 
@@ -7,14 +7,14 @@ use std::path::Path;
 
 use crate::Place;
 
-/// The system's bundle of authorities, the largest file of this kind, has about 200 KiB.
+/// The size limit. The largest expected file is the system's CA bundle, with about 200 KiB.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Decodes UTF-8, UTF-16 or UTF-32, and drops the byte order mark. Line ends stay as they are.
 ///
 /// # Errors
-/// The place of the first invalid character.
+/// The location of the first invalid character.
 pub fn decode_text(bytes: &[u8]) -> Result<String, Place> {
     let mut text = String::new();
     for character in decode(bytes) {
@@ -29,7 +29,8 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, Place> {
 
 /// Returns the characters, with `None` for each invalid sequence.
 fn decode(bytes: &[u8]) -> Vec<Option<char>> {
-    // Without a mark, the zeros in two ASCII characters show UTF-16.
+    // Without a byte order mark, UTF-16 is recognised by the zero bytes in its first two
+    // characters.
     match bytes {
         [0xff, 0xfe, 0, 0, ..] => decode_utf32(bytes, u32::from_le_bytes),
         [0, 0, 0xfe, 0xff, ..] => decode_utf32(bytes, u32::from_be_bytes),
@@ -78,7 +79,8 @@ pub fn read_text_file(path: &Path) -> io::Result<String> {
 /// # Errors
 /// If the file is unreadable or larger than 4 MiB. The error does not name the path.
 pub fn read_pem_file(path: &Path) -> io::Result<Vec<u8>> {
-    // Comments may have any encoding. Joined files may have inner marks, or lack a line end.
+    // A PEM file's comments may have any encoding. Concatenated files may have byte order marks in
+    // the middle, or no line end between two blocks.
     let characters = decode(&read_bytes(path)?).into_iter().map(|one| one.unwrap_or('?'));
     let text: String = characters.filter(|one| *one != BYTE_ORDER_MARK).collect();
     let text = text.replace('\u{a0}', " ").replace("----------BEGIN", "-----\n-----BEGIN");

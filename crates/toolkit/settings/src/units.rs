@@ -1,12 +1,11 @@
-//! Times and sizes as texts, and the units in which ranges are declared.
+//! Parses and formats durations and sizes, and defines the units in which ranges are declared.
 //!
-//! What lives here: `"30s"` and `"32MiB"` in both directions. What does not: any key.
 //! Invariant: a formatted value parses back to the same milliseconds or bytes.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// A millisecond: the range of a time counts milliseconds.
+/// One millisecond, the unit in which the range of a duration is declared.
 pub const MS: u64 = 1;
 /// A second, in milliseconds.
 pub const SECOND: u64 = 1_000;
@@ -18,13 +17,14 @@ pub const HOUR: u64 = 60 * MINUTE;
 pub const DAY: u64 = 24 * HOUR;
 /// Ten years, in milliseconds. A longer time is a typing mistake.
 pub const DECADE: u64 = 3_650 * DAY;
-/// A kibibyte: the range of a size counts bytes.
+/// A kibibyte, in bytes. The range of a size is declared in bytes.
 pub const KIB: u64 = 1 << 10;
 /// A mebibyte, in bytes.
 pub const MIB: u64 = 1 << 20;
 /// A gibibyte, in bytes.
 pub const GIB: u64 = 1 << 30;
-/// The range of a sink's timeouts. Events hold their share of the relay's budget while they wait.
+/// The range of a sink's timeouts. It is short because events that wait for a timeout keep using
+/// the relay's memory budget.
 pub const TIMEOUTS: RangeInclusive<u64> = MS..=10 * MINUTE;
 /// The range of an outbox's partitions.
 pub const PARTITIONS: RangeInclusive<u64> = 1..=postrider_core::limits::MAX_PARTITIONS as u64;
@@ -37,7 +37,7 @@ pub fn to_millis(duration: Duration) -> u64 {
 /// Reads `100ms`, `1h30m`, `1.5h`, `5 minutes`, `2w`, or ISO 8601's `PT5M`.
 ///
 /// # Errors
-/// The cause and what was expected, for a person.
+/// A message that says why the text is not a duration, and how to write one.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let terms = match text.trim().strip_prefix('P').map(|iso| (iso, iso.split_once('T'))) {
         Some((_, Some((days, time)))) => format!("{days}{}", time.to_ascii_lowercase()),
@@ -84,7 +84,7 @@ fn add_terms(mut rest: &str) -> Result<u64, &'static str> {
 
 const TOO_LARGE: &str = "the number has too many digits";
 
-/// Splits off a number and its unit.
+/// Returns the leading number, its unit, and the rest of the text.
 fn split_term(text: &str) -> Result<(&str, &str, &str), &'static str> {
     let end = text.find(|c: char| !c.is_ascii_digit() && !".,_".contains(c));
     let (number, rest) = text.split_at(end.unwrap_or(text.len()));
@@ -132,7 +132,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "mb" => 1_000_000,
         "gb" => 1_000_000_000,
         "tb" => 1_000_000_000_000,
-        // Kubernetes means the one, Docker and Java the other.
+        // Kubernetes reads these units as powers of 1000, but Docker and Java as powers of 1024.
         "k" | "m" | "g" | "t" => return Err(bad("the unit could count in 1000s or in 1024s")),
         _ => return Err(bad("the unit is unknown")),
     };

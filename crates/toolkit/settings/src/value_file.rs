@@ -1,6 +1,5 @@
-//! The file that `file:PATH` names.
+//! Reads the file that `file:PATH` names.
 //!
-//! What lives here: reading it. What does not: when a secret is read again (`postrider-transport`).
 //! Invariant: the file's text is never part of an error.
 
 use std::path::Path;
@@ -9,7 +8,7 @@ use postrider_core::{Error, Secret};
 
 use crate::text_file::read_text_file;
 
-/// Longest file that `file:` reads: secrets and URLs are short.
+/// The size limit of a file that `file:` names. Secrets and URLs are short.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
 /// Replaces a secret with what its file holds now, and returns whether it changed.
@@ -31,27 +30,28 @@ pub(crate) fn is_url(text: &str) -> bool {
 
 /// Reads a file that holds one value, without the line ends and blank lines after it.
 ///
-/// Spaces in the value's own line stay, except around a URL: they may belong to a password.
+/// Spaces in the value's own line are kept, because they may belong to a password. Only a URL is
+/// trimmed.
 ///
 /// # Errors
-/// What is wrong with the file and what to do, for a person.
+/// A message that says what is wrong with the file and what to do.
 pub fn read_value_file(path: &Path) -> Result<String, String> {
     let shown = path.display();
-    let about = |error: std::io::Error| format!("can't read {shown}: {error}");
-    let facts = std::fs::metadata(path).map_err(about)?;
-    if !facts.is_file() {
+    let describe_error = |error: std::io::Error| format!("can't read {shown}: {error}");
+    let metadata = std::fs::metadata(path).map_err(describe_error)?;
+    if !metadata.is_file() {
         return Err(format!(
             "{shown} is not a regular file; use a file that contains only the value"
         ));
     }
-    if facts.len() > MAX_FILE_BYTES {
+    if metadata.len() > MAX_FILE_BYTES {
         return Err(format!(
             "{shown} has {} bytes, but only {MAX_FILE_BYTES} are allowed; use a file that \
              contains only the value",
-            facts.len()
+            metadata.len()
         ));
     }
-    let text = read_text_file(path).map_err(about)?;
+    let text = read_text_file(path).map_err(describe_error)?;
     let last = text.trim_end().len();
     let end = text[last..].find('\n').map_or(text.len(), |at| last + at);
     let value = if is_url(text.trim()) { text.trim() } else { &text[..end] };

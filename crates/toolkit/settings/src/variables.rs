@@ -1,15 +1,16 @@
-//! `${NAME}` inside a text.
+//! Replaces each `${NAME}` in a text with the value of that environment variable.
 //!
 //! Invariant: a variable's value is never searched for references, and never part of an error.
 
 use crate::quoting::quote;
 
-/// In a template, `${topic}` is a dollar sign before a placeholder.
+/// The placeholders of a sink's templates. `${topic}` is not a variable, but a dollar sign followed
+/// by the placeholder `{topic}`.
 const PLACEHOLDERS: [&str; 6] = ["topic", "type", "key", "schema", "table", "op"];
 
 enum Part<'a> {
     Literal(&'a str),
-    /// The name, and what follows it within the braces.
+    /// The variable's name, and the rest of the text within the braces, such as `:-default`.
     Variable(&'a str, &'a str),
 }
 
@@ -46,7 +47,8 @@ fn outline(parts: &[Part<'_>]) -> String {
     parts.iter().map(|part| if let Part::Literal(text) = part { *text } else { "x" }).collect()
 }
 
-/// Fills in the variables of the setting `key`. `read` fails for one that is unset or empty.
+/// Fills in the variables in the text of the setting `key`. `read` must fail for a variable that is
+/// unset or empty.
 pub(crate) fn fill_in(
     key: &str,
     text: &str,
@@ -81,7 +83,8 @@ pub(crate) fn fill_in(
                  connection string; let the variable hold that whole part"
             )
         })?;
-        // A variable at the start brings the scheme, and with it the syntax of the rest.
+        // A variable at the start of the text may hold a URL's scheme, which decides how later
+        // variables are quoted.
         before += if before.is_empty() { value } else { "x" };
     }
     Ok(filled)

@@ -1,4 +1,4 @@
-//! Choices and switches as people type them.
+//! Parses choices and switches in the spellings that people type.
 
 /// Returns the word that `text` means, in any letter case and with `_` or `-`.
 pub fn find_choice<'a>(text: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {

@@ -1,6 +1,5 @@
 //! Lists of texts, lists of tables and former keys, read from TOML.
 //!
-//! What lives here: tests through the public API. What does not: the other shapes (`reader.rs`).
 //! Invariant: no test reads the environment or a file.
 
 #![cfg(feature = "toml")]
