@@ -36,8 +36,22 @@ pub struct Examination<'a> {
 }
 
 /// A kind of `[source]`.
+///
+/// The methods stand in six groups. Every kind implements the five required methods. All other
+/// methods have defaults.
+///
+/// | group | required | override the defaults when |
+/// |---|---|---|
+/// | settings | `describe`, `check` | the kind has weak settings, or limits `from` or `[serve]` |
+/// | opening | `open` | the kind keeps no outbox, or must prepare the process |
+/// | migrations | `format_schema_sql`, `prepare_removal` | it has upgrades, or captures tables |
+/// | fleets | – | members share servers, can sleep, or are listed by a query |
+/// | doctor | – | the kind has checks of its own, uses TLS, or is a file |
+/// | probe | – | it supports `postrider probe`: at least `plan_probe` and `open_writer` |
 #[async_trait]
 pub trait SourceAdapter: Adapter {
+    // --- Settings ---
+
     /// Names the source for messages, without secrets.
     fn describe(&self, section: &Section) -> String;
 
@@ -65,6 +79,19 @@ pub trait SourceAdapter: Adapter {
         Ok(())
     }
 
+    // --- Opening ---
+
+    /// Connects, and checks or migrates the tables.
+    async fn open(&self, opening: Opening<'_>) -> Result<OpenSource>;
+
+    /// Prepares the process before it starts any thread, and may execute the program again.
+    ///
+    /// `table` is `[source]` as written. It is `None` if the file cannot be read ahead, as with a
+    /// pipe; the source may then be of any kind.
+    fn prepare_process(&self, _table: Option<&toml::Table>) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns whether the source keeps its events in an outbox, where they can be counted and read
     /// again.
     fn has_outbox(&self) -> bool {
@@ -78,20 +105,26 @@ pub trait SourceAdapter: Adapter {
         (codes::CONSUMER_STRAY, text)
     }
 
-    /// Returns what `init` would do to capture the configured tables, if this kind reads the
-    /// changes of tables. Changes nothing.
-    async fn plan_tables(&self, _: &Section) -> Result<Option<TablePlan>> {
-        Ok(None)
-    }
+    // --- Migrations ---
 
     /// Returns the SQL that `init` would run, without the statements of
     /// [`plan_tables`](Self::plan_tables).
     fn format_schema_sql(&self, section: &Section) -> Result<String>;
 
+    /// Returns the [`Remover`] for `init --remove`. If this kind has none, the error says how to
+    /// remove the outbox by hand.
+    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>>;
+
     /// Returns the SQL that upgrades the schema from a given version, in a form that is safe within
     /// a migration tool's transaction.
     fn format_migration(&self, section: &Section, _: Migration<'_>) -> Result<String> {
         self.format_schema_sql(section)
+    }
+
+    /// Returns what `init` would do to capture the configured tables, if this kind reads the
+    /// changes of tables. Changes nothing.
+    async fn plan_tables(&self, _: &Section) -> Result<Option<TablePlan>> {
+        Ok(None)
     }
 
     /// Returns the script that creates only the inbox. Not public API.
@@ -108,12 +141,7 @@ pub trait SourceAdapter: Adapter {
         None
     }
 
-    /// Returns the [`Remover`] for `init --remove`. If this kind has none, the error says how to
-    /// remove the outbox by hand.
-    fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>>;
-
-    /// Connects, and checks or migrates the tables.
-    async fn open(&self, opening: Opening<'_>) -> Result<OpenSource>;
+    // --- Fleets ---
 
     /// Returns where the outbox is. Returns `None` if this kind cannot tell, or the settings are
     /// wrong.
@@ -154,6 +182,8 @@ pub trait SourceAdapter: Adapter {
         Err(Error::unsupported(NO_QUERY))
     }
 
+    // --- Doctor ---
+
     /// Runs the checks of `doctor` that only this kind has. Returns whether the doctor may go on
     /// and open the source.
     async fn examine(&self, _: Examination<'_>, _: &mut Checklist) -> bool {
@@ -181,17 +211,21 @@ pub trait SourceAdapter: Adapter {
         None
     }
 
-    /// Prepares the process before it starts any thread, and may execute the program again.
-    ///
-    /// `table` is `[source]` as written. It is `None` if the file cannot be read ahead, as with a
-    /// pipe; the source may then be of any kind.
-    fn prepare_process(&self, _table: Option<&toml::Table>) -> Result<()> {
-        Ok(())
-    }
+    // --- Probe ---
 
     /// Plans the probe's outbox. An error says which flags this kind needs.
     fn plan_probe(&self, _: &Section, _: &ProbeRequest<'_>) -> Result<ScratchSettings> {
         Err(Error::unsupported(NO_PROBE))
+    }
+
+    /// Connects to the probe's outbox. The writer shares no connection with a relay.
+    async fn open_writer(&self, _: &Section) -> Result<Writer> {
+        Err(Error::unsupported(NO_PROBE))
+    }
+
+    /// Removes whatever exists of the outbox of the probe called `name`.
+    async fn remove_probe(&self, _: &Section, _name: &str) -> Result<()> {
+        Ok(())
     }
 
     /// Returns why creating the probe's outbox would harm this database, if it would.
@@ -203,16 +237,6 @@ pub trait SourceAdapter: Adapter {
     /// mislead.
     fn explain_probe_refusal(&self, _: &Error) -> Option<Finding> {
         None
-    }
-
-    /// Connects to the probe's outbox. The writer shares no connection with a relay.
-    async fn open_writer(&self, _: &Section) -> Result<Writer> {
-        Err(Error::unsupported(NO_PROBE))
-    }
-
-    /// Removes whatever exists of the outbox of the probe called `name`.
-    async fn remove_probe(&self, _: &Section, _name: &str) -> Result<()> {
-        Ok(())
     }
 }
 
