@@ -1,7 +1,5 @@
-//! The checks of how long certificates remain valid.
+//! Checks how long the certificates in files and of servers remain valid.
 //!
-//! What lives here: a TLS handshake that fetches a server's certificate, and the rule for "soon".
-//! What does not: whom to trust (`postrider-transport`).
 //! Invariant: no login and no request follows the handshake.
 
 use std::io;
@@ -24,9 +22,9 @@ use tokio_rustls::TlsConnector;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
-/// Enough time to renew a certificate by hand.
-const NOTICE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
-/// The longest greeting that is read.
+/// How long before its expiry a certificate is reported: enough time to renew it by hand.
+const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+/// The size limit of the line that a server sends before the TLS handshake.
 const MAX_GREETING_BYTES: u64 = 64 * 1024;
 /// PostgreSQL's message SSLRequest.
 const POSTGRES_TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
@@ -46,21 +44,23 @@ impl Validity {
         Some(Self { start: start.to_unix_duration(), end: end.to_unix_duration() })
     }
 
-    /// Describes the end if it is near. Short-lived certificates are renewed by machines, usually
-    /// when a third of their life is left, so they get a shorter notice.
+    /// Describes the certificate's expiry if it is near or past. Short-lived certificates are
+    /// renewed automatically, usually with a third of their lifetime left, so they are reported
+    /// only in the last quarter.
     fn describe_end(self) -> Option<String> {
         let now = Duration::from_millis(SystemClock.now().as_millis());
-        let notice = NOTICE.min(self.end.saturating_sub(self.start) / 4);
+        let margin = WARN_BEFORE.min(self.end.saturating_sub(self.start) / 4);
         match self.end.checked_sub(now) {
             None => Some("has expired".to_owned()),
-            Some(left) => (left < notice).then(|| format!("expires in {}", format_duration(left))),
+            Some(left) => (left < margin).then(|| format!("expires in {}", format_duration(left))),
         }
     }
 }
 
 /// Checks the dates in `client_certificate_file` and `ca_file`.
 pub(crate) fn examine_certificate_files(checklist: &mut Checklist, section: &Section) {
-    // A client's own certificate comes first. A bundle of CAs may well hold expired ones.
+    // In a client's file, only the first certificate is its own. A CA bundle may hold expired
+    // certificates, so only its latest expiry counts.
     for (key, count) in [("client_certificate_file", 1), ("ca_file", usize::MAX)] {
         let Some(file) = section.find::<PathBuf>(key) else { continue };
         let text = postrider_settings::read_pem_file(&file).unwrap_or_default();
@@ -93,19 +93,19 @@ pub(crate) async fn examine_servers(
     }
     let mut files = TlsConfig::read(section);
     if verify != Verify::Full {
-        // A peer that is not verified must not learn who this client is.
+        // A server that is not verified must not receive the client's certificate.
         (files.client_certificate_file, files.client_key_file) = (None, None);
     }
     let config = tls::load(&files, verify).map(Arc::new);
     let fetch = async |endpoint: &TlsEndpoint| {
-        let place = format!("connect to {}:{} with TLS", endpoint.host, endpoint.port);
+        let context = format!("connect to {}:{} with TLS", endpoint.host, endpoint.port);
         let fetched = fetch_dates(endpoint, config.clone()?).await;
         fetched.map_err(|cause| {
-            Error::transient(place).with_code(find_code(&cause)).with_source(cause)
+            Error::transient(context).with_code(find_code(&cause)).with_source(cause)
         })
     };
     let results = join_all(endpoints.iter().map(|one| run_bounded(fetch(one)))).await;
-    // Failures first: one server that was not seen keeps the check from passing.
+    // Record the failures first, so that the check cannot pass if one server was not reached.
     for result in results.iter().filter(|result| !matches!(result, Ok(Some(_)))) {
         let unread = "the certificate's dates cannot be read".to_owned();
         checklist.skip(codes::TLS_DAYS_LEFT, &result.as_ref().err().map_or(unread, Error::chain));

@@ -1,7 +1,6 @@
-//! The remedies that `doctor --fix` applies.
+//! The remedies that `doctor --fix` applies. They delete nothing, lock nothing and change no
+//! setting of a server.
 //!
-//! What lives here: the few that delete nothing, lock nothing and change no server's setting. What
-//! does not: asking first (`commands/doctor.rs`).
 //! Invariant: a fix is built from the configuration, never from the text of a finding.
 
 use std::fmt;
@@ -19,11 +18,14 @@ use rustix::process::geteuid;
 /// One safe change.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fix {
-    /// Only the last part of a path: more that is missing points to a typo or a missing mount.
+    /// Creates a folder whose parent exists. If more of the path is missing, the cause is probably
+    /// a typo or a missing mount.
     CreateFolder(PathBuf),
-    /// Of a secret that this user owns. Other programs may need the database and the events.
+    /// Removes other users' access to a secret's file that this user owns. Files with a database or
+    /// events are left alone, because other programs may need them.
     RestrictFile(PathBuf),
-    /// What `init` does, where the source says that this is safe; with its description.
+    /// Runs `init`, if the source's adapter says that this is safe. Holds the description of the
+    /// change.
     Init(&'static str),
 }
 
@@ -50,25 +52,26 @@ fn list_secret_files(section: &Section) -> Vec<PathBuf> {
     files.chain(section.find::<PathBuf>("client_key_file")).collect()
 }
 
-/// Returns whether the relay may run as another user than `user`, who is root. A folder or a secret
-/// that only root can use would stop that relay.
+/// Returns whether `user` is root and the relay may run as another user. Such a relay could not use
+/// a folder or a secret that root has created or restricted.
 fn can_relay_user_differ(user: u32, sudo_user: Option<&str>, paths: &[PathBuf]) -> bool {
-    let is_foreign = |path: &Path| path.metadata().is_ok_and(|facts| facts.uid() != user);
+    let is_foreign = |path: &Path| path.metadata().is_ok_and(|metadata| metadata.uid() != user);
     let paths = paths.iter().filter_map(|path| std::path::absolute(path).ok());
     let mut paths = paths.map(|path| path.ancestors().take(2).any(is_foreign));
     user == 0 && (sudo_user.is_some_and(|name| name != "root") || paths.any(|found| found))
 }
 
-/// Denies other users a file of `user`. The path may have changed since the doctor looked at it.
+/// Removes other users' access to a file that `user` owns. Checks the file again, because the path
+/// may have been replaced since the examination.
 fn restrict_file(path: &Path, user: u32) -> Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = std::fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    let facts = file.metadata()?;
+    let metadata = file.metadata()?;
     ensure!(
-        facts.is_file() && facts.uid() == user,
+        metadata.is_file() && metadata.uid() == user,
         "the path is no longer a regular file that this user owns; run postrider doctor again"
     );
-    Ok(file.set_permissions(PermissionsExt::from_mode(facts.mode() & 0o7770))?)
+    Ok(file.set_permissions(PermissionsExt::from_mode(metadata.mode() & 0o7770))?)
 }
 
 /// Returns the safe changes for what the examination has found.
@@ -76,7 +79,7 @@ pub fn list_fixes(config: &Config, checklists: &[Checklist]) -> Vec<Fix> {
     let user = geteuid().as_raw();
     let mut fixes = Vec::new();
     for sink in &config.sinks {
-        let subject = format!("sink {}", sink.options.name);
+        let subject = crate::sink::format_sink_subject(sink);
         let mut own = checklists.iter().filter(|checklist| checklist.subject == subject);
         let path = sink.chosen.section.find::<PathBuf>("path");
         let folder =
@@ -92,7 +95,8 @@ pub fn list_fixes(config: &Config, checklists: &[Checklist]) -> Vec<Fix> {
         let serve = config.serve.iter().flat_map(|serve| &serve.sections);
         let sections = sinks.chain(&config.fixed).chain(serve).chain([&config.source.section]);
         let is_own = |path: &PathBuf| {
-            path.symlink_metadata().is_ok_and(|facts| facts.is_file() && facts.uid() == user)
+            path.symlink_metadata()
+                .is_ok_and(|metadata| metadata.is_file() && metadata.uid() == user)
         };
         let files = sections.flat_map(list_secret_files).filter(is_own);
         fixes

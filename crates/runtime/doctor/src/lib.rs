@@ -23,13 +23,14 @@ use postrider_settings::{Problem, Problems};
 
 /// What to examine.
 pub struct Scope<'a> {
-    /// Only this sink, and not the source.
+    /// If set, only this sink is examined, and the source is not.
     pub sink: Option<&'a ConsumerName>,
     /// A transaction that is open for longer is reported.
     pub max_transaction_age: Duration,
 }
 
-/// Examines everything in `scope`. With `problems`, `config` is at most good for the source.
+/// Examines everything in `scope`. If there are `problems`, only the source in `config` is usable,
+/// so the sinks' checks are skipped.
 pub async fn examine(
     config: Option<&Config>,
     problems: Option<&Problems>,
@@ -49,7 +50,7 @@ pub async fn examine_shared(
 ) -> Vec<Checklist> {
     let fleet = if let Deployment::Fleet(fleet) = deployment { Some(fleet) } else { None };
     let mut checklists = Vec::from_iter(problems.map(|all| examine_problems(Some(all))));
-    // A member's configuration does not repeat the advice about the template.
+    // The advice about a fleet's template is reported here once, and not for each member.
     if fleet.is_some() {
         let mut of_template = Checklist::new("configuration", &[]);
         let advice = [deployment.list_weak_settings(), deployment.list_former_keys()].concat();
@@ -98,7 +99,7 @@ pub async fn examine_member(
         config.sinks.iter().filter(|one| scope.sink.is_none_or(|name| *name == one.options.name));
     for one in chosen.clone() {
         if problems.is_some() {
-            // Its secrets were not looked up.
+            // The sink cannot be built, because its secrets were not looked up.
             sinks.push(sink::examine_sink(one, None));
             continue;
         }

@@ -1,7 +1,5 @@
-//! The checks of the limits that a process has here.
+//! Checks the process's limits on open files, file size and memory.
 //!
-//! What lives here: open files, file size and the memory of the cgroup. What does not: the limits
-//! of a relay that is already running.
 //! Invariant: each limit is compared with what this configuration needs.
 
 use std::path::Path;
@@ -12,14 +10,16 @@ use postrider_core::codes;
 use postrider_host::config::{Config, FleetConfig};
 use rustix::process::{Resource, getrlimit};
 
-/// The admin listener's 128 connections, and an estimate for the runtime and the source.
+/// Open files besides the sinks': the admin listener's 128 connections, and an estimate for the
+/// runtime and the source.
 const BASE_FILES: u64 = 192;
-/// An estimate for a sink without the key `concurrency`.
+/// The estimated open files of a sink that has no `concurrency` setting.
 const FILES_PER_SINK: u64 = 16;
-/// An estimate of the memory beside the budgets.
+/// The estimated memory that a relay needs besides its sinks' budgets.
 const BASE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Examines this process in place of the relay's. For a fleet, `routes` is its template.
+/// Examines the limits of this process, which stands in for the relay's. For a fleet, `routes`
+/// holds the template.
 pub(crate) fn examine_process(routes: &[Config], fleet: Option<&FleetConfig>) -> Checklist {
     let mut checklist = Checklist::new("process", &[codes::PROCESS]);
     let sinks = || routes.iter().flat_map(|config| &config.sinks);
@@ -56,20 +56,19 @@ pub(crate) fn examine_process(routes: &[Config], fleet: Option<&FleetConfig>) ->
     match std::fs::read_to_string("/proc/self/cgroup") {
         Ok(groups) => {
             let limit = read_memory_limit(Path::new("/sys/fs/cgroup"), &groups);
-            checklist.record(
-                codes::PROCESS_MEMORY,
-                limit.and_then(|limit| check_memory(limit, budgets)),
-            );
+            let finding = limit.and_then(|limit| check_memory(limit, budgets));
+            checklist.record(codes::PROCESS_MEMORY, finding);
         }
-        Err(_) => checklist.skip(
-            codes::PROCESS_MEMORY,
-            "no cgroup information is available, so the memory limit is unknown",
-        ),
+        Err(_) => {
+            let reason = "no cgroup information is available, so the memory limit is unknown";
+            checklist.skip(codes::PROCESS_MEMORY, reason);
+        }
     }
     checklist
 }
 
-/// Returns the lowest limit of the process's cgroup and its ancestors, in version 1 or 2.
+/// Returns the lowest memory limit of the process's cgroup and its ancestors. Reads cgroups of
+/// version 1 and 2.
 fn read_memory_limit(root: &Path, groups: &str) -> Option<u64> {
     let read_limit = |line: &str| {
         let (folder, file, group) = match line.split_once(':')?.1.split_once(':')? {

@@ -1,8 +1,8 @@
-//! Causes that show only when an event is published.
+//! Diagnoses failures that show only when an event is published, from dead letters and from a
+//! running relay's `/readyz`.
 //!
-//! What lives here: naming them from the reasons that relays leave in dead letters and at
-//! `/readyz`. What does not: asking a relay (`relays.rs`).
-//! Invariant: a reason selects a remedy and never supplies one: an event's author chose its names.
+//! Invariant: the remedy comes from a failure's code and never from its text, because the text may
+//! contain names that an event's author chose.
 
 use postrider_adapter::{Checklist, Finding, OpenSource};
 use postrider_core::{
@@ -18,7 +18,8 @@ pub(crate) struct Refusal {
     sink: ConsumerName,
     code: &'static Code,
     finding: Finding,
-    /// The state of the dead letter that shows it. `None` if a running relay reports it.
+    /// The state of the dead letter that records the failure. `None` if a running relay reports the
+    /// failure.
     state: Option<DeadLetterState>,
 }
 
@@ -29,7 +30,8 @@ impl Refusal {
         Self { sink, code, finding, state: None }
     }
 
-    /// Returns the sink, if this cause stops it as a whole.
+    /// Returns the sink if a running relay reports it as failing. A dead letter alone does not mean
+    /// that its sink fails.
     pub(crate) fn find_failing_sink(&self) -> Option<ConsumerName> {
         self.state.is_none().then(|| self.sink.clone())
     }
@@ -54,7 +56,7 @@ pub(crate) async fn read_dead_letters(
             let filter = DeadLetterFilter { consumer, state: Some(state), ..Default::default() };
             let mut after = None;
             for _ in 0..SAMPLE {
-                // One at a time, because each comes with its payload.
+                // Read one dead letter at a time, because each comes with its payload.
                 let page = opened.store.dead_letters.list(&filter, after, 1).await?;
                 let Some(letter) = page.first() else { break };
                 after = Some(letter.id);
@@ -87,7 +89,7 @@ pub(crate) fn record_refusals(
     refusals: &[Refusal],
 ) {
     let mut own: Vec<_> = refusals.iter().filter(|refusal| refusal.sink == *sink).collect();
-    // A skipped event must not hide one that waits.
+    // Only the first refusal of a code is shown, so parked dead letters go before skipped ones.
     own.sort_by_key(|refusal| refusal.is_skipped());
     for refusal @ Refusal { code, finding, .. } in own {
         if checklist.has_finding(code) {

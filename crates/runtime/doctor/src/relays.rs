@@ -1,8 +1,8 @@
-//! The checks of relays that are running.
+//! Checks the running relays: compares their versions and configurations, and asks the relay on
+//! this host whether it is ready.
 //!
-//! What lives here: comparing what the relays of a group say that they run, and asking the one on
-//! this host whether it is ready. What does not: leases and checkpoints (`source.rs`).
-//! Invariant: no token is sent, and an answer never supplies a remedy: anybody may own the port.
+//! Invariant: no token is sent, and no remedy is taken from an answer, because any program may be
+//! listening on the port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,12 +19,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::refusals::Refusal;
 
-/// How far back the history is read for a relay's start: the number of pages, and their size.
+/// The history is searched for the relays' start entries in at most `PAGES` pages of `PAGE`
+/// entries.
 const PAGES: usize = 20;
 const PAGE: usize = 50;
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ANSWER_BYTES: u64 = 1024 * 1024;
-/// The checks of a relay's own reasons. The last one takes what no other names.
+/// The checks for the reasons that `/readyz` gives. The last check takes every reason that matches
+/// no other.
 const READINESS: [&Code; 5] = [
     codes::RELAY_HALTED,
     codes::RELAY_RETRY_AFTER,
@@ -46,15 +48,13 @@ pub(crate) async fn examine_relays(
     }
     let setups = read_setups(opened, &live).await?;
     if setups.len() < live.len() {
-        for id in [codes::RELAYS_VERSIONS, codes::RELAYS_CONFIGURATIONS] {
-            checklist.skip(
-                id,
-                "cannot compare the relays: some have not recorded their version and \
-                     configuration",
-            );
-        }
+        let reason =
+            "cannot compare the relays: some have not recorded their version and configuration";
+        checklist.skip(codes::RELAYS_VERSIONS, reason);
+        checklist.skip(codes::RELAYS_CONFIGURATIONS, reason);
     }
     compare_setups(checklist, &setups, config);
+    // A relay's id starts with the name of its host.
     let host = format!("{}-", read_host_name());
     if live.iter().any(|relay| relay.as_str().starts_with(&host)) {
         examine_readiness(checklist, config, refusals).await;
@@ -62,7 +62,8 @@ pub(crate) async fn examine_relays(
     Ok(())
 }
 
-/// Compares the files of a fleet's relays, which meet in its control database.
+/// Compares the versions and configurations that a fleet's relays have recorded in its control
+/// database.
 pub(crate) async fn examine_fleet_relays(
     checklist: &mut Checklist,
     control: &OpenSource,
@@ -88,7 +89,7 @@ async fn read_setups(opened: &OpenSource, live: &[RelayId]) -> Result<BTreeMap<S
         for entry in &entries {
             let actor = &entry.action.actor;
             let is_live = live.iter().any(|relay| relay.as_str() == actor);
-            if let Some(setup) = find_setup(entry).filter(|_| is_live) {
+            if is_live && let Some(setup) = find_setup(entry) {
                 setups.entry(actor.clone()).or_insert_with(|| setup.to_owned());
             }
         }
@@ -145,7 +146,7 @@ async fn examine_readiness(
         let sink = ConsumerName::new(read("sink")).ok().filter(|name| config.has_consumer(name));
         let refusal =
             sink.zip(cause).map(|(sink, code)| Refusal::from_relay(sink, code, read("text")));
-        // `relay.ready` takes no reason that a check of the sink names.
+        // A reason that is reported under its sink is not repeated under the general `relay.ready`.
         if refusal.is_none() || effect != codes::RELAY_READY {
             let found = format!("the relay at {address} is not ready: {}", read("text"));
             checklist.record(effect, Some(Finding::new(found, effect.remedy)));
@@ -155,7 +156,8 @@ async fn examine_readiness(
     READINESS.into_iter().for_each(|code| checklist.record(code, None));
 }
 
-/// Returns no reason for a relay that is ready. A relay of an older release answers in text.
+/// Parses the body of `/readyz`: JSON, or plain text from an older release. The list is empty if
+/// the relay is ready. Returns `None` if the body is not a relay's answer.
 fn parse_reasons(body: &str) -> Option<Vec<Json>> {
     let mut lines = body.lines();
     let (is_ready, mut reasons) = match lines.next()? {

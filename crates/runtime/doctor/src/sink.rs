@@ -11,11 +11,16 @@ use postrider_transport::tls::Verify;
 
 use crate::certificates::{examine_certificate_files, examine_servers};
 
-/// Examines a sink. Without `sink`, its configuration is wrong and its checks are not run.
+/// Returns the subject that identifies a sink in checklists and in the probe's report.
+pub(crate) fn format_sink_subject(sink: &SinkConfig) -> String {
+    format!("sink {}", sink.options.name)
+}
+
+/// Examines a sink. `sink` is `None` if the configuration is wrong, and the checks are then
+/// skipped.
 pub(crate) async fn examine_sink(config: &SinkConfig, sink: Option<Arc<dyn Sink>>) -> Checklist {
     let AdapterSection { adapter, section, .. } = &config.chosen;
-    let subject = format!("sink {}", config.options.name.as_str());
-    let mut checklist = Checklist::new(subject, adapter.declared().codes);
+    let mut checklist = Checklist::new(format_sink_subject(config), adapter.declared().codes);
     let Some(sink) = sink else {
         checklist.skip(codes::SINK_START, "the configuration is not usable");
         return checklist;
@@ -44,6 +49,7 @@ async fn examine_server(list: &mut Checklist, config: &SinkConfig, sink: &dyn Si
     list.record_notices(codes::SINK_ADVICE, &run_bounded(sink.examine()).await?);
     let is_verified = adapter.has_handshake_in_check();
     let verify = if is_verified { Verify::Nothing } else { Verify::Full };
-    let shaken = examine_servers(list, section, &adapter.list_tls_endpoints(section), verify).await;
-    if is_verified { Ok(()) } else { shaken }
+    let handshakes =
+        examine_servers(list, section, &adapter.list_tls_endpoints(section), verify).await;
+    if is_verified { Ok(()) } else { handshakes }
 }

@@ -1,7 +1,5 @@
-//! The examination of the source.
+//! Examines the source: opens it, and checks its health and the progress of relays and consumers.
 //!
-//! What lives here: the steps that every kind has: opening, its advice, and the progress of relays
-//! and consumers. What does not: the steps of one kind (`SourceAdapter::examine`).
 //! Invariant: once the outbox is open, a step that fails does not stop the next one.
 
 use std::time::Duration;
@@ -41,7 +39,8 @@ pub(crate) async fn examine_source(
     if let Err(error) = run_bounded(owner::check(&opened, config)).await {
         checklist.record_error(codes::SOURCE_OPEN, &error);
     }
-    // The source has verified its server. A handshake that fails here is listed as not run.
+    // Opening the source has verified its server already. If this handshake fails, the check of the
+    // certificate's dates is listed as skipped.
     let endpoints = adapter.list_tls_endpoints(section);
     let _ = examine_servers(&mut checklist, section, &endpoints, Verify::Nothing).await;
 

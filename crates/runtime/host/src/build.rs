@@ -1,4 +1,4 @@
-//! Which build this process is. Not public API.
+//! The version and the commit of this build. Not public API.
 
 use std::sync::OnceLock;
 

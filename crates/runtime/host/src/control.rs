@@ -1,8 +1,6 @@
-//! An operator's changes: pause, resume, skip, drain, pin, raise, reload, and changing dead
-//! letters.
+//! Checks and records an operator's changes, such as a pause or a requeue, for the commands and the
+//! console.
 //!
-//! What lives here: checking each change and recording it, for the commands and the console alike.
-//! What does not: obeying it (the relay), and printing.
 //! Invariant: every change leaves an entry in the history, and repeating a change is harmless.
 
 use anyhow::{Context, Result};
@@ -15,17 +13,17 @@ use postrider_core::{
 use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 
-/// Skips that stay in force until their event arrives. A further one replaces the oldest.
+/// The maximum number of skips that wait for their event. One more skip replaces the oldest.
 const MAX_SKIPS: usize = 20;
 
 /// What `pause` and `resume` apply to. All given parts must match.
 #[derive(Debug, Clone, Default)]
 pub struct Scope {
-    /// `None` means every sink.
+    /// The sink to pause or resume. `None` means every sink.
     pub sink: Option<ConsumerName>,
-    /// `None` means every partition.
+    /// The partition to pause or resume. `None` means every partition.
     pub partition: Option<PartitionId>,
-    /// `None` means every key.
+    /// The key to pause or resume. `None` means every key.
     pub key: Option<Key>,
 }
 
@@ -42,23 +40,23 @@ impl Scope {
 /// What to do with dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SettleAction {
-    /// Deliver them again.
+    /// Deliver the dead letters again.
     Requeue,
-    /// Keep them, and let their keys go on.
+    /// Keep the dead letters, and let later events of their keys continue.
     Skip,
-    /// Delete them.
+    /// Delete the dead letters.
     Drop,
 }
 
-/// One operator at one source. A change that makes no sense fails with [`Usage`].
+/// Makes one operator's changes at one source. An invalid change fails with [`Usage`].
 pub struct Operator<'a> {
     /// The source that keeps the controls.
     pub opened: &'a OpenSource,
-    /// Names the sinks and the group.
+    /// The configuration that names the sinks and the relays' group.
     pub config: &'a Config,
     /// Who acts, for the history.
     pub actor: String,
-    /// Why, for the history; may be empty.
+    /// The operator's reason, for the history. It may be empty.
     pub reason: String,
 }
 
@@ -75,7 +73,7 @@ impl<'a> Operator<'a> {
         Self { opened, config, actor, reason: reason.unwrap_or_default().to_owned() }
     }
 
-    /// Pauses, and returns the controls that do so.
+    /// Pauses everything in `scope`, and returns the controls that were set.
     pub async fn pause(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut controls = Vec::new();
         for sink in self.select_sinks(scope.sink.as_ref()).await? {
@@ -92,7 +90,8 @@ impl<'a> Operator<'a> {
         Ok(controls)
     }
 
-    /// Removes the pauses that match, requeues what they parked, and returns them.
+    /// Removes the pauses that match `scope`, and requeues the events that were parked for a paused
+    /// key. Returns the removed pauses.
     pub async fn resume(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut ended: Vec<_> =
             self.list_controls().await?.into_iter().map(|a| a.control).collect();
@@ -105,7 +104,7 @@ impl<'a> Operator<'a> {
             _ => None,
         });
         // A relay that crashed during an earlier resume may have left this key parked.
-        let named = scope.key.clone().filter(|_| ended.is_empty());
+        let named = if ended.is_empty() { scope.key.clone() } else { None };
         for (consumer, key) in keys.chain(named.map(|key| (scope.sink.clone(), key))) {
             let state = Some(DeadLetterState::Parked);
             let filter = DeadLetterFilter { ids: Vec::new(), consumer, key: Some(key), state };
@@ -144,7 +143,8 @@ impl<'a> Operator<'a> {
         let mut old = self.list_controls().await?;
         old.retain(|active| matches!(active.control, Control::Skip { .. }));
         old.truncate(old.len().saturating_sub(MAX_SKIPS - 1));
-        // Setting it again gives it a new number, which a relay takes as a new request.
+        // An equal skip is removed and set again. It then has a new number, which a relay treats as
+        // a new request.
         let is_old = |one: &Control| *one == skip || old.iter().any(|old| old.control == *one);
         self.change("skip", skip.to_string(), &is_old, std::slice::from_ref(&skip)).await?;
         if let Some(letter) = letter {
@@ -154,7 +154,8 @@ impl<'a> Operator<'a> {
         Ok(skip)
     }
 
-    /// Makes a relay hand over its partitions. Returns how many relays remain to take them.
+    /// Makes a relay hand over its partitions. Returns the number of live relays that are not
+    /// drained.
     pub async fn drain(&self, relay: &RelayId) -> Result<usize> {
         let live = self.check_relay(relay).await?;
         let drain = self.build_drain(relay);
@@ -196,20 +197,18 @@ impl<'a> Operator<'a> {
     /// Raises the number of partitions.
     pub async fn raise(&self, count: u32) -> Result<()> {
         let Some(raise) = &self.opened.raise else {
-            return refuse(format!(
-                "{} does not support raising the number of partitions",
-                self.opened.shown
-            ));
+            let source = &self.opened.shown;
+            return refuse(format!("{source} does not support raising the number of partitions"));
         };
-        let partitions = self.config.sinks.iter().map(|sink| sink.chosen.adapter);
-        for adapter in partitions {
+        for adapter in self.config.sinks.iter().map(|sink| sink.chosen.adapter) {
             adapter.check_partitions(count.into()).map_err(|error| Usage(error.chain()))?;
         }
         raise(count).await.source_context("raise the number of partitions")?;
         self.record("raise", format!("to {count} partitions")).await.map(drop)
     }
 
-    /// Asks every relay to read its file again. Returns the number of the request.
+    /// Asks every relay to read its configuration file again. Returns the number of the request's
+    /// entry in the history.
     pub async fn request_reload(&self) -> Result<u64> {
         let reload = Control::Reload { group: self.config.group.clone() };
         let is_old = |control: &Control| *control == reload;
@@ -235,7 +234,8 @@ impl<'a> Operator<'a> {
         Ok(count)
     }
 
-    /// Records something that has happened already. A failure can't undo it, so it is only logged.
+    /// Records an action that is done already. A failure to record cannot undo the action, so the
+    /// failure is only logged.
     pub async fn record_done(&self, verb: &str, detail: String) {
         if let Err(error) = self.record(verb, detail).await {
             tracing::warn!(
@@ -296,14 +296,14 @@ impl<'a> Operator<'a> {
         recorded.source_context("write the history")
     }
 
-    /// Returns the named sink or all: those of the file, or without a file the known consumers.
+    /// Returns the named sink, or all sinks. If the configuration has no sinks, the consumers that
+    /// have a checkpoint count as sinks.
     async fn select_sinks(&self, named: Option<&ConsumerName>) -> Result<Vec<ConsumerName>> {
         let mut all: Vec<_> = self.config.sinks.iter().map(|s| s.options.name.clone()).collect();
         if all.is_empty() {
             let progress = self.opened.store.checkpoints.progress().await;
-            all.extend(
-                progress.source_context("read checkpoints")?.into_iter().map(|p| p.consumer),
-            );
+            let rows = progress.source_context("read checkpoints")?;
+            all.extend(rows.into_iter().map(|row| row.consumer));
             all.sort();
             all.dedup();
         }

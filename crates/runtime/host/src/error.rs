@@ -1,4 +1,5 @@
-//! Marks that say whose fault an error is. Exit codes and HTTP statuses follow from them.
+//! Error types that say whether the request or the source is at fault. Exit codes and HTTP statuses
+//! depend on them.
 
 use postrider_core::{Code, Error, ErrorKind, Notice};
 
@@ -15,10 +16,10 @@ pub struct NotReady(pub String);
 /// Names the call to the source that failed. Marks the error as "not ready" if the cause is the
 /// source, and not the request.
 pub trait SourceContext<T> {
-    /// `what` is a verb and an object.
+    /// Adds `what` as the error's context. `what` is a verb and an object, such as "read leases".
     ///
     /// # Errors
-    /// The call's own.
+    /// The error in `self`, with the context added.
     fn source_context(self, what: impl Into<String>) -> anyhow::Result<T>;
 }
 
@@ -35,7 +36,8 @@ impl<T> SourceContext<T> for postrider_core::Result<T> {
 
 fn is_not_ready(error: &Error) -> bool {
     match error.kind() {
-        // One without a cause below it is the store's own answer: a consumer is at work.
+        // A transient error without a cause is not an outage but the store's own refusal, for
+        // example because a consumer is still running.
         ErrorKind::Transient => std::error::Error::source(error).is_some(),
         ErrorKind::Throttled { .. } | ErrorKind::Corrupt => true,
         ErrorKind::Permanent | ErrorKind::Fenced | ErrorKind::Unsupported => false,

@@ -1,6 +1,7 @@
-//! Fixes the moment that `from = "now"` means for a fleet's member.
+//! Writes the first checkpoints of a fleet's member, to pin the moment that `from = "now"` means.
 //!
-//! A relay may wake a new member long after its first events, which it would then leave out.
+//! A relay may wake a new member long after the member's first events, and would then skip those
+//! events.
 
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ const LEASE_TTL: Duration = Duration::from_secs(30);
 const SLOT_TIMEOUT: Duration = Duration::from_secs(3);
 const ONE_EVENT: BatchLimit = BatchLimit { records: 1, bytes: 1 };
 
-/// Gives each sink that starts "now" its checkpoints, where it has none and no relay is at work.
+/// Writes the missing checkpoints of each sink that has `from = "now"`. Partitions whose lease a
+/// relay holds are left out.
 ///
 /// # Errors
-/// The source's.
+/// When the source fails.
 pub async fn write(opened: &OpenSource, config: &Config) -> Result<()> {
     if config.member().is_none() || !config.source.adapter.has_outbox() {
         return Ok(());
@@ -35,7 +37,7 @@ pub async fn write(opened: &OpenSource, config: &Config) -> Result<()> {
                 store.leases.acquire(&config.group, &partition, &holder, LEASE_TTL).await?;
             let Acquired::Held(lease) = answer else { continue };
             let begin = async {
-                // A relay may have begun between the first look and the lease.
+                // A relay may have written a checkpoint between the first read and the lease.
                 if store.checkpoints.checkpoint(name, &partition).await?.is_some() {
                     return Ok(());
                 }
@@ -44,13 +46,12 @@ pub async fn write(opened: &OpenSource, config: &Config) -> Result<()> {
                     return Ok(());
                 };
                 if start.entries.is_empty() {
-                    store
-                        .checkpoints
-                        .advance(&lease, name, &start.position, Tally::default())
-                        .await?;
+                    let tally = Tally::default();
+                    store.checkpoints.advance(&lease, name, &start.position, tally).await?;
                 }
                 if opened.log.is_some() {
-                    // A checkpoint without its slot would be reported as a lost slot.
+                    // Read once more to create the replication slot. A checkpoint without a slot
+                    // would be reported as a lost slot.
                     let _ = tokio::time::timeout(SLOT_TIMEOUT, reader.next(ONE_EVENT)).await;
                 }
                 Ok(())

@@ -52,33 +52,34 @@ use crate::start::log_notice;
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
 /// Updates the metrics that come from the database, until `stop`.
-pub(crate) async fn watch_progress(watched: RunningRelay, stop: CancellationToken) {
+pub(crate) async fn watch_progress(relay: RunningRelay, stop: CancellationToken) {
     let mut interval = tokio::time::interval(PROGRESS_EVERY);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut known = true;
-    let mut log_known = true;
+    let mut had_answer = true;
+    let mut had_log_status = true;
     let mut shown = Gauges::new();
     let mut log_shown = Gauges::new();
     let mut unaccounted = 0;
     let mut idle_filters = 0;
     while stop.run_until_cancelled(interval.tick()).await.is_some() {
-        if let Some(log) = &watched.opened.log {
-            record_mirror(&watched, &**log);
+        if let Some(log) = &relay.opened.log {
+            record_mirror(&relay, &**log);
         }
-        known = record_progress(&watched, known, &mut shown).await;
-        idle_filters = log_idle_filters(&watched, idle_filters);
-        if let Some(log) = watched.opened.log.as_ref().filter(|_| known) {
-            log_known = record_log(&watched, &**log, log_known, &mut log_shown).await;
+        had_answer = record_progress(&relay, had_answer, &mut shown).await;
+        idle_filters = log_idle_filters(&relay, idle_filters);
+        if had_answer && let Some(log) = &relay.opened.log {
+            had_log_status = record_log(&relay, &**log, had_log_status, &mut log_shown).await;
         }
-        if let Some(rows) = &watched.opened.rows {
-            unaccounted = record_unaccounted(&watched, &**rows, unaccounted).await;
+        if let Some(rows) = &relay.opened.rows {
+            unaccounted = record_unaccounted(&relay, &**rows, unaccounted).await;
         }
     }
 }
 
-/// Logs the filters that have passed nothing, if there are more than before. Returns their number.
-fn log_idle_filters(watched: &RunningRelay, before: usize) -> usize {
-    let progress = watched.progress.borrow();
+/// Logs the filters that have let no event through, if there are more of them than `before`.
+/// Returns their number.
+fn log_idle_filters(relay: &RunningRelay, before: usize) -> usize {
+    let progress = relay.progress.borrow();
     let notices = describe_idle_filters(&progress.rows, &progress.filtered);
     if notices.len() > before {
         notices.iter().for_each(log_notice);
@@ -86,13 +87,13 @@ fn log_idle_filters(watched: &RunningRelay, before: usize) -> usize {
     notices.len()
 }
 
-/// Updates the consumers' gauges, and returns whether the database answered. `known` is the
+/// Updates the consumers' gauges, and returns whether the database answered. `had_answer` is the
 /// previous result: only the first failure is logged, because the relay reports outages itself.
-async fn record_progress(watched: &RunningRelay, known: bool, shown: &mut Gauges) -> bool {
-    let progress = match watched.read_progress().await {
+async fn record_progress(relay: &RunningRelay, had_answer: bool, shown: &mut Gauges) -> bool {
+    let progress = match relay.read_progress().await {
         Ok(progress) => progress,
         Err(error) => {
-            if known {
+            if had_answer {
                 tracing::warn!(
                     event = "lag_unknown",
                     error = error.chain(),
@@ -111,8 +112,9 @@ async fn record_progress(watched: &RunningRelay, known: bool, shown: &mut Gauges
             ("partition", one.partition.as_str().to_owned()),
         ];
         let age = one.oldest_pending_at.map_or(Duration::ZERO, |oldest| now.since(oldest));
-        // An adopted table may have no times. Its events are at least as old as the stall.
-        let stall = watched.status.record_progress(&one);
+        // An adopted table may have no timestamps. Its pending events are at least as old as the
+        // time without progress.
+        let stall = relay.status.record_progress(&one);
         let lag = if one.pending > 0 { age.max(stall) } else { age }.as_secs_f64();
         let mut values = vec![
             ("postrider_dead_letters", to_f64(one.parked)),
@@ -120,40 +122,40 @@ async fn record_progress(watched: &RunningRelay, known: bool, shown: &mut Gauges
             ("postrider_confirmed_events", to_f64(one.checkpoint.published)),
         ];
         // The changes of tables can't be counted, and a zero would say that none is pending.
-        if watched.opened.tables.is_none() {
+        if relay.opened.tables.is_none() {
             values.push(("postrider_pending_events", to_f64(one.pending)));
             values.push(("postrider_lag_seconds", lag));
         }
         gauges.extend(values.into_iter().map(|(name, value)| ((name, labels.clone()), value)));
     }
-    let (waiting, overdue) = match watched.progress.borrow().later {
+    let (waiting, overdue) = match relay.progress.borrow().later {
         Some(later) => (to_f64(later.waiting), later.overdue.as_secs_f64()),
-        None if watched.opened.source.later_events().is_some() => (f64::NAN, f64::NAN),
+        None if relay.opened.source.later_events().is_some() => (f64::NAN, f64::NAN),
         None => (0.0, 0.0),
     };
     gauges.insert(("postrider_later_events", Vec::new()), waiting);
     gauges.insert(("postrider_later_overdue_seconds", Vec::new()), overdue);
-    replace_gauges(watched, shown, gauges);
-    if let Some(tables) = &watched.opened.tables
+    replace_gauges(relay, shown, gauges);
+    if let Some(tables) = &relay.opened.tables
         && let Ok(is_stored) = tables.has_stored_entries().await
     {
-        metrics::gauge!("postrider_table_entries_differ", &watched.labels)
+        metrics::gauge!("postrider_table_entries_differ", &relay.labels)
             .set(f64::from(u8::from(!is_stored)));
     }
     true
 }
 
-/// Updates the log's gauges. `known` and the result are as in [`record_progress`].
+/// Updates the log's gauges. `had_answer` and the result mean the same as in [`record_progress`].
 async fn record_log(
-    watched: &RunningRelay,
+    relay: &RunningRelay,
     log: &dyn Log,
-    known: bool,
+    had_answer: bool,
     shown: &mut Gauges,
 ) -> bool {
     let status = match log.read_status().await {
         Ok(status) => status,
         Err(error) => {
-            if known {
+            if had_answer {
                 tracing::warn!(
                     event = "wal_status_unknown",
                     error = error.chain(),
@@ -165,38 +167,38 @@ async fn record_log(
         }
     };
     let state = rank_state(status.state);
-    metrics::gauge!("postrider_wal_slot_state", &watched.labels).set(to_f64(state as u64));
-    // What is not known, such as the room where nothing bounds it, has no value.
+    metrics::gauge!("postrider_wal_slot_state", &relay.labels).set(to_f64(state as u64));
+    // An unknown amount is NaN, such as the safe size of a slot that has no limit.
     let bytes = |bytes: Option<u64>| bytes.map_or(f64::NAN, to_f64);
-    metrics::gauge!("postrider_wal_retained_bytes", &watched.labels)
+    metrics::gauge!("postrider_wal_retained_bytes", &relay.labels)
         .set(bytes(status.retained_bytes));
-    metrics::gauge!("postrider_wal_safe_bytes", &watched.labels).set(bytes(status.safe_bytes));
+    metrics::gauge!("postrider_wal_safe_bytes", &relay.labels).set(bytes(status.safe_bytes));
     let lost_in = status.lost_in.map_or(f64::NAN, |left| left.as_secs_f64());
-    metrics::gauge!("postrider_wal_lost_in_seconds", &watched.labels).set(lost_in);
+    metrics::gauge!("postrider_wal_lost_in_seconds", &relay.labels).set(lost_in);
     let lags = status.consumers.iter().map(|one| {
         (("postrider_wal_lag_bytes", vec![("sink", one.name.clone())]), bytes(one.lag_bytes))
     });
     let snapshots = status.consumers.iter().flat_map(measure_snapshots);
-    replace_gauges(watched, shown, lags.chain(snapshots).collect());
+    replace_gauges(relay, shown, lags.chain(snapshots).collect());
     for (name, count) in [
         ("postrider_wal_catch_ups_total", status.catch_ups),
         ("postrider_wal_reconnects_total", Some(status.reconnects)),
         ("postrider_wal_unknown_messages_total", status.unknown_messages),
     ] {
-        count.inspect(|count| metrics::counter!(name, &watched.labels).absolute(*count));
+        count.inspect(|count| metrics::counter!(name, &relay.labels).absolute(*count));
     }
     if let Some(tables) = &status.tables {
-        metrics::gauge!("postrider_tables_blocked", &watched.labels)
+        metrics::gauge!("postrider_tables_blocked", &relay.labels)
             .set(to_f64(tables.blocked as u64));
         for (reason, count) in
             [("unpublished", tables.unpublished), ("unsupported", tables.unsupported)]
         {
-            let labels = watched.add_labels(&[("reason", reason.to_owned())]);
+            let labels = relay.add_labels(&[("reason", reason.to_owned())]);
             metrics::gauge!("postrider_tables_not_captured", &labels).set(to_f64(count as u64));
         }
-        watched.status.record_source_problems(tables.problems.clone());
+        relay.status.record_source_problems(tables.problems.clone());
     }
-    watched.log.send_replace(Some(status));
+    relay.log.send_replace(Some(status));
     true
 }
 
@@ -212,8 +214,9 @@ fn measure_snapshots(sink: &LogConsumer) -> Gauges {
     values.map(|(name, value)| ((name, vec![("sink", sink.name.clone())]), to_f64(value))).into()
 }
 
-/// Returns the new count, or `before` if the database does not answer. The relay logs that itself.
-async fn record_unaccounted(watched: &RunningRelay, counter: &dyn RowCounter, before: u64) -> u64 {
+/// Updates the gauge of unreadable rows, and returns their count. Returns `before` if the database
+/// does not answer, which the relay logs itself.
+async fn record_unaccounted(relay: &RunningRelay, counter: &dyn RowCounter, before: u64) -> u64 {
     let Ok(rows) = counter.count_unaccounted().await else { return before };
     if before == 0 && rows > 0 {
         tracing::warn!(
@@ -222,16 +225,16 @@ async fn record_unaccounted(watched: &RunningRelay, counter: &dyn RowCounter, be
             "the relay cannot read some rows of the outbox; run postrider status to see the remedy"
         );
     }
-    metrics::gauge!("postrider_rows_unaccounted", &watched.labels).set(to_f64(rows));
+    metrics::gauge!("postrider_rows_unaccounted", &relay.labels).set(to_f64(rows));
     rows
 }
 
 /// Updates the mirrors' gauges. This needs no database.
-fn record_mirror(watched: &RunningRelay, log: &dyn Log) {
+fn record_mirror(relay: &RunningRelay, log: &dyn Log) {
     for mirror in log.list_mirror_states() {
         for (sink, behind) in mirror.behind {
             let name = "postrider_wal_mirror_behind_seconds";
-            let labels = watched.add_labels(&[("sink", sink), ("mirror", mirror.name.clone())]);
+            let labels = relay.add_labels(&[("sink", sink), ("mirror", mirror.name.clone())]);
             metrics::gauge!(name, &labels).set(behind.as_secs_f64());
         }
     }
@@ -240,12 +243,12 @@ fn record_mirror(watched: &RunningRelay, log: &dyn Log) {
 /// The values of gauges, by name and labels.
 type Gauges = HashMap<(&'static str, Vec<(&'static str, String)>), f64>;
 
-/// Shows `new`, and zero for what it no longer has. The recorder cannot forget a gauge, so the last
-/// lag of a removed consumer would raise an alert for ever.
-fn replace_gauges(watched: &RunningRelay, shown: &mut Gauges, new: Gauges) {
+/// Sets the gauges in `new`, and sets the other gauges in `shown` to zero. The recorder cannot
+/// forget a gauge, so the last lag of a removed consumer would raise an alert for ever.
+fn replace_gauges(relay: &RunningRelay, shown: &mut Gauges, new: Gauges) {
     let gone = shown.keys().filter(|key| !new.contains_key(*key)).map(|key| (key, &0.0));
     for ((name, labels), value) in gone.chain(&new) {
-        metrics::gauge!(*name, &watched.add_labels(labels)).set(*value);
+        metrics::gauge!(*name, &relay.add_labels(labels)).set(*value);
     }
     *shown = new;
 }

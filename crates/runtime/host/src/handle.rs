@@ -1,4 +1,4 @@
-//! What others can see of a route while it runs.
+//! The handle through which the console and health checks watch a running route.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::running::{RunningRelay, StartResult};
 pub struct RouteHandle {
     /// The configuration in force. It changes at a reload.
     pub config: watch::Receiver<Arc<Config>>,
-    /// The relay, or why there is none.
+    /// The running relay, or the reason why no relay runs.
     pub started: watch::Receiver<StartResult>,
     pub(crate) reload: Arc<Notify>,
 }
@@ -24,15 +24,16 @@ pub struct RouteHandle {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Reason {
-    /// What it does to the relay, such as `relay.halted`.
+    /// The effect on the relay, such as `relay.halted`.
     pub effect: &'static Code,
-    /// Its cause; the same as `effect` if the cause has no code.
+    /// The code of the cause. It equals `effect` if the cause has no code.
     pub code: &'static Code,
-    /// The sink that fails. `None` if the database does.
+    /// The sink that fails. `None` if the database fails.
     pub sink: Option<ConsumerName>,
-    /// Whether it has lasted so long that the route is not ready.
+    /// Whether the failure has lasted so long that the route is not ready.
     pub is_unready: bool,
-    /// What is wrong. For a sink, it also says where, since when, and how many events wait.
+    /// What is wrong. For a sink, the text also has the sink's hosts, the failure's start and the
+    /// number of waiting events.
     pub text: String,
 }
 
@@ -49,7 +50,7 @@ impl RouteHandle {
         self.started.borrow().as_ref().is_ok_and(|running| running.status.snapshot().ready)
     }
 
-    /// Returns what keeps events from flowing. It asks no server.
+    /// Returns what keeps events from flowing, without contacting a server.
     pub fn list_reasons(&self) -> Vec<Reason> {
         let running = match self.started.borrow().clone() {
             Ok(running) => running,
@@ -66,7 +67,7 @@ impl RouteHandle {
 
     fn describe(&self, fault: Fault, running: &RunningRelay) -> Reason {
         let Fault { code: effect, cause, sink, is_unready, mut text, .. } = fault;
-        let sink = sink.filter(|_| fault.is_of_sink);
+        let sink = if fault.is_of_sink { sink } else { None };
         let config = self.config.borrow().clone();
         if let Some(one) = config.sinks.iter().find(|one| Some(&one.options.name) == sink.as_ref())
         {
@@ -82,7 +83,8 @@ impl RouteHandle {
     }
 }
 
-/// The database's count is up to ten seconds old, and is zero where a source can't count.
+/// Returns the number of events that wait for a sink. The database's count is up to ten seconds
+/// old, and zero if the source cannot count, so the relay's own count is used if it is higher.
 fn count_waiting(running: &RunningRelay, sink: &ConsumerName) -> u64 {
     let rows = Arc::clone(&running.progress.borrow().rows);
     let stored: u64 = rows.iter().filter(|row| row.consumer == *sink).map(|row| row.pending).sum();

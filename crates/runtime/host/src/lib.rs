@@ -1,7 +1,7 @@
 //! Runs routes. A route is one source with its sinks, as a configuration file describes it.
 //!
-//! It loads the file, delivers, obeys controls, reloads and reports readiness. It knows no adapter
-//! by name, prints nothing and handles no signal.
+//! This crate loads the file, delivers, obeys controls, reloads and reports readiness. It knows no
+//! adapter by name, prints nothing and handles no signal.
 
 #[doc(hidden)]
 pub mod build;

@@ -1,7 +1,8 @@
 //! Keeps the gauges and totals of one run of a route apart from those of the process.
 //!
-//! A relay sets absolute values. Members would overwrite each other's, and each wake would start
-//! the totals at zero again. Pipelines have their own tasks and only add, so they record directly.
+//! A relay sets absolute values. In the process's recorder, members would overwrite each other's
+//! values, and each wake would reset the totals. Pipelines run in their own tasks and only
+//! increment, so they use the process's recorder directly.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,7 @@ use metrics::{
 pub(crate) type Series = (String, Vec<Label>);
 
 struct Cell {
-    /// What it counts towards.
+    /// The process's series that this value is merged into.
     series: Arc<Series>,
     value: Arc<AtomicU64>,
     /// A counter's value at the last flush; `None` for a gauge.
@@ -26,9 +27,9 @@ struct Cell {
 }
 
 pub(crate) struct LocalMetrics {
-    /// Series that differ only in these labels count towards the same one.
+    /// Series that differ only in these labels are merged into one series.
     dropped_labels: &'static [&'static str],
-    /// By the hash that each key carries.
+    /// The values, by the hash of their metric's key.
     cells: Mutex<BTreeMap<u64, Cell>>,
 }
 
@@ -37,7 +38,8 @@ impl LocalMetrics {
         Arc::new(Self { dropped_labels, cells: Mutex::default() })
     }
 
-    /// Adds what the counters have gained to those of the process, and returns the gauges.
+    /// Adds each counter's increase since the last call to the process's counter, and returns the
+    /// gauges.
     pub(crate) fn flush(&self) -> Vec<(Arc<Series>, f64)> {
         let mut gauges = Vec::new();
         for Cell { series, value, flushed } in self.lock().values_mut() {

@@ -1,7 +1,8 @@
 //! Records which route or member an outbox serves, and refuses every other.
 //!
-//! The record is the last holder of a lease that nobody renews. So every store keeps it, and grants
-//! it to one of two that ask at once. A file without routes or members records nothing.
+//! The owner is the last holder of a lease that nobody renews. Every store can keep a lease, and
+//! grants it to only one of two that ask at once. A file with a single unnamed route records no
+//! owner.
 //! Invariant: a recorded owner changes only by [`take_over`].
 
 use std::time::Duration;
@@ -17,19 +18,21 @@ use crate::control::Operator;
 use crate::error::{NotReady, SourceContext, Usage};
 
 const GROUP: &str = "postrider/owners";
-/// The holder after a file without a name has taken the outbox over. No route can have this name.
+/// The lease's holder after a file with an unnamed route has taken the outbox over. No route can
+/// have this name.
 pub const NOBODY: &str = "(nobody)";
-/// Outlasts the time between another process's read of the record and its own claim.
+/// How long a claim blocks other claims. It must outlast the time between another process's read of
+/// the owner and that process's own claim.
 const CLAIM_TTL: Duration = Duration::from_secs(60);
 
 /// Returns the group and the partition of the lease whose holder is the owner.
 pub fn name_lease(config: &Config) -> (&'static str, String) {
-    // A partition's name may be shorter than a group's.
+    // The group's name is hashed, because it may be too long for a partition's name.
     let hash = Sha256::digest(config.group.as_str());
     (GROUP, hash[..8].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// The record of one group of relays in one outbox.
+/// The lease that records an outbox's owner for one group of relays.
 struct Record<'a> {
     opened: &'a OpenSource,
     group: GroupName,
@@ -55,7 +58,8 @@ impl<'a> Record<'a> {
         Ok(holder.filter(|holder| holder != NOBODY))
     }
 
-    /// Returns the owner afterwards, which is another if that one has just claimed the outbox.
+    /// Claims the outbox for `name`, and returns the resulting owner. The owner is another name if
+    /// that name has just claimed the outbox.
     async fn write(&self, name: &str) -> Result<String, Error> {
         let leases = &self.opened.store.leases;
         match leases.acquire(&self.group, &self.partition, &RelayId::new(name)?, CLAIM_TTL).await? {
@@ -73,19 +77,19 @@ fn compare(owner: Option<String>, config: &Config) -> Result<(), Error> {
     };
     let flag = if config.member().is_some() { "member" } else { "route" };
     let selection = config.route().map(|name| format!(" --{flag} {name}")).unwrap_or_default();
-    Err(Error::permanent(format!(
-        "this outbox belongs to the route or member {owner}; correct the address. If it is a \
-         copy, or {owner} is stopped and its events should go to this configuration's sinks, run \
-         postrider init --take-over{selection}"
-    ))
-    .with_code(FLEET_OWNER))
+    let remedy = format!(
+        "correct the address. If it is a copy, or {owner} is stopped and its events should go to \
+         this configuration's sinks, run postrider init --take-over{selection}"
+    );
+    let error = Error::permanent(format!("this outbox belongs to the route or member {owner}"));
+    Err(error.with_remedy(remedy).with_code(FLEET_OWNER))
 }
 
-/// Refuses the outbox if it belongs to another name.
+/// Refuses the outbox if it belongs to another route or member.
 ///
 /// # Errors
-/// That refusal, or the store's error. A role that may not read the leases passes, because it
-/// can't deliver either.
+/// When the outbox has another owner, or the store fails. A role that may not read the leases
+/// passes the check, because it cannot deliver either.
 pub async fn check(opened: &OpenSource, config: &Config) -> Result<(), Error> {
     match Record::locate(opened, config)?.read_owner().await {
         Err(error) if !error.is_retryable() => Ok(()),
@@ -93,11 +97,12 @@ pub async fn check(opened: &OpenSource, config: &Config) -> Result<(), Error> {
     }
 }
 
-/// Does that before an `init` that would replace the owner's captured tables with this file's.
-/// The `init` of an outbox makes the same changes for any file, so a later check is enough there.
+/// Runs [`check`] before an `init` that would replace the owner's captured tables with this file's
+/// tables. The `init` of an outbox makes the same changes for any file, so a later check is enough
+/// for an outbox.
 ///
 /// # Errors
-/// That refusal. A database that can't be opened yet is left to `init`.
+/// When the source has another owner. A database that cannot be opened yet is left to `init`.
 pub async fn check_before_init(config: &Config) -> Result<()> {
     if config.source.adapter.has_outbox() {
         return Ok(());
@@ -109,16 +114,17 @@ pub async fn check_before_init(config: &Config) -> Result<()> {
 /// Like [`check`], but an outbox without an owner becomes this route's or member's.
 ///
 /// # Errors
-/// As [`check`]. With `is_contested`, another entry has the same address, and a guess between the
-/// two is refused.
+/// As [`check`]. Also when the outbox has no owner and `is_contested` says that another member has
+/// the same address, because choosing between the two would be a guess.
 pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> Result<()> {
     let claim = async {
         let record = Record::locate(opened, config)?;
         let owner = match (record.read_owner().await?, config.route()) {
             (None, Some(_)) if is_contested => {
-                let text =
-                    format!("another member has this outbox; {}", FLEET_SAME_DATABASE.remedy);
-                return Err(Error::permanent(text).with_code(FLEET_SAME_DATABASE));
+                let error = Error::permanent("another member has this outbox");
+                return Err(error
+                    .with_remedy(FLEET_SAME_DATABASE.remedy)
+                    .with_code(FLEET_SAME_DATABASE));
             }
             (None, Some(name)) => Some(record.write(name).await?),
             (owner, _) => owner,
@@ -128,10 +134,12 @@ pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> 
     claim.await.with_context(|| NotReady(format!("use {}", opened.shown)))
 }
 
-/// Gives the outbox to the operator's route or member. Returns its former owner, if that differs.
+/// Makes the operator's route or member the outbox's owner. Returns the former owner, or `None` if
+/// no other route or member owned the outbox.
 ///
 /// # Errors
-/// While a relay runs on it, because that would go on with the former owner's sinks.
+/// While a relay runs on the outbox, because that relay would keep delivering to the former owner's
+/// sinks.
 pub async fn take_over(operator: &Operator<'_>) -> Result<Option<String>> {
     let Operator { opened, config, .. } = operator;
     let record = Record::locate(opened, config)?;

@@ -1,8 +1,6 @@
-//! Partitions and pending events after the number of partitions was raised.
+//! Lists partitions and counts pending events, also after the number of partitions was raised.
 //!
-//! What lives here: which partitions take events now, and what waits in those that a consumer has
-//! not reached. What does not: raising (`control.rs`).
-//! Invariant: read only; each event is counted once for each consumer.
+//! Invariant: nothing is written, and each event is counted once for each consumer.
 
 use std::time::Duration;
 
@@ -14,7 +12,8 @@ use postrider_core::{
 use tokio::time::Instant;
 
 const PAGE: BatchLimit = BatchLimit { records: 1024, bytes: 4 * 1024 * 1024 };
-/// For how long a command counts. What is left then is not counted.
+/// How long a command counts the events in successor partitions. Events that it has not reached by
+/// then are not counted.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists the partitions that take new events.
@@ -23,7 +22,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// When the database fails.
 pub async fn list_open(opened: &OpenSource) -> Result<Vec<PartitionId>> {
     let first = opened.source.partitions(&ConsumerName::new("postrider-list")?).await?;
-    // Only numbered partitions are raised. A new consumer starts with the oldest of those.
+    // Only numbered partitions can be raised. For those, `first` holds the oldest partitions, where
+    // a new consumer starts, and they may be closed.
     if first.iter().any(|id| id.to_numbers().is_none()) {
         return Ok(first);
     }
@@ -33,9 +33,9 @@ pub async fn list_open(opened: &OpenSource) -> Result<Vec<PartitionId>> {
 
 /// The progress of all consumers, counted in two ways. Both have the same rows in the same order.
 pub struct Standing {
-    /// Each row counts its own partition, which is what `pending` means in JSON.
+    /// The rows in which `pending` counts only the row's own partition, as the JSON output does.
     pub own: Vec<ConsumerProgress>,
-    /// Each row also counts the events of its successors.
+    /// The rows in which `pending` also counts the events of the partition's successors.
     pub whole: Vec<ConsumerProgress>,
 }
 
@@ -50,8 +50,9 @@ pub async fn read_standing(opened: &OpenSource) -> Result<Standing> {
     Ok(Standing { own, whole })
 }
 
-/// Adds the events of its successors to each closed partition that a consumer has not finished.
-/// The consumer has no checkpoint in them yet, and stores count only from a checkpoint.
+/// For each closed partition that a consumer has not finished, adds the events of the successor
+/// partitions to the row's `pending`. Stores count only from a checkpoint, and the consumer has no
+/// checkpoint in the successors yet.
 ///
 /// # Errors
 /// When the database fails.

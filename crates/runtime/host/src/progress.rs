@@ -1,8 +1,6 @@
 //! The progress of relays and consumers, and the warnings about it.
 //!
-//! What lives here: leases, checkpoints and dead letters as `status` and `doctor` judge them. What
-//! does not: printing, and what only one kind of source knows (its advice).
-//! Invariant: read only.
+//! Invariant: nothing here writes to the database.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +23,8 @@ use crate::partitions::{Standing, read_standing};
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// A consumer with pending events whose checkpoint has not moved for this long is stuck or dead.
 const STALE_AFTER: Duration = Duration::from_secs(60);
-/// After this long the consumer is probably dead, and its pending events are kept for ever.
+/// A consumer whose checkpoint has not moved for this long is probably dead, and would keep its
+/// pending events from being pruned for ever.
 const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A filter that has left out this many events, and passed none, is probably mistyped.
@@ -36,7 +35,8 @@ const MANY_FILTERED: u64 = 1_000;
 pub struct Total {
     /// Events that the sink confirmed.
     pub published: u64,
-    /// Events that its filter left out. Only the sums of a [`Progress`] have them.
+    /// Events that the consumer's filter left out. Only the totals from a [`Progress`] have this
+    /// count.
     pub filtered: u64,
     /// Dead letters that are kept.
     pub parked: u64,
@@ -97,8 +97,8 @@ pub(crate) fn describe_unknown_consumers(
         .collect()
 }
 
-/// Describes each consumer whose filter has passed nothing of many events. That may be meant, so it
-/// is advice and no warning.
+/// Describes each consumer whose filter has dropped many events and let none through. That may be
+/// intended, so the notices are advice and not warnings.
 #[doc(hidden)]
 pub fn describe_idle_filters(
     progress: &[ConsumerProgress],
@@ -120,7 +120,8 @@ pub fn describe_idle_filters(
     idle.collect()
 }
 
-/// A role from before events for later may lack the right, and must still get the other figures.
+/// Counts the scheduled events. An error becomes `None`: a database role from an older release may
+/// lack the right, and must still get the other figures.
 pub(crate) async fn count_later(opened: &OpenSource) -> Option<LaterCounts> {
     opened.source.later_events()?.count_later().await.ok()
 }
@@ -134,7 +135,7 @@ fn describe_consumer(name: &ConsumerName, config: &Config) -> String {
 pub struct Progress {
     /// The relays' group.
     pub group: GroupName,
-    /// When it was read.
+    /// When the progress was read.
     pub now: Timestamp,
     /// The group's leases.
     pub leases: Vec<LeaseInfo>,
@@ -142,18 +143,18 @@ pub struct Progress {
     pub consumers: Vec<ConsumerProgress>,
     /// The controls in force.
     pub controls: Vec<ActiveControl>,
-    /// The group's live relays, also those without a lease.
+    /// The group's live relays, including relays that hold no lease.
     pub relays: Vec<RelayId>,
     /// Whether a dead letter waits for an operator.
     pub any_parked: bool,
     /// How many events each consumer's filter has left out.
     pub filtered: BTreeMap<ConsumerName, u64>,
-    /// The events for later, if the source has any and they can be counted.
+    /// The counts of scheduled events, if the source supports such events and can count them.
     pub later: Option<LaterCounts>,
 }
 
 impl Progress {
-    /// Reads it from the source.
+    /// Reads the group's progress from the source.
     ///
     /// # Errors
     /// When the database fails.
@@ -161,7 +162,7 @@ impl Progress {
         Ok(Self::read_with_own(opened, group).await?.0)
     }
 
-    /// Also returns [`Standing::own`].
+    /// Like [`read`](Self::read), but also returns [`Standing::own`].
     ///
     /// # Errors
     /// When the database fails.
@@ -177,7 +178,7 @@ impl Progress {
         let later = count_later(opened).await;
         let state = Some(DeadLetterState::Parked);
         let filter = DeadLetterFilter { state, ..DeadLetterFilter::default() };
-        // One is enough to know: each comes with its payload.
+        // Read only one dead letter, because each comes with its payload.
         let parked = opened.store.dead_letters.list(&filter, None, 1).await;
         let any_parked = !parked.source_context("read dead letters")?.is_empty();
         let (_, controls) = opened.store.history.latest().await.source_context("read controls")?;
@@ -208,13 +209,14 @@ impl Progress {
         totals
     }
 
-    /// Returns the warnings, one sentence each, with the remedy. The caller reports why the sinks
-    /// in `failing` stand still.
+    /// Returns the warnings, one sentence each, with the remedy. The sinks in `failing` get no
+    /// warning about a stall, because the caller reports the cause.
     pub fn list_warnings(&self, config: &Config, failing: &[ConsumerName]) -> Vec<Notice> {
         let mut warnings: Vec<_> = self.controls.iter().filter_map(describe_control).collect();
         warnings.extend(self.controls.iter().filter_map(|active| self.describe_drain(active)));
         let totals = self.sum_by_consumer();
-        // A sleeping member has no relay and an old checkpoint, until its event wakes it.
+        // A sleeping member normally has no relay and an old checkpoint. So its pending events
+        // count only once they are overdue.
         let is_waiting = |name: &ConsumerName, total: &Total| {
             let is_overdue = total.oldest.is_none() || total.lag(self.now) > STALE_AFTER;
             let needs_relay = is_overdue && !self.is_paused_where_pending(name);
@@ -304,9 +306,10 @@ impl Progress {
         pending.all(|one| self.controls.iter().any(|a| a.control.is_pause_of(name, &one.partition)))
     }
 
-    /// Names the consumer's stalled partitions, even if its others move.
+    /// Names the consumer's stalled partitions, even if its other partitions advance.
     fn describe_stall(&self, name: &ConsumerName, config: &Config) -> Option<Notice> {
-        // Under a rate limit, a partition waits for a turn of every other one, and of a replay.
+        // Under a rate limit, a partition may have to wait for one event of each busy partition,
+        // and for as many events of a replay.
         let busy = self.consumers.iter().filter(|one| one.consumer == *name && one.pending > 0);
         let turns = Duration::from_secs(2 * busy.count() as u64);
         let rate = config.find_rules(name).and_then(|rules| rules.rate);

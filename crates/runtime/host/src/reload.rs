@@ -1,7 +1,5 @@
 //! Applies a changed configuration file to the running relay.
 //!
-//! What lives here: when the file is read again, and what the history says of it. What does not:
-//! comparing files (`config/changes.rs`), and draining a sink (the relay).
 //! Invariant: a file with any problem changes nothing, and an unchanged sink is never stopped.
 
 use std::sync::Arc;
@@ -28,17 +26,18 @@ pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
 /// The verb of a reload that changed nothing.
 pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
-/// A database that hangs must not keep the next reload waiting.
+/// The timeout for writing a history entry. A database that hangs must not delay the next reload.
 pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Long enough that a reload usually follows an edit before the relay warns of it.
+/// How often the file is checked for edits. This is long enough that an operator usually reloads
+/// before the relay warns of an edit.
 const WATCH_FILE_EVERY: Duration = Duration::from_secs(15);
 
 /// Returns `version V, configuration C` from an entry in which a relay says what it runs.
 pub fn find_setup(entry: &HistoryEntry) -> Option<&str> {
     let action = &entry.action;
     let is_of_relay = [STARTED, RELOADED, RELOADED_PARTLY].contains(&action.verb.as_str());
-    action.detail.split(';').next().filter(|_| is_of_relay)
+    if is_of_relay { action.detail.split(';').next() } else { None }
 }
 
 /// Returns what [`find_setup`] reads.
@@ -53,7 +52,7 @@ pub(crate) struct Reloader {
     pub(crate) config: watch::Sender<Arc<Config>>,
     pub(crate) options: RouteOptions,
     pub(crate) handle: RelaySinks,
-    /// In the order of the configuration's sinks.
+    /// The running sinks, in the order of the configuration's sinks.
     pub(crate) sinks: Vec<OpenSink>,
     pub(crate) observer: Arc<dyn Observer>,
 }
@@ -88,18 +87,19 @@ impl Reloader {
         }
     }
 
-    /// Returns the verb and the detail for the history.
+    /// Reads the file again and applies it. Returns the verb and the detail for the history.
     async fn reload(&mut self, request: Option<u64>) -> Result<(&'static str, String)> {
         let old = self.config.borrow().clone();
         let began = tokio::time::Instant::now();
         let (new, built) = self.read_file(&old).await?;
         let source = new.source.clone();
         let (merged, restart) = old.merge(new);
-        // The readers stay as they are until a restart, whatever the file says now.
+        // The readers of `[serve]` change only at a restart, so the new sinks' names are checked
+        // against the running readers.
         Problems::check(&merged.file, merged.check_consumer_names())?;
         let (sinks, mut changes) = self.select_sinks(&old, &merged, built);
         let opened = Arc::clone(&self.running.opened);
-        let tables = opened.tables.as_deref().filter(|_| source.kind == old.source.kind);
+        let tables = if source.kind == old.source.kind { opened.tables.as_deref() } else { None };
         let is_changed = !old.list_source_changes(&merged.source).is_empty();
         let mut left_out = Vec::new();
         if let Some(tables) = tables {
@@ -112,7 +112,8 @@ impl Reloader {
             } else if has_stored_key(&keys) && !is_elsewhere {
                 tables.store(&source.section).await.context(context)?;
             } else if let Err(error) = self.confirm_tables(tables, &old, request).await {
-                // The rest of the file does not depend on the database.
+                // The reload continues, because the rest of the file does not depend on the
+                // database.
                 let error = format!("{error:#}");
                 tracing::warn!(
                     event = "config_tables_not_stored",
@@ -124,7 +125,7 @@ impl Reloader {
         }
         let with_rules = sinks.iter().map(|sink| merged.add_rules(sink)).collect();
         if let Err(error) = self.handle.replace_with_rules(with_rules).await {
-            if let Some(tables) = tables.filter(|_| is_changed) {
+            if is_changed && let Some(tables) = tables {
                 tables.replace(&old.source.section).await?;
             }
             return Err(error).context("apply the new [[sink]] settings");
@@ -165,8 +166,9 @@ impl Reloader {
         read.await.context("read the configuration file")?
     }
 
-    /// Stores the entries of an unchanged file. A request reaches all relays, so it counts only if
-    /// its sender has the same entries. A relay with an old file could otherwise loosen them.
+    /// Stores this relay's unchanged `[[source.table]]` entries in the database. A request to
+    /// reload reaches all relays, so the entries are stored only if the request's sender has the
+    /// same entries. Otherwise a relay with an old file could make the stored entries less strict.
     async fn confirm_tables(
         &self,
         tables: &dyn Tables,
@@ -219,7 +221,7 @@ impl Reloader {
         let config = self.config.borrow().clone();
         let actor = self.running.id.to_string();
         let operator = Operator { opened: &self.running.opened, config: &config, actor, reason };
-        // The relay reports a database that does not answer.
+        // A timeout is ignored, because the relay itself reports a database that does not answer.
         let _ = tokio::time::timeout(RECORD_TIMEOUT, operator.record_done(verb, detail)).await;
     }
 }
@@ -247,13 +249,14 @@ pub(crate) fn report_restart(keys: &[String]) -> Option<String> {
     Some(format!("a restart is needed for {keys}"))
 }
 
-/// Warns when the file's tables were edited and are not in force. It never ends.
+/// Warns whenever the file's `[[source.table]]` entries were edited and not reloaded. Never
+/// returns.
 pub(crate) async fn watch_file(config: watch::Receiver<Arc<Config>>) {
     let mut seen = None;
     loop {
         tokio::time::sleep(WATCH_FILE_EVERY).await;
         let running = config.borrow().clone();
-        let look = tokio::task::spawn_blocking(move || {
+        let check = tokio::task::spawn_blocking(move || {
             // A pipe can't be read twice.
             let file = running.file.metadata().ok().filter(std::fs::Metadata::is_file)?;
             let modified = file.modified().ok();
@@ -262,7 +265,7 @@ pub(crate) async fn watch_file(config: watch::Receiver<Arc<Config>>) {
             let keys = new.map(|new| running.list_source_changes(&new.source));
             Some((modified, keys.is_some_and(|keys| has_stored_key(&keys))))
         });
-        let Ok(Some((modified, is_edited))) = look.await else { continue };
+        let Ok(Some((modified, is_edited))) = check.await else { continue };
         seen = modified;
         if is_edited {
             tracing::warn!(

@@ -1,7 +1,5 @@
-//! Setting up a replay, for the command and the console alike.
+//! Prepares a replay from a range and a sink's settings, for the command and the console.
 //!
-//! What lives here: the range, and what a replay takes from its sink's settings. What does not:
-//! sending (the relay's `Replay`), and showing progress.
 //! Invariant: a replay leaves out the keys that wait behind dead letters of its sink.
 
 use std::sync::Arc;
@@ -14,8 +12,9 @@ use postrider_relay::{Replay, SystemClock};
 use crate::config::SinkConfig;
 use crate::error::{SourceContext, Usage};
 
-/// Logs and returns a warning if the sink may drop a replay that keeps the events' ids. It does not
-/// depend on the range: an old event may have been sent a moment ago.
+/// Logs and returns a warning if the sink may drop replayed events that keep their ids as
+/// duplicates. The warning does not depend on the range, because an old event may have been sent a
+/// moment ago.
 pub fn warn_of_dropping(sink: &SinkConfig, remedy: &str) -> Option<String> {
     let dropping = sink.chosen.adapter.describe_dropping(&sink.chosen.section)?;
     let text = format!("receivers may get nothing of this replay: {dropping}; {remedy}");
@@ -32,7 +31,8 @@ pub struct Range {
 }
 
 impl Range {
-    /// Checks the end. `Now` means the moment of this call.
+    /// Creates a range, and refuses `Oldest` as its end. `Now` as the end means the moment of this
+    /// call.
     pub fn new(from: StartFrom, to: StartFrom, key: Option<Key>) -> Result<Self, Usage> {
         let (to_time, to_position) = match to {
             StartFrom::Now => (Some(SystemClock.now()), None),
@@ -47,7 +47,8 @@ impl Range {
         Ok(Self { from, to_time, to_position, key })
     }
 
-    /// Returns a replay for this sink. It only counts until the caller sets its `sink`.
+    /// Returns a replay for this sink. The replay only counts events unless the caller sets its
+    /// `sink`.
     pub async fn prepare(
         self,
         opened: &OpenSource,

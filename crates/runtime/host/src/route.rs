@@ -1,4 +1,4 @@
-//! The life of a route, and of several in one process.
+//! Runs one route from start to stop, or several routes in one process.
 //!
 //! Invariant: a route that fails ends no other one.
 
@@ -31,9 +31,11 @@ use crate::start::{
     wait_for_source,
 };
 
-/// A route's name becomes part of producers' names, which brokers limit.
+/// The length limit of a route's name. The name becomes part of producers' names, which brokers
+/// limit.
 const MAX_NAME_BYTES: usize = 64;
-/// A member that wakes has few connections, and its events need them first.
+/// How long a woken member waits before it counts its backlog. It has few connections, and delivery
+/// needs them first.
 const COUNT_AFTER_WAKE: Duration = Duration::from_secs(1);
 
 /// One source with its sinks.
@@ -63,7 +65,7 @@ impl Route {
     /// Builds a route without connecting.
     ///
     /// # Errors
-    /// When it has no sink, or its name or a sink's settings are invalid.
+    /// When the route has no sink, or its name or a sink's settings are invalid.
     pub fn new(mut config: Config, options: RouteOptions) -> Result<Self> {
         if let Some(name) = &options.name {
             let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
@@ -130,7 +132,7 @@ impl Route {
     /// Delivers until `stop`, and then finishes what is under way.
     ///
     /// # Errors
-    /// Those of [`prepare`](Self::prepare), and the relay's own failure.
+    /// The errors of [`prepare`](Self::prepare), and the relay's own failure.
     pub async fn run(self, stop: CancellationToken) -> Result<()> {
         let labels = Vec::from_iter(self.options.name.clone().map(|name| ("route", name)));
         let ready = metrics::gauge!("postrider_ready", &labels);
@@ -237,8 +239,8 @@ impl Route {
     }
 }
 
-/// Runs routes until `stop` completes. They share one thread for their leases, and the budgets of
-/// their sinks are scaled down to `budget_bytes` in all.
+/// Runs routes until `stop` completes. The routes share one thread for their leases, and their
+/// sinks' budgets are scaled down to a total of `budget_bytes`.
 ///
 /// # Errors
 /// At once, if two routes have the same name. Otherwise the first route's error, when all have

@@ -1,7 +1,5 @@
-//! The relay of this process, as the listener and the console see it.
+//! The running relay, as the admin listener and the console see it.
 //!
-//! What lives here: its handles, and the latest progress that was read. What does not: when
-//! progress is read (`admin.rs`).
 //! Invariant: each read of progress is shared, so that watching it costs no query.
 
 use std::collections::BTreeMap;
@@ -18,29 +16,30 @@ use tokio::sync::watch;
 use crate::partitions::add_successors;
 use crate::progress::count_later;
 
-/// For how long events in raised partitions are counted. Delivery shares the connections.
+/// How long events in successor partitions are counted. The time is short, because delivery uses
+/// the same connections.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A relay and its source.
 #[derive(Clone)]
 pub struct RunningRelay {
-    /// Its name in the group.
+    /// The relay's name in its group.
     pub id: RelayId,
-    /// What it does now.
+    /// The relay's current status.
     pub status: RelayStatus,
-    /// Its source.
+    /// The relay's source.
     pub opened: Arc<OpenSource>,
     /// The latest progress of all consumers.
     pub progress: watch::Sender<ProgressSnapshot>,
     /// The latest status of the source's log.
     pub log: watch::Sender<Option<LogStatus>>,
-    /// The labels that all metrics of its route have.
+    /// The labels that all metrics of the relay's route have.
     pub(crate) labels: Vec<Label>,
 }
 
 type Label = (&'static str, String);
 
-/// The relay, or why there is none yet.
+/// The running relay, or the reason why no relay runs.
 pub type StartResult = Result<RunningRelay, Notice>;
 
 /// The latest progress of all consumers.
@@ -52,9 +51,9 @@ pub struct ProgressSnapshot {
     pub rows: Arc<[ConsumerProgress]>,
     /// How many events each consumer's filter has left out.
     pub filtered: BTreeMap<ConsumerName, u64>,
-    /// The events for later, if the source has any and they can be counted.
+    /// The counts of scheduled events, if the source supports such events and can count them.
     pub later: Option<LaterCounts>,
-    /// Why the latest read failed. `rows` are then older.
+    /// The error of the latest read, if it failed. `rows` are then from an earlier read.
     pub error: Option<Notice>,
 }
 
@@ -77,18 +76,13 @@ impl RunningRelay {
             self.progress.send_modify(|progress| progress.error = Some(error.to_notice()));
         })?;
         let later = count_later(&self.opened).await;
-        let shared = rows.as_slice().into();
-        self.progress.send_replace(ProgressSnapshot {
-            at,
-            rows: shared,
-            filtered,
-            later,
-            error: None,
-        });
+        let snapshot = ProgressSnapshot { at, rows: rows[..].into(), filtered, later, error: None };
+        self.progress.send_replace(snapshot);
         Ok(rows)
     }
 
-    /// Where nothing was ever filtered, only the first call costs a query.
+    /// Reads how many events each consumer's filter has left out. While nothing was ever filtered,
+    /// only the first call queries the database.
     async fn read_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
         let known = self.progress.borrow().clone();
         let has_filtered = self.status.snapshot().sinks.iter().any(|sink| sink.filtered > 0);
@@ -100,10 +94,12 @@ impl RunningRelay {
 
     async fn read_rows(&self) -> Result<Vec<ConsumerProgress>> {
         let mut rows = self.opened.store.checkpoints.progress().await?;
-        // Only a backlog or a pause keeps a sink in a closed partition. An idle relay asks no more.
+        // Only a backlog or a pause keeps a sink in a closed partition, so an idle relay skips the
+        // extra queries.
         let has_controls = !self.status.watch_controls().borrow().is_empty();
         if has_controls || rows.iter().any(|row| row.pending > 0) {
-            // The relay reports reads that fail, and the lag matters most then.
+            // An error is ignored: the relay itself reports failing reads, and the lag must still
+            // be shown while they fail.
             let _ = add_successors(&self.opened, &mut rows, COUNT_TIMEOUT).await;
         }
         Ok(rows)

@@ -1,8 +1,7 @@
-//! The listener of `[serve]`.
+//! Binds the listener of `[serve]`, and runs the feed's server on it.
 //!
-//! What lives here: binding it and running the feed's server there. What does not: the protocols
-//! (`postrider-serve`), and the command (`commands/serve.rs`).
-//! Invariant: its connections can't use up the file descriptors that a relay beside it needs.
+//! Invariant: the listener's connections cannot use up the file descriptors that a relay in the
+//! same process needs.
 
 use std::sync::Arc;
 
@@ -31,7 +30,7 @@ pub struct Listener {
     options: ServerOptions,
 }
 
-/// Binds the address. Readers wait there until [`Listener::serve`] runs.
+/// Binds the address. Connections wait in the socket's backlog until [`Listener::serve`] runs.
 ///
 /// # Errors
 /// When the address can't be bound, or the certificate can't be used.
@@ -56,7 +55,7 @@ fn make_room_for(connections: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < needed) {
         let current = Some(limit.maximum.unwrap_or(needed).min(needed));
-        // The next line sees whether it has worked.
+        // A failure is ignored, because the limit is read again below.
         let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
     }
     let allowed = getrlimit(Resource::Nofile).current.unwrap_or(needed);
@@ -74,7 +73,7 @@ fn make_room_for(connections: usize) -> usize {
 /// Opens the server of the source's feed.
 ///
 /// # Errors
-/// When the database does not take the first checkpoints of a reader with `keep_cursor`.
+/// When the first checkpoints of a reader with `keep_cursor` cannot be written.
 pub async fn open(serving: &ServeSettings, opened: &OpenSource) -> Result<FeedServer> {
     let feed = Arc::clone(&opened.feed);
     let store = opened.store.clone();

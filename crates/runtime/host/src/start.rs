@@ -1,4 +1,4 @@
-//! The steps from a configuration to a relay.
+//! Opens a configuration's source, and builds its relay.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,32 +22,33 @@ use crate::progress::describe_unknown_consumers;
 
 /// A sink's check may take this long before it is reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The waits of `--wait` between attempts to open the source.
+/// The backoff between attempts to open the source, with `--wait`.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
-/// What a route's file does not say.
+/// The options of a route that do not come from its configuration file.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct RouteOptions {
-    /// Tells it from the other routes of the process, in metrics, logs and the names of producers.
-    /// Keep it once the route has run: under another name, brokers take repeats for new events.
+    /// The route's name in metrics, logs and the names of producers. Do not change it once the
+    /// route has run: under another name, brokers do not recognise repeated events as duplicates.
     pub name: Option<String>,
-    /// Whether it creates or upgrades the tables, as `postrider init` does.
+    /// Whether the route creates or upgrades the tables, as `postrider init` does.
     pub init: bool,
-    /// Whether it waits for a source that is not ready, instead of failing.
+    /// Whether the route waits for a source that is not ready, instead of failing.
     pub wait: bool,
     /// Replaces `listen` of `[admin]`.
     pub admin: Option<SocketAddr>,
     pub(crate) shared: Option<Shared>,
-    /// A fleet's member starts at each wake, so its start is neither logged nor recorded.
+    /// Whether the route is a fleet's member. A member starts at each wake, so its start is neither
+    /// logged nor recorded in the history.
     pub(crate) is_member: bool,
-    /// Whether another member of the list has its address.
+    /// Whether another member of the fleet has the same address as this one.
     pub(crate) is_contested: bool,
     pub(crate) metrics: Option<Arc<LocalMetrics>>,
 }
 
 impl RouteOptions {
-    /// Applies them to a file that was just read, and builds its sinks.
+    /// Applies the options to a configuration that was just read, and builds its sinks.
     pub(crate) fn apply(&self, config: &mut Config) -> Result<Vec<OpenSink>> {
         self.apply_admin(config)?;
         config.set_route(self.name.as_deref());
@@ -55,17 +56,12 @@ impl RouteOptions {
     }
 
     pub(crate) fn apply_admin(&self, config: &mut Config) -> Result<()> {
-        if let Some(address) = self.admin {
-            config
-                .admin
-                .set_address(address)
-                .map_err(|error| Usage(format!("--admin: {error}")))?;
-        }
-        Ok(())
+        let Some(address) = self.admin else { return Ok(()) };
+        Ok(config.admin.set_address(address).map_err(|error| Usage(format!("--admin: {error}")))?)
     }
 }
 
-/// The logs and traces of the process, as far as a route's file controls them.
+/// Lets a program trace a route's sinks, and follow the log level in the route's file.
 pub trait Observer: Send + Sync {
     /// Returns the sink, wrapped to record its deliveries if traces are exported.
     fn trace_sink(&self, _name: &str, _kind: &str, sink: Arc<dyn Sink>) -> Arc<dyn Sink> {
@@ -81,15 +77,16 @@ impl Observer for () {}
 /// Opens the source of an initialised outbox.
 ///
 /// # Errors
-/// Marked as not ready.
+/// When the source cannot be used. The error is marked as [`NotReady`].
 pub async fn open(config: &Config) -> Result<OpenSource> {
     open_with(config, SchemaOnOpen::Require).await
 }
 
-/// Opens the source. A route or member is refused an outbox that belongs to another.
+/// Opens the source. A named route or a member cannot open an outbox that another route or member
+/// owns.
 ///
 /// # Errors
-/// Marked as not ready.
+/// When the source cannot be used. The error is marked as [`NotReady`].
 pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
     let opened = open_unchecked(config, schema).await?;
     if config.route().is_some() {
@@ -102,7 +99,7 @@ pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSour
 /// Opens the source, whoever owns it.
 ///
 /// # Errors
-/// Marked as not ready.
+/// When the source cannot be used. The error is marked as [`NotReady`].
 #[doc(hidden)]
 pub async fn open_unchecked(config: &Config, schema: SchemaOnOpen) -> Result<OpenSource> {
     let source = &config.source;
@@ -110,7 +107,7 @@ pub async fn open_unchecked(config: &Config, schema: SchemaOnOpen) -> Result<Ope
     source.open(schema).await.with_context(|| NotReady(format!("open {shown}")))
 }
 
-/// Logs a notice with its code. `check` is the former name of that field.
+/// Logs a notice with its code. The field `check` repeats `code` under its former name.
 pub(crate) fn log_notice(notice: &Notice) {
     let code = notice.code_id();
     tracing::warn!(event = "check_failed", code, check = code, "{notice}");
@@ -122,7 +119,7 @@ pub(crate) async fn log_start(config: &Config, opened: &OpenSource, relay: &Rela
         Ok(progress) => {
             describe_unknown_consumers(&progress, config).iter().for_each(log_notice);
         }
-        // The relay says the same and goes on trying.
+        // This is only a warning, because the relay meets the same error and retries.
         Err(error) => tracing::warn!(
             event = "startup_checkpoints_unreadable",
             error = error.chain(),
@@ -181,7 +178,7 @@ pub(crate) async fn wait_for_source(
 /// Builds the relay of a configuration.
 ///
 /// # Errors
-/// When its options are invalid.
+/// When the relay's options are invalid.
 pub fn build_relay(
     config: &Config,
     opened: &OpenSource,

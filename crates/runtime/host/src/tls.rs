@@ -1,7 +1,5 @@
 //! TLS for the listeners of `[admin]` and `[serve]`.
 //!
-//! What lives here: its certificate, and the handshake. What does not: time-outs and limits
-//! (`postrider-http`).
 //! Invariant: a renewed certificate needs no restart, and no error repeats the content of a file.
 
 use std::path::{Path, PathBuf};
@@ -68,7 +66,7 @@ pub fn load_handshake(
     key_file: Option<PathBuf>,
 ) -> Result<Option<Handshake>> {
     let Some((chain, key)) = certificate_file.zip(key_file) else { return Ok(None) };
-    // These keys only name the files to follow.
+    // This `TlsConfig` only tells `Reloading` which files to watch.
     let mut followed = TlsConfig::new();
     followed.client_certificate_file = Some(chain.clone());
     followed.client_key_file = Some(key.clone());

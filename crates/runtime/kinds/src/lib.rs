@@ -18,7 +18,7 @@ macro_rules! rows {
     };
 }
 
-/// Postrider's own kinds, as far as their features are on.
+/// Postrider's own kinds. A kind has an adapter only if its cargo feature is on.
 pub static KINDS: Kinds = Kinds {
     sources: rows! {
         "sqlite" if "sqlite" => postrider_store_sqlite::kind::SqliteKind,
@@ -43,5 +43,5 @@ pub static KINDS: Kinds = Kinds {
     },
 };
 
-/// The kind of a source that is given as a path alone.
+/// The kind of a source that is given only as a path, as with `--source PATH`.
 pub const FILE_KIND: &str = "sqlite";

@@ -1,7 +1,5 @@
-//! The probe's events, and a sink that notes when each is confirmed.
+//! The probe's events, and a wrapper around a sink that records when each event is confirmed.
 //!
-//! What lives here: making and recognising events, and one sink's tally. What does not: judging it
-//! (`steps.rs`).
 //! Invariant: only events of this probe reach the real sink.
 
 use std::collections::HashMap;
@@ -37,14 +35,15 @@ fn read_number(event: &Event) -> Option<u64> {
 /// What one sink has confirmed.
 #[derive(Default)]
 pub(super) struct Tally {
-    /// When each event was confirmed first.
+    /// When each event was first confirmed, by the event's number.
     pub(super) confirmed: HashMap<u64, Instant>,
     pub(super) repeated: u64,
-    /// Events that came after a later one of their key.
+    /// The number of events that were confirmed after a later event of their key.
     pub(super) overtaken: u64,
-    /// When the first call began, since this was last cleared.
+    /// When the first call to the sink began. The step that measures the rate resets it.
     pub(super) first_call: Option<Instant>,
-    /// The latest failure, unless a call has succeeded since.
+    /// The sink's latest error. A later call without a failure clears the error if it was
+    /// retryable.
     pub(super) error: Option<Error>,
     newest_of_key: HashMap<Key, u64>,
 }
@@ -128,7 +127,7 @@ impl Sink for Meter {
     }
 }
 
-/// Refuses an outbox that exists already and begins with an application's events.
+/// Refuses an existing outbox in which a partition begins with an application's events.
 pub(super) async fn refuse_real_events(opened: &OpenSource) -> Result<()> {
     let limit = BatchLimit { records: 10, bytes: 1024 * 1024 };
     let is_test = |entry: &Entry| match entry {
@@ -138,8 +137,8 @@ pub(super) async fn refuse_real_events(opened: &OpenSource) -> Result<()> {
     for partition in opened.feed.partitions(&ConsumerName::new("postrider-probe")?).await? {
         let page = opened.feed.read(&partition, &Position::START, limit).await?;
         if !page.entries.iter().all(is_test) {
-            let text = format!("{} holds real events; use an empty container", opened.shown);
-            return Err(Error::permanent(text));
+            let text = format!("{} holds real events", opened.shown);
+            return Err(Error::permanent(text).with_remedy("use an empty container"));
         }
     }
     Ok(())

@@ -1,7 +1,5 @@
-//! The probe's own configuration, and removing what it made.
+//! Derives the probe's configuration from the user's, and removes what the probe has created.
 //!
-//! What lives here: deriving that configuration from the user's file. What does not: the keys of
-//! each kind (`compose/scratch_*.rs`).
 //! Invariant: planning connects to nothing, and the result passes the checks of every file.
 
 use std::path::{Path, PathBuf};
@@ -15,35 +13,38 @@ use postrider_host::error::Usage;
 use toml::{Table, Value};
 
 use super::report::Report;
+use crate::sink::format_sink_subject;
 
 /// What the user asks of a probe.
 #[derive(Clone)]
 pub struct ProbeOptions {
     /// Test destinations, each as `SINK=DESTINATION`.
     pub to: Vec<String>,
-    /// Empty containers for the events and for the leases, where the probe creates none.
+    /// Empty containers for the events and for the leases, for a store in which the probe does not
+    /// create them.
     pub containers: Option<(String, String)>,
     /// The number of events for measuring the throughput.
     pub events: u64,
     /// A step fails when no event is confirmed for this long.
     pub timeout: Duration,
-    /// Whether it only cleans up after an earlier probe of the same name.
+    /// Whether this run only cleans up after an earlier probe of the same name.
     pub is_removal: bool,
 }
 
 /// What the probe will do.
 pub struct Plan {
-    /// The name of its schema, slot, group, streams and folders.
+    /// The name of the probe's schema, slot, group, streams and folders.
     pub name: String,
-    /// The flag that selects its route or member, with a space before it.
+    /// The flag that selects the probed route or member, with a leading space. Empty for a file
+    /// with a single route.
     selection: String,
     pub(super) args: ProbeOptions,
     /// The user's configuration with the probe's outbox and destinations.
     pub(super) config: Config,
-    /// The same as text.
+    /// The TOML that `config` was parsed from.
     table: Table,
     pub(super) source: Target,
-    /// In the order of the sinks of `config`.
+    /// The test destinations, in the order of `config.sinks`.
     pub(super) sinks: Vec<Target>,
     /// The sinks that have no test destination.
     pub(super) left_out: Vec<SinkConfig>,
@@ -51,20 +52,17 @@ pub struct Plan {
     pub(super) real_sinks: Vec<SinkConfig>,
 }
 
-/// The outbox, or one destination.
+/// The probe's outbox, or one of its test destinations.
 pub(super) struct Target {
     pub(super) subject: String,
     pub(super) folder: Option<PathBuf>,
-    /// Whether the probe creates and removes it. If not, the user has named it.
+    /// Whether the probe creates and removes the target. Otherwise the user has named an existing
+    /// target.
     pub(super) is_own: bool,
     remains: Option<String>,
 }
 
-pub(super) fn format_sink_subject(sink: &SinkConfig) -> String {
-    format!("sink {}", sink.options.name)
-}
-
-/// Changes a section as planned.
+/// Applies `scratch` to a section's table, and returns the target that the section then names.
 fn apply(table: &mut Table, scratch: ScratchSettings, subject: String, is_own: bool) -> Target {
     table.retain(|key, _| !scratch.unset.contains(&key));
     table.extend(scratch.set.into_iter().map(|(key, value)| (key.to_owned(), value)));
@@ -104,19 +102,19 @@ impl Plan {
     /// Plans a probe of the user's configuration.
     ///
     /// # Errors
-    /// When the flags do not fit it.
+    /// When the flags do not fit the configuration.
     pub fn new(real: &Config, args: &ProbeOptions, name: String) -> Result<Self> {
         real.require_outbox("probe")?;
         let mut file = real.read_as_single()?;
         let mut take = |key| file.remove(key).and_then(|value| value.as_table().cloned());
-        let mut source = take("source").unwrap_or_default();
+        let mut source_table = take("source").unwrap_or_default();
         let mut relay = take("relay").unwrap_or_default();
         let containers = args.containers.as_ref().map(|(events, leases)| (&**events, &**leases));
         let request = ProbeRequest { name: &name, containers, is_removal: args.is_removal };
         let scratch = real.source.adapter.plan_probe(&real.source.section, &request);
         let scratch = scratch.map_err(|error| Usage(error.chain()))?;
         let is_own = scratch.remains.is_none();
-        let target = apply(&mut source, scratch, "source".to_owned(), is_own);
+        let source = apply(&mut source_table, scratch, "source".to_owned(), is_own);
         relay.insert("group".to_owned(), name.as_str().into());
         relay.insert("retention".to_owned(), "off".into());
 
@@ -128,7 +126,8 @@ impl Plan {
         for (index, (sink, table)) in real.sinks.iter().zip(written).enumerate() {
             let sink_name = sink.options.name.as_str();
             let to = named.iter().find(|(one, _)| *one == sink_name).map(|(_, to)| *to);
-            // `--remove` must find the same name without `--to`.
+            // The name depends only on the sink's index, so that `--remove` finds it without
+            // `--to`.
             let own_name = format!("{name}_{index}");
             let scratch = match to {
                 Some(to) => sink.chosen.adapter.plan_probe_to(&own_name, to).map(Some),
@@ -140,17 +139,16 @@ impl Plan {
             };
             scratch.set.extend([("name", own_name.into()), ("from", "oldest".into())]);
             let mut table = table.as_table().cloned().unwrap_or_default();
-            // A filter would leave out the probe's events, and a limit would be all it measures.
-            table.retain(|key, _| !postrider_host::config::is_rule_key(key));
+            // A filter would drop the probe's events, and a rate limit would cap the measured rate.
+            table.retain(|key, _| !config::is_rule_key(key));
             sinks.push(apply(&mut table, scratch, format_sink_subject(sink), to.is_none()));
             tables.push(Value::Table(table));
         }
-        let is_useless = sinks.is_empty() && !args.is_removal;
-        if let Some(sink) = left_out.first().filter(|_| is_useless) {
-            return Err(Usage(explain_left_out(sink)).into());
+        if sinks.is_empty() && !args.is_removal && !left_out.is_empty() {
+            return Err(Usage(explain_left_out(&left_out[0])).into());
         }
         let sections =
-            [("source", source.into()), ("relay", relay.into()), ("sink", tables.into())];
+            [("source", source_table.into()), ("relay", relay.into()), ("sink", tables.into())];
         let table: Table =
             sections.map(|(key, value)| (key.to_owned(), value)).into_iter().collect();
         let config = parse(&table, real)?;
@@ -158,17 +156,7 @@ impl Plan {
         let args = args.clone();
         let flag = if real.member().is_some() { "member" } else { "route" };
         let selection = real.route().map(|own| format!(" --{flag} {own}")).unwrap_or_default();
-        Ok(Self {
-            name,
-            selection,
-            args,
-            config,
-            table,
-            source: target,
-            sinks,
-            left_out,
-            real_sinks,
-        })
+        Ok(Self { name, selection, args, config, table, source, sinks, left_out, real_sinks })
     }
 
     /// Returns the command that removes what this probe has left.
@@ -190,7 +178,8 @@ impl Plan {
         parse(&table, &self.config).ok()
     }
 
-    /// Removes what the probe has made, also after a failure. `--remove` looks everywhere.
+    /// Removes what the probe has created, also after a failure. With `--remove`, it tries every
+    /// target, and not only the targets that this run has touched.
     pub async fn clean_up(&self, report: &mut Report) {
         let source = &self.config.source;
         let name = &self.name;
@@ -252,7 +241,8 @@ fn parse(table: &Table, like: &Config) -> Result<Config> {
         .map_err(describe_problems)
 }
 
-/// Leaves out the line numbers, which are those of a text that nobody wrote.
+/// Describes the problems of the probe's configuration. Line numbers are left out, because they
+/// refer to generated text.
 pub(super) fn describe_problems(problems: postrider_settings::Problems) -> anyhow::Error {
     let texts = problems.list().iter().map(|problem| format!("{}: {}", problem.key, problem.text));
     let texts: Vec<_> = texts.collect();

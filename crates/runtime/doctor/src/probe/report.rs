@@ -1,7 +1,7 @@
-//! What a probe has found.
+//! The report of a probe: its steps, measurements and observations.
 //!
-//! What lives here: steps, figures and observations, and their JSON. What does not: printing.
-//! Invariant: it holds no setting's value but the names of test destinations, and no payload.
+//! Invariant: a report holds no payload, and no setting's value except the names of test
+//! destinations.
 
 use std::time::Duration;
 
@@ -17,25 +17,25 @@ pub struct Entry {
     pub step: &'static str,
     /// `source`, or `sink NAME`.
     pub subject: String,
-    /// How it ended.
+    /// How the step ended.
     pub result: Verdict,
-    /// What was seen.
+    /// A sentence about what the step saw.
     pub text: String,
 }
 
 /// How a step ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// It worked.
+    /// The step succeeded.
     Passed,
-    /// It was left out.
+    /// The step was not run.
     NotRun,
-    /// With what to do.
+    /// The step failed. The text is the remedy.
     Failed(String),
 }
 
 impl Verdict {
-    /// Returns the word for it in the report.
+    /// Returns the verdict's name in the report.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Passed => "passed",
@@ -55,7 +55,7 @@ pub struct Report {
     pub entries: Vec<Entry>,
     /// What the probe can't remove.
     pub remains: Vec<String>,
-    /// The subjects at which the probe may have made something.
+    /// The subjects (the source and the sinks) at which the probe may have created something.
     pub(super) touched: Vec<String>,
     /// The subjects, each with its kind.
     pub(super) kinds: Vec<(String, &'static str, &'static dyn Adapter)>,
@@ -97,7 +97,7 @@ impl Report {
         self.figures.push(json!({ "subject": subject, "name": name, "value": value }));
     }
 
-    /// Records the median and the longest of some times, and returns them as text.
+    /// Records the median and the maximum of `times`, and returns both as text.
     pub(super) fn record_times(
         &mut self,
         subject: &str,
@@ -112,7 +112,8 @@ impl Report {
         format!("median {median:.1} ms, longest {longest:.1} ms")
     }
 
-    /// Records what was seen of a fact. The first observation counts, unless a later contradicts.
+    /// Records an observation about the assumption `fact`. The report shows the first observation,
+    /// unless a later observation contradicts the assumption.
     pub(super) fn observe(&mut self, subject: &str, fact: &'static str, seen: Observation) {
         let at =
             if matches!(seen, Observation::Otherwise(_)) { 0 } else { self.observations.len() };
@@ -124,7 +125,8 @@ impl Report {
         self.entries.iter().find(|entry| matches!(entry.result, Verdict::Failed(_)))
     }
 
-    /// Returns what the emulators of the subjects assume, each with what was seen.
+    /// Returns each assumption that the subjects' adapters declare, with what the probe has
+    /// observed.
     pub fn list_assumptions(&self) -> Vec<Json> {
         let mut all = Vec::new();
         for (subject, kind, adapter) in &self.kinds {

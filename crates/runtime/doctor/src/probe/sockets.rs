@@ -1,6 +1,5 @@
 //! Cuts the probe's own TCP connections, so that every client must reconnect.
 //!
-//! What lives here: finding this process's sockets. What does not: what follows (`steps.rs`).
 //! Invariant: a socket that the process inherited is never touched.
 
 use std::collections::HashSet;
@@ -33,11 +32,11 @@ impl InheritedSockets {
         let mut count = 0;
         for (number, _) in list_sockets().iter().filter(|(_, one)| !self.0.contains(one)) {
             match duplicate_socket(*number) {
-                // Only a connected TCP socket has such an address.
+                // Only a connected TCP socket has a peer with an IP address.
                 Ok(socket) if socket.peer_addr().is_ok() => {
                     count += usize::from(socket.shutdown(std::net::Shutdown::Both).is_ok());
                 }
-                // It may have been closed meanwhile.
+                // `EBADF` is ignored, because the socket may have been closed since it was listed.
                 Err(error)
                     if error.raw_os_error() != Some(rustix::io::Errno::BADF.raw_os_error()) =>
                 {

@@ -1,9 +1,8 @@
-//! The steps of a probe, in their order.
+//! Runs the steps of a probe in order: it delivers events through a real relay, and checks the
+//! result.
 //!
-//! What lives here: delivering through a real relay, and checking the result. What does not:
-//! creating the outbox and the destinations (`steps/setup.rs`), and removing them (`plan.rs`).
-//! Invariant: the first failure ends the steps, and a signal never interrupts the creation of
-//! something, so the clean-up cannot overtake it.
+//! Invariant: the first failure ends the probe. A signal never interrupts a call that creates
+//! something, so the clean-up always runs after that call.
 
 mod setup;
 
@@ -31,21 +30,21 @@ const SOURCE: &str = "source";
 const PAYLOAD_BYTES: usize = 256;
 /// Enough keys to reach every partition of the default eight.
 const KEYS: u64 = 32;
-/// Single events for append cost and latency, and the pause that keeps them from queueing.
+/// The number of single events for measuring append time and latency.
 const SAMPLES: u64 = 40;
+/// The pause between two sampled events, which keeps them from queueing.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(50);
-/// Events in one transaction of the backlog. Cosmos DB allows 100.
+/// The number of events in one transaction of the backlog. Cosmos DB allows 100.
 const BATCH: u64 = 20;
 const POLL: Duration = Duration::from_millis(10);
 
-/// A step has failed, and the report says so.
+/// Signals that a step has failed. The failure is in the report already.
 struct StepFailed;
 type StepResult<T = ()> = Result<T, StepFailed>;
 
 struct Probe<'a> {
     plan: &'a Plan,
     report: &'a mut Report,
-
     interrupted: CancellationToken,
     step: &'static str,
     tallies: Vec<SharedTally>,
@@ -63,7 +62,7 @@ pub async fn run(plan: &Plan, report: &mut Report, interrupted: CancellationToke
         report.kinds.push((target.subject.clone(), sink.chosen.kind, sink.chosen.adapter));
     }
     for sink in &plan.left_out {
-        let subject = super::plan::format_sink_subject(sink);
+        let subject = crate::sink::format_sink_subject(sink);
         report.add("destination", &subject, Verdict::NotRun, explain_left_out(sink));
         report.kinds.push((subject, sink.chosen.kind, sink.chosen.adapter));
     }
@@ -129,7 +128,7 @@ impl Probe<'_> {
         })
     }
 
-    /// Records that a fact is not as assumed, which also fails the step.
+    /// Records that the assumption `fact` does not hold, and fails the step.
     fn contradict(&mut self, subject: &str, fact: &'static str, text: String) -> StepFailed {
         self.report.observe(SOURCE, fact, Otherwise(text.clone()));
         self.fail(subject, text, "this breaks a guarantee; send the report to Postrider's authors")
@@ -166,9 +165,8 @@ impl Probe<'_> {
         let contest = contest.await;
         let (Acquired::Held(_), Acquired::Busy { .. }) = self.accept(SOURCE, contest)? else {
             let text = "the lease test failed: only the first of two relays should have acquired \
-                 the lease"
-                .to_owned();
-            return Err(self.contradict(SOURCE, "lease", text));
+                 the lease";
+            return Err(self.contradict(SOURCE, "lease", text.to_owned()));
         };
         let text = "as expected, a second relay was refused the lease that the first relay holds";
         self.report.observe(SOURCE, "lease", AsAssumed(text.to_owned()));
@@ -230,7 +228,7 @@ impl Probe<'_> {
         let appended = self.next - 1;
         for (target, tally) in self.plan.sinks.iter().zip(self.tallies.clone()) {
             let mut known = 0;
-            let mut moved = Instant::now();
+            let mut progress_at = Instant::now();
             while known < appended {
                 self.check_interrupted()?;
                 tokio::time::sleep(POLL).await;
@@ -238,9 +236,10 @@ impl Probe<'_> {
                 let extra = usize::from(tally.confirmed.contains_key(&ROLLED_BACK));
                 let confirmed = (tally.confirmed.len() - extra) as u64;
                 if confirmed > known {
-                    (known, moved) = (confirmed, Instant::now());
+                    known = confirmed;
+                    progress_at = Instant::now();
                 }
-                let is_late = moved.elapsed() > self.plan.args.timeout;
+                let is_late = progress_at.elapsed() > self.plan.args.timeout;
                 match tally.error.clone() {
                     Some(error) if is_late || !error.is_retryable() => {
                         return self.accept(&target.subject, Err(error));
@@ -296,7 +295,8 @@ impl Probe<'_> {
         Ok(())
     }
 
-    /// Appends a backlog while no relay runs. A new relay then resumes at the checkpoints.
+    /// Measures the throughput: appends a backlog while no relay runs, and then starts a new relay,
+    /// which resumes at the checkpoints.
     async fn measure_rate(&mut self, writer: &Writer) -> StepResult {
         self.begin("rate")?;
         self.stop_relay().await?;
@@ -326,7 +326,8 @@ impl Probe<'_> {
         let repeated = self.tallies.iter().map(|one| one.lock().repeated).sum::<u64>() - repeated;
         let text =
             format!("a new relay resumed at the checkpoints, and repeated {repeated} events");
-        // A repetition is allowed, and a slow drain causes some, so it contradicts nothing.
+        // Duplicates are allowed, and a slow drain causes some, so they do not disprove the
+        // assumption.
         if repeated == 0 {
             self.report.observe(SOURCE, "resume", AsAssumed(text.clone()));
         }

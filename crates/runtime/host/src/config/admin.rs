@@ -1,7 +1,5 @@
 //! `[admin]`: where the listener is, and the rules for its tokens.
 //!
-//! What lives here: the address and the checks. What does not: the keys (`sections.rs`), and what a
-//! token permits (`admin/access.rs`).
 //! Invariant: tokens cross the network in plain text only with `allow_plain = true`.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -21,9 +19,9 @@ pub const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOC
 /// Where the listener is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Listen {
-    /// The usual port on loopback, or a free one.
+    /// Port 9180 on loopback, or a free port if 9180 is taken.
     Usual,
-    /// This address, or an error.
+    /// Exactly this address. It is an error if the address is taken.
     At(SocketAddr),
     /// No listener.
     Off,
@@ -39,7 +37,7 @@ pub struct AdminConfig {
 }
 
 impl AdminConfig {
-    /// Checks the keys. An error starts with the wrong key.
+    /// Checks the keys of `[admin]`. An error names the wrong key.
     pub(super) fn new(mut keys: ListenConfig) -> Result<Self> {
         keys.viewer_token.iter_mut().chain(&mut keys.operator_token).for_each(trim_token);
         check_tokens(&keys)?;
@@ -48,28 +46,24 @@ impl AdminConfig {
         match config.keys.listen.clone().as_deref() {
             None => {}
             Some(text) if find_choice(text, ["off"]).is_some() => config.listen = Listen::Off,
-            Some(text) => {
-                config
-                    .set_address(parse_listen(text).map_err(|text| {
-                        Error::permanent(format!("listen: {text}, or \"off\""))
-                    })?)?
-            }
+            Some(text) => config.set_address(parse_listen(text).map_err(|text| {
+                Error::permanent(format!("listen: {text}, or \"off\"")).with_key("listen")
+            })?)?,
         }
         Ok(config)
     }
 
-    /// Sets the listener's address, unless that breaks the rule for plain text.
+    /// Sets the listener's address. Fails if tokens would then cross the network without TLS,
+    /// unless `allow_plain` is set.
     pub fn set_address(&mut self, address: SocketAddr) -> Result<()> {
         if self.has_tokens() && !self.has_tls() {
-            let remedy = "set certificate_file and key_file, or listen on 127.0.0.1 behind a TLS \
-                 proxy";
-            check_plain_text("listen", &address.ip().to_string(), self.keys.allow_plain, remedy)?;
+            check_plain_listener(address, self.keys.allow_plain)?;
         }
         self.listen = Listen::At(address);
         Ok(())
     }
 
-    /// Returns whether either role has a token.
+    /// Returns whether `viewer_token` or `operator_token` is set.
     pub fn has_tokens(&self) -> bool {
         self.keys.viewer_token.is_some() || self.keys.operator_token.is_some()
     }
@@ -79,7 +73,8 @@ impl AdminConfig {
         self.keys.certificate_file.is_some()
     }
 
-    /// Returns whether the listener's address is one of loopback.
+    /// Returns whether the listener is limited to loopback. This is also true if the listener is
+    /// off.
     pub fn is_on_loopback(&self) -> bool {
         !matches!(self.listen, Listen::At(address) if !address.ip().to_canonical().is_loopback())
     }
@@ -90,6 +85,13 @@ impl AdminConfig {
     }
 }
 
+/// Refuses a listener without TLS that other hosts can reach, unless `allow_plain` is set.
+pub(super) fn check_plain_listener(address: SocketAddr, allow_plain: bool) -> Result<()> {
+    let remedy = "set certificate_file and key_file, or listen on 127.0.0.1 behind a TLS proxy";
+    check_plain_text("listen", &address.ip().to_string(), allow_plain, remedy)
+        .map_err(|error| error.with_key("listen"))
+}
+
 /// Checks the keys that every listener has.
 pub(super) fn check_listener(
     hosts: &[String],
@@ -97,8 +99,8 @@ pub(super) fn check_listener(
     key_file: &Option<PathBuf>,
 ) -> Result<()> {
     if certificate_file.is_some() != key_file.is_some() {
-        let text = "certificate_file and key_file must be set together; set both or neither";
-        return Err(Error::permanent(text));
+        let error = Error::permanent("certificate_file and key_file must be set together");
+        return Err(error.with_remedy("set both or neither").with_key("certificate_file"));
     }
     let is_in_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     if let Some(host) = hosts.iter().find(|host| !host.chars().all(is_in_name)) {
@@ -107,13 +109,13 @@ pub(super) fn check_listener(
         } else {
             "use ASCII letters (or the xn-- form), digits, - and ., with commas between names"
         };
-        let text = format!("hosts: {host:?} is not a host name; {remedy}");
-        return Err(Error::permanent(text));
+        let text = format!("hosts: {host:?} is not a host name");
+        return Err(Error::permanent(text).with_remedy(remedy).with_key("hosts"));
     }
     Ok(())
 }
 
-/// Removes the spaces that `echo` or an editor left around a token, which never has any.
+/// Removes the spaces that `echo` or an editor left around a token. A valid token has no spaces.
 pub(super) fn trim_token(token: &mut Secret) {
     let trimmed = Secret::new(token.expose().trim());
     *token = token.file().into_iter().fold(trimmed, Secret::with_file);
@@ -123,12 +125,14 @@ fn check_tokens(keys: &ListenConfig) -> Result<()> {
     let ListenConfig { viewer_token, operator_token, .. } = keys;
     for (key, token) in [("viewer_token", viewer_token), ("operator_token", operator_token)] {
         let Some(token) = token else { continue };
-        check_token(token.expose()).map_err(|text| Error::permanent(format!("{key}: {text}")))?;
+        let refuse = |text| Error::permanent(format!("{key}: {text}")).with_key(key);
+        check_token(token.expose()).map_err(refuse)?;
     }
     if operator_token.is_some() && operator_token == viewer_token {
-        let text = "operator_token: is the same as viewer_token; use a different token for each \
-             role";
-        return Err(Error::permanent(text));
+        let error = Error::permanent("operator_token: is the same as viewer_token");
+        return Err(error
+            .with_remedy("use a different token for each role")
+            .with_key("operator_token"));
     }
     Ok(())
 }

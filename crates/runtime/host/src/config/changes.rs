@@ -1,7 +1,6 @@
-//! How two configurations differ.
+//! Compares two configurations: what a reload can apply, and the fingerprint by which relays are
+//! compared.
 //!
-//! What lives here: what a running relay can take from a changed file, and a fingerprint by which
-//! relays are compared. What does not: applying a change (`reload.rs`).
 //! Invariant: neither a fingerprint nor a description of a change depends on a secret's text.
 
 use postrider_adapter::{STORED_KEYS, SourceAdapter};
@@ -12,11 +11,12 @@ use super::clients::add_files;
 use super::model::{AdapterSection, Config, SinkConfig};
 use super::serve::ServeSettings;
 
-/// Returns the names of the keys that differ, if the two sections have the same keys.
+/// Returns the names of the keys whose values differ. Both sections must have the same keys.
 pub(super) fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
     let pairs = old.list_values().zip(new.list_values());
     let changed = pairs.filter(|((_, old), (_, new))| match (old, new) {
-        // Adapters read a rotated file by themselves.
+        // A new text in the same file is not a change, because adapters reload a rotated secret
+        // themselves.
         (Value::Secret(old), Value::Secret(new)) if old.file().is_some() => {
             old.file() != new.file()
         }
@@ -26,7 +26,7 @@ pub(super) fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static st
 }
 
 impl SinkConfig {
-    /// Returns whether both have the same kind and the same values, secrets included.
+    /// Returns whether both sinks have the same kind and the same values, secrets included.
     pub fn is_same(&self, other: &Self) -> bool {
         let list = |sink: &Self| -> Vec<_> {
             sink.chosen.section.list_values().map(|(_, value)| add_files(value)).collect()
@@ -55,7 +55,8 @@ impl Config {
         };
         let [relay, admin, log, trace] = &self.fixed;
         let [new_relay, new_admin, new_log, new_trace] = new.fixed;
-        // The tables were checked against the other keys, so they are taken only with those.
+        // The new `[[source.table]]` entries were checked against the source's other new keys, so
+        // they are applied only if those keys are unchanged.
         let is_same_kind = self.source.kind == new.source.kind;
         let is_stored =
             |keys: &[&str]| !keys.is_empty() && keys.iter().all(|key| STORED_KEYS.contains(key));
@@ -70,9 +71,10 @@ impl Config {
         if takes_tables {
             merged.source = new.source;
         }
-        // The sections now come from two versions of the file.
+        // The merged sections come from two versions of the file, so keep the lines of both.
         merged.references.extend(new.references);
-        // Tokens were checked against their own address, so neither is taken without the other.
+        // The new tokens were checked against the new address, so they are applied only if no key
+        // of `[admin]` needs a restart.
         if compare(admin, &new_admin, |key| !key.ends_with("_token") && key != "public_metrics") {
             (merged.admin, merged.fixed[1]) = (new.admin, new_admin);
         }
@@ -116,7 +118,8 @@ fn hash_sections(prefix: String, sections: &mut dyn Iterator<Item = (&str, &Sect
     let mut digest = Sha256::new_with_prefix(prefix);
     for (kind, section) in sections {
         for (key, value) in section.list_values() {
-            // Defaults are left out, so that a new key of a later version changes nothing.
+            // Defaults are left out, so that a key which a later version adds does not change the
+            // hash.
             let text = match value {
                 _ if section.place_of(key.name).is_none() => continue,
                 Value::Text(text) => text,

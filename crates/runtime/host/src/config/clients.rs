@@ -1,7 +1,8 @@
 //! The broker clients that the routes and members of a process share.
 //!
-//! Invariant: sinks share only if all their settings are equal, except those that the kind leaves
-//! to each. Only the last of them is closed, so one member's end never ends another's connection.
+//! Invariant: sinks share a client only if their settings are equal, apart from the kind's unshared
+//! keys. Only a client's last sink closes it, so stopping one member never closes another member's
+//! connection.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -10,10 +11,11 @@ use postrider_adapter::{SharedParts, SinkAdapter};
 use postrider_core::{Capabilities, Code, Notice, Outcome, Publish, Result, Sink};
 use postrider_settings::{Section, SinkContext, Value};
 
-/// Outlives a reload, so that an old and a new sink never open one file twice.
+/// All clients of the process. The list outlives a reload, so that an old and a new sink never both
+/// open the same file.
 static CLIENTS: Mutex<Vec<Weak<Client>>> = Mutex::new(Vec::new());
 
-/// Each sink that is not closed holds one reference.
+/// A broker client that several sinks share. Each sink holds one reference until it is closed.
 struct Client {
     kind: &'static str,
     settings: Vec<Value>,
@@ -24,7 +26,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Builds a sink without connecting, on the client of another one if the kind allows that.
+/// Builds a sink without connecting. If the kind allows it, the sink shares the client of other
+/// sinks that have the same settings.
 pub(super) fn build_shared(
     kind: &'static str,
     adapter: &dyn SinkAdapter,
@@ -42,7 +45,8 @@ pub(super) fn build_shared(
     Ok(Arc::new(SharedSink { sink, client: Mutex::new(Some(client)) }))
 }
 
-/// Returns the value, and the files of its secrets. A sink watches those, so they count too.
+/// Returns the value together with the files of its secrets, for comparing two sinks. A sink
+/// reloads those files, so equal texts from different files are different settings.
 pub(super) fn add_files(value: Value) -> Vec<Value> {
     let secrets = match &value {
         Value::Secret(secret) => vec![secret],
@@ -75,9 +79,10 @@ struct SharedSink {
 }
 
 impl SharedSink {
-    /// Returns whether this was the client's last sink.
+    /// Releases this sink's reference to the client. Returns whether it was the last reference.
     fn leave(&self) -> bool {
-        // A search holds a reference for a moment, which must not count.
+        // `find_client` briefly holds a reference to each client. The lock keeps such a reference
+        // from being counted here.
         let _no_search = lock(&CLIENTS);
         lock(&self.client).take().and_then(Arc::into_inner).is_some()
     }

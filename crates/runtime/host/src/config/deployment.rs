@@ -9,7 +9,7 @@ use postrider_settings::{ENVIRONMENT, Lookup, Problem, Problems, Reader};
 use serde_json::{Value as Json, json};
 
 use super::environment;
-use super::file::read_text;
+use super::file::{read_text, refuse_file};
 use super::model::{Config, Origin};
 use super::parse::{Input, Requirement, Role, collect_problems};
 use super::routes::parse_routes;
@@ -21,7 +21,7 @@ use super::template::FleetTemplate;
 pub enum Deployment {
     /// `[source]` with its sinks.
     Single(Box<Config>),
-    /// Each `[[route]]`; at least one.
+    /// A file with one or more `[[route]]` tables.
     Routes(Vec<Config>),
     /// A file with `[fleet]`.
     Fleet(Arc<FleetTemplate>),
@@ -30,7 +30,7 @@ pub enum Deployment {
 /// Reads, parses and checks a file of any shape. `-` is standard input, and `env:` the environment.
 ///
 /// # Errors
-/// All problems at once, each with its place, key and remedy.
+/// All problems at once, each with its location, key and remedy.
 pub fn load_deployment(
     kinds: Kinds,
     file: &Path,
@@ -58,7 +58,7 @@ pub fn load(
     Err(refuse_file(file, text))
 }
 
-/// Loads one `[[route]]`. The variables and files of the others need not exist.
+/// Loads one `[[route]]`. The variables and files that other routes refer to need not exist.
 ///
 /// # Errors
 /// As [`load_deployment`], and when the file has no such route.
@@ -77,14 +77,11 @@ pub fn load_route(
     Err(refuse_file(file, text))
 }
 
-fn refuse_file(file: &Path, text: &str) -> Problems {
-    Problems::new(file, vec![Problem { place: None, key: String::new(), text: text.to_owned() }])
-}
-
 fn read(input: Input<'_>, only: Option<&str>) -> Result<Deployment, Problems> {
     let file = input.file;
     let text = read_text(file, input.requirement).map_err(|problems| {
-        // Without a file, such variables were probably meant as the configuration.
+        // If there is no file, misspelt `POSTRIDER_` variables were probably meant as the
+        // configuration.
         let notices = environment::describe_misspelt("").into_iter();
         let hints = notices.map(|one| Problem { place: None, key: String::new(), text: one.text });
         Problems::new(file, problems.list().iter().cloned().chain(hints).collect())
@@ -116,10 +113,11 @@ fn read(input: Input<'_>, only: Option<&str>) -> Result<Deployment, Problems> {
 }
 
 impl Config {
-    /// Reads the same route or member from its file again, for a relay. A member keeps its values.
+    /// Reads the same route or member from the configuration file again, for a reload. A member
+    /// keeps the values of its own entry.
     ///
     /// # Errors
-    /// As [`load_deployment`], and when the file no longer has it.
+    /// As [`load_deployment`], and when the file no longer has this route or fleet.
     pub fn load_again(&self) -> Result<Self, Problems> {
         let Self { kinds, file, .. } = self;
         let all = Requirement::SourceAndSinks;
@@ -200,7 +198,8 @@ impl Deployment {
         self.collect_notices(Config::list_weak_settings)
     }
 
-    /// Returns [`Config::list_differences`]. The first release read only a single route.
+    /// Returns [`Config::list_differences`] for a single route. Other files have no differences,
+    /// because the first release could not read them.
     pub fn list_differences(&self) -> Vec<Notice> {
         match self {
             Self::Single(config) => config.list_differences(),
@@ -213,7 +212,8 @@ impl Deployment {
         self.collect_notices(|config| config.former_keys.clone())
     }
 
-    /// Each route also has the notices of the shared sections. They count once.
+    /// Collects the notices of all routes. Every route repeats the notices of the shared sections,
+    /// so duplicates are dropped.
     fn collect_notices(&self, list: fn(&Config) -> Vec<Notice>) -> Vec<Notice> {
         let control = if let Self::Fleet(fleet) = self { fleet.control.as_ref() } else { None };
         let mut all = Vec::new();

@@ -1,7 +1,7 @@
-//! Finds what a file written for the first release would now do differently.
+//! Finds the settings that behave differently than in the first release.
 //!
-//! docs/upgrade.md lists all cases. A file does not say which release it was written for, so each
-//! note ends once the file states the key, with any value.
+//! docs/upgrade.md lists all cases. A file does not say which release it was written for, so a note
+//! is shown until the file sets the note's key to any value.
 
 use postrider_adapter::Difference;
 use postrider_core::{Notice, codes};
@@ -32,7 +32,8 @@ fn is_stated(section: &Section, key: &str) -> bool {
 }
 
 impl Config {
-    /// Returns a note, with the setting that brings the former behaviour back, for each difference.
+    /// Returns a note for each setting that behaves differently than in the first release. The note
+    /// says how to restore the former behaviour.
     pub fn list_differences(&self) -> Vec<Notice> {
         let [_, admin, _, trace] = &self.fixed;
         let sinks = self.sinks.iter().map(|sink| &sink.chosen);

@@ -1,4 +1,4 @@
-//! The values in force, for `config check --json` and the console.
+//! Describes the settings in force, for `config check --json` and the console.
 //!
 //! Invariant: no secret, no text behind a reference, no command and no URL is shown.
 

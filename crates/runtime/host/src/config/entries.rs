@@ -1,6 +1,6 @@
 //! Reads the entries of a fleet's members from a folder, or from the rows of a query.
 //!
-//! Invariant: the answer has every entry, good or bad, or it is an error.
+//! Invariant: a read returns every entry, valid or not, or it fails as a whole.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,21 +8,24 @@ use std::path::Path;
 
 use postrider_adapter::MemberRows;
 use postrider_core::{Error, Result};
-use postrider_settings::{Problem, Problems, read_text_file};
+use postrider_settings::{Problems, read_text_file};
 
+use super::file::refuse_file;
 use super::member::{Member, QUERY, check_name};
 
-/// As many as a query may return.
+/// The limit on files in the folder. It equals the limit on rows of a query.
 const MAX_FILES: usize = 100_000;
-/// Room for comments around a member's values.
+/// The size limit of a member's file. It leaves room for comments around the values.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The endings of files that were probably meant as members. Notepad adds `.txt`.
 const WRONG_ENDINGS: [&str; 4] = [".toml.txt", ".yaml", ".yml", ".json"];
 
-/// By name. An entry without a valid one stands under its file's name or its row's number.
+/// The members' entries, by name. An entry without a valid name is listed under its file's name or
+/// its row's number.
 pub(super) type Entries = BTreeMap<String, Result<Member, Problems>>;
 
-/// Reads each `NAME.toml`. `had_values` says whether that member's file was not empty before.
+/// Reads each `NAME.toml` in `folder`. `had_values` says whether a member's file had values at the
+/// last read. If such a file is empty, it is refused as half written.
 pub(super) fn read_folder(
     folder: &Path,
     keys: &[&str],
@@ -42,15 +45,15 @@ pub(super) fn read_folder(
         let file = found.path();
         let whole = found.file_name().to_string_lossy().replace(char::is_control, "?");
         let lower = whole.to_ascii_lowercase();
-        // Editors keep their copies under such names, and Kubernetes its `..data`.
+        // Skip hidden names: editors use them for temporary copies, and Kubernetes for `..data`.
         if whole.starts_with('.') {
             continue;
         }
         if let Some(stem) = lower.strip_suffix(".toml") {
             let name = &whole[..stem.len()];
             let entry = match read_file(&file) {
-                Err(error) => Err(refuse(&file, &format!("can't be read: {error}"))),
-                Ok(text) if text.is_empty() && had_values(name) => Err(refuse(
+                Err(error) => Err(refuse_file(&file, &format!("can't be read: {error}"))),
+                Ok(text) if text.is_empty() && had_values(name) => Err(refuse_file(
                     &file,
                     "is empty, as if it were being written; if that is meant, add a comment",
                 )),
@@ -59,7 +62,7 @@ pub(super) fn read_folder(
             insert(&mut entries, name, entry, &file);
         } else if WRONG_ENDINGS.iter().any(|ending| lower.ends_with(ending)) {
             let text = "is not read; write it as TOML and name it NAME.toml, or remove it";
-            entries.insert(whole, Err(refuse(&file, text)));
+            entries.insert(whole, Err(refuse_file(&file, text)));
         }
     }
     Ok(entries)
@@ -67,31 +70,29 @@ pub(super) fn read_folder(
 
 fn read_file(file: &Path) -> io::Result<String> {
     // Opening a pipe would wait for ever.
-    let facts = file.metadata()?;
-    if !facts.is_file() || facts.len() > MAX_FILE_BYTES {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
         let text = format!("it must be a regular file of at most {MAX_FILE_BYTES} bytes");
         return Err(io::Error::other(text));
     }
     read_text_file(file)
 }
 
-/// Reads the answer of the query. NULL counts as left out.
+/// Reads the entries from the query's rows. A NULL counts as a value that is not set.
 pub(super) fn read_rows(answer: &MemberRows, keys: &[&str]) -> Result<Entries> {
     let columns: Vec<_> = answer.columns.iter().map(|name| name.to_ascii_lowercase()).collect();
     for (index, column) in columns.iter().enumerate() {
-        // SQLite and MySQL name a column by its expression, which may hold a password.
+        // The error shows only the column's number: SQLite and MySQL name a column by its
+        // expression, which may hold a password.
         if check_name("column", column).is_err() || columns[..index].contains(column) {
             let number = index + 1;
-            let text =
-                format!("{QUERY}: column {number} has no name of its own; add AS and a name");
-            return Err(Error::permanent(text));
+            let text = format!("{QUERY}: column {number} has no name of its own");
+            return Err(Error::permanent(text).with_remedy("add AS and a name"));
         }
     }
     if !columns.iter().any(|column| column == "name") {
-        return Err(Error::permanent(format!(
-            "{QUERY}: returns {}, but no column `name`; add AS name to one of them",
-            columns.join(", ")
-        )));
+        let text = format!("{QUERY}: returns {}, but no column `name`", columns.join(", "));
+        return Err(Error::permanent(text).with_remedy("add AS name to one of them"));
     }
     let mut entries = Entries::new();
     for (number, row) in (1..).zip(&answer.rows) {
@@ -107,10 +108,6 @@ pub(super) fn read_rows(answer: &MemberRows, keys: &[&str]) -> Result<Entries> {
 }
 
 fn insert(entries: &mut Entries, name: &str, entry: Result<Member, Problems>, origin: &Path) {
-    let twice = || Err(refuse(origin, "two entries have this name; remove one of them"));
+    let twice = || Err(refuse_file(origin, "two entries have this name; remove one of them"));
     entries.entry(name.to_owned()).and_modify(|earlier| *earlier = twice()).or_insert(entry);
-}
-
-fn refuse(file: &Path, text: &str) -> Problems {
-    Problems::new(file, vec![Problem { place: None, key: String::new(), text: text.to_owned() }])
 }

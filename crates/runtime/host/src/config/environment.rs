@@ -1,6 +1,6 @@
 //! A configuration from variables such as `POSTRIDER_SOURCE__URL`, written out as TOML.
 //!
-//! Two underscores separate the levels, because keys have single ones, and so do the variables that
+//! Two underscores separate the levels. Single underscores occur in keys, and in the variables that
 //! Kubernetes sets for a service named `postrider-admin`.
 //! Invariant: a variable that names a section is used or refused, never ignored. No error repeats a
 //! variable's value.
@@ -17,7 +17,7 @@ const PREFIX: &str = "POSTRIDER_";
 const SECRETS: [&str; 4] = ["_PASSWORD", "_SECRET", "_TOKEN", "_KEY"];
 const SECTIONS: [&str; 9] =
     ["SOURCE", "SINK", "RELAY", "ADMIN", "LOG", "TRACE", "SERVE", "ROUTE", "FLEET"];
-/// The lists of tables. Their first entry needs no number.
+/// The paths of the lists of tables. A variable may leave out the index of a list's first entry.
 const LISTS: [&[&str]; 4] = [&["route"], &["sink"], &["source", "table"], &["serve", "reader"]];
 
 /// Returns the variables that count as settings when there is no file.
@@ -28,18 +28,19 @@ pub(super) fn list_variables() -> BTreeMap<String, OsString> {
     all.filter(|(name, _)| name.strip_prefix(PREFIX).is_some_and(has_levels)).collect()
 }
 
-/// Returns whether a variable names one of the sections.
+/// Returns whether the environment has any variable that names a section.
 pub(super) fn has_settings() -> bool {
     list_variables().keys().any(|name| is_setting(name))
 }
 
-/// An application's own `POSTRIDER__ENABLED` or `POSTRIDER_CLIENT__URL` is no setting of ours.
+/// Returns whether a variable names one of the sections. An application's own `POSTRIDER__ENABLED`
+/// or `POSTRIDER_CLIENT__URL` does not.
 fn is_setting(name: &str) -> bool {
     let section = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once("__"));
     section.is_some_and(|(section, _)| SECTIONS.iter().any(|one| one.eq_ignore_ascii_case(section)))
 }
 
-/// Refuses variables beside a file, unless the file refers to them.
+/// Refuses variables with settings when there is a file, unless the file's `text` refers to them.
 pub(super) fn check_unused(file: &Path, text: &str) -> Result<(), Problems> {
     let remedy = "settings come from a file or from variables, not from both; unset it, refer to \
                   it in the file as \"env:NAME\", or use --config env:";
@@ -52,19 +53,19 @@ pub(super) fn check_unused(file: &Path, text: &str) -> Result<(), Problems> {
 pub(super) fn describe_misspelt(text: &str) -> Vec<Notice> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let describe = |name: String| {
-        let meant = correct_name(&name).filter(|_| !text.contains(&name))?;
+        let meant = correct_name(&name)?;
         Some(codes::CONFIG_VARIABLE.notice(format!(
             "the variable {name} is ignored; put the setting in the file, or without a file write \
              two underscores between the levels: {meant}"
         )))
     };
-    names.filter_map(describe).collect()
+    names.filter(|name| !text.contains(name)).filter_map(describe).collect()
 }
 
 fn correct_name(name: &str) -> Option<String> {
     if let Some((section, key)) = name.strip_prefix(PREFIX)?.split_once("__") {
-        let meant = nearest(section, SECTIONS).filter(|_| !is_setting(name))?;
-        return Some(format!("{PREFIX}{meant}__{key}"));
+        let meant = nearest(section, SECTIONS)?;
+        return (!is_setting(name)).then(|| format!("{PREFIX}{meant}__{key}"));
     }
     let (section, key) = name.strip_prefix(PREFIX)?.split_once('_')?;
     let is_of_kubernetes = key.ends_with("SERVICE_HOST") || key.split('_').any(|it| it == "PORT");
@@ -79,10 +80,11 @@ fn refuse(name: &str, text: &str) -> Problem {
     Problem { place: None, key: String::new(), text: format!("{name}: {text}") }
 }
 
-/// Returns the text of a file with the same settings. It may hold secrets.
+/// Returns the text of a TOML file with the settings of `variables`. The text may hold secrets.
 pub(super) fn format_toml(variables: &BTreeMap<String, OsString>) -> Result<String, Problems> {
     let has_routes = variables.keys().any(|name| name[PREFIX.len()..].starts_with("ROUTE__"));
-    // With this table, a problem names the variable that is missing.
+    // With an empty `[source]`, the parser reports the missing variable instead of a missing
+    // section.
     let source = (!has_routes).then(|| ("source".to_owned(), Table::new().into()));
     let mut root = Value::Table(Table::from_iter(source));
     let mut entries: Vec<_> = variables.keys().map(|name| (split_name(name), name)).collect();
@@ -90,7 +92,8 @@ pub(super) fn format_toml(variables: &BTreeMap<String, OsString>) -> Result<Stri
     let mut problems = Vec::new();
     for (path, name) in entries {
         let text = variables[name].to_str().ok_or("is not valid UTF-8; correct its value");
-        // Behind a reference, the `${` in a generated password is not read as a variable.
+        // A generated password may contain `${`. Passing it as `env:NAME` keeps that from being
+        // read as a variable.
         let reference = format!("env:{name}");
         let is_secret = SECRETS.iter().any(|end| name.ends_with(end));
         let text =
@@ -125,7 +128,8 @@ fn split_name(name: &str) -> Vec<Step> {
         if LISTS.contains(&within_route) {
             path.push(Step::Index(0));
         }
-        // A shell allows neither `-` nor `.` in a name.
+        // A variable's name can contain neither `-` nor `.`, so `_` stands for them in these
+        // tables.
         path.push(Step::Key(match words[..at].last() {
             Some(&"headers") => word.replace('_', "-"),
             Some(&"librdkafka") => word.replace('_', "."),
@@ -140,7 +144,8 @@ fn parse_value(text: &str) -> Result<Value, &'static str> {
     let text = text.trim_end_matches(['\r', '\n']);
     match text.trim().parse::<Value>() {
         Ok(Value::Array(items)) if items.iter().all(Value::is_str) => Ok(items.into()),
-        // `docker run --env-file` keeps them, where a shell and Compose remove them.
+        // `docker run --env-file` keeps the quotes around a value, but a shell and Compose remove
+        // them.
         Ok(Value::String(_)) => {
             Err("the value is in quotes; remove them, or if they belong to it, \
                                      put it in another variable and write env:NAME")
@@ -149,15 +154,15 @@ fn parse_value(text: &str) -> Result<Value, &'static str> {
     }
 }
 
-/// Sets a value. An empty table stands for a place that has no value yet.
-fn insert(mut place: &mut Value, path: &[Step], value: Value) -> Result<(), &'static str> {
+/// Sets the value at `path` below `node`. An empty table stands for a node that has no value yet.
+fn insert(mut node: &mut Value, path: &[Step], value: Value) -> Result<(), &'static str> {
     const TAKEN: &str = "another variable sets the same setting; remove one of them";
-    let is_free = |place: &Value| place.as_table().is_some_and(Table::is_empty);
+    let is_free = |node: &Value| node.as_table().is_some_and(Table::is_empty);
     for step in path {
-        if is_free(place) && matches!(step, Step::Index(_)) {
-            *place = Value::Array(Vec::new());
+        if is_free(node) && matches!(step, Step::Index(_)) {
+            *node = Value::Array(Vec::new());
         }
-        place = match (step, place) {
+        node = match (step, node) {
             (Step::Key(key), Value::Table(table)) => {
                 table.entry(key).or_insert(Table::new().into())
             }
@@ -168,10 +173,10 @@ fn insert(mut place: &mut Value, path: &[Step], value: Value) -> Result<(), &'st
             _ => return Err(TAKEN),
         };
     }
-    if !is_free(place) {
+    if !is_free(node) {
         return Err(TAKEN);
     }
-    *place = value;
+    *node = value;
     Ok(())
 }
 

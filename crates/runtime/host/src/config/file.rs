@@ -9,7 +9,7 @@ use postrider_settings::{ENVIRONMENT, Problem, Problems, decode_text};
 use super::environment;
 use super::parse::Requirement;
 
-/// Longest configuration: more than anybody writes, and little to hold.
+/// The size limit of a configuration: far above any real file, and small enough to hold in memory.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// The name that stands in place of a file for standard input.
@@ -24,20 +24,18 @@ pub fn read_text(file: &Path, requirement: Requirement) -> Result<String, Proble
         return environment::format_toml(&environment::list_variables());
     }
     let bytes = read(file).map_err(|error| explain_unreadable(file, requirement, &error))?;
-    // TOML takes the line ends of Windows, and `config upgrade` keeps them.
-    let mend = |text: String| if text.contains('\n') { text } else { text.replace('\r', "\n") };
-    decode_text(&bytes).map(mend).map_err(|place| {
-        let problem = Problem {
-            place: Some(place),
-            key: String::new(),
-            text: "invalid UTF-8 at this position; save the file as UTF-8".to_owned(),
-        };
-        Problems::new(file, vec![problem])
+    // Only a file whose lines end in a bare `\r` is converted. TOML accepts `\r\n`, and
+    // `config upgrade` must preserve it.
+    let fix_line_ends =
+        |text: String| if text.contains('\n') { text } else { text.replace('\r', "\n") };
+    decode_text(&bytes).map(fix_line_ends).map_err(|place| {
+        let text = "invalid UTF-8 at this position; save the file as UTF-8".to_owned();
+        Problems::new(file, vec![Problem { place: Some(place), key: String::new(), text }])
     })
 }
 
 fn read(file: &Path) -> std::io::Result<Vec<u8>> {
-    /// Kept for a reload, because it can be read only once.
+    /// Standard input can be read only once, so its bytes are kept for a reload.
     static INPUT: OnceLock<Vec<u8>> = OnceLock::new();
     if file != Path::new(STANDARD_INPUT) {
         return read_bounded(std::fs::File::open(file)?);
@@ -65,14 +63,17 @@ fn explain_unreadable(file: &Path, requirement: Requirement, error: &std::io::Er
         (std::io::ErrorKind::NotFound, Requirement::Source) => {
             "there is no such file; create it (see postrider config --help), choose another file \
              with --config, or give a SQLite database with --source"
-                .to_owned()
         }
         (std::io::ErrorKind::NotFound, Requirement::SourceAndSinks | Requirement::Serve) => {
             "there is no such file; create it (see postrider config --help), or choose another \
              file with --config"
-                .to_owned()
         }
-        _ => format!("can't be read: {error}"),
+        _ => &format!("can't be read: {error}"),
     };
-    Problems::new(file, vec![Problem { place: None, key: String::new(), text }])
+    refuse_file(file, text)
+}
+
+/// Returns a problem that concerns the whole file, and so has no line and no key.
+pub(super) fn refuse_file(file: &Path, text: &str) -> Problems {
+    Problems::new(file, vec![Problem { place: None, key: String::new(), text: text.to_owned() }])
 }

@@ -1,7 +1,8 @@
 //! Puts a member's values into the sections of the template.
 //!
-//! Invariant: values come in after `env:`, `file:` and `${NAME}` were looked up, so they stay text.
-//! Only the name of a variable or a file is completed before.
+//! Invariant: a member's values are filled in after `env:`, `file:` and `${NAME}` were looked up,
+//! so a value is never read as a reference. Only the name of a variable or file is filled in before
+//! the lookup.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +13,9 @@ use toml::de::DeValue;
 use super::member::Member;
 use super::placeholders::{Part, escape, keep_plain, split};
 
-/// What the template is checked with, before any member is known.
+/// The value for every placeholder when the template is checked without a member.
 const SAMPLE: &str = "sample";
-/// The keys in which it can stand for any label.
+/// The keys in which [`SAMPLE`] is a valid value for any label.
 const NAMING_KEYS: [&str; 8] =
     ["topic", "subject", "stream", "exchange", "routing_key", "path", "source", "headers"];
 
@@ -35,13 +36,14 @@ impl Unfilled {
     }
 }
 
-/// Fills in one section.
+/// Fills in the placeholders of one section.
 pub(super) struct Filler<'a> {
-    /// `None` for a sample.
+    /// The member whose values are used. With `None`, every placeholder becomes [`SAMPLE`].
     member: Option<&'a Member>,
     /// The keys that had a placeholder.
     pub(super) varying: Vec<&'static str>,
-    /// Whether a label stood where a sample may be refused, as in a host or a secret.
+    /// Whether the section can be checked only with a real member, because a label stands where
+    /// [`SAMPLE`] may be invalid, as in a host or a secret.
     pub(super) needs_member: bool,
     /// The names of the labels that stood in a secret or a command, in lower case.
     pub(super) secret_labels: BTreeSet<String>,
@@ -52,7 +54,7 @@ impl<'a> Filler<'a> {
         Self { member, varying: Vec::new(), needs_member: false, secret_labels: BTreeSet::new() }
     }
 
-    /// Completes references such as `file:secrets/{member}`.
+    /// Fills in the placeholders within references, such as `file:secrets/{member}`.
     pub(super) fn fill_references(
         &mut self,
         key: &Key,
@@ -116,7 +118,8 @@ impl<'a> Filler<'a> {
 
     fn fill_secret(&mut self, key: &Key, secret: &mut Secret) -> Result<(), Unfilled> {
         let text = self.fill(key, secret.expose(), escape)?;
-        // It forgets its file, from which the adapter would read the placeholders back.
+        // The new secret has no file. Otherwise the adapter would reload the file, and get the
+        // placeholders back.
         if text != secret.expose() {
             *secret = Secret::new(text);
         }
@@ -198,7 +201,7 @@ pub(super) fn set_own_value(
         None => Ok(Some(own.text.clone())),
     };
     let Some(text) = found.map_err(|text| own.refuse(&text))? else { return Ok(()) };
-    // A reference or a mixed-up column may lead to a secret.
+    // The error must not show the value: a wrong reference or a mixed-up column may hold a secret.
     let quoted = format!("{:?}", text.expose());
     let place = section.place.unwrap_or(Place::START);
     section.set(key, text, place).map_err(|text| own.refuse(&text.replace(&quoted, "the value")))

@@ -1,7 +1,8 @@
 //! One member of a fleet: a name, values for the source, and labels.
 //!
-//! Invariant: a member chooses where its outbox is, and never a command. Only the `url` in its file
-//! can choose a certificate or a protection. A row's texts are never looked up.
+//! Invariant: a member chooses where its outbox is, but never a command to run. Only the `url` in a
+//! member's file can choose a certificate or a security setting. References in a row's values are
+//! never looked up.
 
 use std::fmt;
 use std::path::Path;
@@ -28,20 +29,21 @@ pub(super) const SOURCE_KEYS: [&str; 10] = [
     "lease_container",
     "key",
 ];
-/// Stands in place of a file in the problems of a row.
+/// The name that stands in place of a file in the problems of a member that comes from a query.
 pub(super) const QUERY: &str = "fleet.query";
-/// Stands in place of a label that may be a secret.
+/// The text that is shown instead of a label's value that may be a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
-/// A name becomes part of producers' names, which brokers limit.
+/// The length limit of a name. A name becomes part of producers' names, which brokers limit.
 const MAX_NAME_BYTES: usize = 64;
-/// For all values of a member: several long URLs, and 80 MiB at most for 10,000 members.
+/// The size limit of all values of one member. It fits several long URLs, and 10,000 members take
+/// at most 80 MiB.
 const MAX_BYTES: usize = 8 << 10;
 
 /// A database of a fleet, as its file or row describes it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Member {
     name: Box<str>,
-    /// `None` for a row.
+    /// The member's file. `None` if the member comes from a row of the query.
     pub(super) file: Option<Box<Path>>,
     values: Vec<MemberValue>,
 }
@@ -49,14 +51,14 @@ pub struct Member {
 /// A value for the source, or a label.
 #[derive(Clone, Eq)]
 pub(super) struct MemberValue {
-    /// Such as `source.url` or `labels.region`.
+    /// The value's full key, such as `source.url` or `labels.region`.
     pub(super) key: Box<str>,
     pub(super) text: Secret,
     pub(super) place: Option<Place>,
 }
 
 impl PartialEq for MemberValue {
-    /// Without the place, so that a new comment restarts nothing.
+    /// Ignores the location in the file, so that adding a comment does not restart the member.
     fn eq(&self, other: &Self) -> bool {
         self.key == other.key && self.text == other.text
     }
@@ -80,13 +82,13 @@ impl Member {
         Self { name: name.into(), file: None, values: Vec::new() }
     }
 
-    /// Returns its name.
+    /// Returns the member's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns its labels. A value that looks like a secret reads `<hidden>`, but only the template
-    /// knows which of the others fill in a secret.
+    /// Returns the member's labels. A value that looks like a secret reads `<hidden>`. Any other
+    /// value may still be used in a secret setting, which only the template knows.
     pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> {
         self.values.iter().filter_map(|value| {
             let name = value.key.strip_prefix("labels.")?;
@@ -97,7 +99,8 @@ impl Member {
         })
     }
 
-    /// Returns the value with a key such as `source.url`. SQL changes the case of a column's name.
+    /// Returns the value of a key such as `source.url`. Letter case is ignored, because SQL may
+    /// change the case of a column's name.
     pub(super) fn find(&self, key: &str) -> Option<&MemberValue> {
         self.values.iter().find(|value| value.key.eq_ignore_ascii_case(key))
     }
@@ -106,12 +109,12 @@ impl Member {
         !self.values.is_empty()
     }
 
-    /// Returns its file, or what stands for it in messages.
+    /// Returns the member's file for messages, or [`QUERY`] if the member comes from a row.
     pub(super) fn origin(&self) -> &Path {
         self.file.as_deref().unwrap_or(Path::new(QUERY))
     }
 
-    /// Reads a member's file. `keys` are those of [`SOURCE_KEYS`] that the kind has.
+    /// Reads a member's file. `keys` are the [`SOURCE_KEYS`] that the source's kind has.
     pub(super) fn parse_file(
         name: &str,
         file: &Path,
@@ -172,7 +175,8 @@ impl Member {
         }
     }
 
-    /// Reads the columns of a row other than `name`. Those that are not in `keys` are labels.
+    /// Reads a member from a row. `cells` are all columns except `name`; a column that is not in
+    /// `keys` is a label.
     pub(super) fn parse_row(
         name: &str,
         cells: &[(&str, &str)],
@@ -190,7 +194,8 @@ impl Member {
     }
 
     fn add(&mut self, key: &str, text: &str, place: Option<Place>) -> Result<(), String> {
-        // CHAR(n) pads with spaces. Only in a password can they have a meaning.
+        // Values are trimmed, because `CHAR(n)` pads them with spaces. Only a password's spaces may
+        // be meant.
         let text = if key == "source.password" { text } else { text.trim() };
         if let Some(label) = key.strip_prefix("labels.") {
             check_name("label", label)?;
@@ -217,8 +222,8 @@ impl Member {
     }
 }
 
-/// Checks the name of a route, member or label. The error leaves it out: a query whose columns are
-/// mixed up may give a secret as the name.
+/// Checks the name of a route, member or label. The error does not show the name, because a query
+/// with mixed-up columns may return a secret as the name.
 pub(super) fn check_name(noun: &str, name: &str) -> Result<(), String> {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
     if is_plain && (1..=MAX_NAME_BYTES).contains(&name.len()) {
@@ -231,7 +236,7 @@ pub(super) fn check_name(noun: &str, name: &str) -> Result<(), String> {
 
 /// Returns the problems of one member as one line.
 pub fn summarize_problems(problems: &Problems) -> Notice {
-    /// A file that is no TOML at all has a problem in each line.
+    /// The limit on problems shown. A file that is not TOML at all has a problem in each line.
     const MAX_SHOWN: usize = 3;
     let file = problems.file();
     let describe = |problem @ Problem { place, key, text }: &Problem| {

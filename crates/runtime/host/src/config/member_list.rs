@@ -1,7 +1,8 @@
-//! The members of a fleet, from one reading of the list to the next.
+//! Reads the list of a fleet's members, and tracks it from one read to the next.
 //!
-//! Invariant: a member runs only with the values that its entry has now. So an entry that turns bad
-//! stops its member, whose former destination may be one that was withdrawn.
+//! Invariant: a member runs only with the current values of its entry. So an entry that becomes
+//! invalid stops its member, because the edit may have been meant to withdraw the former
+//! destination.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -21,27 +22,31 @@ use super::model::Config;
 use super::template::FleetTemplate;
 use crate::error::{NotReady, Usage};
 
-/// A changed file counts once it has stayed the same for so long. Editors save in several steps.
+/// A changed file is used only after it has stayed the same for this long, because editors save in
+/// several steps.
 const SETTLING_TIME: Duration = Duration::from_millis(200);
-/// Ends the wait for a network file system that hangs.
+/// The timeout for reading the list, because a network file system can hang.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The members of a fleet. The default is a list that was not read yet.
 #[derive(Clone, Default)]
 pub struct MemberList {
-    /// Those that can run. An unchanged one keeps its `Arc`.
+    /// The members that can run, by name. An unchanged member keeps its `Arc` across reads.
     pub members: BTreeMap<String, Arc<Member>>,
-    /// What is wrong with the other entries.
+    /// The problem of each entry that cannot run, by name.
     pub refused: BTreeMap<String, Notice>,
-    /// Those that are refused for sharing an address. Each may run if it owns that outbox already.
+    /// The members that are refused because they share an outbox, each with that outbox's hash.
+    /// Such a member may still run if it is the outbox's recorded owner.
     pub(crate) contested: BTreeMap<String, (Arc<Member>, u64)>,
     /// A hash of where each member's outbox is.
     pub(crate) outboxes: BTreeMap<String, u64>,
-    /// Refused names whose file had values before. Empty, it would get the template's.
+    /// The refused members whose file had values before. An empty file stays refused for them, or
+    /// they would fall back to the template's values.
     emptied: BTreeSet<String>,
     /// The template that `members` were checked against.
     template: Weak<FleetTemplate>,
-    /// Keeps a folder that hangs from taking a new thread at each attempt.
+    /// Held during a read, so that a folder that hangs does not block one more thread at each
+    /// attempt.
     reading: Arc<Mutex<()>>,
 }
 
@@ -49,7 +54,8 @@ impl MemberList {
     /// Reads the folder or runs the query. Returns whether anything has changed.
     ///
     /// # Errors
-    /// When the list can't be read as a whole. Nothing changes then, nor when the call is dropped.
+    /// When the list can't be read as a whole. `self` is then unchanged, as it is when the call is
+    /// cancelled.
     pub async fn refresh(&mut self, fleet: &Arc<FleetTemplate>) -> Result<bool> {
         let new = self.read(fleet, |old, fleet, entries| old.apply(fleet, entries)).await?;
         let has_changed = new.members != self.members
@@ -67,7 +73,7 @@ impl MemberList {
     /// Checks a reloaded template against the members, before it replaces the running one.
     ///
     /// # Errors
-    /// When it would stop most of them, as a misspelt label does.
+    /// When the template would stop most of the members, as a misspelt label does.
     pub async fn check_template(&self, fleet: &Arc<FleetTemplate>) -> anyhow::Result<()> {
         let mut new = self.clone();
         if new.refresh(fleet).await.is_err() {
@@ -79,10 +85,10 @@ impl MemberList {
         let lost = self.members.keys().filter(|name| !new.members.contains_key(*name));
         let causes = Vec::from_iter(lost.filter_map(|name| new.refused.get(name)));
         let all = self.members.len();
-        match causes.first().filter(|_| causes.len() * 2 > all) {
-            Some(cause) => bail!("the file would stop {} of {all} members: {cause}", causes.len()),
-            None => Ok(()),
+        if causes.len() * 2 > all {
+            bail!("the file would stop {} of {all} members: {}", causes.len(), causes[0]);
         }
+        Ok(())
     }
 
     /// Reads the entries, and passes them to `then` on a thread that may block.
@@ -129,7 +135,8 @@ impl MemberList {
         };
         let first = read_folder(folder, &keys, &had_values)?;
         let good = first.values().flatten();
-        // A command reads only once, and should not wait.
+        // The first read does not wait for files to settle, because a command reads only once. Nor
+        // does a read that finds no change.
         if self.template.ptr_eq(&Weak::new()) || good.eq(self.members.values().map(Arc::as_ref)) {
             return Ok(first);
         }
@@ -137,7 +144,8 @@ impl MemberList {
         Ok(self.keep_settled(&first, read_folder(folder, &keys, &had_values)?))
     }
 
-    /// Leaves each member as it was, if two readings disagree about it.
+    /// Returns `second`, but keeps the current state of each member that differs between the two
+    /// reads.
     fn keep_settled(&self, first: &Entries, mut second: Entries) -> Entries {
         for name in BTreeSet::from_iter(first.keys().chain(second.keys()).cloned()) {
             let [one, other] =
@@ -186,8 +194,11 @@ impl MemberList {
         new
     }
 
-    /// A rewritten secret moves a member whose entry is unchanged. Reading all secrets is slow,
-    /// so that waits until one was seen to move, or another is about to be admitted.
+    /// Recomputes the members' outbox hashes where needed, because a rewritten secret can move a
+    /// member whose entry is unchanged.
+    ///
+    /// Reading all secrets is slow. So they are all read only if some member was seen to move, or a
+    /// member is about to be admitted to an outbox.
     fn update_outboxes(&mut self, fleet: &FleetTemplate, before: &BTreeMap<String, u64>) {
         let list_claimed = |list: &Self| -> BTreeSet<u64> {
             let new = list.outboxes.iter().filter(|&(name, at)| before.get(name) != Some(at));
@@ -214,8 +225,8 @@ impl MemberList {
         }
     }
 
-    /// Of members on one outbox, keeps only one that was there `before`. A guess could send one
-    /// tenant's events to another.
+    /// Refuses the members that share an outbox, except a member that had this outbox `before`.
+    /// Guessing between them could send one tenant's events to another tenant.
     fn refuse_duplicates(&mut self, before: &BTreeMap<String, u64>) {
         let mut groups: HashMap<u64, Vec<String>> = HashMap::new();
         for (name, outbox) in &self.outboxes {

@@ -1,7 +1,5 @@
-//! The configuration file: `postrider.toml`.
+//! Loads and checks the configuration file, `postrider.toml`.
 //!
-//! What lives here: loading a `Config` from a path. What does not: the keys of one store or sink
-//! (its own `config.rs`).
 //! Invariant: a `Config` exists only if every value in it is valid, and loading contacts no server.
 
 mod admin;
@@ -51,7 +49,6 @@ pub use member_list::MemberList;
 pub use model::{AdapterSection, Config, OpenSink, SinkConfig};
 pub use parse::Requirement;
 pub use rules::is_rule_key;
-
 pub use sections::{
     ListenConfig, LogConfig, LogFormat, RelayConfig, SpanRelation, TraceConfig, check_level,
 };
@@ -68,9 +65,9 @@ pub fn choose_file(file: PathBuf) -> PathBuf {
 /// Lets the file's kind of source prepare the program, which must not have started a thread yet.
 ///
 /// # Errors
-/// When the kind needs the program to start again, and it can't.
+/// When the kind must execute the program again, and that fails.
 pub fn prepare_process(kinds: Kinds, file: &Path) -> postrider_core::Result<()> {
-    // A pipe can be read only once, so it may hold any kind.
+    // A pipe can be read only once, so it is not read here, and every kind prepares the process.
     let is_pipe = file == Path::new(file::STANDARD_INPUT) || (file.exists() && !file.is_file());
     let text = if is_pipe { None } else { read_text(file, Requirement::Source).ok() };
     let document: toml::Table = text.and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -97,13 +94,9 @@ pub fn from_source_path(kinds: Kinds, kind: &str, path: &str) -> Result<Config, 
     let text = format!("[source]\nkind = {kind:?}\nurl = {escaped}\n");
     let name = Path::new("--source");
     let config = parse::parse(kinds, &text, name, Requirement::Source, Lookup::Resolve);
-    // Lines and keys of a text that nobody wrote would only mislead.
+    // The text is generated, so its line numbers and keys would mislead the user.
     config.map_err(|problems| {
-        let plain = |problem: &Problem| Problem {
-            place: None,
-            key: String::new(),
-            text: problem.text.clone(),
-        };
+        let plain = |one: &Problem| Problem { place: None, key: String::new(), ..one.clone() };
         Problems::new(name, problems.list().iter().map(plain).collect())
     })
 }

@@ -1,7 +1,5 @@
-//! What a configuration means, once all its values are known.
+//! [`Config`], and the rules between its values.
 //!
-//! What lives here: `Config` and the rules between values. What does not: reading the file
-//! (`parse.rs`), and the rules of one store or sink, which its own crate has.
 //! Invariant: only `build` makes a `Config`, and it reports every rule that is broken.
 
 use std::collections::BTreeSet;
@@ -34,9 +32,9 @@ use crate::error::Usage;
 /// A whole configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// The file it came from, for messages.
+    /// The path of the configuration file, for messages.
     pub file: PathBuf,
-    /// The kinds that it may name.
+    /// The kinds of sources and sinks that the file may name.
     pub kinds: Kinds,
     /// `[source]`.
     pub source: AdapterSection<dyn SourceAdapter>,
@@ -52,22 +50,25 @@ pub struct Config {
     pub log: LogConfig,
     /// `[trace]`.
     pub trace: TraceConfig,
-    /// The sections that the four fields above were read from, in that order.
+    /// The sections `[relay]`, `[admin]`, `[log]` and `[trace]`, in that order.
     pub fixed: [Section; 4],
     /// `[serve]`.
     pub serve: Option<ServeSettings>,
-    /// The lines of the file where values with a reference start. These may be secrets.
+    /// The numbers of the lines at which a value with a reference starts. Such a value may be a
+    /// secret.
     pub references: BTreeSet<usize>,
     /// A warning for each key that the file gives under its former name.
     pub former_keys: Vec<Notice>,
-    /// The settings that are allowed but weak, without those that only the source recognises.
+    /// A notice for each setting that is allowed but weak.
+    /// [`list_weak_settings`](Self::list_weak_settings) adds the notices of the source's adapter.
     pub weak: Vec<Notice>,
     pub(super) origin: Origin,
-    /// Whether its sinks use the broker clients of other routes.
+    /// Whether the sinks share their broker clients with the sinks of other routes.
     pub(super) shares_clients: bool,
 }
 
-/// Which part of its file a configuration is.
+/// What a configuration was read from: a whole file, one `[[route]]`, or a fleet's template for one
+/// member.
 #[derive(Clone)]
 pub(super) enum Origin {
     File,
@@ -81,11 +82,12 @@ pub struct AdapterSection<A: ?Sized + 'static> {
     pub kind: &'static str,
     /// The adapter of that kind.
     pub adapter: &'static A,
-    /// The other keys.
+    /// The section's values, without `kind`.
     pub section: Section,
-    /// The section's lists of tables, such as `[[source.table]]`, with their places.
+    /// Each entry of the section's lists of tables, such as `[[source.table]]`, with its location
+    /// in the file.
     pub nested: Vec<Section>,
-    /// The keys whose values depend on the member.
+    /// In a fleet, the keys whose values differ from member to member.
     pub(super) varying: Vec<&'static str>,
 }
 
@@ -108,16 +110,18 @@ impl AdapterSection<dyn SourceAdapter> {
         adapter.open(Opening { section, schema, clock: Arc::new(SystemClock), shown }).await
     }
 
-    /// Returns a number that is equal for sources on one outbox, unless a value is unknown.
+    /// Returns a hash that is equal for sources on the same outbox. Returns `None` if a value was
+    /// not looked up.
     pub(crate) fn identify(&self) -> Option<u64> {
         let Self { adapter, section, .. } = self;
         let mut hasher = DefaultHasher::new();
         let location =
             adapter.locate(section).map(|at| (fold_server(&at.server), at.database, at.outbox));
         (adapter.has_outbox(), &location).hash(&mut hasher);
-        let values = section.list_values().filter(|_| location.is_none());
-        for (_, value) in values.filter(|(key, _)| !["key", "password"].contains(&key.name)) {
+        // Without a location, the settings identify the outbox, except for the credentials.
+        for (key, value) in section.list_values() {
             match value {
+                _ if location.is_some() || ["key", "password"].contains(&key.name) => {}
                 Value::Text(text) => text.hash(&mut hasher),
                 Value::Secret(secret) => secret.expose().hash(&mut hasher),
                 _ => {}
@@ -127,7 +131,7 @@ impl AdapterSection<dyn SourceAdapter> {
     }
 }
 
-/// Makes the spellings of one address equal, as far as that needs no name server.
+/// Normalises a server's addresses, so that different spellings compare equal. It does not use DNS.
 fn fold_server(server: &str) -> BTreeSet<String> {
     let fold = |address: &str| {
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
@@ -142,11 +146,11 @@ fn fold_server(server: &str) -> BTreeSet<String> {
 /// One `[[sink]]`.
 #[derive(Clone)]
 pub struct SinkConfig {
-    /// What the relay needs to know of it.
+    /// The relay's options for the sink.
     pub options: SinkOptions,
-    /// Its filter and rate limit.
+    /// The sink's filter and rate limit.
     pub rules: SinkRules,
-    /// Its kind and its keys.
+    /// The sink's kind and its settings.
     pub chosen: AdapterSection<dyn SinkAdapter>,
 }
 
@@ -154,16 +158,17 @@ impl SinkConfig {
     /// Builds the sink for `doctor`, without connecting. Its start check creates no destination.
     ///
     /// # Errors
-    /// The problem of its settings.
+    /// When the sink's settings are invalid.
     pub fn build_passive(&self) -> Result<Arc<dyn Sink>, Error> {
         let AdapterSection { adapter, section, .. } = &self.chosen;
-        // The settings as written must be possible, too.
+        // Build the sink as written first, so that a mistake in the real settings is still
+        // reported.
         let as_written = adapter.build(section, self.make_context())?;
         let Some(key) = adapter.creating_key() else { return Ok(as_written) };
         adapter.build(&section.clone().without(key), self.make_context())
     }
 
-    /// Places an error of its settings in the file.
+    /// Turns an error of the sink's settings into a problem at the right line of the file.
     pub fn locate(&self, error: &Error) -> Problem {
         self.chosen.section.locate(&self.chosen.adapter.keys(), error)
     }
@@ -177,17 +182,19 @@ impl SinkConfig {
 pub type OpenSink = (SinkOptions, Arc<dyn Sink>);
 
 impl Config {
-    /// Returns the name of the route or member. A file's single route has none by itself.
+    /// Returns the name of the route or member. A file's single route has a name only if the
+    /// program has given it one.
     pub fn route(&self) -> Option<&str> {
         self.member().map(Member::name).or(self.source.section.route())
     }
 
-    /// Returns the member of a fleet that this is the configuration of.
+    /// Returns the fleet's member, if this is a member's configuration.
     pub fn member(&self) -> Option<&Member> {
         if let Origin::Member(member) = &self.origin { Some(member) } else { None }
     }
 
-    /// Names a single route. The others keep their names, which their producers have, too.
+    /// Names the route of a file that has only one. A `[[route]]` or a member keeps its name,
+    /// because the names of its producers contain it.
     pub(crate) fn set_route(&mut self, name: Option<&str>) {
         if !matches!(self.origin, Origin::File) {
             return;
@@ -223,7 +230,8 @@ impl Config {
             let SinkConfig {
                 options, chosen: AdapterSection { kind, adapter, section, .. }, ..
             } = config;
-            // A file has one writer, whatever `share_clients` says.
+            // Members that write to the same file must share its writer, even with
+            // `share_clients = false`.
             let is_file = self.member().is_some() && section.place_of("path").is_some();
             let built = if self.shares_clients || is_file {
                 build_shared(kind, *adapter, section, config.make_context())
@@ -277,16 +285,13 @@ impl Config {
         )))
     }
 
-    /// Finds what `[serve]` asks for and this source can't give.
+    /// Returns a problem if `[serve]` needs something that this source does not support.
     pub(super) fn check_serve(&self) -> Option<Problem> {
         let ServeSettings { feed, sections, .. } = self.serve.as_ref()?;
         let keeps_cursors = feed.readers.iter().any(|reader| reader.keep_cursor);
         let text = self.source.adapter.check_serve(&self.source.section, keeps_cursors).err()?;
-        Some(Problem {
-            place: sections[0].place,
-            key: sections[0].name.clone(),
-            text: text.to_owned(),
-        })
+        let Section { place, name, .. } = &sections[0];
+        Some(Problem { place: *place, key: name.clone(), text: text.to_owned() })
     }
 
     /// Returns whether a sink or a reader of the feed has this consumer name.
@@ -334,31 +339,32 @@ pub(super) struct ParsedSections {
     pub(super) kinds: Kinds,
     pub(super) source: Option<AdapterSection<dyn SourceAdapter>>,
     pub(super) sinks: Vec<AdapterSection<dyn SinkAdapter>>,
-    /// In the order of `list_fixed_sections`.
+    /// The sections that have no `kind`, in the order of `list_fixed_sections`.
     pub(super) fixed: [Section; 4],
-    /// `[serve]` and its readers, or nothing.
+    /// `[serve]`, followed by its readers. Empty if the file has no `[serve]`.
     pub(super) serve: Vec<Section>,
     pub(super) weak: Vec<Notice>,
 }
 
-/// Builds a configuration, and adds the broken rules to `reader`. `None` comes with a problem.
+/// Builds a configuration, and reports each broken rule to `reader`. Returns `None` only after a
+/// problem was reported.
 pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>) -> Option<Config> {
-    let mut rules = Validator { reader };
+    let mut validator = Validator { reader };
     let [relay_section, admin, log_section, trace] = &parts.fixed;
-    let relay = rules.read_relay(relay_section);
-    let group = rules.accept(relay_section, "group", GroupName::new(relay.group.as_str()));
+    let relay = validator.read_relay(relay_section);
+    let group = validator.accept(relay_section, "group", GroupName::new(relay.group.as_str()));
     let admin = AdminConfig::new(ListenConfig::read(admin))
         .map_err(|error| {
-            rules.reader.report_coded(admin.locate(&ListenConfig::keys(), &error), error.code())
+            validator.reader.report_coded(admin.locate(&ListenConfig::keys(), &error), error.code())
         })
         .ok();
     let mut log = LogConfig::read(log_section);
     log.level = normalize_level(&log.level);
-    rules.accept(log_section, "level", check_level(&log.level));
-    let trace = rules.read_trace(trace);
+    validator.accept(log_section, "level", check_level(&log.level));
+    let trace = validator.read_trace(trace);
     let mut sinks = Vec::new();
     for chosen in parts.sinks {
-        if let Some((options, rules)) = rules.read_sink(&chosen, &sinks) {
+        if let Some((options, rules)) = validator.read_sink(&chosen, &sinks) {
             sinks.push(SinkConfig { options, rules, chosen });
         }
     }
@@ -383,19 +389,21 @@ pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>)
     })
 }
 
-fn check_collector(key: &str, url: &str, allow_plain: bool) -> Result<(), Error> {
+fn check_collector(key: &'static str, url: &str, allow_plain: bool) -> Result<(), Error> {
+    let refuse = |text| Error::permanent(format!("{key}: {text}")).with_key(key);
     if cfg!(not(feature = "otlp")) {
-        let text = format!("{key}: OTLP is not in this build; build with --features otlp");
-        return Err(Error::permanent(text));
+        return Err(refuse("OTLP is not in this build").with_remedy("build with --features otlp"));
     }
     let url: Uri = url.parse().unwrap_or_default();
     let path = key.strip_prefix("otlp_").unwrap_or("traces");
     match url.scheme_str().zip(url.host()) {
         Some(("https", _)) => Ok(()),
-        Some(("http", host)) => check_plain_text(key, host, allow_plain, "use https://"),
-        _ => Err(Error::permanent(format!(
-            "{key}: is not an HTTP URL; use https://HOST:4318/v1/{path}"
-        ))),
+        Some(("http", host)) => check_plain_text(key, host, allow_plain, "use https://")
+            .map_err(|error| error.with_key(key)),
+        _ => {
+            Err(refuse("is not an HTTP URL")
+                .with_remedy(format!("use https://HOST:4318/v1/{path}")))
+        }
     }
 }
 
@@ -416,7 +424,7 @@ impl Validator<'_, '_> {
             .ok()
     }
 
-    /// Reports that two keys don't fit together, at the first of them that the file has.
+    /// Reports that two keys conflict, at the line of the first key that the file sets.
     fn refuse_pair(&mut self, section: &Section, [key, other]: [&str; 2], text: &str) {
         if section.unresolved.iter().any(|name| [key, other].contains(name)) {
             return;

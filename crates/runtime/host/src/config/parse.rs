@@ -1,7 +1,5 @@
-//! From the file's text to a configuration.
+//! Parses the sections of a configuration file, and selects the adapters of their kinds.
 //!
-//! What lives here: the sections of the file and their kinds. What does not: the keys within a
-//! section (`postrider-settings`), and what values mean together (`model.rs`).
 //! Invariant: reading continues after a problem, so that all problems are reported at once.
 
 use std::path::Path;
@@ -60,7 +58,7 @@ pub(super) struct Input<'a> {
     pub(super) lookup: Lookup,
 }
 
-/// What a source and its sinks are read as.
+/// What the parsed sections describe: a single route, a `[[route]]`, or a part of a fleet.
 #[derive(Clone, Copy)]
 pub(super) enum Role<'a> {
     Single,
@@ -125,7 +123,8 @@ impl<'a> Input<'a> {
         let sections = ParsedSections { kinds, source, sinks, fixed, serve, weak };
         let config = model::build(sections, file, &mut reader);
         reader.check()?;
-        // An adapter would take a refused value for a missing one, so its rules come last.
+        // The adapter's own rules run only after all values have parsed, because an adapter would
+        // mistake a refused value for a missing one.
         let mut config = config.expect("a part is only missing after a problem was reported");
         config.references = references.into_iter().collect();
         let former_keys = reader.describe_former_keys().into_iter();
@@ -170,7 +169,8 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Returns the value, or adds its problems to `reader`. Those of a shared section count once.
+/// Returns the value, or adds the problems to `reader`. A problem of a section that several routes
+/// share is added only once.
 pub(super) fn collect_problems<T>(
     result: Result<T, Problems>,
     reader: &mut Reader<'_>,
@@ -185,7 +185,8 @@ pub(super) fn collect_problems<T>(
     result.ok()
 }
 
-/// Names the kind that an unknown word probably means. In a family, the first kind is the default.
+/// Suggests the kind that an unknown word probably means. For a family such as `postgres`, it
+/// suggests the family's first kind.
 fn suggest_kind(given: &str, built: &[&str]) -> String {
     let given = given.to_lowercase();
     let family = match given.as_str() {
@@ -224,10 +225,8 @@ pub(super) fn find_kind<A: ?Sized>(
                 format!("can't be a reference, because it decides which keys exist; write {names}")
             }
             None => {
-                format!(
-                    "{given:?} is unknown; this build has {names}{}",
-                    suggest_kind(given, &built)
-                )
+                let hint = suggest_kind(given, &built);
+                format!("{given:?} is unknown; this build has {names}{hint}")
             }
         },
         Some(other) => format!("found {}; expected {names}", describe_type(other)),
@@ -245,7 +244,8 @@ struct Document<'a> {
     rest: DeTable<'a>,
     /// The weak settings of the sections that were read.
     weak: Vec<Notice>,
-    /// The first lines of the values that hold a reference, perhaps in a later line.
+    /// The line at which each value with a reference starts. In a list, the reference itself may be
+    /// in a later line.
     references: Vec<usize>,
 }
 
@@ -265,11 +265,8 @@ impl<'a> Document<'a> {
         if let DeValue::Table(table) = value {
             return Some(table);
         }
-        self.reader.report(
-            place,
-            name,
-            &format!("found {}; expected {header}", describe_type(&value)),
-        );
+        let text = format!("found {}; expected {header}", describe_type(&value));
+        self.reader.report(place, name, &text);
         None
     }
 
@@ -320,7 +317,9 @@ impl<'a> Document<'a> {
         let AdapterSection { adapter, section, .. } = &mut source;
         for key in adapter.keys() {
             let default = adapter.list_member_defaults().iter().find(|it| it.0 == key.name);
-            if let Some((_, number)) = default.filter(|_| section.place_of(key.name).is_none()) {
+            if let Some((_, number)) = default
+                && section.place_of(key.name).is_none()
+            {
                 let done = section.set(key, number.to_string().into(), place);
                 done.expect("a kind's default fits its key");
             }
@@ -350,7 +349,7 @@ impl<'a> Document<'a> {
         sinks.collect()
     }
 
-    /// Returns `[serve]` and then its readers, or nothing.
+    /// Returns `[serve]`, followed by its readers. The list is empty if the file has no `[serve]`.
     fn read_serve(&mut self) -> Vec<Section> {
         let Some((place, value)) = self.take("serve") else { return Vec::new() };
         let [name, header] = self.role.name_section("serve");
@@ -408,7 +407,7 @@ impl<'a> Document<'a> {
         member: Option<&Member>,
     ) -> (Section, Vec<&'static str>) {
         let mut filler = Filler::new(member);
-        // The keys whose values are not in the template, or not known without a member.
+        // The keys whose values come from the member, or cannot be known without a member.
         let mut open = Vec::new();
         for key in &keys {
             let full = format!("{name}.{}", key.name);
@@ -446,7 +445,8 @@ impl<'a> Document<'a> {
         (section, [open, filler.varying].concat())
     }
 
-    /// Reads a section's lists of tables for their places. The section reports their problems.
+    /// Reads the entries of a section's lists of tables, to record their locations. Their problems
+    /// are dropped here, because reading the section itself reports them.
     fn read_nested(&mut self, name: &str, table: &DeTable<'_>, keys: &[&Key]) -> Vec<Section> {
         let mut nested = Vec::new();
         let problems = self.reader.problems.len();
@@ -554,7 +554,8 @@ mod tests {
             }
         }
 
-        /// The same for a good file with a few characters changed: it reaches every rule.
+        /// A good file with a few characters changed is read or refused too. Unlike random text, it
+        /// reaches the rules between values.
         #[test]
         fn any_change_of_a_good_file_is_read_or_refused(
             changes in prop::collection::vec((any::<prop::sample::Index>(), any::<char>()), 1..4),

@@ -1,14 +1,16 @@
-//! `{member}` and `{label.NAME}` in a text of a fleet's template.
+//! Finds `{member}` and `{label.NAME}` in a fleet's template, and escapes their values.
 //!
-//! Invariant: a value is filled in once. It adds no placeholder, wildcard, level, folder or
-//! parameter to the text around it: it is escaped where the place has a way, and refused elsewhere.
+//! Invariant: a value is filled in once, and adds no placeholder, wildcard, level, folder or
+//! parameter to the text around it. The value is escaped where the syntax allows that, and refused
+//! elsewhere.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use postrider_settings::{Key, Shape, nearest};
 
-/// As the sinks encode an event's key in a subject.
+/// The characters to percent-encode in a name. Sinks encode an event's key in a subject the same
+/// way.
 const NAME_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
-/// All but the unreserved characters of RFC 3986.
+/// The characters to percent-encode in a URL: all but the unreserved characters of RFC 3986.
 const URL_ENCODED: &AsciiSet = &NAME_ENCODED.remove(b'.').remove(b'~');
 /// The keys in which a dot separates levels.
 const SUBJECTS: [&str; 3] = ["subject", "routing_key", "binding_key"];
@@ -16,15 +18,15 @@ const SUBJECTS: [&str; 3] = ["subject", "routing_key", "binding_key"];
 /// A part of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part<'a> {
-    /// It may hold the placeholders of a sink, such as `{topic}`.
+    /// Plain text, which may hold a sink's own placeholders such as `{topic}`.
     Literal(&'a str),
     Member,
     Label(&'a str),
-    /// What was probably meant as one of the two.
+    /// A word in braces that was probably meant as `{member}` or `{label.NAME}`.
     Misspelt(&'a str),
 }
 
-/// Splits a text. `{{` stays as it is, for the sink's own template.
+/// Splits a text into literals and placeholders. `{{` stays as it is, for the sink's own template.
 pub(super) fn split(text: &str) -> Vec<Part<'_>> {
     let mut parts = Vec::new();
     let mut done = 0;
@@ -52,18 +54,20 @@ fn parse_placeholder(inner: &str) -> Option<Part<'_>> {
         Some((first, _)) => first,
         None => inner,
     };
-    // `{table}` is a placeholder of its own, and two letters from `label`.
+    // `{table}` is a sink's placeholder, although it is close enough to `label` to look misspelt.
     let is_near = first != "table" && nearest(first, ["member", "label"]).is_some();
     (is_near || ["name", "tenant"].contains(&first)).then_some(Part::Misspelt(first))
 }
 
-/// Returns `value` as it must stand between two texts of a setting, if it can stand there.
+/// Escapes `value` for use between `before` and `after` in the setting `key`. Returns `None` if the
+/// value cannot be used safely there.
 pub(super) fn escape(key: &Key, before: &str, value: &str, after: &str) -> Option<String> {
     let encode = |set| Some(utf8_percent_encode(value, set).to_string());
     let is_whole = before.is_empty() && after.is_empty();
     let is_address = key.name.ends_with("url") || ["servers", "endpoint"].contains(&key.name);
     if before.is_empty() && is_address && value.contains("://") {
-        // A webhook would read braces as its own placeholders. JDBC's pairs need them.
+        // Braces are encoded only in an HTTP URL, where a webhook would read them as placeholders.
+        // A JDBC URL needs its braces.
         let is_web = value.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"));
         return Some(if is_web {
             value.replace('{', "%7B").replace('}', "%7D")
@@ -78,19 +82,19 @@ pub(super) fn escape(key: &Key, before: &str, value: &str, after: &str) -> Optio
     if key.shape == Shape::Path || key.name == "source" || SUBJECTS.contains(&key.name) {
         return encode(NAME_ENCODED);
     }
-    // SQLite's URL is a path, which nobody decodes.
+    // SQLite's URL is a path that is never percent-decoded, so a value in it cannot be encoded.
     if let Some((scheme, rest)) = before.rsplit_once("://")
         && !scheme.eq_ignore_ascii_case("sqlite")
     {
         let is_login = after.split(['/', '?', ';']).next().is_some_and(|rest| rest.contains('@'));
         if !rest.contains(';') && (is_login || rest.contains(['/', '?'])) {
-            return encode(URL_ENCODED).filter(|_| ![".", ".."].contains(&value));
+            return if [".", ".."].contains(&value) { None } else { encode(URL_ENCODED) };
         }
     }
     keep_plain(value)
 }
 
-/// Returns a value that needs no escaping in a host, a name, a path or a connection string.
+/// Returns `value` if it needs no escaping in a host, a name, a path or a connection string.
 pub(super) fn keep_plain(value: &str) -> Option<String> {
     let is_plain = value.chars().all(|c| c.is_alphanumeric() || "-_.:".contains(c));
     (is_plain && !value.starts_with(['.', '-', ':'])).then(|| value.to_owned())

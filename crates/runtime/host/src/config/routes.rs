@@ -1,4 +1,4 @@
-//! A file with `[[route]]`.
+//! Parses a file with `[[route]]` tables.
 //!
 //! Invariant: each route is read as if it stood alone in the file, with the shared sections.
 
@@ -14,7 +14,8 @@ use super::sections::{PROCESS_SECTIONS, ROUTE_SECTIONS};
 const NOT_A_LIST: &str = "must be a list of tables; write [[route]] with double brackets and a \
                           `name` above each route's sections";
 
-/// Reads all routes, or the `only` one. `shared` is the rest of the file. The list is never empty.
+/// Reads all routes, or just the route named `only`. `shared` is the rest of the file. The result
+/// is never empty.
 pub(super) fn parse_routes<'a>(
     input: Input<'a>,
     routes: &Spanned<DeValue<'a>>,
@@ -54,7 +55,8 @@ pub(super) fn parse_routes<'a>(
         let parsed = input.parse_route(table, Role::Route { index, place });
         let Some(mut config) = collect_problems(parsed, &mut reader) else { continue };
         config.set_route(Some(name));
-        // Two databases may hold the same event id, which a broker would drop as a repeat.
+        // As in a fleet, sinks must keep the routes' event ids apart. Two databases may hold the
+        // same id, and a broker would drop the second event as a duplicate.
         config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(name));
         config.origin = Origin::Route;
         config.shares_clients = true;

@@ -1,6 +1,6 @@
 //! The keys of a sink's filter and rate limit.
 //!
-//! Invariant: a list that could only be a mistake is refused, because a filter drops in silence.
+//! Invariant: a list that can only be a mistake is refused, because a filter drops events silently.
 
 use postrider_core::EventField;
 use postrider_relay::{RateLimit, SinkRules};

@@ -1,8 +1,7 @@
 //! The JSON Schema (2020-12) of `postrider.toml`, for editors.
 //!
-//! What lives here: turning the tables of keys into a schema. What does not: any key.
-//! Invariant: the schema allows every value that the parser takes, but choices and switches only
-//! in their usual spelling.
+//! Invariant: the schema allows every value that the parser accepts, except unusual spellings of
+//! choices and switches.
 
 use postrider_adapter::{Adapter, Kind, Kinds};
 use postrider_serve::{ReaderConfig, ServeConfig};
@@ -52,10 +51,12 @@ pub fn build_schema(kinds: Kinds) -> Json {
     })
 }
 
-/// A source that has the keys which a fleet's template may leave to its members.
+/// Refers to the schema of a source outside a fleet. Unlike a fleet's template, such a source
+/// cannot leave required keys to members.
 const COMPLETE: &str = "#/$defs/complete";
 
-/// Makes those keys optional, and returns a schema that demands them.
+/// Makes the source's keys optional that a member may set. Returns a schema that requires them
+/// again, for [`COMPLETE`].
 fn move_required_keys(source: &mut Json) -> Json {
     let kinds = source["oneOf"].as_array_mut().into_iter().flatten().map(|kind| {
         let all = kind["required"].take();
@@ -114,7 +115,7 @@ fn describe_kinds<A: Adapter + ?Sized>(kinds: &[Kind<A>], shared: &[&Key]) -> Js
 }
 
 fn describe_table(doc: &str, keys: &[&Key], mut required: Vec<&str>) -> Json {
-    // Either name of a renamed key will do, so the schema demands neither.
+    // A renamed key may be given under either name, so the schema requires neither name.
     required
         .extend(keys.iter().filter(|key| key.required && key.was.is_none()).map(|key| key.name));
     let mut properties = Map::new();

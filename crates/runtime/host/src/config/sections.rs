@@ -1,8 +1,7 @@
-//! The keys that belong to no store and no sink.
+//! The keys of `[relay]`, `[admin]`, `[log]` and `[trace]`, and the keys that every `[[sink]]` has.
 //!
-//! What lives here: `[relay]`, `[admin]`, `[log]`, `[trace]`, and the keys that every `[[sink]]`
-//! has. What does not: rules between values (`model.rs`).
-//! Invariant: the parser, the schema and the page of settings know these keys only from here.
+//! Invariant: these declarations are the only source for the parser, the schema and the reference
+//! page.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +19,7 @@ pub(super) const KIND: &str = "kind";
 pub(super) const CONTROL: &str = "control";
 /// The sections that each `[[route]]` may have.
 pub(super) const ROUTE_SECTIONS: [&str; 4] = ["source", "sink", "relay", "serve"];
-/// The sections that stand once in every file.
+/// The sections that apply to the whole process, and so cannot be set for one route.
 pub(super) const PROCESS_SECTIONS: [&str; 3] = ["admin", "log", "trace"];
 
 /// Returns the name, the description and the keys of each section that has no `kind`.
@@ -131,9 +130,9 @@ pub struct ListenConfig {
 /// How a log line is written.
 #[derive(Clone, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Text for people to read.
     Text,
-    /// One object a line.
+    /// One JSON object on each line.
     Json,
 }
 
@@ -152,9 +151,9 @@ pub struct LogConfig {
 /// How the span of a delivery relates to the span in which its event was appended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SpanRelation {
-    /// A trace of its own, which links to the producer.
+    /// The delivery starts its own trace, which links to the producer's span.
     Link,
-    /// A part of the trace of the producer.
+    /// The delivery joins the producer's trace.
     Child,
 }
 
@@ -188,11 +187,11 @@ pub struct TraceConfig {
     pub sample: f64,
 }
 
-/// Checks a log level or a list of directives. The filter would take an unknown word for a module's
-/// name, and silence everything else.
+/// Checks a log level or a list of directives. Without this check, `EnvFilter` would read an
+/// unknown word as a module's name, and silence all other modules.
 ///
 /// # Errors
-/// What is wrong and what to write.
+/// A message that says what is wrong and what to write.
 pub fn check_level(text: &str) -> Result<(), String> {
     const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
     let remedy = "use error, warn, info, debug or trace, or directives such as \

@@ -1,7 +1,5 @@
-//! `[serve]` and `[[serve.reader]]`: the feed over HTTP.
+//! Reads and checks `[serve]` and `[[serve.reader]]`, the settings of the feed over HTTP.
 //!
-//! What lives here: the listener's keys, and placing errors at their lines. What does not: the keys
-//! of the feed and its readers (`postrider-serve`).
 //! Invariant: events cross the network in plain text only with `allow_plain = true`.
 
 use std::net::SocketAddr;
@@ -11,9 +9,8 @@ use std::time::Duration;
 use postrider_core::{Error, Result};
 use postrider_serve::{ReaderConfig, ServeConfig};
 use postrider_settings::{Key, Reader, Section, Settings};
-use postrider_transport::check_plain_text;
 
-use super::admin::{check_listener, trim_token};
+use super::admin::{check_listener, check_plain_listener, trim_token};
 use super::typed::parse_listen;
 
 /// The key of `[serve]` that holds the readers.
@@ -54,7 +51,7 @@ pub struct ServeSettings {
     pub(crate) listener: FeedListenConfig,
     /// The settings of the feed and its readers.
     pub feed: ServeConfig,
-    /// `[serve]`, then each reader.
+    /// The section `[serve]`, followed by the section of each reader.
     pub sections: Vec<Section>,
 }
 
@@ -75,8 +72,11 @@ impl ServeSettings {
         for section in of_readers {
             let mut reader = ReaderConfig::read(section);
             trim_token(&mut reader.token);
-            let error = reader.check(&feed.readers).err().filter(|_| section.unresolved.is_empty());
-            file.problems.extend(error.map(|error| section.locate(&ReaderConfig::keys(), &error)));
+            if section.unresolved.is_empty()
+                && let Err(error) = reader.check(&feed.readers)
+            {
+                file.problems.push(section.locate(&ReaderConfig::keys(), &error));
+            }
             feed.readers.push(reader);
         }
         let address = listener.check();
@@ -91,15 +91,13 @@ impl ServeSettings {
 }
 
 impl FeedListenConfig {
-    /// Returns the address. An error starts with the wrong key.
+    /// Checks the listener's keys, and returns its address. An error names the wrong key.
     fn check(&self) -> Result<SocketAddr> {
         check_listener(&self.hosts, &self.certificate_file, &self.key_file)?;
         let address = parse_listen(&self.listen)
-            .map_err(|text| Error::permanent(format!("listen: {text}")))?;
+            .map_err(|text| Error::permanent(format!("listen: {text}")).with_key("listen"))?;
         if self.certificate_file.is_none() {
-            let remedy = "set certificate_file and key_file, or listen on 127.0.0.1 behind a TLS \
-                 proxy";
-            check_plain_text("listen", &address.ip().to_string(), self.allow_plain, remedy)?;
+            check_plain_listener(address, self.allow_plain)?;
         }
         Ok(address)
     }

@@ -1,4 +1,4 @@
-//! Writes one route or member out as a file of its own, which the probe then changes.
+//! Converts one route or member to the TOML of a single-route file, which the probe then modifies.
 //!
 //! Invariant: a member's value that would read as a reference is refused, never looked up.
 
@@ -6,22 +6,22 @@ use postrider_core::Secret;
 use postrider_settings::{Problem, Problems, Value, has_reference};
 use toml::{Table, Value as Toml};
 
-use super::file::read_text;
+use super::file::{read_text, refuse_file};
 use super::model::{AdapterSection, Config, Origin};
 use super::parse::Requirement;
 
 impl Config {
-    /// Reads its file again, and returns it in the shape of a single route. It may hold secrets.
+    /// Reads the configuration file again, and returns this route or member as a file with a single
+    /// route. The result may hold secrets.
     ///
     /// # Errors
     /// When the file has changed, or a member's value can't be written in it.
     pub fn read_as_single(&self) -> Result<Table, Problems> {
         let refuse = |problem| Problems::new(&self.file, vec![problem]);
-        let changed = || {
-            let text = "the file changed while the command was starting; run it again".to_owned();
-            refuse(Problem { place: None, key: String::new(), text })
-        };
-        // The parser's error would quote a line of the file.
+        let text = "the file changed while the command was starting; run it again";
+        let changed = || refuse_file(&self.file, text);
+        // The TOML parser's error is not shown, because it would quote a line that may hold a
+        // secret.
         let text = read_text(&self.file, Requirement::SourceAndSinks)?;
         let mut file: Table = text.parse().map_err(|_| changed())?;
         match self.origin {

@@ -1,7 +1,7 @@
-//! A file with `[fleet]`: the template, and the configuration that it gives a member.
+//! Parses a file with `[fleet]`, and builds each member's configuration from its template.
 //!
-//! Invariant: a member passes every rule that a single route does, because the same parser reads
-//! the same text for it. So nothing but the text is kept for a member that sleeps.
+//! Invariant: a member must pass every rule that a single route must, because the same parser reads
+//! the template's text again for each member. So a sleeping member needs no parsed configuration.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use super::sections::{CONTROL, KIND, PROCESS_SECTIONS};
 use super::url_guard::check_url;
 use super::weak::has_password;
 
-/// A fleet's file.
+/// A configuration file with `[fleet]`.
 #[derive(Clone)]
 pub struct FleetTemplate {
     /// `[fleet]`.
@@ -35,9 +35,10 @@ pub struct FleetTemplate {
     pub template: Config,
     /// `[fleet.control]`, as a source without sinks.
     pub control: Option<Config>,
-    /// Set when a secret has led a member away from the outbox that the list knows.
+    /// Set when a rewritten secret has moved a member to another outbox than the list of members
+    /// has recorded.
     pub(crate) has_moved_member: Arc<AtomicBool>,
-    /// In lower case.
+    /// The names of the labels that the template uses in secret settings, in lower case.
     secret_labels: BTreeSet<String>,
     text: Arc<str>,
     requirement: Requirement,
@@ -45,7 +46,7 @@ pub struct FleetTemplate {
 }
 
 impl FleetTemplate {
-    /// Reads `fleet`, and the `rest` of its file.
+    /// Reads the `[fleet]` table, and the `rest` of the file as the template.
     pub(super) fn parse<'a>(
         input: Input<'a>,
         fleet: Spanned<DeValue<'a>>,
@@ -73,7 +74,9 @@ impl FleetTemplate {
         };
         reader.problems.extend(conflict.map(|(key, text)| section.refuse(key, text)));
         let control = control.and_then(|control| parse_control(input, control, &rest, &mut reader));
-        if let Some(control) = control.as_ref().filter(|_| table.contains_key("query")) {
+        if let Some(control) = &control
+            && table.contains_key("query")
+        {
             let refusal = control.source.adapter.check_member_query().err();
             reader.problems.extend(refusal.map(|text| section.refuse("query", text)));
         }
@@ -99,7 +102,7 @@ impl FleetTemplate {
     /// server.
     ///
     /// # Errors
-    /// The problems of the member's own entry if it has any, and else those of the template.
+    /// The problems of the member's own entry, or if there are none, the problems of the template.
     pub fn configure(&self, member: &Member) -> Result<Config, Problems> {
         let mut config = self.parse_member(member, self.requirement, &[])?;
         let Config { admin, log, trace, fixed, references, .. } = &self.template;
@@ -108,7 +111,7 @@ impl FleetTemplate {
         config.trace = trace.clone();
         config.fixed = fixed.clone();
         config.references.extend(references);
-        // What the template has is reported once, and not for each member.
+        // The template's own notices are reported once, and not again for each member.
         config.former_keys.clear();
         config.weak.retain(|notice| {
             !self.template.weak.contains(notice) && notice.code != Some(codes::CONFIG_SECRET)
@@ -121,8 +124,9 @@ impl FleetTemplate {
             let text = text.filter(|text| !has_reference(text));
             text.is_some_and(|text| *key != "url" || has_password(text))
         });
-        let file = member.file.as_deref().filter(|_| has_secret);
-        config.weak.extend(file.and_then(describe_if_public));
+        if has_secret {
+            config.weak.extend(member.file.as_deref().and_then(describe_if_public));
+        }
         Ok(config)
     }
 
@@ -157,7 +161,8 @@ impl FleetTemplate {
         config.map_err(|problems| self.attribute_problems(problems, member))
     }
 
-    /// Moves the problems of the member's own values, and of those that it lacks, to its entry.
+    /// Reports problems at the member's entry instead of the template, if they concern a value that
+    /// the member sets or should set.
     fn attribute_problems(&self, problems: Problems, member: &Member) -> Problems {
         let source = &self.template.source.section;
         let mut own = Reader::new("", member.origin(), Lookup::Leave);
@@ -185,14 +190,15 @@ impl FleetTemplate {
         names.filter(|name| SOURCE_KEYS.contains(name)).collect()
     }
 
-    /// Builds those sinks that a sample member can stand in for.
+    /// Builds the sinks that can be checked with sample values in place of a member's.
     pub(super) fn check_sinks(&self) -> Result<(), Problems> {
         let mut sample = self.template.clone();
         sample.sinks.retain_mut(|sink| fill_sample(&mut sink.chosen.section, &mut Vec::new()).0);
         sample.build_sinks().map(drop)
     }
 
-    /// Returns whether both have the same text, and the same values behind its references.
+    /// Returns whether both templates have the same text, and the same values behind their
+    /// references.
     pub fn is_same(&self, other: &Self) -> bool {
         let mut sinks = self.template.sinks.iter().zip(&other.template.sinks);
         self.text == other.text
@@ -217,7 +223,8 @@ impl FleetTemplate {
     }
 }
 
-/// Returns the first kind of a family, which needs no log.
+/// Returns the first kind of the family that `kind` belongs to, such as `postgres-feed` for
+/// `postgres-wal`. The first kind reads no log.
 fn find_plain_kind(kinds: Kinds, kind: &str) -> Option<&'static str> {
     let family = kind.trim().split(['-', '_']).next()?.to_ascii_lowercase();
     let mut names = kinds.sources.iter().map(|kind| kind.name);
@@ -262,7 +269,8 @@ fn parse_control<'a>(
     Some(config)
 }
 
-/// Says when a member's sink starts, if that is "now".
+/// Returns a notice that explains what `from = "now"` means for a member, if a sink has that
+/// setting.
 fn describe_start(template: &Config) -> Option<Notice> {
     let sink = template.sinks.iter().find(|sink| sink.options.from == StartFrom::Now)?;
     template.source.adapter.has_outbox().then(|| {
@@ -273,15 +281,18 @@ fn describe_start(template: &Config) -> Option<Notice> {
     })
 }
 
-/// Reports the placeholders that no member could fill in. Returns the labels that are secrets.
+/// Reports the placeholders that no member could fill in. Returns the labels that are used in
+/// secret settings.
 fn check_sample(mut sample: Config, reader: &mut Reader<'_>) -> BTreeSet<String> {
     let sinks = sample.sinks.iter_mut().map(|sink| &mut sink.chosen.section);
-    // The source's own rules wait for a member, which may bring its own address or password.
+    // The source's own rules are checked only with a real member, which may set its own address or
+    // password.
     let sections = [&mut sample.source.section].into_iter().chain(sinks);
     sections.flat_map(|section| fill_sample(section, &mut reader.problems).1).collect()
 }
 
-/// Returns whether the section is now as a member would have it, and the labels in its secrets.
+/// Fills a section with sample values. Returns whether the result can be checked like a real
+/// member's section, and the labels that are used in its secrets.
 fn fill_sample(section: &mut Section, problems: &mut Vec<Problem>) -> (bool, BTreeSet<String>) {
     let mut filler = Filler::new(None);
     let failed = filler.fill_section(section);

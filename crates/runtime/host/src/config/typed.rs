@@ -1,4 +1,5 @@
-//! Times, addresses and log levels as people type them: in the file, in flags and in the console.
+//! Parses times, addresses and log levels as people type them in the file, in flags and in the
+//! console.
 //!
 //! Invariant: no result depends on this host's time zone or on DNS.
 
@@ -14,13 +15,13 @@ use postrider_settings::units::{DAY, parse_duration, to_millis};
 /// Days, and times without an offset, are in UTC.
 ///
 /// # Errors
-/// The cause and what was expected, for a person.
+/// A message that says what is wrong with the text, and what to write.
 pub fn parse_start(text: &str) -> Result<StartFrom, String> {
     parse_start_at(text.trim(), SystemClock.now().as_millis())
 }
 
 fn parse_start_at(text: &str, now_ms: u64) -> Result<StartFrom, String> {
-    // First, because a ULID of digits and a D would also be an age.
+    // Try a position first, because a ULID of digits that ends in D would also parse as an age.
     if let Ok(position) = Position::parse(text) {
         return Ok(StartFrom::After(position));
     }
@@ -73,7 +74,7 @@ fn parse_time(text: &str) -> Option<jiff::Timestamp> {
 /// Reads a listener's address: an IP address or `localhost`, and a port.
 ///
 /// # Errors
-/// The cause and what was expected, for a person.
+/// A message that says what is wrong with the text, and what to write.
 pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     let (host, port) = text.trim().rsplit_once(':').unwrap_or(("", text));
     let host = if host.eq_ignore_ascii_case("localhost") { "127.0.0.1" } else { host };

@@ -1,8 +1,7 @@
 //! Rewrites a configuration of an earlier version.
 //!
-//! What lives here: replacing former keys in the text, notes on keys whose meaning changed, and
-//! writing the file. What does not: the former names, which each key declares with `was`.
-//! Invariant: only former keys and their values change. Trust is never widened: a note says how.
+//! Invariant: only former keys and their values change. A setting that would weaken security is
+//! never added, only described in a note.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -18,7 +17,8 @@ use super::parse::find_kind;
 use super::sections::CONTROL;
 use super::template::add_kind;
 
-/// The parts of an address that used to be enough to turn TLS off, in lower case.
+/// The parts of an address that turn TLS off, in lower case. The first release needed no
+/// `allow_plain` beside them.
 const TLS_OFF: [&str; 5] =
     ["sslmode=disable", "encrypt=false", "encrypt=no", "encrypt=optional", "emulator=true"];
 
@@ -55,7 +55,8 @@ pub fn plan(kinds: Kinds, text: &str, file: &Path) -> Result<Plan, Problems> {
         upgrade.add_notes("trace", differences::OF_TRACE, trace);
     }
     upgrade.reader.check()?;
-    // From the end, so that an edit does not move the ones that are still to come.
+    // Apply the edits from the end of the text, so that no edit shifts the spans of the remaining
+    // edits.
     upgrade.edits.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
     let mut text = text.to_owned();
     for (span, new) in upgrade.edits {
@@ -116,8 +117,8 @@ impl Upgrade<'_> {
         self.plan.changes.push(change);
     }
 
-    /// Adds notes on keys whose meaning has changed. They are not edited, because a file does not
-    /// say for which version it was written.
+    /// Adds notes on keys whose meaning has changed. Such keys are not edited, because a file does
+    /// not say which version it was written for.
     fn add_notes(&mut self, section: &str, all: &[Difference], table: &DeTable<'_>) {
         let has = |key: &str| table.contains_key(key);
         self.plan.notes.extend(differences::find_in_section(section, all, &has));
@@ -138,10 +139,11 @@ fn is_tls_off(value: &DeValue<'_>) -> bool {
     value.as_bool() == Some(false) || TLS_OFF.iter().any(|part| url.contains(part))
 }
 
-/// Replaces the file in one step, and keeps its owner and mode. A symbolic link stays one.
+/// Replaces the file atomically, and keeps its owner and mode. For a symbolic link, the link's
+/// target is replaced.
 ///
 /// # Errors
-/// When the new file can't be written beside it. The old one is then unchanged.
+/// When the new file can't be written in the same folder. The old file is then unchanged.
 pub fn replace_file(file: &Path, text: &str) -> io::Result<()> {
     if !file.is_file() {
         return Err(io::Error::other("it is not a file; list the changes with --dry-run"));

@@ -1,7 +1,8 @@
-//! Keeps rows and labels from choosing files or protections through the source's `url`.
+//! Keeps a query's rows and a member's labels from choosing files or security settings through
+//! parameters of the source's `url`.
 //!
-//! Invariant: it finds each such parameter in every store's syntax. To be sure of that, it ignores
-//! quotes and separators, and takes any text that ends like one of the names.
+//! Invariant: such a parameter is found in the syntax of every store. To be sure of that, the
+//! search ignores quotes and separators, and matches any name that ends like a guarded name.
 
 use percent_encoding::percent_decode_str;
 use postrider_settings::{Problem, Section};
@@ -9,8 +10,9 @@ use postrider_settings::{Problem, Section};
 use super::member::Member;
 use super::placeholders::{Part, split};
 
-/// Ends of names, and their harmless values. The first match counts. Plain text is not listed as
-/// harmful, because the template's `allow_plain` decides on it.
+/// The endings of guarded parameters' names, each group with its harmless values. The first match
+/// counts. Turning TLS off counts as harmless here, because the template's `allow_plain` controls
+/// that.
 const GUARDED: [(&str, &str); 5] = [
     (
         "sslmode ssl tls sslaccept",
@@ -34,7 +36,7 @@ pub(super) fn check_url(template: &Section, source: &Section, member: &Member) -
         Some(_) => member.file.is_none(),
         None => parts.iter().any(|part| matches!(part, Part::Label(_))),
     };
-    let url: String = source.find("url").filter(|_| is_data)?;
+    let url: String = if is_data { source.find("url")? } else { return None };
     let allowed = list_guarded(&written.replace("{member}", member.name()));
     let (name, _) = list_guarded(&url).into_iter().find(|pair| !allowed.contains(pair))?;
     let text = format!(

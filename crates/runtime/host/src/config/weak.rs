@@ -1,7 +1,5 @@
 //! Finds settings that are allowed but weak.
 //!
-//! What lives here: the rules for keys that mean the same in every section. What does not: what
-//! only a source can tell (`SourceAdapter::list_weak_settings`).
 //! Invariant: a finding never repeats a secret.
 
 use std::path::PathBuf;
@@ -63,8 +61,8 @@ pub(super) fn find_in_section(
             Shape::Texts if is_rule_key(key.name) => texts.extend(inspect_patterns(section, key)),
             _ => {}
         }
-        let place = format!("{}.{}: ", section.name, key.name);
-        found.extend(texts.into_iter().map(|notice| notice.prefixed(&place)));
+        let prefix = format!("{}.{}: ", section.name, key.name);
+        found.extend(texts.into_iter().map(|notice| notice.prefixed(&prefix)));
     }
     found
 }
@@ -94,7 +92,8 @@ fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<Noti
     items.into_iter().filter_map(DeValue::as_str).filter_map(inspect).collect()
 }
 
-/// Finds a secret with spaces around it. They can't be removed, because they may belong to it.
+/// Finds a secret that starts or ends with a space. The spaces are not trimmed, because they may
+/// belong to the secret.
 fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
     // The listeners trim their tokens.
     let is_trimmed = section.name == "admin" || section.name.contains("serve");
@@ -113,10 +112,10 @@ fn inspect_spaces(section: &Section, key: &Key) -> Option<Notice> {
     })
 }
 
-/// Finds a pattern with a character that is special in another notation. It can't be refused,
-/// because a topic, type or key may really have it.
+/// Finds a filter pattern with a character that is special in SQL or in regular expressions. Such a
+/// pattern is not refused, because a topic, type or key may really contain the character.
 fn inspect_patterns(section: &Section, key: &Key) -> Option<Notice> {
-    // A header's item has spaces around its `=`, and its values are free text.
+    // Spaces are normal in a header's pattern: around its `=`, and in its value.
     let is_header = key.name.ends_with("_headers");
     let is_special = |c: &char| "\\%?;()[]$+".contains(*c) || (c.is_whitespace() && !is_header);
     (1..).zip(section.find::<Vec<String>>(key.name)?).find_map(|(number, pattern)| {

@@ -1,7 +1,5 @@
 //! The steps that create the probe's outbox and destinations.
 //!
-//! What lives here: creating them, and refusing those that real events use. What does not: the
-//! later steps (`../steps.rs`).
 //! Invariant: a target is marked for the clean-up before anything is created at its server.
 
 use postrider_adapter::Observation::AsAssumed;
@@ -117,11 +115,8 @@ impl Probe<'_> {
     fn observe_login(&mut self, subject: &str, section: &Section) {
         self.report.observe(subject, "login", AsAssumed("the probe logged in".to_owned()));
         if section.find::<String>("auth").as_deref() == Some("entra") {
-            self.report.observe(
-                subject,
-                "entra",
-                AsAssumed("the probe logged in with auth = \"entra\"".to_owned()),
-            );
+            let text = "the probe logged in with auth = \"entra\"";
+            self.report.observe(subject, "entra", AsAssumed(text.to_owned()));
         }
     }
 
