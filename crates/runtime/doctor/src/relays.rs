@@ -12,7 +12,7 @@ use postrider_adapter::{Checklist, Finding, OpenSource};
 use postrider_core::{Code, ConsumerName, RelayId, Result, codes};
 use postrider_host::config::{Config, FleetTemplate, Listen, USUAL};
 use postrider_host::control::read_host_name;
-use postrider_host::reload::find_setup;
+use postrider_host::reload::{RelaySetup, find_setup};
 use postrider_relay::Placement;
 use serde_json::{Value as Json, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -75,8 +75,11 @@ pub(crate) async fn examine_fleet_relays(
     Ok(())
 }
 
-/// Returns the newest `version V, configuration C` of each relay that has recorded one.
-async fn read_setups(opened: &OpenSource, live: &[RelayId]) -> Result<BTreeMap<String, String>> {
+/// The newest setup that each relay has recorded in the history, by the relay's id.
+type Setups = BTreeMap<String, RelaySetup>;
+
+/// Reads the setups of the `live` relays. A relay that has recorded no setup is left out.
+async fn read_setups(opened: &OpenSource, live: &[RelayId]) -> Result<Setups> {
     let mut setups = BTreeMap::new();
     let mut before = None;
     for _ in 0..PAGES {
@@ -89,23 +92,23 @@ async fn read_setups(opened: &OpenSource, live: &[RelayId]) -> Result<BTreeMap<S
         for entry in &entries {
             let actor = &entry.action.actor;
             let is_live = live.iter().any(|relay| relay.as_str() == actor);
-            if is_live && let Some(setup) = find_setup(entry) {
-                setups.entry(actor.clone()).or_insert_with(|| setup.to_owned());
+            if is_live && let Some(setup) = find_setup(entry).and_then(RelaySetup::parse) {
+                setups.entry(actor.clone()).or_insert(setup);
             }
         }
     }
     Ok(setups)
 }
 
-fn compare_setups(checklist: &mut Checklist, setups: &BTreeMap<String, String>, config: &Config) {
-    let split = setups.values().filter_map(|setup| setup.split_once(", configuration "));
-    let (versions, fingerprints): (BTreeSet<_>, BTreeSet<_>) = split.unzip();
+fn compare_setups(checklist: &mut Checklist, setups: &Setups, config: &Config) {
+    let versions = BTreeSet::from_iter(setups.values().map(|setup| &setup.version));
+    let fingerprints = BTreeSet::from_iter(setups.values().map(|setup| &setup.fingerprint));
     let all: Vec<_> =
         setups.iter().map(|(relay, setup)| format!("{relay:?} runs {setup}")).collect();
     let all = all.join(", ");
     let own = config.compute_fingerprint();
     let is_whole = config.sinks.iter().all(|sink| sink.chosen.section.unresolved.is_empty());
-    let is_other = fingerprints.len() == 1 && !fingerprints.contains(own.as_str());
+    let is_other = fingerprints.len() == 1 && !fingerprints.contains(&own);
     for (id, is_found, found) in [
         (codes::RELAYS_VERSIONS, versions.len() > 1, all.clone()),
         (codes::RELAYS_CONFIGURATIONS, fingerprints.len() > 1, all.clone()),

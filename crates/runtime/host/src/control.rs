@@ -12,6 +12,7 @@ use postrider_core::{
 
 use crate::config::Config;
 use crate::error::{SourceContext, Usage};
+use crate::history_format::format_tables_suffix;
 
 /// The maximum number of skips that wait for their event. One more skip replaces the oldest.
 const MAX_SKIPS: usize = 20;
@@ -213,7 +214,7 @@ impl<'a> Operator<'a> {
         let reload = Control::Reload { group: self.config.group.clone() };
         let is_old = |control: &Control| *control == reload;
         let detail = match self.opened.tables {
-            Some(_) => format!("{reload}{}", self.config.describe_tables()),
+            Some(_) => format!("{reload}{}", format_tables_suffix(self.config)),
             None => reload.to_string(),
         };
         self.change("reload", detail, &is_old, std::slice::from_ref(&reload)).await

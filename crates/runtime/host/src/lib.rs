@@ -13,6 +13,7 @@ pub mod first_checkpoints;
 pub mod fleet;
 mod gauges;
 mod handle;
+mod history_format;
 mod local_metrics;
 #[doc(hidden)]
 pub mod owner;

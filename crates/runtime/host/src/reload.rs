@@ -7,24 +7,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use postrider_adapter::{STORED_KEYS, Tables};
-use postrider_core::{ActiveControl, Control, GroupName, HistoryEntry};
+use postrider_core::{ActiveControl, Control, GroupName};
 use postrider_relay::RelaySinks;
 use postrider_settings::Problems;
 use tokio::sync::{Notify, watch};
 
 use crate::config::{Config, OpenSink};
 use crate::control::Operator;
+use crate::history_format::{
+    RELOAD_FAILED, RELOADED_PARTLY, STARTED, format_detail, has_same_tables,
+};
+pub use crate::history_format::{RELOADED, RelaySetup, find_setup, format_request_reason};
 use crate::running::RunningRelay;
 use crate::start::{Observer, RouteOptions};
-
-/// The verb of a relay's first entry in the history.
-pub(crate) const STARTED: &str = "start";
-/// The verb of a reload that applied the whole file.
-pub const RELOADED: &str = "reloaded";
-/// The verb of a reload that left changes for the next start.
-pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
-/// The verb of a reload that changed nothing.
-pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
 /// The timeout for writing a history entry. A database that hangs must not delay the next reload.
 pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,19 +27,6 @@ pub(crate) const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the file is checked for edits. This is long enough that an operator usually reloads
 /// before the relay warns of an edit.
 const WATCH_FILE_EVERY: Duration = Duration::from_secs(15);
-
-/// Returns `version V, configuration C` from an entry in which a relay says what it runs.
-pub fn find_setup(entry: &HistoryEntry) -> Option<&str> {
-    let action = &entry.action;
-    let is_of_relay = [STARTED, RELOADED, RELOADED_PARTLY].contains(&action.verb.as_str());
-    if is_of_relay { action.detail.split(';').next() } else { None }
-}
-
-/// Returns what [`find_setup`] reads.
-pub(crate) fn describe_setup(config: &Config) -> String {
-    let fingerprint = config.compute_fingerprint();
-    format!("version {}, configuration {fingerprint}", crate::build::describe_version())
-}
 
 /// Everything that a reload changes.
 pub(crate) struct Reloader {
@@ -63,8 +45,8 @@ impl Reloader {
         let group = self.config.borrow().group.clone();
         let mut controls = self.running.status.watch_controls();
         if !self.options.is_member {
-            let setup = describe_setup(&self.config.borrow());
-            self.record(STARTED, setup, String::new()).await;
+            let detail = format_detail(&self.config.borrow(), &[]);
+            self.record(STARTED, detail, String::new()).await;
         }
         loop {
             let is_new = |all: &Arc<[ActiveControl]>| {
@@ -136,7 +118,7 @@ impl Reloader {
             changes.push("log level changed".to_owned());
         }
         merged.log_former_keys();
-        let warnings: String = merged.former_keys.iter().flat_map(|text| ["; ", text]).collect();
+        let warnings = merged.former_keys.iter().map(|notice| notice.text.clone()).collect();
         self.config.send_replace(Arc::new(merged));
         let changes =
             if changes.is_empty() { "no sink changed".into() } else { changes.join(", ") };
@@ -146,12 +128,10 @@ impl Reloader {
             took = ?began.elapsed(),
             "configuration reloaded"
         );
-        let detail = format!("{}; {changes}", describe_setup(&self.config.borrow()));
         left_out.extend(report_restart(&restart));
-        if left_out.is_empty() {
-            return Ok((RELOADED, detail + &warnings));
-        }
-        Ok((RELOADED_PARTLY, format!("{detail}; {}{warnings}", left_out.join("; "))))
+        let verb = if left_out.is_empty() { RELOADED } else { RELOADED_PARTLY };
+        let notes = [vec![changes], left_out, warnings].concat();
+        Ok((verb, format_detail(&self.config.borrow(), &notes)))
     }
 
     /// Reads the file and builds its sinks, on a thread that may block.
@@ -177,8 +157,7 @@ impl Reloader {
     ) -> Result<()> {
         if let Some(number) = request {
             let entries = self.running.opened.store.history.list(Some(number + 1), 1).await?;
-            let own = config.describe_tables();
-            if !entries.iter().any(|entry| entry.action.detail.ends_with(&own)) {
+            if !entries.iter().any(|entry| has_same_tables(entry, config)) {
                 ensure!(
                     tables.has_stored_entries().await?,
                     "this relay's [[source.table]] entries are neither the stored ones nor those \
@@ -281,9 +260,4 @@ pub(crate) async fn watch_file(config: watch::Receiver<Arc<Config>>) {
 pub(crate) fn find_request(controls: &[ActiveControl], group: &GroupName) -> Option<u64> {
     let reload = Control::Reload { group: group.clone() };
     controls.iter().find(|active| active.control == reload).map(|active| active.number)
-}
-
-/// Returns the reason under which relays answer a request.
-pub fn format_request_reason(number: u64) -> String {
-    format!("entry {number}")
 }

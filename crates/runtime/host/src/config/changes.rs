@@ -105,12 +105,11 @@ impl Config {
         hash_sections(String::new(), &mut fixed.into_iter().chain(sinks).chain(nested))
     }
 
-    /// Returns the end of a request to reload, which tells the relays whether its sender has their
-    /// `[[source.table]]` entries.
-    pub(crate) fn describe_tables(&self) -> String {
+    /// Returns a hash of the `[[source.table]]` entries and of `exclude`.
+    pub(crate) fn hash_tables(&self) -> String {
         let mut entries = self.source.nested.iter().map(|entry| (entry.name.as_str(), entry));
         let exclude = self.source.section.find::<Vec<String>>("exclude").unwrap_or_default();
-        format!(", tables {}", hash_sections(exclude.join("\n"), &mut entries))
+        hash_sections(exclude.join("\n"), &mut entries)
     }
 }
 

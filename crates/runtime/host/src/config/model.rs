@@ -264,11 +264,7 @@ impl Config {
             return;
         }
         let Err(error) = adapter.check(section) else { return };
-        let text = format!("{}.{}", section.name, error.chain());
-        let in_entry = nested.iter().find_map(|entry| {
-            let (key, text) = text.strip_prefix(&format!("{}.", entry.name))?.split_once(": ")?;
-            Some(entry.refuse(key, text))
-        });
+        let in_entry = nested.iter().find_map(|entry| locate_in_entry(section, entry, &error));
         let problem = in_entry.unwrap_or_else(|| section.locate(&adapter.keys(), &error));
         reader.report_coded(problem, error.code());
     }
@@ -334,6 +330,16 @@ impl Config {
     }
 }
 
+/// Returns a problem at a key of `entry`, such as a `[[source.table]]`, if the error concerns it.
+///
+/// `Error::key` cannot hold an entry's index. So [`SourceAdapter::check`] must start such an error
+/// with the key's path, as in `table[2].name: `, and this function parses only that path.
+fn locate_in_entry(section: &Section, entry: &Section, error: &Error) -> Option<Problem> {
+    let message = format!("{}.{}", section.name, error.chain());
+    let (key, text) = message.strip_prefix(&format!("{}.", entry.name))?.split_once(": ")?;
+    Some(entry.refuse(key, text))
+}
+
 /// The sections that the parser could read.
 pub(super) struct ParsedSections {
     pub(super) kinds: Kinds,
@@ -396,14 +402,12 @@ fn check_collector(key: &'static str, url: &str, allow_plain: bool) -> Result<()
     }
     let url: Uri = url.parse().unwrap_or_default();
     let path = key.strip_prefix("otlp_").unwrap_or("traces");
+    let remedy = format!("use https://HOST:4318/v1/{path}");
     match url.scheme_str().zip(url.host()) {
         Some(("https", _)) => Ok(()),
         Some(("http", host)) => check_plain_text(key, host, allow_plain, "use https://")
             .map_err(|error| error.with_key(key)),
-        _ => {
-            Err(refuse("is not an HTTP URL")
-                .with_remedy(format!("use https://HOST:4318/v1/{path}")))
-        }
+        _ => Err(refuse("is not an HTTP URL").with_remedy(remedy)),
     }
 }
 

@@ -15,7 +15,8 @@ use super::board::Concern;
 use super::context::{Context, Message, Reloaded};
 use super::roster::Follower;
 use crate::config::{Config, FleetTemplate};
-use crate::reload::{RECORD_TIMEOUT, STARTED, describe_setup, find_request, format_request_reason};
+use crate::history_format::{STARTED, format_detail, format_request_reason};
+use crate::reload::{RECORD_TIMEOUT, find_request};
 use crate::start::{generate_relay_id, wait_for_source};
 
 /// Returns the future that holds this relay's slots until `stop`, and reports each change of them.
@@ -35,7 +36,7 @@ pub(super) fn join(
         relay: options.relay,
         slots: placement.subscribe(),
     };
-    let setup = describe_setup(&fleet.template);
+    let setup = format_detail(&fleet.template, &[]);
     let route = follower.options.clone();
     let mut slots = placement.subscribe();
     // It must come before the first list, or this relay would take every member.

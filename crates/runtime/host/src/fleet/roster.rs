@@ -15,9 +15,8 @@ use super::context::{Context, Message, Reloaded};
 use super::size::RecentSize;
 use super::spec::{Address, Roster, Spec, is_process_key};
 use crate::config::{Config, Deployment, MemberList, Requirement, load_deployment};
-use crate::reload::{
-    RELOAD_FAILED, RELOADED, RELOADED_PARTLY, describe_setup, log_reload_failure, report_restart,
-};
+use crate::history_format::{RELOAD_FAILED, RELOADED, RELOADED_PARTLY, format_detail};
+use crate::reload::{log_reload_failure, report_restart};
 use crate::start::{Observer, RouteOptions, log_notice};
 
 /// The keys of `[fleet]` that a reload applies.
@@ -69,10 +68,11 @@ impl Follower {
                     is_news = true;
                     size = RecentSize::default();
                 }
-                let setup = describe_setup(file.process());
                 let (verb, detail) = match result {
-                    Ok(None) => (RELOADED, setup),
-                    Ok(Some(restart)) => (RELOADED_PARTLY, format!("{setup}; {restart}")),
+                    Ok(None) => (RELOADED, format_detail(file.process(), &[])),
+                    Ok(Some(restart)) => {
+                        (RELOADED_PARTLY, format_detail(file.process(), &[restart]))
+                    }
                     Err(error) => (RELOAD_FAILED, format!("{error:#}")),
                 };
                 self.context.reloaded.send_replace(Some(Reloaded { request, verb, detail }));

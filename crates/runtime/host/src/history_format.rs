@@ -1,0 +1,83 @@
+//! The texts that relays and commands write to the history, and later read back.
+//!
+//! Invariant: these texts look like prose, but they are a stored format. Databases keep them, and
+//! relays of other releases read them, so they must not be reworded.
+
+use std::fmt;
+
+use postrider_core::HistoryEntry;
+
+use crate::config::Config;
+
+/// The verb of a relay's first entry in the history.
+pub(crate) const STARTED: &str = "start";
+/// The verb of a reload that applied the whole file.
+pub const RELOADED: &str = "reloaded";
+/// The verb of a reload that left changes for the next start.
+pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
+/// The verb of a reload that changed nothing.
+pub(crate) const RELOAD_FAILED: &str = "reload failed";
+
+/// What a relay runs, stored as `version V, configuration C`. Not public API.
+#[doc(hidden)]
+pub struct RelaySetup {
+    /// The program's version, with its commit if that is known.
+    pub version: String,
+    /// The result of [`Config::compute_fingerprint`].
+    pub fingerprint: String,
+}
+
+impl fmt::Display for RelaySetup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "version {}, configuration {}", self.version, self.fingerprint)
+    }
+}
+
+impl RelaySetup {
+    /// Parses the text that `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (version, hash) = text.strip_prefix("version ")?.split_once(", configuration ")?;
+        Some(Self { version: version.to_owned(), fingerprint: hash.to_owned() })
+    }
+}
+
+/// Returns the detail of a start or a reload: the [`RelaySetup`], then each note after `; `.
+pub(crate) fn format_detail(config: &Config, notes: &[String]) -> String {
+    let version = crate::build::describe_version();
+    let setup = RelaySetup { version, fingerprint: config.compute_fingerprint() };
+    [&[setup.to_string()], notes].concat().join("; ")
+}
+
+/// Returns `version V, configuration C` from the entry of a relay's start or reload.
+pub fn find_setup(entry: &HistoryEntry) -> Option<&str> {
+    let has_setup = [STARTED, RELOADED, RELOADED_PARTLY].contains(&entry.action.verb.as_str());
+    if has_setup { entry.action.detail.split(';').next() } else { None }
+}
+
+/// Returns the end of a reload request's detail: a hash of the sender's `[[source.table]]` entries.
+pub(crate) fn format_tables_suffix(config: &Config) -> String {
+    format!(", tables {}", config.hash_tables())
+}
+
+/// Returns whether the sender of a reload request has the `[[source.table]]` entries of `config`.
+pub(crate) fn has_same_tables(request: &HistoryEntry, config: &Config) -> bool {
+    request.action.detail.ends_with(&format_tables_suffix(config))
+}
+
+/// Returns the `reason` of the entries in which relays answer the reload request with this number.
+pub fn format_request_reason(number: u64) -> String {
+    format!("entry {number}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setup_that_a_release_stored_is_parsed_and_written_back_unchanged() {
+        let stored = "version 0.1.0 (b25f9ff), configuration 05a5d19e";
+        let setup = RelaySetup::parse(stored).expect("the stored format");
+        assert_eq!((&*setup.version, &*setup.fingerprint), ("0.1.0 (b25f9ff)", "05a5d19e"));
+        assert_eq!(setup.to_string(), stored);
+    }
+}
