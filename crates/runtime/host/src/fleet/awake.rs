@@ -31,7 +31,7 @@ const SILENT_FOR: Duration = Duration::from_secs(30);
 /// The checkpoint of an idle sink may stay behind by less log than this.
 const LONG_LOG_BYTES: u64 = 64 << 20;
 
-pub(super) struct Awake {
+pub(super) struct AwakeRelay {
     pub(super) route: RouteHandle,
     pub(super) stop: CancellationToken,
     pub(super) metrics: Arc<LocalMetrics>,
@@ -44,12 +44,12 @@ pub(super) struct Awake {
 pub(super) struct Observation {
     pub(super) activity: Activity,
     /// Whether the relay as a whole cannot use its database.
-    pub(super) is_cut_off: bool,
+    pub(super) is_disconnected: bool,
     /// `None` while they may be unread.
     pub(super) controls: Option<Arc<[ActiveControl]>>,
 }
 
-impl Awake {
+impl AwakeRelay {
     /// Returns it with the future that delivers until `stop`.
     pub(super) fn start(
         route: Route,
@@ -83,12 +83,12 @@ impl Awake {
         let sum = |count: fn(&SinkSnapshot) -> u64| snapshot.sinks.iter().map(count).sum::<u64>();
         let published = sum(|sink| sink.published);
         let before = std::mem::replace(&mut self.published, published);
-        row.shown.published += published.saturating_sub(before);
+        row.snapshot.published += published.saturating_sub(before);
         let (progress, log) = progress?;
         if let Some(log) = &log {
             row.slots = list_slots(log);
         }
-        show_progress(&mut row.shown, &progress, &snapshot.sinks);
+        show_progress(&mut row.snapshot, &progress, &snapshot.sinks);
         let faults = status.list_faults();
         let lasting = faults.iter().find(|fault| fault.lasted >= REPORT_AFTER);
         if let Some(Fault { code, cause, text, .. }) = lasting {
@@ -96,29 +96,29 @@ impl Awake {
         }
         let has_joined = faults.iter().all(|fault| fault.sink.is_some());
         if has_joined {
-            row.shown.pauses = sum(|sink| sink.pauses);
+            row.snapshot.pauses = sum(|sink| sink.pauses);
         }
         let is_counted = progress.at.is_some() || progress.error.is_some();
         let finished = published + sum(|sink| sink.parked + sink.filtered);
         let can_read = has_joined && faults.iter().all(|fault| fault.cause.is_none());
         let mut flowing = snapshot.sinks.iter().filter(|sink| sink.state == SinkState::Flowing);
-        let obstacle = flowing.find_map(|sink| {
+        let stall = flowing.find_map(|sink| {
             let unread = || find_unread_log(sink, &progress, log.as_ref()?).filter(|_| can_read);
             find_failing_event(sink, &progress).or_else(unread)
         });
         let activity = Activity {
             finished,
-            obstacle,
+            stall,
             is_joining: !has_joined,
             is_busy: sum(|sink| sink.outstanding) > 0 || !is_counted || !faults.is_empty(),
             has_fault: lasting.is_some() || (row.failure.is_some() && !faults.is_empty()),
             is_visited: Arc::strong_count(&row.visits) > 1,
         };
-        let is_cut_off = lasting.is_some_and(|fault| {
+        let is_disconnected = lasting.is_some_and(|fault| {
             fault.sink.is_none() && (fault.cause.is_some() || fault.lasted >= SILENT_FOR)
         });
         let controls = has_joined.then(|| status.watch_controls().borrow().clone());
-        Some(Observation { activity, is_cut_off, controls })
+        Some(Observation { activity, is_disconnected, controls })
     }
 }
 
@@ -154,14 +154,18 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-fn show_progress(shown: &mut MemberSnapshot, progress: &ProgressSnapshot, sinks: &[SinkSnapshot]) {
+fn show_progress(
+    snapshot: &mut MemberSnapshot,
+    progress: &ProgressSnapshot,
+    sinks: &[SinkSnapshot],
+) {
     let Some(at) = progress.at else { return };
     let totals = sum_by_consumer(&progress.rows);
     let own = || sinks.iter().filter_map(|sink| Some((sink, totals.get(&sink.name)?)));
-    shown.pending = own().map(|(sink, total)| total.pending.max(sink.outstanding)).sum();
-    shown.dead_letters = own().map(|(_, total)| total.parked).sum();
+    snapshot.pending = own().map(|(sink, total)| total.pending.max(sink.outstanding)).sum();
+    snapshot.dead_letters = own().map(|(_, total)| total.parked).sum();
     let lags = own().map(|(sink, total)| total.lag(at).max(sink.since_progress));
-    shown.lag = lags.max().unwrap_or_default();
+    snapshot.lag = lags.max().unwrap_or_default();
 }
 
 async fn deliver(mut route: Route, stop: CancellationToken) -> Result<(), Notice> {

@@ -110,7 +110,7 @@ pub struct FleetSummary {
 
 #[derive(Default)]
 pub(super) struct Row {
-    pub(super) shown: MemberSnapshot,
+    pub(super) snapshot: MemberSnapshot,
     pub(super) spec: Option<Spec>,
     /// What is wrong with its entry.
     pub(super) refusal: Option<Notice>,
@@ -130,11 +130,11 @@ impl Row {
     /// Shows `state`, unless the member has a problem.
     pub(super) fn show(&mut self, state: MemberState) {
         let problem = self.failure.as_ref().or(self.refusal.as_ref());
-        let member = self.shown.name.as_str();
+        let member = self.snapshot.name.as_str();
         if problem.is_none() {
             self.logged_codes.clear();
         }
-        match (&self.shown.problem, problem) {
+        match (&self.snapshot.problem, problem) {
             (_, Some(problem)) if self.logged_codes.insert(problem.code_id()) => tracing::warn!(
                 event = "member_failed",
                 member,
@@ -148,16 +148,16 @@ impl Row {
             _ => {}
         }
         let state = problem.map_or(state, |_| MemberState::Failing);
-        self.shown.problem = problem.cloned();
-        if state != self.shown.state || self.shown.since == Timestamp::default() {
-            self.shown.state = state;
-            self.shown.since = SystemClock.now();
+        self.snapshot.problem = problem.cloned();
+        if state != self.snapshot.state || self.snapshot.since == Timestamp::default() {
+            self.snapshot.state = state;
+            self.snapshot.since = SystemClock.now();
         }
     }
 
     /// Logs that it has left the list, and names the replication slots that stay behind.
     pub(super) fn report_removal(&self) {
-        let member = self.shown.name.as_str();
+        let member = self.snapshot.name.as_str();
         let slots = (!self.slots.is_empty()).then(|| self.slots.join(", "));
         tracing::warn!(
             event = "member_removed",
@@ -171,19 +171,19 @@ impl Row {
     pub(super) fn show_elsewhere(&mut self) {
         self.failure = None;
         self.clear_backlog();
-        self.shown.dead_letters = 0;
-        self.shown.pauses = 0;
+        self.snapshot.dead_letters = 0;
+        self.snapshot.pauses = 0;
         self.show(MemberState::Elsewhere);
     }
 
     pub(super) fn clear_backlog(&mut self) {
-        self.shown.pending = 0;
-        self.shown.lag = Duration::ZERO;
+        self.snapshot.pending = 0;
+        self.snapshot.lag = Duration::ZERO;
     }
 
     pub(super) fn take_snapshot(&self) -> MemberSnapshot {
         let labels = self.spec.as_ref().map(Spec::list_labels).unwrap_or_default();
-        MemberSnapshot { labels, ..self.shown.clone() }
+        MemberSnapshot { labels, ..self.snapshot.clone() }
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) struct Board {
     pub(super) is_drained: bool,
     pub(super) connections: usize,
     pub(super) wakes: u64,
-    pub(super) looks: u64,
+    pub(super) checks: u64,
 }
 
 impl Board {
@@ -232,18 +232,18 @@ impl Board {
             slots_held: self.slots_held,
             ..FleetSummary::default()
         };
-        for Row { shown, .. } in self.rows.values() {
-            match shown.state {
+        for Row { snapshot, .. } in self.rows.values() {
+            match snapshot.state {
                 MemberState::Failing => sum.failing += 1,
                 MemberState::Waiting => sum.waiting += 1,
                 MemberState::Awake => sum.awake += 1,
                 MemberState::Asleep => sum.asleep += 1,
                 MemberState::Elsewhere => sum.elsewhere += 1,
             }
-            sum.lag = sum.lag.max(shown.lag);
-            sum.pending += shown.pending;
-            sum.dead_letters += shown.dead_letters;
-            sum.published += shown.published;
+            sum.lag = sum.lag.max(snapshot.lag);
+            sum.pending += snapshot.pending;
+            sum.dead_letters += snapshot.dead_letters;
+            sum.published += snapshot.published;
         }
         sum
     }

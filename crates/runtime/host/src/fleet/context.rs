@@ -14,7 +14,7 @@ use super::schedule::{Id, Limits, Server};
 use super::spec::Roster;
 
 /// How a look ended.
-pub(super) enum Look {
+pub(super) enum CheckOutcome {
     Found(FoundWork),
     /// Only opening the source can tell.
     Unknown,
@@ -24,19 +24,19 @@ pub(super) enum Look {
 
 pub(super) enum Message {
     Tick,
-    Listed(Roster),
-    Placed(Slots),
-    Marks(Vec<(Id, Option<ActivityMark>)>),
-    Looked(Id, Result<Look, Notice>),
-    Ended(Id, Result<(), Notice>),
+    RosterChanged(Roster),
+    SlotsChanged(Slots),
+    ChangeTokens(Vec<(Id, Option<ActivityMark>)>),
+    CheckEnded(Id, Result<CheckOutcome, Notice>),
+    RunEnded(Id, Result<(), Notice>),
     Wake(String),
     Reserve { server: Server, need: usize, granted: oneshot::Sender<()>, done: CancellationToken },
-    Released(Id),
+    ReservationEnded(Id),
 }
 
 /// How the last reload ended, as the history has it.
 #[derive(Clone)]
-pub(super) struct Reloaded {
+pub(super) struct ReloadResult {
     /// The entry of the control database that asked for it, or 0.
     pub(super) request: u64,
     pub(super) verb: &'static str,
@@ -49,7 +49,7 @@ pub(super) struct Context {
     pub(super) reload: Notify,
     /// The entry of the control database that the next reload answers, or 0.
     pub(super) reload_request: AtomicU64,
-    pub(super) reloaded: watch::Sender<Option<Reloaded>>,
+    pub(super) last_reload: watch::Sender<Option<ReloadResult>>,
     /// The supervisor waits for nothing else, so messages do not pile up.
     pub(super) messages: mpsc::UnboundedSender<Message>,
 }

@@ -12,8 +12,8 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::board::Concern;
-use super::context::{Context, Message, Reloaded};
-use super::roster::Follower;
+use super::context::{Context, Message, ReloadResult};
+use super::roster::ConfigWatcher;
 use crate::config::{Config, FleetTemplate};
 use crate::history_format::{STARTED, format_detail, format_request_reason};
 use crate::reload::{RECORD_TIMEOUT, find_request};
@@ -21,7 +21,7 @@ use crate::start::{generate_relay_id, wait_for_source};
 
 /// Returns the future that holds this relay's slots until `stop`, and reports each change of them.
 pub(super) fn join(
-    follower: &Follower,
+    watcher: &ConfigWatcher,
     fleet: &FleetTemplate,
     control: Config,
     stop: CancellationToken,
@@ -29,18 +29,18 @@ pub(super) fn join(
     let mut options = RelayOptions::new(control.group.clone(), generate_relay_id()?);
     options.lease_ttl = control.relay.lease_ttl;
     let placement = Placement::new(&options, fleet.settings.slots, Arc::new(SystemClock))?;
-    let context = Arc::clone(&follower.context);
-    let answers = Answers {
+    let context = Arc::clone(&watcher.context);
+    let responder = ReloadResponder {
         context: Arc::clone(&context),
         group: Placement::name_group(&control.group, fleet.settings.slots)?,
         relay: options.relay,
         slots: placement.subscribe(),
     };
     let setup = format_detail(&fleet.template, &[]);
-    let route = follower.options.clone();
+    let route = watcher.options.clone();
     let mut slots = placement.subscribe();
     // It must come before the first list, or this relay would take every member.
-    context.send(Message::Placed(slots.borrow_and_update().clone()));
+    context.send(Message::SlotsChanged(slots.borrow_and_update().clone()));
     Ok(Box::pin(async move {
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
         let report = |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
@@ -54,36 +54,36 @@ pub(super) fn join(
         });
         let follow = async {
             while slots.changed().await.is_ok() {
-                context.send(Message::Placed(slots.borrow_and_update().clone()));
+                context.send(Message::SlotsChanged(slots.borrow_and_update().clone()));
             }
         };
         let answer = async {
             let Ok((history, controls)) = history.await else { return };
-            let handled = find_request(&controls, &answers.group);
-            answers.run(&*history, setup, handled).await;
+            let handled = find_request(&controls, &responder.group);
+            responder.run(&*history, setup, handled).await;
         };
         tokio::join!(placement.run(open, stop.clone()), follow, stop.run_until_cancelled(answer));
     }))
 }
 
 /// Passes requests to reload on, and records how each reload has ended.
-struct Answers {
+struct ReloadResponder {
     context: Arc<Context>,
     group: GroupName,
     relay: RelayId,
     slots: watch::Receiver<Slots>,
 }
 
-impl Answers {
+impl ReloadResponder {
     async fn run(
         mut self,
         history: &(dyn History + 'static),
         setup: String,
         mut handled: Option<u64>,
     ) {
-        let mut reloaded = self.context.reloaded.subscribe();
+        let mut last_reload = self.context.last_reload.subscribe();
         // A reload while the control database was away has outdated the first entry.
-        reloaded.mark_changed();
+        last_reload.mark_changed();
         self.record(history, STARTED, setup, String::new()).await;
         loop {
             tokio::select! {
@@ -95,9 +95,9 @@ impl Answers {
                         self.context.reload.notify_one();
                     }
                 }
-                Ok(()) = reloaded.changed() => {
-                    let last = reloaded.borrow_and_update().clone();
-                    let Some(Reloaded { request, verb, detail }) = last else { continue };
+                Ok(()) = last_reload.changed() => {
+                    let last = last_reload.borrow_and_update().clone();
+                    let Some(ReloadResult { request, verb, detail }) = last else { continue };
                     let reason = (request != 0).then(|| format_request_reason(request));
                     self.record(history, verb, detail, reason.unwrap_or_default()).await;
                 }

@@ -118,10 +118,10 @@ impl FleetHandle {
         let mut config = spec.configure()?;
         config.admin = self.config.borrow().admin.clone();
         let (server, need) = spec.measure_need(&config.source, &self.context.limits)?;
-        let mut room = None;
+        let mut reservation = None;
         let opening = async {
-            room = self.context.reserve(server, need).await;
-            anyhow::ensure!(room.is_some(), "the relay has stopped");
+            reservation = self.context.reserve(server, need).await;
+            anyhow::ensure!(reservation.is_some(), "the relay has stopped");
             let opened = open(&config).await?;
             let relay =
                 build_relay(&config, &opened, &config.build_sinks()?, &RouteOptions::default())?;
@@ -133,7 +133,7 @@ impl FleetHandle {
         let opened = tokio::time::timeout(VISIT_TIMEOUT, opening).await;
         let started = watch::Sender::new(match opened {
             Ok(opened) => opened.map_err(|error| to_notice(&error)),
-            Err(_) if room.is_some() => {
+            Err(_) if reservation.is_some() => {
                 Err(codes::NET_CONNECT.notice("the member's database did not answer in time"))
             }
             Err(_) => Err(codes::SOURCE_OPEN
@@ -143,6 +143,6 @@ impl FleetHandle {
         let reload = Arc::default();
         let route =
             RouteHandle { config: config.subscribe(), started: started.subscribe(), reload };
-        Ok(Visit { route, is_running: false, _held: Box::new((config, started, room)) })
+        Ok(Visit { route, is_running: false, _held: Box::new((config, started, reservation)) })
     }
 }

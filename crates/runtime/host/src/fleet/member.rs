@@ -9,10 +9,10 @@ use postrider_core::{ActiveControl, Control, Notice};
 use postrider_settings::Value;
 use tracing::Span;
 
-use super::awake::Awake;
-use super::context::Look;
+use super::awake::AwakeRelay;
+use super::context::CheckOutcome;
 use super::metrics::{Gauges, retain_lasting};
-use super::schedule::{Finding, Limits, Server};
+use super::schedule::{Limits, Server, WorkSummary};
 use super::spec::{SourceSection, Spec, is_process_key};
 use super::waits::Waits;
 use crate::error::to_notice;
@@ -23,7 +23,7 @@ use crate::route::Route;
 use crate::start::{Observer, RouteOptions};
 
 /// What a member needs in order to sleep.
-pub(super) struct Sleep {
+pub(super) struct WorkChecker {
     pub(super) finder: Arc<dyn WorkFinder>,
     pub(super) database: String,
     /// The settings that the finder was made from.
@@ -32,7 +32,7 @@ pub(super) struct Sleep {
     is_owner_checked: AtomicBool,
 }
 
-impl Sleep {
+impl WorkChecker {
     /// Returns whether the outbox belongs to another name. A member with the address of such an
     /// idle outbox would otherwise sleep without a problem, while its own events wait.
     async fn has_other_owner(&self, spec: &Spec, name: &str) -> Result<bool, Notice> {
@@ -53,15 +53,15 @@ pub(super) struct LocalMember {
     pub(super) spec: Spec,
     pub(super) server: Server,
     pub(super) need: usize,
-    pub(super) sleep: Option<Arc<Sleep>>,
-    pub(super) awake: Option<Awake>,
+    pub(super) checker: Option<Arc<WorkChecker>>,
+    pub(super) awake: Option<AwakeRelay>,
     pub(super) gauges: Gauges,
     /// It is forgotten when its look or run has ended.
     pub(super) is_leaving: bool,
     /// Whether its tables are known to be up to date, so that `--init` has nothing to do.
     pub(super) has_tables: bool,
     /// The dead letters and the newest entry of the history at the last look.
-    seen: Option<(u64, u64)>,
+    last_check: Option<(u64, u64)>,
     reload_request: Option<u64>,
     waits: Waits,
 }
@@ -74,26 +74,27 @@ impl LocalMember {
     pub(super) fn new(name: &str, spec: Spec, limits: &Limits) -> Result<Self, Notice> {
         let source = spec.configure_source()?;
         let (server, need) = spec.measure_need(&source, limits)?;
-        let mut sleep = None;
+        let mut checker = None;
         if let Some(location) = limits.sleep_after.and(source.adapter.locate(&source.section)) {
             let finder = source.adapter.prepare_sleep(&source.section);
             let values = list_values(&source);
             let database = location.database;
             let is_owner_checked = AtomicBool::new(false);
-            let create = |finder| Arc::new(Sleep { finder, database, values, is_owner_checked });
-            sleep = finder.map_err(|error| error.to_notice())?.map(create);
+            let create =
+                |finder| Arc::new(WorkChecker { finder, database, values, is_owner_checked });
+            checker = finder.map_err(|error| error.to_notice())?.map(create);
         }
         Ok(Self {
             name: name.to_owned(),
             spec,
             server,
             need,
-            sleep,
+            checker,
             awake: None,
             gauges: Gauges::new(),
             is_leaving: false,
             has_tables: false,
-            seen: None,
+            last_check: None,
             reload_request: None,
             waits: Waits::default(),
         })
@@ -111,7 +112,7 @@ impl LocalMember {
         if self.spec.is_same(spec) {
             return true;
         }
-        let Some(Awake { route, .. }) = &self.awake else { return false };
+        let Some(AwakeRelay { route, .. }) = &self.awake else { return false };
         let Ok(new) = spec.configure() else { return false };
         let fits = spec.member().is_none()
             || spec.measure_need(&new.source, limits).is_ok_and(|(_, need)| need <= self.need);
@@ -129,32 +130,32 @@ impl LocalMember {
         can_reload
     }
 
-    pub(super) fn look(&self) -> BoxFuture<'static, Result<Look, Notice>> {
-        let sleep = self.sleep.clone().expect("only a member that can sleep is looked at");
+    pub(super) fn check(&self) -> BoxFuture<'static, Result<CheckOutcome, Notice>> {
+        let checker = self.checker.clone().expect("only a member that can sleep is looked at");
         let spec = self.spec.clone();
         let name = self.name.clone();
         Box::pin(async move {
             // A secret's file may hold another login by now.
-            if list_values(&spec.configure_source()?) != sleep.values {
-                return Ok(Look::Outdated);
+            if list_values(&spec.configure_source()?) != checker.values {
+                return Ok(CheckOutcome::Outdated);
             }
             let template = spec.template();
             let sinks = Vec::from_iter(template.sinks.iter().map(|sink| sink.options.name.clone()));
-            let found = sleep.finder.find_work(&sinks, template.relay.retention).await;
+            let found = checker.finder.find_work(&sinks, template.relay.retention).await;
             let Some(found) = found.map_err(|error| error.to_notice())? else {
-                return Ok(Look::Unknown);
+                return Ok(CheckOutcome::Unknown);
             };
             // A relay checks the owner when it starts, and reports a wrong one.
-            if !found.can_deliver() && sleep.has_other_owner(&spec, &name).await? {
-                return Ok(Look::Unknown);
+            if !found.can_deliver() && checker.has_other_owner(&spec, &name).await? {
+                return Ok(CheckOutcome::Unknown);
             }
-            Ok(Look::Found(found))
+            Ok(CheckOutcome::Found(found))
         })
     }
 
     /// Only a relay counts dead letters, pauses and a paused backlog for each sink. So a change in
     /// them is work too, or alerts would miss a member that sleeps.
-    pub(super) fn judge(&mut self, found: &FoundWork) -> Finding {
+    pub(super) fn summarize_work(&mut self, found: &FoundWork) -> WorkSummary {
         let is_pause = |active: &ActiveControl| {
             matches!(active.control, Control::Pause { .. } | Control::PauseKey { .. })
         };
@@ -164,11 +165,11 @@ impl LocalMember {
         let has_unread = self.gauges.iter().any(|(one, _)| one.0 == "postrider_rows_unaccounted");
         let has_figures =
             found.parked > 0 || found.controls.iter().any(is_pause) || !self.gauges.is_empty();
-        let seen = (found.parked, found.history);
-        let has_changed = self.seen.replace(seen) != Some(seen);
-        Finding {
+        let counts = (found.parked, found.history);
+        let has_changed = self.last_check.replace(counts) != Some(counts);
+        WorkSummary {
             has_work: found.can_deliver() || (has_figures && has_changed),
-            has_upkeep: found.can_prune || has_unread || !found.pending.is_empty(),
+            has_maintenance: found.can_prune || has_unread || !found.pending.is_empty(),
             next_due_in: found.next_due_in,
         }
     }
@@ -210,7 +211,8 @@ impl LocalMember {
         };
         let route =
             Route::new(self.spec.configure()?, options).map_err(|error| to_notice(&error))?;
-        let (awake, run) = Awake::start(route.with_observer(self.waits.add_to(observer)), metrics);
+        let (awake, run) =
+            AwakeRelay::start(route.with_observer(self.waits.add_to(observer)), metrics);
         self.awake = Some(awake);
         Ok(run)
     }

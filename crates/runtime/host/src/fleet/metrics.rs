@@ -129,7 +129,7 @@ pub(super) fn export_board(board: &Board, longest_wait: Duration) {
         gauge!("postrider_ready").set(f64::from(board.unready.is_none()));
     }
     counter!("postrider_fleet_wakes_total").absolute(board.wakes);
-    counter!("postrider_fleet_looks_total").absolute(board.looks);
+    counter!("postrider_fleet_looks_total").absolute(board.checks);
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ use board::Board;
 pub use board::{FleetSummary, MemberSnapshot, MemberState};
 use context::{Context, Message};
 pub use handle::{FleetHandle, Visit};
-use roster::Follower;
+use roster::ConfigWatcher;
 use schedule::Limits;
 pub use size::describe_empty_list;
 use supervisor::Supervisor;
@@ -52,14 +52,14 @@ const ROUTE_LIMITS: Limits = Limits {
     server_connections: 1 << 30,
     sleep_after: None,
     poll_every: Duration::ZERO,
-    upkeep_every: Duration::ZERO,
+    maintenance_every: Duration::ZERO,
     turn: Duration::ZERO,
     max_backoff: Duration::from_secs(30),
 };
 
 /// The routes or the members of one file.
 pub struct Fleet {
-    follower: Follower,
+    watcher: ConfigWatcher,
     inbox: mpsc::UnboundedReceiver<Message>,
 }
 
@@ -92,7 +92,7 @@ impl Fleet {
                     server_connections: settings.max_server_connections,
                     sleep_after: settings.sleep_after,
                     poll_every: settings.poll_every,
-                    upkeep_every: settings.poll_every.max(fleet.template.relay.prune_every),
+                    maintenance_every: settings.poll_every.max(fleet.template.relay.prune_every),
                     turn: settings.turn,
                     max_backoff: settings.max_backoff,
                 };
@@ -118,32 +118,33 @@ impl Fleet {
             board,
             reload: Notify::new(),
             reload_request: 0.into(),
-            reloaded: watch::Sender::new(None),
+            last_reload: watch::Sender::new(None),
             messages,
         });
         let process = watch::Sender::new(Arc::new(process));
-        let follower = Follower { context, first: file, process, options, observer: Arc::new(()) };
-        Ok(Self { follower, inbox })
+        let watcher =
+            ConfigWatcher { context, first: file, process, options, observer: Arc::new(()) };
+        Ok(Self { watcher, inbox })
     }
 
     /// Lets it create or upgrade the tables of each database, as `postrider run --init` does.
     #[must_use]
     pub fn with_init(mut self) -> Self {
-        self.follower.options.init = true;
+        self.watcher.options.init = true;
         self
     }
 
     /// Lets `observer` trace the sinks and follow the file's log level.
     #[must_use]
     pub fn with_observer(mut self, observer: Arc<dyn Observer>) -> Self {
-        self.follower.observer = observer;
+        self.watcher.observer = observer;
         self
     }
 
     /// Returns a handle for the console and for health checks.
     pub fn handle(&self) -> FleetHandle {
-        let context = Arc::clone(&self.follower.context);
-        FleetHandle { config: self.follower.process.subscribe(), context }
+        let context = Arc::clone(&self.watcher.context);
+        FleetHandle { config: self.watcher.process.subscribe(), context }
     }
 
     /// Delivers until `stop`, and then finishes what is under way. It waits for databases that are
@@ -152,22 +153,22 @@ impl Fleet {
     /// # Errors
     /// At once, if the group's name is too long for the control database.
     pub async fn run(self, stop: CancellationToken) -> Result<()> {
-        let mut placing = JoinSet::new();
-        if let Deployment::Fleet(fleet) = &self.follower.first
+        let mut placement_task = JoinSet::new();
+        if let Deployment::Fleet(fleet) = &self.watcher.first
             && let Some(control) = &fleet.control
         {
-            let place = control::join(&self.follower, fleet, control.clone(), stop.clone())?;
-            placing.spawn(place.instrument(tracing::error_span!("control")));
+            let placement = control::join(&self.watcher, fleet, control.clone(), stop.clone())?;
+            placement_task.spawn(placement.instrument(tracing::error_span!("control")));
         }
-        let (supervisor, _following) = self.start();
+        let (supervisor, _watching) = self.start();
         supervisor.run(&stop).boxed().await;
-        placing.join_all().await;
+        placement_task.join_all().await;
         Ok(())
     }
 
     /// Returns the supervisor, and the task that follows the list for it.
     fn start(self) -> (Supervisor, JoinSet<()>) {
-        let Follower { context, options, observer, first, .. } = &self.follower;
+        let ConfigWatcher { context, options, observer, first, .. } = &self.watcher;
         let every = match first {
             Deployment::Fleet(fleet) => fleet.settings.watch_every,
             _ => Duration::MAX,
@@ -175,8 +176,8 @@ impl Fleet {
         let observer = Arc::clone(observer);
         let supervisor =
             Supervisor::new(Arc::clone(context), self.inbox, options.clone(), observer, every);
-        let mut following = JoinSet::new();
-        following.spawn(self.follower.run());
-        (supervisor, following)
+        let mut watching = JoinSet::new();
+        watching.spawn(self.watcher.run());
+        (supervisor, watching)
     }
 }

@@ -11,7 +11,7 @@ use postrider_settings::Lookup;
 use tokio::sync::watch;
 
 use super::board::Concern;
-use super::context::{Context, Message, Reloaded};
+use super::context::{Context, Message, ReloadResult};
 use super::size::RecentSize;
 use super::spec::{Address, Roster, Spec, is_process_key};
 use crate::config::{Config, Deployment, MemberList, Requirement, load_deployment};
@@ -22,7 +22,7 @@ use crate::start::{Observer, RouteOptions, log_notice};
 /// The keys of `[fleet]` that a reload applies.
 const LIVE_KEYS: [&str; 3] = ["fleet.folder", "fleet.query", "fleet.refresh_every"];
 
-pub(super) struct Follower {
+pub(super) struct ConfigWatcher {
     pub(super) context: Arc<Context>,
     /// The file at the start.
     pub(super) first: Deployment,
@@ -31,7 +31,7 @@ pub(super) struct Follower {
     pub(super) observer: Arc<dyn Observer>,
 }
 
-impl Follower {
+impl ConfigWatcher {
     /// Sends the roster whenever it changes. It never ends.
     pub(super) async fn run(self) {
         let mut file = self.first.clone();
@@ -41,7 +41,7 @@ impl Follower {
         }
         let mut list = MemberList::default();
         let mut is_listed = !matches!(file, Deployment::Fleet(_));
-        let mut is_news = true;
+        let mut has_changed = true;
         let mut size = RecentSize::default();
         let began = tokio::time::Instant::now();
         loop {
@@ -49,23 +49,23 @@ impl Follower {
             if let Deployment::Fleet(fleet) = &file {
                 let read = list.refresh(fleet).await;
                 is_listed |= read.is_ok();
-                is_news |= matches!(read, Ok(true));
+                has_changed |= matches!(read, Ok(true));
                 if read.is_ok() {
-                    let problem = size.judge(list.count_entries(), began.elapsed());
+                    let problem = size.record_size(list.count_entries(), began.elapsed());
                     self.context.board().set_problem(Concern::Shrunk, problem);
                 }
                 let problem = read.err().map(|error| error.to_notice());
                 self.context.board().set_problem(Concern::List, problem);
                 wait = fleet.settings.refresh_every;
             }
-            if is_listed && std::mem::take(&mut is_news) {
-                self.context.send(Message::Listed(build_roster(&file, &list)));
+            if is_listed && std::mem::take(&mut has_changed) {
+                self.context.send(Message::RosterChanged(build_roster(&file, &list)));
             }
             if tokio::time::timeout(wait, self.context.reload.notified()).await.is_ok() {
                 let request = self.context.reload_request.swap(0, Ordering::AcqRel);
                 let result = self.reload(&mut file, &list).await.inspect_err(log_reload_failure);
                 if result.is_ok() {
-                    is_news = true;
+                    has_changed = true;
                     size = RecentSize::default();
                 }
                 let (verb, detail) = match result {
@@ -75,7 +75,7 @@ impl Follower {
                     }
                     Err(error) => (RELOAD_FAILED, format!("{error:#}")),
                 };
-                self.context.reloaded.send_replace(Some(Reloaded { request, verb, detail }));
+                self.context.last_reload.send_replace(Some(ReloadResult { request, verb, detail }));
             }
         }
     }

@@ -49,7 +49,7 @@ impl Servers {
         let (list, databases) = watch::channel(Databases::from([(id, database)]));
         self.lists.insert(Arc::clone(server), list);
         let context = Arc::clone(&self.context);
-        let watcher = Watcher { context, server: Arc::clone(server), databases, login: 0 };
+        let watcher = ServerWatcher { context, server: Arc::clone(server), databases, login: 0 };
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(watcher.run(Arc::clone(&self.permits), self.every));
         self.check_count();
@@ -76,7 +76,7 @@ impl Servers {
     }
 }
 
-struct Watcher {
+struct ServerWatcher {
     context: Arc<Context>,
     server: Server,
     databases: watch::Receiver<Databases>,
@@ -84,25 +84,27 @@ struct Watcher {
     login: Id,
 }
 
-impl Watcher {
+impl ServerWatcher {
     /// Runs until the server has no member.
     async fn run(mut self, permits: Arc<Semaphore>, every: Duration) {
         let mut databases = self.databases.clone();
         tokio::select! {
             () = async { while databases.changed().await.is_ok() {} } => {}
-            () = self.send_marks(&permits, every) => {}
+            () = self.send_tokens(&permits, every) => {}
         }
         self.context.board().set_problem(Concern::Server(Arc::clone(&self.server)), None);
     }
 
-    async fn send_marks(&mut self, permits: &Semaphore, every: Duration) {
+    async fn send_tokens(&mut self, permits: &Semaphore, every: Duration) {
         let _permit = permits.acquire().await;
-        let Some(_room) = self.context.reserve(Arc::clone(&self.server), 1).await else { return };
+        let Some(_reservation) = self.context.reserve(Arc::clone(&self.server), 1).await else {
+            return;
+        };
         let mut open = None;
         let mut failures = 0;
         loop {
             let databases = self.databases.borrow().clone();
-            let read = self.read_marks(&mut open, &databases).await;
+            let read = self.read_tokens(&mut open, &databases).await;
             failures = if read.is_ok() { 0 } else { failures + 1 };
             if (1..TRIED_LOGINS).contains(&failures) {
                 continue;
@@ -116,14 +118,14 @@ impl Watcher {
                 ))
             });
             self.context.board().set_problem(Concern::Server(Arc::clone(&self.server)), problem);
-            let marks = read.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
-            self.context.send(Message::Marks(databases.into_keys().zip(marks).collect()));
+            let tokens = read.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
+            self.context.send(Message::ChangeTokens(databases.into_keys().zip(tokens).collect()));
             tokio::time::sleep(if failures > 0 { every.max(RETRY_EVERY) } else { every }).await;
         }
     }
 
     /// After a failure, or when its member has left, the watch takes the next member's login.
-    async fn read_marks(
+    async fn read_tokens(
         &mut self,
         open: &mut Option<Box<dyn ServerWatch>>,
         databases: &Databases,
@@ -139,8 +141,8 @@ impl Watcher {
         };
         let names = Vec::from_iter(databases.values().map(|(name, _)| &**name));
         let read = tokio::time::timeout(READ_TIMEOUT, watch.read_marks(&names)).await;
-        let marks = read.map_err(|_| Error::transient("no answer in time"))??;
+        let tokens = read.map_err(|_| Error::transient("no answer in time"))??;
         *open = Some(watch);
-        Ok(marks)
+        Ok(tokens)
     }
 }

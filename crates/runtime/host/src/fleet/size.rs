@@ -19,7 +19,7 @@ pub(super) struct RecentSize {
 
 impl RecentSize {
     /// Takes the size of one reading, and returns the problem if there is one.
-    pub(super) fn judge(&mut self, count: usize, now: Duration) -> Option<Notice> {
+    pub(super) fn record_size(&mut self, count: usize, now: Duration) -> Option<Notice> {
         if count * 2 < self.count {
             let text = format!("the list has {count} members, and had {} before", self.count);
             return Some(FLEET_SHRUNK.notice(format!("{text}; {}", FLEET_SHRUNK.remedy)));
@@ -45,7 +45,7 @@ mod tests {
 
     fn list_problems(counts: &[usize], step: Duration) -> Vec<bool> {
         let mut size = RecentSize::default();
-        (0..).zip(counts).map(|(n, count)| size.judge(*count, step * n).is_some()).collect()
+        (0..).zip(counts).map(|(n, count)| size.record_size(*count, step * n).is_some()).collect()
     }
 
     #[test]

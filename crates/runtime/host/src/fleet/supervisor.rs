@@ -19,10 +19,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::board::{Concern, MemberState, Row};
-use super::context::{Context, Look, Message};
+use super::context::{CheckOutcome, Context, Message};
 use super::member::LocalMember;
 use super::metrics::{MergedGauges, export_board, list_unplanned_lags, retain_lasting};
-use super::schedule::{Action, Entry, Finding, Id, Phase, Role, Schedule};
+use super::schedule::{Action, Entry, Id, Phase, Role, Schedule, WorkSummary};
 use super::servers::Servers;
 use super::spec::{Roster, Spec};
 use crate::start::{Observer, RouteOptions};
@@ -51,10 +51,10 @@ pub(super) struct Supervisor {
     /// Names whose member may not be as the roster and the slots say.
     unreconciled: BTreeSet<String>,
     unadmitted: BTreeSet<String>,
-    guests: BTreeMap<Id, oneshot::Sender<()>>,
+    reservations: BTreeMap<Id, oneshot::Sender<()>>,
     tasks: JoinSet<Message>,
     gauges: MergedGauges,
-    began: Instant,
+    started_at: Instant,
     tick_at: Instant,
     export_at: Instant,
     admit_at: Instant,
@@ -68,7 +68,7 @@ impl Supervisor {
         observer: Arc<dyn Observer>,
         watch_every: Duration,
     ) -> Self {
-        let began = Instant::now();
+        let started_at = Instant::now();
         Self {
             schedule: Schedule::new(context.limits),
             servers: Servers::new(Arc::clone(&context), watch_every),
@@ -82,13 +82,13 @@ impl Supervisor {
             ids: BTreeMap::new(),
             unreconciled: BTreeSet::new(),
             unadmitted: BTreeSet::new(),
-            guests: BTreeMap::new(),
+            reservations: BTreeMap::new(),
             tasks: JoinSet::new(),
             gauges: MergedGauges::default(),
-            began,
-            tick_at: began,
-            export_at: began,
-            admit_at: began,
+            started_at,
+            tick_at: started_at,
+            export_at: started_at,
+            admit_at: started_at,
         }
     }
 
@@ -109,7 +109,7 @@ impl Supervisor {
         self.context.board().unready = Some("the relay is stopping");
         self.list_awake().into_iter().for_each(|id| self.stop(id));
         while self.members.values().any(|member| member.awake.is_some()) {
-            if let message @ (Message::Ended(..) | Message::Tick) = self.receive().await {
+            if let message @ (Message::RunEnded(..) | Message::Tick) = self.receive().await {
                 self.handle(message);
             }
         }
@@ -129,11 +129,11 @@ impl Supervisor {
     }
 
     pub(super) fn handle(&mut self, message: Message) {
-        let now = self.began.elapsed();
+        let now = self.started_at.elapsed();
         match message {
             Message::Tick => self.tick(),
-            Message::Listed(roster) => self.take_roster(roster),
-            Message::Placed(slots) => {
+            Message::RosterChanged(roster) => self.take_roster(roster),
+            Message::SlotsChanged(slots) => {
                 let mut board = self.context.board();
                 board.slots_held = Some(slots.held.len());
                 board.is_drained = slots.is_drained;
@@ -141,26 +141,28 @@ impl Supervisor {
                 self.unreconciled.extend(self.roster.specs.keys().cloned());
                 self.slots = Some(slots);
             }
-            Message::Marks(marks) => {
-                for (id, mark) in marks.into_iter().filter(|(id, _)| self.members.contains_key(id))
+            Message::ChangeTokens(tokens) => {
+                for (id, token) in
+                    tokens.into_iter().filter(|(id, _)| self.members.contains_key(id))
                 {
-                    self.schedule.entry(id).record_mark(mark, now);
+                    self.schedule.entry(id).record_token(token, now);
                 }
             }
-            Message::Looked(id, look) => self.end_look(id, look),
-            Message::Ended(id, result) => self.end_run(id, result),
+            Message::CheckEnded(id, check) => self.end_check(id, check),
+            Message::RunEnded(id, result) => self.end_run(id, result),
             Message::Wake(name) => {
                 if let Some(id) = self.ids.get(&name) {
                     self.schedule.entry(*id).wake(now);
                 }
             }
             Message::Reserve { server, need, granted, done } => {
-                let id = self.schedule.add(server, need, Role::Guest, now);
-                self.guests.insert(id, granted);
-                self.tasks.spawn(done.cancelled_owned().map(move |()| Message::Released(id)));
+                let id = self.schedule.add(server, need, Role::Reservation, now);
+                self.reservations.insert(id, granted);
+                self.tasks
+                    .spawn(done.cancelled_owned().map(move |()| Message::ReservationEnded(id)));
             }
-            Message::Released(id) => {
-                self.guests.remove(&id);
+            Message::ReservationEnded(id) => {
+                self.reservations.remove(&id);
                 self.schedule.remove(id);
             }
         }
@@ -175,19 +177,19 @@ impl Supervisor {
                 break;
             }
         }
-        self.schedule.decide(self.began.elapsed())
+        self.schedule.decide(self.started_at.elapsed())
     }
 
     pub(super) fn apply(&mut self, id: Id, action: Action) {
-        if let Some(granted) = self.guests.remove(&id) {
+        if let Some(granted) = self.reservations.remove(&id) {
             // A guest that has given up is released by its guard.
             let _ = granted.send(());
             return;
         }
         match action {
-            Action::Look => {
-                self.context.board().looks += 1;
-                self.spawn(id, self.members[&id].look(), Message::Looked);
+            Action::Check => {
+                self.context.board().checks += 1;
+                self.spawn(id, self.members[&id].check(), Message::CheckEnded);
             }
             Action::Start => self.start(id),
             Action::Stop => self.stop(id),
@@ -217,7 +219,7 @@ impl Supervisor {
         }
         for name in new.specs.keys().chain(new.refused.keys()) {
             let row = board.rows.entry(name.clone()).or_default();
-            row.shown.name.clone_from(name);
+            row.snapshot.name.clone_from(name);
             row.spec = new.specs.get(name).cloned();
             row.refusal = new.refused.get(name).cloned();
         }
@@ -245,7 +247,7 @@ impl Supervisor {
             board.rows.remove(&name);
         }
         let Some(row) = board.rows.get_mut(&name) else { return };
-        row.shown.slot = self.slots.as_ref().map(|slots| find_slot(&name, slots.count));
+        row.snapshot.slot = self.slots.as_ref().map(|slots| find_slot(&name, slots.count));
         let Some(admitted) = admitted else { return row.show_elsewhere() };
         if let Err(notice) = admitted {
             row.failure = Some(notice);
@@ -256,11 +258,11 @@ impl Supervisor {
 
     fn admit(&mut self, name: &str, spec: Spec) -> Result<(), Notice> {
         let member = LocalMember::new(name, spec, &self.context.limits)?;
-        let role = if member.sleep.is_some() { Role::Sleeper } else { Role::Resident };
+        let role = if member.checker.is_some() { Role::OnDemand } else { Role::AlwaysOn };
         let server = Arc::clone(&member.server);
-        let id = self.schedule.add(server, member.need, role, self.began.elapsed());
-        if let Some(sleep) = &member.sleep {
-            self.servers.add(&member.server, id, &sleep.database, Arc::clone(&sleep.finder));
+        let id = self.schedule.add(server, member.need, role, self.started_at.elapsed());
+        if let Some(checker) = &member.checker {
+            self.servers.add(&member.server, id, &checker.database, Arc::clone(&checker.finder));
         }
         self.ids.insert(name.to_owned(), id);
         self.members.insert(id, member);
@@ -276,14 +278,14 @@ impl Supervisor {
         change(member, entry, row);
         let running = member.awake.as_ref().filter(|_| entry.phase() == Phase::Running);
         row.route = running.map(|awake| awake.route.clone());
-        row.shown.connections = entry.count_connections();
+        row.snapshot.connections = entry.count_connections();
         row.show(match entry.phase() {
             Phase::Running | Phase::Stopping => MemberState::Awake,
             _ if entry.is_asleep() && !member.is_leaving => MemberState::Asleep,
             _ => MemberState::Waiting,
         });
         drop(board);
-        if member.is_leaving && matches!(entry.phase(), Phase::Resting | Phase::Queued) {
+        if member.is_leaving && matches!(entry.phase(), Phase::Inactive | Phase::Queued) {
             self.schedule.remove(id);
             self.servers.remove(&member.server, id);
             self.ids.remove(&member.name);
@@ -303,11 +305,11 @@ impl Supervisor {
         self.tasks.spawn(task.instrument(self.members[&id].create_span()));
     }
 
-    fn end_look(&mut self, id: Id, look: Result<Look, Notice>) {
-        let now = self.began.elapsed();
+    fn end_check(&mut self, id: Id, check: Result<CheckOutcome, Notice>) {
+        let now = self.started_at.elapsed();
         let context = Arc::clone(&self.context);
-        self.update(id, |member, entry, row| match look {
-            Ok(Look::Found(found)) => {
+        self.update(id, |member, entry, row| match check {
+            Ok(CheckOutcome::Found(found)) => {
                 member.has_tables = row.failure.is_none();
                 if member.take_reload_request(&found.controls) {
                     context.reload.notify_one();
@@ -316,14 +318,14 @@ impl Supervisor {
                     retain_lasting(&mut member.gauges, false);
                     row.clear_backlog();
                 }
-                entry.end_look(member.judge(&found), &context.limits, now);
+                entry.end_check(member.summarize_work(&found), &context.limits, now);
                 row.failure.take_if(|_| entry.is_asleep());
             }
             Ok(other) => {
                 member.has_tables = false;
-                member.is_leaving |= matches!(other, Look::Outdated);
-                let found = Finding { has_work: true, ..Finding::default() };
-                entry.end_look(found, &context.limits, now);
+                member.is_leaving |= matches!(other, CheckOutcome::Outdated);
+                let found = WorkSummary { has_work: true, ..WorkSummary::default() };
+                entry.end_check(found, &context.limits, now);
             }
             Err(notice) => {
                 row.failure = Some(notice);
@@ -336,15 +338,15 @@ impl Supervisor {
         let member = self.members.get_mut(&id).expect("a member outlives its entry");
         tracing::debug!(event = "member_woke", member = member.name, "starting its relay");
         match member.wake(&self.options, Arc::clone(&self.observer)) {
-            Ok(run) => self.spawn(id, run, Message::Ended),
+            Ok(run) => self.spawn(id, run, Message::RunEnded),
             Err(notice) => return self.end_run(id, Err(notice)),
         }
         self.context.board().wakes += 1;
-        self.update(id, |_, _, row| row.shown.wakes += 1);
+        self.update(id, |_, _, row| row.snapshot.wakes += 1);
     }
 
     fn stop(&mut self, id: Id) {
-        let now = self.began.elapsed();
+        let now = self.started_at.elapsed();
         self.update(id, |member, entry, row| {
             if let Some(awake) = &mut member.awake {
                 awake.observe(row);
@@ -355,7 +357,7 @@ impl Supervisor {
     }
 
     fn end_run(&mut self, id: Id, result: Result<(), Notice>) {
-        let now = self.began.elapsed();
+        let now = self.started_at.elapsed();
         let limits = self.context.limits;
         self.update(id, |member, entry, row| {
             tracing::debug!(event = "member_slept", member = member.name, "its relay has ended");
@@ -395,22 +397,23 @@ impl Supervisor {
     }
 
     fn observe(&mut self, id: Id) {
-        let now = self.began.elapsed();
+        let now = self.started_at.elapsed();
         let context = Arc::clone(&self.context);
         self.update(id, |member, entry, row| {
             let Some(awake) = &mut member.awake else { return };
-            let Some(seen) = awake.observe(row).filter(|_| entry.phase() == Phase::Running) else {
+            let Some(observation) = awake.observe(row).filter(|_| entry.phase() == Phase::Running)
+            else {
                 return;
             };
-            if entry.record_activity(seen.activity, now) {
+            if entry.record_activity(observation.activity, now) {
                 row.failure = None;
             }
             // Looks wait for a database more cheaply and quietly than a relay does.
-            if seen.is_cut_off && member.sleep.is_some() {
+            if observation.is_disconnected && member.checker.is_some() {
                 awake.stop.cancel();
                 entry.begin_stop(now);
             }
-            if seen.controls.is_some_and(|controls| member.take_reload_request(&controls)) {
+            if observation.controls.is_some_and(|controls| member.take_reload_request(&controls)) {
                 context.reload.notify_one();
             }
         });
@@ -427,6 +430,6 @@ impl Supervisor {
         let mut board = self.context.board();
         board.connections = self.schedule.count_connections();
         self.gauges.export(board.is_fleet);
-        export_board(&board, self.schedule.measure_longest_wait(self.began.elapsed()));
+        export_board(&board, self.schedule.measure_longest_wait(self.started_at.elapsed()));
     }
 }

@@ -15,7 +15,7 @@ pub(crate) struct Limits {
     pub(crate) sleep_after: Option<Duration>,
     pub(crate) poll_every: Duration,
     /// The shortest time between two wakes for upkeep alone.
-    pub(crate) upkeep_every: Duration,
+    pub(crate) maintenance_every: Duration,
     pub(crate) turn: Duration,
     pub(crate) max_backoff: Duration,
 }
@@ -28,18 +28,18 @@ impl Limits {
 
     /// Returns the most connections that one member can be sure to get, beside the watches.
     pub(crate) fn max_need(&self) -> usize {
-        let on_server = relays_part(self.server_connections).saturating_sub(1);
-        on_server.min(relays_part(self.connections).saturating_sub(self.max_watches()))
+        let on_server = relay_share(self.server_connections).saturating_sub(1);
+        on_server.min(relay_share(self.connections).saturating_sub(self.max_watches()))
     }
 }
 
 /// Returns the part of a limit that relays leave free, so that sleepers can always be looked at.
-pub(super) fn looks_part(limit: usize) -> usize {
+pub(super) fn check_share(limit: usize) -> usize {
     (limit / 8).max(1)
 }
 
-pub(super) fn relays_part(limit: usize) -> usize {
-    limit.saturating_sub(looks_part(limit))
+pub(super) fn relay_share(limit: usize) -> usize {
+    limit.saturating_sub(check_share(limit))
 }
 
 /// A count for each server, and their sum.

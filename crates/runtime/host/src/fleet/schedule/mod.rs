@@ -13,29 +13,29 @@ use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use entry::{Activity, Entry, Finding, Phase, Role};
-use limits::{Counts, looks_part, relays_part};
+pub(crate) use entry::{Activity, Entry, Phase, Role, WorkSummary};
+use limits::{Counts, check_share, relay_share};
 pub(crate) use limits::{Limits, Server};
 
 /// Looks at one server at a time. Those that hang count only towards twice this number.
-const MAX_LOOKS: usize = 8;
-const HANGS_AFTER: Duration = Duration::from_secs(1);
+const MAX_CHECKS: usize = 8;
+const CHECK_HANGS_AFTER: Duration = Duration::from_secs(1);
 /// A wake costs its server about 0.2 s of processor time. Many at once would let leases expire.
 const MAX_WAKING: usize = 4;
 /// Writes to other tables cause about twenty looks a second at a server.
-const SPACING_FOR_EACH: Duration = Duration::from_millis(50);
+const SPACING_PER_MEMBER: Duration = Duration::from_millis(50);
 const MIN_SPACING: Duration = Duration::from_millis(500);
 /// Below the 10 s by which PostgreSQL's statistics can be late, so it adds nothing to that bound.
 const MAX_SPACING: Duration = Duration::from_secs(8);
 /// Members without a mark share ten looks a second.
-const UNMARKED_FOR_EACH: Duration = Duration::from_millis(100);
+const UNWATCHED_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(100);
 
 /// Names an entry. It is never used again.
 pub(crate) type Id = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
-    Look,
+    Check,
     Start,
     Stop,
 }
@@ -56,12 +56,12 @@ struct Round {
     /// The same without relays that are stopping.
     planned: Counts,
     waking: Counts,
-    looks: Counts,
-    fresh_looks: Counts,
-    failing_looks: Counts,
+    checks: Counts,
+    recent_checks: Counts,
+    retry_checks: Counts,
     /// Sleepers whose mark has changed.
     changed: Counts,
-    unmarked: usize,
+    unwatched: usize,
     /// Sleepers that may need a look.
     candidates: Vec<Id>,
     queue: Vec<(bool, Duration, Id)>,
@@ -70,22 +70,22 @@ struct Round {
 }
 
 impl Round {
-    fn count_look(&mut self, entry: &Entry, now: Duration) {
+    fn count_check(&mut self, entry: &Entry, now: Duration) {
         self.open.add(&entry.server, 1);
-        self.looks.add(&entry.server, 1);
-        self.fresh_looks.add(&entry.server, usize::from(now < entry.since + HANGS_AFTER));
-        self.failing_looks.add(&entry.server, usize::from(entry.failures > 0));
+        self.checks.add(&entry.server, 1);
+        self.recent_checks.add(&entry.server, usize::from(now < entry.since + CHECK_HANGS_AFTER));
+        self.retry_checks.add(&entry.server, usize::from(entry.failures > 0));
     }
 
-    fn can_look(&self, Entry { server, failures, .. }: &Entry, limits: &Limits) -> bool {
-        let half = |limit| looks_part(limit).div_ceil(2);
-        self.fresh_looks.on(server) < MAX_LOOKS
-            && self.looks.on(server) < 2 * MAX_LOOKS
+    fn can_check(&self, Entry { server, failures, .. }: &Entry, limits: &Limits) -> bool {
+        let half = |limit| check_share(limit).div_ceil(2);
+        self.recent_checks.on(server) < MAX_CHECKS
+            && self.checks.on(server) < 2 * MAX_CHECKS
             && self.open.has_room(server, 1, limits, identity)
-            && (self.queue.is_empty() || self.looks.has_room(server, 1, limits, looks_part))
+            && (self.queue.is_empty() || self.checks.has_room(server, 1, limits, check_share))
             && (*failures == 0
-                || (self.failing_looks.on(server) < MAX_LOOKS / 2
-                    && self.failing_looks.has_room(server, 1, limits, half)))
+                || (self.retry_checks.on(server) < MAX_CHECKS / 2
+                    && self.retry_checks.has_room(server, 1, limits, half)))
     }
 }
 
@@ -98,8 +98,8 @@ impl Schedule {
     pub(crate) fn add(&mut self, server: Server, need: usize, role: Role, now: Duration) -> Id {
         self.last_id += 1;
         // Multiples of the golden ratio lie evenly, however many there are.
-        let offset = f64::from((self.last_id as u16).wrapping_mul(40_503)) / 65_536.0;
-        self.entries.insert(self.last_id, Entry::new(server, need, role, offset, now));
+        let jitter = f64::from((self.last_id as u16).wrapping_mul(40_503)) / 65_536.0;
+        self.entries.insert(self.last_id, Entry::new(server, need, role, jitter, now));
         self.last_id
     }
 
@@ -125,7 +125,7 @@ impl Schedule {
     pub(crate) fn decide(&mut self, now: Duration) -> Vec<(Id, Action)> {
         let mut round = self.survey(now);
         self.serve_queue(&mut round, now);
-        self.begin_looks(&mut round, now);
+        self.begin_checks(&mut round, now);
         round.actions
     }
 
@@ -137,18 +137,18 @@ impl Schedule {
                 round.actions.push((id, Action::Stop));
             }
             match entry.phase {
-                Phase::Resting if entry.role == Role::Sleeper => {
-                    round.unmarked += usize::from(entry.mark.is_none());
+                Phase::Inactive if entry.role == Role::OnDemand => {
+                    round.unwatched += usize::from(entry.token.is_none());
                     if entry.changed_at.is_some() {
                         round.changed.add(&entry.server, 1);
                     }
-                    if entry.changed_at.is_some() || entry.mark.is_none() || now >= entry.due_at {
+                    if entry.changed_at.is_some() || entry.token.is_none() || now >= entry.due_at {
                         round.candidates.push(id);
                     }
                 }
-                Phase::Resting if now >= entry.due_at => entry.enter(Phase::Queued, now),
-                Phase::Resting | Phase::Queued => {}
-                Phase::Looking => round.count_look(entry, now),
+                Phase::Inactive if now >= entry.due_at => entry.enter(Phase::Queued, now),
+                Phase::Inactive | Phase::Queued => {}
+                Phase::Checking => round.count_check(entry, now),
                 Phase::Running | Phase::Stopping => {
                     round.open.add(&entry.server, entry.need);
                     round.held.add(&entry.server, entry.need);
@@ -160,7 +160,7 @@ impl Schedule {
                 round.running.push(id);
             } else if entry.phase == Phase::Queued {
                 let rank = rank_wait(entry, entry.since, &self.limits);
-                round.queue.push((entry.role != Role::Guest, rank, id));
+                round.queue.push((entry.role != Role::Reservation, rank, id));
             }
         }
         round.queue.sort_unstable();
@@ -176,7 +176,7 @@ impl Schedule {
             let Entry { need, role, ref server, .. } = self.entries[&id];
             let server = Arc::clone(server);
             // A guest may borrow from the looks, so that it seldom waits for the end of a turn.
-            let can_borrow = role == Role::Guest
+            let can_borrow = role == Role::Reservation
                 && round.held.has_room(&server, need + 1, &limits, identity)
                 && round.open.has_room(&server, need, &limits, identity);
             if !can_borrow {
@@ -188,9 +188,9 @@ impl Schedule {
                     return;
                 }
             }
-            let wakes = usize::from(role == Role::Sleeper);
+            let wakes = usize::from(role == Role::OnDemand);
             let fits = round.waking.on(&server) + wakes <= MAX_WAKING
-                && round.held.has_room(&server, need, &limits, relays_part)
+                && round.held.has_room(&server, need, &limits, relay_share)
                 && round.open.has_room(&server, need, &limits, identity);
             round.held.add(&server, need);
             round.planned.add(&server, need);
@@ -213,10 +213,10 @@ impl Schedule {
     ) -> bool {
         let limit = server.map_or(self.limits.connections, |_| self.limits.server_connections);
         let count = |planned: &Counts| server.map_or(planned.total, |server| planned.on(server));
-        while count(&round.planned) + need > relays_part(limit) {
+        while count(&round.planned) + need > relay_share(limit) {
             let ranks = round.running.iter().filter_map(|id| {
                 let entry = &self.entries[id];
-                let reason = entry.find_yield(&self.limits, now)?;
+                let reason = entry.find_preemption(&self.limits, now)?;
                 server.is_none_or(|own| *own == entry.server).then_some((reason, entry.since, *id))
             });
             let Some((.., id)) = ranks.min() else { return false };
@@ -228,25 +228,25 @@ impl Schedule {
         true
     }
 
-    fn begin_looks(&mut self, round: &mut Round, now: Duration) {
+    fn begin_checks(&mut self, round: &mut Round, now: Duration) {
         let limits = self.limits;
-        let unmarked_every = multiply(UNMARKED_FOR_EACH, round.unmarked.max(10));
+        let unwatched_interval = multiply(UNWATCHED_INTERVAL_PER_MEMBER, round.unwatched.max(10));
         let mut due = Vec::from_iter(round.candidates.iter().filter_map(|id| {
             let entry = &self.entries[id];
             let changed = entry.changed_at.map(|at| at.max(entry.throttled_until));
-            let unmarked = entry.mark.is_none().then(|| entry.since + unmarked_every);
-            let early = changed.or(unmarked).filter(|_| entry.failures == 0);
+            let unwatched = entry.token.is_none().then(|| entry.since + unwatched_interval);
+            let early = changed.or(unwatched).filter(|_| entry.failures == 0);
             let at = early.map_or(entry.due_at, |early| early.min(entry.due_at));
             (at <= now).then(|| (rank_wait(entry, at, &limits), *id))
         }));
         due.sort_unstable();
         for (_, id) in due {
             let entry = self.entry(id);
-            if round.can_look(entry, &limits) {
-                let spacing = multiply(SPACING_FOR_EACH, round.changed.on(&entry.server));
-                entry.begin_look(spacing.clamp(MIN_SPACING, MAX_SPACING), now);
-                round.count_look(entry, now);
-                round.actions.push((id, Action::Look));
+            if round.can_check(entry, &limits) {
+                let spacing = multiply(SPACING_PER_MEMBER, round.changed.on(&entry.server));
+                entry.begin_check(spacing.clamp(MIN_SPACING, MAX_SPACING), now);
+                round.count_check(entry, now);
+                round.actions.push((id, Action::Check));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Action, Activity, Finding, Id, Limits, Role, Schedule};
+use super::{Action, Activity, Id, Limits, Role, Schedule, WorkSummary};
 
 const STEP: Duration = Duration::from_millis(250);
 /// The slow poll is too slow to hide a missed change.
@@ -15,7 +15,7 @@ const LIMITS: Limits = Limits {
     server_connections: 64,
     sleep_after: Some(Duration::from_secs(1)),
     poll_every: Duration::from_secs(1_000_000),
-    upkeep_every: Duration::from_secs(60),
+    maintenance_every: Duration::from_secs(60),
     turn: Duration::from_secs(2),
     max_backoff: Duration::from_secs(30),
 };
@@ -27,24 +27,24 @@ struct Model {
     need: usize,
     pending: u64,
     delivered: u64,
-    mark: u64,
+    token: u64,
     /// What it does, and for how many more steps nothing comes of it.
     task: Option<(Action, u32)>,
     saw_work: bool,
     finished: u64,
-    looks: u32,
+    checks: u32,
     starts: u32,
     hangs: bool,
     is_refused: bool,
     is_untracked: bool,
-    has_upkeep: bool,
+    has_maintenance: bool,
     first_read_steps: u32,
 }
 
 impl Model {
     fn append(&mut self, events: u64) {
         self.pending += events;
-        self.mark += 1;
+        self.token += 1;
     }
 }
 
@@ -65,7 +65,7 @@ impl Scenario {
             now: Duration::ZERO,
             peak: 0,
         };
-        (0..members).for_each(|number| scenario.add(number % servers, 2, Role::Sleeper));
+        (0..members).for_each(|number| scenario.add(number % servers, 2, Role::OnDemand));
         scenario
     }
 
@@ -94,7 +94,7 @@ impl Scenario {
         assert_eq!(model.task.map(|(action, _)| action), expected);
         let mut steps = if model.hangs { 40 } else { self.rng.random_range(0..3) };
         model.saw_work = model.pending > 0;
-        model.looks += u32::from(action == Action::Look);
+        model.checks += u32::from(action == Action::Check);
         if action == Action::Start {
             model.starts += 1;
             model.finished = 0;
@@ -109,7 +109,7 @@ impl Scenario {
         let entry = self.schedule.entry(model.id);
         // The statistics are late by a random time.
         if !model.is_untracked && self.rng.random_bool(0.7) {
-            entry.record_mark(Some(model.mark), self.now);
+            entry.record_token(Some(model.token), self.now);
         }
         match model.task.take() {
             Some((Action::Start, steps)) => {
@@ -118,7 +118,7 @@ impl Scenario {
                 model.finished += sent;
                 model.delivered += sent;
                 let Model { finished, is_refused: has_fault, .. } = *model;
-                if entry.role != Role::Guest {
+                if entry.role != Role::Reservation {
                     let activity = Activity { finished, has_fault, ..Activity::default() };
                     entry.record_activity(activity, self.now);
                 }
@@ -126,10 +126,10 @@ impl Scenario {
             }
             Some((action, steps @ 1..)) => model.task = Some((action, steps - 1)),
             Some(_) if model.hangs => entry.back_off(&limits, self.now),
-            Some((Action::Look, _)) => {
-                let Model { saw_work: has_work, has_upkeep, .. } = *model;
-                let found = Finding { has_work, has_upkeep, next_due_in: None };
-                entry.end_look(found, &limits, self.now);
+            Some((Action::Check, _)) => {
+                let Model { saw_work: has_work, has_maintenance, .. } = *model;
+                let found = WorkSummary { has_work, has_maintenance, next_due_in: None };
+                entry.end_check(found, &limits, self.now);
             }
             Some((Action::Stop, _)) => entry.end_run(&limits, self.now),
             None => {}
@@ -140,7 +140,7 @@ impl Scenario {
         let mut open = BTreeMap::<usize, usize>::new();
         for model in &self.models {
             let Some((action, _)) = model.task else { continue };
-            let count = if action == Action::Look { 1 } else { model.need };
+            let count = if action == Action::Check { 1 } else { model.need };
             *open.entry(model.server).or_default() += count;
         }
         self.peak = self.peak.max(open.values().sum());
@@ -156,9 +156,9 @@ fn no_event_is_left_behind_and_no_limit_is_passed_whatever_the_seed() {
         let connections = rng.random_range(4..40);
         let limits = Limits { connections, server_connections: rng.random_range(4..20), ..LIMITS };
         let mut scenario = Scenario::new(seed, limits, 8, 2);
-        scenario.add(0, limits.max_need(), Role::Sleeper);
-        scenario.add(1, 1, Role::Resident);
-        scenario.add(0, 1, Role::Guest);
+        scenario.add(0, limits.max_need(), Role::OnDemand);
+        scenario.add(1, 1, Role::AlwaysOn);
+        scenario.add(0, 1, Role::Reservation);
         scenario.models[0].hangs = seed % 2 == 0;
         scenario.models[1].is_refused = seed % 3 == 0;
         scenario.models[2].is_untracked = true;
@@ -195,17 +195,17 @@ fn idle_members_cost_one_look_for_each_poll_and_no_start() {
     let limits = Limits { poll_every: Duration::from_secs(120), ..LIMITS };
     let mut scenario = Scenario::new(1, limits, 500, 1);
     scenario.run(60, |_, _| {});
-    assert!(scenario.models.iter_mut().all(|model| std::mem::take(&mut model.looks) > 0));
+    assert!(scenario.models.iter_mut().all(|model| std::mem::take(&mut model.checks) > 0));
     scenario.run(12, |_, _| {});
-    let looks: u32 = scenario.models.iter().map(|model| model.looks).sum();
-    assert!((45..=55).contains(&looks), "{looks}");
+    let checks: u32 = scenario.models.iter().map(|model| model.checks).sum();
+    assert!((45..=55).contains(&checks), "{checks}");
     assert!(scenario.peak <= 8 && scenario.models.iter().all(|model| model.starts == 0));
 }
 
 #[test]
 fn busy_members_get_equal_turns_and_a_full_server_holds_up_no_other() {
     let mut scenario = Scenario::new(1, Limits { server_connections: 5, ..LIMITS }, 8, 1);
-    scenario.add(1, 2, Role::Sleeper);
+    scenario.add(1, 2, Role::OnDemand);
     scenario.run(200, |model, _| model.append(1));
     assert_eq!(scenario.models.pop().unwrap().starts, 1);
     let starts = || scenario.models.iter().map(|model| model.starts);
@@ -217,9 +217,9 @@ fn busy_members_get_equal_turns_and_a_full_server_holds_up_no_other() {
 fn a_server_gets_four_wakes_at_a_time_unless_they_hang() {
     let mut schedule = Schedule::new(LIMITS);
     for _ in 0..20 {
-        let id = schedule.add("server".into(), 2, Role::Sleeper, STEP);
-        let found = Finding { has_work: true, ..Finding::default() };
-        schedule.entry(id).end_look(found, &LIMITS, STEP);
+        let id = schedule.add("server".into(), 2, Role::OnDemand, STEP);
+        let found = WorkSummary { has_work: true, ..WorkSummary::default() };
+        schedule.entry(id).end_check(found, &LIMITS, STEP);
     }
     assert_eq!(schedule.decide(STEP).len(), 4);
     schedule.entry(1).record_activity(Activity { is_busy: true, ..Activity::default() }, STEP);
@@ -237,7 +237,7 @@ fn members_that_hang_back_off_and_delay_no_look_at_another() {
         scenario.run(5, |model, _| model.append(0));
         assert_eq!(scenario.models[0].delivered, events);
     }
-    assert!(scenario.models[1..].iter().all(|model| (2..10).contains(&model.looks)));
+    assert!(scenario.models[1..].iter().all(|model| (2..10).contains(&model.checks)));
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn a_first_read_that_outlasts_a_turn_succeeds_in_the_end() {
 #[test]
 fn other_writes_and_endless_upkeep_do_not_keep_a_member_awake() {
     let mut scenario = Scenario::new(1, LIMITS, 2, 1);
-    scenario.models[1].has_upkeep = true;
+    scenario.models[1].has_maintenance = true;
     scenario.run(100, |model, _| model.append(0));
     assert_eq!((scenario.models[0].starts, scenario.models[1].starts), (0, 2));
 }
@@ -262,15 +262,15 @@ fn a_turn_grows_only_while_runs_end_at_the_same_obstacle() {
     for events_a_second in [1, 0] {
         let mut schedule = Schedule::new(LIMITS);
         let mut now = Duration::ZERO;
-        let id = schedule.add("server".into(), 2, Role::Resident, now);
-        let turns = [Some(1), Some(1), Some(1), Some(2), None, None].map(|obstacle| {
+        let id = schedule.add("server".into(), 2, Role::AlwaysOn, now);
+        let turns = [Some(1), Some(1), Some(1), Some(2), None, None].map(|stall| {
             assert_eq!(schedule.decide(now), [(id, Action::Start)]);
             let entry = schedule.entry(id);
             let seconds = (0..1000_u64).find(|&second| {
                 now += Duration::from_secs(1);
                 let finished = second * events_a_second;
-                entry.record_activity(Activity { finished, obstacle, ..Activity::default() }, now);
-                entry.find_yield(&LIMITS, now).is_some()
+                entry.record_activity(Activity { finished, stall, ..Activity::default() }, now);
+                entry.find_preemption(&LIMITS, now).is_some()
             });
             entry.end_run(&LIMITS, now);
             seconds.unwrap()

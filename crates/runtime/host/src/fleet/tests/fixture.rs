@@ -59,7 +59,7 @@ impl Home {
 pub(super) struct Fixture {
     pub(super) supervisor: Supervisor,
     pub(super) handle: FleetHandle,
-    _following: JoinSet<()>,
+    _watching: JoinSet<()>,
     pub(super) home: Home,
     deadline: Instant,
 }
@@ -68,9 +68,9 @@ impl Fixture {
     pub(super) fn start(home: Home) -> Self {
         let fleet = home.load();
         let handle = fleet.handle();
-        let (supervisor, following) = fleet.start();
+        let (supervisor, watching) = fleet.start();
         let deadline = Instant::now() + Duration::from_secs(110);
-        Self { supervisor, handle, _following: following, home, deadline }
+        Self { supervisor, handle, _watching: watching, home, deadline }
     }
 
     pub(super) fn member(&self, name: &str) -> MemberSnapshot {

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::fixture::{APPEND, FLEET, Fixture, Home, SQLITE};
 use crate::fleet::MemberState;
-use crate::fleet::context::{Look, Message};
+use crate::fleet::context::{CheckOutcome, Message};
 use crate::fleet::schedule::Action;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,11 +16,11 @@ enum Step {
     Draining,
     Ended,
     /// The last look has found nothing, and the schedule does not know yet.
-    Looked,
+    Checked,
     Asleep,
 }
 
-const STEPS: [Step; 5] = [Step::Decided, Step::Draining, Step::Ended, Step::Looked, Step::Asleep];
+const STEPS: [Step; 5] = [Step::Decided, Step::Draining, Step::Ended, Step::Checked, Step::Asleep];
 
 async fn start(source: &str) -> Fixture {
     let config = format!("{source}{FLEET}sleep_after = '100ms'");
@@ -38,31 +38,31 @@ async fn fall_asleep(fixture: &mut Fixture, last: Step, mut at: impl AsyncFnMut(
         for (id, action) in fixture.supervisor.decide() {
             match action {
                 Action::Stop => stopped = Some(id),
-                Action::Look | Action::Start => fixture.supervisor.apply(id, action),
+                Action::Check | Action::Start => fixture.supervisor.apply(id, action),
             }
         }
     }
     at(Step::Decided, &fixture.home).await;
     fixture.supervisor.apply(stopped.unwrap(), Action::Stop);
     at(Step::Draining, &fixture.home).await;
-    let ended = fixture.intercept(|message| matches!(message, Message::Ended(..))).await;
+    let ended = fixture.intercept(|message| matches!(message, Message::RunEnded(..))).await;
     at(Step::Ended, &fixture.home).await;
     fixture.pass(ended);
-    if ![Step::Looked, Step::Asleep].contains(&last) {
+    if ![Step::Checked, Step::Asleep].contains(&last) {
         return;
     }
     let is_empty = |message: &Message| match message {
-        Message::Looked(_, Ok(Look::Found(found))) => !found.can_deliver(),
+        Message::CheckEnded(_, Ok(CheckOutcome::Found(found))) => !found.can_deliver(),
         _ => false,
     };
-    let looked = fixture.intercept(is_empty).await;
-    at(Step::Looked, &fixture.home).await;
+    let checked = fixture.intercept(is_empty).await;
+    at(Step::Checked, &fixture.home).await;
     // The commit's mark overtakes the answer of the look.
     for _ in 0..5 {
-        let marks = fixture.intercept(|message| matches!(message, Message::Marks(_))).await;
-        fixture.pass(marks);
+        let tokens = fixture.intercept(|message| matches!(message, Message::ChangeTokens(_))).await;
+        fixture.pass(tokens);
     }
-    fixture.pass(looked);
+    fixture.pass(checked);
     if last == Step::Asleep {
         fixture.run_until(|fixture| fixture.member("a").connections == 0).await;
         assert_eq!(fixture.member("a").state, MemberState::Asleep);
@@ -90,7 +90,7 @@ async fn commit_on_sqlite(begin: Step, commit: Step) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_appended_while_its_member_falls_asleep_arrives_on_sqlite() {
     // SQLite has one writer, so a transaction can stay open only once the relay has ended.
-    let open = commit_on_sqlite(Step::Looked, Step::Asleep);
+    let open = commit_on_sqlite(Step::Checked, Step::Asleep);
     join(join_all(STEPS.map(|step| commit_on_sqlite(step, step))), open).await;
 }
 
@@ -147,8 +147,8 @@ async fn an_event_for_later_wakes_its_member_and_other_writes_do_not() {
     fixture.wait_for_state("a", MemberState::Asleep).await;
     let wakes = fixture.member("a").wakes;
     fixture.home.execute("a", "CREATE TABLE other AS SELECT 1");
-    let looked = fixture.intercept(|message| matches!(message, Message::Looked(..))).await;
-    fixture.pass(looked);
+    let checked = fixture.intercept(|message| matches!(message, Message::CheckEnded(..))).await;
+    fixture.pass(checked);
     assert_eq!(fixture.member("a").wakes, wakes);
     let later = "INSERT INTO postrider_append_at (not_before, key, topic, type, content_type, \
                  payload) VALUES (datetime('now', '+3 seconds'), 'k', 't', 'y', 'text/plain', 'x')";
