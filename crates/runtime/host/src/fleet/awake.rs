@@ -1,6 +1,7 @@
 //! One run of a member's relay, from waking to its end.
 //!
-//! Invariant: a run ends in bounded time after its stop, so one that hangs frees its connections.
+//! Invariant: a run ends within a bounded time after it is asked to stop, so a relay that hangs
+//! still frees its connections.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -24,33 +25,38 @@ use crate::running::ProgressSnapshot;
 
 /// The time after `drain_timeout` for releasing leases and closing sinks.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-/// The relay itself overcomes a shorter fault, such as one lost connection.
+/// A fault is reported once it has lasted this long. The relay itself recovers from a shorter
+/// fault, such as one lost connection.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-/// A database that gives no error may only be slow, and a new start would add to its load.
+/// A database that neither answers nor fails counts as down after this long. It may only be slow,
+/// and restarting the relay would add to its load.
 const SILENT_FOR: Duration = Duration::from_secs(30);
-/// The checkpoint of an idle sink may stay behind by less log than this.
+/// A sink counts as behind from this much unread log. An idle sink's checkpoint may lag by less.
 const LONG_LOG_BYTES: u64 = 64 << 20;
 
+/// The running relay of a member that is awake.
 pub(super) struct AwakeRelay {
     pub(super) route: RouteHandle,
     pub(super) stop: CancellationToken,
     pub(super) metrics: Arc<LocalMetrics>,
-    /// Outlives the relay, for its last counts.
+    /// The relay's status. It is kept after the relay has ended, so that the final counts can be
+    /// read.
     status: Option<RelayStatus>,
+    /// The number of events that the relay had published at the last observation.
     published: u64,
 }
 
-/// What a started relay shows.
+/// What the supervisor learns from observing a started relay.
 pub(super) struct Observation {
     pub(super) activity: Activity,
     /// Whether the relay as a whole cannot use its database.
     pub(super) is_disconnected: bool,
-    /// `None` while they may be unread.
+    /// The controls in force. `None` while the relay may not have read them yet.
     pub(super) controls: Option<Arc<[ActiveControl]>>,
 }
 
 impl AwakeRelay {
-    /// Returns it with the future that delivers until `stop`.
+    /// Returns the relay's handle, and the future that delivers until `stop` is cancelled.
     pub(super) fn start(
         route: Route,
         metrics: Arc<LocalMetrics>,
@@ -70,7 +76,7 @@ impl AwakeRelay {
                 Some((running.progress.borrow().clone(), running.log.borrow().clone()))
             }
             Err(notice) => {
-                // A route waits for its source, and gives the error of each attempt.
+                // A `[[route]]` keeps retrying its source, and reports the error of each attempt.
                 if started.has_changed() && !self.stop.is_cancelled() {
                     row.failure = Some(notice.clone());
                 }
@@ -101,10 +107,10 @@ impl AwakeRelay {
         let is_counted = progress.at.is_some() || progress.error.is_some();
         let finished = published + sum(|sink| sink.parked + sink.filtered);
         let can_read = has_joined && faults.iter().all(|fault| fault.cause.is_none());
+        let log = if can_read { log.as_ref() } else { None };
         let mut flowing = snapshot.sinks.iter().filter(|sink| sink.state == SinkState::Flowing);
         let stall = flowing.find_map(|sink| {
-            let unread = || find_unread_log(sink, &progress, log.as_ref()?).filter(|_| can_read);
-            find_failing_event(sink, &progress).or_else(unread)
+            find_failing_event(sink, &progress).or_else(|| find_unread_log(sink, &progress, log?))
         });
         let activity = Activity {
             finished,
@@ -122,7 +128,8 @@ impl AwakeRelay {
     }
 }
 
-/// Returns a hash of the checkpoint that is furthest behind, if the sink takes only some events.
+/// Detects a sink that confirms some events and keeps failing others. Returns a hash of the sink's
+/// checkpoint that is furthest behind.
 fn find_failing_event(sink: &SinkSnapshot, progress: &ProgressSnapshot) -> Option<u64> {
     let is_retrying = sink.failures > 0 && sink.published > 0 && sink.outstanding > 0;
     let rows = progress.rows.iter().filter(|row| is_retrying && row.consumer == sink.name);
@@ -130,7 +137,8 @@ fn find_failing_event(sink: &SinkSnapshot, progress: &ProgressSnapshot) -> Optio
     Some(hash((row.partition.as_str(), &row.checkpoint.position)))
 }
 
-/// Returns a hash of its place in the log, if the sink is behind and has been given no event yet.
+/// Detects a sink that is behind in the log and has not been given an event yet. Returns a hash of
+/// the sink's position in the log.
 fn find_unread_log(
     sink: &SinkSnapshot,
     progress: &ProgressSnapshot,
@@ -174,7 +182,8 @@ async fn deliver(mut route: Route, stop: CancellationToken) -> Result<(), Notice
     prepared.map_err(|error| to_notice(&error))?;
     tokio::select! {
         result = route.run(stop.clone()) => result.map_err(|error| to_notice(&error)),
-        // Like a crash: the leases expire, and the next run begins at the checkpoints.
+        // Dropping the relay acts like a crash: its leases expire, and the next run starts at the
+        // checkpoints.
         () = stop.cancelled().then(|()| tokio::time::sleep(limit)) => Err(codes::NET_CONNECT
             .notice("the relay did not stop in time; its database or a sink does not answer")),
     }

@@ -1,4 +1,4 @@
-//! What is known of each member, in memory.
+//! The in-memory status of each member and of the whole fleet, for the console and the metrics.
 //!
 //! Invariant: each kind of problem that a member has is logged once, however often it recurs before
 //! the member recovers.
@@ -16,16 +16,16 @@ use crate::handle::RouteHandle;
 /// What a member is doing, worst first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// Its entry is invalid, or its database or a sink fails.
+    /// The member's entry is invalid, or its database or a sink fails.
     Failing,
-    /// It waits to be checked for work, or for its turn.
+    /// The member waits to be checked for work, or for its turn.
     #[default]
     Waiting,
-    /// Its relay runs.
+    /// The member's relay runs.
     Awake,
-    /// It has nothing to do, and holds no lease.
+    /// The member has nothing to do, and holds no lease.
     Asleep,
-    /// This relay does not hold its slot.
+    /// This relay does not hold the member's slot.
     Elsewhere,
 }
 
@@ -34,7 +34,7 @@ impl MemberState {
     pub const ALL: [Self; 5] =
         [Self::Failing, Self::Waiting, Self::Awake, Self::Asleep, Self::Elsewhere];
 
-    /// Returns its name in metrics and JSON.
+    /// Returns the state's name in metrics and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Failing => "failing",
@@ -46,25 +46,26 @@ impl MemberState {
     }
 }
 
-/// One member or route at one moment. Counts from its database are those that its relay last read.
+/// One member or route at one moment. The counts from its database are as old as its relay's last
+/// read.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct MemberSnapshot {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its labels.
+    /// The member's labels.
     pub labels: BTreeMap<String, String>,
-    /// What it is doing.
+    /// What the member is doing.
     pub state: MemberState,
-    /// When that state began.
+    /// When the member entered its current state.
     pub since: Timestamp,
-    /// Its slot, if the fleet has a control database.
+    /// The member's slot, by which relays divide the members. `None` without a control database.
     pub slot: Option<u32>,
-    /// Why it fails.
+    /// Why the member fails, if it does.
     pub problem: Option<Notice>,
-    /// The age of its oldest pending event.
+    /// The age of the member's oldest pending event.
     pub lag: Duration,
-    /// Events beyond its sinks' checkpoints.
+    /// The number of events beyond the checkpoints of the member's sinks.
     pub pending: u64,
     /// Dead letters that are kept.
     pub dead_letters: u64,
@@ -72,9 +73,9 @@ pub struct MemberSnapshot {
     pub pauses: u64,
     /// Events that this process has delivered.
     pub published: u64,
-    /// How often this process has started its relay.
+    /// How often this process has started the member's relay.
     pub wakes: u64,
-    /// The connections that it may have open.
+    /// The number of connections that the member may have open now.
     pub connections: usize,
 }
 
@@ -94,7 +95,7 @@ pub struct FleetSummary {
     pub asleep: usize,
     /// See [`MemberState::Elsewhere`].
     pub elsewhere: usize,
-    /// The highest lag.
+    /// The highest lag of any member.
     pub lag: Duration,
     /// Events beyond the checkpoints.
     pub pending: u64,
@@ -102,32 +103,35 @@ pub struct FleetSummary {
     pub dead_letters: u64,
     /// Events that this process has delivered.
     pub published: u64,
-    /// The connections that may be open, with those that watch servers.
+    /// The number of connections that may be open now, including the connections that watch
+    /// servers.
     pub connections: usize,
-    /// The slots of this relay, if the fleet has a control database.
+    /// The number of slots that this relay holds, if the fleet has a control database.
     pub slots_held: Option<usize>,
 }
 
+/// The status of one member or route.
 #[derive(Default)]
 pub(super) struct Row {
     pub(super) snapshot: MemberSnapshot,
     pub(super) spec: Option<Spec>,
-    /// What is wrong with its entry.
+    /// What is wrong with the member's entry in the list.
     pub(super) refusal: Option<Notice>,
-    /// What went wrong when it ran.
+    /// The error of the member's last check or run.
     pub(super) failure: Option<Notice>,
-    /// The codes of the problems that were logged since it last worked.
+    /// The codes of the problems that were logged since the member last worked.
     pub(super) logged_codes: BTreeSet<Option<&'static str>>,
-    /// The replication slots that its relay last read.
+    /// The replication slots that the member's relay last read.
     pub(super) slots: Vec<String>,
-    /// Set while its relay runs and is not stopping.
+    /// The member's route, while its relay runs and is not stopping.
     pub(super) route: Option<RouteHandle>,
-    /// Each visit to its running relay holds a clone.
+    /// Counts the [`Visit`](super::Visit)s to the member's running relay. Each visit holds a clone.
     pub(super) visits: Arc<()>,
 }
 
 impl Row {
-    /// Shows `state`, unless the member has a problem.
+    /// Sets the member's state to `state`, or to `Failing` if the member has a problem. Logs each
+    /// new problem and each recovery.
     pub(super) fn show(&mut self, state: MemberState) {
         let problem = self.failure.as_ref().or(self.refusal.as_ref());
         let member = self.snapshot.name.as_str();
@@ -155,7 +159,7 @@ impl Row {
         }
     }
 
-    /// Logs that it has left the list, and names the replication slots that stay behind.
+    /// Logs that the member has left the list, and names the replication slots that stay behind.
     pub(super) fn report_removal(&self) {
         let member = self.snapshot.name.as_str();
         let slots = (!self.slots.is_empty()).then(|| self.slots.join(", "));
@@ -167,7 +171,8 @@ impl Row {
         );
     }
 
-    /// Forgets what is another relay's to report now.
+    /// Shows that another relay serves the member, and clears the figures that only that relay
+    /// knows.
     pub(super) fn show_elsewhere(&mut self) {
         self.failure = None;
         self.clear_backlog();
@@ -198,6 +203,7 @@ pub(super) enum Concern {
     Server(Arc<str>),
 }
 
+/// The status of a fleet. The supervisor writes it, and `FleetHandle` reads it.
 #[derive(Default)]
 pub(super) struct Board {
     pub(super) is_fleet: bool,
@@ -214,13 +220,15 @@ pub(super) struct Board {
 
 impl Board {
     pub(super) fn set_problem(&mut self, concern: Concern, problem: Option<Notice>) {
-        // These are logged where they are retried.
+        // Problems of the control database are already logged by the code that retries them.
         let is_logged = !matches!(concern, Concern::OpeningControl | Concern::Placement);
         if let Some(problem) = problem {
             if self.problems.insert(concern, problem.clone()).is_none() && is_logged {
                 tracing::warn!(event = "fleet_problem", code = problem.code_id(), "{problem}");
             }
-        } else if let Some(old) = self.problems.remove(&concern).filter(|_| is_logged) {
+        } else if let Some(old) = self.problems.remove(&concern)
+            && is_logged
+        {
             tracing::info!(event = "fleet_recovered", was = old.text, "a problem has ended");
         }
     }

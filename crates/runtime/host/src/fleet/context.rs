@@ -13,31 +13,42 @@ use super::board::Board;
 use super::schedule::{Id, Limits, Server};
 use super::spec::Roster;
 
-/// How a look ended.
+/// The result of checking a member for work.
 pub(super) enum CheckOutcome {
     Found(FoundWork),
-    /// Only opening the source can tell.
+    /// The source must be opened to find out whether there is work.
     Unknown,
     /// A file that the source's settings refer to has changed.
     Outdated,
 }
 
+/// An input of the supervisor.
 pub(super) enum Message {
+    /// It is time to observe the running relays and to check the timers.
     Tick,
     RosterChanged(Roster),
+    /// This relay's slots in the control database have changed.
     SlotsChanged(Slots),
+    /// The latest change tokens of one server's members.
     ChangeTokens(Vec<(Id, Option<ActivityMark>)>),
     CheckEnded(Id, Result<CheckOutcome, Notice>),
     RunEnded(Id, Result<(), Notice>),
+    /// The member with this name should be checked for work now.
     Wake(String),
-    Reserve { server: Server, need: usize, granted: oneshot::Sender<()>, done: CancellationToken },
+    /// Asks for `need` connections. `granted` fires when they are free, and `done` returns them.
+    Reserve {
+        server: Server,
+        need: usize,
+        granted: oneshot::Sender<()>,
+        done: CancellationToken,
+    },
     ReservationEnded(Id),
 }
 
-/// How the last reload ended, as the history has it.
+/// The result of the last reload, as it is written to the history.
 #[derive(Clone)]
 pub(super) struct ReloadResult {
-    /// The entry of the control database that asked for it, or 0.
+    /// The number of the request in the control database's history, or 0 if there was no request.
     pub(super) request: u64,
     pub(super) verb: &'static str,
     pub(super) detail: String,
@@ -46,11 +57,12 @@ pub(super) struct ReloadResult {
 pub(super) struct Context {
     pub(super) limits: Limits,
     pub(super) board: Mutex<Board>,
+    /// Wakes the task that reloads the configuration file.
     pub(super) reload: Notify,
-    /// The entry of the control database that the next reload answers, or 0.
+    /// The number of the request that the next reload answers, or 0 if there is no request.
     pub(super) reload_request: AtomicU64,
     pub(super) last_reload: watch::Sender<Option<ReloadResult>>,
-    /// The supervisor waits for nothing else, so messages do not pile up.
+    /// The supervisor's inbox. It needs no bound, because the supervisor waits only for messages.
     pub(super) messages: mpsc::UnboundedSender<Message>,
 }
 
@@ -60,12 +72,12 @@ impl Context {
     }
 
     pub(super) fn send(&self, message: Message) {
-        // A fleet that has stopped needs no news.
+        // Sending fails only after the fleet has stopped, when no message matters.
         let _ = self.messages.send(message);
     }
 
-    /// Waits for room within the limits, and holds it until the guard is dropped. Returns `None` if
-    /// the fleet has stopped. Cancel-safe.
+    /// Waits until `need` connections to `server` are free, and reserves them until the guard is
+    /// dropped. Returns `None` if the fleet has stopped. Cancel-safe.
     pub(super) async fn reserve(&self, server: Server, need: usize) -> Option<DropGuard> {
         let (granted, answer) = oneshot::channel();
         let done = CancellationToken::new();

@@ -1,4 +1,5 @@
-//! A relay's part in the control database: its slots, requests to reload, and what it runs.
+//! A relay's work in the control database: it holds slots, answers requests to reload, and records
+//! its version and configuration.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,8 @@ use crate::history_format::{STARTED, format_detail, format_request_reason};
 use crate::reload::{RECORD_TIMEOUT, find_request};
 use crate::start::{generate_relay_id, wait_for_source};
 
-/// Returns the future that holds this relay's slots until `stop`, and reports each change of them.
+/// Returns the future that holds this relay's slots until `stop`, and reports each change of the
+/// slots to the supervisor.
 pub(super) fn join(
     watcher: &ConfigWatcher,
     fleet: &FleetTemplate,
@@ -39,7 +41,8 @@ pub(super) fn join(
     let setup = format_detail(&fleet.template, &[]);
     let route = watcher.options.clone();
     let mut slots = placement.subscribe();
-    // It must come before the first list, or this relay would take every member.
+    // The supervisor must get the slots before the first list of members. Without slots, it would
+    // start every member.
     context.send(Message::SlotsChanged(slots.borrow_and_update().clone()));
     Ok(Box::pin(async move {
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
@@ -66,7 +69,8 @@ pub(super) fn join(
     }))
 }
 
-/// Passes requests to reload on, and records how each reload has ended.
+/// Triggers a reload for each request in the control database, and records each reload's result
+/// there.
 struct ReloadResponder {
     context: Arc<Context>,
     group: GroupName,
@@ -82,7 +86,8 @@ impl ReloadResponder {
         mut handled: Option<u64>,
     ) {
         let mut last_reload = self.context.last_reload.subscribe();
-        // A reload while the control database was away has outdated the first entry.
+        // `setup` is outdated if the file was reloaded while the control database was down, so the
+        // last reload's result is recorded too.
         last_reload.mark_changed();
         self.record(history, STARTED, setup, String::new()).await;
         loop {
@@ -114,7 +119,7 @@ impl ReloadResponder {
         reason: String,
     ) {
         let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
-        // The placement reports a database that does not answer.
+        // A failure is ignored, because the placement reports a database that does not answer.
         let _ = tokio::time::timeout(RECORD_TIMEOUT, history.record(action, &|_| false, &[])).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What others can see of several routes or a fleet while they run.
+//! The handle through which the console and health checks watch a running fleet.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -16,22 +16,26 @@ use crate::handle::{Reason, RouteHandle};
 use crate::running::RunningRelay;
 use crate::start::{RouteOptions, build_relay, open};
 
-/// Longer than the default turn, and than the default time for connecting.
+/// How long a visit waits for free connections and for the database. This is longer than the
+/// default `turn`, and than the default timeout for connecting.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Watches a [`Fleet`](super::Fleet). It can be cloned, and only [`visit`](Self::visit) connects.
 #[derive(Clone)]
 pub struct FleetHandle {
-    /// Has the `[admin]`, `[log]` and `[trace]` in force. Do not open its source or sinks.
+    /// The configuration with the `[admin]`, `[log]` and `[trace]` in force. Do not open its source
+    /// or sinks.
     pub config: watch::Receiver<Arc<Config>>,
     pub(super) context: Arc<Context>,
 }
 
-/// Access to one member's database. Drop it soon: it keeps connections from other members.
+/// Access to one member's database. Drop it soon, because it holds connections that other members
+/// may need.
 pub struct Visit {
     /// The member as a route.
     pub route: RouteHandle,
-    /// Whether its relay runs in this process. If not, the relay's status says nothing.
+    /// Whether the member's relay runs in this process. If not, the relay's status in `route` is
+    /// meaningless.
     pub is_running: bool,
     _held: Box<dyn Send + Sync>,
 }
@@ -42,7 +46,8 @@ impl FleetHandle {
         self.context.board().is_fleet
     }
 
-    /// Returns whether it runs and knows its members. No member's failure changes that.
+    /// Returns whether the fleet runs and has read its list of members. A failing member does not
+    /// change that.
     pub fn is_ready(&self) -> bool {
         self.context.board().unready.is_none()
     }
@@ -56,7 +61,7 @@ impl FleetHandle {
         notices.map(|notice| Reason { is_unready, ..notice.into() }).collect()
     }
 
-    /// Makes it read the file and the list of members again, as SIGHUP does for the binary.
+    /// Makes the fleet read its file and its list of members again, as SIGHUP does for the binary.
     pub fn request_reload(&self) {
         self.context.reload.notify_one();
     }
@@ -66,7 +71,8 @@ impl FleetHandle {
         self.context.board().summarize()
     }
 
-    /// Returns all members: those that fail, then by lag, dead letters, pauses and state.
+    /// Returns all members, worst first: failing members, and then by lag, dead letters, pauses and
+    /// state.
     pub fn list_members(&self) -> Vec<MemberSnapshot> {
         let mut members =
             Vec::from_iter(self.context.board().rows.values().map(Row::take_snapshot));
@@ -82,7 +88,8 @@ impl FleetHandle {
         self.context.board().rows.get(name).map(Row::take_snapshot)
     }
 
-    /// Returns the member as a route while its relay runs here. It does not keep the member awake.
+    /// Returns the member's route while its relay runs in this process. Holding the route does not
+    /// keep the member awake.
     pub fn find_route(&self, name: &str) -> Option<RouteHandle> {
         self.context.board().rows.get(name)?.route.clone()
     }
@@ -92,8 +99,8 @@ impl FleetHandle {
         self.context.send(Message::Wake(name.to_owned()));
     }
 
-    /// Returns the member's running relay, or opens its source within the limits on connections.
-    /// If that fails, the route's `started` says why.
+    /// Returns the member's running relay, or opens its source within the limits on connections. If
+    /// opening fails, the route's `started` holds the error.
     ///
     /// # Errors
     /// When there is no such member, or its settings are invalid.
@@ -126,7 +133,7 @@ impl FleetHandle {
             let relay =
                 build_relay(&config, &opened, &config.build_sinks()?, &RouteOptions::default())?;
             let idle = RunningRelay::new(&relay, Arc::new(opened), None);
-            // Its progress keeps the error.
+            // An error is stored in the relay's `progress`, where the caller finds it.
             let _ = idle.read_progress().await;
             Ok(idle)
         };

@@ -1,4 +1,5 @@
-//! A member or route that this process is responsible for: its looks and its runs.
+//! A member or route that this process serves: how it is checked for work, and how its relay
+//! starts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,19 +23,20 @@ use crate::reload::find_request;
 use crate::route::Route;
 use crate::start::{Observer, RouteOptions};
 
-/// What a member needs in order to sleep.
+/// Checks a sleeping member for work. A member without a checker never sleeps.
 pub(super) struct WorkChecker {
     pub(super) finder: Arc<dyn WorkFinder>,
     pub(super) database: String,
     /// The settings that the finder was made from.
     values: Vec<Value>,
-    /// Whether its outbox is known not to be another member's.
+    /// Whether the outbox is known not to belong to another member.
     is_owner_checked: AtomicBool,
 }
 
 impl WorkChecker {
-    /// Returns whether the outbox belongs to another name. A member with the address of such an
-    /// idle outbox would otherwise sleep without a problem, while its own events wait.
+    /// Returns whether the outbox belongs to a member other than `name`. Without this check, a
+    /// member that wrongly points at another's idle outbox would sleep and report no problem, while
+    /// its own events wait.
     async fn has_other_owner(&self, spec: &Spec, name: &str) -> Result<bool, Notice> {
         if self.is_owner_checked.load(Ordering::Relaxed) {
             return Ok(false);
@@ -48,20 +50,24 @@ impl WorkChecker {
     }
 }
 
+/// A member or route that this process serves.
 pub(super) struct LocalMember {
     pub(super) name: String,
     pub(super) spec: Spec,
     pub(super) server: Server,
+    /// The number of connections that the member's relay takes.
     pub(super) need: usize,
     pub(super) checker: Option<Arc<WorkChecker>>,
     pub(super) awake: Option<AwakeRelay>,
     pub(super) gauges: Gauges,
-    /// It is forgotten when its look or run has ended.
+    /// Whether the member was changed, removed or moved to another relay. The supervisor drops it
+    /// once its check or run has ended.
     pub(super) is_leaving: bool,
-    /// Whether its tables are known to be up to date, so that `--init` has nothing to do.
+    /// Whether the member's tables are known to be up to date, so that `--init` has nothing to do.
     pub(super) has_tables: bool,
-    /// The dead letters and the newest entry of the history at the last look.
+    /// The number of dead letters, and the number of the history's newest entry, at the last check.
     last_check: Option<(u64, u64)>,
+    /// The newest request to reload that was seen in the member's database.
     reload_request: Option<u64>,
     waits: Waits,
 }
@@ -107,7 +113,8 @@ impl LocalMember {
         }
     }
 
-    /// Takes new settings if its running relay can, and returns whether it has them now.
+    /// Applies `spec` without a restart if that is possible, by asking the running relay to reload.
+    /// Returns whether the member has `spec` now.
     pub(super) fn try_update(&mut self, spec: &Spec, limits: &Limits) -> bool {
         if self.spec.is_same(spec) {
             return true;
@@ -130,12 +137,13 @@ impl LocalMember {
         can_reload
     }
 
+    /// Returns the future that checks the member's database for work.
     pub(super) fn check(&self) -> BoxFuture<'static, Result<CheckOutcome, Notice>> {
-        let checker = self.checker.clone().expect("only a member that can sleep is looked at");
+        let checker = self.checker.clone().expect("only a member that can sleep is checked");
         let spec = self.spec.clone();
         let name = self.name.clone();
         Box::pin(async move {
-            // A secret's file may hold another login by now.
+            // The finder is outdated if a secret's file has changed since the finder was built.
             if list_values(&spec.configure_source()?) != checker.values {
                 return Ok(CheckOutcome::Outdated);
             }
@@ -145,7 +153,8 @@ impl LocalMember {
             let Some(found) = found.map_err(|error| error.to_notice())? else {
                 return Ok(CheckOutcome::Unknown);
             };
-            // A relay checks the owner when it starts, and reports a wrong one.
+            // With another owner, start the relay: it checks the owner too, and reports the
+            // problem.
             if !found.can_deliver() && checker.has_other_owner(&spec, &name).await? {
                 return Ok(CheckOutcome::Unknown);
             }
@@ -153,8 +162,10 @@ impl LocalMember {
         })
     }
 
-    /// Only a relay counts dead letters, pauses and a paused backlog for each sink. So a change in
-    /// them is work too, or alerts would miss a member that sleeps.
+    /// Decides whether the result of a check is a reason to start the member's relay.
+    ///
+    /// Only a relay updates the gauges of dead letters, pauses and a paused backlog. So a change in
+    /// these also counts as work, or alerts would miss a sleeping member.
     pub(super) fn summarize_work(&mut self, found: &FoundWork) -> WorkSummary {
         let is_pause = |active: &ActiveControl| {
             matches!(active.control, Control::Pause { .. } | Control::PauseKey { .. })
@@ -174,15 +185,17 @@ impl LocalMember {
         }
     }
 
-    /// Returns whether a reload was requested in its database since the last call. That reloads a
-    /// whole fleet, because the member would otherwise wake with the old template.
+    /// Returns whether a reload was requested in the member's database since the last call. Such a
+    /// request reloads the whole fleet, because the member would otherwise wake with the old
+    /// template.
     pub(super) fn take_reload_request(&mut self, controls: &[ActiveControl]) -> bool {
         let request = find_request(controls, &self.spec.template().group).unwrap_or(0);
         let is_new = self.reload_request.replace(request).is_some_and(|known| known < request);
         is_new && self.spec.member().is_some()
     }
 
-    /// A gauge of the last run stays until this one has set it. A gap would restart its alert.
+    /// Copies the running relay's gauges. A gauge of the previous run stays until the current run
+    /// sets it, because a gap in the series would reset its alert.
     pub(super) fn flush_metrics(&mut self) {
         let Some(awake) = &self.awake else { return };
         let mut gauges = awake.metrics.flush();
@@ -191,7 +204,7 @@ impl LocalMember {
         self.gauges.append(&mut gauges);
     }
 
-    /// Builds its route, and returns the future that runs it.
+    /// Builds the member's route, and returns the future that runs it.
     pub(super) fn wake(
         &mut self,
         options: &RouteOptions,
@@ -202,7 +215,8 @@ impl LocalMember {
         let options = RouteOptions {
             name: (!is_member).then(|| self.name.clone()),
             init: options.init && !self.has_tables,
-            // A member that waited for its database would keep connections from others.
+            // A member fails instead of waiting for its database, because it would block
+            // connections that others need.
             wait: !is_member,
             is_member,
             is_contested: self.spec.address().is_contested,

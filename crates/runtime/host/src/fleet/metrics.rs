@@ -32,7 +32,8 @@ use crate::local_metrics::Series;
 /// The values of one member's gauges.
 pub(super) type Gauges = Vec<(Arc<Series>, f64)>;
 
-/// Returns how the values of two members combine. `None` if that has no meaning in a fleet.
+/// Returns the function that merges two members' values of the gauge `name`. Returns `None` if a
+/// merged value would have no meaning.
 fn choose_merge(name: &str) -> Option<fn(f64, f64) -> f64> {
     let is_count = ["_events", "_bytes", "_rows", "_tables"].iter().any(|end| name.ends_with(end));
     match name {
@@ -41,7 +42,7 @@ fn choose_merge(name: &str) -> Option<fn(f64, f64) -> f64> {
         "postrider_confirmed_events" | "postrider_dropped_events" => None,
         "postrider_wal_safe_bytes" | "postrider_wal_lost_in_seconds" => Some(f64::min),
         "postrider_seconds_until_unsent_event_expires" => Some(f64::min),
-        // The slots of one server keep the same log.
+        // The replication slots of one server keep the same log, so a sum would count it twice.
         "postrider_wal_retained_bytes" | "postrider_wal_lag_bytes" => Some(f64::max),
         "postrider_dead_letters" | "postrider_pauses" => Some(|a, b| a + b),
         _ if is_count => Some(|a, b| a + b),
@@ -49,21 +50,22 @@ fn choose_merge(name: &str) -> Option<fn(f64, f64) -> f64> {
     }
 }
 
-/// Keeps the gauges that stay true while a member's relay does not run.
+/// Drops the gauges that lose their meaning while a member's relay does not run.
 pub(super) fn retain_lasting(gauges: &mut Gauges, has_backlog: bool) {
     gauges.retain(|(series, value)| match series.0.as_str() {
         "postrider_dead_letters" | "postrider_pauses" => *value > 0.0,
         "postrider_later_events" | "postrider_rows_unaccounted" => *value > 0.0,
         "postrider_pending_events" | "postrider_lag_seconds" => has_backlog && *value > 0.0,
-        // That of a route which backs off.
+        // A route that backs off must still show that it is not ready. Only a route's gauge has a
+        // label.
         "postrider_ready" => !series.1.is_empty(),
         _ => false,
     });
     gauges.shrink_to_fit();
 }
 
-/// Returns a member's lags, with zero where a pause or `max_rate` explains one. In the merged
-/// gauges, an alert cannot tell whose pause it is.
+/// Returns a member's lags, with zero for each lag that a pause or `max_rate` explains. An alert
+/// cannot work this out, because the merged gauges do not say which member is paused.
 pub(super) fn list_unplanned_lags(gauges: &Gauges) -> Gauges {
     let lags = gauges.iter().filter(|(series, _)| series.0 == "postrider_lag_seconds");
     let convert = |(lag, seconds): &(Arc<Series>, f64)| {
@@ -78,7 +80,8 @@ pub(super) fn list_unplanned_lags(gauges: &Gauges) -> Gauges {
     lags.map(convert).collect()
 }
 
-/// The merged gauges that the recorder has. It cannot forget one, so each is set until the end.
+/// The gauges of all members, merged. The recorder cannot forget a series, so a series that was
+/// exported once is set at every export.
 #[derive(Default)]
 pub(super) struct MergedGauges(BTreeMap<Arc<Series>, Option<f64>>);
 
@@ -98,7 +101,8 @@ impl MergedGauges {
     pub(super) fn export(&mut self, is_fleet: bool) {
         for (series, value) in &mut self.0 {
             let merge = choose_merge(&series.0);
-            // What is gone must raise no alert.
+            // A series that no member has any more must raise no alert. It becomes zero, or NaN
+            // where a low value is bad.
             let is_zero_bad =
                 series.0 == "postrider_ready" || merge.is_some_and(|merge| merge(0.0, 1.0) == 0.0);
             let value = value.take().unwrap_or(if is_zero_bad { f64::NAN } else { 0.0 });

@@ -1,6 +1,7 @@
 //! Runs a file with several routes, or a fleet. A route is a member that never sleeps.
 //!
-//! The schedule decides, and the supervisor acts. See `docs/design/fleets.md`.
+//! The module `schedule` decides when each member runs, and describes a member's states. The module
+//! `supervisor` carries the decisions out. See `docs/design/fleets.md`.
 //! Invariant: nothing here moves a checkpoint, so a wrong decision costs time and never an event.
 
 mod awake;
@@ -46,7 +47,8 @@ use schedule::Limits;
 pub use size::describe_empty_list;
 use supervisor::Supervisor;
 
-/// Routes neither sleep nor take turns.
+/// The limits for a file with `[[route]]`. They are so high that routes never take turns, and
+/// routes never sleep.
 const ROUTE_LIMITS: Limits = Limits {
     connections: 1 << 30,
     server_connections: 1 << 30,
@@ -57,7 +59,7 @@ const ROUTE_LIMITS: Limits = Limits {
     max_backoff: Duration::from_secs(30),
 };
 
-/// The routes or the members of one file.
+/// Runs the routes, or the fleet's members, of one configuration file.
 pub struct Fleet {
     watcher: ConfigWatcher,
     inbox: mpsc::UnboundedReceiver<Message>,
@@ -74,7 +76,7 @@ impl Fleet {
         Self::new(file, RouteOptions::default())
     }
 
-    /// Builds it without connecting. Of `options`, only `init` and `admin` apply.
+    /// Builds the fleet without connecting. Of `options`, only `init` and `admin` apply.
     ///
     /// # Errors
     /// When the file is a single route, or a sink's settings are invalid.
@@ -100,7 +102,7 @@ impl Fleet {
             }
         };
         if matches!(file, Deployment::Fleet(_)) {
-            // A member builds its logins again at each wake.
+            // A member builds its logins again at each wake, so login tokens must outlive them.
             postrider_transport::Credential::share_tokens();
         }
         file.check_sinks()?;
@@ -127,7 +129,8 @@ impl Fleet {
         Ok(Self { watcher, inbox })
     }
 
-    /// Lets it create or upgrade the tables of each database, as `postrider run --init` does.
+    /// Lets the fleet create or upgrade the tables of each database, as `postrider run --init`
+    /// does.
     #[must_use]
     pub fn with_init(mut self) -> Self {
         self.watcher.options.init = true;
@@ -147,8 +150,8 @@ impl Fleet {
         FleetHandle { config: self.watcher.process.subscribe(), context }
     }
 
-    /// Delivers until `stop`, and then finishes what is under way. It waits for databases that are
-    /// away, and no member's failure ends it.
+    /// Delivers until `stop`, and then drains. The fleet waits for databases that are down, and no
+    /// member's failure ends it.
     ///
     /// # Errors
     /// At once, if the group's name is too long for the control database.
@@ -166,7 +169,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the supervisor, and the task that follows the list for it.
+    /// Returns the supervisor, and the task that sends it the list of members.
     fn start(self) -> (Supervisor, JoinSet<()>) {
         let ConfigWatcher { context, options, observer, first, .. } = &self.watcher;
         let every = match first {

@@ -1,4 +1,5 @@
-//! Follows the file and the list of members.
+//! Reloads the configuration file and reads the list of members, and sends each change to the
+//! supervisor.
 //!
 //! Invariant: a file or a list that cannot be read changes nothing.
 
@@ -24,7 +25,7 @@ const LIVE_KEYS: [&str; 3] = ["fleet.folder", "fleet.query", "fleet.refresh_ever
 
 pub(super) struct ConfigWatcher {
     pub(super) context: Arc<Context>,
-    /// The file at the start.
+    /// The configuration file as it was when the fleet started.
     pub(super) first: Deployment,
     pub(super) process: watch::Sender<Arc<Config>>,
     pub(super) options: RouteOptions,
@@ -32,7 +33,7 @@ pub(super) struct ConfigWatcher {
 }
 
 impl ConfigWatcher {
-    /// Sends the roster whenever it changes. It never ends.
+    /// Sends the roster to the supervisor whenever it changes. Never returns.
     pub(super) async fn run(self) {
         let mut file = self.first.clone();
         if let Deployment::Fleet(fleet) = &file {
@@ -80,7 +81,8 @@ impl ConfigWatcher {
         }
     }
 
-    /// Returns what is left for a restart, as a sentence.
+    /// Reads the file again and applies it. Returns a sentence that names the changes which need a
+    /// restart, if there are any.
     async fn reload(&self, file: &mut Deployment, list: &MemberList) -> Result<Option<String>> {
         let began = tokio::time::Instant::now();
         let old = self.process.borrow().clone();

@@ -1,6 +1,7 @@
-//! Reads the activity marks of each server's databases.
+//! Reads the change tokens of each server's databases, and sends them to the supervisor.
 //!
-//! Invariant: marks that cannot be read are reported as missing, so no member relies on an old one.
+//! Invariant: a token that cannot be read is reported as missing, so no member relies on an old
+//! token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,17 +17,17 @@ use super::board::Concern;
 use super::context::{Context, Message};
 use super::schedule::{Id, Server};
 
-/// The default time for connecting.
+/// The timeout for reading the tokens. It equals the default timeout for connecting.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many members' logins are tried before the server counts as unreadable.
 const TRIED_LOGINS: usize = 3;
-/// The server may log each refusal.
+/// The shortest pause after a failed read, because the server may log each refused login.
 const RETRY_EVERY: Duration = Duration::from_secs(2);
 
 /// The members of one server, with the names of their databases.
 type Databases = BTreeMap<Id, (Arc<str>, Arc<dyn WorkFinder>)>;
 
-/// A task for each server that has a member which can sleep.
+/// Runs one watcher for each server that has a member which can sleep.
 pub(super) struct Servers {
     context: Arc<Context>,
     every: Duration,
@@ -109,14 +110,16 @@ impl ServerWatcher {
             if (1..TRIED_LOGINS).contains(&failures) {
                 continue;
             }
-            // A server's only member is reported by its name.
-            let problem = read.as_ref().err().filter(|_| databases.len() > 1).map(|error| {
-                FLEET_WATCH.notice(format!(
+            // A server with only one member gets no problem of its own, because that member reports
+            // the failure.
+            let problem = match &read {
+                Err(error) if databases.len() > 1 => Some(FLEET_WATCH.notice(format!(
                     "cannot read the statistics of {}, so its members wake later: {}",
                     self.server,
                     error.chain()
-                ))
-            });
+                ))),
+                _ => None,
+            };
             self.context.board().set_problem(Concern::Server(Arc::clone(&self.server)), problem);
             let tokens = read.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
             self.context.send(Message::ChangeTokens(databases.into_keys().zip(tokens).collect()));
@@ -124,15 +127,16 @@ impl ServerWatcher {
         }
     }
 
-    /// After a failure, or when its member has left, the watch takes the next member's login.
+    /// Reads the tokens with the `open` watch. After a failure, or when the member whose login was
+    /// used has left, a new watch is opened with the next member's login.
     async fn read_tokens(
         &mut self,
         open: &mut Option<Box<dyn ServerWatch>>,
         databases: &Databases,
     ) -> Result<Vec<Option<ActivityMark>>> {
-        let mut watch = match open.take().filter(|_| databases.contains_key(&self.login)) {
-            Some(watch) => watch,
-            None => {
+        let mut watch = match open.take() {
+            Some(watch) if databases.contains_key(&self.login) => watch,
+            _ => {
                 let next = databases.range(self.login + 1..).chain(databases).next();
                 let Some((id, (_, finder))) = next else { return Ok(Vec::new()) };
                 self.login = *id;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use postrider_adapter::fleet_codes::FLEET_SHRUNK;
 use postrider_core::Notice;
 
-/// Members that leave more slowly than this are taken to leave on purpose.
+/// How long the list's largest size is remembered. A loss that takes longer is assumed to be
+/// intended.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 
 /// The largest recent size of the list.
@@ -18,7 +19,8 @@ pub(super) struct RecentSize {
 }
 
 impl RecentSize {
-    /// Takes the size of one reading, and returns the problem if there is one.
+    /// Records the list's current size. Returns a problem if the list is empty, or has less than
+    /// half its recent size.
     pub(super) fn record_size(&mut self, count: usize, now: Duration) -> Option<Notice> {
         if count * 2 < self.count {
             let text = format!("the list has {count} members, and had {} before", self.count);
@@ -31,7 +33,7 @@ impl RecentSize {
     }
 }
 
-/// Returns the problem of a list with so many members, if there are none.
+/// Returns the problem of an empty list of members, if `count` is zero.
 #[doc(hidden)]
 pub fn describe_empty_list(count: usize) -> Option<Notice> {
     let text = "the list has no member, so nothing is delivered; check the folder, or the query \

@@ -1,4 +1,4 @@
-//! What the file and the list say of a route or a member.
+//! The desired configuration of each route or member, as the file and the list of members give it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,18 +12,19 @@ use crate::config::{AdapterSection, Config, FleetTemplate, HIDDEN, Member, summa
 
 pub(super) type SourceSection = AdapterSection<dyn SourceAdapter>;
 
+/// All that is needed to build the configuration of one route or member.
 #[derive(Clone)]
 pub(super) enum Spec {
     Route(Arc<Config>),
     Member(Arc<FleetTemplate>, Arc<Member>, Address),
 }
 
-/// What the list has found of a member's address.
+/// The address of a member's outbox, as of the last read of the list.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Address {
-    /// Equal for members that spell one outbox alike.
+    /// A hash that is equal for members whose settings name the same outbox.
     pub(super) hash: Option<u64>,
-    /// Whether the list refuses it, because another member has it too.
+    /// Whether the list refuses the member, because another member has the same address.
     pub(super) is_contested: bool,
 }
 
@@ -31,7 +32,8 @@ pub(super) struct Address {
 #[derive(Default)]
 pub(super) struct Roster {
     pub(super) specs: BTreeMap<String, Spec>,
-    /// Invalid entries. One whose address is contested also has a spec.
+    /// The problem of each refused entry. An entry that is refused for a contested address is also
+    /// in `specs`.
     pub(super) refused: BTreeMap<String, Notice>,
 }
 
@@ -42,7 +44,7 @@ impl Roster {
 }
 
 impl Spec {
-    /// A member's secrets are read again at each call.
+    /// Builds the configuration. A member's secrets are read again at each call.
     pub(super) fn configure(&self) -> Result<Config, Notice> {
         match self {
             Self::Route(config) => Ok(Config::clone(config)),
@@ -64,7 +66,8 @@ impl Spec {
         }
     }
 
-    /// A rewritten secret may name the outbox of another member, which only the list can tell.
+    /// Fails if a rewritten secret has changed the member's address. The new outbox may be another
+    /// member's, and only the next read of the list can check that.
     fn check_outbox(&self, fleet: &FleetTemplate, source: &SourceSection) -> Result<(), Notice> {
         if source.identify() == self.address().hash {
             return Ok(());
@@ -112,7 +115,8 @@ impl Spec {
             && self.address() == other.address()
     }
 
-    /// Returns its server, and how many connections its relay takes of the limits.
+    /// Returns the member's server, and the number of connections that its relay needs. Fails if
+    /// the limits can never provide that many.
     pub(super) fn measure_need(
         &self,
         AdapterSection { kind, adapter, section, .. }: &SourceSection,

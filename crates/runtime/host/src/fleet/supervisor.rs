@@ -1,7 +1,11 @@
-//! Carries out the schedule's decisions, and reports to it what came of them.
+//! Carries out the schedule's decisions, and reports their results back to the schedule.
 //!
-//! Invariant: it waits for no member. A member has one task at a time, and a changed member starts
-//! only after its former relay has ended, because both would claim the same files and producers.
+//! The supervisor is one event loop. It handles a [`Message`], asks the schedule for actions, and
+//! spawns a task for each check or run. The `schedule` module describes a member's states.
+//!
+//! Invariant: the loop never waits for a member, and a member has at most one task at a time. So a
+//! changed member starts only after its old relay has ended; two relays would claim the same files
+//! and producers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -29,11 +33,12 @@ use crate::start::{Observer, RouteOptions};
 
 /// How often running relays are observed, and timers are checked.
 const TICK: Duration = Duration::from_millis(200);
-/// As often as a single relay does.
+/// How often the metrics are exported. A single relay uses the same interval.
 const EXPORT_EVERY: Duration = Duration::from_secs(1);
-/// How often settings are tried again that failed, as with a secret's file that comes late.
+/// How often a member whose settings failed is tried again, as when a secret's file appears late.
 const ADMIT_AGAIN_EVERY: Duration = Duration::from_secs(5);
-/// Admitting a member reads files, so a long list is taken in parts.
+/// The time limit for reconciling members in one pass of the loop. Admitting a member reads files,
+/// so a long list is handled in parts.
 const RECONCILE_FOR: Duration = Duration::from_millis(20);
 
 pub(super) struct Supervisor {
@@ -43,14 +48,18 @@ pub(super) struct Supervisor {
     inbox: mpsc::UnboundedReceiver<Message>,
     schedule: Schedule,
     servers: Servers,
+    /// The members that should exist.
     roster: Roster,
-    /// `None` without a control database: all members are this relay's then.
+    /// This relay's slots. `None` without a control database, where this relay serves all members.
     slots: Option<Slots>,
+    /// The members that this relay serves now, by their entries in the schedule.
     members: BTreeMap<Id, LocalMember>,
     ids: BTreeMap<String, Id>,
-    /// Names whose member may not be as the roster and the slots say.
+    /// The names whose entry in `members` may differ from what `roster` and `slots` ask for.
     unreconciled: BTreeSet<String>,
+    /// The names whose settings failed, and which are tried again at `admit_at`.
     unadmitted: BTreeSet<String>,
+    /// The reservations that wait for connections, each with the channel that grants it.
     reservations: BTreeMap<Id, oneshot::Sender<()>>,
     tasks: JoinSet<Message>,
     gauges: MergedGauges,
@@ -92,11 +101,13 @@ impl Supervisor {
         }
     }
 
+    // --- The event loop ---
+
     /// Runs until `stop`, and then drains all members at once.
     pub(super) async fn run(mut self, stop: &CancellationToken) {
         while let Some(first) = stop.run_until_cancelled(self.receive()).await {
             self.handle(first);
-            // A decision passes over all members, so one serves all that has happened meanwhile.
+            // A decision scans all members, so first handle every message that is ready.
             for _ in 0..self.inbox.len() + self.tasks.len() {
                 let Some(message) = self.receive().now_or_never() else { break };
                 self.handle(message);
@@ -119,7 +130,7 @@ impl Supervisor {
         tracing::info!(event = "fleet_stopped", ?took, published, "drained and stopped");
     }
 
-    /// Cancel-safe.
+    /// Waits for the next message, the end of a task, or the next tick. Cancel-safe.
     pub(super) async fn receive(&mut self) -> Message {
         tokio::select! {
             Some(message) = self.inbox.recv() => message,
@@ -128,6 +139,7 @@ impl Supervisor {
         }
     }
 
+    /// Passes a message on to the schedule and the board.
     pub(super) fn handle(&mut self, message: Message) {
         let now = self.started_at.elapsed();
         match message {
@@ -142,10 +154,10 @@ impl Supervisor {
                 self.slots = Some(slots);
             }
             Message::ChangeTokens(tokens) => {
-                for (id, token) in
-                    tokens.into_iter().filter(|(id, _)| self.members.contains_key(id))
-                {
-                    self.schedule.entry(id).record_token(token, now);
+                for (id, token) in tokens {
+                    if self.members.contains_key(&id) {
+                        self.schedule.entry(id).record_token(token, now);
+                    }
                 }
             }
             Message::CheckEnded(id, check) => self.end_check(id, check),
@@ -158,8 +170,8 @@ impl Supervisor {
             Message::Reserve { server, need, granted, done } => {
                 let id = self.schedule.add(server, need, Role::Reservation, now);
                 self.reservations.insert(id, granted);
-                self.tasks
-                    .spawn(done.cancelled_owned().map(move |()| Message::ReservationEnded(id)));
+                let ended = done.cancelled_owned();
+                self.tasks.spawn(ended.map(move |()| Message::ReservationEnded(id)));
             }
             Message::ReservationEnded(id) => {
                 self.reservations.remove(&id);
@@ -168,6 +180,7 @@ impl Supervisor {
         }
     }
 
+    /// Reconciles members for a limited time, and returns the schedule's next actions.
     pub(super) fn decide(&mut self) -> Vec<(Id, Action)> {
         let until = Instant::now() + RECONCILE_FOR;
         while let Some(name) = self.unreconciled.pop_first() {
@@ -180,9 +193,10 @@ impl Supervisor {
         self.schedule.decide(self.started_at.elapsed())
     }
 
+    /// Carries out one action of the schedule.
     pub(super) fn apply(&mut self, id: Id, action: Action) {
         if let Some(granted) = self.reservations.remove(&id) {
-            // A guest that has given up is released by its guard.
+            // If the requester has given up, its guard has already ended the reservation.
             let _ = granted.send(());
             return;
         }
@@ -196,6 +210,37 @@ impl Supervisor {
         }
     }
 
+    fn tick(&mut self) {
+        let now = Instant::now();
+        self.tick_at = now + TICK;
+        self.list_awake().into_iter().for_each(|id| self.observe(id));
+        if now >= self.admit_at {
+            self.admit_at = now + ADMIT_AGAIN_EVERY;
+            self.unreconciled.append(&mut self.unadmitted);
+        }
+        if now >= self.export_at {
+            self.export_at = now + EXPORT_EVERY;
+            self.export();
+        }
+    }
+
+    fn export(&mut self) {
+        for member in self.members.values_mut() {
+            member.flush_metrics();
+            self.gauges.add(&member.gauges);
+            if member.spec.member().is_some() {
+                self.gauges.add(&list_unplanned_lags(&member.gauges));
+            }
+        }
+        let mut board = self.context.board();
+        board.connections = self.schedule.count_connections();
+        self.gauges.export(board.is_fleet);
+        export_board(&board, self.schedule.measure_longest_wait(self.started_at.elapsed()));
+    }
+
+    // --- Which members this relay serves ---
+
+    /// Replaces the roster, logs how it has changed, and marks every member for reconciling.
     fn take_roster(&mut self, new: Roster) {
         let mut board = self.context.board();
         let members = new.specs.len();
@@ -227,19 +272,12 @@ impl Supervisor {
         self.roster = new;
     }
 
-    /// Takes one step towards what the roster and the slots say of `name`.
+    /// Moves the member `name` one step towards what the roster and the slots ask for.
     fn reconcile(&mut self, name: String) {
         let is_here = self.slots.as_ref().is_none_or(|slots| slots.has_member(&name));
-        let spec = self.roster.specs.get(&name).filter(|_| is_here).cloned();
+        let spec = if is_here { self.roster.specs.get(&name).cloned() } else { None };
         if let Some(&id) = self.ids.get(&name) {
-            let limits = self.context.limits;
-            let member = self.members.get_mut(&id).expect("a name has its member");
-            member.is_leaving =
-                member.is_leaving || !spec.is_some_and(|spec| member.try_update(&spec, &limits));
-            if member.is_leaving && member.awake.is_some() {
-                return self.stop(id);
-            }
-            return self.update(id, |_, _, _| {});
+            return self.reconcile_existing(id, spec);
         }
         let admitted = spec.map(|spec| self.admit(&name, spec));
         let mut board = self.context.board();
@@ -256,6 +294,21 @@ impl Supervisor {
         row.show(MemberState::Waiting);
     }
 
+    /// Updates a member to `spec` in place. If that is impossible, or there is no `spec`, the
+    /// member is stopped and dropped. That marks its name again, and the next step admits `spec`.
+    fn reconcile_existing(&mut self, id: Id, spec: Option<Spec>) {
+        let member = self.members.get_mut(&id).expect("a name has its member");
+        if !member.is_leaving {
+            let limits = &self.context.limits;
+            member.is_leaving = !spec.is_some_and(|spec| member.try_update(&spec, limits));
+        }
+        if member.is_leaving && member.awake.is_some() {
+            return self.stop(id);
+        }
+        self.update(id, |_, _, _| {});
+    }
+
+    /// Adds a member to the schedule, and to its server's watcher if the member can sleep.
     fn admit(&mut self, name: &str, spec: Spec) -> Result<(), Notice> {
         let member = LocalMember::new(name, spec, &self.context.limits)?;
         let role = if member.checker.is_some() { Role::OnDemand } else { Role::AlwaysOn };
@@ -269,14 +322,15 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Changes a member and shows the result. Forgets one that is leaving and has no task.
+    /// Applies `change` to a member, and shows the result on the board. Drops the member if it is
+    /// leaving and has no task.
     fn update(&mut self, id: Id, change: impl FnOnce(&mut LocalMember, &mut Entry, &mut Row)) {
         let member = self.members.get_mut(&id).expect("a member outlives its tasks");
         let entry = self.schedule.entry(id);
         let mut board = self.context.board();
         let row = board.rows.get_mut(&member.name).expect("a row outlives its member");
         change(member, entry, row);
-        let running = member.awake.as_ref().filter(|_| entry.phase() == Phase::Running);
+        let running = if entry.phase() == Phase::Running { member.awake.as_ref() } else { None };
         row.route = running.map(|awake| awake.route.clone());
         row.snapshot.connections = entry.count_connections();
         row.show(match entry.phase() {
@@ -293,6 +347,9 @@ impl Supervisor {
         }
     }
 
+    // --- One member's checks and runs ---
+
+    /// Spawns a member's check or run. `report` turns the result, or a panic, into a message.
     fn spawn<T: 'static>(
         &mut self,
         id: Id,
@@ -319,8 +376,12 @@ impl Supervisor {
                     row.clear_backlog();
                 }
                 entry.end_check(member.summarize_work(&found), &context.limits, now);
-                row.failure.take_if(|_| entry.is_asleep());
+                if entry.is_asleep() {
+                    row.failure = None;
+                }
             }
+            // The check could not tell, so assume that there is work. A member with outdated
+            // settings is dropped instead, and admitted again.
             Ok(other) => {
                 member.has_tables = false;
                 member.is_leaving |= matches!(other, CheckOutcome::Outdated);
@@ -343,6 +404,31 @@ impl Supervisor {
         }
         self.context.board().wakes += 1;
         self.update(id, |_, _, row| row.snapshot.wakes += 1);
+    }
+
+    /// Tells the schedule what a member's running relay is doing.
+    fn observe(&mut self, id: Id) {
+        let now = self.started_at.elapsed();
+        let context = Arc::clone(&self.context);
+        self.update(id, |member, entry, row| {
+            let Some(awake) = &mut member.awake else { return };
+            let Some(observation) = awake.observe(row) else { return };
+            if entry.phase() != Phase::Running {
+                return;
+            }
+            if entry.record_activity(observation.activity, now) {
+                row.failure = None;
+            }
+            // While the database is down, retry it with checks instead of a running relay. A check
+            // needs only one connection, and does not log each failure.
+            if observation.is_disconnected && member.checker.is_some() {
+                awake.stop.cancel();
+                entry.begin_stop(now);
+            }
+            if observation.controls.is_some_and(|controls| member.take_reload_request(&controls)) {
+                context.reload.notify_one();
+            }
+        });
     }
 
     fn stop(&mut self, id: Id) {
@@ -380,56 +466,5 @@ impl Supervisor {
     fn list_awake(&self) -> Vec<Id> {
         let awake = self.members.iter().filter(|(_, member)| member.awake.is_some());
         awake.map(|(id, _)| *id).collect()
-    }
-
-    fn tick(&mut self) {
-        let now = Instant::now();
-        self.tick_at = now + TICK;
-        self.list_awake().into_iter().for_each(|id| self.observe(id));
-        if now >= self.admit_at {
-            self.admit_at = now + ADMIT_AGAIN_EVERY;
-            self.unreconciled.append(&mut self.unadmitted);
-        }
-        if now >= self.export_at {
-            self.export_at = now + EXPORT_EVERY;
-            self.export();
-        }
-    }
-
-    fn observe(&mut self, id: Id) {
-        let now = self.started_at.elapsed();
-        let context = Arc::clone(&self.context);
-        self.update(id, |member, entry, row| {
-            let Some(awake) = &mut member.awake else { return };
-            let Some(observation) = awake.observe(row).filter(|_| entry.phase() == Phase::Running)
-            else {
-                return;
-            };
-            if entry.record_activity(observation.activity, now) {
-                row.failure = None;
-            }
-            // Looks wait for a database more cheaply and quietly than a relay does.
-            if observation.is_disconnected && member.checker.is_some() {
-                awake.stop.cancel();
-                entry.begin_stop(now);
-            }
-            if observation.controls.is_some_and(|controls| member.take_reload_request(&controls)) {
-                context.reload.notify_one();
-            }
-        });
-    }
-
-    fn export(&mut self) {
-        for member in self.members.values_mut() {
-            member.flush_metrics();
-            self.gauges.add(&member.gauges);
-            if member.spec.member().is_some() {
-                self.gauges.add(&list_unplanned_lags(&member.gauges));
-            }
-        }
-        let mut board = self.context.board();
-        board.connections = self.schedule.count_connections();
-        self.gauges.export(board.is_fleet);
-        export_board(&board, self.schedule.measure_longest_wait(self.started_at.elapsed()));
     }
 }

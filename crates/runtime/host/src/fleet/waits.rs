@@ -1,6 +1,7 @@
 //! Keeps a wait that a sink asked for, such as `Retry-After`, from one run of a member to the next.
 //!
-//! Invariant: a wait applies only to a later run. Within its own run, the relay obeys it.
+//! Invariant: a stored wait is enforced only in later runs. In the run that got the wait, the relay
+//! itself obeys it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +20,8 @@ struct Wait {
     cause: Error,
 }
 
-/// The wait of each of a member's sinks that has confirmed nothing since it asked for one.
+/// The waits that a member's sinks have asked for, by sink. A sink's next confirmation removes its
+/// wait.
 #[derive(Clone, Default)]
 pub(super) struct Waits(Arc<Mutex<HashMap<String, Wait>>>);
 
@@ -28,7 +30,8 @@ impl Waits {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets them, because the sinks may have other destinations now.
+    /// Forgets all waits. Call it after a reload, because the sinks may have other destinations
+    /// then.
     pub(super) fn clear(&self) {
         self.lock().clear();
     }
@@ -61,7 +64,7 @@ impl Observer for WaitingObserver {
 
 struct WaitingSink {
     inner: Arc<dyn Sink>,
-    /// The wait of an earlier run.
+    /// The wait that the sink asked for in an earlier run.
     earlier: Option<Wait>,
     name: String,
     waits: Waits,
@@ -74,9 +77,8 @@ impl WaitingSink {
             Outcome::Failed(cause) => {
                 if let ErrorKind::Throttled { retry_after: Some(time) } = cause.kind() {
                     let until = Instant::now() + time.min(MAX_RETRY_AFTER);
-                    self.waits
-                        .lock()
-                        .insert(self.name.clone(), Wait { until, cause: cause.clone() });
+                    let wait = Wait { until, cause: cause.clone() };
+                    self.waits.lock().insert(self.name.clone(), wait);
                 }
             }
             Outcome::HeldBack => {}

@@ -1,7 +1,4 @@
-//! The states of one member.
-//!
-//! Invariant: a member sleeps only after a look that began after its relay had ended. A change of
-//! its mark is forgotten only when a look begins, so one during a look causes another.
+//! One member's entry in the schedule, and its transitions. The parent module has the diagram.
 
 use std::time::Duration;
 
@@ -9,31 +6,36 @@ use postrider_adapter::ActivityMark;
 
 use super::limits::{Limits, Server};
 
-/// A relay needs about 1.2 s to move the checkpoints of quiet partitions to the head.
+/// The shortest run, and the time after which a relay without progress counts as idle or stuck. A
+/// relay needs about 1.2 s to move the checkpoints of quiet partitions to the head.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// The first look waits this long for the first mark, which would cause a second look.
+/// How long a new member's first check waits for the first change token. A token that arrives after
+/// the check causes a second check.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
-/// What a turn gains for each run that ended at the same obstacle. Parking takes two minutes.
+/// How much longer a turn lasts for each earlier run that ended at the same stall. Retrying an
+/// event until it is parked takes two minutes.
 const TURN_EXTENSION: Duration = Duration::from_secs(180);
 const MAX_TURN_EXTENSIONS: u32 = 10;
-/// Attempts count only while the sink accepts other events, so without those overtime is wasted.
+/// An extended turn ends if the relay has finished events, and then none for this long. An event's
+/// attempts count only while the sink accepts other events, so more time would not help.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What asks for connections.
+/// What an entry of the schedule stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// A member that runs only while it has work.
     OnDemand,
-    /// A member that runs whenever there is room.
+    /// A member that cannot sleep. It runs whenever connections are free.
     AlwaysOn,
-    /// A server's watch or an operator's request. It goes first, and is never stopped.
+    /// Connections for a server's watcher or for an operator's request. A reservation goes to the
+    /// front of the queue, and is never stopped.
     Reservation,
 }
 
+/// A member's state in the schedule. The parent module describes each phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Asleep, or backing off.
     Inactive,
     Checking,
     Queued,
@@ -41,39 +43,46 @@ pub(crate) enum Phase {
     Stopping,
 }
 
-/// What a look found.
+/// What a check has found, as far as the schedule needs to know.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WorkSummary {
     pub(crate) has_work: bool,
-    /// Work that can wait, and that a relay may be unable to finish.
+    /// Whether there is work that can wait and that a relay may be unable to finish, such as
+    /// pruning or a paused backlog.
     pub(crate) has_maintenance: bool,
+    /// The time until the next scheduled event is due.
     pub(crate) next_due_in: Option<Duration>,
 }
 
 /// What a relay is doing, once it has started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Activity {
-    /// Events that it has confirmed, filtered or parked.
+    /// The number of events that the relay has confirmed, filtered or parked in this run.
     pub(crate) finished: u64,
-    /// It has not acquired its leases yet.
+    /// Whether the relay has not acquired its leases yet.
     pub(crate) is_joining: bool,
     pub(crate) is_busy: bool,
     pub(crate) has_fault: bool,
-    /// An operator's request uses its connections.
+    /// Whether an operator's request is using the relay's connections.
     pub(crate) is_visited: bool,
-    /// Stands for a checkpoint behind work that each run begins anew: retries, or decoding a log.
+    /// A hash of the checkpoint at which the relay is stalled by work that every run must start
+    /// again: retrying an event, or decoding a long log.
     pub(crate) stall: Option<u64>,
 }
 
+/// The current run of a member's relay.
 #[derive(Debug, Clone, Copy)]
 struct Run {
     began_at: Duration,
+    /// When the relay last finished an event, or else when the run began.
     progress_at: Duration,
+    /// When the relay last had work or a fault.
     busy_at: Duration,
     activity: Activity,
 }
 
-/// Why a relay may be stopped for another member, best reason first.
+/// Why a relay may be stopped to free connections for another member. Relays with an earlier
+/// variant are stopped first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Preemption {
     Stuck,
@@ -81,27 +90,33 @@ pub(super) enum Preemption {
     TurnOver,
 }
 
+/// One member or reservation. All times count from the supervisor's start.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(super) server: Server,
-    /// The connections of its relay.
+    /// The number of connections that the entry takes while it runs.
     pub(super) need: usize,
     pub(super) role: Role,
     pub(super) phase: Phase,
+    /// When the entry entered `phase`.
     pub(super) since: Duration,
-    /// Between 0 and 1; spreads the members' timers.
+    /// A fixed number between 0 and 1 that spreads the timers of different members.
     jitter: f64,
-    /// When its rest ends at the latest.
+    /// When the phase `Inactive` ends at the latest.
     pub(super) due_at: Duration,
+    /// The database's latest change token. `None` if the server provides none.
     pub(super) token: Option<ActivityMark>,
+    /// When the token first changed, or a wake was requested, since the last check began.
     pub(super) changed_at: Option<Duration>,
-    /// A changed mark causes no look before this.
-    pub(super) throttled_until: Duration,
+    /// A changed token causes no check before this time.
+    throttled_until: Duration,
+    /// Maintenance alone does not wake the member before this time.
     maintenance_at: Duration,
+    /// The number of checks and runs in a row that have failed.
     pub(super) failures: u32,
-    /// Runs in a row that finished no event, although there was work.
+    /// The number of runs in a row that had work but finished no event.
     empty_runs: u32,
-    /// Where its last run ended, and how many in a row did so.
+    /// The stall at which the last run ended, and the number of runs in a row that ended there.
     stall: Option<(u64, u32)>,
     is_asleep: bool,
     run: Option<Run>,
@@ -133,7 +148,7 @@ impl Entry {
         self.phase
     }
 
-    /// Returns whether its last look found nothing to do.
+    /// Returns whether the member's last check found nothing to do.
     pub(crate) fn is_asleep(&self) -> bool {
         self.is_asleep
     }
@@ -151,27 +166,41 @@ impl Entry {
         self.since = now;
     }
 
-    /// Takes its database's mark, which is `None` if the server gives none.
+    /// Records the change token of the member's database. `None` means that the server provides no
+    /// token.
     pub(crate) fn record_token(&mut self, token: Option<ActivityMark>, now: Duration) {
         if token == self.token {
             return;
         }
         if self.token.is_none() {
-            // The server is back, which may be what the member has waited for.
+            // The server answers again, and its outage may have caused the failures. End the
+            // backoff.
             self.failures = 0;
         }
         self.token = token;
         self.changed_at.get_or_insert(now);
     }
 
-    /// Ends its rest or its back-off.
+    /// Makes a check due now, even if the member is throttled or backs off.
     pub(crate) fn wake(&mut self, now: Duration) {
         self.due_at = now;
         self.throttled_until = now;
         self.changed_at.get_or_insert(now);
     }
 
-    /// Changes of the mark cause three looks at once, and then one for each `spacing`.
+    /// Returns when an inactive member's next check is due. A changed or missing token brings the
+    /// check forward, unless the member backs off.
+    pub(super) fn find_check_time(&self, unwatched_interval: Duration) -> Duration {
+        match (self.changed_at, self.token) {
+            _ if self.failures > 0 => self.due_at,
+            (Some(changed_at), _) => self.due_at.min(changed_at.max(self.throttled_until)),
+            (None, None) => self.due_at.min(self.since + unwatched_interval),
+            (None, Some(_)) => self.due_at,
+        }
+    }
+
+    /// Begins a check. Checks for a changed token are throttled to a burst of three, and then one
+    /// for each `spacing`.
     pub(super) fn begin_check(&mut self, spacing: Duration, now: Duration) {
         if self.changed_at.take().is_some() {
             let from = self.throttled_until.clamp(now.saturating_sub(spacing * 2), now);
@@ -180,6 +209,7 @@ impl Entry {
         self.enter(Phase::Checking, now);
     }
 
+    /// Ends a check: queues the member if it has work, and else lets it sleep until its next poll.
     pub(crate) fn end_check(&mut self, found: WorkSummary, limits: &Limits, now: Duration) {
         if !found.has_work {
             self.failures = 0;
@@ -189,14 +219,16 @@ impl Entry {
         if !self.is_asleep {
             return self.enter(Phase::Queued, now);
         }
-        // Each member has its own moment in the period, so that polls do not come in waves.
+        // Each member polls at its own moment within `poll_every`, so that polls do not come in
+        // waves.
         let passed = (self.since.div_duration_f64(limits.poll_every) + self.jitter).fract();
         let poll_at = self.since + limits.poll_every.mul_f64(1.0 - passed);
         self.due_at = found.next_due_in.map_or(poll_at, |due| poll_at.min(now.saturating_add(due)));
         self.enter(Phase::Inactive, now);
     }
 
-    /// Returns whether the relay has shown that it works.
+    /// Records what the relay is doing. Returns whether the relay has proved to be healthy, which
+    /// also resets the backoff.
     pub(crate) fn record_activity(&mut self, activity: Activity, now: Duration) -> bool {
         let first = Run { began_at: now, progress_at: now, busy_at: now, activity };
         let run = self.run.get_or_insert(first);
@@ -208,19 +240,21 @@ impl Entry {
             run.busy_at = now;
         }
         run.activity = activity;
-        // A sleeper woke for work, so doing nothing proves nothing.
-        let is_at_rest = self.role == Role::AlwaysOn && now >= run.busy_at + SETTLE_TIME;
-        let works = !activity.has_fault
+        // Being idle proves health only for an always-on member. An on-demand member was woken
+        // because it has work.
+        let is_idle = self.role == Role::AlwaysOn && now >= run.busy_at + SETTLE_TIME;
+        let is_healthy = !activity.has_fault
             && now >= run.began_at + SETTLE_TIME
-            && (is_at_rest || (activity.finished > 0 && now < run.progress_at + SETTLE_TIME * 2));
-        if works {
+            && (is_idle || (activity.finished > 0 && now < run.progress_at + SETTLE_TIME * 2));
+        if is_healthy {
             self.failures = 0;
         }
-        works
+        is_healthy
     }
 
-    /// Returns the run if it may be stopped. One that has finished nothing gets twice as long each
-    /// time; otherwise a slow first read or a dead relay's lease would outlast every run.
+    /// Returns the current run if it may be stopped: it has finished an event, or has had its
+    /// minimum time. That time doubles after each empty run. Otherwise a slow first read, or a dead
+    /// relay's lease, could outlast every run.
     fn find_stoppable(&self, now: Duration) -> Option<Run> {
         let run =
             self.run.filter(|run| self.phase == Phase::Running && !run.activity.is_visited)?;
@@ -229,27 +263,32 @@ impl Entry {
         (run.activity.finished > 0 || has_had_time).then_some(run)
     }
 
-    /// One that hangs counts only for a short time.
+    /// Returns whether an on-demand member is still starting. A start that hangs counts only for
+    /// [`SETTLE_TIME`], so that it does not block other starts.
     pub(super) fn is_waking(&self, now: Duration) -> bool {
         let is_joining = self.run.is_none_or(|run| run.activity.is_joining);
         self.role == Role::OnDemand && is_joining && now < self.since + SETTLE_TIME
     }
 
+    /// Returns whether an on-demand member's relay has been idle for long enough to be stopped.
     pub(super) fn can_sleep(&self, limits: &Limits, now: Duration) -> bool {
         self.find_stoppable(now).is_some_and(|Run { busy_at, activity, .. }| {
-            // Only an event suggests that more will come.
-            let quiet =
-                limits.sleep_after.filter(|_| activity.finished > 0).unwrap_or(SETTLE_TIME / 2);
+            // Wait the whole `sleep_after` only if this run had an event, which suggests that more
+            // will come.
+            let sleep_after = if activity.finished > 0 { limits.sleep_after } else { None };
+            let quiet = sleep_after.unwrap_or(SETTLE_TIME / 2);
             let is_idle = !activity.is_busy && !activity.has_fault && now >= busy_at + quiet;
             is_idle && self.role == Role::OnDemand
         })
     }
 
-    /// Returns how many runs in a row have ended at this obstacle.
+    /// Returns how many runs in a row have ended at this stall.
     fn count_stalled_runs(&self, stall: Option<u64>) -> u32 {
         self.stall.filter(|(at, _)| Some(*at) == stall).map_or(0, |(_, runs)| runs)
     }
 
+    /// Returns whether the run may outlast its turn, because earlier runs were too short to get
+    /// past the same stall.
     fn has_extended_turn(&self, run: &Run, limits: &Limits, now: Duration) -> bool {
         let runs = self.count_stalled_runs(run.activity.stall).min(MAX_TURN_EXTENSIONS);
         runs > 0
@@ -257,6 +296,7 @@ impl Entry {
             && (run.activity.finished == 0 || now < run.progress_at + PROGRESS_TIMEOUT)
     }
 
+    /// Returns why the relay may be stopped for another member, or `None` if it must keep running.
     pub(super) fn find_preemption(&self, limits: &Limits, now: Duration) -> Option<Preemption> {
         let run =
             self.find_stoppable(now).filter(|run| !self.has_extended_turn(run, limits, now))?;
@@ -269,11 +309,14 @@ impl Entry {
         }
     }
 
-    /// Notes that its relay was asked to stop. It keeps its connections until it has.
+    /// Notes that the relay was asked to stop. The entry keeps its connections until the relay has
+    /// ended.
     pub(crate) fn begin_stop(&mut self, now: Duration) {
         self.enter(Phase::Stopping, now);
     }
 
+    /// Notes that the relay has ended without an error. A check is due at once, unless the relay
+    /// had a fault.
     pub(crate) fn end_run(&mut self, limits: &Limits, now: Duration) {
         let activity = self.run.take().map(|run| run.activity).unwrap_or_default();
         let had_work = self.role == Role::OnDemand || activity.is_busy;
@@ -289,7 +332,7 @@ impl Entry {
         }
     }
 
-    /// Ends a look or a run that has failed.
+    /// Ends a check or a run that has failed, and delays the next attempt exponentially.
     pub(crate) fn back_off(&mut self, limits: &Limits, now: Duration) {
         let wait = limits.max_backoff.min(FIRST_BACKOFF * (1 << self.failures.min(20)));
         self.due_at = now + wait.mul_f64(1.0 - self.jitter / 4.0);

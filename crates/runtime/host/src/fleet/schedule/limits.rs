@@ -14,8 +14,9 @@ pub(crate) struct Limits {
     pub(crate) server_connections: usize,
     pub(crate) sleep_after: Option<Duration>,
     pub(crate) poll_every: Duration,
-    /// The shortest time between two wakes for upkeep alone.
+    /// The time after a run before maintenance alone may wake the member again.
     pub(crate) maintenance_every: Duration,
+    /// How long a busy member may run while others wait for connections.
     pub(crate) turn: Duration,
     pub(crate) max_backoff: Duration,
 }
@@ -26,18 +27,21 @@ impl Limits {
         (self.connections / 4).max(1)
     }
 
-    /// Returns the most connections that one member can be sure to get, beside the watches.
+    /// Returns the largest number of connections that one member can be sure to get, even when all
+    /// watchers have theirs.
     pub(crate) fn max_need(&self) -> usize {
         let on_server = relay_share(self.server_connections).saturating_sub(1);
         on_server.min(relay_share(self.connections).saturating_sub(self.max_watches()))
     }
 }
 
-/// Returns the part of a limit that relays leave free, so that sleepers can always be looked at.
+/// Returns the share of a connection limit that relays leave free, so that sleeping members can
+/// always be checked for work.
 pub(super) fn check_share(limit: usize) -> usize {
     (limit / 8).max(1)
 }
 
+/// Returns the share of a connection limit that relays may use.
 pub(super) fn relay_share(limit: usize) -> usize {
     limit.saturating_sub(check_share(limit))
 }
@@ -64,15 +68,16 @@ impl Counts {
         self.total -= count;
     }
 
-    /// Returns whether `need` more stay within that part of both limits.
+    /// Returns whether `need` more connections fit into `share` of both the server's limit and the
+    /// total limit.
     pub(super) fn has_room(
         &self,
         server: &Server,
         need: usize,
         limits: &Limits,
-        part: fn(usize) -> usize,
+        share: fn(usize) -> usize,
     ) -> bool {
-        self.on(server) + need <= part(limits.server_connections)
-            && self.total + need <= part(limits.connections)
+        self.on(server) + need <= share(limits.server_connections)
+            && self.total + need <= share(limits.connections)
     }
 }

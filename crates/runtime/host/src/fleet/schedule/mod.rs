@@ -1,7 +1,32 @@
-//! Decides which members are looked at, run and stopped. It does no I/O and reads no clock.
+//! Decides when each member is checked for work, started and stopped. The schedule does no I/O and
+//! reads no clock.
 //!
-//! Invariant: connections stay within the limits. A member gets all of its connections at once and
-//! holds none while it waits, so there is no deadlock. Those that wait are served in order.
+//! ```text
+//!            token changed, or timer             work found
+//!  Inactive ─────────────────────────▶ Checking ────────────▶ Queued
+//!   ▲    ▲                                │                     │ connections
+//!   │    └────── no work, or error ───────┘                     ▼ are free
+//!   └──────────────── Stopping ◀──────────────────────────── Running
+//!    relay has ended             idle, preempted or changed
+//! ```
+//!
+//! | phase | the member | connections |
+//! |---|---|---|
+//! | `Inactive` | sleeps, or backs off after a failure | none |
+//! | `Checking` | is checked for work by a read-only query | one |
+//! | `Queued` | waits for free connections | none |
+//! | `Running`, `Stopping` | has a relay | all that the relay needs |
+//!
+//! A change token is a value that changes after each write to a member's database. A member that
+//! cannot sleep is never checked, and goes from `Inactive` straight to `Queued`. A relay that fails
+//! goes from `Running` straight to `Inactive`.
+//!
+//! Invariant: no commit is missed. A member sleeps only after a check that began after its relay
+//! had ended, and a changed token is forgotten only when a check begins. So either that check sees
+//! the commit, or the commit's token causes another check.
+//!
+//! Invariant: connections stay within the limits. A member gets all its connections at once and
+//! holds none while it waits, so members cannot deadlock. Waiting members are served in order.
 
 mod entry;
 mod limits;
@@ -17,22 +42,29 @@ pub(crate) use entry::{Activity, Entry, Phase, Role, WorkSummary};
 use limits::{Counts, check_share, relay_share};
 pub(crate) use limits::{Limits, Server};
 
-/// Looks at one server at a time. Those that hang count only towards twice this number.
+/// The maximum number of concurrent checks on one server. Checks that hang do not count towards it,
+/// but a server never has more than twice this number in all.
 const MAX_CHECKS: usize = 8;
+/// A check that has lasted this long counts as hanging.
 const CHECK_HANGS_AFTER: Duration = Duration::from_secs(1);
-/// A wake costs its server about 0.2 s of processor time. Many at once would let leases expire.
+/// The maximum number of members that start at once on one server. A start costs the server about
+/// 0.2 s of CPU time, so many starts at once would let leases expire.
 const MAX_WAKING: usize = 4;
-/// Writes to other tables cause about twenty looks a second at a server.
+/// The time between a member's checks grows by this much for each member of its server whose token
+/// has changed. So writes to other tables cause about twenty checks a second on a server.
 const SPACING_PER_MEMBER: Duration = Duration::from_millis(50);
 const MIN_SPACING: Duration = Duration::from_millis(500);
-/// Below the 10 s by which PostgreSQL's statistics can be late, so it adds nothing to that bound.
+/// The longest time between checks while a token keeps changing. PostgreSQL's statistics can be 10
+/// s late, and staying below that adds nothing to the worst-case delay.
 const MAX_SPACING: Duration = Duration::from_secs(8);
-/// Members without a mark share ten looks a second.
+/// Members without a change token are polled instead. The interval grows by this much for each such
+/// member, so that together they cause at most ten checks a second.
 const UNWATCHED_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(100);
 
-/// Names an entry. It is never used again.
+/// Identifies an entry of the schedule. An id is never reused.
 pub(crate) type Id = u64;
 
+/// What the supervisor must do with an entry: check it for work, or start or stop its relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     Check,
@@ -46,24 +78,30 @@ pub(crate) struct Schedule {
     last_id: Id,
 }
 
-/// What one pass over the entries finds, and what is decided from it.
+/// The counts that one call of [`Schedule::decide`] works with, and the actions that it has chosen.
 #[derive(Default)]
 struct Round {
-    /// Connections that may be open now.
+    /// The connections that may be open now: of checks, relays and reservations.
     open: Counts,
-    /// Those of relays and guests, and of waiting members that are next.
+    /// The connections of relays and reservations, plus the connections promised to queued entries.
     held: Counts,
-    /// The same without relays that are stopping.
+    /// Like `held`, but without the relays that are stopping.
     planned: Counts,
+    /// The on-demand members that are starting.
     waking: Counts,
+    /// The checks in progress.
     checks: Counts,
+    /// The checks in progress that do not hang.
     recent_checks: Counts,
+    /// The checks in progress of members that have failed.
     retry_checks: Counts,
-    /// Sleepers whose mark has changed.
+    /// The inactive on-demand members whose token has changed.
     changed: Counts,
+    /// The number of inactive on-demand members that have no token.
     unwatched: usize,
-    /// Sleepers that may need a look.
+    /// The inactive on-demand members that may be due for a check.
     candidates: Vec<Id>,
+    /// The queued entries as `(is_member, rank, id)`, sorted: reservations first, then by rank.
     queue: Vec<(bool, Duration, Id)>,
     running: Vec<Id>,
     actions: Vec<(Id, Action)>,
@@ -77,15 +115,18 @@ impl Round {
         self.retry_checks.add(&entry.server, usize::from(entry.failures > 0));
     }
 
+    /// Returns whether the limits allow one more check of this member.
     fn can_check(&self, Entry { server, failures, .. }: &Entry, limits: &Limits) -> bool {
-        let half = |limit| check_share(limit).div_ceil(2);
-        self.recent_checks.on(server) < MAX_CHECKS
+        let is_server_free = self.recent_checks.on(server) < MAX_CHECKS
             && self.checks.on(server) < 2 * MAX_CHECKS
-            && self.open.has_room(server, 1, limits, identity)
-            && (self.queue.is_empty() || self.checks.has_room(server, 1, limits, check_share))
-            && (*failures == 0
-                || (self.retry_checks.on(server) < MAX_CHECKS / 2
-                    && self.retry_checks.has_room(server, 1, limits, half)))
+            && self.open.has_room(server, 1, limits, identity);
+        // While entries are queued, checks must not take the connections that relays wait for.
+        let is_within_share =
+            self.queue.is_empty() || self.checks.has_room(server, 1, limits, check_share);
+        // Members that have failed get only half of the checks, so that they cannot block others.
+        let can_retry = self.retry_checks.on(server) < MAX_CHECKS / 2
+            && self.retry_checks.has_room(server, 1, limits, |all| check_share(all).div_ceil(2));
+        is_server_free && is_within_share && (*failures == 0 || can_retry)
     }
 }
 
@@ -94,10 +135,12 @@ impl Schedule {
         Self { limits, entries: BTreeMap::new(), last_id: 0 }
     }
 
-    /// `need` must be within [`Limits::max_need`].
+    /// Adds an entry that takes `need` connections while it runs. `need` must not exceed
+    /// [`Limits::max_need`].
     pub(crate) fn add(&mut self, server: Server, need: usize, role: Role, now: Duration) -> Id {
         self.last_id += 1;
-        // Multiples of the golden ratio lie evenly, however many there are.
+        // 40,503 / 65,536 is the golden ratio's fraction. Its multiples spread evenly between 0 and
+        // 1, for any number of entries.
         let jitter = f64::from((self.last_id as u16).wrapping_mul(40_503)) / 65_536.0;
         self.entries.insert(self.last_id, Entry::new(server, need, role, jitter, now));
         self.last_id
@@ -121,7 +164,8 @@ impl Schedule {
         queued.map(|entry| now.saturating_sub(entry.since)).max().unwrap_or_default()
     }
 
-    /// Returns what to do now, and counts it as begun.
+    /// Returns the actions to take now. The entries change their phases at once, so the caller must
+    /// carry out every action.
     pub(crate) fn decide(&mut self, now: Duration) -> Vec<(Id, Action)> {
         let mut round = self.survey(now);
         self.serve_queue(&mut round, now);
@@ -129,6 +173,8 @@ impl Schedule {
         round.actions
     }
 
+    /// Stops idle relays, queues the always-on members whose backoff is over, and counts all
+    /// entries.
     fn survey(&mut self, now: Duration) -> Round {
         let mut round = Round::default();
         for (&id, entry) in &mut self.entries {
@@ -167,15 +213,16 @@ impl Schedule {
         round
     }
 
-    /// Starts those that fit, and stops just enough relays for the others. A full server holds up
-    /// only its own members.
+    /// Starts the queued entries that fit, in order, and stops just enough relays to make room for
+    /// the rest. A full server delays only its own members.
     fn serve_queue(&mut self, round: &mut Round, now: Duration) {
         let limits = self.limits;
         let mut full = BTreeSet::new();
         for (.., id) in round.queue.clone() {
             let Entry { need, role, ref server, .. } = self.entries[&id];
             let server = Arc::clone(server);
-            // A guest may borrow from the looks, so that it seldom waits for the end of a turn.
+            // A reservation may use all but one connection of the checks' share, so that it seldom
+            // waits for the end of a turn.
             let can_borrow = role == Role::Reservation
                 && round.held.has_room(&server, need + 1, &limits, identity)
                 && round.open.has_room(&server, need, &limits, identity);
@@ -192,6 +239,8 @@ impl Schedule {
             let fits = round.waking.on(&server) + wakes <= MAX_WAKING
                 && round.held.has_room(&server, need, &limits, relay_share)
                 && round.open.has_room(&server, need, &limits, identity);
+            // The connections are promised even if the entry cannot start yet, so that later
+            // entries cannot overtake it.
             round.held.add(&server, need);
             round.planned.add(&server, need);
             if fits || can_borrow {
@@ -203,7 +252,8 @@ impl Schedule {
         }
     }
 
-    /// Returns whether `need` will fit on `server`, or in all, once the stopping relays have ended.
+    /// Stops relays until `need` connections will be free on `server`, or with `None` within the
+    /// total limit. Returns `false` if no more relays may be stopped.
     fn make_room(
         &mut self,
         round: &mut Round,
@@ -228,15 +278,13 @@ impl Schedule {
         true
     }
 
+    /// Begins the checks that are due, longest overdue first, as far as the limits allow.
     fn begin_checks(&mut self, round: &mut Round, now: Duration) {
         let limits = self.limits;
         let unwatched_interval = multiply(UNWATCHED_INTERVAL_PER_MEMBER, round.unwatched.max(10));
         let mut due = Vec::from_iter(round.candidates.iter().filter_map(|id| {
             let entry = &self.entries[id];
-            let changed = entry.changed_at.map(|at| at.max(entry.throttled_until));
-            let unwatched = entry.token.is_none().then(|| entry.since + unwatched_interval);
-            let early = changed.or(unwatched).filter(|_| entry.failures == 0);
-            let at = early.map_or(entry.due_at, |early| early.min(entry.due_at));
+            let at = entry.find_check_time(unwatched_interval);
             (at <= now).then(|| (rank_wait(entry, at, &limits), *id))
         }));
         due.sort_unstable();
@@ -252,7 +300,8 @@ impl Schedule {
     }
 }
 
-/// A member that has failed lets others pass for one turn.
+/// Returns the time by which waiting members are ordered. A member that has failed ranks one turn
+/// later, so that healthy members go first.
 fn rank_wait(entry: &Entry, since: Duration, limits: &Limits) -> Duration {
     if entry.failures > 0 { since + limits.turn } else { since }
 }

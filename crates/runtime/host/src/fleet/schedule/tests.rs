@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use super::{Action, Activity, Id, Limits, Role, Schedule, WorkSummary};
 
 const STEP: Duration = Duration::from_millis(250);
-/// The slow poll is too slow to hide a missed change.
+/// `poll_every` is so long that no poll can hide a missed change token.
 const LIMITS: Limits = Limits {
     connections: 256,
     server_connections: 64,
@@ -28,7 +28,7 @@ struct Model {
     pending: u64,
     delivered: u64,
     token: u64,
-    /// What it does, and for how many more steps nothing comes of it.
+    /// The member's current action, and the number of steps until that action has a result.
     task: Option<(Action, u32)>,
     saw_work: bool,
     finished: u64,
@@ -258,7 +258,7 @@ fn other_writes_and_endless_upkeep_do_not_keep_a_member_awake() {
 
 #[test]
 fn a_turn_grows_only_while_runs_end_at_the_same_obstacle() {
-    // Other keys pass a failing event, and nothing passes a log that is being decoded.
+    // Beside a failing event, other keys make progress. While a log is being decoded, nothing does.
     for events_a_second in [1, 0] {
         let mut schedule = Schedule::new(LIMITS);
         let mut now = Duration::ZERO;

@@ -11,7 +11,7 @@ use crate::fleet::context::Message;
 use crate::fleet::supervisor::Supervisor;
 use crate::fleet::{Fleet, FleetHandle, MemberSnapshot, MemberState};
 
-/// The slow poll is too slow to hide a missed change.
+/// `poll_every` is so long that no poll can hide a missed change token.
 pub(super) const FLEET: &str = "[[sink]]\nkind = 'jsonl'\npath = '{member}.jsonl'\n\
     [fleet]\nfolder = 'members'\nrefresh_every = '50ms'\nwatch_every = '50ms'\n\
     poll_every = '1d'\nmax_backoff = '200ms'\n";
@@ -96,7 +96,8 @@ impl Fixture {
         }
     }
 
-    /// Returns the next such message, which the supervisor has not seen.
+    /// Runs the fleet until a message matches, and returns that message without passing it to the
+    /// supervisor.
     pub(super) async fn intercept(&mut self, is_wanted: fn(&Message) -> bool) -> Message {
         loop {
             match self.receive().await {

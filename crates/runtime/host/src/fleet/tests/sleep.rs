@@ -15,7 +15,7 @@ enum Step {
     Decided,
     Draining,
     Ended,
-    /// The last look has found nothing, and the schedule does not know yet.
+    /// The last check has found nothing, and the schedule does not know yet.
     Checked,
     Asleep,
 }
@@ -57,7 +57,7 @@ async fn fall_asleep(fixture: &mut Fixture, last: Step, mut at: impl AsyncFnMut(
     };
     let checked = fixture.intercept(is_empty).await;
     at(Step::Checked, &fixture.home).await;
-    // The commit's mark overtakes the answer of the look.
+    // The commit's change token reaches the supervisor before the result of the check.
     for _ in 0..5 {
         let tokens = fixture.intercept(|message| matches!(message, Message::ChangeTokens(_))).await;
         fixture.pass(tokens);
