@@ -95,8 +95,7 @@ pub fn list_fixes(config: &Config, checklists: &[Checklist]) -> Vec<Fix> {
         let serve = config.serve.iter().flat_map(|serve| &serve.sections);
         let sections = sinks.chain(&config.fixed).chain(serve).chain([&config.source.section]);
         let is_own = |path: &PathBuf| {
-            path.symlink_metadata()
-                .is_ok_and(|metadata| metadata.is_file() && metadata.uid() == user)
+            path.symlink_metadata().is_ok_and(|file| file.is_file() && file.uid() == user)
         };
         let files = sections.flat_map(list_secret_files).filter(is_own);
         fixes

@@ -85,7 +85,7 @@ fn read_memory_limit(root: &Path, groups: &str) -> Option<u64> {
 }
 
 fn check_memory(limit: u64, budgets: u64) -> Option<Finding> {
-    // Large events may exceed a budget by half of it.
+    // Large events may take half a budget on top of the budget.
     let needed = BASE_BYTES + budgets + budgets / 2;
     let [has, needs] = [limit, needed].map(format_size);
     let found = format!("the cgroup allows only {has} of memory, but the relay might need {needs}");

@@ -82,10 +82,8 @@ async fn examine_progress(
     let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
     checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
     if progress.consumers.is_empty() {
-        checklist.downgrade_to_note(
-            codes::RELAYS_RUNNING,
-            "start postrider run; no relay has run here yet",
-        );
+        let remedy = "start postrider run; no relay has run here yet";
+        checklist.downgrade_to_note(codes::RELAYS_RUNNING, remedy);
     }
     config.source.adapter.examine_group(opened, &config.group, checklist).await?;
     Ok(progress)

@@ -11,7 +11,7 @@ use postrider_core::{Acquired, BatchLimit, ReadOutcome, RelayId, Result, StartFr
 use crate::config::Config;
 
 const HOLDER: &str = "postrider init";
-/// Long enough for one read, which may have to create a replication slot.
+/// The lease must outlast one read, which may have to create a replication slot.
 const LEASE_TTL: Duration = Duration::from_secs(30);
 const SLOT_TIMEOUT: Duration = Duration::from_secs(3);
 const ONE_EVENT: BatchLimit = BatchLimit { records: 1, bytes: 1 };

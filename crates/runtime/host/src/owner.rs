@@ -122,9 +122,8 @@ pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> 
         let owner = match (record.read_owner().await?, config.route()) {
             (None, Some(_)) if is_contested => {
                 let error = Error::permanent("another member has this outbox");
-                return Err(error
-                    .with_remedy(FLEET_SAME_DATABASE.remedy)
-                    .with_code(FLEET_SAME_DATABASE));
+                let code = FLEET_SAME_DATABASE;
+                return Err(error.with_remedy(code.remedy).with_code(code));
             }
             (None, Some(name)) => Some(record.write(name).await?),
             (owner, _) => owner,

@@ -82,19 +82,17 @@ pub(crate) fn describe_unknown_consumers(
     progress: &[ConsumerProgress],
     config: &Config,
 ) -> Vec<Notice> {
-    let strays =
-        sum_by_consumer(progress).into_iter().filter(|(name, _)| !config.has_consumer(name));
-    strays
-        .map(|(name, total)| {
-            let shown = name.as_str();
-            let (code, harm) = config.source.adapter.describe_stray(total.pending);
-            code.notice(format!(
-                "consumer {shown:?} is not a sink in {}: {harm}; if the consumer is no longer \
-                 used, remove it: postrider consumers remove {shown:?}",
-                config.file.display()
-            ))
-        })
-        .collect()
+    let file = config.file.display();
+    let describe = |(name, total): (&ConsumerName, Total)| {
+        let name = name.as_str();
+        let (code, harm) = config.source.adapter.describe_stray(total.pending);
+        code.notice(format!(
+            "consumer {name:?} is not a sink in {file}: {harm}; if the consumer is no longer \
+             used, remove it: postrider consumers remove {name:?}"
+        ))
+    };
+    let totals = sum_by_consumer(progress).into_iter();
+    totals.filter(|(name, _)| !config.has_consumer(name)).map(describe).collect()
 }
 
 /// Describes each consumer whose filter has dropped many events and let none through. That may be

@@ -39,9 +39,8 @@ impl Range {
             StartFrom::Time(time) => (Some(time), None),
             StartFrom::After(position) => (None, Some(position)),
             StartFrom::Oldest => {
-                return Err(Usage(
-                    "--to oldest selects no events; use now, a time or a position".into(),
-                ));
+                let text = "--to oldest selects no events; use now, a time or a position";
+                return Err(Usage(text.into()));
             }
         };
         Ok(Self { from, to_time, to_position, key })

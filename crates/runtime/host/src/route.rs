@@ -1,6 +1,6 @@
 //! Runs one route from start to stop, or several routes in one process.
 //!
-//! Invariant: a route that fails ends no other one.
+//! Invariant: the failure of one route ends no other route.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -210,7 +210,7 @@ impl Route {
         started.send_modify(|started| *started = Ok(running.clone()));
         let mut tasks = JoinSet::new();
         check_sinks(&sinks, &mut tasks);
-        // If this read fails, an old request causes one needless reload.
+        // If reading the history fails, an old request looks new and causes one needless reload.
         let (_, controls) = running.opened.store.history.latest().await.unwrap_or_default();
         let handled = find_request(&controls, &config.group).unwrap_or(0);
         let RouteOptions { is_member, metrics, .. } = options.clone();

@@ -20,7 +20,7 @@ use crate::local_metrics::LocalMetrics;
 use crate::owner;
 use crate::progress::describe_unknown_consumers;
 
-/// A sink's check may take this long before it is reported.
+/// The timeout of a sink's start check. A check that times out is logged.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff between attempts to open the source, with `--wait`.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
@@ -221,22 +221,18 @@ pub(crate) fn check_sinks(sinks: &[OpenSink], tasks: &mut JoinSet<()>) {
             let name = name.as_str();
             match tokio::time::timeout(CHECK_TIMEOUT, sink.check()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(
-                        event = "sink_check_failed",
-                        sink = name,
-                        error = error.chain(),
-                        code = error.code_id(),
-                        "the sink is not usable yet; retrying"
-                    );
-                }
-                Err(_) => {
-                    tracing::warn!(
-                        event = "sink_check_timed_out",
-                        sink = name,
-                        "the sink did not answer within 10 s; retrying"
-                    )
-                }
+                Ok(Err(error)) => tracing::warn!(
+                    event = "sink_check_failed",
+                    sink = name,
+                    error = error.chain(),
+                    code = error.code_id(),
+                    "the sink is not usable yet; retrying"
+                ),
+                Err(_) => tracing::warn!(
+                    event = "sink_check_timed_out",
+                    sink = name,
+                    "the sink did not answer within 10 s; retrying"
+                ),
             }
         };
         tasks.spawn(check.in_current_span());

@@ -99,12 +99,9 @@ fn quote_for_shell(path: &Path) -> String {
 }
 
 fn check_space(folder: &Path, free_bytes: u64) -> Option<Finding> {
-    (free_bytes < MIN_FREE_BYTES).then(|| {
-        Finding::new(
-            format!("the disk of {folder:?} has {} free", format_size(free_bytes)),
-            format!("free at least {}, or enlarge the disk", format_size(MIN_FREE_BYTES)),
-        )
-    })
+    let found = format!("the disk of {folder:?} has {} free", format_size(free_bytes));
+    let remedy = format!("free at least {}, or enlarge the disk", format_size(MIN_FREE_BYTES));
+    (free_bytes < MIN_FREE_BYTES).then(|| Finding::new(found, remedy))
 }
 
 fn check_system(folder: &Path, number: u32, content: FileContent) -> CheckResults {

@@ -7,7 +7,7 @@ use postrider_core::{Error, Result};
 pub struct Migration<'a> {
     /// The schema version that the database has, or 0 if it has no tables.
     pub from: u16,
-    /// Further statements for the same transaction, such as those of a plan of tables.
+    /// Further statements for the same transaction, such as the statements of a `TablePlan`.
     pub statements: &'a [String],
 }
 

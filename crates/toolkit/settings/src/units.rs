@@ -23,8 +23,8 @@ pub const KIB: u64 = 1 << 10;
 pub const MIB: u64 = 1 << 20;
 /// A gibibyte, in bytes.
 pub const GIB: u64 = 1 << 30;
-/// The range of a sink's timeouts. It is short because events that wait for a timeout keep using
-/// the relay's memory budget.
+/// The range of a sink's timeouts. It ends at ten minutes, because events hold their share of the
+/// relay's memory budget while they wait.
 pub const TIMEOUTS: RangeInclusive<u64> = MS..=10 * MINUTE;
 /// The range of an outbox's partitions.
 pub const PARTITIONS: RangeInclusive<u64> = 1..=postrider_core::limits::MAX_PARTITIONS as u64;

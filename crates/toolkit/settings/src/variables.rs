@@ -42,7 +42,8 @@ pub(crate) fn has_variable(text: &str) -> bool {
     split(text).iter().any(|part| matches!(part, Part::Variable(..)))
 }
 
-/// Returns the text with a letter in place of each variable.
+/// Returns the text with `x` in place of each variable, so that only the literal parts decide how a
+/// value is quoted.
 fn outline(parts: &[Part<'_>]) -> String {
     parts.iter().map(|part| if let Part::Literal(text) = part { *text } else { "x" }).collect()
 }

@@ -130,9 +130,8 @@ fn check_tokens(keys: &ListenConfig) -> Result<()> {
     }
     if operator_token.is_some() && operator_token == viewer_token {
         let error = Error::permanent("operator_token: is the same as viewer_token");
-        return Err(error
-            .with_remedy("use a different token for each role")
-            .with_key("operator_token"));
+        let remedy = "use a different token for each role";
+        return Err(error.with_remedy(remedy).with_key("operator_token"));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use super::routes::parse_routes;
 use super::sections::{CONTROL, PROCESS_SECTIONS};
 use super::template::FleetTemplate;
 
-/// All that one file describes.
+/// The contents of one configuration file: a single route, several routes, or a fleet.
 #[derive(Clone)]
 pub enum Deployment {
     /// `[source]` with its sinks.

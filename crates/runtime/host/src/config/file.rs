@@ -26,9 +26,9 @@ pub fn read_text(file: &Path, requirement: Requirement) -> Result<String, Proble
     let bytes = read(file).map_err(|error| explain_unreadable(file, requirement, &error))?;
     // Only a file whose lines end in a bare `\r` is converted. TOML accepts `\r\n`, and
     // `config upgrade` must preserve it.
-    let fix_line_ends =
+    let normalize =
         |text: String| if text.contains('\n') { text } else { text.replace('\r', "\n") };
-    decode_text(&bytes).map(fix_line_ends).map_err(|place| {
+    decode_text(&bytes).map(normalize).map_err(|place| {
         let text = "invalid UTF-8 at this position; save the file as UTF-8".to_owned();
         Problems::new(file, vec![Problem { place: Some(place), key: String::new(), text }])
     })

@@ -359,11 +359,9 @@ pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>)
     let [relay_section, admin, log_section, trace] = &parts.fixed;
     let relay = validator.read_relay(relay_section);
     let group = validator.accept(relay_section, "group", GroupName::new(relay.group.as_str()));
-    let admin = AdminConfig::new(ListenConfig::read(admin))
-        .map_err(|error| {
-            validator.reader.report_coded(admin.locate(&ListenConfig::keys(), &error), error.code())
-        })
-        .ok();
+    let locate = |error: &Error| admin.locate(&ListenConfig::keys(), error);
+    let admin = AdminConfig::new(ListenConfig::read(admin));
+    let admin = admin.map_err(|error| validator.reader.report_coded(locate(&error), error.code()));
     let mut log = LogConfig::read(log_section);
     log.level = normalize_level(&log.level);
     validator.accept(log_section, "level", check_level(&log.level));
@@ -382,7 +380,7 @@ pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>)
         sinks,
         group: group?,
         relay,
-        admin: admin?,
+        admin: admin.ok()?,
         log,
         trace,
         fixed: parts.fixed,

@@ -48,7 +48,7 @@ pub(super) fn parse(
     input.parse_route(input.start_reader().parse()?, Role::Single)
 }
 
-/// A file, and how it is to be read.
+/// The text of a configuration file, with the options for parsing it.
 #[derive(Clone, Copy)]
 pub(super) struct Input<'a> {
     pub(super) kinds: Kinds,

@@ -69,11 +69,8 @@ pub(super) fn escape(key: &Key, before: &str, value: &str, after: &str) -> Optio
         // Braces are encoded only in an HTTP URL, where a webhook would read them as placeholders.
         // A JDBC URL needs its braces.
         let is_web = value.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"));
-        return Some(if is_web {
-            value.replace('{', "%7B").replace('}', "%7D")
-        } else {
-            value.into()
-        });
+        let encode_braces = || value.replace('{', "%7B").replace('}', "%7D");
+        return Some(if is_web { encode_braces() } else { value.into() });
     }
     let is_opaque = matches!(key.shape, Shape::Secret | Shape::Secrets) || key.name == "brokers";
     if (is_whole && is_opaque) || key.name == "headers" {

@@ -31,7 +31,7 @@ pub struct FleetTemplate {
     pub settings: FleetConfig,
     /// The section that `settings` was read from.
     pub section: Section,
-    /// The file with its placeholders. Its source and sinks can't be opened.
+    /// The configuration with its placeholders still in it. Its source and sinks can't be opened.
     pub template: Config,
     /// `[fleet.control]`, as a source without sinks.
     pub control: Option<Config>,

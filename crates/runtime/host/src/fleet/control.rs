@@ -50,7 +50,8 @@ pub(super) fn join(
         let (sender, history) = oneshot::channel();
         let open = wait_for_source(&control, &route, &report).then(async |opened| {
             show(None);
-            // If this read fails, an old request causes one needless reload.
+            // If reading the history fails, an old request looks new and causes one needless
+            // reload.
             let latest = opened.store.history.latest().await.unwrap_or_default();
             let _ = sender.send((Arc::clone(&opened.store.history), latest.1));
             opened.store
@@ -63,7 +64,7 @@ pub(super) fn join(
         let answer = async {
             let Ok((history, controls)) = history.await else { return };
             let handled = find_request(&controls, &responder.group);
-            responder.run(&*history, setup, handled).await;
+            responder.run(&history, setup, handled).await;
         };
         tokio::join!(placement.run(open, stop.clone()), follow, stop.run_until_cancelled(answer));
     }))
@@ -79,12 +80,7 @@ struct ReloadResponder {
 }
 
 impl ReloadResponder {
-    async fn run(
-        mut self,
-        history: &(dyn History + 'static),
-        setup: String,
-        mut handled: Option<u64>,
-    ) {
+    async fn run(mut self, history: &Arc<dyn History>, setup: String, mut handled: Option<u64>) {
         let mut last_reload = self.context.last_reload.subscribe();
         // `setup` is outdated if the file was reloaded while the control database was down, so the
         // last reload's result is recorded too.
@@ -111,13 +107,7 @@ impl ReloadResponder {
         }
     }
 
-    async fn record(
-        &self,
-        history: &(dyn History + 'static),
-        verb: &str,
-        detail: String,
-        reason: String,
-    ) {
+    async fn record(&self, history: &Arc<dyn History>, verb: &str, detail: String, reason: String) {
         let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
         // A failure is ignored, because the placement reports a database that does not answer.
         let _ = tokio::time::timeout(RECORD_TIMEOUT, history.record(action, &|_| false, &[])).await;
