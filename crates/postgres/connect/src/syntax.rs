@@ -3,9 +3,8 @@
 //! What the names mean is in `dialects.rs`. Invariant: no error repeats any part of the text.
 
 use postrider_core::{Error, Result};
-
-/// Names and their values, in the order of the text.
-pub(crate) type Pairs = Vec<(String, String)>;
+pub(crate) use postrider_transport::connection_string::Pairs;
+use postrider_transport::connection_string::{Dialect, split_pairs};
 
 /// SQLAlchemy adds `+driver` to a scheme.
 const SCHEMES: [&str; 6] =
@@ -164,47 +163,13 @@ fn parse_keywords(text: &str) -> Result<Pairs> {
     Ok(found)
 }
 
-/// Npgsql's pairs: `Key Name=value;`, quoted by ' or ", in which that quote is doubled.
+/// Parses Npgsql's `Key Name=value;` pairs. A pair with an empty value counts as not given.
 fn parse_semicolons(text: &str) -> Result<Pairs> {
-    let refused = || {
+    let mut pairs = split_pairs(text, Dialect::Npgsql).map_err(|_| {
         Error::permanent(
             "url: not a list of Key=value; pairs; put values with ; or = in single quotes",
         )
-    };
-    let mut found = Vec::new();
-    let mut rest = text;
-    loop {
-        rest = rest.trim_start_matches(|letter: char| letter == ';' || letter.is_whitespace());
-        if rest.is_empty() {
-            return Ok(found);
-        }
-        let pair = rest.split_once('=').filter(|(key, _)| !key.contains(';'));
-        let (key, after) = pair.ok_or_else(refused)?;
-        let key = key.trim_end();
-        rest = after.trim_start();
-        let mut value = String::new();
-        if let Some(quote) = rest.chars().next().filter(|letter| matches!(letter, '"' | '\'')) {
-            while let Some(inner) = rest.strip_prefix(quote) {
-                let (piece, after) = inner.split_once(quote).ok_or_else(refused)?;
-                value.push_str(piece);
-                value.extend(after.starts_with(quote).then_some(quote));
-                rest = after;
-            }
-            if rest.trim_start().starts_with(|letter| letter != ';') {
-                return Err(refused());
-            }
-        } else {
-            let (piece, after) = rest.split_once(';').unwrap_or((rest, ""));
-            // After a forgotten semicolon, the name of a host or a user would show the password.
-            let can_have_sign = ["password", "pwd", "psw", "options"];
-            if piece.contains('=') && !can_have_sign.contains(&&*key.to_ascii_lowercase()) {
-                return Err(refused());
-            }
-            value.push_str(piece.trim_end());
-            rest = after;
-        }
-        if !value.is_empty() {
-            found.push((key.to_owned(), value));
-        }
-    }
+    })?;
+    pairs.retain(|(_, value)| !value.is_empty());
+    Ok(pairs)
 }

@@ -3,7 +3,8 @@
 //! Invariant: no error repeats a value in it, and no parameter about TLS is ignored.
 
 use percent_encoding::percent_decode_str;
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{Result, Secret};
+use postrider_transport::connection_string::{Dialect, Pairs, SyntaxError, split_pairs, url_error};
 use postrider_transport::tls::{Verify, has_files};
 use postrider_transport::{TlsConfig, check_plain_text, is_loopback};
 use url::Url;
@@ -25,25 +26,14 @@ pub(crate) struct Address {
     pub(crate) ignored: Vec<String>,
 }
 
-type Pairs = Vec<(String, String)>;
-
 /// Stands among the modes for a parameter that turns off the check of the certificate.
 const UNVERIFIED: &str = "not verified";
-
-fn url_error(text: &str) -> Error {
-    Error::permanent(format!("url: {text}"))
-}
 
 impl Address {
     pub(crate) fn parse(text: &str, tls: &TlsConfig) -> Result<Self> {
         let text = text.trim();
-        let pairs = split_dsn(text).or_else(|| split_url(text)).or_else(|| split_keywords(text));
-        let pairs = pairs.ok_or_else(|| {
-            url_error(
-                "is not a MySQL address; write mysql://user:password@host:3306/database with one \
-                 host, and percent-encode the password",
-            )
-        })?;
+        let pairs = split_dsn(text).or_else(|| split_url(text));
+        let pairs = pairs.map_or_else(|| split_keywords(text), Ok)?;
         let mut address = Self {
             host: "localhost".to_owned(),
             port: 3306,
@@ -104,7 +94,7 @@ impl Address {
             "sslcert" => _ = self.tls.client_certificate_file.get_or_insert(value.into()),
             "sslkey" => _ = self.tls.client_key_file.get_or_insert(value.into()),
             other if ["ssl", "tls", "cert", "verify"].iter().any(|word| other.contains(word)) => {
-                return Err(url_error(&format!(
+                return Err(url_error(format!(
                     "Postrider cannot follow the parameter {name:?}; remove it, and use ssl-mode, \
                      ssl-ca, ssl-cert or ssl-key"
                 )));
@@ -222,30 +212,18 @@ fn split_dsn(text: &str) -> Option<Pairs> {
     join_pairs([user, password, host, port, database].map(String::from), query)
 }
 
-/// .NET's `Server=host;User ID=app;Password="a;b"`. Within quotes, a quote is doubled.
-fn split_keywords(mut text: &str) -> Option<Pairs> {
-    let mut pairs = Vec::new();
-    while !text.is_empty() {
-        let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || " _-".contains(c));
-        let (name, rest) = text.split_once('=').filter(|(name, _)| is_name(name))?;
-        text = rest.trim_start();
-        let value = if let Some(quote) = text.get(..1).filter(|first| ["'", "\""].contains(first)) {
-            let mut parts = Vec::new();
-            while let Some(inside) = text.strip_prefix(quote) {
-                let (part, rest) = inside.split_once(quote)?;
-                parts.push(part);
-                text = rest;
-            }
-            parts.join(quote)
-        } else {
-            let (value, rest) = text.split_once(';').unwrap_or((text, ""));
-            text = rest;
-            value.trim_end().to_owned()
-        };
-        pairs.push((name.trim().to_owned(), value));
-        text = text.trim_start_matches(|c: char| c == ';' || c.is_whitespace());
+/// Splits .NET's `Server=host;User ID=app;Password="a;b"`. This form is tried last, so a text that
+/// does not look like such pairs is refused as no address at all.
+fn split_keywords(text: &str) -> Result<Pairs> {
+    let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || " _-".contains(c));
+    match split_pairs(text, Dialect::MySql) {
+        Ok(pairs) if pairs.iter().all(|(name, _)| is_name(name)) => Ok(pairs),
+        Err(error @ SyntaxError::MissingSemicolon) => Err(error.to_error(Dialect::MySql)),
+        _ => Err(url_error("is not a MySQL address").with_remedy(
+            "write mysql://user:password@host:3306/database with one host, and percent-encode the \
+             password",
+        )),
     }
-    Some(pairs)
 }
 
 #[cfg(test)]
@@ -325,5 +303,12 @@ mod tests {
             let said = parse(text).expect_err(text).chain();
             assert!(said.starts_with("url: ") && !said.contains("s3cret"), "{said}");
         }
+    }
+
+    #[test]
+    fn a_forgotten_semicolon_is_refused_if_messages_would_show_the_password() {
+        let message = parse("Server=db;Database=s;User ID=a Password=s3cret").unwrap_err().chain();
+        assert!(message.contains("semicolon") && !message.contains("s3cret"), "{message}");
+        assert_eq!(parse("Uid=a;Password='s3cret'Database=s").unwrap().database, "s");
     }
 }

@@ -350,6 +350,19 @@ mod tests {
         assert_eq!(near.expect("on this machine").encryption, Encryption::Nothing);
     }
 
+    #[test]
+    fn a_forgotten_semicolon_is_refused_if_messages_would_show_the_password() {
+        for text in [
+            "Server=db;User ID=a Password=hunter2",
+            "Driver={D};Server=db Pwd={hunter2};Uid=a",
+            "jdbc:sqlserver://db password=hunter2;user=a",
+            "sqlserver://db;user=a password=hunter2",
+        ] {
+            let error = expect_refusal(text);
+            assert!(error.contains("semicolon") && !error.contains("hunter2"), "{text}: {error}");
+        }
+    }
+
     proptest::proptest! {
         #[test]
         fn reading_never_panics(text in "(mssql://|sqlserver://|Driver=)?(.|[=;{}@?:]){0,80}") {

@@ -4,20 +4,7 @@
 
 use percent_encoding::percent_decode_str;
 use postrider_core::{Error, Result};
-
-/// Keywords as they are written, with their values. A later one overrides an earlier one.
-type Pairs = Vec<(String, String)>;
-
-/// How a value with `;` is written.
-#[derive(Clone, Copy)]
-enum Quoting {
-    /// ADO.NET: in quotation marks. Braces are ordinary characters.
-    Marks,
-    /// ODBC and JDBC: in braces, with `}}` for a brace.
-    Braces,
-    /// Prisma: any part of the value in braces.
-    Parts,
-}
+use postrider_transport::connection_string::{self as lexer, Dialect, Pairs};
 
 /// Returns a keyword in lower case, without spaces and underscores.
 pub(crate) fn fold_keyword(keyword: &str) -> String {
@@ -37,9 +24,9 @@ pub(crate) fn split(text: &str) -> Result<Pairs> {
     let port = server.rsplit_once(':').map_or("0", |(_, port)| port);
     let is_server =
         !server.contains(['@', '?', '/']) && (port.parse::<u16>().is_ok() || server.ends_with(']'));
-    let quoting = match scheme.to_ascii_lowercase().split('+').next() {
-        Some("jdbc:sqlserver") if is_server => Quoting::Braces,
-        Some("sqlserver") if is_server => Quoting::Parts,
+    let dialect = match scheme.to_ascii_lowercase().split('+').next() {
+        Some("jdbc:sqlserver") if is_server => Dialect::Odbc,
+        Some("sqlserver") if is_server => Dialect::Prisma,
         Some("sqlserver") => return split_url(rest, "instanceName"),
         Some("mssql") => return split_url(rest, "Database"),
         _ => {
@@ -49,16 +36,17 @@ pub(crate) fn split(text: &str) -> Result<Pairs> {
             ));
         }
     };
-    Ok([vec![("Server".to_owned(), server.to_owned())], split_pairs(pairs, quoting)?].concat())
+    lexer::check_unquoted("Server", server, dialect).map_err(|error| error.to_error(dialect))?;
+    Ok([vec![("Server".to_owned(), server.to_owned())], split_pairs(pairs, dialect)?].concat())
 }
 
 /// Splits a string of ADO.NET, or one of ODBC, which names its driver.
 fn split_keywords(text: &str) -> Result<Pairs> {
     if let Some(rest) = text.strip_prefix("odbc:") {
-        return split_pairs(rest, Quoting::Braces);
+        return split_pairs(rest, Dialect::Odbc);
     }
     let has_driver = |pairs: &Pairs| pairs.iter().any(|(key, _)| fold_keyword(key) == "driver");
-    match split_pairs(text, Quoting::Marks) {
+    match split_pairs(text, Dialect::AdoNet) {
         Ok(pairs) if !has_driver(&pairs) => Ok(pairs),
         Err(error) if !fold_keyword(text).contains("driver=") => Err(error),
         _ => split_odbc(text),
@@ -67,7 +55,7 @@ fn split_keywords(text: &str) -> Result<Pairs> {
 
 /// In ODBC the first of two equal keywords counts.
 fn split_odbc(text: &str) -> Result<Pairs> {
-    let mut pairs = split_pairs(text, Quoting::Braces)?;
+    let mut pairs = split_pairs(text, Dialect::Odbc)?;
     let mut seen = std::collections::BTreeSet::new();
     pairs.retain(|(key, _)| seen.insert(fold_keyword(key)));
     Ok(pairs)
@@ -117,68 +105,6 @@ fn decode(text: &str) -> Result<String> {
     decoded.map_err(|_| Error::permanent(format!("url: a % sequence is not UTF-8; {ENCODE}")))
 }
 
-fn split_pairs(text: &str, quoting: Quoting) -> Result<Pairs> {
-    let mut found = Pairs::new();
-    let mut rest = text;
-    loop {
-        rest = rest.trim_start_matches(|c: char| c == ';' || c.is_whitespace());
-        if rest.is_empty() {
-            return Ok(found);
-        }
-        let Some((key, after)) = rest.split_once('=').filter(|(key, _)| !key.contains(';')) else {
-            let marks = if matches!(quoting, Quoting::Marks) { "single quotes" } else { "braces" };
-            return Err(Error::permanent(format!(
-                "url: a part of the connection string has no =; put {marks} around values that \
-                 contain `;`",
-            )));
-        };
-        let after = after.trim_start();
-        let (value, after) = match (quoting, after.chars().next()) {
-            (Quoting::Marks, Some(mark @ ('\'' | '"'))) => split_quoted(&after[1..], mark)?,
-            (Quoting::Braces, Some('{')) => split_quoted(&after[1..], '}')?,
-            (Quoting::Parts, _) => split_parts(after)?,
-            _ => {
-                let (value, after) = after.split_once(';').unwrap_or((after, ""));
-                (value.trim_end().to_owned(), after)
-            }
-        };
-        found.push((key.trim().to_owned(), value));
-        rest = after;
-    }
-}
-
-const UNCLOSED: &str = "url: a quoted value has no closing quotation mark or brace";
-
-/// Splits off a value that ends at `mark`. Inside it, the mark is doubled.
-fn split_quoted(mut rest: &str, mark: char) -> Result<(String, &str)> {
-    let mut value = String::new();
-    loop {
-        let (part, after) = rest.split_once(mark).ok_or_else(|| Error::permanent(UNCLOSED))?;
-        value.push_str(part);
-        if let Some(after) = after.strip_prefix(mark) {
-            value.push(mark);
-            rest = after;
-            continue;
-        }
-        let after = after.trim_start();
-        if !after.is_empty() && !after.starts_with(';') {
-            return Err(Error::permanent(
-                "url: there is text after a value's closing quotation mark or brace; to use that \
-                 character inside a value, write it twice",
-            ));
-        }
-        return Ok((value, after));
-    }
-}
-
-fn split_parts(mut rest: &str) -> Result<(String, &str)> {
-    let mut value = String::new();
-    loop {
-        let (plain, after) = rest.split_at(rest.find([';', '{']).unwrap_or(rest.len()));
-        value.push_str(plain);
-        let Some(after) = after.strip_prefix('{') else { return Ok((value, after)) };
-        let (quoted, after) = after.split_once('}').ok_or_else(|| Error::permanent(UNCLOSED))?;
-        value.push_str(quoted);
-        rest = after;
-    }
+fn split_pairs(text: &str, dialect: Dialect) -> Result<Pairs> {
+    lexer::split_pairs(text, dialect).map_err(|error| error.to_error(dialect))
 }

@@ -10,6 +10,8 @@ mod answer;
 mod auth;
 mod config;
 mod connection;
+#[doc(hidden)]
+pub mod connection_string;
 #[cfg(feature = "entra")]
 mod entra;
 mod error;
